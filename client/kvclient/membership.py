@@ -15,8 +15,10 @@ __all__ = ["AsyncMembership", "Membership"]
 _SERVICE: Final = "/etcdserverpb.Cluster"
 
 
-def _to_url(address: str) -> str:
-    return address if "://" in address else f"http://{address}"
+def _to_url(address: str, connections: ConnectionManager) -> str:
+    """Add a missing scheme, on the assumption that peers use TLS if clients do."""
+    scheme = "https" if connections.context.uses_tls else "http"
+    return address if "://" in address else f"{scheme}://{address}"
 
 
 def _parse_added(response: rpc.MemberAddResponse) -> Member:
@@ -33,7 +35,8 @@ class AsyncMembership:
         self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: float | None = None
     ) -> Member:
         """Register a member whose node is started afterwards. See `Membership.add`."""
-        request = rpc.MemberAddRequest(peerURLs=[_to_url(peer_address)], isLearner=learner, ID=member_id)
+        url = _to_url(peer_address, self._connections)
+        request = rpc.MemberAddRequest(peerURLs=[url], isLearner=learner, ID=member_id)
         method = f"{_SERVICE}/MemberAdd"
         call = Call(method, request, rpc.MemberAddResponse, _parse_added, is_read=False, error_details=True)
         return await self._connections.run_unary(call, timeout)
@@ -44,7 +47,8 @@ class AsyncMembership:
 
     async def update(self, member_id: int, peer_address: str, *, timeout: float | None = None) -> None:
         """Change a member's peer address. See `Membership.update`."""
-        request = rpc.MemberUpdateRequest(ID=member_id, peerURLs=[_to_url(peer_address)])
+        url = _to_url(peer_address, self._connections)
+        request = rpc.MemberUpdateRequest(ID=member_id, peerURLs=[url])
         await self._change("MemberUpdate", request, rpc.MemberUpdateResponse, timeout)
 
     async def remove(self, member_id: int, *, timeout: float | None = None) -> None:

@@ -26,7 +26,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.status import Code
 
-from kvstore.api.backend import NodeStatus
+from kvstore.api.backend import Backend, NodeStatus
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
 from kvstore.paxos.membership import (
@@ -42,7 +42,7 @@ from kvstore.paxos.membership import (
 from kvstore.paxos.types import NODE_NUMBER_MAX, Configuration, NodeId, node_number
 
 _DETAILS_TIMEOUT_S: Final = 2.0
-_PEER_URL: Final = re.compile(r"http://(\[[0-9a-fA-F:.]{2,45}\]|[\w.-]{1,253}):(\d{1,5})", re.ASCII)
+_PEER_URL: Final = re.compile(r"https?://(\[[0-9a-fA-F:.]{2,45}\]|[\w.-]{1,253}):(\d{1,5})", re.ASCII)
 _WILDCARDS: Final = ("0.0.0.0:", "[::]:")
 
 _INVALID_URLS: Final = (Code.INVALID_ARGUMENT, "given member URLs are invalid")
@@ -61,7 +61,16 @@ _ETCD_ERRORS: Final = {
 
 
 class ClusterService(Service):
-    """Handlers of `etcdserverpb.Cluster`. A change returns once it is in effect."""
+    """Handlers of `etcdserverpb.Cluster`. A change returns once it is in effect.
+
+    Args:
+        backend: The node that executes requests.
+        peer_scheme: `https` if peers use TLS, else `http`. It is the same for all members.
+    """
+
+    def __init__(self, backend: Backend, *, peer_scheme: str = "http") -> None:
+        super().__init__(backend)
+        self._scheme = peer_scheme
 
     async def member_list(self, request: MemberListRequest, context: Context) -> MemberListResponse:
         """List members by id. One that has published nothing yet has no name; etcdctl shows it as unstarted."""
@@ -83,11 +92,11 @@ class ClusterService(Service):
             ApiError: If the request is invalid, or the change is refused or times out.
         """
         await self._check_call(context)
-        address = _parse_peer_urls(request.peerURLs, context)
+        address = _parse_peer_urls(request.peerURLs, self._scheme, context)
         if request.ID > NODE_NUMBER_MAX:
             raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: member id {request.ID} is above {NODE_NUMBER_MAX}")
         members = await self._change(AddMember(address, request.isLearner, request.ID), context)
-        added = next((member for member in members if f"http://{address}" in member.peerURLs), None)
+        added = next((member for member in members if f"{self._scheme}://{address}" in member.peerURLs), None)
         return self._fill_header(MemberAddResponse(member=added, members=members))
 
     async def member_remove(self, request: MemberRemoveRequest, context: Context) -> MemberRemoveResponse:
@@ -99,7 +108,7 @@ class ClusterService(Service):
     async def member_update(self, request: MemberUpdateRequest, context: Context) -> MemberUpdateResponse:
         """Change a member's peer address. Established connections stay open."""
         await self._check_call(context)
-        address = _parse_peer_urls(request.peerURLs, context)
+        address = _parse_peer_urls(request.peerURLs, self._scheme, context)
         members = await self._change(UpdateMember(_member_number(request.ID, context), address), context)
         return self._fill_header(MemberUpdateResponse(members=members))
 
@@ -145,7 +154,7 @@ class ClusterService(Service):
                 details=MemberDetails(role=role) if with_roles else None,
             )
             if not (address := configuration.addresses[node_id]).startswith(_WILDCARDS):
-                member.peerURLs.append(f"http://{address}")
+                member.peerURLs.append(f"{self._scheme}://{address}")
             attributes = published.get(member.ID)
             if attributes is not None and (with_roles or role != MemberDetails.JOINING):
                 member.name = attributes.name
@@ -172,11 +181,11 @@ def _member_number(member_id: int, context: Context) -> NodeId:
     return NodeId(member_id)
 
 
-def _parse_peer_urls(urls: Sequence[str], context: Context) -> str:
+def _parse_peer_urls(urls: Sequence[str], scheme: str, context: Context) -> str:
     """Return the `host:port` of a member's only peer URL, or raise `ApiError`."""
-    match = _PEER_URL.fullmatch(urls[0].strip()) if len(urls) == 1 else None
+    match = _PEER_URL.fullmatch(urls[0].strip()) if len(urls) == 1 and f"{scheme}://" in urls[0] else None
     if match is None or not 0 < int(match[2]) < 65536 or f"{match[1]}:" in _WILDCARDS:
-        details = f"expected one http://HOST:PORT that peers can reach, got {','.join(urls)[:300]!r}"
+        details = f"expected one {scheme}://HOST:PORT that peers can reach, got {','.join(urls)[:300]!r}"
         raise _etcd_error(*_INVALID_URLS, details, context)
     return f"{match[1]}:{int(match[2])}"
 

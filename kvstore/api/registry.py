@@ -29,6 +29,7 @@ ETCD_PACKAGES = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": 
 def all_methods(
     backend: Backend,
     *,
+    peer_scheme: str = "http",
     watch_progress_s: float = PROGRESS_INTERVAL_S,
     token_ttl_s: int = TOKEN_TTL_S,
     audit: AuditLog | None = None,
@@ -37,6 +38,7 @@ def all_methods(
 
     Args:
         backend: The node that executes requests.
+        peer_scheme: Scheme of the members' peer URLs, `https` if peers use TLS.
         watch_progress_s: Interval between progress notifications to idle watches.
         token_ttl_s: How long an unused auth token stays valid.
         audit: Receives logins, denials and administrative calls.
@@ -47,7 +49,7 @@ def all_methods(
     kv = KvService(backend)
     batched = BatchService(backend).handlers()
     maintenance = MaintenanceService(backend)
-    cluster = ClusterService(backend)
+    cluster = ClusterService(backend, peer_scheme=peer_scheme)
     watches = WatchService(backend, progress_interval_s=watch_progress_s)
     leases = LeaseService(backend)
     queues = WaitQueues(backend, kv, leases, watches)

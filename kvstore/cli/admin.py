@@ -32,6 +32,8 @@ from kvstore.admin.restore import (
     restore,
 )
 from kvstore.api.auth.recovery import request_root_password
+from kvstore.cli.certs import certs
+from kvstore.net.tls import TlsConfigError
 from kvstore.paxos.membership import format_nodes
 from kvstore.storage.errors import StorageError
 
@@ -45,7 +47,7 @@ class _Cli(click.Group):
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
-        except (AdminError, StorageError, KvError) as error:
+        except (AdminError, TlsConfigError, StorageError, KvError) as error:
             raise click.ClickException(str(error)) from error
         except BrokenPipeError:
             raise  # click exits silently on a closed pipe
@@ -63,13 +65,16 @@ _output = click.option("-o", "--output", type=click.Choice(["text", "json"]), de
 @click.group(cls=_Cli, context_settings={"help_option_names": ["-h", "--help"], "show_default": True})
 @click.version_option(package_name="paxos-kvstore", prog_name="kv-admin")
 def cli() -> None:
-    """Inspect, back up, restore and repair the data directories of nodes.
+    """Inspect, back up, restore and repair the data directories of nodes, and create certificates.
 
     A data directory holds the acceptor log (acceptor.db, like etcd's WAL), whose positions are called slots, and the
     state database (state.db, like etcd's backend).
 
     The exit status is 0 on success, 1 if the operation fails or finds corruption, and 2 for a usage error.
     """
+
+
+cli.add_command(certs)
 
 
 @cli.command(epilog="\b\nExample:\n  kv-admin check kv-data/1")

@@ -1,5 +1,6 @@
 """The `kv-cluster` command: argument parsing and output for `kvstore.devcluster`."""
 
+import shlex
 import signal
 import time
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ from rich.table import Table
 
 from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
 from kvstore.devcluster.state import ClusterError, is_alive, reap, send_signal, wait_until
+from kvstore.net.tls import TlsConfigError
 
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _POLL_INTERVAL_S: Final = 0.2
@@ -34,7 +36,7 @@ class _Cli(click.Group):
     def invoke(self, ctx: click.Context) -> Any:
         try:
             return super().invoke(ctx)
-        except ClusterError as error:
+        except (ClusterError, TlsConfigError) as error:
             raise click.ClickException(str(error)) from error
 
 
@@ -63,6 +65,7 @@ def cli() -> None:
     epilog="""\b
 Examples:
   kv-cluster up
+  kv-cluster up --secure
   kv-cluster up --nodes 5 --base-port 12379 --data-dir /tmp/five
   kv-cluster up -- --log-level debug --election-timeout-ms 500""",
 )
@@ -73,15 +76,16 @@ Examples:
     default=2379,
     help="Client port of node 1. Each further node adds 10. A node's peer port is its client port plus 1.",
 )
+@click.option("--secure", is_flag=True, help="Create certificates, use mutual TLS and enable authentication.")
 @_data_dir
 @click.argument("server_flags", metavar="[-- SERVER_FLAGS]", nargs=-1, type=click.UNPROCESSED)
-def up(*, nodes: int, base_port: int, data_dir: Path, server_flags: tuple[str, ...]) -> None:
+def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags: tuple[str, ...]) -> None:
     """Run a cluster in the foreground until Ctrl-C.
 
     Prints the client endpoints once every node is serving. SERVER_FLAGS are passed to each kv-server. Nodes that exit
     are not restarted automatically. Data and membership are kept for the next `up`.
     """
-    cluster = LocalCluster(data_dir, nodes=nodes, base_port=base_port, server_flags=server_flags)
+    cluster = LocalCluster(data_dir, nodes=nodes, base_port=base_port, secure=secure, server_flags=server_flags)
     for number in _STOP_SIGNALS:
         signal.signal(number, signal.default_int_handler)
     with _defer_stop_signals():
@@ -91,7 +95,7 @@ def up(*, nodes: int, base_port: int, data_dir: Path, server_flags: tuple[str, .
         _console.print(f"{len(cluster.node_ids)} nodes are up; their logs are in {escape(str(data_dir))}")
         for node_id in cluster.node_ids:
             _console.print(f"  node {node_id}  [bold]{cluster.endpoint(node_id)}[/bold]")
-        _console.print(f"export KV_ENDPOINTS={','.join(cluster.endpoints)}")
+        _print_exports(cluster)
         _console.print("Ctrl-C stops them.")
         _report_changes(cluster)
     except KeyboardInterrupt:
@@ -205,6 +209,17 @@ def down(*, data_dir: Path) -> None:
 def main() -> None:
     """Run `kv-cluster`."""
     cli(prog_name="kv-cluster")
+
+
+def _print_exports(cluster: LocalCluster) -> None:
+    """Print the variables with which kv-client connects and, for a secured cluster, those for etcdctl."""
+    variables = {"ENDPOINTS": ",".join(cluster.endpoints)}
+    if options := cluster.client_options:
+        urls = ",".join(f"https://{endpoint}" for endpoint in cluster.endpoints)
+        variables = {"ENDPOINTS": urls, "CACERT": options["ca_cert"], "CERT": options["cert"], "KEY": options["key"]}
+    for prefix in ("KV", "ETCDCTL") if options else ("KV",):
+        for name, value in variables.items():
+            _console.print(f"export {prefix}_{name}={shlex.quote(value)}", markup=False, emoji=False)
 
 
 def _report_changes(cluster: LocalCluster) -> None:

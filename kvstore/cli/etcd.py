@@ -33,18 +33,22 @@ from kvstore.cli.server import (
     run_node,
     token_ttl_option,
 )
+from kvstore.cli.tls_flags import TlsFlags, tls_options
 from kvstore.net import is_wildcard
+from kvstore.net.tls import Credentials, TlsConfig
 from kvstore.server.config import (
     QUOTA_BYTES,
     WATCH_PROGRESS_INTERVAL,
     Address,
     ConfigError,
     ServerConfig,
+    parse_client_urls,
 )
 from kvstore.server.logs import configure
 from kvstore.server.server import serve
 from kvstore.server.startup import ClusterMismatch, ReplacementNeeded, find_member_number
 from kvstore.storage.recovery import read_node_id
+from kvstore.transport.connector import Connector
 
 logger = logging.getLogger(__name__)
 
@@ -93,6 +97,7 @@ def build_config(
     auth_token_ttl: int,
     audit_log: Path | None,
     watch_progress_notify_interval: str,
+    tls: TlsFlags,
 ) -> ServerConfig:
     """Translate etcd's flags to a `ServerConfig`.
 
@@ -111,6 +116,8 @@ def build_config(
         raise ConfigError(
             f"--initial-cluster has {members[name]} for {name}, --initial-advertise-peer-urls has {advertised}"
         )
+    client_tls = tls.client()
+    peer_tls = _peer_tls(tls, listen_peer_urls, f"{initial_advertise_peer_urls},{initial_cluster}")
     directory = Path(data_dir or f"{name}.etcd")
     if (directory / "member").is_dir() and not (directory / "state.db").exists():
         raise ConfigError(
@@ -125,13 +132,15 @@ def build_config(
             f"--initial-cluster-state existing: {directory} has no data, and --initial-cluster lists no other member"
         )
     if node_id is None:
-        node_id = 1 + position if is_new else asyncio.run(find_member_number(members[name], addresses))
+        connector = Connector(peer_tls and Credentials(peer_tls))
+        node_id = 1 + position if is_new else asyncio.run(find_member_number(connector, members[name], addresses))
     # The other members' numbers matter only for bootstrap.
     peers = dict(zip((n for n in itertools.count(1) if n != node_id), addresses, strict=False))
     peers[node_id] = members[name]
     if listen_client_http_urls:
         listen_client_urls += f",{listen_client_http_urls}"
     clients = _parse_urls(listen_client_urls, "--listen-client-urls")
+    is_https = parse_client_urls(listen_client_urls, flag="--listen-client-urls", tls=client_tls)
     config = ServerConfig.build(
         node_id=node_id,
         peers=",".join(f"{number}={address}" for number, address in peers.items()),
@@ -150,14 +159,27 @@ def build_config(
         max_txn_ops=max_txn_ops,
         auth_token_ttl=auth_token_ttl,
         audit_log=audit_log,
+        client_tls=client_tls,
+        peer_tls=peer_tls,
     )
     return replace(
         config,
         name=name,
         may_bootstrap=is_new,
         extra_listen_client=tuple(clients[1:]),
+        http_addresses=config.http_addresses | {address for address in clients if not is_https[address]},
         cluster_token=initial_cluster_token,
     )
+
+
+def _peer_tls(tls: TlsFlags, listen_url: str, member_urls: str) -> TlsConfig | None:
+    """Return the TLS settings for peers. As in etcd, the URL's scheme decides whether the certificates are used."""
+    config, is_https = tls.peer(), urlsplit(listen_url.strip()).scheme == "https"
+    if ("http://" if is_https else "https://") in member_urls.lower():
+        raise ConfigError(f"--listen-peer-urls is {listen_url}; the peer URLs of all members must have the same scheme")
+    if is_https and config is None:
+        raise ConfigError(f"{listen_url} needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file")
+    return config if is_https else None
 
 
 def _parse_members(text: str) -> dict[str, Address]:
@@ -185,8 +207,10 @@ def _parse_urls(text: str, flag: str) -> list[Address]:
 
 def _parse_url(url: str, flag: str) -> Address:
     parts = urlsplit(url.strip())
-    if parts.scheme != "http" or parts.path.strip("/"):
-        raise ConfigError(f"{flag}: {url!r} is not http://HOST:PORT; TLS and Unix sockets are not supported")
+    if parts.scheme not in ("http", "https") or parts.path.strip("/"):
+        raise ConfigError(
+            f"{flag}: {url!r} is not http://HOST:PORT or https://HOST:PORT; Unix sockets are not supported"
+        )
     return Address.parse(parts.netloc, flag=flag)
 
 
@@ -213,6 +237,7 @@ def _parse_url(url: str, flag: str) -> Address:
 @compaction_mode_option
 @click.option("--auto-compaction-retention", metavar="DURATION|N", default="0", help=RETENTION_HELP)
 @click.option("--quota-backend-bytes", default=0, help=f"Size limit in bytes. 0: {QUOTA_BYTES >> 30} GiB; -1: none.")
+@tls_options
 @request_limit_options
 @token_ttl_option
 @audit_log_option
@@ -255,7 +280,8 @@ def command(context: click.Context, /, **settings: Any) -> None:
         check_refused(flag, settings.pop(flag.replace("-", "_")) or "")
     level, is_json = _LOG_LEVELS[settings.pop("log_level")], settings.pop("log_format") == "json"
     try:
-        config = build_config(**settings)
+        tls = TlsFlags.pop_from(settings)
+        config = build_config(tls=tls, **settings)
         configure(level=level, log_format="json" if is_json else "text", node_id=config.node_id)
         for reason in dict.fromkeys(ignored.values()):
             flags = [flag for flag in ignored if ignored[flag] == reason]

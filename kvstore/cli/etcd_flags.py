@@ -45,6 +45,8 @@ IGNORED: Final = _reason_by_flag(
             enable-v2 enable-v2v3 proxy-dial-timeout proxy-failure-wait proxy-read-timeout proxy-refresh-interval
             proxy-write-timeout v2-deprecation""",
         "a new leader always gives leases their full TTL": "enable-lease-checkpoint enable-lease-checkpoint-persist",
+        "the JSON gateway needs no certificate of its own": "client-cert-file client-key-file",
+        "certificates are matched with peer URLs, not source addresses": "peer-skip-client-san-verification",
         "all metrics are always exported": "metrics",
         "any number of members can be learners": "max-learners",
         "browsers are never granted cross-origin access": "cors",
@@ -65,11 +67,8 @@ REFUSED: Final = _reason_by_flag(
         "there is no v2 proxy; connect clients to the members": "proxy",
         "the Host header is not checked; use TLS against DNS rebinding": "host-whitelist",
         "enable authentication, which maps common names to users": "client-cert-allowed-cn",
-        "there is no TLS": """
-            auto-tls cert-file cipher-suites client-cert-allowed-hostname client-cert-auth client-cert-file
-            client-crl-file client-key-file key-file peer-auto-tls peer-cert-allowed-cn peer-cert-allowed-hostname
-            peer-cert-file peer-client-cert-auth peer-client-cert-file peer-client-key-file peer-crl-file peer-key-file
-            peer-skip-client-san-verification peer-trusted-ca-file tls-max-version tls-min-version trusted-ca-file""",
+        "unverified certificates identify nobody; create real ones with `kv-admin certs`": "auto-tls peer-auto-tls",
+        "give --peer-cert-file both serverAuth and clientAuth usage": "peer-client-cert-file peer-client-key-file",
     }
 )
 """Why each flag prevents the start, unless its value turns the feature off."""

@@ -15,6 +15,8 @@ from click.core import ParameterSource
 
 from kvstore import failpoints, platform
 from kvstore.api.auth.tokens import TOKEN_TTL_S
+from kvstore.cli.tls_flags import TlsFlags, tls_options
+from kvstore.net.tls import CertsDirectory, TlsConfigError
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.server.config import (
     DEFAULT_RETENTION,
@@ -47,6 +49,8 @@ Examples:
   kv-server --id 4 --listen-peer 127.0.0.1:2410 --join 127.0.0.1:2379
   # Replace node 3, which has lost its data directory
   kv-server --id 3 --listen-peer 127.0.0.1:2400 --join 127.0.0.1:2379 --replace
+  # Node 1 of three machines, with certificates from `kv-admin certs init`
+  kv-server --id 1 --peers 1=db1:2380,2=db2:2380,3=db3:2380 --certs-dir certs
   # Settings from a file, with lines such as: heartbeat-ms = 50
   kv-server --config node1.toml
 
@@ -108,7 +112,7 @@ def run_command(command: click.Command, name: str, arguments: Sequence[str] | No
         sys.exit(command.main(arguments, prog_name=name, standalone_mode=False))
     except click.ClickException as error:
         _exit_with_error(name, error.format_message() + _describe_source(error))
-    except (ConfigError, StorageError, StateUnusable, ClusterMismatch) as error:
+    except (ConfigError, TlsConfigError, StorageError, StateUnusable, ClusterMismatch) as error:
         _exit_with_error(name, str(error))
 
 
@@ -154,10 +158,11 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
         return
     settings = load_toml(Path(path))
     valid_names = sorted(str(option.name) for option in context.command.params if option.expose_value)
+    booleans = {option.name for option in context.command.params if option.type.name == "boolean"}
     for name, value in settings.items():
         if name not in valid_names:
             raise ConfigError(f"--config {path}: unknown setting {name!r}; expected one of {', '.join(valid_names)}")
-        if (isinstance(value, bool) and name not in ("learner", "replace")) or not isinstance(value, str | int):
+        if (isinstance(value, bool) and name not in booleans) or not isinstance(value, str | int):
             raise ConfigError(f"--config {path}: {name} is {value!r}; expected a string or an integer")
     context.default_map = {**settings, **(context.default_map or {})}
 
@@ -216,10 +221,18 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 @click.option(
     "--advertise-client",
     metavar="URL,…",
-    help="Client URLs in the member list. A wildcard host is replaced.  [default: http://LISTEN_CLIENT]",
+    help="Client URLs in the member list. A wildcard host is replaced.  [default: from --listen-client]",
 )
 @click.option("--listen-metrics-urls", metavar="URL,…", help=METRICS_URLS_HELP)
 @click.option("--data-dir", metavar="DIR", help="Data directory, created with mode 0700.  [default: kv-data/ID]")
+@click.option(
+    "--certs-dir",
+    metavar="DIR",
+    help="Use mutual TLS on both ports, with the files from `kv-admin certs`. The flags below override single files. "
+    "With --client-cert-auth=false, client certificates are optional.",
+)
+@tls_options
+@click.option("--insecure", is_flag=True, help="Allow listening without TLS on addresses other than loopback.")
 @click.option("--heartbeat-ms", default=100, help="Heartbeat interval in milliseconds.")
 @click.option("--election-timeout-ms", default=1000, help="Election timeout in milliseconds. At least 3 heartbeats.")
 @click.option(
@@ -271,9 +284,19 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 )
 @click.option("--log-format", type=click.Choice(["text", "json"]), default="text", help="key=value text or JSON lines.")
 @click.version_option(package_name="paxos-kvstore", message="%(prog)s %(version)s")
-def command(*, log_level: str, log_format: LogFormat, **settings: Any) -> None:
+def command(*, log_level: str, log_format: LogFormat, certs_dir: str | None, insecure: bool, **settings: Any) -> None:
     """Run one node of a replicated key-value store with the etcd v3 API."""
-    config = ServerConfig.build(node_id=settings.pop("id"), **settings)
+    node_id, tls = settings.pop("id"), TlsFlags.pop_from(settings)
+    client_tls, peer_tls = (
+        tls.with_certs_dir(CertsDirectory(Path(certs_dir)), node_id or 1) if certs_dir else (tls.client(), tls.peer())
+    )
+    config = ServerConfig.build(node_id=node_id, client_tls=client_tls, peer_tls=peer_tls, **settings)
+    if not insecure and (exposed := config.exposed_plaintext()):
+        raise ConfigError(
+            f"refusing to listen on {' and '.join(map(str, exposed))} without TLS. Either create certificates with "
+            f"'kv-admin certs init {config.node_id}=HOST ...' and add --certs-dir certs, or add --insecure if everyone "
+            "on the network may read and change all data"
+        )
     try:
         failpoints.arm(os.environ.get(failpoints.ENV_VAR, ""))
     except ValueError as error:

@@ -13,12 +13,20 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final, Self
+from typing import Any, Final, Self
 
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from kvstore.devcluster.members import NODES_MAX, check_replaceable, has_joined, next_node_id, remove_member
+from kvstore.devcluster.members import (
+    NODES_MAX,
+    check_replaceable,
+    enable_auth,
+    has_joined,
+    next_node_id,
+    remove_member,
+    root_options,
+)
 from kvstore.devcluster.state import (
     ClusterError,
     ClusterState,
@@ -35,6 +43,8 @@ from kvstore.devcluster.state import (
     wait_until,
 )
 from kvstore.net.ports import HOST, PORTS_PER_NODE, is_free
+from kvstore.net.tls import CertsDirectory
+from kvstore.net.tls.authority import ensure_certificates
 
 READY: Final = b"ready to serve client requests on "  # logged by kv-server, followed by the address
 _KV_SERVER: Final = (sys.executable, "-m", "kvstore.cli.server")
@@ -80,6 +90,7 @@ class LocalCluster:
         data_dir: Directory for the nodes' data and logs, and for the state file.
         nodes: Number of nodes of a new cluster, from 1 to 9. A directory with data keeps the nodes that it had.
         base_port: Client port of node 1. Each further node adds 10; a peer port is the client port plus 1.
+        secure: Use mutual TLS, and enable authentication with a user root. A secured directory stays secured.
         server_flags: Extra flags for every node.
         environment: Extra variables for every node. This process's own `KV_*` variables are not inherited.
         server_command: The program that each node runs.
@@ -91,6 +102,7 @@ class LocalCluster:
         *,
         nodes: int = 3,
         base_port: int = 2379,
+        secure: bool = False,
         server_flags: Sequence[str] = (),
         environment: Mapping[str, str] | None = None,
         server_command: Sequence[str] = _KV_SERVER,
@@ -110,7 +122,8 @@ class LocalCluster:
         self._exit_codes: dict[Process, int] = {}
         node_ids = range(1, nodes + 1)
         peers = ",".join(f"{i}={HOST}:{self._client_port(i) + 1}" for i in node_ids)
-        self._layout = Layout(int(base_port), {i: ["--peers", peers] for i in node_ids})
+        self._layout = Layout(int(base_port), {i: ["--peers", peers] for i in node_ids}, secure)
+        self._must_enable_auth = False
 
     @classmethod
     def attach(cls, data_dir: Path) -> Self:
@@ -143,6 +156,16 @@ class LocalCluster:
     def endpoints(self) -> list[str]:
         """Every node's client address, in the order of their ids."""
         return [f"{HOST}:{self._client_port(i)}" for i in self.node_ids]
+
+    @property
+    def certs(self) -> CertsDirectory | None:
+        """The certificate files of a secured cluster, or None."""
+        return CertsDirectory(self.data_dir / "certs") if self._layout.is_secure else None
+
+    @property
+    def client_options(self) -> dict[str, Any]:
+        """The keyword arguments with which a `Client` connects as root. Empty unless the cluster is secured."""
+        return root_options(self.certs)
 
     def endpoint(self, node_id: int) -> str:
         """Return a node's client address as `HOST:PORT`."""
@@ -197,6 +220,9 @@ class LocalCluster:
                         f"stop it with kv-cluster down --data-dir {self.data_dir}"
                     )
             self._load_layout()
+            if self.certs is not None:
+                ensure_certificates(self.certs.path, nodes=self.node_ids)
+                self._must_enable_auth = True
             nodes = {i: self._node(i) for i in self.node_ids}
             for node in nodes.values():
                 _check_ports_free(node)
@@ -259,14 +285,14 @@ class LocalCluster:
             environment: Extra variables for this start only.
         """
         with self._lock_node(node_id) as node:
-            check_replaceable(node_id, {i: self.endpoint(i) for i in self.node_ids if self.is_alive(i)})
+            check_replaceable(node_id, {i: self.endpoint(i) for i in self.node_ids if self.is_alive(i)}, self.certs)
             self._destroy(node)
             self._start_joiner(node_id, ["--replace"], environment=environment)
 
     def remove(self, node_id: int) -> None:
         """Remove a running or dead node from the cluster, and delete its data."""
         own = self.endpoint(node_id)
-        remove_member(node_id, sorted(self.endpoints, key=lambda endpoint: endpoint == own))
+        remove_member(node_id, sorted(self.endpoints, key=lambda endpoint: endpoint == own), self.certs)
         with self._lock_node(node_id) as node:
             if (process := node.process) is not None and not is_paused(process):
                 wait_until(lambda: not self._poll_alive(process), timeout_s=_REMOVED_EXIT_TIMEOUT_S)
@@ -278,7 +304,9 @@ class LocalCluster:
     def wait_joined(self, node_id: int, *, timeout_s: float = _TIMEOUT_S) -> None:
         """Wait until a new node has caught up and, unless it is a learner, votes. Fail early if it exits."""
         self.wait_ready(node_id, timeout_s=timeout_s)
-        self._wait(node_id, lambda i: has_joined(i, self.endpoint(i)), "has not joined", timeout_s=timeout_s)
+        self._wait(
+            node_id, lambda i: has_joined(i, self.endpoint(i), self.certs), "has not joined", timeout_s=timeout_s
+        )
 
     # Fault injection
 
@@ -329,17 +357,23 @@ class LocalCluster:
             self._wait(node_id, self._is_ready, "is not ready", timeout_s=timeout_s)
 
     def wait_serving(self, *node_ids: int, timeout_s: float = _TIMEOUT_S) -> None:
-        """Wait until the given nodes (default: all) are ready and have a leader. Fail early if one exits."""
+        """Wait until the given nodes (default: all) are ready and have a leader. Fail early if one exits.
+
+        The first call after `start` also enables authentication in a secured cluster.
+        """
 
         def is_serving(node_id: int) -> bool:
             return self._is_ready(node_id) and self.health(node_id) is Health.SERVING
 
         for node_id in node_ids or self.node_ids:
             self._wait(node_id, is_serving, "is not serving", timeout_s=timeout_s)
+        if self._must_enable_auth and self.certs is not None:
+            enable_auth(self.endpoints, self.certs)
+            self._must_enable_auth = False
 
     def health(self, node_id: int, *, timeout_s: float = 1.0) -> Health:
         """Query a node's gRPC health service."""
-        with grpc.insecure_channel(self.endpoint(node_id)) as channel:
+        with self._channel(self.endpoint(node_id)) as channel:
             stub = health_pb2_grpc.HealthStub(channel)
             try:
                 response = stub.Check(health_pb2.HealthCheckRequest(), timeout=timeout_s)
@@ -379,6 +413,13 @@ class LocalCluster:
             raise ClusterError(f"no cluster is running in {self.data_dir}: start one with kv-cluster up")
         return state
 
+    def _channel(self, endpoint: str) -> grpc.Channel:
+        if self.certs is None:
+            return grpc.insecure_channel(endpoint)
+        root = self.certs.client("root")
+        ca, key, cert = (path.read_bytes() for path in (self.certs.ca.cert, root.key, root.cert))
+        return grpc.secure_channel(endpoint, grpc.ssl_channel_credentials(ca, key, cert))
+
     def _client_port(self, node_id: int) -> int:
         return self._base_port + PORTS_PER_NODE * (node_id - 1)
 
@@ -391,6 +432,8 @@ class LocalCluster:
 
     def _configure_node(self, node_id: int, flags: Sequence[str]) -> NodeState:
         port, directory = self._client_port(node_id), str(self.data_dir / str(node_id))
+        if self.certs is not None:
+            flags = [*flags, "--certs-dir", str(self.certs.path)]
         return NodeState(
             node_id=node_id,
             client=f"{HOST}:{port}",
@@ -410,7 +453,7 @@ class LocalCluster:
                 f"the cluster in {self.data_dir} has base port {saved.base_port}, not {self._base_port}: "
                 "use that port or another directory"
             )
-        self._layout = saved
+        self._layout = replace(saved, is_secure=saved.is_secure or self._layout.is_secure)
 
     def _save_layout(self, flags: dict[int, list[str]]) -> None:
         self._layout = replace(self._layout, flags=flags)
@@ -419,6 +462,8 @@ class LocalCluster:
     def _start_joiner(self, node_id: int, flags: list[str], *, environment: Mapping[str, str] | None) -> None:
         others = ",".join(self.endpoint(i) for i in self.node_ids if i != node_id)
         flags = ["--listen-peer", f"{HOST}:{self._client_port(node_id) + 1}", "--join", others, *flags]
+        if self.certs is not None:
+            ensure_certificates(self.certs.path, nodes=[node_id])
         state, node = self._state(), self._configure_node(node_id, flags)
         _check_ports_free(node)
         self._file.write(state.with_node(_spawn_node(node, environment)))

@@ -1,17 +1,46 @@
-"""The client calls with which local clusters change their membership. Failures raise `ClusterError`."""
+"""The client calls with which local clusters change their membership and enable authentication.
+
+Failures raise `ClusterError`. `certs` holds the certificates of a secured cluster, and is None for any other.
+"""
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from kvclient import Client, KvError, NotFound
 
 from kvstore.devcluster.state import ClusterError
+from kvstore.net.tls import CertsDirectory
 
 NODES_MAX: Final = 9
 _TIMEOUT_S: Final = 30.0
 _POLL_TIMEOUT_S: Final = 2.0
 _VOTING_ROLES: Final = ("leader", "voter")
+
+
+def root_options(certs: CertsDirectory | None) -> dict[str, Any]:
+    """Return the keyword arguments with which a `Client` connects as the user root."""
+    if certs is None:
+        return {}
+    root = certs.client("root")
+    return {"ca_cert": str(certs.ca.cert), "cert": str(root.cert), "key": str(root.key)}
+
+
+def enable_auth(endpoints: Sequence[str], certs: CertsDirectory) -> None:
+    """Enable authentication, with a user root that has a certificate and no password. Idempotent."""
+    for attempts_left in reversed(range(3)):  # a leader change can leave the outcome of a step unknown
+        try:
+            with Client(endpoints, timeout=_TIMEOUT_S, pipelined=False, **root_options(certs)) as client:
+                if "root" not in client.auth.users():
+                    client.auth.add_user("root", None)
+                if "root" not in client.auth.roles():
+                    client.auth.add_role("root")
+                client.auth.grant_role("root", "root")
+                client.auth.enable()
+                return
+        except KvError as error:
+            if not attempts_left:
+                raise ClusterError(f"cannot enable authentication: {error}") from error
 
 
 def next_node_id(node_ids: Collection[int]) -> int:
@@ -22,29 +51,32 @@ def next_node_id(node_ids: Collection[int]) -> int:
     return next((i for i in free if i > max(node_ids)), free[0])
 
 
-def has_joined(node_id: int, endpoint: str) -> bool:
+def has_joined(node_id: int, endpoint: str, certs: CertsDirectory | None) -> bool:
     """Return whether the node at `endpoint` has its final role and has published its client address."""
-    with Client(endpoint, timeout=_POLL_TIMEOUT_S, pipelined=False) as client, suppress(KvError):
+    with Client(endpoint, timeout=_POLL_TIMEOUT_S, pipelined=False, **root_options(certs)) as client, suppress(KvError):
         return any(m.member_id == node_id and m.role != "joining" and m.client_urls for m in client.members())
     return False
 
 
-def remove_member(node_id: int, endpoints: Sequence[str]) -> None:
+def remove_member(node_id: int, endpoints: Sequence[str], certs: CertsDirectory | None) -> None:
     """Remove a node from the member list, if it is listed."""
     try:
-        with Client(endpoints, timeout=_TIMEOUT_S, pipelined=False) as client, suppress(NotFound):
+        with (
+            Client(endpoints, timeout=_TIMEOUT_S, pipelined=False, **root_options(certs)) as client,
+            suppress(NotFound),
+        ):
             client.membership.remove(node_id)
     except KvError as error:
         raise ClusterError(f"cannot remove node {node_id}: {error}") from error
 
 
-def check_replaceable(node_id: int, live_endpoints: Mapping[int, str]) -> None:
+def check_replaceable(node_id: int, live_endpoints: Mapping[int, str], certs: CertsDirectory | None) -> None:
     """Check that the other running nodes are a quorum, without which deleting a node's data would end the cluster."""
     others = {i: endpoint for i, endpoint in live_endpoints.items() if i != node_id}
     if not others:
         raise ClusterError(f"cannot replace node {node_id}: no other node is running")
     try:
-        with Client(others.values(), timeout=_TIMEOUT_S, pipelined=False) as client:
+        with Client(others.values(), timeout=_TIMEOUT_S, pipelined=False, **root_options(certs)) as client:
             voters = {m.member_id for m in client.members(serializable=True) if m.role in _VOTING_ROLES}
     except KvError as error:
         raise ClusterError(f"cannot replace node {node_id}: {error}") from error

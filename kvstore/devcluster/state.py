@@ -159,6 +159,7 @@ class Layout:
 
     base_port: int
     flags: dict[int, list[str]]
+    is_secure: bool = False
 
 
 class StateFile:
@@ -198,7 +199,8 @@ class StateFile:
         """Return the saved layout, or None if there is none. Raise `ClusterError` if the file is invalid."""
         try:
             data = json.loads(self._layout.read_text(encoding="utf-8"))
-            return Layout(data["base_port"], {int(i): flags for i, flags in dict(data["flags"]).items()})
+            flags = {int(i): flags for i, flags in dict(data["flags"]).items()}
+            return Layout(data["base_port"], flags, data.get("is_secure", False))
         except FileNotFoundError:
             return None
         except (ValueError, KeyError, TypeError) as error:

@@ -4,7 +4,6 @@ gRPC and HTTP/1.1 share one port, with or without TLS, because the HTTP/2 prefac
 """
 
 import asyncio
-import ssl
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, NoReturn, Protocol, cast
@@ -20,6 +19,7 @@ from kvstore.frontend.health import HealthService
 from kvstore.frontend.reflection import reflection_method
 from kvstore.net import Listener, Spawn, connection_limits
 from kvstore.net.http2 import PREFACE
+from kvstore.net.tls import Credentials, warn_if_tls
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.validation import REQUEST_BYTES_MAX
 
@@ -81,6 +81,7 @@ class _ProtocolSniffer(asyncio.Protocol):
             return  # may still be either protocol
         transport = self._transport
         assert transport is not None
+        warn_if_tls(self._buffer, transport)
         connections = self._connections
         is_http2 = self._buffer.startswith(PREFACE)
         make = self._make_grpc if is_http2 else self._make_http
@@ -126,7 +127,6 @@ class Frontend:
         request_bytes_max: Size of the largest request that the API accepts.
         in_flight_max: Limit on concurrent unary calls.
         connections_max: Limit on open connections. Defaults to the clients' share of the file descriptor limit.
-        tls: If set, all connections must use TLS.
         on_corruption: Called when a request finds the state corrupt.
     """
 
@@ -138,12 +138,8 @@ class Frontend:
         request_bytes_max: int = REQUEST_BYTES_MAX,
         in_flight_max: int = IN_FLIGHT_MAX,
         connections_max: int | None = None,
-        tls: ssl.SSLContext | None = None,
         on_corruption: Callable[[StateCorrupt], None] = lambda _error: None,
     ) -> None:
-        if tls is not None:
-            # gRPC clients offer only h2. Clients that offer both, such as curl, want JSON, which needs HTTP/1.1.
-            tls.set_alpn_protocols(["http/1.1", "h2"])
         self._methods: dict[str, Method] = {}
         self._health = HealthService()
         dispatcher = self._dispatcher = Dispatcher(
@@ -167,7 +163,6 @@ class Frontend:
             partial(_ProtocolSniffer, self._connections, make_grpc=make_grpc, make_http=make_http),
             limit=connections_max or connection_limits().clients,
             tcp_timeout_s=TCP_TIMEOUT_S,
-            tls=tls,
         )
 
     @property
@@ -185,16 +180,17 @@ class Frontend:
         """The number of open streaming calls."""
         return self._dispatcher.streams.used
 
-    def listen(self, address: str, *, probes_only: bool = False) -> int:
+    def listen(self, address: str, *, tls: Credentials | None = None, probes_only: bool = False) -> int:
         """Bind `HOST:PORT` before `start` and return the port. Port 0 picks a free one.
 
-        With `probes_only`, the port serves health checks and metrics over HTTP/1.1, and no data.
+        With `probes_only`, the port serves health checks and metrics over HTTP/1.1, and no data. With `tls`, all its
+        connections must use TLS.
 
         Raises:
             OSError: If the address cannot be bound.
         """
         try:
-            return (self._probe_listener if probes_only else self._listener).listen(address)
+            return (self._probe_listener if probes_only else self._listener).listen(address, tls=tls)
         except OSError as error:
             raise OSError(f"cannot listen on {address}: {error}") from error
 

@@ -24,8 +24,8 @@ from typing import Final
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.types import NodeId
+from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import PROTOCOL_VERSION
-from kvstore.transport.wire import call_hello
 
 STORAGE_ID_BYTES: Final = 16
 _POLL_INTERVAL_S: Final = 0.1
@@ -250,12 +250,17 @@ def _decode_storage_ids(reply: pb.HelloReply) -> dict[NodeId, bytes]:
 
 
 async def bootstrap_cluster(
-    bootstrap: ClusterBootstrap, *, rng: Random, report: Callable[[str], None] = lambda _reason: None
+    bootstrap: ClusterBootstrap,
+    connector: Connector,
+    *,
+    rng: Random,
+    report: Callable[[str], None] = lambda _reason: None,
 ) -> ClusterIdentity | BootstrapFailure:
     """Poll all initial peers until the bootstrap succeeds or fails. The caller must serve `Hello` meanwhile.
 
     Args:
         bootstrap: The state machine to drive.
+        connector: Opens the connections.
         rng: Source of polling jitter.
         report: Called repeatedly with a message that names the missing peers.
     """
@@ -264,9 +269,11 @@ async def bootstrap_cluster(
     silent = set(bootstrap.others)
 
     async def poll(node_id: NodeId) -> None:
+        address = bootstrap.peers[node_id]
+        to_peer = connector.expecting(lambda certificate: certificate.check_node(node_id, [address]))
         while True:
             query = bootstrap.make_query()
-            if (reply := await call_hello(bootstrap.peers[node_id], query.request)) is None:
+            if (reply := await to_peer.call_hello(address, query.request)) is None:
                 silent.add(node_id)
             else:
                 silent.discard(node_id)

@@ -3,6 +3,9 @@
 A connection counts from the moment it is accepted, before any TLS handshake. `loop.create_server` cannot do that, and
 may accept a whole backlog before any of our code runs, so the accept loop is our own. At the limit, a new connection
 replaces an idle one, and is closed if all others are in use.
+
+Unfinished TLS handshakes are limited in number and in CPU time, and they displace each other before any established
+connection. A flood of them therefore delays neither heartbeats nor connected clients.
 """
 
 import asyncio
@@ -11,19 +14,26 @@ import ipaddress
 import logging
 import resource
 import socket
-import ssl
-from collections import OrderedDict
-from collections.abc import Callable, Coroutine
+import time
+from collections import Counter, OrderedDict
+from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol, cast
+from weakref import WeakValueDictionary
 
 from kvstore import platform
+from kvstore.net.tls import CertificateCheck, Credentials, TlsError, TlsTransport
 
 logger = logging.getLogger(__name__)
 
 _BACKLOG: Final = 1024
 _TLS_HANDSHAKE_TIMEOUT_S: Final = 10.0
+TLS_HANDSHAKES_MAX: Final = 256
+_TLS_HANDSHAKE_MIN_S: Final = 1.0
+"""A younger handshake is not evicted, so that a crowd of real clients waits in the backlog instead of failing."""
+_PACE_PERIOD_S: Final = 0.02
+_PACE_CPU_S: Final = 0.005  # CPU time for handshakes in each period
 _ACCEPT_RETRY_S: Final = 0.1
 _ACCEPT_BATCH: Final = 8
 """Accepts per event loop iteration. Small, because an evicted connection frees its descriptor one iteration later."""
@@ -104,6 +114,7 @@ class _Connection:
     accepted_at: float
     transport: asyncio.BaseTransport | None = None
     """None until the TLS handshake, if any, is complete."""
+    handshake: asyncio.Task[None] | None = None
 
     def idle_since(self) -> float | None:
         since = 0.0 if (protocol := self._protocol()) is None else protocol.idle_since()
@@ -113,6 +124,9 @@ class _Connection:
         if (protocol := self._protocol()) is not None:
             protocol.evict()
             return
+        if self.handshake is not None:
+            self.handshake.cancel()
+            return
         with contextlib.suppress(OSError):  # the event loop owns the socket, and closes it on end of file
             self.sock.shutdown(socket.SHUT_RDWR)
 
@@ -120,6 +134,29 @@ class _Connection:
         if self.transport is None or self.transport.is_closing():
             return None
         return cast("Evictable", self.transport.get_protocol())
+
+
+class _HandshakePacer:
+    """Limits handshakes to a share of the event loop's time, in which the remote hosts take turns."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._host_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._spent_s = self._period_end = 0.0
+
+    @contextlib.asynccontextmanager
+    async def turn(self, host: str) -> AsyncIterator[None]:
+        # Locks are fair, and each host has at most one handshake waiting for the shared one.
+        async with self._host_locks.setdefault(host, asyncio.Lock()), self._lock:
+            while self._spent_s >= _PACE_CPU_S:
+                await asyncio.sleep(self._period_end - time.monotonic())
+                self._spent_s -= _PACE_CPU_S
+                self._period_end = time.monotonic() + _PACE_PERIOD_S
+            started_at = time.thread_time()
+            try:
+                yield
+            finally:
+                self._spent_s += time.thread_time() - started_at
 
 
 class Spawn(Protocol):
@@ -137,8 +174,8 @@ class Listener:
             connection has ended.
         limit: Maximum number of connections.
         limit_per_host: Maximum number of connections from one IP address.
-        silence_s: Seconds without a TCP acknowledgement after which the kernel drops a connection.
-        tls: Server context, if connections use TLS.
+        tcp_timeout_s: Seconds without a TCP acknowledgement after which the kernel drops a connection.
+        check_certificate: A further condition on verified client certificates.
     """
 
     def __init__(
@@ -148,14 +185,16 @@ class Listener:
         limit: int,
         limit_per_host: int = 8192,
         tcp_timeout_s: int,
-        tls: ssl.SSLContext | None = None,
+        check_certificate: CertificateCheck = lambda _certificate: None,
     ) -> None:
         self._make_protocol = make_protocol
         self._limit = limit
         self._limit_per_host = limit_per_host
         self._tcp_timeout_s = tcp_timeout_s
-        self._tls = tls
-        self._sockets: list[socket.socket] = []
+        self._check_certificate = check_certificate
+        self._pacer = _HandshakePacer()
+        self._sockets: dict[socket.socket, Credentials | None] = {}
+        self._tls_handshakes: dict[_Connection, None] = {}  # oldest first
         self._accept_loops: list[asyncio.Task[None]] = []
         self._handshakes: dict[_Connection, asyncio.Task[None]] = {}
         self._connections: OrderedDict[_Connection, None] = OrderedDict()
@@ -166,8 +205,8 @@ class Listener:
         """Number of open connections."""
         return len(self._connections)
 
-    def listen(self, address: str) -> int:
-        """Listen on `HOST:PORT`. Connections wait in the kernel until `start`.
+    def listen(self, address: str, *, tls: Credentials | None = None) -> int:
+        """Listen on `HOST:PORT`, for TLS only if `tls` is given. Connections wait in the kernel until `start`.
 
         Returns:
             The port number, which the system chooses if `address` has port 0.
@@ -183,7 +222,7 @@ class Listener:
         except OSError:
             listening.close()
             raise
-        self._sockets.append(listening)
+        self._sockets[listening] = tls
         return int(listening.getsockname()[1])
 
     def start(self, spawn: Spawn = asyncio.create_task) -> None:
@@ -199,12 +238,12 @@ class Listener:
         for listening in self._sockets:
             listening.close()
         for connection in self._handshakes:
-            connection.evict()
-        await asyncio.gather(*self._handshakes.values())
+            self._evict(connection)
+        await asyncio.gather(*self._handshakes.values(), return_exceptions=True)
 
     async def _accept_loop(self, listening: socket.socket) -> None:
         while True:
-            await _readable(listening)
+            await wait_readable(listening)
             try:
                 for _ in range(_ACCEPT_BATCH):
                     await self._accept(listening)
@@ -228,7 +267,9 @@ class Listener:
         connection = _Connection(sock, host, asyncio.get_running_loop().time())
         self._connections[connection] = None
         self._by_host.setdefault(host, OrderedDict())[connection] = None
-        self._handshakes[connection] = asyncio.create_task(self._establish(connection))
+        if (tls := self._sockets[listening]) is not None:
+            self._tls_handshakes[connection] = None
+        self._handshakes[connection] = asyncio.create_task(self._establish(connection, tls))
 
     async def _admit(self, host: str, *, port: int) -> bool:
         """Return whether another connection from `host` fits, evicting an idle one if necessary."""
@@ -236,39 +277,83 @@ class Listener:
         while True:
             if len(self._by_host.get(host, ())) >= self._limit_per_host:
                 candidates = self._by_host[host]
-            elif len(self._connections) >= self._limit:
+            elif len(self._connections) >= self._limit or len(self._tls_handshakes) >= TLS_HANDSHAKES_MAX:
                 candidates = self._connections
             else:
                 return True
+            if unfinished := [connection for connection in self._tls_handshakes if connection in candidates]:
+                await self._evict_handshake(unfinished, port=port)
+                continue
             fields = {"port": port, "limit": len(candidates), "remote": host}
             idle = _sample_idle(candidates)
             cutoff = asyncio.get_running_loop().time() - _IDLE_MIN_S
             victim = min(idle, key=idle.__getitem__, default=None)
             if victim is not None and idle[victim] <= cutoff:
                 logger.warning("connection limit reached, closing an idle connection; check ulimit -n", extra=fields)
-                self._release(victim)
-                victim.evict()
+                self._evict(victim)
             elif idle and arrived_at > cutoff:
                 await asyncio.sleep(_IDLE_MIN_S / 4)  # too early to tell whether they stay idle
             else:
                 logger.warning("connection limit reached, refusing a connection; check ulimit -n", extra=fields)
                 return False
 
-    async def _establish(self, connection: _Connection) -> None:
+    async def _evict_handshake(self, unfinished: list[_Connection], *, port: int) -> None:
+        """Abort the oldest handshake of the host that has the most, or wait briefly if it is too young."""
+        [(host, _)] = Counter(connection.host for connection in unfinished).most_common(1)
+        victim = next(connection for connection in unfinished if connection.host == host)
+        if asyncio.get_running_loop().time() < victim.accepted_at + _TLS_HANDSHAKE_MIN_S:
+            await asyncio.sleep(_PACE_PERIOD_S)
+            return
+        logger.warning("too many connections, aborting a TLS handshake", extra={"port": port, "remote": host})
+        self._evict(victim)
+
+    async def _establish(self, connection: _Connection, tls: Credentials | None) -> None:
+        def make_protocol() -> asyncio.Protocol:
+            return self._make_protocol(lambda: self._release(connection))
+
+        loop = asyncio.get_running_loop()
         try:
-            connection.transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
-                lambda: self._make_protocol(lambda: self._release(connection)),
-                connection.sock,
-                ssl=self._tls,
-                ssl_handshake_timeout=_TLS_HANDSHAKE_TIMEOUT_S if self._tls else None,
-            )
+            if tls is None:
+                connection.transport, _ = await loop.connect_accepted_socket(make_protocol, connection.sock)
+                return
+            _, secured = await loop.connect_accepted_socket(lambda: TlsTransport(tls), connection.sock)
+            with contextlib.ExitStack() as cleanup:
+                cleanup.callback(secured.abort)
+                await self._handshake(connection, secured, tls)
+                secured.start(make_protocol())
+                connection.transport = secured
+                cleanup.pop_all()
         except OSError as error:
-            logger.debug("connection handshake failed", extra={"remote": connection.host, "reason": error})
-            self._release(connection)
+            logger.debug("connection ended early", extra={"remote": connection.host, "reason": error})
         finally:
             del self._handshakes[connection]
+            self._tls_handshakes.pop(connection, None)
+            if connection.transport is None:
+                self._release(connection)
+
+    async def _handshake(self, connection: _Connection, secured: TlsTransport, tls: Credentials) -> None:
+        connection.handshake = asyncio.current_task()
+        try:
+            async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
+                await secured.handshake(
+                    lambda certificate: self._check_certificate(certificate) or tls.check_allowed(certificate),
+                    pace=lambda: self._pacer.turn(connection.host),
+                )
+        except TlsError as error:
+            tls.handshake_failures += 1
+            _, port, *_ = secured.get_extra_info("sockname") or ("", 0)
+            logger.warning("TLS handshake failed", extra={"port": port, "remote": connection.host, "reason": error})
+            await secured.linger()
+            raise
+        finally:
+            connection.handshake = None
+
+    def _evict(self, connection: _Connection) -> None:
+        self._release(connection)
+        connection.evict()
 
     def _release(self, connection: _Connection) -> None:
+        self._tls_handshakes.pop(connection, None)
         if connection in self._connections:
             del self._connections[connection]
             del self._by_host[connection.host][connection]
@@ -286,7 +371,7 @@ def _sample_idle(connections: OrderedDict[_Connection, None]) -> dict[_Connectio
     return idle
 
 
-async def _readable(sock: socket.socket) -> None:
+async def wait_readable(sock: socket.socket) -> None:
     """Wait for a pending connection. Unlike `loop.sock_accept`, this leaks no socket when it is cancelled."""
     loop, ready = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(sock.fileno(), ready.set)

@@ -1,5 +1,6 @@
 """Node configuration: parses and validates the settings from flags, environment variables and a TOML file."""
 
+import ipaddress
 import re
 import socket
 import tomllib
@@ -50,6 +51,15 @@ class Address:
             raise ConfigError(f"{flag}: {text!r} is not HOST:PORT with a port from 1 to 65535")
         return cls(match[1], int(match[2]))
 
+    @property
+    def is_loopback(self) -> bool:
+        """Whether only this machine can reach the address. This resolves a host name."""
+        try:
+            found = socket.getaddrinfo(self.host.strip("[]"), self.port, type=socket.SOCK_STREAM)
+        except (OSError, ValueError):
+            return False
+        return all(ipaddress.ip_address(address[0]).is_loopback for *_, address in found)
+
     def __str__(self) -> str:
         return f"{self.host}:{self.port}"
 
@@ -76,6 +86,20 @@ def parse_peers(text: str, *, flag: str = "--peers") -> dict[NodeId, Address]:
     if not peers:
         raise ConfigError(f"{flag} lists no nodes; expected a value such as 1=127.0.0.1:2380")
     return dict(sorted(peers.items()))
+
+
+def parse_client_urls(text: str, *, flag: str, tls: TlsConfig | None) -> dict[Address, bool]:
+    """Parse comma-separated addresses with optional schemes, and return whether each is `https`.
+
+    Raises:
+        ConfigError: If one is malformed, or is `https` although the client port's settings `tls` are None.
+    """
+    addresses = {}
+    for url in map(str.strip, text.split(",") if text else ()):
+        if (is_https := url.startswith("https://")) and tls is None:
+            raise ConfigError(f"{flag}: {url} needs TLS certificates for this node; see --cert-file in --help")
+        addresses[Address.parse(re.sub("^https?://", "", url).rstrip("/"), flag=flag)] = is_https
+    return addresses
 
 
 def parse_retention(mode: str, retention: str) -> HistoryRetention:
@@ -137,6 +161,7 @@ class ServerConfig:
     extra_listen_client: tuple[Address, ...] = ()
     client_tls: TlsConfig | None = None
     peer_tls: TlsConfig | None = None
+    http_addresses: frozenset[Address] = frozenset()  # client and metrics addresses that do not use `client_tls`
     cluster_token: str = ""  # must be equal on all nodes
     lease_ms: int = 0  # duration of the leader's read lease; with 0, a quorum confirms every read
     log_retention_slots: int = LOG_SLOTS_MAX
@@ -157,6 +182,18 @@ class ServerConfig:
         """This node's peer address, with a wildcard host replaced by an address of this machine."""
         own = (self.peers | self.peer_addresses)[self.node_id]
         return Address(_default_host(), own.port) if is_wildcard(own.host) else own
+
+    @property
+    def peer_scheme(self) -> str:
+        """The scheme of the members' peer URLs."""
+        return "http" if self.peer_tls is None else "https"
+
+    def exposed_plaintext(self) -> list[Address]:
+        """Return the client and peer addresses that other machines can reach without TLS."""
+        clients = (self.listen_client, *self.extra_listen_client)
+        plaintext = [address for address in clients if self.client_tls is None or address in self.http_addresses]
+        plaintext += [self.listen_peer] if self.peer_tls is None else []
+        return [address for address in plaintext if not address.is_loopback]
 
     @classmethod
     def build(
@@ -183,6 +220,8 @@ class ServerConfig:
         quota_backend_bytes: int = QUOTA_BYTES,
         quota_index_bytes: int = INDEX_QUOTA_BYTES,
         listen_metrics_urls: str | None = None,
+        client_tls: TlsConfig | None = None,
+        peer_tls: TlsConfig | None = None,
         max_request_bytes: int = REQUEST_BYTES_MAX,
         max_txn_ops: int = TXN_OPERATIONS_MAX,
         disk_free_min_mib: int = DISK_FREE_MIN_MIB,
@@ -234,17 +273,19 @@ class ServerConfig:
         watch_progress_s = parse_duration(watch_progress_interval, flag="--watch-progress-interval")
         if watch_progress_s < WATCH_PROGRESS_MIN_S:
             raise ConfigError(f"--watch-progress-interval ({watch_progress_interval}) must be at least 100ms")
+        metrics = parse_client_urls(listen_metrics_urls or "", flag="--listen-metrics-urls", tls=client_tls)
+        client_url = f"{'http' if client_tls is None else 'https'}://{client}"
         return cls(
             node_id=own_id,
             peers=members,
             may_bootstrap=is_standalone or (peers is not None and join is None and not replace),
-            join=() if join is None else _parse_endpoints(join),
+            join=() if join is None else tuple(parse_client_urls(join or ",", flag="--join", tls=client_tls)),
             learner=learner,
             replace=replace,
             peer_addresses=addresses,
             listen_client=client,
             listen_peer=peer,
-            advertise_client=_advertised_urls(advertise_client or f"http://{client}", peer_host=own.host),
+            advertise_client=_advertised_urls(advertise_client or client_url, peer_host=own.host),
             data_dir=directory,
             heartbeat_ms=heartbeat_ms,
             election_timeout_ms=election_timeout_ms,
@@ -253,7 +294,10 @@ class ServerConfig:
             log_retention_mib=log_retention_mib,
             quota_bytes=quota_backend_bytes if quota_backend_bytes > 0 else None,
             index_quota_bytes=quota_index_bytes if quota_index_bytes > 0 else None,
-            listen_metrics=_parse_metrics_urls(listen_metrics_urls or ""),
+            listen_metrics=tuple(metrics),
+            http_addresses=frozenset(address for address, is_https in metrics.items() if not is_https),
+            client_tls=client_tls,
+            peer_tls=peer_tls,
             request_bytes_max=max_request_bytes,
             txn_operations_max=max_txn_ops,
             disk_free_min_bytes=max(0, disk_free_min_mib) << 20,
@@ -280,15 +324,6 @@ def _check_join_flags(node_id: int | None, *, has_peers: bool, has_join: bool, l
         raise ConfigError("--replace needs --join, with client endpoints of the running cluster")
     if learner and not (has_join or replace):
         raise ConfigError("--learner needs --join: all initial members of a cluster are voters")
-
-
-def _parse_endpoints(text: str) -> tuple[Address, ...]:
-    return tuple(Address.parse(part.strip().removeprefix("http://"), flag="--join") for part in text.split(","))
-
-
-def _parse_metrics_urls(text: str) -> tuple[Address, ...]:
-    urls = filter(None, map(str.strip, text.split(",")))
-    return tuple(Address.parse(url.removeprefix("http://"), flag="--listen-metrics-urls") for url in urls)
 
 
 def _parse_initial_members(peers: str, node_id: int | None) -> dict[NodeId, Address]:

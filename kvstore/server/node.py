@@ -650,6 +650,7 @@ class Node:
         failpoint("send.before")
         for envelope in messages:
             self._transport.send(envelope.to, envelope.message)
+        self._transport.flush()
         failpoint("send.after")
 
     def _deliver(self, response: ClientResponse) -> None:

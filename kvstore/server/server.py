@@ -59,6 +59,7 @@ from kvstore.server.disk_space import DiskSpaceMonitor
 from kvstore.server.metrics import NodeMetrics
 from kvstore.server.node import Node
 from kvstore.server.startup import ClusterMismatch, NodeRemoved, Startup, membership_error
+from kvstore.server.tls import NodeTls
 from kvstore.snapshot.create import SnapshotCache
 from kvstore.snapshot.install import SnapshotFetcher
 from kvstore.state import Store
@@ -67,6 +68,7 @@ from kvstore.state.restore import finish_restore, read_origin
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import LogRollbackDetected, StorageError
+from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import Channel, Handshake, PeerHistory
 from kvstore.transport.snapshots import SnapshotSource
 from kvstore.transport.transport import MessageFilter, PeerTransport
@@ -90,6 +92,7 @@ async def serve(config: ServerConfig) -> None:
 
     Raises:
         ConfigError: If a port cannot be bound.
+        TlsConfigError: If a certificate or key is unusable.
         StorageError: If the data directory or the acceptor log cannot be opened.
         StateUnusable: If the state database cannot be opened.
         ClusterMismatch: If the node cannot join its peers.
@@ -167,6 +170,8 @@ class Server:
         self._node_task: asyncio.Task[None] | None = None
         self._metrics = CollectorRegistry()
         ProcessCollector(registry=self._metrics)
+        self._tls = NodeTls(config)
+        self._metrics.register(self._tls)
         self._frontend = Frontend(
             {},
             metrics=self._metrics,
@@ -184,6 +189,9 @@ class Server:
         for flag, address in (*clients, ("--listen-peer", config.listen_peer)):
             if not is_free(str(address)):
                 raise ConfigError(f"{flag}: cannot listen on {address}; is the port in use?")
+        if exposed := config.exposed_plaintext():
+            logger.warning("listening without TLS; traffic can be read and forged", extra={"addresses": exposed})
+        self._run_until_stop(self._tls.watch(), name="certificates")
         peers = {node_id: str(address) for node_id, address in config.peers.items()}
         space = DiskSpaceMonitor(DataDirectory(config.data_dir).path, free_min_bytes=config.disk_free_min_bytes)
         await space.wait_for_space()
@@ -199,13 +207,13 @@ class Server:
         self._cleanup.push_async_callback(self._frontend.stop, grace_s=0)
         with _reporting_bind_errors("--listen-client"):
             for _, address in clients:
-                self._frontend.listen(str(address))
+                self._frontend.listen(str(address), tls=self._tls.for_clients_at(address))
         with _reporting_bind_errors("--listen-metrics-urls"):
             for address in config.listen_metrics:
-                self._frontend.listen(str(address), probes_only=True)
+                self._frontend.listen(str(address), tls=self._tls.for_clients_at(address), probes_only=True)
         await self._frontend.start(self._spawn)
 
-        startup = Startup(config, log, store, self._frontend)
+        startup = Startup(config, log, store, self._frontend, self._tls)
         await startup.join_if_needed()
         cluster = log.cluster_info
         bootstrap = ClusterBootstrap(
@@ -242,7 +250,11 @@ class Server:
         audit = AuditLog(config.audit_log or config.data_dir / "audit.log")
         self._cleanup.callback(audit.close)
         methods = all_methods(
-            node, watch_progress_s=config.watch_progress_s, token_ttl_s=config.auth_token_ttl_s, audit=audit
+            node,
+            peer_scheme=config.peer_scheme,
+            watch_progress_s=config.watch_progress_s,
+            token_ttl_s=config.auth_token_ttl_s,
+            audit=audit,
         )
         self._metrics.register(NodeMetrics(node, log))
         self._run_until_stop(self._restart_when_quarantined(node, frontend, snapshots), name="quarantine")
@@ -349,6 +361,8 @@ class Server:
             node_id=log.acceptor_id,
             incarnation=log.identity.incarnation,
             listen=str(self._config.listen_peer),
+            connector=Connector(self._tls.peer),
+            initial_peers=bootstrap.peers,
             addresses={number: str(address) for number, address in self._config.peer_addresses.items()},
             rng=self._rng,
             history=history,
@@ -439,7 +453,7 @@ class Server:
             node_id=config.node_id,
             name=config.name or f"node{config.node_id}",
             client_urls=config.advertise_client.split(","),
-            peer_urls=[f"http://{config.advertise_peer}"],
+            peer_urls=[f"{config.peer_scheme}://{config.advertise_peer}"],
         )
 
     # Failure and shutdown

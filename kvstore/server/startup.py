@@ -23,13 +23,15 @@ from kvstore.membership.join import Joiner, JoinFailed, must_rejoin, refresh_mem
 from kvstore.paxos.membership import Reason, exit_reason
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot, node_number
 from kvstore.server.config import Address, ServerConfig
+from kvstore.server.tls import NodeTls
 from kvstore.snapshot.install import SnapshotFetcher
 from kvstore.state import Store
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.interface import ClusterInfo
 from kvstore.transport.codec import configuration_from_wire
+from kvstore.transport.connector import Connector
 from kvstore.transport.transport import PeerTransport
-from kvstore.transport.wire import JOIN_METHOD, MalformedMessage, call_unary
+from kvstore.transport.wire import JOIN_METHOD, MalformedMessage
 
 logger = logging.getLogger(__name__)
 
@@ -70,9 +72,15 @@ class Startup:
         log: The node's acceptor log, which stores the outcome.
         store: The node's state machine.
         frontend: Tells clients and probes what the node is waiting for.
+        tls: The node's credentials.
     """
 
-    def __init__(self, config: ServerConfig, log: SqliteAcceptorLog, store: Store, frontend: Frontend) -> None:
+    def __init__(
+        self, config: ServerConfig, log: SqliteAcceptorLog, store: Store, frontend: Frontend, tls: NodeTls
+    ) -> None:
+        self._connector = Connector(tls.peer)
+        # The other nodes' client ports use TLS if this node's does. It identifies itself there as a peer.
+        self._client_connector = Connector(tls.client and (tls.peer or tls.client), is_for_peer_port=False)
         self._config = config
         self._log = log
         self._store = store
@@ -93,7 +101,7 @@ class Startup:
 
     async def bootstrap(self, bootstrap: ClusterBootstrap, rng: Random) -> ClusterInfo:
         """Form a new cluster with the initial peers. The caller must serve `Hello` meanwhile."""
-        outcome = await bootstrap_cluster(bootstrap, rng=rng, report=self._report)
+        outcome = await bootstrap_cluster(bootstrap, self._connector, rng=rng, report=self._report)
         if isinstance(outcome, BootstrapFailure):
             raise (ReplacementNeeded if outcome.is_wiped else ClusterMismatch)(outcome.reason)
         if self._store.members():  # a restore removes the members
@@ -136,7 +144,7 @@ class Startup:
 
     async def _refresh_membership(self, addresses: Sequence[str]) -> None:
         """Ask peers for the membership, which a node without links would otherwise never see change."""
-        for reply in await _describe_cluster(addresses):
+        for reply in await _describe_cluster(self._connector, addresses):
             try:
                 refresh_membership(self._log, reply)
             except (JoinFailed, MalformedMessage) as error:
@@ -148,10 +156,11 @@ class Startup:
         """Check a restarting member. The nodes that its flags name need not answer: they may be long gone."""
         if (reason := exit_reason(cluster.configuration, self._log.acceptor_id)) is not None:
             raise ClusterMismatch(reason)
-        found = [f"{response.header.cluster_id:016x}" for response in await _list_members(self._config.join)]
+        responses = await _list_members(self._client_connector, self._config.join)
+        found = [f"{response.header.cluster_id:016x}" for response in responses]
         known = {*cluster.peers.values(), *cluster.configuration.addresses.values()}
         unknown = [address for address in self._other_peers() if address not in known]
-        found += [reply.cluster_id.hex() for reply in await _describe_cluster(unknown)]
+        found += [reply.cluster_id.hex() for reply in await _describe_cluster(self._connector, unknown)]
         if found and cluster.cluster_id.hex() not in found:
             raise ClusterMismatch(
                 f"data directory of another cluster: {self._config.data_dir} belongs to cluster "
@@ -174,7 +183,9 @@ class Startup:
         self._frontend.suspend("this node is joining the cluster")
         while True:
             address = joiner.next_address()
-            reply = await call_unary(address, JOIN_METHOD, joiner.request, pb.JoinReply, timeout_s=timeout_s)
+            reply = await self._connector.call_unary(
+                address, JOIN_METHOD, joiner.request, pb.JoinReply, timeout_s=timeout_s
+            )
             failpoint("join.replied")
             if joiner.on_reply(reply):
                 break
@@ -199,7 +210,7 @@ class Startup:
         """Return peer addresses of other members, from the settings and from the `--join` endpoints."""
         config = self._config
         seeds = self._other_peers()
-        while not (responses := await _list_members(config.join)):
+        while not (responses := await _list_members(self._client_connector, config.join)):
             if seeds or not config.join or must_rejoin(self._log):
                 break
             self._report(f"waiting for a client endpoint in --join to answer: {','.join(map(str, config.join))}")
@@ -210,50 +221,59 @@ class Startup:
         members = [(response.header.member_id != m.ID, m) for response in responses for m in response.members]
         members = [(is_other, member) for is_other, member in members if member.name or not is_other]
         urls = [url for _, member in sorted(members, key=lambda pair: pair[0]) for url in member.peerURLs]
-        return list(dict.fromkeys([url.removeprefix("http://") for url in urls] + seeds))
+        return list(dict.fromkeys([url.rpartition("://")[2] for url in urls] + seeds))
 
     def _report(self, reason: str) -> None:
         """Show what the node is waiting for on `/readyz`, in errors to clients and in the log."""
+        refusals = self._client_connector.refusals | self._connector.refusals
+        reason += _describe_refusals(refusals)
         self._frontend.suspend(reason)
         if reason != self._reported or time.monotonic() >= self._reported_at + _REPORT_INTERVAL_S:
             self._reported, self._reported_at = reason, time.monotonic()
             logger.info("not ready", extra={"reason": reason})
 
 
-async def find_member_number(address: Address, peers: Sequence[Address]) -> NodeId:
+async def find_member_number(connector: Connector, address: Address, peers: Sequence[Address]) -> NodeId:
     """Return the id that MemberAdd assigned to the peer address `address`.
 
     Raises:
         ClusterMismatch: If none of `peers` answers, or the cluster has no such member.
         ReplacementNeeded: If the member has started before.
     """
-    replies = await _describe_cluster([str(peer) for peer in peers])
+    replies = await _describe_cluster(connector, [str(peer) for peer in peers])
     if not replies:
-        raise ClusterMismatch(f"cannot fetch the member list from any other peer URL: {','.join(map(str, peers))}")
+        tried = ",".join(map(str, peers)) + _describe_refusals(connector.refusals)
+        raise ClusterMismatch(f"cannot fetch the member list from any other peer URL: {tried}")
     newest = configuration_from_wire(max((reply.configuration for reply in replies), key=lambda wire: wire.epoch))
     node_id = newest.find_address(str(address))
     if node_id is None:
-        raise ClusterMismatch(
-            f"no member has the peer URL http://{address}; first run: etcdctl member add NAME --peer-urls=http://{address}"
-        )
+        url = f"{connector.scheme}://{address}"
+        raise ClusterMismatch(f"no member has the peer URL {url}; first run: etcdctl member add NAME --peer-urls={url}")
     if node_id in newest.storage_ids:
         raise ReplacementNeeded(f"node {node_number(node_id)} is already a member, with another data directory")
     return node_number(node_id)
 
 
-async def _describe_cluster(peers: Sequence[str]) -> list[pb.JoinReply]:
+def _describe_refusals(refusals: dict[str, str]) -> str:
+    return "".join(f"; {address}: {refusal}" for address, refusal in sorted(refusals.items()))
+
+
+async def _describe_cluster(connector: Connector, peers: Sequence[str]) -> list[pb.JoinReply]:
     """Return the descriptions of the cluster from those peer addresses that answer."""
     calls = (
-        call_unary(peer, JOIN_METHOD, pb.JoinRequest(), pb.JoinReply, timeout_s=_QUERY_TIMEOUT_S) for peer in peers
+        connector.call_unary(peer, JOIN_METHOD, pb.JoinRequest(), pb.JoinReply, timeout_s=_QUERY_TIMEOUT_S)
+        for peer in peers
     )
     return [reply for reply in await asyncio.gather(*calls) if reply is not None and reply.HasField("configuration")]
 
 
-async def _list_members(endpoints: Sequence[Address]) -> list[MemberListResponse]:
+async def _list_members(connector: Connector, endpoints: Sequence[Address]) -> list[MemberListResponse]:
     """Return the member lists of those client endpoints that answer."""
     request = MemberListRequest()
     calls = (
-        call_unary(str(endpoint), _MEMBER_LIST_METHOD, request, MemberListResponse, timeout_s=_QUERY_TIMEOUT_S)
+        connector.call_unary(
+            str(endpoint), _MEMBER_LIST_METHOD, request, MemberListResponse, timeout_s=_QUERY_TIMEOUT_S
+        )
         for endpoint in endpoints
     )
     return [response for response in await asyncio.gather(*calls) if response is not None]

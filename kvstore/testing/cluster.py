@@ -19,9 +19,19 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 
-from kvstore.devcluster.members import NODES_MAX, check_replaceable, has_joined, next_node_id, remove_member
+from kvstore.devcluster.members import (
+    NODES_MAX,
+    check_replaceable,
+    enable_auth,
+    has_joined,
+    next_node_id,
+    remove_member,
+    root_options,
+)
 from kvstore.devcluster.state import ClusterError, wait_until
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
+from kvstore.net.tls import CertsDirectory
+from kvstore.net.tls.authority import ensure_certificates
 from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.effects import Role
 from kvstore.paxos.types import NodeId
@@ -100,6 +110,7 @@ class InProcessCluster:
         data_dir: A missing or empty directory, which keeps its data from `stop` to the next `start`. By default, a
             temporary directory that `stop` removes.
         nodes: Number of nodes, from 1 to 9.
+        secure: Use mutual TLS, and enable authentication with a user root. See `client_options`.
         heartbeat_ms: Heartbeat interval in milliseconds.
         election_timeout_ms: Election timeout in milliseconds. The default is short, for fast failover.
 
@@ -108,10 +119,17 @@ class InProcessCluster:
     """
 
     def __init__(
-        self, data_dir: Path | None = None, *, nodes: int = 3, heartbeat_ms: int = 20, election_timeout_ms: int = 200
+        self,
+        data_dir: Path | None = None,
+        *,
+        nodes: int = 3,
+        secure: bool = False,
+        heartbeat_ms: int = 20,
+        election_timeout_ms: int = 200,
     ) -> None:
         if not 1 <= nodes <= NODES_MAX:
             raise ClusterError(f"an in-process cluster has from 1 to {NODES_MAX} nodes, not {nodes}")
+        self._secure = secure
         self._given_dir = data_dir
         self.node_ids = tuple(NodeId(number) for number in range(1, nodes + 1))
         self._heartbeat_ms = heartbeat_ms
@@ -138,6 +156,8 @@ class InProcessCluster:
                 raise ClusterError(f"{self._given_dir} is not empty: a new cluster needs a directory of its own")
             self._run(self._start_all())
             self.wait_serving()
+            if self.certs is not None:
+                enable_auth(self.endpoints, self.certs)
         except BaseException:
             self._shut_down()
             raise
@@ -165,6 +185,16 @@ class InProcessCluster:
     def endpoints(self) -> list[str]:
         """Every node's client address, in the order of their ids."""
         return [str(member.config.listen_client) for member in self._running_members().values()]
+
+    @property
+    def certs(self) -> CertsDirectory | None:
+        """The certificate files of a secured cluster, or None."""
+        return CertsDirectory(self.data_dir / "certs") if self._secure else None
+
+    @property
+    def client_options(self) -> dict[str, Any]:
+        """The keyword arguments with which a `Client` connects as root. Empty unless the cluster is secured."""
+        return root_options(self.certs)
 
     def endpoint(self, node_id: int) -> str:
         """Return a node's client address as `HOST:PORT`."""
@@ -197,7 +227,7 @@ class InProcessCluster:
             ClusterError: If the other running nodes are not a quorum. Nothing is changed.
         """
         member = self._member(node_id)
-        check_replaceable(node_id, {i: self.endpoint(i) for i in self.node_ids if self.is_alive(i)})
+        check_replaceable(node_id, {i: self.endpoint(i) for i in self.node_ids if self.is_alive(i)}, self.certs)
         self._run(self._destroy(member, gracefully=False))
         self._join(NodeId(node_id), replace=True)
 
@@ -208,7 +238,7 @@ class InProcessCluster:
             ClusterError: If the node is the last voter, or the running nodes would not be a quorum.
         """
         member, own = self._member(node_id), self.endpoint(node_id)
-        remove_member(node_id, sorted(self.endpoints, key=lambda endpoint: endpoint == own))
+        remove_member(node_id, sorted(self.endpoints, key=lambda endpoint: endpoint == own), self.certs)
         self._run(self._destroy(member, gracefully=True))
         self._set_members({i: other for i, other in self._members.items() if i != node_id})
 
@@ -219,7 +249,7 @@ class InProcessCluster:
         self._set_members({**self._members, node_id: member})
         with suppress(TimeoutError):
             self._run(asyncio.wait_for(self._start_one(member), _TIMEOUT_S))
-            if wait_until(lambda: has_joined(node_id, self.endpoint(node_id)), timeout_s=_TIMEOUT_S):
+            if wait_until(lambda: has_joined(node_id, self.endpoint(node_id), self.certs), timeout_s=_TIMEOUT_S):
                 return
         _raise_first(self._failures)
         raise ClusterError(f"node {node_id} has not joined after {_TIMEOUT_S:g} s; is a quorum running?")
@@ -341,11 +371,14 @@ class InProcessCluster:
         return {node_id: self._configure(node_id, peers=peers) for node_id in self.node_ids}
 
     def _configure(self, node_id: NodeId, **flags: Any) -> _Member:
+        tls = self.certs and ensure_certificates(self.certs.path, nodes=[node_id]).node_config(node_id)
         config = ServerConfig.build(
             node_id=node_id,
             data_dir=str(self.data_dir / str(node_id)),
             heartbeat_ms=self._heartbeat_ms,
             election_timeout_ms=self._election_timeout_ms,
+            client_tls=tls,
+            peer_tls=tls,
             **flags,
         )
         return _Member(config)

@@ -27,34 +27,39 @@ _REFRESH_INTERVAL_S = 0.1
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the `kv_cluster` marker."""
-    config.addinivalue_line("markers", f"kv_cluster(nodes={_DEFAULT_NODES}): size of the kv_cluster fixture")
+    config.addinivalue_line(
+        "markers", f"kv_cluster(nodes={_DEFAULT_NODES}, secure=False): settings of the kv_cluster fixture"
+    )
 
 
 @pytest.fixture
 def kv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> "Iterator[InProcessCluster]":
-    """Start a fresh `InProcessCluster` of three nodes. `@pytest.mark.kv_cluster(nodes=5)` changes the size."""
-    nodes = _cluster_size(request)
+    """Start a fresh `InProcessCluster` of three nodes.
+
+    `@pytest.mark.kv_cluster(nodes=5, secure=True)` changes the size, and enables mutual TLS and authentication.
+    """
+    nodes, secure = _marker_settings(request)
 
     from kvstore.testing.cluster import InProcessCluster  # noqa: PLC0415
 
-    with InProcessCluster(tmp_path / "kv-cluster", nodes=nodes) as cluster:
+    with InProcessCluster(tmp_path / "kv-cluster", nodes=nodes, secure=secure) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def kv_client(kv_cluster: "InProcessCluster") -> "Iterator[Client]":
-    """Provide a `Client` for `kv_cluster`, which follows added and removed nodes."""
+    """Provide a `Client` for `kv_cluster`, which follows added and removed nodes. If secured, it acts as root."""
     from kvclient import Client  # noqa: PLC0415
 
-    with Client(kv_cluster.endpoints, refresh_members=_REFRESH_INTERVAL_S) as client:
+    with Client(kv_cluster.endpoints, refresh_members=_REFRESH_INTERVAL_S, **kv_cluster.client_options) as client:
         yield client
 
 
-def _cluster_size(request: pytest.FixtureRequest) -> int:
+def _marker_settings(request: pytest.FixtureRequest) -> tuple[int, bool]:
     marker = request.node.get_closest_marker("kv_cluster")
     if marker is None:
-        return _DEFAULT_NODES
+        return _DEFAULT_NODES, False
     nodes = marker.kwargs.get("nodes", _DEFAULT_NODES)
-    if marker.args or set(marker.kwargs) - {"nodes"} or not isinstance(nodes, int):
+    if marker.args or set(marker.kwargs) - {"nodes", "secure"} or not isinstance(nodes, int):
         raise pytest.UsageError(f"write @pytest.mark.kv_cluster(nodes=5), not {marker}")
-    return nodes
+    return nodes, bool(marker.kwargs.get("secure"))

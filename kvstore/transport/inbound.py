@@ -22,6 +22,7 @@ from kvstore.net.http2 import (
     HalfClosed,
     MessageReceived,
 )
+from kvstore.net.tls import Certificate, warn_if_tls
 from kvstore.transport.wire import FRAME_BYTES_MAX, KEEPALIVE_S
 
 _REASON_CHARACTERS_MAX: Final = 1000  # the status text must fit into a header
@@ -73,6 +74,9 @@ class InboundConnection(Http2Socket[ReplyStream]):
         buffers: Receive buffer quota shared by all peer connections.
         handshake_timeout_s: Minimum time before an unused connection, or a call without a message, is closed.
         on_closed: Called when the connection has closed.
+
+    Attributes:
+        certificate: The dialer's verified certificate. None only on a port without TLS.
     """
 
     def __init__(
@@ -84,6 +88,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         on_closed: Callable[["InboundConnection"], None],
     ) -> None:
         super().__init__(Connection(message_bytes_max=FRAME_BYTES_MAX, quota=buffers), lambda: on_closed(self))
+        self.certificate: Certificate | None = None
         self.calls = self._calls
         self.flush_soon = self._flush_soon
         self._open_call = open_call
@@ -122,10 +127,13 @@ class InboundConnection(Http2Socket[ReplyStream]):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the idle timer."""
         super().connection_made(transport)
+        self.certificate = transport.get_extra_info("certificate")
         self._idle_timer = self._loop.call_later(self._handshake_timeout_s, self._check_idle)
 
     def data_received(self, data: bytes) -> None:
         """Acknowledge incoming bytes if due, and dispatch the events that they complete."""
+        if not self._calls.last_id and self._transport is not None:
+            warn_if_tls(data, self._transport)
         now = self._loop.time()
         if now >= self._next_ack_at and self._ack_stream_id in self._handlers:
             self._next_ack_at = now + _ACK_INTERVAL_S

@@ -1,8 +1,8 @@
 """The outbound connection to one peer on one channel: dialing, handshake, send queue and reconnection.
 
-One task owns the connection and writes all queued messages as one frame. Delivery is at most once: messages are lost
-when the queue overflows or the connection breaks, which Paxos tolerates. Every attempt uses a new gRPC channel, so that
-this module's backoff applies instead of gRPC's.
+A task keeps the connection open, but takes no part in sending: `flush` writes all queued messages straight to the
+socket, as one frame. Delivery is at most once: messages are lost when the queue overflows or the connection breaks,
+which Paxos tolerates.
 
 An idle link sends empty frames as keepalives. The peer acknowledges incoming bytes, and a `Watchdog` replaces the
 connection when the acknowledgements stop.
@@ -15,22 +15,23 @@ import asyncio
 import contextlib
 import logging
 import math
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random
-from typing import Any, Final
+from typing import Final, cast
 
-import grpc
-import grpc.aio
 from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
 
 from kvstore.net import Spawn
+from kvstore.net.http2.client import ClientCall
 from kvstore.paxos.types import NodeId, node_number
+from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_to_wire, rejection_from_wire
 from kvstore.transport.watchdog import ConnectionStalled, Watchdog
-from kvstore.transport.wire import EOF, FRAME_BYTES_MAX, GRPC_OPTIONS, LINK_METHOD, MalformedMessage, encode_frame
+from kvstore.transport.wire import FRAME_BYTES_MAX, LINK_METHOD, MalformedMessage, encode_frame
 
 logger = logging.getLogger(__name__)
 
@@ -106,6 +107,86 @@ class LinkStats:
     dials: int
 
 
+class _LinkCall(asyncio.Protocol):
+    """The socket of one `Link` call.
+
+    Attributes:
+        reply: Completes with the handshake reply, or with None if the call ends first.
+        ended: Completes with the reason when the call ends.
+    """
+
+    def __init__(self, call: ClientCall, *, on_ack: Callable[[], None], on_writable: Callable[[], None]) -> None:
+        self._call = call
+        self._on_ack = on_ack
+        self._on_writable = on_writable
+        self._transport: asyncio.Transport | None = None
+        self._is_paused = False
+        loop = asyncio.get_running_loop()
+        self.reply: asyncio.Future[bytes | None] = loop.create_future()
+        self.ended: asyncio.Future[str] = loop.create_future()
+
+    @property
+    def is_writable(self) -> bool:
+        return self._call.can_send and not self._is_paused and not self.ended.done()
+
+    def send(self, frame: bytes) -> None:
+        self._call.send(frame)
+        self._write()
+
+    def half_close(self) -> None:
+        self._call.half_close()
+        self._write()
+
+    def end(self, reason: str) -> None:
+        if not self.reply.done():
+            self.reply.set_result(None)
+        if not self.ended.done():
+            self.ended.set_result(reason)
+        if self._transport is not None:
+            self._transport.abort()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        for message in self._call.receive(data):
+            if not self.reply.done():
+                self.reply.set_result(message)
+            elif message:
+                self.end("the peer sent a second handshake reply")
+            else:
+                self._on_ack()
+        if self._call.end_reason is not None:
+            self.end(self._call.end_reason)
+        self._write()
+        self._on_writable()
+
+    def pause_writing(self) -> None:
+        self._is_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_paused = False
+        asyncio.get_running_loop().call_soon(self._on_writable)  # not from within the transport's own write
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._transport = None
+        self.end(str(error or "the peer closed the connection"))
+
+    def _write(self) -> None:
+        if (output := self._call.take_output()) and self._transport is not None and not self._transport.is_closing():
+            self._transport.write(output)
+
+
+@dataclass(slots=True)
+class _Stream:
+    """An accepted call, with the handshake that was last sent on it and the one for the next refresh."""
+
+    call: _LinkCall
+    last_handshake: Handshake
+    next_handshake: Handshake
+    refreshed_at: float
+
+
 class PeerLink:
     """Keeps one stream to a peer open and sends queued messages on it.
 
@@ -117,6 +198,7 @@ class PeerLink:
         self,
         *,
         peer: NodeId,
+        connector: Connector,
         address: str,
         channel: Channel,
         make_handshake: Callable[[], Handshake],
@@ -137,16 +219,20 @@ class PeerLink:
         self._on_up = on_up
         self._on_lost = on_lost
         self._on_rejected = on_rejected
-        self._idle: asyncio.Future[None] | None = None  # wakes the send loop; cheaper than an Event
-        self._watchdog = Watchdog(address, send_keepalive=self._send_keepalive)
-        self._keepalive_due = False
+        self._connector = connector
+        self._stream: _Stream | None = None
+        self._watchdog = Watchdog(connector, address, send_keepalive=self._send_keepalive)
         self._redial = asyncio.Event()
         self._closing = False
         self._task: asyncio.Task[None] | None = None
-        self.up = False
         self._last_rejection: HandshakeRejection | None = None
         self._last_failure: dict[str, str] = {}  # by address
         self._oversized = self._frames_sent = self._messages_sent = self._dials = 0
+
+    @property
+    def up(self) -> bool:
+        """Whether a stream is open whose handshake the peer has accepted."""
+        return self._stream is not None
 
     def start(self, spawn: Spawn = asyncio.create_task) -> None:
         """Start dialing in a background task."""
@@ -154,13 +240,24 @@ class PeerLink:
         self._task = spawn(self._run(), name=f"{self._channel.value} link to {self.peer}")
 
     def send(self, encoded: bytes) -> None:
-        """Queue a result of `codec.encode`. Never blocks, but may drop messages."""
+        """Queue a result of `codec.encode` for the next `flush`. Never blocks, but may drop messages."""
         if len(encoded) > FRAME_BYTES_MAX - _OVERHEAD_BYTES:
             self._oversized += 1
             logger.error("dropped oversized peer message", extra={"peer": self.peer, "size_bytes": len(encoded)})
             return
         self._queue.push(encoded)
-        self._wake()
+
+    def flush(self) -> None:
+        """Write queued messages to the socket. If the link is down or congested, they are written once it recovers."""
+        if (stream := self._stream) is None:
+            return
+        while self._queue and stream.call.is_writable:
+            batch = self._queue.take(bytes_max=_FRAME_BATCH_BYTES)
+            stream.call.send(encode_frame(batch, handshake=self._refresh_handshake(stream)))
+            self._frames_sent += 1
+            self._messages_sent += len(batch)
+        if self._closing and stream.call.is_writable:
+            stream.call.half_close()  # the peer ends the call once it has read everything
 
     def set_addresses(self, addresses: Sequence[str]) -> None:
         """Set the addresses that later dials try in turn, until one works. An open connection is kept."""
@@ -188,8 +285,8 @@ class PeerLink:
         self._closing = True
         if self._task is None:
             return
-        self._wake()
         if self.up and grace_s > 0:
+            self.flush()
             await asyncio.wait([self._task], timeout=grace_s)
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
@@ -225,43 +322,35 @@ class PeerLink:
         self._dials += 1
         self._log_fields["address"] = self._watchdog.address = self.address = self._addresses[0]
         self._addresses.rotate(-1)
-        grpc_channel = grpc.aio.insecure_channel(self.address, options=GRPC_OPTIONS)
+        call = _LinkCall(
+            ClientCall(LINK_METHOD, authority=self.address, scheme=self._connector.scheme),
+            on_ack=self._watchdog.progress,
+            on_writable=self.flush,
+        )
         try:
-            call: Any = grpc_channel.stream_stream(LINK_METHOD, None, None)(None, wait_for_ready=False)
-            try:
-                async with self._watchdog.watching():
-                    return await self._run_stream(call)
-            finally:
-                call.cancel()
-        except ConnectionStalled as error:
+            async with self._watchdog.watching():
+                await self._connector.connect(self.address, call)
+                return await self._run_stream(call)
+        except (ConnectionStalled, ConnectionError) as error:
             return str(error)
-        except grpc.aio.AioRpcError as error:
-            return f"{error.code().name}: {error.details()}"
-        except (asyncio.InvalidStateError, grpc.aio.UsageError) as error:
-            # gRPC raises these when the stream ends between two operations.
-            return f"the stream ended: {error}"
-        except asyncio.CancelledError:
-            task = asyncio.current_task()
-            if task is None or task.cancelling():
-                raise
-            return "grpc cancelled the stream"
         except Exception:
             # Keep redialing even after a bug: a dead link would isolate the peer permanently.
             logger.exception("unexpected error on peer link", extra=self._log_fields)
             return "internal error"
         finally:
-            await grpc_channel.close(None)
+            call.end("closed by this node")
 
-    async def _run_stream(self, call: Any) -> str:
+    async def _run_stream(self, call: _LinkCall) -> str:
         handshake = self._make_handshake()
+        if call.is_writable:
+            call.send(encode_frame((), handshake=handshake_to_wire(handshake)))
         try:
             async with asyncio.timeout(_DIAL_TIMEOUT_S):
-                await call.write(encode_frame((), handshake=handshake_to_wire(handshake)))
-                raw = await call.read()
+                raw = await call.reply
         except TimeoutError:
             return f"no handshake reply within {_DIAL_TIMEOUT_S:g} s"
-        if raw is EOF:
-            return f"closed without a handshake reply: {await _describe_status(call)}"
+        if raw is None:
+            return f"closed without a handshake reply: {await call.ended}"
         try:
             reply = pb.HandshakeReply.FromString(raw)
             rejection = None if reply.accepted else rejection_from_wire(reply)
@@ -281,78 +370,37 @@ class PeerLink:
             self._on_rejected(self.peer, rejection)
         return f"rejected: {rejection.reason}"
 
-    async def _serve(self, call: Any, last_handshake: Handshake) -> str:
+    async def _serve(self, call: _LinkCall, handshake: Handshake) -> str:
         """Send until the stream ends, or until the link is closing and its queue is empty."""
         self._last_rejection = None
         self._last_failure.clear()
         if self._addresses[-1] == self.address:
             self._addresses.rotate(1)  # this address works, so redial it first
-        self.up = True
+        self._stream = _Stream(call, handshake, handshake, time.monotonic())
         self._watchdog.progress()
         logger.info("peer link up", extra=self._log_fields)
         self._on_up(self.peer)
-        reader = asyncio.get_running_loop().create_task(_read_acks(call, self._watchdog))
-        reader.add_done_callback(lambda _: self._wake())
         try:
-            await self._send_loop(call, last_handshake, reader)
-            if not reader.done():
-                await call.done_writing()
-            return await reader  # after done_writing, this waits until the peer has read everything
+            self.flush()
+            return f"closed: {await call.ended}"
         finally:
-            self.up = False
-            if not reader.done():
-                reader.cancel()
-            await asyncio.gather(reader, return_exceptions=True)
+            self._stream = None
             if not self._closing:
                 self._on_lost(self.peer)
 
     def _send_keepalive(self) -> None:
-        self._keepalive_due = True
-        self._wake()
+        if self._stream is not None and self._stream.call.is_writable:
+            self._stream.call.send(encode_frame(()))
 
-    def _wake(self) -> None:
-        if self._idle is not None and not self._idle.done():
-            self._idle.set_result(None)
-
-    async def _send_loop(self, call: Any, last_handshake: Handshake, reader: "asyncio.Task[str]") -> None:
-        loop = asyncio.get_running_loop()
-        refreshed_at, next_handshake = loop.time(), last_handshake
-        while not reader.done():
-            batch = self._queue.take(bytes_max=_FRAME_BATCH_BYTES)
-            if not batch:
-                if self._closing:
-                    return
-                if self._keepalive_due:
-                    self._keepalive_due = False
-                    await call.write(encode_frame(()))
-                    continue
-                self._idle = loop.create_future()
-                await self._idle
-                continue
-            handshake = None
-            if self._channel is Channel.PROTOCOL and loop.time() - refreshed_at >= _HANDSHAKE_REFRESH_S:
-                # Report the log sequence so that the peer can detect a later rollback. Send the value from the previous
-                # refresh: a bulk handshake may be in flight, and must not look like a rollback when it arrives.
-                if next_handshake.log_sequence > last_handshake.log_sequence:
-                    last_handshake, handshake = next_handshake, handshake_to_wire(next_handshake)
-                refreshed_at, next_handshake = loop.time(), self._make_handshake()
-            await call.write(encode_frame(batch, handshake=handshake))
-            self._frames_sent += 1
-            self._messages_sent += len(batch)
-
-
-async def _read_acks(call: Any, watchdog: Watchdog) -> str:
-    """Pass the peer's acknowledgements to `watchdog` until the stream ends, and return why it ended."""
-    try:
-        while (raw := await call.read()) is not EOF:
-            if raw:
-                return "the peer sent a second handshake reply"
-            watchdog.progress()
-        return f"closed: {await _describe_status(call)}"
-    except grpc.aio.AioRpcError as error:
-        return f"{error.code().name}: {error.details()}"
-
-
-async def _describe_status(call: Any) -> str:
-    code = await call.code()
-    return f"{code.name} {await call.details() or ''}".rstrip()
+    def _refresh_handshake(self, stream: _Stream) -> pb.Handshake | None:
+        """Return a handshake if it is time to report the log sequence, from which the peer detects a later rollback."""
+        if self._channel is not Channel.PROTOCOL or time.monotonic() - stream.refreshed_at < _HANDSHAKE_REFRESH_S:
+            return None
+        # Send the value from the previous refresh: a bulk handshake may be in flight, and must not look like a
+        # rollback when it arrives.
+        due, stream.next_handshake = stream.next_handshake, self._make_handshake()
+        stream.refreshed_at = time.monotonic()
+        if due.log_sequence <= stream.last_handshake.log_sequence:
+            return None
+        stream.last_handshake = due
+        return handshake_to_wire(due)

@@ -21,10 +21,12 @@ from kvproto.status import Code
 
 from kvstore.net import Listener, Spawn, connection_limits
 from kvstore.net.http2 import BufferQuota, CallRejected
+from kvstore.net.tls import Certificate, Credentials
 from kvstore.paxos.types import NodeId
 from kvstore.transport import wire
 from kvstore.transport.codec import PeerMessage, decode_messages
 from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_from_wire, rejection_to_wire
+from kvstore.transport.identity import PeerIdentities
 from kvstore.transport.inbound import CallHandler, InboundConnection, ReplyStream
 from kvstore.transport.snapshots import SnapshotHandler, SnapshotProvider, SnapshotSender
 from kvstore.transport.wire import MalformedMessage, parse_frame
@@ -42,7 +44,8 @@ class PeerListener:
 
     `verify` returns a handshake's rejection, or None to accept it. `on_handshake` receives every accepted or refreshed
     handshake. `on_lost` reports a protocol stream that ended without being replaced. Only `handle_join` may raise:
-    `CallRejected` or `MalformedMessage`.
+    `CallRejected` or `MalformedMessage`. With `tls`, a request has an effect only after `identities` has
+    matched the caller's certificate with the node that the request claims to come from.
     """
 
     def __init__(
@@ -51,6 +54,8 @@ class PeerListener:
         node_id: NodeId,
         incarnation: int,
         address: str,
+        tls: Credentials | None,
+        identities: PeerIdentities,
         verify: Callable[[Handshake], HandshakeRejection | None],
         handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
         handle_join: Callable[[pb.JoinRequest], Awaitable[pb.JoinReply]],
@@ -60,7 +65,10 @@ class PeerListener:
         open_snapshot: SnapshotProvider,
         handshake_timeout_s: float = _HANDSHAKE_TIMEOUT_S,
     ) -> None:
+        assert tls is None or (tls.config.trusted_ca_file and tls.config.require_certificate), "peer TLS is mutual"
         self._address = address
+        self._tls = tls
+        self._identities = identities
         self._handle_hello = handle_hello
         self._handle_join = handle_join
         self._handshake_timeout_s = handshake_timeout_s
@@ -75,12 +83,17 @@ class PeerListener:
         self._snapshots = SnapshotSender(open_snapshot, verify=self._check_handshake)
         self._buffers = BufferQuota()
         self._connections: set[InboundConnection] = set()
-        self._listener = Listener(self._accept, limit=connection_limits().peers, tcp_timeout_s=wire.IDLE_TIMEOUT_S)
+        self._listener = Listener(
+            self._accept,
+            limit=connection_limits().peers,
+            tcp_timeout_s=wire.IDLE_TIMEOUT_S,
+            check_certificate=lambda certificate: certificate.check_node(None, ()),
+        )
 
     async def start(self, spawn: Spawn = asyncio.create_task) -> int:
         """Start listening and return the port number. Raises `OSError` if the address cannot be bound."""
         try:
-            port = self._listener.listen(self._address)
+            port = self._listener.listen(self._address, tls=self._tls)
         except OSError as error:
             raise OSError(f"cannot listen for peers on {self._address}: {error}") from error
         self._listener.start(spawn)
@@ -132,18 +145,28 @@ class PeerListener:
             case _:
                 return None
 
-    async def _hello(self, request: pb.HelloRequest) -> pb.HelloReply:
+    async def _hello(self, request: pb.HelloRequest, certificate: Certificate | None) -> pb.HelloReply:
+        if certificate is not None:
+            _deny_if(self._identities.check_hello(certificate, request))
         return self._handle_hello(request)
 
-    async def _join(self, request: pb.JoinRequest) -> pb.JoinReply:
+    async def _join(self, request: pb.JoinRequest, certificate: Certificate | None) -> pb.JoinReply:
         if not self._accepts_streams:
             raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
+        if certificate is not None:
+            _deny_if(self._identities.check_join(certificate, request))
         return await self._handle_join(request)
 
-    def _check_handshake(self, handshake: Handshake) -> HandshakeRejection | None:
+    def _check_handshake(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
         if self._closing:
             return HandshakeRejection(_SHUTTING_DOWN)
-        return self._verify(handshake) if self._accepts_streams else HandshakeRejection(_STILL_STARTING)
+        if not self._accepts_streams:
+            return HandshakeRejection(_STILL_STARTING)
+        # `verify` only reads. It comes first because its rejection tells a replaced node why it must exit.
+        rejection = self._verify(handshake)
+        if rejection is None and certificate is not None:
+            return self._identities.check_handshake(certificate, handshake)
+        return rejection
 
     def _on_frame(self, stream: "_LinkHandler", frame: pb.Frame) -> None:
         if stream.handshake is None:
@@ -164,7 +187,7 @@ class PeerListener:
             raise MalformedMessage(f"received {len(frame.messages)} messages before the handshake was accepted")
         if not self._accepts_streams:
             raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
-        rejection = self._check_handshake(handshake)
+        rejection = self._check_handshake(handshake, reply.connection.certificate)
         response = pb.HandshakeReply(accepted=rejection is None, node_id=self._node_id, incarnation=self._incarnation)
         if rejection is not None:
             fields = {"address": str(reply.connection), "channel": handshake.channel.value, "reason": rejection.reason}
@@ -198,6 +221,12 @@ class PeerListener:
         del self._streams[key]
         if handshake.channel is Channel.PROTOCOL and not self._closing:
             self._on_lost(handshake.node_id)
+
+
+def _deny_if(problem: str | None) -> None:
+    if problem is not None:
+        logger.warning("rejected peer request", extra={"reason": problem})
+        raise CallRejected(Code.PERMISSION_DENIED, problem)
 
 
 def _check_refresh(previous: Handshake, handshake: Handshake) -> None:
@@ -239,7 +268,7 @@ class _LinkHandler:
 @dataclass(slots=True, eq=False)
 class _UnaryHandler:
     request_class: type[Message]
-    handle: Callable[[Any], Awaitable[Message]]
+    handle: Callable[[Any, Certificate | None], Awaitable[Message]]
     reply: ReplyStream
     task: asyncio.Task[None] | None = None
 
@@ -258,7 +287,7 @@ class _UnaryHandler:
 
     async def _respond(self, message: bytes) -> None:
         try:
-            response = await self.handle(self.request_class.FromString(message))
+            response = await self.handle(self.request_class.FromString(message), self.reply.connection.certificate)
         except (DecodeError, MalformedMessage) as error:
             logger.warning("malformed peer request", extra={"address": str(self.reply.connection), "reason": error})
             self.reply.end(Code.INVALID_ARGUMENT, f"malformed {self.request_class.__name__}")

@@ -18,11 +18,13 @@ from kvproto import paxos_pb2 as pb
 from kvproto.status import Code
 
 from kvstore.net.http2 import CallRejected
+from kvstore.net.tls import Certificate
 from kvstore.paxos.types import NodeId, node_number
+from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import Handshake, HandshakeRejection, handshake_from_wire, handshake_to_wire
 from kvstore.transport.inbound import ReplyStream
 from kvstore.transport.watchdog import ConnectionStalled, Watchdog
-from kvstore.transport.wire import EOF, GRPC_OPTIONS, KEEPALIVE_S, SNAPSHOT_METHOD, MalformedMessage
+from kvstore.transport.wire import EOF, KEEPALIVE_S, SNAPSHOT_METHOD, MalformedMessage
 
 logger = logging.getLogger(__name__)
 
@@ -99,7 +101,10 @@ class SnapshotSender:
     """Streams snapshots to peers whose handshake `verify` accepts."""
 
     def __init__(
-        self, open_snapshot: SnapshotProvider, *, verify: Callable[[Handshake], HandshakeRejection | None]
+        self,
+        open_snapshot: SnapshotProvider,
+        *,
+        verify: Callable[[Handshake, Certificate | None], HandshakeRejection | None],
     ) -> None:
         self._open_snapshot = open_snapshot
         self._verify = verify
@@ -112,7 +117,7 @@ class SnapshotSender:
             peer = handshake_from_wire(request)
         except (DecodeError, MalformedMessage) as error:
             raise CallRejected(Code.INVALID_ARGUMENT, f"malformed SnapshotRequest: {error}") from error
-        rejection = self._verify(peer)
+        rejection = self._verify(peer, reply.connection.certificate)
         if rejection is not None:
             raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
         task = asyncio.get_running_loop().create_task(self._serve(request, node_number(peer.node_id), reply))
@@ -200,7 +205,9 @@ class SnapshotHandler:
             self._task.cancel()
 
 
-async def fetch_snapshot(address: str, handshake: Handshake, destination: SnapshotDestination) -> None:
+async def fetch_snapshot(
+    connector: Connector, address: str, handshake: Handshake, destination: SnapshotDestination
+) -> None:
     """Download a snapshot, or the rest of one, into `destination`. The caller must verify its digest.
 
     Raises:
@@ -209,20 +216,20 @@ async def fetch_snapshot(address: str, handshake: Handshake, destination: Snapsh
     request = pb.SnapshotRequest(
         handshake=handshake_to_wire(handshake), snapshot_id=destination.snapshot_id, offset=destination.offset
     )
-    async with grpc.aio.insecure_channel(address, options=GRPC_OPTIONS) as channel:
-        call: Any = channel.unary_stream(SNAPSHOT_METHOD, pb.SnapshotRequest.SerializeToString, None)(request)
-        watchdog = Watchdog(address)
-        try:
-            async with watchdog.watching():
+    watchdog = Watchdog(connector, address)
+    try:
+        async with watchdog.watching(), connector.channel(address) as channel:
+            call: Any = channel.unary_stream(SNAPSHOT_METHOD, pb.SnapshotRequest.SerializeToString, None)(request)
+            try:
                 await _receive(call, destination, watchdog)
-        except ConnectionStalled as error:
-            raise SnapshotTransferError(str(error)) from error
-        except grpc.aio.AioRpcError as error:
-            raise SnapshotTransferError(f"{error.code().name}: {error.details()}") from error
-        except DecodeError as error:
-            raise SnapshotTransferError("malformed snapshot chunk") from error
-        finally:
-            call.cancel()
+            finally:
+                call.cancel()
+    except (ConnectionStalled, ConnectionError) as error:
+        raise SnapshotTransferError(str(error)) from error
+    except grpc.aio.AioRpcError as error:
+        raise SnapshotTransferError(f"{error.code().name}: {error.details()}") from error
+    except DecodeError as error:
+        raise SnapshotTransferError("malformed snapshot chunk") from error
 
 
 async def _receive(call: Any, destination: SnapshotDestination, watchdog: Watchdog) -> None:

@@ -1,8 +1,8 @@
 """A node's peer transport: one listener, and an outbound link to every peer on each channel.
 
 The newest known configuration says which peers to dial and admit. Each peer also announces its own address in its
-handshake. Links try both, so a peer stays reachable if it has moved or its configured address is wrong. Addresses never
-matter for safety: the handshake verifies who is at the other end.
+handshake. Links try both, so a peer stays reachable if it has moved or its configured address is wrong. The address
+that is dialed never matters for safety: the certificate and the handshake verify who is at the other end.
 
 The *channels* are protocol (votes, heartbeats) and bulk (catch-up, forwarded writes). The *incarnation* counts a node's
 starts. Its *log sequence* is the number of its last durable log record.
@@ -19,6 +19,7 @@ from kvproto import paxos_pb2 as pb
 from kvstore.net import Spawn
 from kvstore.paxos.types import Configuration, NodeId, node_number
 from kvstore.transport.codec import PeerMessage, encode
+from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import (
     Channel,
     Handshake,
@@ -27,6 +28,7 @@ from kvstore.transport.handshake import (
     PeerHistory,
     verify_handshake,
 )
+from kvstore.transport.identity import PeerIdentities
 from kvstore.transport.link import LinkStats, OutboundQueue, PeerLink
 from kvstore.transport.link_state import BULK_MESSAGES, Direction, LinkState
 from kvstore.transport.listener import PeerListener
@@ -46,6 +48,8 @@ class PeerTransport:
     """Sends messages to peers and delivers theirs. The callbacks run on the event loop and must not raise.
 
     Args:
+        connector: Opens outgoing connections. The listener uses the same TLS credentials.
+        initial_peers: Addresses by node number, against which certificates are checked until the members are known.
         addresses: Addresses to dial instead of the configured ones, by node number, until that peer has connected.
         make_handshake: Builds this node's handshake for a peer and channel.
         on_configuration: Called with the newest configuration that a peer knows, which may be an old one.
@@ -66,6 +70,8 @@ class PeerTransport:
         node_id: NodeId,
         incarnation: int,
         listen: str,
+        connector: Connector,
+        initial_peers: Mapping[NodeId, str],
         addresses: Mapping[NodeId, str],
         rng: Random,
         history: PeerHistory,
@@ -84,6 +90,9 @@ class PeerTransport:
         spawn: Spawn = asyncio.create_task,
     ) -> None:
         self._node_id = node_id
+        self._connector = connector
+        self._identities = PeerIdentities(initial_peers, addresses)
+        self._unflushed: dict[PeerLink, None] = {}
         self._rng = rng
         self._history = history
         self._make_handshake = make_handshake
@@ -108,6 +117,8 @@ class PeerTransport:
             node_id=node_id,
             incarnation=incarnation,
             address=listen,
+            tls=connector.tls,
+            identities=self._identities,
             verify=self._verify,
             handle_hello=handle_hello,
             handle_join=handle_join,
@@ -131,6 +142,7 @@ class PeerTransport:
     def set_members(self, configuration: Configuration) -> None:
         """Adopt a newer configuration. After `connect`, dial its new members and disconnect the former ones."""
         previous, self._configuration = self._configuration, configuration
+        self._identities.set_members(configuration)
         for peer, address in previous.addresses.items():
             if configuration.addresses.get(peer) != address:
                 self._address_overrides.pop(node_number(peer), None)
@@ -160,7 +172,7 @@ class PeerTransport:
         return self._links[peer][Channel.BULK].address if peer in self._links else self._addresses_of(peer)[0]
 
     def send(self, to: NodeId, message: PeerMessage) -> None:
-        """Queue a message without blocking. It may be lost, and is dropped if `to` is unknown."""
+        """Queue a message for the next `flush`. It may be lost, and is dropped if `to` is unknown."""
         channels = self._links.get(to)
         if channels is None or not self._allows(self._node_id, to):
             return
@@ -168,13 +180,22 @@ class PeerTransport:
         if last_message is not message:
             encoded = encode(message)
             self._last_encoded = (message, encoded)
-        channels[Channel.BULK if isinstance(message, BULK_MESSAGES) else Channel.PROTOCOL].send(encoded)
+        link = channels[Channel.BULK if isinstance(message, BULK_MESSAGES) else Channel.PROTOCOL]
+        link.send(encoded)
+        self._unflushed[link] = None
+
+    def flush(self) -> None:
+        """Write the queued messages to the sockets, without blocking. What does not fit follows by itself."""
+        for link in self._unflushed:
+            link.flush()
+        self._unflushed.clear()
 
     async def fetch_snapshot(self, source: NodeId, destination: SnapshotDestination) -> None:
         """Download a snapshot from the peer `source`. Raises `SnapshotTransferError`."""
         if source not in self.peers or not self._allows(source, self._node_id):
             raise SnapshotTransferError(f"node {node_number(source)} cannot be reached")
-        await fetch_snapshot(self.address_of(source), self._handshake_for(source, Channel.BULK), destination)
+        handshake = self._handshake_for(source, Channel.BULK)
+        await fetch_snapshot(self._connector_for(source), self.address_of(source), handshake, destination)
 
     def stats(self) -> dict[tuple[NodeId, Channel], LinkStats]:
         """Return the state and counters of every outbound link."""
@@ -185,6 +206,9 @@ class PeerTransport:
         links = [link.close(grace_s) for channels in self._links.values() for link in channels.values()]
         await asyncio.gather(*links, *self._closing_links)
         await self._listener.close(grace_s)
+
+    def _connector_for(self, peer: NodeId) -> Connector:
+        return self._connector.expecting(lambda found: self._identities.check_member(found, node_number(peer)))
 
     def _addresses_of(self, peer: NodeId) -> list[str]:
         configured = self._address_overrides.get(node_number(peer)) or self._configuration.addresses[peer]
@@ -204,6 +228,7 @@ class PeerTransport:
     def _start_link(self, peer: NodeId, channel: Channel) -> PeerLink:
         link = PeerLink(
             peer=peer,
+            connector=self._connector_for(peer),
             address=self.address_of(peer),
             channel=channel,
             make_handshake=lambda: self._handshake_for(peer, channel),

@@ -12,8 +12,9 @@ from typing import Final
 
 from kvproto import paxos_pb2 as pb
 
+from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import PROTOCOL_VERSION
-from kvstore.transport.wire import HELLO_TIMEOUT_S, IDLE_TIMEOUT_S, KEEPALIVE_S, call_hello
+from kvstore.transport.wire import HELLO_TIMEOUT_S, IDLE_TIMEOUT_S, KEEPALIVE_S
 
 _PROBE_AFTER_S: Final = 2.5 * KEEPALIVE_S
 """Reached on the third tick. A stall is reported on the fourth, before the default election timeout."""
@@ -27,11 +28,15 @@ class Watchdog:
     """Watches one connection at a time.
 
     Args:
+        connector: Opens the connections for probes.
         address: The peer's address, for probes.
         send_keepalive: Called every `KEEPALIVE_S` to make the peer respond.
     """
 
-    def __init__(self, address: str, *, send_keepalive: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self, connector: Connector, address: str, *, send_keepalive: Callable[[], None] = lambda: None
+    ) -> None:
+        self._connector = connector
         self.address = address
         self._send_keepalive = send_keepalive
         self._silent_s = 0.0
@@ -87,7 +92,8 @@ class Watchdog:
             self._send_keepalive()
             if self._silent_s >= _PROBE_AFTER_S:
                 self._progressed, started_at = False, loop.time()
-                reply = await call_hello(self.address, pb.HelloRequest(protocol_version=PROTOCOL_VERSION))
+                probe = pb.HelloRequest(protocol_version=PROTOCOL_VERSION)
+                reply = await self._connector.call_hello(self.address, probe)
                 if not self._progressed:
                     self._probe_answered = reply is not None
                     self._silent_s += min(loop.time() - started_at, HELLO_TIMEOUT_S)

@@ -1,16 +1,11 @@
-"""The peer protocol's method paths, limits and framing, and the client side of its unary calls."""
+"""The peer protocol's method paths, limits and framing."""
 
-import logging
 from collections.abc import Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc.aio
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
-
-logger = logging.getLogger(__name__)
-
-ReplyT = TypeVar("ReplyT", bound=Message)
 
 SERVICE: Final = "kvstore.paxos.v1.Peer"
 LINK_METHOD: Final = f"/{SERVICE}/Link"
@@ -32,7 +27,7 @@ KEEPALIVE_S: Final = 0.2
 GRPC_OPTIONS: Final = (
     ("grpc.max_receive_message_length", FRAME_BYTES_MAX),
     ("grpc.max_send_message_length", FRAME_BYTES_MAX),
-    # Otherwise gRPC shares one TCP connection per address, and bulk traffic delays heartbeats.
+    # Otherwise gRPC shares connections and their reconnection backoff between channels.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
@@ -71,28 +66,3 @@ def _varint(number: int) -> bytes:
         number >>= 7
     out.append(number)
     return bytes(out)
-
-
-async def call_hello(address: str, request: pb.HelloRequest) -> pb.HelloReply | None:
-    """Call `Hello`. Return None if no valid reply arrives within `HELLO_TIMEOUT_S`."""
-    return await call_unary(address, HELLO_METHOD, request, pb.HelloReply, timeout_s=HELLO_TIMEOUT_S)
-
-
-async def call_unary(
-    address: str, method: str, request: Message, reply_class: type[ReplyT], *, timeout_s: float
-) -> ReplyT | None:
-    """Call a gRPC method on a new connection, so that no earlier stalled connection can affect it.
-
-    Returns:
-        The reply, or None if no valid one arrived in time.
-    """
-    fields = {"address": address, "method": method}
-    async with grpc.aio.insecure_channel(address, options=GRPC_OPTIONS) as channel:
-        call: Any = channel.unary_unary(method, None, None)
-        try:
-            return reply_class.FromString(await call(request.SerializeToString(), timeout=timeout_s))
-        except grpc.aio.AioRpcError as error:
-            logger.debug("peer did not answer", extra={**fields, "reason": error.details()})
-        except DecodeError as error:
-            logger.warning("malformed reply; check the address", extra={**fields, "reason": error})
-    return None

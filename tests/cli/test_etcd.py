@@ -47,7 +47,10 @@ def test_typical_cluster_member_flags(run_main, monkeypatch, tmp_path):
         (["--initial-advertise-peer-urls", "http://h:1,http://i:1"], ["2 URLs"]),
         (["--initial-cluster-state", "existing"], ["existing", "default.etcd"]),
         (["--client-cert-auth", "--name", "a"], ["--client-cert-auth"]),
-        (["--trusted-ca-file=ca.pem"], ["--trusted-ca-file ca.pem"]),
+        (["--trusted-ca-file=ca.pem"], ["--trusted-ca-file needs --cert-file and --key-file"]),
+        (["--listen-peer-urls=https://h:1"], ["needs --peer-cert-file"]),
+        (["--initial-advertise-peer-urls=https://h:1"], ["same scheme"]),
+        (["--peer-auto-tls"], ["kv-admin certs"]),
         (["--no-such-flag"], ["--no-such-flag"]),
     ],
 )

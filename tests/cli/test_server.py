@@ -40,7 +40,7 @@ def test_flag_overrides_environment_which_overrides_file(run_main) -> None:
 
 def test_settings_from_environment(run_main) -> None:
     Path("node.toml").write_text("heartbeat_ms = 33\n")
-    config = run_main(main, KV_CONFIG="node.toml", KV_ID="2", KV_PEERS=PEERS, KV_LISTEN_PEER="host:7")
+    config = run_main(main, KV_CONFIG="node.toml", KV_ID="2", KV_PEERS=PEERS, KV_LISTEN_PEER="host:7", KV_INSECURE="1")
     assert (config.heartbeat_ms, config.node_id, str(config.listen_peer)) == (33, 2, "host:7")
 
 

@@ -44,11 +44,11 @@ class Server:
 
 
 @asynccontextmanager
-async def serve(*, more_methods: tuple[Method, ...] = (), **options) -> AsyncIterator[Server]:
+async def serve(*, more_methods: tuple[Method, ...] = (), tls=None, **options) -> AsyncIterator[Server]:
     replica = FakeReplica()
     methods = etcd_methods(replica) | {method.path: method for method in more_methods}
     frontend = Frontend(methods, **options)
-    port = frontend.listen("127.0.0.1:0")
+    port = frontend.listen("127.0.0.1:0", tls=tls)
     await frontend.start()
     try:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:

@@ -2,7 +2,6 @@
 
 import asyncio
 import socket
-import ssl
 from contextlib import AsyncExitStack, suppress
 
 import pytest
@@ -12,6 +11,8 @@ from kvstore.frontend import Frontend, grpc_connection
 from kvstore.frontend.gateway import connection
 from kvstore.net import Listener
 from kvstore.net.http2.frames import CONTINUATION, DATA, HEADERS, PING, PREFACE, frame
+from kvstore.net.tls import Credentials
+from kvstore.net.tls.authority import ensure_certificates
 from tests.frontend.helpers import HTTP2_HANDSHAKE, assert_serving, connect, headers_frame, serve, until_closed
 from tests.state.helpers import put
 
@@ -105,11 +106,11 @@ def test_wildcard_accepts_both_address_families(wildcard):
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
-def test_host_at_its_limit_loses_its_own_unfinished_tls_handshake(run):
+def test_host_at_its_limit_loses_its_own_unfinished_tls_handshake(run, tmp_path):
     async def scenario() -> None:
-        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        listener = Listener(lambda _: asyncio.Protocol(), limit=10, limit_per_host=1, tcp_timeout_s=60, tls=tls)
-        port = listener.listen("127.0.0.1:0")
+        tls = Credentials(ensure_certificates(tmp_path, nodes=[1]).node_config(1))
+        listener = Listener(lambda _: asyncio.Protocol(), limit=10, limit_per_host=1, tcp_timeout_s=60)
+        port = listener.listen("127.0.0.1:0", tls=tls)
         listener.start()
         hosts = ("127.0.0.2", "127.0.0.1", "127.0.0.1")
         streams = [await asyncio.open_connection("127.0.0.1", port, local_addr=(host, 0)) for host in hosts]

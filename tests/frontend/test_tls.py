@@ -12,6 +12,7 @@ import pytest
 import trustme
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
+from kvstore.net.tls import Credentials, TlsConfig
 from tests.frontend.helpers import serve
 from tests.net.http2.peer import message
 
@@ -21,10 +22,11 @@ def authority() -> trustme.CA:
     return trustme.CA()
 
 
-def server_context(authority: trustme.CA) -> ssl.SSLContext:
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    authority.issue_cert("localhost").configure_cert(context)
-    return context
+@pytest.fixture
+def tls(authority, tmp_path) -> Credentials:
+    path = tmp_path / "server.pem"
+    authority.issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(path)
+    return Credentials(TlsConfig(cert_file=path, key_file=path))
 
 
 def client_context(authority: trustme.CA) -> ssl.SSLContext:
@@ -33,8 +35,8 @@ def client_context(authority: trustme.CA) -> ssl.SSLContext:
     return context
 
 
-async def test_grpc_and_json_share_the_port(authority):
-    async with serve(tls=server_context(authority)) as server:
+async def test_grpc_and_json_share_the_port(authority, tls):
+    async with serve(tls=tls) as server:
         address = f"localhost:{server.port}"
         client_tls = grpc.ssl_channel_credentials(authority.cert_pem.bytes())
         async with grpc.aio.secure_channel(address, client_tls) as channel:
@@ -58,8 +60,8 @@ def version(port: int, client_tls: ssl.SSLContext) -> str:
 @pytest.mark.parametrize(
     ("offered", "chosen"), [(["h2"], "h2"), (["http/1.1"], "http/1.1"), (["h2", "http/1.1"], "http/1.1")]
 )
-async def test_alpn_prefers_http1(authority, offered, chosen):
-    async with serve(tls=server_context(authority)) as server:
+async def test_alpn_prefers_http1(authority, tls, offered, chosen):
+    async with serve(tls=tls) as server:
         client_tls = client_context(authority)
         client_tls.set_alpn_protocols(offered)
         _, writer = await asyncio.open_connection("localhost", server.port, ssl=client_tls)
@@ -68,7 +70,7 @@ async def test_alpn_prefers_http1(authority, offered, chosen):
 
 
 @pytest.mark.needs("curl")
-async def test_curl_gets_json_by_default_and_grpc_over_http2(authority, tmp_path):
+async def test_curl_gets_json_by_default_and_grpc_over_http2(authority, tls, tmp_path):
     ca_file, body = tmp_path / "authority.pem", tmp_path / "body"
     authority.cert_pem.write_to_path(str(ca_file))
     body.write_bytes(message(RangeRequest(key=b"a").SerializeToString()))
@@ -77,7 +79,7 @@ async def test_curl_gets_json_by_default_and_grpc_over_http2(authority, tmp_path
         command = ["curl", "--silent", "--show-error", "--include", "--max-time", "60", "--cacert", str(ca_file)]
         return subprocess.run([*command, *arguments], capture_output=True, check=True).stdout.decode("latin-1")
 
-    async with serve(tls=server_context(authority)) as server:
+    async with serve(tls=tls) as server:
         address = f"https://localhost:{server.port}"
         output = await asyncio.to_thread(curl, "--data", '{"key": "YQ=="}', f"{address}/v3/kv/range")
         head, _, response = output.partition("\r\n\r\n")
@@ -91,9 +93,9 @@ async def test_curl_gets_json_by_default_and_grpc_over_http2(authority, tmp_path
         assert "grpc-status: 0" in output
 
 
-async def test_plaintext_is_rejected(authority):
-    async with serve(tls=server_context(authority)) as server:
+async def test_plaintext_is_rejected(authority, tls):
+    async with serve(tls=tls) as server:
         reader, writer = await asyncio.open_connection("localhost", server.port)
         writer.write(b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n")
-        assert b"etcdserver" not in await reader.read()
+        assert (await reader.read()).endswith(b"plaintext was sent to a port that requires TLS\n")
         writer.close()

@@ -19,6 +19,7 @@ from kvstore.paxos.messages import CatchUp
 from kvstore.paxos.types import Configuration, NodeId, Slot
 from kvstore.replica.messages import Forward
 from kvstore.transport.codec import PeerMessage, encode
+from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import (
     Channel,
     Handshake,
@@ -27,6 +28,7 @@ from kvstore.transport.handshake import (
     handshake_to_wire,
     verify_handshake,
 )
+from kvstore.transport.identity import PeerIdentities
 from kvstore.transport.link import OutboundQueue, PeerLink
 from kvstore.transport.listener import PeerListener
 from kvstore.transport.wire import GRPC_OPTIONS, LINK_METHOD, SERVICE, encode_frame
@@ -120,6 +122,8 @@ async def listening(*, port: int = 0, member: bool = True, **options: Any) -> As
         node_id=LISTENER,
         incarnation=1,
         address=f"127.0.0.1:{port}",
+        tls=options.pop("tls", None),
+        identities=options.pop("identities", PeerIdentities({}, {})),
         verify=receiver.verify,
         handle_hello=options.pop("handle_hello", lambda _request: pb.HelloReply(node_id=LISTENER)),
         handle_join=options.pop("handle_join", AsyncMock()),
@@ -150,17 +154,25 @@ class Dialer:
     def send(self, *numbers: int) -> None:
         for number in numbers:
             self.link.send(encode(numbered(number)))
+        self.link.flush()
 
 
 @contextlib.asynccontextmanager
 async def dialing(
-    address: str, *, start: bool = True, messages_max: int = 10_000, bytes_max: int = 1 << 26, **changes: Any
+    address: str,
+    *,
+    connector: Connector | None = None,
+    start: bool = True,
+    messages_max: int = 10_000,
+    bytes_max: int = 1 << 26,
+    **changes: Any,
 ) -> AsyncIterator[Dialer]:
     """Open a link from node 2 to node 1. Tests may replace the dialer's `handshake` while it runs."""
     dialer = Dialer(make_handshake(**changes))
     channel = dialer.handshake.channel
     dialer.link = PeerLink(
         peer=LISTENER,
+        connector=connector or Connector(None),
         address=address,
         channel=channel,
         make_handshake=lambda: dialer.handshake,

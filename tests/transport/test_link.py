@@ -38,10 +38,9 @@ async def test_messages_arrive_once_in_order_and_batched(channel: Channel) -> No
     async with listening() as (receiver, address), dialing(address, channel=channel) as dialer:
         dialer.send(*range(100))
         await until(lambda: len(receiver.messages) == 100)
-        for number in range(100, 300):
-            dialer.send(number)
-            if number % 10 == 0:
-                await until(lambda: not dialer.link.stats().queued_messages)
+        for number in range(100, 300, 10):
+            dialer.send(*range(number, number + 10))
+            assert not dialer.link.stats().queued_messages, "flushing needs no pass of the event loop"
         await until(lambda: len(receiver.messages) == 300)
 
         assert receiver.messages == [(DIALER, numbered(number)) for number in range(300)]
@@ -252,6 +251,7 @@ async def test_blocked_bulk_channel_does_not_delay_protocol_channel() -> None:
         await until(lambda: bulk.link.up and protocol.link.up)
         for _ in range(10):
             bulk.link.send(encode(forward(b"x" * 4_000_000)))
+        bulk.link.flush()
         await until(lambda: bulk.link.stats().queued_messages < 10)
         protocol.send(1, 2, 3)
         await until(lambda: slots == [1, 2, 3])
@@ -358,6 +358,7 @@ async def test_slow_reader_keeps_queue_bounded() -> None:
         for number in range(200):
             dialer.link.send(encode(forward(number.to_bytes(4, "big") * 25_000)))
             if number == 0:
+                dialer.link.flush()
                 await until(lambda: not dialer.link.stats().queued_messages)  # sent, but not yet read
             assert dialer.link.stats().queued_bytes <= 1_000_000
         stats = dialer.link.stats()

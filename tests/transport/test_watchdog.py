@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.transport import snapshots, watchdog
 from kvstore.transport.codec import encode
+from kvstore.transport.connector import Connector
 from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
 from tests.tcp_proxy import TcpProxy
 from tests.transport.peers import LISTENER, dialing, forward, listening, make_handshake
@@ -36,6 +37,7 @@ async def test_black_holed_link_is_replaced(size_bytes: int, caplog: pytest.LogC
         proxy.connections[0].black_hole()
         if size_bytes:
             dialer.link.send(encode(forward(bytes(size_bytes))))
+            dialer.link.flush()
         await until(lambda: dialer.events == [("up", LISTENER), ("lost", LISTENER), ("up", LISTENER)])
         dialer.send(1)
         await until(lambda: receiver.slots() == [1])
@@ -65,6 +67,7 @@ async def test_link_survives_idleness_a_paused_peer_and_a_slow_message() -> None
             connection.resume()
 
         dialer.link.send(encode(forward(bytes(150_000))))
+        dialer.link.flush()
         await until(lambda: receiver.messages or len(dialer.events) > 1)
         assert dialer.events == [("up", LISTENER)]
 
@@ -86,7 +89,7 @@ async def test_snapshot_survives_slow_creation_a_slow_link_and_a_slow_disk() -> 
 
     destination = SlowDisk()
     async with proxied(bytes_per_s=100_000, open_snapshot=create_slowly) as (_, _, address):
-        await fetch_snapshot(address, make_handshake(), destination)
+        await fetch_snapshot(Connector(None), address, make_handshake(), destination)
     assert destination.content == content
 
 
@@ -101,7 +104,7 @@ async def test_snapshot_creation_has_its_own_timeout(monkeypatch: pytest.MonkeyP
 
     async with proxied(open_snapshot=never_finish) as (_, _, address):
         with pytest.raises(SnapshotTransferError, match=r"no chunk received for 0\.1 s"):
-            await fetch_snapshot(address, make_handshake(), MemoryDestination())
+            await fetch_snapshot(Connector(None), address, make_handshake(), MemoryDestination())
 
 
 async def test_black_holed_snapshot_is_abandoned_and_resumed() -> None:
@@ -114,9 +117,9 @@ async def test_black_holed_snapshot_is_abandoned_and_resumed() -> None:
 
         destination = Interrupted()
         with pytest.raises(SnapshotTransferError, match=_STALL_REASON):
-            await fetch_snapshot(address, make_handshake(), destination)
+            await fetch_snapshot(Connector(None), address, make_handshake(), destination)
         assert destination.offset > 0
-        await fetch_snapshot(address, make_handshake(), destination)
+        await fetch_snapshot(Connector(None), address, make_handshake(), destination)
     assert destination.content == CONTENT
 
 
@@ -135,5 +138,5 @@ async def test_sender_releases_the_snapshot_of_a_black_holed_transfer(monkeypatc
 
     async with proxied(open_snapshot=provide) as (_, proxy, address):
         with pytest.raises(SnapshotTransferError):
-            await fetch_snapshot(address, make_handshake(), MemoryDestination())
+            await fetch_snapshot(Connector(None), address, make_handshake(), MemoryDestination())
         await until(released.is_set)

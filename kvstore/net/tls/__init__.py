@@ -1,6 +1,19 @@
 """TLS for the client port, the peer port and outgoing peer connections, on top of Python's `ssl` module."""
 
+from kvstore.net.tls.certificate import Certificate, CertificateCheck
 from kvstore.net.tls.config import CertsDirectory, TlsConfig, TlsConfigError
-from kvstore.net.tls.connection import client_common_name
+from kvstore.net.tls.connection import TlsError, TlsTransport, client_common_name, warn_if_tls
+from kvstore.net.tls.credentials import Credentials
 
-__all__ = ["CertsDirectory", "TlsConfig", "TlsConfigError", "client_common_name"]
+__all__ = [
+    "Certificate",
+    "CertificateCheck",
+    "CertsDirectory",
+    "Credentials",
+    "TlsConfig",
+    "TlsConfigError",
+    "TlsError",
+    "TlsTransport",
+    "client_common_name",
+    "warn_if_tls",
+]

@@ -92,7 +92,7 @@ class Authority:
         Raises:
             TlsConfigError: If a host is neither a DNS name nor an IP address.
         """
-        names = [*dict.fromkeys(map(_host_name, (*hosts, *LOOPBACK_HOSTS)))]
+        names = [*dict.fromkeys(map(parse_host, (*hosts, *LOOPBACK_HOSTS)))]
         names.append(x509.UniformResourceIdentifier(f"{NODE_URI_PREFIX}{node_id}"))
         usages = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
         extensions = [usages, x509.SubjectAlternativeName(names)]
@@ -126,7 +126,8 @@ def _name(common_name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
-def _host_name(host: str) -> x509.GeneralName:
+def parse_host(host: str) -> x509.GeneralName:
+    """Convert a DNS name or an IP address to a subject alternative name, or raise `TlsConfigError`."""
     try:
         return x509.IPAddress(ipaddress.ip_address(host.strip("[]")))
     except ValueError:

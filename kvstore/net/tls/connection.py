@@ -1,10 +1,290 @@
-"""TLS connections."""
+"""One TLS connection: moves bytes between a socket, an `ssl.SSLObject` and an asyncio protocol.
+
+asyncio's own TLS transport is not used because it cannot pace handshakes, and because it closes a failed handshake
+without sending the alert, which is the other side's only way to learn the cause.
+"""
 
 import asyncio
+import contextlib
+import logging
+import ssl
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Final, cast
+
+from kvstore.net.http2.frames import GOAWAY, ErrorCode, frame
+from kvstore.net.tls.certificate import Certificate, CertificateCheck, parse_certificates
+from kvstore.net.tls.credentials import Credentials, describe_ssl_error
+
+logger = logging.getLogger(__name__)
+
+_HANDSHAKE_RECORD: Final = b"\x16"
+_ALERT_RECORD: Final = b"\x15"
+_RECORD_BYTES_MAX: Final = 16384
+_WRITE_BYTES_MAX: Final = 256 << 10  # a `MemoryBIO` keeps the size of the most that it has ever held
+_LINGER_S: Final = 1.0
+
+
+class TlsError(ConnectionError):
+    """A TLS connection failed. The message names the cause in one line."""
 
 
 def client_common_name(transport: asyncio.BaseTransport) -> str | None:
     """Return the common name (CN) of a connection's verified client certificate, if it may identify a user."""
-    subject = (transport.get_extra_info("peercert") or {}).get("subject", ())
-    names = [value for part in subject for name, value in part if name == "commonName"]
-    return names[0] if len(names) == 1 else None
+    return cast("str | None", transport.get_extra_info("common_name"))
+
+
+def warn_if_tls(first_bytes: bytes, transport: asyncio.BaseTransport) -> None:
+    """Log the mistake if the first bytes on a plaintext connection begin a TLS handshake."""
+    if first_bytes.startswith(_HANDSHAKE_RECORD):
+        host, *_ = transport.get_extra_info("peername") or ("unknown",)
+        logger.warning("received a TLS handshake on a plaintext port", extra={"remote": host})
+
+
+class TlsTransport(asyncio.Transport, asyncio.Protocol):
+    """The protocol of a socket, and the transport of the application. Call `handshake`, then `start`.
+
+    If the other side has presented a certificate, `get_extra_info` also knows `certificate` (a `Certificate`),
+    `common_name` (if that identifies a user) and `is_peer` (whether it is a node's certificate).
+    """
+
+    _socket: asyncio.Transport
+    _ssl: ssl.SSLObject
+
+    def __init__(self, credentials: Credentials) -> None:
+        self._credentials = credentials
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._protocol: asyncio.Protocol | None = None
+        self._info: dict[str, object] = {}
+        self._first_bytes = b""
+        self._has_input = asyncio.Event()
+        self._error: TlsError | None = None
+
+    async def handshake(
+        self,
+        check: CertificateCheck,
+        *,
+        server_name: str | None = None,
+        pace: Callable[[], AbstractAsyncContextManager[object]] = contextlib.nullcontext,
+    ) -> None:
+        """Perform the handshake. If this fails or is cancelled, the caller must close the connection.
+
+        Args:
+            check: Applied to the other side's certificate once it is verified and known not to be revoked.
+            server_name: The host that was dialed, or None for an accepted connection.
+            pace: Entered around each computation, which it may delay.
+
+        Raises:
+            TlsError: If the handshake fails or the certificate is rejected.
+            ConnectionResetError: If the other side disconnects without giving a reason.
+        """
+        if is_server := server_name is None:
+            await self._wait_for_records(is_server=True)  # a silent connection costs no TLS state
+        files = self._credentials.current
+        context = files.server_context if is_server else files.client_context
+        self._ssl = context.wrap_bio(self._incoming, self._outgoing, is_server, server_name)
+        while True:
+            async with pace():
+                if self._continue_handshake():
+                    problem = self._check_certificate(check)
+                    break
+            await self._wait_for_records(is_server=is_server)
+        if problem is not None:
+            if is_server:  # `ssl` cannot send an alert after the handshake
+                self.write(_refusal(problem, is_http2=self._ssl.selected_alpn_protocol() == "h2"))
+            raise TlsError(problem)
+
+    def start(self, protocol: asyncio.Protocol) -> None:
+        """Connect the application's protocol. Call this right after `handshake`, without yielding to the loop."""
+        self._protocol = protocol
+        if not self.is_closing():
+            self._socket.resume_reading()
+        protocol.connection_made(self)
+        self.data_received(b"")
+
+    async def linger(self) -> None:
+        """Give the other side time to read why its handshake failed: closing now could reset the connection."""
+        with contextlib.suppress(OSError):
+            async with asyncio.timeout(_LINGER_S):
+                self._check_open()
+                self._socket.write_eof()
+                while self._incoming.pending < _RECORD_BYTES_MAX:
+                    await self._wait_for_input()
+
+    def _continue_handshake(self) -> bool:
+        """Process the received records, and return whether the handshake is complete."""
+        self._check_open()
+        try:
+            self._ssl.do_handshake()
+        except ssl.SSLWantReadError:
+            return False
+        except ssl.SSLError as error:
+            raise TlsError(describe_ssl_error(error)) from error
+        finally:
+            self._send_records()
+        return True
+
+    def _check_certificate(self, check: CertificateCheck) -> str | None:
+        if (der := self._ssl.getpeercert(binary_form=True)) is None:
+            return None  # OpenSSL permits this only for clients, and only if certificates are optional
+        config = self._credentials.config
+        try:
+            chain = [certificate := Certificate.from_der(der)]
+            if config.crl_file is not None:
+                # `SSLObject.get_verified_chain` is public only from Python 3.13.
+                for issuer in (cast("Any", self._ssl)._sslobj.get_verified_chain() or ())[1:]:  # noqa: SLF001
+                    chain += parse_certificates(issuer.public_bytes().encode())
+        except ValueError as error:
+            return f"malformed certificate: {error}"
+        self._info = {"certificate": certificate, "is_peer": certificate.is_for_nodes}
+        if config.identifies_users and certificate.common_name:
+            self._info["common_name"] = certificate.common_name
+        return self._credentials.check_revocation(chain, self) or check(certificate)
+
+    async def _wait_for_records(self, *, is_server: bool) -> None:
+        while not self._incoming.pending:
+            await self._wait_for_input()
+        if self._first_bytes.startswith((_HANDSHAKE_RECORD, _ALERT_RECORD)):
+            return
+        if not is_server:
+            raise TlsError("the other side answered in plaintext; its port does not use TLS")
+        problem = "plaintext was sent to a port that requires TLS"
+        if not self.is_closing():
+            self._socket.write(_refusal(problem, is_http2=self._first_bytes == b"PRI"))
+        raise TlsError(problem)
+
+    async def _wait_for_input(self) -> None:
+        self._check_open()
+        self._has_input.clear()
+        self._socket.resume_reading()
+        await self._has_input.wait()
+
+    def _check_open(self) -> None:
+        if self.is_closing():
+            raise ConnectionResetError("the connection was closed during the TLS handshake")
+
+    def _send_records(self) -> None:
+        if (records := self._outgoing.read()) and not self._socket.is_closing():
+            self._socket.write(records)
+
+    def _fail(self, error: ssl.SSLError) -> None:
+        self._error = self._error or TlsError(describe_ssl_error(error))
+        self._socket.abort()
+
+    # The socket's protocol
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Remember the socket's transport."""
+        self._socket = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        """Decrypt all complete records, and deliver them in one piece so that the application can batch."""
+        self._incoming.write(data)
+        if self._protocol is None:
+            self._first_bytes = self._first_bytes or data[:3]
+            self._socket.pause_reading()  # until the handshake asks for more
+            self._has_input.set()
+            return
+        parts, has_ended = [], False
+        try:
+            while self._incoming.pending and not has_ended:
+                parts.append(self._ssl.read(_RECORD_BYTES_MAX))
+                has_ended = not parts[-1]
+        except ssl.SSLWantReadError:
+            self._send_records()  # the record was incomplete, or was a TLS message that may need an answer
+        except ssl.SSLError as error:
+            self._fail(error)
+            return
+        if plaintext := b"".join(parts):
+            self._protocol.data_received(plaintext)
+        if has_ended:
+            self.close()
+
+    def pause_writing(self) -> None:
+        """Pass backpressure on to the application."""
+        if self._protocol is not None:
+            self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        """Tell the application that the socket's buffer has drained."""
+        if self._protocol is not None:
+            self._protocol.resume_writing()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Tell the application, or end the handshake."""
+        self._has_input.set()
+        protocol, self._protocol = self._protocol, None  # without the cycle, OpenSSL's buffers are freed at once
+        if protocol is not None:
+            protocol.connection_lost(self._error or error)
+
+    # The application's transport
+
+    def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
+        """Encrypt `data` and write it to the socket."""
+        view = memoryview(data)
+        try:
+            for offset in range(0, len(view), _WRITE_BYTES_MAX):
+                part = view[offset : offset + _WRITE_BYTES_MAX]
+                while (written := self._ssl.write(part)) < len(part):
+                    part = part[written:]
+                self._send_records()
+        except ssl.SSLError as error:
+            self._fail(error)
+
+    def can_write_eof(self) -> bool:
+        """Return True: `write_eof` is supported."""
+        return True
+
+    def write_eof(self) -> None:
+        """Half-close the socket. HTTP's own framing shows that nothing was cut off."""
+        self._socket.write_eof()
+
+    def close(self) -> None:
+        """Send TLS's close_notify, and close the socket once its buffer is written."""
+        with contextlib.suppress(ssl.SSLError):  # there is no need to wait for the other side's
+            self._ssl.unwrap()
+        with contextlib.suppress(RuntimeError):  # raised after `write_eof`
+            self._send_records()
+        self._socket.close()
+
+    def abort(self) -> None:
+        """Close the socket at once."""
+        self._socket.abort()
+
+    def is_closing(self) -> bool:
+        """Return whether the socket is closing or closed."""
+        return self._socket.is_closing()
+
+    def pause_reading(self) -> None:
+        """Stop reading from the socket."""
+        self._socket.pause_reading()
+
+    def resume_reading(self) -> None:
+        """Read from the socket again."""
+        self._socket.resume_reading()
+
+    def get_write_buffer_size(self) -> int:
+        """Return the number of encrypted bytes that wait for the socket."""
+        return self._socket.get_write_buffer_size()
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """Return information about the other side's certificate or about the socket."""
+        return self._info[name] if name in self._info else self._socket.get_extra_info(name, default)
+
+    def get_protocol(self) -> asyncio.BaseProtocol:
+        """Return the application's protocol."""
+        assert self._protocol is not None, "the connection is not established"
+        return self._protocol
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        """Replace the application's protocol."""
+        self._protocol = cast("asyncio.Protocol", protocol)
+
+
+def _refusal(reason: str, *, is_http2: bool) -> bytes:
+    """Encode the reason for refusing a connection. With no SETTINGS before the GOAWAY, gRPC clients back off."""
+    text = reason.encode()[:1000]
+    if is_http2:
+        return frame(GOAWAY, 0, 0, bytes(4) + ErrorCode.INADEQUATE_SECURITY.to_bytes(4, "big") + text)
+    head = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n"
+    return b"%bContent-Length: %d\r\n\r\n%b\n" % (head, len(text) + 1, text)

@@ -1,0 +1,131 @@
+"""The `kv-admin certs` commands, which create a certificate authority (CA) and node and client certificates."""
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import click
+from rich.console import Console
+from rich.markup import escape
+from rich.table import Table
+
+from kvstore.net.tls import TlsConfigError
+from kvstore.net.tls.authority import CERTIFICATE_DAYS, Authority, parse_host
+from kvstore.net.tls.certificate import parse_certificates
+from kvstore.net.tls.config import KeyPair
+
+_certs_dir = click.option(
+    "--certs-dir",
+    metavar="DIR",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=Path("certs"),
+    envvar="KV_CERTS_DIR",
+    show_envvar=True,
+    help="Directory of the CA and the certificates.",
+)
+_days = click.option("--days", type=click.IntRange(1, 36500), default=CERTIFICATE_DAYS, help="Days until expiry.")
+
+
+@click.group(epilog="\b\nExample:\n  kv-admin certs init 1=db1.example.com 2=db2.example.com 3=db3.example.com")
+def certs() -> None:
+    """Create TLS certificates for nodes and clients.
+
+    A node needs ca.crt, nodeID.crt and nodeID.key in its --certs-dir. A client needs ca.crt, client.USER.crt and
+    client.USER.key. Only these commands need ca.key: keep it off the nodes.
+    """
+
+
+@certs.command(epilog="\b\nExample:\n  kv-admin certs init 1=db1,10.0.0.1 2=db2,10.0.0.2 3=db3,10.0.0.3")
+@click.argument("nodes", metavar="[ID[=HOST,…]]…", nargs=-1)
+@_certs_dir
+@_days
+def init(*, nodes: tuple[str, ...], certs_dir: Path, days: int) -> None:
+    """Create a CA, node certificates and one for the user root.
+
+    Give each node's id with the DNS names and IP addresses at which clients reach it. Loopback is always included. The
+    default is nodes 1, 2 and 3 on this machine. The CA is valid for ten years.
+    """
+    hosts_by_node = _parse_nodes(nodes or ("1", "2", "3"))
+    authority = Authority.create(certs_dir)
+    _report(authority.directory.ca)
+    for node_id, hosts in hosts_by_node.items():
+        _report(authority.issue_node(node_id, hosts, days=days))
+    _report(authority.issue_client("root", days=days))
+    click.echo(f"start each node with --certs-dir {certs_dir}; it needs only ca.crt and its own two files")
+
+
+@certs.command(epilog="\b\nExamples:\n  kv-admin certs node 4=db4,10.0.0.4\n  kv-admin certs node 1 2 3  # renew")
+@click.argument("nodes", metavar="ID[=HOST,…]…", nargs=-1, required=True)
+@_certs_dir
+@_days
+def node(*, nodes: tuple[str, ...], certs_dir: Path, days: int) -> None:
+    """Create or renew node certificates.
+
+    Without hosts, a renewed certificate keeps those that it had. Running nodes load new files within a second.
+    """
+    authority = Authority(certs_dir)
+    for node_id, hosts in _parse_nodes(nodes).items():
+        if not hosts and (path := authority.directory.node(node_id).cert).exists():
+            hosts.extend(_describe(path)[0]["hosts"])
+        _report(authority.issue_node(node_id, hosts, days=days))
+
+
+@certs.command(epilog="\b\nExample:\n  kv-admin certs client billing")
+@click.argument("users", metavar="USER…", nargs=-1, required=True)
+@_certs_dir
+@_days
+def client(*, users: tuple[str, ...], certs_dir: Path, days: int) -> None:
+    """Create or renew client certificates.
+
+    With authentication enabled, a client that presents one acts as USER.
+    """
+    authority = Authority(certs_dir)
+    for user in users:
+        _report(authority.issue_client(user, days=days))
+
+
+@certs.command("list", epilog="\b\nExample:\n  kv-admin certs list -o json")
+@_certs_dir
+@click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
+def list_command(*, certs_dir: Path, output: str) -> None:
+    """Show each certificate's name, hosts and date of expiry."""
+    rows = [row for path in sorted(certs_dir.iterdir()) if path.suffix == ".crt" for row in _describe(path)]
+    if output == "json":
+        click.echo(json.dumps(rows))
+        return
+    table = Table("file", "name", "hosts", "expires", box=None)
+    for row in rows:
+        table.add_row(*map(escape, (row["file"], row["name"], " ".join(row["hosts"]), row["expires"][:10])))
+    Console(highlight=False).print(table)
+
+
+def _parse_nodes(arguments: tuple[str, ...]) -> dict[int, list[str]]:
+    """Parse and validate all arguments, so that a mistake in one leaves no files behind."""
+    hosts_by_node: dict[int, list[str]] = {}
+    for argument in arguments:
+        if not (match := re.fullmatch(r"([1-9][0-9]{0,9})(?:=(.+))?", argument)):
+            raise click.UsageError(f"{argument!r} is not ID or ID=HOST,HOST with an ID from 1")
+        hosts = match[2].split(",") if match[2] else []
+        hosts_by_node.setdefault(int(match[1]), []).extend(str(parse_host(host).value) for host in hosts)
+    return hosts_by_node
+
+
+def _describe(path: Path) -> list[dict[str, Any]]:
+    try:
+        certificates = parse_certificates(path.read_bytes())
+    except ValueError as error:
+        raise TlsConfigError(f"{path} is not a PEM certificate") from error
+    return [
+        {
+            "file": path.name,
+            "name": certificate.common_name,
+            "hosts": [*certificate.dns_names, *certificate.ip_addresses],
+            "expires": certificate.not_after.isoformat(),
+        }
+        for certificate in certificates
+    ]
+
+
+def _report(files: KeyPair) -> None:
+    click.echo(f"wrote {files.cert} and {files.key}")

@@ -1,0 +1,160 @@
+"""The client side of an HTTP/2 connection (RFC 9113) that carries one streaming gRPC call, without I/O.
+
+Nodes send Paxos messages this way because grpcio hands every message to another thread and wakes a task afterwards.
+"""
+
+from struct import Struct
+from typing import Final
+from urllib.parse import unquote
+
+from hpack import Decoder, HPACKError
+from kvproto.status import Code
+
+from kvstore.net.http2 import frames
+from kvstore.net.http2.frames import ErrorCode, Http2ConnectionError, PeerSettings, frame
+from kvstore.net.http2.headers import HEADER_LIST_BYTES_MAX, encode_block
+from kvstore.net.http2.stream import CallRejected, MessageReader
+
+_STREAM_ID: Final = 1
+_RESPONSE_BYTES_MAX: Final = 1 << 20
+_STATUS_NAMES: Final = {str(code.value): code.name for code in Code}
+_pack_data_header: Final = Struct(">LxL").pack  # the first word is the length and the type, which is 0
+_pack_message_prefix: Final = Struct(">xL").pack
+
+
+def goaway_text(data: bytes) -> str | None:
+    """Return the explanation in a GOAWAY frame, if a server's first bytes are one."""
+    is_goaway = data[3:4] == bytes([frames.GOAWAY])
+    return data[frames.FRAME_HEADER_BYTES + 8 :].decode(errors="replace") if is_goaway else None
+
+
+class ClientCall:
+    """One bidirectional call. The driver passes incoming bytes to `receive` and writes the result of `take_output`.
+
+    Args:
+        path: The method, as `/package.Service/Name`.
+        authority: The server's `HOST:PORT`.
+        scheme: `http` or `https`.
+
+    Attributes:
+        end_reason: The gRPC status or the error that ended the call, or None while it is open.
+    """
+
+    def __init__(self, path: str, *, authority: str, scheme: str) -> None:
+        self.end_reason: str | None = None
+        self._settings = PeerSettings()
+        self._connection_window = self._stream_window = frames.WINDOW_DEFAULT
+        self._unsent = memoryview(b"")
+        self._unparsed = self._header_block = b""
+        self._is_last_block = self._is_half_closed = False
+        self._unacknowledged_bytes = 0
+        self._decoder = Decoder(HEADER_LIST_BYTES_MAX)
+        self._reader = MessageReader("identity", bytes_max=_RESPONSE_BYTES_MAX)
+        target = ((":method", "POST"), (":scheme", scheme), (":path", path), (":authority", authority))
+        block = encode_block(*target, ("content-type", "application/grpc"), ("te", "trailers"))
+        self._output: list[bytes | memoryview] = [
+            frames.PREFACE,
+            frame(frames.SETTINGS, 0, 0),
+            frame(frames.HEADERS, frames.END_HEADERS, _STREAM_ID, block),
+        ]
+
+    @property
+    def can_send(self) -> bool:
+        """Whether the call is open and flow control has let all of the previous message pass."""
+        return not (self._unsent or self._is_half_closed or self.end_reason)
+
+    def send(self, message: bytes) -> None:
+        """Queue a request message. Requires `can_send`."""
+        assert self.can_send
+        self._unsent = memoryview(_pack_message_prefix(len(message)) + message)
+        self._frame_unsent()
+
+    def half_close(self) -> None:
+        """End the request stream. Requires `can_send`."""
+        assert self.can_send
+        self._is_half_closed = True
+        self._output.append(frame(frames.DATA, frames.END_STREAM, _STREAM_ID))
+
+    def take_output(self) -> bytes:
+        """Remove and return the bytes for the socket."""
+        output, self._output = self._output, []
+        return b"".join(output)
+
+    def receive(self, data: bytes) -> list[bytes]:
+        """Process bytes from the socket and return the completed response messages. Invalid input ends the call."""
+        data, offset = self._unparsed + data, 0
+        messages: list[bytes] = []
+        try:
+            while self.end_reason is None and len(data) - offset >= frames.FRAME_HEADER_BYTES:
+                high, low, kind, flags, stream_id = frames.unpack_frame_header(data, offset)
+                begin, size = offset + frames.FRAME_HEADER_BYTES, high << 8 | low
+                if size > frames.FRAME_BYTES_MAX:
+                    raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "the server does not speak HTTP/2")
+                if begin + size > len(data):
+                    break
+                offset = begin + size
+                if kind == frames.DATA:
+                    messages += self._on_data(flags, data[begin:offset])
+                else:
+                    self._on_control_frame(kind, flags, stream_id, data[begin:offset])
+        except (Http2ConnectionError, CallRejected, HPACKError) as error:
+            self.end_reason = f"protocol error: {error}"
+        self._unparsed = data[offset:]
+        self._frame_unsent()
+        return messages
+
+    def _frame_unsent(self) -> None:
+        unsent, frame_bytes_max = self._unsent, self._settings.frame_bytes_max
+        while (size := min(len(unsent), self._connection_window, self._stream_window, frame_bytes_max)) > 0:
+            self._output += (_pack_data_header(size << 8, _STREAM_ID), unsent[:size])
+            unsent = unsent[size:]
+            self._connection_window -= size
+            self._stream_window -= size
+        self._unsent = unsent
+
+    def _on_data(self, flags: int, payload: bytes) -> list[bytes]:
+        self._unacknowledged_bytes += len(payload)
+        if self._unacknowledged_bytes >= frames.WINDOW_DEFAULT // 2:
+            self._output += (frames.window_update(stream, self._unacknowledged_bytes) for stream in (0, _STREAM_ID))
+            self._unacknowledged_bytes = 0
+        if flags & frames.END_STREAM:
+            self.end_reason = "the call ended without a status"
+        return self._reader.feed(frames.strip_padding(flags, payload))
+
+    def _on_control_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        match kind:
+            case frames.WINDOW_UPDATE if stream_id == 0:
+                self._connection_window += int.from_bytes(payload, "big") & frames.WINDOW_MAX
+            case frames.WINDOW_UPDATE:
+                self._stream_window += int.from_bytes(payload, "big") & frames.WINDOW_MAX
+            case frames.SETTINGS if not flags & frames.ACK:
+                before = self._settings.stream_window
+                self._settings.update(payload)
+                self._stream_window += self._settings.stream_window - before
+                self._output.append(frame(frames.SETTINGS, frames.ACK, 0))
+            case frames.PING if not flags & frames.ACK:
+                self._output.append(frame(frames.PING, frames.ACK, 0, payload))
+            case frames.HEADERS:
+                self._is_last_block = bool(flags & frames.END_STREAM)
+                skipped = frames.PRIORITY_BYTES if flags & frames.PRIORITY_FLAG else 0
+                self._on_header_fragment(flags, frames.strip_padding(flags, payload)[skipped:])
+            case frames.CONTINUATION:
+                self._on_header_fragment(flags, payload)
+            case frames.RST_STREAM:
+                self.end_reason = f"the call was reset with HTTP/2 error {int.from_bytes(payload[:4], 'big')}"
+            case frames.GOAWAY:
+                self.end_reason = payload[8:].decode(errors="replace") or "the server is closing the connection"
+
+    def _on_header_fragment(self, flags: int, fragment: bytes) -> None:
+        self._header_block += fragment
+        if len(self._header_block) > HEADER_LIST_BYTES_MAX:
+            raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, f"headers exceed {HEADER_LIST_BYTES_MAX} bytes")
+        if not flags & frames.END_HEADERS:
+            return
+        fields = {str(name): str(value) for name, value in self._decoder.decode(self._header_block)}
+        self._header_block = b""
+        if fields.get(":status", "200") != "200":
+            self.end_reason = f"HTTP status {fields[':status']}"
+        elif self._is_last_block:
+            status = _STATUS_NAMES.get(fields.get("grpc-status", ""), "UNKNOWN")
+            self.end_reason = f"{status} {unquote(fields.get('grpc-message', ''))}".rstrip()

@@ -1,0 +1,136 @@
+"""What an X.509 certificate says about its holder. Verifying signatures and validity periods is left to OpenSSL.
+
+`cryptography` is imported on first use, because it takes 8 MiB of memory that a node without TLS does not need.
+"""
+
+import ipaddress
+import re
+import ssl
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TypeAlias
+
+from kvstore.net.tls.config import NODE_URI_PREFIX
+
+Serial: TypeAlias = tuple[str, int]
+"""An issuer's name and a serial number, which together identify a certificate."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Certificate:
+    """The fields of a certificate that decide what its holder may do.
+
+    Attributes:
+        common_name: The subject's CN, or empty unless there is exactly one.
+        dns_names: DNS subject alternative names (SANs), in lower case.
+        ip_addresses: IP address SANs, in canonical form.
+        node_ids: The ids in SANs of the form `urn:kvstore:node:ID`.
+        is_for_servers: The extended key usage permits server authentication, or is unrestricted.
+    """
+
+    serial: Serial
+    common_name: str
+    dns_names: tuple[str, ...]
+    ip_addresses: tuple[str, ...]
+    node_ids: tuple[str, ...]
+    is_for_servers: bool
+    not_before: datetime
+    not_after: datetime
+
+    @classmethod
+    def from_der(cls, der: bytes) -> "Certificate":
+        """Parse a DER certificate, or raise `ValueError`."""
+        from cryptography import x509  # noqa: PLC0415
+
+        try:
+            parsed = x509.load_der_x509_certificate(der)
+            extensions = {type(extension.value): extension.value for extension in parsed.extensions}
+        except (x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
+            raise ValueError(str(error)) from error
+        names = extensions.get(x509.SubjectAlternativeName, ())
+        uris = [name.value for name in names if isinstance(name, x509.UniformResourceIdentifier)]
+        usages = extensions.get(x509.ExtendedKeyUsage)
+        common_names = parsed.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+        return cls(
+            serial=(parsed.issuer.rfc4514_string(), parsed.serial_number),
+            common_name=str(common_names[0].value) if len(common_names) == 1 else "",
+            dns_names=tuple(name.value.lower().rstrip(".") for name in names if isinstance(name, x509.DNSName)),
+            ip_addresses=tuple(str(name.value) for name in names if isinstance(name, x509.IPAddress)),
+            node_ids=tuple(uri.removeprefix(NODE_URI_PREFIX) for uri in uris if uri.startswith(NODE_URI_PREFIX)),
+            is_for_servers=usages is None or x509.OID_SERVER_AUTH in usages,
+            not_before=parsed.not_valid_before_utc,
+            not_after=parsed.not_valid_after_utc,
+        )
+
+    def __str__(self) -> str:
+        return f"certificate {self.common_name!r}"
+
+    @property
+    def is_for_nodes(self) -> bool:
+        """Whether the holder is a server. One CA often signs for nodes and for clients, so the issuer does not tell."""
+        return self.is_for_servers and bool(self.node_ids or self.dns_names or self.ip_addresses)
+
+    def check_hosts(self, hosts: Collection[str]) -> str | None:
+        """Return why the certificate is valid for none of `hosts`, or None if it is valid for one."""
+        if any(map(self._covers, hosts)):
+            return None
+        names = ", ".join((*self.dns_names, *self.ip_addresses)) or "no host"
+        return f"wrong host name: {self} is valid for {names}, not for {' or '.join(hosts)}"
+
+    def check_node(self, node_id: int | None, addresses: Collection[str]) -> str | None:
+        """Return why the certificate does not belong to a node, or None if it does.
+
+        A certificate that names a node id belongs to that node wherever it runs. Any other belongs to the nodes on the
+        hosts that it names.
+
+        Args:
+            node_id: The node's `--id`, or None for any node.
+            addresses: The node's possible addresses as `HOST:PORT`. Empty if any will do.
+        """
+        if not self.is_for_nodes:
+            return f"{self} is a client certificate; a node needs one with serverAuth usage and its host as a SAN"
+        if self.node_ids:
+            is_match = node_id is None or str(node_id) in self.node_ids
+            return None if is_match else f"{self} belongs to node {', '.join(self.node_ids)}, not to node {node_id}"
+        return self.check_hosts([address.rpartition(":")[0] for address in addresses]) if addresses else None
+
+    def _covers(self, host: str) -> bool:
+        """Match as in RFC 9525: the CN does not count, and a wildcard stands for one whole leftmost label."""
+        try:
+            return str(ipaddress.ip_address(host.strip("[]"))) in self.ip_addresses
+        except ValueError:
+            name = host.lower().rstrip(".")
+            label, _, parent = name.partition(".")
+            return name in self.dns_names or bool(label and parent and f"*.{parent}" in self.dns_names)
+
+
+CertificateCheck: TypeAlias = Callable[[Certificate], str | None]
+"""Returns why a certificate is unacceptable, or None to accept it."""
+
+
+def parse_certificates(pem: bytes) -> list[Certificate]:
+    """Parse all certificates in a PEM file. Raises `ValueError` if there is none, or one is damaged."""
+    blocks = _pem_blocks(pem, b"CERTIFICATE")
+    if not blocks:
+        raise ValueError("no certificate found")
+    return [Certificate.from_der(ssl.PEM_cert_to_DER_cert(block.decode("ascii"))) for block in blocks]
+
+
+def parse_revoked(content: bytes) -> frozenset[Serial]:
+    """Return the certificates in one DER or several PEM revocation lists, or raise `ValueError`.
+
+    As in etcd, the file is trusted like any other setting: its signature and its date of expiry are not checked.
+    """
+    from cryptography import x509  # noqa: PLC0415
+
+    try:
+        lists = [*map(x509.load_pem_x509_crl, _pem_blocks(content, b"X509 CRL"))] or [x509.load_der_x509_crl(content)]
+    except x509.InvalidVersion as error:
+        raise ValueError(str(error)) from error
+    return frozenset((crl.issuer.rfc4514_string(), entry.serial_number) for crl in lists for entry in crl)
+
+
+def _pem_blocks(content: bytes, label: bytes) -> list[bytes]:
+    """Split a PEM file. A truncated last block is included, so that parsing it fails."""
+    return re.findall(rb"-----BEGIN %b-----.*?(?:-----END %b-----|\Z)" % (label, label), content, re.DOTALL)

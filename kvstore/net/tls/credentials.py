@@ -1,0 +1,252 @@
+"""The certificate, key, CA bundle and revocation list of one port, reloaded when their files change.
+
+New files take effect only if they are usable together, so a half-finished or mistaken rotation changes nothing.
+Established connections stay open, unless their certificate has been revoked.
+"""
+
+import asyncio
+import contextlib
+import logging
+import ssl
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Final, TypeVar
+from weakref import WeakKeyDictionary
+
+from kvstore.net.tls.certificate import Certificate, CertificateCheck, Serial, parse_certificates, parse_revoked
+from kvstore.net.tls.config import TlsConfig, TlsConfigError
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_RELOAD_INTERVAL_S: Final = 1.0
+_WARNING_INTERVAL_S: Final = 3600.0
+_EXPIRY_WARNING: Final = timedelta(days=30)
+_DEFAULT_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
+_TLS_1_3_SUITES: Final = ("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256")
+_CIPHER_NAMES: Final = {
+    f"TLS_{iana_exchange}_WITH_{iana_cipher}": openssl_exchange + openssl_cipher
+    for iana_exchange, openssl_exchange in (("ECDHE_ECDSA", "ECDHE-ECDSA-"), ("ECDHE_RSA", "ECDHE-RSA-"), ("RSA", ""))
+    for iana_cipher, openssl_cipher in (
+        ("AES_128_GCM_SHA256", "AES128-GCM-SHA256"),
+        ("AES_256_GCM_SHA384", "AES256-GCM-SHA384"),
+        ("AES_128_CBC_SHA", "AES128-SHA"),
+        ("AES_128_CBC_SHA256", "AES128-SHA256"),
+        ("AES_256_CBC_SHA", "AES256-SHA"),
+        ("CHACHA20_POLY1305", "CHACHA20-POLY1305"),
+        ("CHACHA20_POLY1305_SHA256", "CHACHA20-POLY1305"),
+    )
+}
+"""OpenSSL's name for each name that etcd's `--cipher-suites` accepts, except for RC4 and 3DES."""
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedFiles:
+    """One usable version of the certificate, key and CA files, with the contexts for both ends of a connection."""
+
+    content: tuple[bytes, ...]
+    certificate: Certificate
+    authorities: list[Certificate]
+    server_context: ssl.SSLContext
+    client_context: ssl.SSLContext
+
+
+class Credentials:
+    """The current TLS state of one port.
+
+    Args:
+        config: The files and settings.
+        check_own: Checks the names in this node's own certificate. A failure is only a warning, because the node may be
+            reached under other names. But a certificate that passes is never replaced by one that fails.
+
+    Attributes:
+        current: The files in use.
+        reload_error: Why the files on disk are not in use, or None if they are.
+        handshake_failures: Number of incoming connections that failed their handshake.
+
+    Raises:
+        TlsConfigError: If the files or settings are unusable.
+    """
+
+    def __init__(self, config: TlsConfig, *, check_own: CertificateCheck = lambda _certificate: None) -> None:
+        self.config = config
+        self._check_own = check_own
+        self.current = _load(config, _read_files(config))
+        self.reload_error: str | None = None
+        self.handshake_failures = 0
+        self._crl_content: bytes | None = None
+        self._revoked: frozenset[Serial] = frozenset()
+        self._connections: WeakKeyDictionary[asyncio.WriteTransport, set[Serial]] = WeakKeyDictionary()
+        self._load_revocations()
+
+    def check_allowed(self, certificate: Certificate) -> str | None:
+        """Return why the allowed common names or host names exclude `certificate`, or None if they do not."""
+        config = self.config
+        if config.allowed_cns and certificate.common_name not in config.allowed_cns:
+            return f"{certificate} does not have an allowed common name"
+        return certificate.check_hosts(config.allowed_hostnames) if config.allowed_hostnames else None
+
+    def check_revocation(self, chain: Sequence[Certificate], connection: asyncio.WriteTransport) -> str | None:
+        """Return which certificate in `chain` is revoked, or None. If one is revoked later, abort `connection`."""
+        self._connections[connection] = {certificate.serial for certificate in chain}
+        return next((f"{one} has been revoked" for one in chain if one.serial in self._revoked), None)
+
+    async def watch(self) -> None:
+        """Reload changed files and warn about expiring certificates, until cancelled."""
+        loop = asyncio.get_running_loop()
+        while True:
+            self._warn()
+            loaded, warned_at = self.current, loop.time()
+            while self.current is loaded and loop.time() < warned_at + _WARNING_INTERVAL_S:
+                await asyncio.sleep(_RELOAD_INTERVAL_S)
+                await self.reload()
+
+    async def reload(self) -> None:
+        """Adopt the files on disk if they have changed and are usable. Otherwise log why they are not."""
+        revoked, failure = self._revoked, None
+        for load in (self._load_revocations, self._reload_certificates):  # neither may hold up the other
+            try:
+                await asyncio.to_thread(load)
+            except TlsConfigError as error:
+                failure = str(error)
+        if failure not in (None, self.reload_error):
+            logger.error("cannot reload TLS files; keeping the previous ones", extra={"reason": failure})
+        self.reload_error = failure
+        if self._revoked is not revoked:
+            logger.info("reloaded the revocation list", extra={"file": self.config.crl_file})
+            for connection, serials in list(self._connections.items()):
+                if serials & self._revoked:
+                    connection.abort()
+
+    def _load_revocations(self) -> None:
+        path = self.config.crl_file
+        if path is not None and (content := _read(path)) != self._crl_content:
+            self._revoked = _parse(parse_revoked, content, f"{path} is not a certificate revocation list")
+            self._crl_content = content
+
+    def _reload_certificates(self) -> None:
+        if (content := _read_files(self.config)) == self.current.content:
+            return
+        loaded, path = _load(self.config, content), self.config.cert_file
+        if (problem := self._check_own(loaded.certificate)) and not self._check_own(self.current.certificate):
+            raise TlsConfigError(f"{path}: {problem}")
+        if _read_files(self.config) == content:  # otherwise OpenSSL may have read other files than were checked
+            self.current = loaded
+            logger.info("reloaded TLS certificates", extra={"file": path, "expires": loaded.certificate.not_after})
+
+    def _warn(self) -> None:
+        config, own = self.config, self.current.certificate
+        if problem := self._check_own(own):
+            logger.warning("others may reject this certificate", extra={"file": config.cert_file, "reason": problem})
+        for certificate in (own, *self.current.authorities):
+            remaining = certificate.not_after - datetime.now(UTC)
+            # Short-lived certificates are usually renewed automatically, when a third of their life is left.
+            if remaining < min(_EXPIRY_WARNING, (certificate.not_after - certificate.not_before) / 4):
+                path = config.cert_file if certificate is own else config.trusted_ca_file
+                message = "certificate expires soon" if remaining > timedelta() else "certificate has expired"
+                logger.warning("%s; renew it", message, extra={"file": path, "expires": certificate.not_after})
+
+
+def describe_ssl_error(error: ssl.SSLError) -> str:
+    """Name the cause of a failed handshake in a few words."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        cause = error.verify_message
+        if "issuer" in cause or "self" in cause or "signature failure" in cause:
+            return f"certificate is not signed by a trusted CA ({cause})"
+        if "purpose" in cause:
+            return "certificate has the wrong key usage: a client needs clientAuth, a peer serverAuth and clientAuth"
+        return cause
+    cause = (error.reason or str(error)).replace("_", " ").lower()
+    if cause == "peer did not return a certificate":
+        return "no client certificate was presented"
+    _, is_alert, alert = cause.partition(" alert ")
+    return f"the other side rejected the TLS handshake: {alert}" if is_alert else cause
+
+
+def _read(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError as error:
+        raise TlsConfigError(f"cannot read {path}: {error.strerror}") from error
+
+
+def _read_files(config: TlsConfig) -> tuple[bytes, ...]:
+    return tuple(_read(path) if path else b"" for path in (config.cert_file, config.key_file, config.trusted_ca_file))
+
+
+def _parse(parse: Callable[[bytes], T], content: bytes, problem: str) -> T:
+    try:
+        return parse(content)
+    except ValueError as error:
+        raise TlsConfigError(problem) from error
+
+
+def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
+    path, ca_path = config.cert_file, config.trusted_ca_file
+    certificate = _parse(parse_certificates, content[0], f"{path} is not a PEM certificate")[0]
+    authorities = _parse(parse_certificates, content[2], f"{ca_path} is not a PEM certificate") if ca_path else []
+    if certificate.not_after < datetime.now(UTC):
+        raise TlsConfigError(f"{path} expired on {certificate.not_after}; renew it")
+    if certificate.not_before > datetime.now(UTC):
+        raise TlsConfigError(f"{path} is not valid before {certificate.not_before}; check the clock")
+    if not certificate.is_for_servers:
+        raise TlsConfigError(f"{path} is a client certificate; a node needs one with serverAuth usage")
+    server, client = _context(config, is_server=True), _context(config, is_server=False)
+    if config.is_signed_by_trusted_ca:
+        try:
+            _handshake_in_memory(server, client)
+        except ssl.SSLError as error:
+            raise TlsConfigError(f"{path} does not work with {ca_path}: {describe_ssl_error(error)}") from error
+    return LoadedFiles(content, certificate, authorities, server, client)
+
+
+def _context(config: TlsConfig, *, is_server: bool) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version, context.maximum_version = config.min_version, config.max_version
+    # A resumed session would skip the verification of a certificate that has since expired.
+    context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in etcd, an intermediate CA can be trusted alone
+    if is_server:
+        context.num_tickets = 0
+        # gRPC clients offer only h2. Clients that offer both, such as curl, want JSON, which needs HTTP/1.1.
+        context.set_alpn_protocols(["http/1.1", "h2"])
+        if config.trusted_ca_file is not None:
+            context.verify_mode = ssl.CERT_REQUIRED if config.require_certificate else ssl.CERT_OPTIONAL
+    else:
+        context.check_hostname = False  # `Certificate.check_node` takes its place; the chain is still verified
+        context.set_alpn_protocols(["h2"])
+    try:
+        context.set_ciphers(_openssl_ciphers(config.cipher_suites))
+        if config.trusted_ca_file is not None:
+            context.load_verify_locations(config.trusted_ca_file)
+    except OSError as error:
+        raise TlsConfigError(f"cannot use the cipher suites or {config.trusted_ca_file}: {error}") from error
+    try:
+        context.load_cert_chain(config.cert_file, config.key_file, password=b"")  # never prompt for a passphrase
+    except OSError as error:
+        reason = getattr(error, "reason", None)
+        if reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
+            raise TlsConfigError(f"key mismatch: {config.key_file} is not the key of {config.cert_file}") from error
+        cause = reason.replace("_", " ").lower() if reason else "expected an unencrypted PEM private key"
+        raise TlsConfigError(f"cannot use {config.key_file}: {cause}") from error
+    return context
+
+
+def _openssl_ciphers(suites: Sequence[str]) -> str:
+    names = [suite for suite in suites if suite not in _TLS_1_3_SUITES]  # those are always enabled
+    if unknown := [name for name in names if name not in _CIPHER_NAMES]:
+        example = next(iter(_CIPHER_NAMES))
+        raise TlsConfigError(f"unknown or insecure cipher suite {unknown[0]}; expected a name such as {example}")
+    return ":".join(_CIPHER_NAMES[name] for name in names) or _DEFAULT_CIPHERS
+
+
+def _handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
+    """Connect this node to itself, which fails with `ssl.SSLError` if peers with the same CA would reject it."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = (client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True))
+    for end in ends * 3:  # the longest handshake has three flights in each direction
+        with contextlib.suppress(ssl.SSLWantReadError):
+            end.do_handshake()

@@ -1,0 +1,66 @@
+"""A node's TLS credentials for its client port and for its peers, and their metrics."""
+
+import asyncio
+from collections.abc import Iterator
+from functools import partial
+from urllib.parse import urlsplit
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from kvstore.net.tls import Certificate, Credentials, TlsConfigError
+from kvstore.server.config import Address, ServerConfig
+
+
+class NodeTls(Collector):
+    """Loads the certificates that `config` names.
+
+    Attributes:
+        client: Credentials of the client port, or None for plaintext.
+        peer: Credentials of incoming and outgoing peer connections, or None for plaintext.
+
+    Raises:
+        TlsConfigError: If a file is unusable, or the peer certificate cannot be this node's.
+    """
+
+    def __init__(self, config: ServerConfig) -> None:
+        self._config = config
+        self.client = config.client_tls and Credentials(config.client_tls, check_own=self._check_client_port)
+        check_peer = partial(Certificate.check_node, node_id=config.node_id, addresses=[str(config.advertise_peer)])
+        self.peer = config.peer_tls and Credentials(config.peer_tls, check_own=check_peer)
+        if self.peer and (problem := self.peer.current.certificate.check_node(config.node_id, ())):
+            raise TlsConfigError(f"{self.peer.config.cert_file}: {problem}")
+        self._by_port = {port: tls for port, tls in (("client", self.client), ("peer", self.peer)) if tls}
+
+    def for_clients_at(self, address: Address) -> Credentials | None:
+        """Return the credentials for a client or metrics address, or None if it is to use plaintext."""
+        return None if address in self._config.http_addresses else self.client
+
+    async def watch(self) -> None:
+        """Reload changed files and warn about expiring certificates, until cancelled."""
+        await asyncio.gather(*(tls.watch() for tls in self._by_port.values()))
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the TLS metrics, which have no samples for a plaintext port."""
+        expiry = GaugeMetricFamily(
+            "kvstore_tls_certificate_expiry_timestamp_seconds",
+            "Unix time at which this node's certificate, or the first of its trusted CAs, expires.",
+            labels=["port", "certificate"],
+        )
+        reload_failed = GaugeMetricFamily(
+            "kvstore_tls_reload_failed", "1 if the TLS files on disk are unusable.", labels=["port"]
+        )
+        failures = CounterMetricFamily(
+            "kvstore_tls_handshake_failures_total", "Incoming TLS handshakes that failed.", labels=["port"]
+        )
+        for port, tls in self._by_port.items():
+            expiry.add_metric([port, "node"], tls.current.certificate.not_after.timestamp())
+            if authorities := tls.current.authorities:
+                expiry.add_metric([port, "ca"], min(authority.not_after for authority in authorities).timestamp())
+            reload_failed.add_metric([port], tls.reload_error is not None)
+            failures.add_metric([port], tls.handshake_failures)
+        yield from (expiry, reload_failed, failures)
+
+    def _check_client_port(self, certificate: Certificate) -> str | None:
+        urls = [url for url in self._config.advertise_client.split(",") if url.startswith("https://")]
+        return certificate.check_hosts([urlsplit(url).hostname or "" for url in urls]) if urls else None

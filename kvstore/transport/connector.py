@@ -1,0 +1,230 @@
+"""Outgoing connections to other nodes. All are opened here, so all get the same certificate checks.
+
+grpcio makes the `Hello`, `Join` and `Snapshot` calls. Its own TLS cannot check a revocation list or a node id, so it
+connects to a private Unix socket whose bytes are relayed over a connection that has already been verified.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+import secrets
+import socket
+import struct
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, TypeVar, cast
+
+import grpc.aio
+from google.protobuf.message import DecodeError, Message
+from kvproto import paxos_pb2 as pb
+
+from kvstore.net.http2.client import goaway_text
+from kvstore.net.listener import wait_readable
+from kvstore.net.tls import Certificate, CertificateCheck, Credentials, TlsError, TlsTransport
+from kvstore.transport.wire import GRPC_OPTIONS, HELLO_METHOD, HELLO_TIMEOUT_S
+
+logger = logging.getLogger(__name__)
+
+ReplyT = TypeVar("ReplyT", bound=Message)
+
+CONNECT_TIMEOUT_S: Final = 3.0
+
+
+@dataclass(frozen=True, slots=True)
+class Connector:
+    """Opens connections to other nodes.
+
+    Attributes:
+        tls: This node's credentials, or None for plaintext.
+        check: Checks that a certificate belongs to the intended node. By default any node at the address will do.
+        is_for_peer_port: False for client ports, whose certificates need not have the names allowed for peers.
+        refusals: By address, the TLS or permission error of the latest unary call, if it had one.
+    """
+
+    tls: Credentials | None
+    check: CertificateCheck | None = None
+    is_for_peer_port: bool = True
+    refusals: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def scheme(self) -> str:
+        """The URL scheme of the connections."""
+        return "http" if self.tls is None else "https"
+
+    def expecting(self, check: CertificateCheck) -> "Connector":
+        """Return a connector that accepts only certificates that pass `check`."""
+        return replace(self, check=check)
+
+    async def connect(self, address: str, protocol: asyncio.Protocol) -> None:
+        """Connect `protocol` to `HOST:PORT`. With TLS, it sees the connection only after the certificate checks.
+
+        Raises:
+            ConnectionError: If the connection fails. A `TlsError` names what is wrong with a certificate.
+        """
+        loop = asyncio.get_running_loop()
+        host, _, port = address.rpartition(":")
+        host = host.strip("[]")
+        secured = None if self.tls is None else TlsTransport(self.tls)
+        try:
+            with contextlib.ExitStack() as cleanup:
+                async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                    transport, _ = await loop.create_connection(lambda: secured or protocol, host, int(port))
+                    cleanup.callback(transport.abort)
+                    if secured is not None:
+                        await secured.handshake(lambda certificate: self._check(certificate, address), server_name=host)
+                        secured.start(protocol)
+                cleanup.pop_all()
+        except TimeoutError:
+            raise ConnectionError(f"no connection within {CONNECT_TIMEOUT_S:g} s") from None
+        except ConnectionRefusedError:
+            raise ConnectionRefusedError("connection refused") from None
+        except ConnectionError:
+            raise
+        except (OSError, ValueError, OverflowError) as error:
+            raise ConnectionError(f"cannot connect to {address}: {error}") from error
+
+    @contextlib.asynccontextmanager
+    async def channel(self, address: str) -> AsyncIterator[grpc.aio.Channel]:
+        """Open a grpcio channel on a new connection, so that no earlier stalled connection can affect it.
+
+        Raises:
+            ConnectionError: As for `connect`. A `TlsError` also replaces the error of a call that TLS made fail.
+        """
+        remote = _Relay()
+        with contextlib.closing(remote), contextlib.closing(remote.other):
+            await self.connect(address, remote)
+            with _private_socket() as (listening, target):
+                accepting = asyncio.create_task(_accept_own_process(listening, remote.other))
+                try:
+                    options = (*GRPC_OPTIONS, ("grpc.default_authority", address))
+                    async with grpc.aio.insecure_channel(target, options=options) as channel:
+                        yield channel
+                except grpc.aio.AioRpcError as error:
+                    if remote.refusal:
+                        raise TlsError(remote.refusal) from error
+                    raise
+                finally:
+                    accepting.cancel()
+                    await asyncio.gather(accepting, return_exceptions=True)
+
+    async def call_hello(self, address: str, request: pb.HelloRequest) -> pb.HelloReply | None:
+        """Call `Hello`. Return None if no valid reply arrives within `HELLO_TIMEOUT_S`."""
+        return await self.call_unary(address, HELLO_METHOD, request, pb.HelloReply, timeout_s=HELLO_TIMEOUT_S)
+
+    async def call_unary(
+        self, address: str, method: str, request: Message, reply_class: type[ReplyT], *, timeout_s: float
+    ) -> ReplyT | None:
+        """Call a gRPC method on a new connection. Return None if no valid reply arrives in time."""
+        fields = {"address": address, "method": method}
+        reply = refusal = None
+        try:
+            async with asyncio.timeout(timeout_s), self.channel(address) as channel:
+                call: Any = channel.unary_unary(method, None, None)
+                reply = reply_class.FromString(await call(request.SerializeToString()))
+        except TlsError as error:
+            refusal = str(error)
+        except grpc.aio.AioRpcError as error:
+            logger.debug("peer call failed", extra={**fields, "reason": error.details()})
+            if error.code() in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.INVALID_ARGUMENT):
+                refusal = error.details()
+        except OSError as error:
+            logger.debug("peer did not answer", extra={**fields, "reason": error})
+        except DecodeError as error:
+            logger.warning("malformed reply; check the address", extra={**fields, "reason": error})
+        previous = self.refusals.pop(address, None)
+        if refusal:
+            self.refusals[address] = refusal
+            if refusal != previous:
+                logger.warning("cannot call another node", extra={**fields, "reason": refusal})
+        return reply
+
+    def _check(self, certificate: Certificate, address: str) -> str | None:
+        assert self.tls is not None
+        if self.is_for_peer_port and (problem := self.tls.check_allowed(certificate)):
+            return problem
+        return self.check(certificate) if self.check else certificate.check_node(None, [address])
+
+
+class _Relay(asyncio.Protocol):
+    """One of two connections that pass their bytes to each other, with backpressure. Either may be made first."""
+
+    def __init__(self, other: "_Relay | None" = None) -> None:
+        self.other: _Relay = other or _Relay(self)
+        self.refusal: str | None = None  # why the server did not accept the connection
+        self._transport: asyncio.Transport | None = None
+        self._early_output = b""
+        self._has_received = self._is_closed = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self.write(self._early_output)
+        self.other.set_reading(True)
+        if self._is_closed:
+            transport.close()
+
+    def data_received(self, data: bytes) -> None:
+        if not self._has_received:
+            self._has_received, self.refusal = True, goaway_text(data)
+        self.other.write(data)
+
+    def pause_writing(self) -> None:
+        self.other.set_reading(False)
+
+    def resume_writing(self) -> None:
+        self.other.set_reading(True)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if isinstance(error, TlsError):
+            self.refusal = str(error)
+        self.other.close()
+
+    def write(self, data: bytes) -> None:
+        if self._transport is None:
+            self._early_output += data
+            self.other.set_reading(False)
+        elif not self._transport.is_closing():
+            self._transport.write(data)
+
+    def set_reading(self, is_reading: bool) -> None:
+        if self._transport is not None and not self._transport.is_closing():
+            (self._transport.resume_reading if is_reading else self._transport.pause_reading)()
+
+    def close(self) -> None:
+        self._is_closed = True
+        if self._transport is not None:
+            self._transport.close()
+
+
+@contextlib.contextmanager
+def _private_socket() -> Iterator[tuple[socket.socket, str]]:
+    """Yield a listening Unix socket and its gRPC target. On Linux it needs no writable file system."""
+    with contextlib.ExitStack() as cleanup:
+        listening = cleanup.enter_context(socket.socket(socket.AF_UNIX))
+        if sys.platform == "linux":
+            name = f"kvstore-{secrets.token_hex(16)}"
+            path, target = f"\0{name}", f"unix-abstract:{name}"
+        else:
+            path = f"{cleanup.enter_context(tempfile.TemporaryDirectory())}/s"  # closed to other users
+            target = f"unix:{path}"
+        listening.bind(path)
+        listening.setblocking(False)
+        listening.listen()
+        yield listening, target
+
+
+async def _accept_own_process(listening: socket.socket, protocol: asyncio.Protocol) -> None:
+    """Accept one connection. Any process can reach an abstract socket, but no other may speak as this node."""
+    with listening:  # closed afterwards, so that a reconnecting grpcio fails at once
+        while True:
+            await wait_readable(listening)
+            sock, _ = listening.accept()
+            if sys.platform != "linux":
+                break
+            pid, _, _ = struct.unpack("iII", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+            if pid == os.getpid():
+                break
+            sock.close()
+    await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, sock)

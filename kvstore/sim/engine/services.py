@@ -275,6 +275,10 @@ class _Backend:
         reply: Message = await self._request(entry)
         return reply
 
+    async def write_all(self, entries: Sequence[Entry]) -> Sequence[Message]:
+        (entry,) = entries  # The lock service sends no batches.
+        return [await self.write(entry)]
+
     async def read_barrier(self) -> None:
         await self._request(RangeRequest(key=b"\0", count_only=True))
 

@@ -79,6 +79,8 @@ def run(workload: Callable[["Driver"], Awaitable[T]], cluster: Cluster, settings
     try:
         return uvloop.run(connect_and_run())
     except (BenchmarkError, OSError) as error:
+        for node_id in cluster.node_ids:
+            cluster.check_alive(node_id)  # A crash explains more than the lost connection.
         raise BenchmarkError(f"{cluster.name}: {str(error) or 'timed out'}") from error
 
 

@@ -177,10 +177,10 @@ class Auth:
         if permissions.is_root or (not read and self._lease_writers.get(lease_id) is permissions):
             return
         permitted = permissions.readable if read else permissions.writable
-        for key, _, cost in self._revisions.heads_of_lease(lease_id):
-            if not permitted.covers(key):
+        for keys in self._revisions.lease_pages(lease_id):
+            if not permitted.covers_all(keys):
                 raise PermissionDenied
-            yield cost
+            yield 1 + len(keys) // 8
 
     def may_put(self, credential: int, keys: Sequence[bytes]) -> bool:
         """Return whether the credential permits puts without options to all `keys`."""

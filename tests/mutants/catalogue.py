@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.mutants import (
+    auth,
     consensus,
     corruption,
     durability,
@@ -19,6 +20,7 @@ from tests.mutants import (
 from tests.mutants.mutant import Mutant
 
 _MODULES = (
+    auth,
     consensus,
     durability,
     corruption,

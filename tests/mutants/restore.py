@@ -13,7 +13,7 @@ _OWNERSHIP: Final = "tests/api/test_session_ownership.py"
 MUTANTS: Final = (
     Mutant(
         "resumes a session with only one of cluster id and token",
-        Edit(SessionService._owns_session, " and ", " or "),
+        Edit(SessionService._owns_session, " and secrets", " or secrets"),
         test=f"{_OWNERSHIP}::test_forged_resume_is_rejected_without_disturbing_the_owner",
     ),
     Mutant(

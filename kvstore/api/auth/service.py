@@ -20,7 +20,7 @@ from kvstore.api.backend import Backend
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
 from kvstore.paxos.types import VERSION_AUTH
-from kvstore.state.auth import ROOT, Auth, AuthRejected, InvalidToken
+from kvstore.state.auth import ROOT, Auth, AuthRejected, InvalidToken, User
 from kvstore.state.errors import RequestRejected, RequestTooLarge
 from kvstore.state.permissions import ROOT_GRANT
 
@@ -41,14 +41,8 @@ class AuthService(Service):
     async def authenticate(self, request: rpc.AuthenticateRequest, context: Context) -> rpc.AuthenticateResponse:
         """Exchange a user name and password for a token."""
         _check_size(request)
-        async with self._current(context) as auth:
-            if not auth.is_enabled:
-                raise AuthRejected("authentication is not enabled")
-            user = auth.users.get(request.name)
-        password_hash = None if user is None else user.password_hash
-        verification = self._passwords.verify(password_hash, request.password, context.caller.address)
-        if not await self._with_deadline(verification, context) or user is None:
-            raise ApiError(*_LOGIN_FAILED)
+        await self._check_call(context)
+        user = await self._with_deadline(self._verify_login(request, context), context)
         try:
             token = await self._tokens.issue(replace(context, credential=user.password_id))
         except ApiError as error:
@@ -56,6 +50,19 @@ class AuthService(Service):
                 raise ApiError(*_LOGIN_FAILED) from None
             raise
         return rpc.AuthenticateResponse(header=self._header(), token=token)
+
+    async def _verify_login(self, request: rpc.AuthenticateRequest, context: Context) -> User:
+        # The queue comes first, so that a flood takes up neither linearizable reads nor the node's quota of calls.
+        async with self._passwords.turn(context.caller.address, request.name):
+            await self._backend.read_barrier()
+            auth = self._backend.store.auth
+            if not auth.is_enabled:
+                raise ApiError.from_rejection(AuthRejected("authentication is not enabled"))
+            user = auth.users.get(request.name)
+            is_correct = await self._passwords.verify(None if user is None else user.password_hash, request.password)
+        if user is None or not is_correct:
+            raise ApiError(*_LOGIN_FAILED)
+        return user
 
     async def change(self, request: Any, context: Context) -> Message:
         """Serve any method that changes users or roles, or that enables or disables authentication."""
@@ -65,7 +72,7 @@ class AuthService(Service):
             text = f"kvstore: auth needs cluster version {VERSION_AUTH}, not {version}; upgrade and start all members"
             raise ApiError(Code.FAILED_PRECONDITION, text)
         if isinstance(request, rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest):
-            await self._hash_password(request, context)
+            await self._with_deadline(self._hash_password(request, context), context)
         command = AuthCommand(**{_COMMAND_FIELDS[request.DESCRIPTOR]: request})
         applied = await self._write(Entry(auth=command), rpc.AuthStatusResponse, context)
         response: Message = getattr(rpc, request.DESCRIPTOR.name.replace("Request", "Response"))(header=applied.header)
@@ -78,9 +85,11 @@ class AuthService(Service):
         if request.hashedPassword:
             raise ApiError(Code.INVALID_ARGUMENT, "kvstore: hashedPassword is not supported; send the password")
         password, request.password = request.password, ""
-        if not request.options.no_password if isinstance(request, rpc.AuthUserAddRequest) else password:
-            hashing = self._passwords.hash(password, context.caller.address)
-            request.hashedPassword = await self._with_deadline(hashing, context)
+        is_unusable = request.options.no_password if isinstance(request, rpc.AuthUserAddRequest) else not password
+        if not is_unusable:
+            # Queued under no name, so that guesses at a password cannot hold up changing it.
+            async with self._passwords.turn(context.caller.address, ""):
+                request.hashedPassword = await self._passwords.hash(password)
 
     async def status(self, _request: rpc.AuthStatusRequest, context: Context) -> rpc.AuthStatusResponse:
         """Report whether authentication is enabled."""

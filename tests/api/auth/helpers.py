@@ -1,0 +1,105 @@
+"""A client port with authentication enabled, over a state machine without consensus."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import grpc.aio
+
+from kvstore.api import Context, all_methods
+from kvstore.api.auth.audit import AuditLog
+from kvstore.api.auth.tokens import Tokens
+from kvstore.frontend import Frontend
+from tests.api.fake_replica import FakeReplica
+from tests.state.accounts import enable_auth
+from tests.waiting import WAIT_S
+
+
+class Node(FakeReplica):
+    """Has the users of `enable_auth`. Methods are named without their service, and the user "" is anonymous."""
+
+    def __init__(self, audit: AuditLog) -> None:
+        super().__init__()
+        self.apply_all(enable_auth())
+        methods = all_methods(self, audit=audit)
+        self.methods = {method.name: method for method in methods.values()}
+        self.frontend = Frontend(methods)
+        self.port = self.frontend.listen("127.0.0.1:0")
+        self.channel = grpc.aio.insecure_channel(f"127.0.0.1:{self.port}")
+        self.tokens = {"": ""}
+        self.unapplied = []  # committed entries that this node applies only when it has to catch up
+
+    async def read_barrier(self) -> None:
+        if self.unapplied:
+            self.apply_all(self.unapplied)
+            self.unapplied = []
+        await super().read_barrier()
+
+    async def log_in(self, user: str) -> None:
+        credential = self.store.auth.users[user].password_id
+        self.tokens[user] = await Tokens(self, ttl_s=300).issue(Context(credential=credential))
+
+    def context(self, user: str) -> Context:
+        return Context(metadata=[("token", self.tokens[user])])
+
+    def stream(self, user: str, name: str, requests=None):
+        method = self.methods[name]
+        stub = self.channel.stream_stream(
+            method.path, method.request_class.SerializeToString, method.response_class.FromString
+        )
+        return stub(requests, metadata=self.context(user).metadata, timeout=WAIT_S)
+
+    async def call(self, user: str, name: str, /, **fields):
+        """Send one request over gRPC and return the first response."""
+        method = self.methods[name]
+        stub = self.channel.unary_stream(
+            method.path, method.request_class.SerializeToString, method.response_class.FromString
+        )
+        call = stub(method.request_class(**fields), metadata=self.context(user).metadata, timeout=WAIT_S)
+        try:
+            return await call.read()
+        finally:
+            call.cancel()
+
+    async def outcome(self, user: str, name: str, /, **fields) -> str:
+        return await outcome_of(self.call(user, name, **fields))
+
+    async def http(self, user: str, verb: str, path: str, body: str = "") -> tuple[int, str]:
+        """Return the status and the body, or only its first line for a POST, which may be a stream."""
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.port, limit=1 << 24)
+        head = f"{verb} {path} HTTP/1.0\r\nAuthorization: {self.tokens[user]}\r\nContent-Length: {len(body)}"
+        writer.write(f"{head}\r\n\r\n{body}".encode())
+        try:
+            status = int((await reader.readuntil(b"\r\n\r\n")).split()[1])
+            return status, (await (reader.readline() if verb == "POST" else reader.read())).decode()
+        finally:
+            writer.close()
+
+
+async def outcome_of(response) -> str:
+    """Await a response, and return "ok", its error message, or the reason why it cancels a watch."""
+    try:
+        return getattr(await response, "cancel_reason", "").rpartition("desc = ")[2] or "ok"
+    except grpc.aio.AioRpcError as error:
+        return error.details()
+
+
+@asynccontextmanager
+async def secured_node(audit_path: Path | None = None) -> AsyncIterator[Node]:
+    audit = AuditLog(audit_path)
+    node = Node(audit)
+    for user in node.store.auth.users:
+        await node.log_in(user)
+    await node.frontend.start()
+    try:
+        yield node
+    finally:
+        await node.channel.close()
+        await node.frontend.stop(grace_s=0)
+        audit.close()
+
+
+def read_audit_log(path: Path) -> list[dict]:
+    return [json.loads(line) for line in path.read_text().splitlines()]

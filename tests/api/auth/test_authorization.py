@@ -1,0 +1,181 @@
+"""Permissions on every path to the data, and revocation while streams and calls are open."""
+
+import asyncio
+
+import pytest
+from kvproto.command_pb2 import Entry
+from kvproto.etcd.rpc_pb2 import LeaseKeepAliveRequest, MemberListRequest, WatchRequest
+from kvproto.session_pb2 import ClientBatch, Open
+
+from kvstore.api import ApiError, Caller, Context
+from kvstore.state.auth import INTERNAL
+from tests.api.auth.helpers import Node, outcome_of, secured_node
+from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, REVOCATIONS, admin, permit
+from tests.state.helpers import get, op, put, txn
+from tests.waiting import until
+
+each_revocation = pytest.mark.parametrize(("revocation", "error"), REVOCATIONS.values(), ids=REVOCATIONS)
+
+
+async def exchange(stream, request):
+    await stream.write(request)
+    return await stream.read()
+
+
+async def open_session(node: Node, user: str, resume: Open | None = None):
+    """Return the stream, and the request that resumes its session."""
+    stream = node.stream(user, "Stream")
+    batch = await exchange(stream, ClientBatch(open=resume or Open()))
+    return stream, Open(session=batch.opened.session, token=batch.opened.token, cluster_id=batch.header.cluster_id)
+
+
+def session_put(sequence: int, key: bytes, **fields) -> ClientBatch:
+    return ClientBatch(entries=[Entry(session=1, sequence=sequence, put=put(key), **fields)])
+
+
+async def test_reads_are_checked_after_catching_up():
+    nested = {"failure": [op(txn(success=[get(b"a/1")]))]}
+    for name, fields in (("Range", {"key": b"a/1"}), ("Range", {"key": b"a/", "range_end": b"a0"}), ("Txn", nested)):
+        async with secured_node() as node:
+            assert await node.outcome("alice", name, **fields) == "ok"
+            node.unapplied.append(REVOCATIONS["role"][0])
+            assert await node.outcome("alice", name, **fields) == DENIED
+            assert await node.outcome("alice", "Range", key=b"a/1", serializable=True) == DENIED
+
+
+async def test_lagging_node_honours_grants_and_revocations_of_root():
+    async with secured_node() as node:
+        for name, fields in (("MemberAdd", {"peerURLs": ["http://host:1"]}), ("Snapshot", {}), ("UserList", {})):
+            node.unapplied.append(admin(user_grant_role={"user": "bob", "role": "root"}))
+            assert await node.outcome("bob", "Hash") == "ok"
+            node.unapplied.append(admin(user_revoke_role={"name": "bob", "role": "root"}))
+            assert await node.outcome("bob", name, **fields) == DENIED
+
+
+async def test_batched_calls_are_checked_one_by_one():
+    async with secured_node() as node:
+        for name, make in (("Put", put), ("Range", get)):
+            handle, requests = node.methods[name].batch_handler.handle, [make(b"a/1"), make(b"b/1"), make(b"a/2")]
+            expected = {"alice": ["ok", DENIED, "ok"], "bob": [DENIED, "ok", DENIED], "": [NO_USER] * 3}
+            for user, outcomes in expected.items():
+                responses = await handle(requests, node.context(user))
+                assert [getattr(response, "message", "ok") for response in responses] == outcomes
+
+
+async def test_certificate_identifies_a_user_unless_there_is_a_token():
+    async with secured_node() as node:
+        write = node.methods["Put"].handler
+        await write(put(b"a/1"), Context(caller=Caller(common_name="alice")))
+        peer = Caller(common_name="node1", is_peer=True)
+        await node.methods["MemberList"].handler(MemberListRequest(), Context(caller=peer))
+        for caller, user in ((Caller(common_name="bob"), ""), (Caller(common_name="root"), "bob"), (peer, "")):
+            with pytest.raises(ApiError, match=DENIED):
+                await write(put(b"a/1"), Context(caller=caller, metadata=node.context(user).metadata))
+
+
+async def test_session_ignores_a_claimed_identity():
+    async with secured_node() as node:
+        stream, _ = await open_session(node, "alice")
+        for sequence, claim in enumerate((INTERNAL, node.store.auth.users["root"].id), start=1):
+            batch = await exchange(stream, session_put(sequence, b"b/1", credential=claim))
+            assert [write.error.message for write in batch.writes] == [DENIED]
+        smuggled = ClientBatch(entries=[Entry(session=1, sequence=3, expire_leases={"ids": [7]})])
+        assert "unsupported" in await outcome_of(exchange(stream, smuggled))
+
+
+async def test_session_reads_are_checked():
+    async with secured_node() as node:
+        stream, _ = await open_session(node, "alice")
+        batch = await exchange(stream, ClientBatch(gets={"numbers": [1, 2, 3], "keys": [b"a/1", b"b/1", b"r/1"]}))
+        assert (batch.get_results.numbers, batch.reads[0].error.message) == ([1, 3], DENIED)
+        for read in ({"range": get(b"a/", b"c", serializable=True)}, {"txn": txn(success=[get(b"w/1")])}):
+            assert (await exchange(stream, ClientBatch(reads=[read]))).reads[0].error.message == DENIED
+
+
+async def test_session_belongs_to_its_user():
+    async with secured_node() as node:
+        _, resume = await open_session(node, "alice")
+        assert await node.outcome("alice", "Stream", open=resume) == "ok"
+        for token in (resume.token, resume.token[:16]):  # with and without the user's id
+            resume.token = token
+            for user in ("bob", "root"):
+                assert "cannot resume" in await node.outcome(user, "Stream", open=resume)
+
+
+@pytest.mark.parametrize("change", ["password", "enable"])
+async def test_write_is_applied_once_across_a_new_login(change):
+    async with secured_node() as node:
+        if change == "enable":
+            node.apply(admin(disable={}))
+        stream, resume = await open_session(node, "alice")
+        assert (await exchange(stream, session_put(1, b"a/1"))).put_revisions == [2]
+        entry, error = REVOCATIONS.get(change, (admin(enable={}), NO_USER))
+        node.apply(entry)
+        assert await outcome_of(exchange(stream, session_put(2, b"a/1"))) == error
+        await node.log_in("alice")
+        stream, _ = await open_session(node, "alice", resume)
+        for sequence in (1, 2):
+            assert (await exchange(stream, session_put(sequence, b"a/1"))).put_revisions == [sequence + 1]
+
+
+async def test_watch_cannot_reach_beyond_its_permission():
+    async with secured_node() as node:
+        node.unapplied.append(permit("bob", "READ", b"k"))
+        assert await node.outcome("bob", "Watch", create_request={"key": b"k"}) == "ok"
+        for key, end in ((b"k", b"\0"), (b"k", b"l"), (b"", b"\0"), (b"b/", b"k\0")):
+            assert await node.outcome("bob", "Watch", create_request={"key": key, "range_end": end}) == DENIED
+
+
+@each_revocation
+async def test_revocation_ends_only_that_users_watch(revocation, error):
+    async with secured_node() as node:
+        alice, root = node.stream("alice", "Watch"), node.stream("root", "Watch")
+        for stream in (alice, root):
+            assert not (await exchange(stream, WatchRequest(create_request={"key": b"a/1"}))).canceled
+        node.apply_all([revocation, Entry(put=put(b"a/1"), credential=INTERNAL)])
+        assert await outcome_of(alice.read()) == error
+        assert (await root.read()).events
+
+
+async def test_enabling_ends_anonymous_watches():
+    async with secured_node() as node:
+        node.apply(admin(disable={}))
+        stream = node.stream("", "Watch")
+        await exchange(stream, WatchRequest(create_request={"key": b"k"}))
+        node.apply(admin(enable={}))
+        assert await outcome_of(stream.read()) == NO_USER
+
+
+@each_revocation
+async def test_revocation_ends_waiters_observers_and_renewals(revocation, error):
+    async with secured_node() as node:
+        await node.call("root", "Lock", name=b"a/lock")
+        await node.call("alice", "LeaseGrant", ID=7, TTL=60)
+        await node.call("alice", "Put", key=b"a/1", lease=7)
+        renewals = node.stream("alice", "LeaseKeepAlive")
+        assert (await exchange(renewals, LeaseKeepAliveRequest(ID=7))).TTL == 60
+        observer = node.stream("alice", "Observe", [node.methods["Observe"].request_class(name=b"a/lock")])
+        await observer.read()
+        waiters = asyncio.gather(*(node.outcome("alice", "Lock", name=b"a/lock", lease=lease) for lease in (0, 7)))
+        queue = get(b"a/lock/", b"a/lock0")
+        await until(lambda: node.store.range(queue).count == 3)
+
+        node.apply(revocation)
+
+        assert await waiters == [error, error]
+        assert await outcome_of(observer.read()) == error
+        assert await outcome_of(exchange(renewals, LeaseKeepAliveRequest(ID=7))) == error
+        await until(lambda: node.store.range(queue).count == 1 and len(node.store.leases()) == 2)
+
+
+async def test_lock_needs_read_and_write_permission():
+    async with secured_node() as node:
+        outcomes = [await node.outcome("alice", "Lock", name=name) for name in (b"r/x", b"w/x", b"a/x")]
+        assert (outcomes, node.store.revision) == ([DENIED, DENIED, "ok"], 2)
+        assert await node.outcome("bob", "Unlock", key=node.store.range(get(b"a/", b"a0")).kvs[0].key) == DENIED
+
+
+async def test_tokens_do_not_outlive_disabling():
+    async with secured_node() as node:
+        node.apply_all([admin(disable={}), admin(enable={})])
+        assert await node.outcome("root", "Status") == INVALID_TOKEN

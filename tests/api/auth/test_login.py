@@ -1,0 +1,121 @@
+"""Passwords, tokens and the audit log."""
+
+import asyncio
+import time
+from dataclasses import replace
+from types import SimpleNamespace
+
+from kvproto.session_pb2 import ClientBatch
+
+from kvstore.api import TooManyRequests
+from kvstore.api.auth import audit, passwords, tokens
+from tests.api.auth.helpers import outcome_of, read_audit_log, secured_node
+from tests.state.accounts import DENIED, INVALID_TOKEN, admin
+
+FAILED = "etcdserver: authentication failed, invalid user ID or password"
+
+
+async def test_login_is_audited_and_leaves_no_secret_behind(tmp_path):
+    async with secured_node(tmp_path / "audit") as node:
+        await node.call("root", "UserChangePassword", name="alice", password="hunter2")
+        token = node.tokens["alice"] = (await node.call("", "Authenticate", name="alice", password="hunter2")).token
+        for name, password in (("alice", "hunter3"), ("hunter2", "alice"), ("bob", "")):
+            assert await node.outcome("", "Authenticate", name=name, password=password) == FAILED
+        await node.call("alice", "Put", key=b"a/1")
+        assert await node.outcome("alice", "Put", key=b"b/\n", value=b"private") == DENIED
+        await node.call("alice", "Watch", create_request={"key": b"b/1"})
+        await node.call("root", "MemberAdd", peerURLs=["http://host:1"])
+        await node.call("root", "Snapshot")
+    records = read_audit_log(tmp_path / "audit")
+    assert [(r["event"], r["method"], r["user"], r.get("request")) for r in records] == [
+        ("admin", "UserChangePassword", "root", {"name": "alice"}),
+        ("login", "Authenticate", "alice", None),
+        *(("login_failed", "Authenticate", user, None) for user in ("alice", "", "bob")),
+        ("denied", "Put", "alice", {"key": "b/\n"}),
+        ("denied", "Watch", "alice", None),
+        ("admin", "MemberAdd", "root", {"peerURLs": ["http://host:1"]}),
+        ("admin", "Snapshot", "root", None),
+    ]
+    assert all(record["address"].startswith("127.0.0.1:") for record in records)
+    for secret in ("hunter", token[:32]):
+        assert secret not in f"{records}{node.proposed}{node._connection.serialize()}"
+
+
+async def test_password_change_overtakes_a_login(monkeypatch):
+    async with secured_node() as node:
+
+        async def verify_while_changed(*_) -> bool:
+            node.apply(admin(user_change_password={"name": "alice"}))
+            return True
+
+        monkeypatch.setattr(passwords.Passwords, "verify", verify_while_changed)
+        assert await node.outcome("", "Authenticate", name="alice") == FAILED
+
+
+async def test_token_works_on_a_node_that_has_not_applied_it():
+    async with secured_node() as issuer, secured_node() as lagging:
+        await issuer.log_in("alice")
+        lagging.tokens, lagging.unapplied = issuer.tokens, issuer.proposed[-1:]
+        lagging.has_leader = False  # it must wait for the election instead of rejecting the token
+        assert await lagging.outcome("alice", "Status") == "ok"
+
+
+async def test_token_expires_only_when_unused(monkeypatch):
+    async with secured_node() as node:
+        session, now_s = node.stream("bob", "Stream"), time.time()
+        await session.write(ClientBatch(open={}))
+        await session.read()
+        monkeypatch.setattr(tokens, "time", SimpleNamespace(time=lambda: now_s))
+        for _ in range(6):
+            now_s += tokens.TOKEN_TTL_S - 1
+            assert await node.outcome("alice", "Status") == "ok"
+        await session.write(ClientBatch(gets={"numbers": [1], "keys": [b"b/1"]}))
+        assert await outcome_of(session.read()) == INVALID_TOKEN
+        now_s += 2 * tokens.TOKEN_TTL_S
+        assert await node.outcome("alice", "Status") == INVALID_TOKEN
+
+
+async def test_auth_waits_for_the_cluster_version():
+    async with secured_node() as node:
+        node.members = replace(node.members, version=3)
+        assert "upgrade" in await node.outcome("root", "RoleAdd", name="new")
+
+
+async def test_flood_of_guesses_is_bounded_and_lets_others_log_in():
+    checker, stored = passwords.Passwords(), passwords.hash_password("right")
+
+    async def log_in(password: str, address: str, user: str = "root") -> bool:
+        async with checker.turn(address, user):
+            return await checker.verify(stored, password)
+
+    guesses = [asyncio.create_task(log_in("wrong", "attacker:1")) for _ in range(100)]
+    await asyncio.sleep(0)
+    waiting = [guess for guess in guesses if not guess.done()]
+    assert len(waiting) == passwords.WAITING_PER_CONNECTION_MAX
+    assert isinstance(guesses[-1].exception(), TooManyRequests)
+    assert await log_in("right", "attacker:2")
+    waiting += [asyncio.create_task(log_in("wrong", f"attacker:{port}")) for port in range(3, 100)]
+    await asyncio.sleep(0)
+    assert await log_in("right", "other:1")
+    assert await log_in("right", "attacker:100", "app")
+    assert sum(guess.done() for guess in waiting) <= 6
+    for guess in waiting:
+        guess.cancel()
+    await asyncio.gather(*guesses, *waiting, return_exceptions=True)
+
+
+def test_flood_of_denials_does_not_suppress_changes(tmp_path, monkeypatch):
+    log, limit, now_s = audit.AuditLog(tmp_path / "audit"), audit.EVENTS_PER_MINUTE_MAX["denied"], 0
+    monkeypatch.setattr(audit, "time", SimpleNamespace(monotonic=lambda: now_s))
+    for event in ["denied"] * (limit + 5) + ["admin"]:
+        log.record(event)
+    now_s = 60
+    log.record("denied")
+    log.close()
+    rest = read_audit_log(tmp_path / "audit")[limit:]
+    assert [(record["event"], record.get("suppressed")) for record in rest] == [("admin", None), ("denied", 5)]
+
+
+def test_unwritable_audit_log_is_reported(tmp_path, caplog):
+    audit.AuditLog(tmp_path / "missing" / "audit").record("admin")
+    assert "cannot write the audit log" in caplog.text

@@ -1,0 +1,78 @@
+"""Calls every RPC and HTTP route anonymously, with a forged token, as a user without permissions and as root.
+
+A new route fails these tests until it is listed here.
+"""
+
+import pytest
+from google.protobuf.json_format import MessageToJson
+from kvproto.command_pb2 import Entry
+
+from kvstore.api import Policy
+from kvstore.frontend.gateway.connection import ROUTES
+from kvstore.frontend.gateway.probes import PUBLIC_PATHS
+from kvstore.state.auth import INTERNAL
+from tests.api.auth.helpers import Node, secured_node
+from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER
+from tests.state.helpers import grant, put
+
+KEY = {"key": b"secret/7"}
+PUBLIC = {"Auth/Authenticate", "Health/Check", "Health/Watch", "ServerReflection/ServerReflectionInfo"}
+ANY_USER = {"Status": {}, "MemberList": {}, "LeaseGrant": {"TTL": 60}, "Stream": {"open": {}}}
+PRIVILEGED = {
+    **dict.fromkeys(["Range", "RangeStream", "Put", "DeleteRange", "Unlock"], KEY),
+    "Txn": {"compare": [KEY]},
+    "Watch": {"create_request": KEY},
+    **{name: {"ID": 7} for name in ("LeaseRevoke", "LeaseKeepAlive")},
+    "LeaseTimeToLive": {"ID": 7, "keys": True},
+    **{name: {"name": b"secret", "lease": 7} for name in ("Lock", "Campaign")},
+    **{name: {"name": b"secret"} for name in ("Leader", "Observe")},
+    **{name: {"leader": KEY} for name in ("Proclaim", "Resign")},
+    "Alarm": {"action": "DEACTIVATE"},
+    "UserAdd": {"name": "new", "options": {"no_password": True}},
+    **{name: {} for name in ("Compact", "LeaseLeases", "Defragment", "Downgrade", "Hash", "HashKV", "MoveLeader")},
+    **{name: {} for name in ("Snapshot", "AuthEnable", "AuthDisable", "AuthStatus")},
+    **{f"Member{verb}": {} for verb in ("Add", "Remove", "Update", "Promote")},
+    **{f"User{verb}": {} for verb in ("Get", "List", "Delete", "ChangePassword", "GrantRole", "RevokeRole")},
+    **{f"Role{verb}": {} for verb in ("Add", "Get", "List", "Delete", "GrantPermission", "RevokePermission")},
+}
+REQUESTS = ANY_USER | PRIVILEGED
+
+
+def store_secret(node: Node) -> None:
+    node.apply(Entry(lease_grant=grant(7), credential=INTERNAL))
+    node.apply(Entry(put=put(KEY["key"], b"secret", lease=7), credential=INTERNAL))
+
+
+async def test_every_rpc_is_listed():
+    async with secured_node() as node:
+        served = node.frontend._dispatcher.methods.values()
+        assert {method.path.rpartition(".")[2] for method in served if method.policy is Policy.PUBLIC} == PUBLIC
+        assert sorted(method.name for method in served if method.policy is not Policy.PUBLIC) == sorted(REQUESTS)
+        assert set(ROUTES.values()) <= {method.path for method in served}
+
+
+@pytest.mark.parametrize("name", REQUESTS)
+async def test_rpc_and_its_json_routes(name):
+    async with secured_node() as node:
+        method, node.tokens["forger"] = node.methods[name], f"{'0' * 32}.1"
+        urls = [url for url, path in ROUTES.items() if path == method.path]
+        body = MessageToJson(method.request_class(**REQUESTS[name]))
+        expected = {"": NO_USER, "forger": INVALID_TOKEN, "nobody": DENIED if name in PRIVILEGED else "", "root": ""}
+        store_secret(node)
+        for user, error in expected.items():
+            assert node.store.revision == 2
+            responses = [(await node.http(user, "POST", url, body))[1] for url in urls]
+            for response in (*responses, await node.outcome(user, name, **REQUESTS[name])):
+                failures = (NO_USER, INVALID_TOKEN, DENIED, "internal error", "Deadline")
+                assert "".join(text for text in failures if text in response) == error, (user, response)
+
+
+async def test_get_routes_are_public_and_reveal_no_data():
+    assert set(PUBLIC_PATHS) == {"health", "livez", "readyz", "version", "metrics"}
+    async with secured_node() as node:
+        store_secret(node)
+        for path in PUBLIC_PATHS:
+            for user in ("", "nobody", "root"):
+                status, body = await node.http(user, "GET", f"/{path}")
+                assert status == 200
+                assert "secret" not in body

@@ -1,0 +1,68 @@
+"""Mutants of access control."""
+
+from typing import Final
+
+from kvstore.api.cluster import ClusterService
+from kvstore.api.session import SessionService, _Stream
+from kvstore.api.watch.hub import Stream
+from kvstore.state.apply import Executor
+from kvstore.state.auth import Auth
+from kvstore.state.permissions import Permissions, flatten
+from tests.mutants.mutant import Edit, Mutant
+
+_PARTITION: Final = "tests/sim/test_auth.py::test_partitioned_node_cannot_write_for_a_revoked_user"
+_STATE: Final = "tests/state/test_auth.py"
+_API: Final = "tests/api/auth/test_authorization.py"
+
+MUTANTS: Final = (
+    Mutant(
+        "applies writes without authorizing them",
+        Edit(Executor._execute, "self._auth.is_enabled", "False"),
+        test=f"{_PARTITION}[permission]",
+    ),
+    Mutant(
+        "keeps logins valid after a password change",
+        Edit(Auth._set_password, "password_id=", "password_id=user.password_id or "),
+        test=f"{_PARTITION}[password]",
+    ),
+    Mutant(
+        "authorizes only the first key of a put batch",
+        Edit(Executor._apply_put_batch, "entry.credential, keys", "entry.credential, keys[:1]"),
+        test=f"{_STATE}::test_put_batch_is_checked_key_by_key",
+    ),
+    Mutant(
+        "does not authorize nested transactions",
+        Edit(flatten, "yield from flatten(operation.request_txn)", "pass"),
+        test=f"{_STATE}::test_every_part_of_a_write_needs_permission",
+    ),
+    Mutant(
+        "returns the previous value to a write-only user",
+        Edit(Permissions.allows, "readable(request.key))", "True)"),
+        test=f"{_STATE}::test_every_part_of_a_write_needs_permission",
+    ),
+    Mutant(
+        "trusts an earlier check of a lease's keys",
+        Edit(Auth.authorize, "[lease_id] = permissions", ".setdefault(lease_id, permissions)"),
+        test=f"{_STATE}::test_lease_with_a_foreign_key_can_be_neither_used_nor_revoked",
+    ),
+    Mutant(
+        "believes the identity in a client's entry",
+        Edit(_Stream._admit, "entry.credential = ", "entry.credential = entry.credential or "),
+        test=f"{_API}::test_session_ignores_a_claimed_identity",
+    ),
+    Mutant(
+        "resumes another user's session",
+        Edit(SessionService._owns_session, "return False", "pass"),
+        test=f"{_API}::test_session_belongs_to_its_user",
+    ),
+    Mutant(
+        "keeps a watch whose permission was revoked",
+        Edit(Stream.cancel_outside, "list(self._watches.values())", "()"),
+        test=f"{_API}::test_revocation_ends_only_that_users_watch[permission]",
+    ),
+    Mutant(
+        "authorizes a membership change on stale roles",
+        Edit(ClusterService._change, "await self._read_barrier(context)", "pass"),
+        test=f"{_API}::test_lagging_node_honours_grants_and_revocations_of_root",
+    ),
+)

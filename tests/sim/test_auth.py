@@ -1,0 +1,68 @@
+"""Authorization in a simulated cluster, whose checkers compare the results and state hashes of all replicas."""
+
+import pytest
+from kvproto.command_pb2 import Entry
+
+from kvstore.sim import World
+from tests.sim.helpers import any_follower, catch_up, elect, start_world, wait
+from tests.state.accounts import REVOCATIONS, enable_auth
+from tests.state.helpers import grant, put
+
+
+def submit(world: World, node_id: int, *entries: Entry) -> None:
+    for entry in entries:
+        copy = Entry.FromString(entry.SerializeToString())
+        world.processes[node_id].inject(lambda replica, _now, copy=copy: replica.write(copy))
+
+
+def start_secured(**settings: object) -> tuple[World, int]:
+    world = start_world(**settings)
+    leader = elect(world)
+    submit(world, leader, *enable_auth())
+    wait(world, lambda: all(process.store.auth.is_enabled for process in world.processes.values()))
+    return world, leader
+
+
+@pytest.mark.parametrize("kind", ["permission", "password"])
+def test_partitioned_node_cannot_write_for_a_revoked_user(kind: str) -> None:
+    world, leader = start_secured(log_slots_max=32, cached_slots_max=2)
+    stale = any_follower(world)
+    store = world.processes[leader].store
+    alice, bob = (store.auth.users[name].password_id for name in ("alice", "bob"))
+    submit(world, stale, Entry(put=put(b"a/1", b"before"), credential=alice))
+    wait(world, lambda: world.processes[stale].store.revision == 2)
+    world.isolate(stale)
+    submit(world, leader, REVOCATIONS[kind][0])
+    for _ in range(100):  # the log moves on, so the node learns of the revocation from a snapshot
+        submit(world, leader, Entry(put=put(b"b/1"), credential=bob))
+        world.run_for(0.1)
+    assert world.processes[stale].store.auth.revision < store.auth.revision
+    submit(
+        world,
+        stale,
+        Entry(put=put(b"a/1", b"after"), credential=alice),
+        Entry(put=put(b"b/2", b"done"), credential=bob),
+    )
+
+    world.heal()
+    wait(world, lambda: world.processes[stale].store.get(b"b/2")[0] == b"done")
+    assert world.processes[stale].store.installed_end
+    world.crash(leader, power_lost=True)
+    world.restart(leader)
+    elect(world)
+    catch_up(world)
+
+    assert [process.store.get(b"a/1")[0] for process in world.processes.values()] == [b"before"] * 3
+
+
+def test_leader_still_expires_leases_and_compacts() -> None:
+    world, leader = start_secured(history_s=1.0)
+    store = world.processes[leader].store
+    alice = store.auth.users["alice"].id
+    submit(
+        world,
+        leader,
+        Entry(lease_grant=grant(7, 2), credential=alice),
+        Entry(put=put(b"a/1", lease=7), credential=alice),
+    )
+    wait(world, lambda: store.revision == 3 and store.compacted_revision >= 2)

@@ -1,0 +1,163 @@
+"""Authorization of log entries, and the storage of users, roles and tokens."""
+
+from itertools import product
+
+import pytest
+from kvproto.command_pb2 import Entry, ExpireLeases, OpenSession, PutBatch
+from kvproto.etcd.rpc_pb2 import AlarmRequest, Compare
+
+from kvstore.state import Rejection, Store, auth
+from kvstore.state.errors import StateCorrupt
+from kvstore.state.permissions import KeySet
+from kvstore.state.restore import prepare_for_restore
+from kvstore.state.validation import interval
+from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, REVOCATIONS, admin, enable_auth, permit
+from tests.state.helpers import (
+    apply_batches,
+    batch,
+    compact,
+    crash_and_reopen,
+    delete,
+    get,
+    grant,
+    new_store,
+    put,
+    revoke,
+    run,
+    txn,
+    verify,
+)
+
+
+def secured(*more: Entry) -> Store:
+    store = new_store()
+    results = apply_batches(store, batch(*enable_auth(), *more))
+    assert not any(isinstance(result, Rejection) for result in results)
+    return store
+
+
+def outcome(store: Store, user: str, command) -> str:
+    return getattr(run(store, command, credential=store.auth.users[user].password_id), "message", "ok")
+
+
+def log_in(store: Store, user: str, token: bytes, now_s: int = 0) -> None:
+    assert (
+        outcome(store, user, admin(store_token={"token_hash": token, "now_s": now_s, "expires_at_s": now_s + 100}).auth)
+        == "ok"
+    )
+
+
+def test_key_set_agrees_with_enumeration():
+    keys = [b"a", b"a\0", b"a\0\0", b"b", b"b\0", b"c", b"c\0"]
+    ranges = [
+        (key, end)
+        for key, end in product([b"a", b"a\0", b"b", b"c"], [b"", b"\0", b"b", b"c"])
+        if not b"\0" < end <= key
+    ]
+    for one, other, asked in product(ranges, repeat=3):
+        granted = [interval(*one), interval(*other)]
+        expected = all(key in granted[0] or key in granted[1] for key in keys if key in interval(*asked))
+        assert KeySet(granted).covers(*asked) == expected, (one, other, asked)
+
+
+def test_every_part_of_a_write_needs_permission():
+    store = secured()
+    forbidden = [put(b"b/1"), put(b"r/1"), put(b"a0"), delete(b"a/", b"a1"), delete(b"a/", b"\0"), delete(b"r/1")]
+    forbidden += [put(b"w/1", prev_kv=True), delete(b"w/1", prev_kv=True), txn(success=[get(b"w/1")])]
+    forbidden += [txn(compare=[Compare(key=b"w/1")]), txn(compare=[Compare(key=b"a/", range_end=b"c")])]
+    for request in forbidden:
+        for form in (request, txn(success=[request]), txn(failure=[txn(failure=[request])])):
+            assert outcome(store, "alice", form) == DENIED, form
+    assert store.revision == 1
+    allowed = txn(compare=[Compare(key=b"r/1")], success=[put(b"w/1"), delete(b"a/", b"a0", prev_kv=True), get(b"r/1")])
+    assert outcome(store, "alice", allowed) == "ok"
+
+
+def test_other_commands_need_root():
+    store = secured()
+    for command in (compact(1), AlarmRequest(action="DEACTIVATE"), admin(disable={}).auth):
+        assert run(store, command).message == NO_USER
+        assert outcome(store, "alice", command) == DENIED
+        assert outcome(store, "root", command) == "ok"
+
+
+def test_put_batch_is_checked_key_by_key():
+    store = secured(Entry(open_session=OpenSession()))
+    puts = PutBatch(keys=[b"a/1", b"b/1", b"w/1"], values=[b""] * 3)
+    result = run(store, puts, session=1, sequence=1, credential=store.auth.users["alice"].id)
+    assert list(result.revisions) == [2, 0, 3]
+    assert result.rejections[1].message == DENIED
+
+
+def test_lease_with_a_foreign_key_can_be_neither_used_nor_revoked():
+    store = secured()
+    for command in (grant(7), put(b"a/1", lease=7), put(b"a/2", lease=7)):
+        assert outcome(store, "alice", command) == "ok"
+    for command in (revoke(7), put(b"b/1", lease=7), txn(success=[txn(success=[put(b"b/1", lease=7)])])):
+        assert outcome(store, "bob", command) == DENIED
+    assert outcome(store, "root", put(b"secret", lease=7)) == "ok"
+    assert outcome(store, "alice", revoke(7)) == DENIED
+    assert run(store, ExpireLeases(ids=[7])).lease_ids == (7,)
+
+
+def test_retry_keeps_its_result_after_a_revocation():
+    for revocation, error in REVOCATIONS.values():
+        store = secured(Entry(open_session=OpenSession()))
+        sender = {"session": 1, "credential": store.auth.users["alice"].password_id}
+        first = run(store, put(b"a/1"), sequence=1, **sender)
+        apply_batches(store, batch(revocation))
+        assert run(store, put(b"a/1"), sequence=1, **sender) == first
+        assert run(store, put(b"a/1"), sequence=2, **sender).message == error
+
+
+def test_new_user_does_not_inherit_the_logins_of_a_namesake():
+    store = secured()
+    old = store.auth.users["nobody"]
+    apply_batches(store, batch(admin(user_delete={"name": "nobody"})))
+    store = crash_and_reopen(store)
+    apply_batches(store, batch(admin(user_add={"name": "nobody"})))
+    for credential in (old.id, old.password_id):
+        assert run(store, grant(1), credential=credential).message == INVALID_TOKEN
+
+
+def test_restart_keeps_everything_and_restore_drops_tokens():
+    store = secured(admin(user_add={"name": 'x/"\0é_max'}), permit("bob", "READ", b"\xff", b"\0"))
+    log_in(store, "alice", b"1")
+    before, after = store.auth, crash_and_reopen(store).auth
+    assert (after.revision, after.tokens) == (before.revision, before.tokens)
+    prepare_for_restore(store._connection, origin="backup", bump_at_start=False)
+    after = Store(store._connection).auth
+    assert (after.is_enabled, after.users, after.roles, after.tokens) == (True, before.users, before.roles, {})
+
+
+def test_state_hash_covers_auth():
+    assert len({secured(revocation).state_hash for revocation, _ in REVOCATIONS.values()}) == len(REVOCATIONS)
+
+
+@pytest.mark.parametrize("damage", ["DELETE FROM meta", "UPDATE meta SET value = value || ' '"])
+@pytest.mark.parametrize("row", ["auth/status/*", "auth/user/*bob*", "auth/role/*bob*"])
+def test_damage_is_detected(damage, row):
+    store = secured()
+    verify(store)
+    store._connection.execute(f"{damage} WHERE name GLOB ?", (row,))
+    for check in (verify, crash_and_reopen):
+        with pytest.raises(StateCorrupt):
+            check(store)
+
+
+def test_repeated_logins_evict_only_that_users_tokens(monkeypatch):
+    monkeypatch.setattr(auth, "TOKENS_MAX", 3)
+    store = secured()
+    log_in(store, "bob", b"\xbb")
+    for number in range(1, 6):
+        log_in(store, "alice", bytes([number]), now_s=number)
+    assert set(store.auth.tokens) == {"bb", "04", "05"}
+    log_in(store, "bob", b"\xcc", now_s=104)
+    assert set(store.auth.tokens) == {"05", "cc"}
+
+
+def test_users_and_roles_are_bounded(monkeypatch):
+    store = secured()
+    monkeypatch.setattr(auth, "ACCOUNT_BYTES_MAX", 100)
+    assert "limit" in outcome(store, "root", admin(role_add={"name": "more"}).auth)
+    assert outcome(store, "root", admin(role_delete={"role": "bob"}).auth) == "ok"

@@ -20,9 +20,7 @@ from kvproto.status import Code
 from kvstore.api.backend import Backend
 from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut, write_error
 from kvstore.paxos.types import VERSION_ENTRY_OPTIONS
-from kvstore.state.auth import (
-    ANONYMOUS,
-)
+from kvstore.state.auth import ANONYMOUS
 from kvstore.state.errors import LimitExceeded, RequestRejected
 from kvstore.state.results import Rejection, Result
 from kvstore.state.txn import txn_may_be_expensive

@@ -24,9 +24,7 @@ from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, TooManyRequests, write_error
 from kvstore.api.lease import grant_entry
 from kvstore.state import PutBatchResult, Rejection, txn_is_readonly
-from kvstore.state.auth import (
-    AccessDenied,
-)
+from kvstore.state.auth import AccessDenied
 from kvstore.state.errors import RequestRejected
 from kvstore.state.txn import txn_may_be_expensive
 from kvstore.state.validation import check_put, check_txn, is_plain_put

@@ -54,9 +54,7 @@ from kvstore.api.errors import ApiError, LeadershipLost, TooManyRequests
 from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.watch import WatchService
-from kvstore.state.auth import (
-    INTERNAL,
-)
+from kvstore.state.auth import INTERNAL
 
 WAITERS_MAX: Final = 1024
 _IMPLICIT_LEASE_TTL_S: Final = 60

@@ -63,6 +63,12 @@ class TooManyRequests(ApiError):
         super().__init__(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
 
 
+class TooManyLogins(TooManyRequests):
+    """A password queue is full. The frontend pauses the connection, or a flood of retries would occupy the node."""
+
+    PAUSE_S = 1.0
+
+
 class NotProposed(ApiError):
     """The write was not proposed and never will be, so it is safe to retry."""
 

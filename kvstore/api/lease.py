@@ -26,9 +26,7 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
-from kvstore.state.auth import (
-    PermissionDenied,
-)
+from kvstore.state.auth import PermissionDenied
 from kvstore.state.errors import RequestRejected
 from kvstore.state.work import Work
 

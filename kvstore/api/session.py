@@ -31,9 +31,7 @@ from kvstore.api.backend import Backend
 from kvstore.api.base import Context, NoLeaderMonitor, Service
 from kvstore.api.errors import ApiError, NoLeader, TimedOut
 from kvstore.state import PutBatchResult, Rejection, Result, txn_is_readonly
-from kvstore.state.auth import (
-    DENIAL_MESSAGES,
-)
+from kvstore.state.auth import DENIAL_MESSAGES
 from kvstore.state.errors import LimitExceeded, RequestRejected, ResponseDropped
 from kvstore.state.txn import txn_may_be_expensive
 from kvstore.state.validation import (

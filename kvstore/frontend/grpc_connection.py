@@ -18,6 +18,7 @@ from google.protobuf.message import Message
 from kvproto.status import Code
 
 from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Caller, Context, Method, StreamHandler
+from kvstore.api.errors import TooManyLogins
 from kvstore.frontend.admission import Admission, Dispatcher, identify_caller, parse_request
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
@@ -154,6 +155,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         )
         self._dispatcher = dispatcher
         self._buffered_bytes = 0
+        self._is_throttled = False
         self._tasks = _CallTasks()
         self._admission = Admission(dispatcher)
         self._groups: dict[int, _CallGroup] = {}  # by id(head): calls with equal headers share one head object
@@ -396,3 +398,14 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _send_error(self, stream_id: int, api_error: ApiError) -> None:
         self._calls.end(stream_id, api_error.code, api_error.message)
         self._flush_soon()
+        assert self._transport is not None
+        if isinstance(api_error, TooManyLogins) and not self._is_throttled and not self._transport.is_closing():
+            self._is_throttled = True
+            self._transport.pause_reading()
+            self._loop.call_later(api_error.PAUSE_S, self._end_throttling)
+
+    def _end_throttling(self) -> None:
+        assert self._transport is not None
+        self._is_throttled = False
+        if not self._paused and not self._transport.is_closing():
+            self._transport.resume_reading()

@@ -20,9 +20,7 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember, AlarmRequest
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.types import NodeId, Slot, node_number
 from kvstore.replica.messages import StateDigest
-from kvstore.state.auth import (
-    INTERNAL,
-)
+from kvstore.state.auth import INTERNAL
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.state_hash import HASH_VERSION
 from kvstore.state.store import Store

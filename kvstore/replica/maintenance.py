@@ -16,9 +16,7 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest, CompactionR
 
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.replica.log_truncation import LogRetention
-from kvstore.state.auth import (
-    INTERNAL,
-)
+from kvstore.state.auth import INTERNAL
 from kvstore.state.store import Store
 
 _SAMPLES_PER_AGE: Final = 8  # samples that a `CounterSampler` takes per `age_s`

@@ -19,9 +19,7 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest
 from kvstore import platform
 from kvstore.api import ApiError
 from kvstore.server.node import Node
-from kvstore.state.auth import (
-    INTERNAL,
-)
+from kvstore.state.auth import INTERNAL
 
 logger = logging.getLogger(__name__)
 

@@ -23,9 +23,7 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
-from kvstore.state.auth import (
-    Auth,
-)
+from kvstore.state.auth import Auth
 from kvstore.state.budget import Budget
 from kvstore.state.cluster import Alarms, Members
 from kvstore.state.errors import LeaseNotFound, RequestRejected, ResponseDropped, UnknownCommand

@@ -13,9 +13,7 @@ the default bump happens at the first start, in `finish_restore`.
 
 import sqlite3
 
-from kvstore.state.auth import (
-    TOKEN_ROWS,
-)
+from kvstore.state.auth import TOKEN_ROWS
 from kvstore.state.checksums import META, RESPONSES
 from kvstore.state.cluster import MEMBER_SET
 from kvstore.state.schema import clear_installed, read_progress, write_progress

@@ -28,9 +28,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.state.apply import Executor
-from kvstore.state.auth import (
-    Auth,
-)
+from kvstore.state.auth import Auth
 from kvstore.state.budget import Budget
 from kvstore.state.checksums import CONFIGURATIONS
 from kvstore.state.cluster import Alarms, Members, MemberSet

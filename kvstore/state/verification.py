@@ -17,9 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvstore.state.auth import (
-    read_auth_rows,
-)
+from kvstore.state.auth import read_auth_rows
 from kvstore.state.checksums import CHECKSUMMED_TABLES, RESPONSES, ChecksummedTable, row_checksum
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.rows import check_rows

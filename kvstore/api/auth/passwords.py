@@ -18,7 +18,7 @@ from typing import Final
 from argon2 import PasswordHasher
 from argon2.exceptions import VerificationError
 
-from kvstore.api.errors import TooManyRequests
+from kvstore.api.errors import TooManyLogins
 
 WAITING_MAX: Final = 1024  # a quarter of the node's limit on unary calls
 WAITING_PER_CONNECTION_MAX: Final = 16
@@ -49,7 +49,7 @@ class Passwords:
         """Wait until the client at `address`, a `host:port`, may call `hash` or `verify` for `user`.
 
         Raises:
-            TooManyRequests: If one of its queues is full.
+            TooManyLogins: If one of its queues is full.
         """
         host = address.rpartition(":")[0]
         limits = {  # only the head of each queue moves on to the next one
@@ -59,7 +59,7 @@ class Passwords:
             ("node",): WAITING_MAX,
         }
         if any(self._waiting[queue] >= limit for queue, limit in limits.items()):
-            raise TooManyRequests
+            raise TooManyLogins
         self._waiting.update(limits.keys())
         connection_lock, user_lock, host_lock, node_lock = (self._locks[queue] for queue in limits)
         try:

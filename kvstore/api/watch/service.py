@@ -16,10 +16,7 @@ from kvstore.api.backend import Backend
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, NoLeader
 from kvstore.api.watch.hub import Hub
-from kvstore.state.auth import (
-    AccessDenied,
-    PermissionDenied,
-)
+from kvstore.state.auth import AccessDenied, PermissionDenied
 
 PROGRESS_INTERVAL_S: Final = 600.0
 _CONTENTION_S: Final = 0.1  # how long steps are followed by pauses after such a write

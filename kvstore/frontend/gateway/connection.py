@@ -18,6 +18,7 @@ from google.protobuf.message import Message
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Caller, Context, Method
+from kvstore.api.errors import TooManyLogins
 from kvstore.frontend.admission import Admission, Dispatcher, identify_caller
 from kvstore.frontend.gateway.json_codec import Converter, encode_error, encode_stream_error, http_status
 from kvstore.frontend.gateway.probes import HttpResponse, Probes
@@ -321,6 +322,8 @@ class HttpConnection(asyncio.Protocol):
             return HttpResponse(200, _JSON, await self._converter.encode_message(response))
         except Exception as error:
             api_error = self._dispatcher.record_failure(error, method)
+            if isinstance(api_error, TooManyLogins):
+                await asyncio.sleep(api_error.PAUSE_S)
             return HttpResponse(http_status(api_error), _JSON, encode_error(api_error))
 
     async def _handle_stream(self, method: Method, body: bytes, context: Context) -> None:

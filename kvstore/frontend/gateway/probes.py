@@ -17,9 +17,7 @@ from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_l
 
 from kvstore.api import ETCD_API_VERSION, ApiError, Context, Method, NoLeader, NotReady
 from kvstore.api.errors import Quarantined
-from kvstore.state.auth import (
-    INTERNAL,
-)
+from kvstore.state.auth import INTERNAL
 
 PUBLIC_PATHS: Final = ("health", "livez", "readyz", "version", "metrics")
 """The first path segments of all GET routes. They need no authentication, so they must reveal no keys or values."""

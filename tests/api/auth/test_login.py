@@ -9,6 +9,7 @@ from kvproto.session_pb2 import ClientBatch
 
 from kvstore.api import TooManyRequests
 from kvstore.api.auth import audit, passwords, tokens
+from kvstore.api.errors import TooManyLogins
 from tests.api.auth.helpers import outcome_of, read_audit_log, secured_node
 from tests.state.accounts import DENIED, INVALID_TOKEN, admin
 
@@ -102,6 +103,19 @@ async def test_flood_of_guesses_is_bounded_and_lets_others_log_in():
     for guess in waiting:
         guess.cancel()
     await asyncio.gather(*guesses, *waiting, return_exceptions=True)
+
+
+async def test_connection_that_floods_is_paused(monkeypatch):
+    monkeypatch.setattr(passwords, "WAITING_PER_CONNECTION_MAX", 0)
+    async with secured_node() as node:
+        for pause_s in (0.01, 3600):  # the second call shows that reading resumes
+            monkeypatch.setattr(TooManyLogins, "PAUSE_S", pause_s)
+            assert await node.outcome("", "Authenticate") == TooManyRequests().message
+        paused = asyncio.create_task(node.outcome("alice", "Status"))
+        for _ in range(10):
+            assert (await node.http("alice", "POST", "/v3/maintenance/status"))[0] == 200
+        assert not paused.done()
+        paused.cancel()
 
 
 def test_flood_of_denials_does_not_suppress_changes(tmp_path, monkeypatch):

@@ -28,6 +28,7 @@ from kvstore.cli.server import (
     WATCH_PROGRESS_HELP,
     audit_log_option,
     compaction_mode_option,
+    index_quota_option,
     request_limit_options,
     run_command,
     run_node,
@@ -92,6 +93,7 @@ def build_config(
     auto_compaction_mode: str,
     auto_compaction_retention: str,
     quota_backend_bytes: int,
+    quota_index_bytes: int,
     max_request_bytes: int,
     max_txn_ops: int,
     auth_token_ttl: int,
@@ -140,12 +142,13 @@ def build_config(
     if listen_client_http_urls:
         listen_client_urls += f",{listen_client_http_urls}"
     clients = _parse_urls(listen_client_urls, "--listen-client-urls")
+    listen_peer, *extra_listen_peer = _parse_urls(listen_peer_urls, "--listen-peer-urls")
     is_https = parse_client_urls(listen_client_urls, flag="--listen-client-urls", tls=client_tls)
     config = ServerConfig.build(
         node_id=node_id,
         peers=",".join(f"{number}={address}" for number, address in peers.items()),
         listen_client=str(clients[0]),
-        listen_peer=str(_parse_single_url(listen_peer_urls, "--listen-peer-urls")),
+        listen_peer=str(listen_peer),
         advertise_client=advertise_client_urls,
         data_dir=str(directory),
         heartbeat_ms=heartbeat_interval,
@@ -155,6 +158,7 @@ def build_config(
         quota_backend_bytes=quota_backend_bytes or QUOTA_BYTES,
         watch_progress_interval=watch_progress_notify_interval,
         listen_metrics_urls=listen_metrics_urls,
+        quota_index_bytes=quota_index_bytes,
         max_request_bytes=max_request_bytes,
         max_txn_ops=max_txn_ops,
         auth_token_ttl=auth_token_ttl,
@@ -167,6 +171,7 @@ def build_config(
         name=name,
         may_bootstrap=is_new,
         extra_listen_client=tuple(clients[1:]),
+        extra_listen_peer=tuple(extra_listen_peer),
         http_addresses=config.http_addresses | {address for address in clients if not is_https[address]},
         cluster_token=initial_cluster_token,
     )
@@ -175,7 +180,7 @@ def build_config(
 def _peer_tls(tls: TlsFlags, listen_url: str, member_urls: str) -> TlsConfig | None:
     """Return the TLS settings for peers. As in etcd, the URL's scheme decides whether the certificates are used."""
     config, is_https = tls.peer(), urlsplit(listen_url.strip()).scheme == "https"
-    if ("http://" if is_https else "https://") in member_urls.lower():
+    if ("http://" if is_https else "https://") in f"{listen_url},{member_urls}".lower():
         raise ConfigError(f"--listen-peer-urls is {listen_url}; the peer URLs of all members must have the same scheme")
     if is_https and config is None:
         raise ConfigError(f"{listen_url} needs --peer-cert-file, --peer-key-file and --peer-trusted-ca-file")
@@ -222,7 +227,7 @@ def _parse_url(url: str, flag: str) -> Address:
 @click.option("--listen-client-http-urls", metavar="URL,…", help="More client URLs. All of them serve gRPC and JSON.")
 @click.option("--listen-metrics-urls", metavar="URL,…", help=METRICS_URLS_HELP)
 @click.option("--advertise-client-urls", metavar="URL,…", default=_CLIENT_URL, help="Client URLs in the member list.")
-@click.option("--listen-peer-urls", metavar="URL", default=_PEER_URL, help="URL to listen on for peers.")
+@click.option("--listen-peer-urls", metavar="URL,…", default=_PEER_URL, help="URLs to listen on for peers.")
 @click.option("--initial-advertise-peer-urls", metavar="URL", help=f"URL that peers dial.  [default: {_PEER_URL}]")
 @click.option("--initial-cluster", metavar="NAME=URL,…", help="Peer URLs of all members.  [default: this member only]")
 @click.option("--initial-cluster-token", default="etcd-cluster", help="Token that all members must share.")
@@ -237,6 +242,7 @@ def _parse_url(url: str, flag: str) -> Address:
 @compaction_mode_option
 @click.option("--auto-compaction-retention", metavar="DURATION|N", default="0", help=RETENTION_HELP)
 @click.option("--quota-backend-bytes", default=0, help=f"Size limit in bytes. 0: {QUOTA_BYTES >> 30} GiB; -1: none.")
+@index_quota_option
 @tls_options
 @request_limit_options
 @token_ttl_option

@@ -79,6 +79,11 @@ audit_log_option = click.option(
     help="File that records logins, denials and administrative calls, or - for standard error.",
 )
 METRICS_URLS_HELP: Final = "Further URLs that serve only /metrics, /health, /livez, /readyz and /version."
+index_quota_option = click.option(
+    "--quota-index-bytes",
+    default=INDEX_QUOTA_BYTES,
+    help="Memory of the key index (210 bytes per key plus its length) that raises the NOSPACE alarm. 0: no quota.",
+)
 compaction_mode_option = click.option(
     "--auto-compaction-mode",
     type=click.Choice(list(DEFAULT_RETENTION)),
@@ -260,11 +265,7 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     default=QUOTA_BYTES,
     help="Database size in bytes above which writes that add data are rejected (NOSPACE alarm). 0 disables the quota.",
 )
-@click.option(
-    "--quota-index-bytes",
-    default=INDEX_QUOTA_BYTES,
-    help="Memory of the key index (210 bytes per key plus its length) that raises the NOSPACE alarm. 0: no quota.",
-)
+@index_quota_option
 @request_limit_options
 @token_ttl_option
 @audit_log_option

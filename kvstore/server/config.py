@@ -159,6 +159,7 @@ class ServerConfig:
     peer_addresses: dict[NodeId, Address] = field(default_factory=dict)  # take precedence over the member list
     name: str = ""  # member name; "node<id>" if empty
     extra_listen_client: tuple[Address, ...] = ()
+    extra_listen_peer: tuple[Address, ...] = ()
     client_tls: TlsConfig | None = None
     peer_tls: TlsConfig | None = None
     http_addresses: frozenset[Address] = frozenset()  # client and metrics addresses that do not use `client_tls`
@@ -184,6 +185,11 @@ class ServerConfig:
         return Address(_default_host(), own.port) if is_wildcard(own.host) else own
 
     @property
+    def peer_listeners(self) -> tuple[Address, ...]:
+        """All addresses on which the node listens for peers."""
+        return self.listen_peer, *self.extra_listen_peer
+
+    @property
     def peer_scheme(self) -> str:
         """The scheme of the members' peer URLs."""
         return "http" if self.peer_tls is None else "https"
@@ -192,7 +198,7 @@ class ServerConfig:
         """Return the client and peer addresses that other machines can reach without TLS."""
         clients = (self.listen_client, *self.extra_listen_client)
         plaintext = [address for address in clients if self.client_tls is None or address in self.http_addresses]
-        plaintext += [self.listen_peer] if self.peer_tls is None else []
+        plaintext += self.peer_listeners if self.peer_tls is None else ()
         return [address for address in plaintext if not address.is_loopback]
 
     @classmethod

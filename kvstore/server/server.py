@@ -360,7 +360,7 @@ class Server:
         return PeerTransport(
             node_id=log.acceptor_id,
             incarnation=log.identity.incarnation,
-            listen=str(self._config.listen_peer),
+            listen=",".join(map(str, self._config.peer_listeners)),
             connector=Connector(self._tls.peer),
             initial_peers=bootstrap.peers,
             addresses={number: str(address) for number, address in self._config.peer_addresses.items()},
@@ -559,7 +559,7 @@ async def _publish_peer_address(config: ServerConfig, node: Node, acceptor_id: N
     )
     while (listed := node.configuration().addresses.get(acceptor_id, address)) != address:
         if not should_update:
-            if not is_wildcard_host and listed != str(config.listen_peer):
+            if not is_wildcard_host and listed not in map(str, config.peer_listeners):
                 fields = {"address": listed, "listen_peer": config.listen_peer}
                 logger.warning("peers dial this node at another address; --advertise-peer changes it", extra=fields)
             return

@@ -28,6 +28,7 @@ logger = logging.getLogger(__name__)
 
 _OWN_PREFIXES = (
     "acceptor.db",
+    "audit.log",
     "high-water",
     "lock",
     "log-put-back",

@@ -91,9 +91,9 @@ class PeerListener:
         )
 
     async def start(self, spawn: Spawn = asyncio.create_task) -> int:
-        """Start listening and return the port number. Raises `OSError` if the address cannot be bound."""
+        """Listen on the comma-separated addresses and return the first port. Raises `OSError` if one is unavailable."""
         try:
-            port = self._listener.listen(self._address, tls=self._tls)
+            port, *_ = [self._listener.listen(address, tls=self._tls) for address in self._address.split(",")]
         except OSError as error:
             raise OSError(f"cannot listen for peers on {self._address}: {error}") from error
         self._listener.start(spawn)

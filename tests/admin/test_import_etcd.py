@@ -110,12 +110,12 @@ def test_comparison_finds_lost_events(source: Client, tmp_path: Path, monkeypatc
 
 def test_empty_source_existing_file_and_lost_source(tmp_path: Path) -> None:
     backup = tmp_path / "etcd.db"
-    with etcd() as server, Client(server.endpoint, timeout=3, pipelined=False) as client:
+    with etcd() as server, Client(server.endpoint, timeout=WAIT_S, pipelined=False) as client:
         import_etcd(client, backup)
         with pytest.raises(AdminError, match="already exists"):
             import_etcd(client, backup)
-        with pytest.raises(KvError):
-            import_etcd(client, tmp_path / "other.db", progress=lambda *_: server.kill())
+        with Client(server.endpoint, timeout=1, pipelined=False) as impatient, pytest.raises(KvError):
+            import_etcd(impatient, tmp_path / "other.db", progress=lambda *_: server.kill())
     assert list(tmp_path.iterdir()) == [backup]
     with restored(backup) as store:
         assert store.revision == 1

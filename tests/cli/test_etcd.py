@@ -43,7 +43,7 @@ def test_typical_cluster_member_flags(run_main, monkeypatch, tmp_path):
         (["--name", "x", "--initial-cluster", "a=http://h:1"], ["--name x", "lists a"]),
         (["--name", "a", "--initial-cluster", "a=http://h:1,a=http://h:2"], ["lists a twice"]),
         (["--listen-client-urls", "https://h:1"], ["--listen-client-urls", "https://h:1", "TLS"]),
-        (["--listen-peer-urls", "http://h:1,http://h:2"], ["--listen-peer-urls", "2 URLs"]),
+        (["--listen-peer-urls", "http://h:1,https://h:2"], ["--listen-peer-urls", "same scheme"]),
         (["--initial-advertise-peer-urls", "http://h:1,http://i:1"], ["2 URLs"]),
         (["--initial-cluster-state", "existing"], ["existing", "default.etcd"]),
         (["--client-cert-auth", "--name", "a"], ["--client-cert-auth"]),

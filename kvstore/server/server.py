@@ -165,6 +165,8 @@ class Server:
         self._message_filter = message_filter
         self._rng = Random(int.from_bytes(os.urandom(16), "big"))  # noqa: S311  only used for jitter
         self._cleanup = contextlib.AsyncExitStack()
+        self._audit = AuditLog(config.audit_log or config.data_dir / "audit.log")
+        self._cleanup.callback(self._audit.close)
         self._node: Node | None = None
         self._snapshots: SnapshotCache | None = None
         self._node_task: asyncio.Task[None] | None = None
@@ -247,14 +249,12 @@ class Server:
             log.directory.state, store, fetch=transport.fetch_snapshot, run_exclusive=node.replace_state
         )
         self._run_until_stop(fetcher.run(node.next_snapshot_offer), name="snapshot fetcher")
-        audit = AuditLog(config.audit_log or config.data_dir / "audit.log")
-        self._cleanup.callback(audit.close)
         methods = all_methods(
             node,
             peer_scheme=config.peer_scheme,
             watch_progress_s=config.watch_progress_s,
             token_ttl_s=config.auth_token_ttl_s,
-            audit=audit,
+            audit=self._audit,
         )
         self._metrics.register(NodeMetrics(node, log))
         self._run_until_stop(self._restart_when_quarantined(node, frontend, snapshots), name="quarantine")
@@ -272,7 +272,7 @@ class Server:
             return  # quarantined: the node has joined only to raise the CORRUPT alarm
         frontend.resume(methods)
         self._start_maintenance(node, log, store, space)
-        self._run_until_stop(apply_root_password(config.data_dir, node, audit), name="root password")
+        self._run_until_stop(apply_root_password(config.data_dir, node, self._audit), name="root password")
         self._run_until_stop(_warn_while_unreachable(config, transport), name="reachability")
         # Tools that launch a node wait for this exact text.
         logger.info("ready to serve client requests on %s", config.listen_client)
@@ -390,6 +390,8 @@ class Server:
             outcome = await self._required_node().change_members(parsed)
         except ApiError as error:
             raise CallRejected(error.code, error.message) from error
+        if outcome.refusal is None:
+            self._audit.record("admin", method="Join", outcome="ok", node=str(parsed.number))
         return join_reply(log.cluster_info, outcome)
 
     async def _recover(

@@ -134,7 +134,7 @@ def build_config(
             f"--initial-cluster-state existing: {directory} has no data, and --initial-cluster lists no other member"
         )
     if node_id is None:
-        connector = Connector(peer_tls and Credentials(peer_tls))
+        connector = Connector(None if peer_tls is None else Credentials(peer_tls))
         node_id = 1 + position if is_new else asyncio.run(find_member_number(connector, members[name], addresses))
     # The other members' numbers matter only for bootstrap.
     peers = dict(zip((n for n in itertools.count(1) if n != node_id), addresses, strict=False))
@@ -272,7 +272,7 @@ def command(context: click.Context, /, **settings: Any) -> None:
     if settings["version"]:
         click.echo(f"etcd Version: {ETCD_API_VERSION}\nkvstore Version: {metadata.version('paxos-kvstore')}")
         context.exit()
-    ignored = {}
+    ignored: dict[str, str] = {}
     if settings["config_file"]:
         settings, ignored = _load_config_file(context)
     del settings["config_file"], settings["version"]

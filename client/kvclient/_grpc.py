@@ -404,7 +404,9 @@ class Connection(asyncio.BufferedProtocol):
         self._silent_s, self._probe_timeout_at_s, self._unanswered_bytes = 0.0, None, 0
         self._received += self._read_buffer[:nbytes]
         if not self.handshake.done() and len(self._received) > 3 and self._received[3] != _SETTINGS:
-            if self._received.startswith(b"\x15\x03") or b"TLS" in self._received or b"HTTPS" in self._received:
+            if self._tls and self._received[3] == _GOAWAY:  # kvstore's reason for refusing a verified certificate
+                self.close(TLS_FAILED + self._received[17:300].decode(errors="replace"))
+            elif self._received.startswith(b"\x15\x03") or b"TLS" in self._received or b"HTTPS" in self._received:
                 self.close(f"{TLS_FAILED}the server requires TLS; use https:// and its CA certificate")
             else:
                 self.close("the server does not speak gRPC; check the port")

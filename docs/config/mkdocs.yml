@@ -61,6 +61,7 @@ nav:
           - guides/etcd-tools.md
       - Operate a cluster:
           - guides/deployment.md
+          - guides/security.md
           - guides/access-control.md
           - guides/membership.md
           - guides/replace-node.md

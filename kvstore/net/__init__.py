@@ -1,4 +1,4 @@
-"""Networking shared by the client port and the peer port: listening sockets and server-side HTTP/2."""
+"""Networking shared by the client port and the peer port: listening sockets, TLS and HTTP/2."""
 
 from kvstore.net.http2_socket import Http2Socket, StreamWriter
 from kvstore.net.listener import Listener, Spawn, bind_socket, connection_limits, is_wildcard

@@ -282,8 +282,9 @@ class Listener:
             else:
                 return True
             if unfinished := [connection for connection in self._tls_handshakes if connection in candidates]:
-                await self._evict_handshake(unfinished, port=port)
-                continue
+                if await self._evict_handshake(unfinished, for_host=host, port=port):
+                    continue
+                return False
             fields = {"port": port, "limit": len(candidates), "remote": host}
             idle = _sample_idle(candidates)
             cutoff = asyncio.get_running_loop().time() - _IDLE_MIN_S
@@ -297,15 +298,24 @@ class Listener:
                 logger.warning("connection limit reached, refusing a connection; check ulimit -n", extra=fields)
                 return False
 
-    async def _evict_handshake(self, unfinished: list[_Connection], *, port: int) -> None:
-        """Abort the oldest handshake of the host that has the most, or wait briefly if it is too young."""
-        [(host, _)] = Counter(connection.host for connection in unfinished).most_common(1)
+    async def _evict_handshake(self, unfinished: list[_Connection], *, for_host: str, port: int) -> bool:
+        """Abort the oldest handshake of the host that has the most, or wait briefly if it is too young.
+
+        Returns:
+            False if the new connection from `for_host` must be refused instead.
+        """
+        [(host, count)] = Counter(connection.host for connection in unfinished).most_common(1)
         victim = next(connection for connection in unfinished if connection.host == host)
-        if asyncio.get_running_loop().time() < victim.accepted_at + _TLS_HANDSHAKE_MIN_S:
+        is_young = asyncio.get_running_loop().time() < victim.accepted_at + _TLS_HANDSHAKE_MIN_S
+        # Waiting holds up the whole backlog. A host that fills half of the port must not delay the others.
+        if is_young and count < self._limit / 2:
             await asyncio.sleep(_PACE_PERIOD_S)
-            return
-        logger.warning("too many connections, aborting a TLS handshake", extra={"port": port, "remote": host})
+            return True
+        logger.warning("too many TLS handshakes, closing one", extra={"port": port, "remote": host})
+        if is_young and host == for_host:
+            return False
         self._evict(victim)
+        return True
 
     async def _establish(self, connection: _Connection, tls: Credentials | None) -> None:
         def make_protocol() -> asyncio.Protocol:

@@ -31,6 +31,7 @@ logger = logging.getLogger(__name__)
 ReplyT = TypeVar("ReplyT", bound=Message)
 
 CONNECT_TIMEOUT_S: Final = 3.0
+_ADDRESS_TIMEOUT_S: Final = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,14 +65,13 @@ class Connector:
         Raises:
             ConnectionError: If the connection fails. A `TlsError` names what is wrong with a certificate.
         """
-        loop = asyncio.get_running_loop()
         host, _, port = address.rpartition(":")
         host = host.strip("[]")
         secured = None if self.tls is None else TlsTransport(self.tls)
         try:
             with contextlib.ExitStack() as cleanup:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                    transport, _ = await loop.create_connection(lambda: secured or protocol, host, int(port))
+                    transport = await _dial(host, int(port), secured or protocol)
                     cleanup.callback(transport.abort)
                     if secured is not None:
                         await secured.handshake(lambda certificate: self._check(certificate, address), server_name=host)
@@ -146,6 +146,19 @@ class Connector:
         if self.is_for_peer_port and (problem := self.tls.check_allowed(certificate)):
             return problem
         return self.check(certificate) if self.check else certificate.check_node(None, [address])
+
+
+async def _dial(host: str, port: int, protocol: asyncio.Protocol) -> asyncio.Transport:
+    """Try the host's addresses in turn, so that one that drops packets does not hide the others."""
+    loop = asyncio.get_running_loop()
+    found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    # IPv4 comes first, because that is what a node binds if its name has addresses of both families.
+    *others, last = (str(info[4][0]) for info in sorted(found, key=lambda info: info[0] != socket.AF_INET))
+    for address in others:
+        with contextlib.suppress(OSError):
+            async with asyncio.timeout(_ADDRESS_TIMEOUT_S):
+                return (await loop.create_connection(lambda: protocol, address, port))[0]
+    return (await loop.create_connection(lambda: protocol, last, port))[0]
 
 
 class _Relay(asyncio.Protocol):

@@ -89,5 +89,6 @@ def test_quick_start(shell, name):
 
 @pytest.mark.parametrize("page", GUIDES, ids=str)
 def test_guide(shell, page):
-    shell.run("kv-cluster up")
+    if page.path.name != "security.md":  # that guide starts its own nodes
+        shell.run("kv-cluster up")
     shell.run_page(page)

@@ -57,9 +57,9 @@ def execute(name: str, *arguments: str) -> "subprocess.CompletedProcess[str]":
 
 
 @contextmanager
-def cluster_up(directory: Path, base_port: int) -> Iterator[RunningCluster]:
+def cluster_up(directory: Path, base_port: int, *flags: str) -> Iterator[RunningCluster]:
     data_dir, output = directory / "data", directory / "output"
-    command = [installed("kv-cluster"), "up", "--base-port", str(base_port), "--data-dir", str(data_dir)]
+    command = [installed("kv-cluster"), "up", "--base-port", str(base_port), "--data-dir", str(data_dir), *flags]
     with output.open("wb") as file:
         up = subprocess.Popen(command, stdout=file, stderr=file, env=clean_environment() | {"COLUMNS": "200"})
     try:

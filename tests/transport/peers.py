@@ -160,6 +160,7 @@ class Dialer:
 @contextlib.asynccontextmanager
 async def dialing(
     address: str,
+    /,
     *,
     connector: Connector | None = None,
     start: bool = True,

@@ -1,4 +1,4 @@
-"""A sans-I/O implementation of the server side of gRPC over HTTP/2. The entry point is `Connection`."""
+"""A sans-I/O implementation of gRPC over HTTP/2. `Connection` is the server, and `client.ClientCall` the client."""
 
 from kvstore.net.http2.calls import Calls
 from kvstore.net.http2.connection import Connection

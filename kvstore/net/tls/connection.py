@@ -57,6 +57,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._protocol: asyncio.Protocol | None = None
         self._info: dict[str, object] = {}
         self._first_bytes = b""
+        self._is_half_closed = False
         self._has_input = asyncio.Event()
         self._error: TlsError | None = None
 
@@ -164,7 +165,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             raise ConnectionResetError("the connection was closed during the TLS handshake")
 
     def _send_records(self) -> None:
-        if (records := self._outgoing.read()) and not self._socket.is_closing():
+        if (records := self._outgoing.read()) and not (self._is_half_closed or self._socket.is_closing()):
             self._socket.write(records)
 
     def _fail(self, error: ssl.SSLError) -> None:
@@ -237,14 +238,14 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def write_eof(self) -> None:
         """Half-close the socket. HTTP's own framing shows that nothing was cut off."""
+        self._is_half_closed = True
         self._socket.write_eof()
 
     def close(self) -> None:
         """Send TLS's close_notify, and close the socket once its buffer is written."""
         with contextlib.suppress(ssl.SSLError):  # there is no need to wait for the other side's
             self._ssl.unwrap()
-        with contextlib.suppress(RuntimeError):  # raised after `write_eof`
-            self._send_records()
+        self._send_records()
         self._socket.close()
 
     def abort(self) -> None:

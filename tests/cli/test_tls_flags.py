@@ -1,0 +1,75 @@
+"""The TLS flags of `kv-server` and `kvstore-etcd`, and `kv-admin certs`."""
+
+import json
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from kvstore.cli import admin, etcd, server
+from kvstore.net.tls import CertsDirectory
+from kvstore.server.config import Address
+
+FILES = ("--cert-file=a", "--key-file=b")
+
+
+@pytest.mark.parametrize(
+    "flags", [["--listen-client=0.0.0.0:1"], ["--listen-peer=[::]:2", *FILES], ["--id=1", "--peers=1=10.0.0.1:2"]]
+)
+def test_plaintext_beyond_loopback_needs_insecure(run_main, capfd, flags):
+    assert run_main(server.main, *flags) == 2
+    (line,) = capfd.readouterr().err.splitlines()
+    assert "--certs-dir" in line
+    assert "--insecure" in line
+    assert run_main(server.main, *flags, "--insecure").exposed_plaintext()
+    assert not run_main(server.main, *flags, "--certs-dir=certs").exposed_plaintext()
+
+
+def test_certs_dir_requires_client_certificates_by_default(run_main):
+    config = run_main(server.main, "--certs-dir=certs")
+    assert config.client_tls == config.peer_tls == CertsDirectory(Path("certs")).node_config(1)
+    assert config.advertise_client == "https://127.0.0.1:2379"
+
+    Path("node.toml").write_text('certs-dir = "certs"\nclient-cert-auth = false\npeer-client-cert-auth = false')
+    config = run_main(server.main, "--config=node.toml")
+    assert (config.client_tls.require_certificate, config.peer_tls.require_certificate) == (False, True)
+
+
+def test_etcd_urls_choose_tls_per_address(run_main):
+    flags = (*FILES, "--trusted-ca-file=c", "--listen-client-urls=https://10.0.0.1:1,http://10.0.0.1:2")
+    config = run_main(etcd.main, *flags)
+    assert config.exposed_plaintext() == [Address("10.0.0.1", 2)]
+    assert (config.client_tls.require_certificate, config.client_tls.identifies_users) == (True, False)
+    assert run_main(etcd.main, "--client-cert-auth", *flags).client_tls.identifies_users
+
+
+@pytest.mark.parametrize(
+    ("flags", "error"),
+    [
+        (["--key-file=b"], "needs --cert-file"),
+        ([*FILES, "--client-crl-file=c"], "needs --trusted-ca-file"),
+        (["--peer-cert-file=a", "--peer-key-file=b"], "needs --peer-trusted-ca-file"),
+        ([*FILES, "--tls-min-version=TLS1.1"], "TLS1.2 or TLS1.3"),
+        (["--id=2", "--listen-peer=127.0.0.1:2", "--join=https://a:1"], "needs TLS certificates"),
+    ],
+)
+def test_incomplete_settings_are_refused(run_main, capfd, flags, error):
+    assert run_main(server.main, *flags) == 2
+    assert error in capfd.readouterr().err
+
+
+def test_certs_commands(tmp_path):
+    def run(*arguments: str):
+        return CliRunner().invoke(admin.cli, ["certs", *arguments, "--certs-dir", str(tmp_path)])
+
+    assert "certs init" in run("node", "1").output
+    assert "omit any scheme and port" in run("init", "1=db1:2380").output
+    assert run("init", "1=db1,10.0.0.1").exit_code == 0
+    assert "already has a CA" in run("init").output
+    assert "cannot name a certificate" in run("client", "../a").output
+    before = (tmp_path / "node1.crt").read_bytes()
+    run("node", "1")
+    assert (tmp_path / "node1.crt").read_bytes() != before
+    hosts = {row["file"]: row["hosts"] for row in json.loads(run("list", "-o", "json").output)}
+    assert {"db1", "10.0.0.1"} < set(hosts["node1.crt"])
+    assert {path.stat().st_mode & 0o777 for path in tmp_path.glob("*.key")} == {0o600}

@@ -1,0 +1,75 @@
+"""Loading and reloading certificates, and matching their host names."""
+
+import asyncio
+import shutil
+
+import pytest
+
+from kvstore.net.tls import Credentials, TlsConfigError
+from kvstore.net.tls.authority import Authority, ensure_certificates
+from kvstore.net.tls.certificate import parse_certificates
+from tests.net.tls.certificates import logged_reasons
+from tests.waiting import until
+
+
+@pytest.fixture
+def certs(tmp_path):
+    return ensure_certificates(tmp_path, nodes=[1, 2])
+
+
+def install(files, certs) -> None:
+    for source, target in zip(files, certs.node(1), strict=True):
+        shutil.copy(source, target)
+
+
+MISTAKES = {
+    "key mismatch": lambda certs: shutil.copy(certs.node(2).key, certs.node(1).key),
+    "expired on": lambda certs: Authority(certs.path).issue_node(1, days=-1),
+    "not signed by a trusted CA": lambda certs: install(Authority.create(certs.path / "other").issue_node(1), certs),
+    "is a client certificate": lambda certs: install(certs.client("root"), certs),
+    "not a PEM certificate": lambda certs: certs.node(1).cert.write_bytes(certs.node(2).cert.read_bytes()[:200]),
+    "unencrypted PEM private key": lambda certs: certs.node(1).key.write_bytes(b""),
+    "No such file": lambda certs: certs.node(1).key.unlink(),
+}
+
+
+@pytest.mark.parametrize("cause", MISTAKES)
+async def test_bad_files_prevent_a_start_and_are_ignored_at_reload(certs, cause, caplog):
+    tls = Credentials(certs.node_config(1))
+    original = tls.current
+    MISTAKES[cause](certs)
+    with pytest.raises(TlsConfigError, match=cause):
+        Credentials(certs.node_config(1))
+    await tls.reload()
+    await tls.reload()
+    assert tls.current is original
+    assert logged_reasons(caplog).count(cause) == 1
+
+    Authority(certs.path).issue_node(1)
+    await tls.reload()
+    assert tls.current.certificate != original.certificate
+    assert tls.reload_error is None
+
+
+async def test_another_nodes_certificate_is_ignored_at_reload(certs):
+    tls = Credentials(certs.node_config(1), check_own=lambda certificate: certificate.check_node(1, ()))
+    install(certs.node(2), certs)
+    await tls.reload()
+    assert "belongs to node 2" in tls.reload_error
+    assert tls.current.certificate.node_ids == ("1",)
+
+
+async def test_expiring_certificate_is_logged(certs, caplog):
+    Authority(certs.path).issue_node(1, days=0.005)
+    task = asyncio.create_task(Credentials(certs.node_config(1)).watch())
+    await until(lambda: "expires soon" in caplog.text)
+    task.cancel()
+    assert [record.file for record in caplog.records] == [certs.node(1).cert]
+
+
+def test_host_matching(certs):
+    files = Authority(certs.path).issue_node(1, ["*.db.example", "Exact.example", "*.0.0.9"])
+    [certificate] = parse_certificates(files.cert.read_bytes())
+    valid = ["a.db.example", "EXACT.example.", "[0::1]", "127.0.0.1"]
+    invalid = ["db.example", ".db.example", "a.b.db.example", "a.db.example.org", "10.0.0.9", "kvstore node 1", ""]
+    assert [host for host in valid + invalid if certificate.check_hosts([host]) is None] == valid

@@ -1,0 +1,150 @@
+"""Both ends of every peer call check that the certificate belongs to the member. Node 2 calls node 1 throughout."""
+
+import asyncio
+import logging
+import sys
+from dataclasses import replace
+
+import pytest
+from kvproto import paxos_pb2 as pb
+
+from kvstore.net.tls.authority import Authority, ensure_certificates
+from kvstore.net.tls.certificate import parse_certificates
+from kvstore.transport import connector as connector_module
+from kvstore.transport.connector import Connector
+from kvstore.transport.identity import PeerIdentities
+from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
+from kvstore.transport.wire import HELLO_METHOD, JOIN_METHOD
+from tests.net.tls.certificates import issue_for_host, presenting, write_crl
+from tests.transport.peers import CONFIGURATION, STORAGE_IDS, dialing, listening, make_handshake
+from tests.transport.test_snapshots import CONTENT, FakeSource, MemoryDestination
+from tests.waiting import WAIT_S, until
+
+MEMBERS = replace(CONFIGURATION, addresses={n: f"db{n}.db.example:2380" for n in (1, 2, 3)})
+NEW_ADDRESS = "db3.db.example:9"
+MOVED = replace(MEMBERS, epoch=9, addresses={**MEMBERS.addresses, 2: NEW_ADDRESS})
+
+
+@pytest.fixture
+def certs(tmp_path):
+    return ensure_certificates(tmp_path, nodes=[1, 2, 3])
+
+
+def known_members(overrides=None) -> PeerIdentities:
+    identities = PeerIdentities({}, overrides or {})
+    identities.set_members(MEMBERS)
+    return identities
+
+
+async def try_every_call(listener_tls, dialer_tls, caplog, *, claimed=MEMBERS) -> list[str | None]:
+    """Return the errors of Hello, Join, Snapshot and Link. The caller says that the members are `claimed`."""
+    caplog.set_level(logging.INFO, logger="kvstore.transport.link")
+    identities, source, destination, joins = known_members(), FakeSource(), MemoryDestination(), []
+    connector = Connector(dialer_tls).expecting(lambda certificate: identities.check_member(certificate, 1))
+    claims = {"configuration": claimed, "address": claimed.addresses[2]}
+
+    async def join(request):
+        joins.append(request)
+        return pb.JoinReply()
+
+    def link_failure():
+        return next((record.reason for record in caplog.records if record.message == "peer link down"), None)
+
+    errors = []
+    options = {"tls": listener_tls, "identities": identities, "open_snapshot": source.provide, "handle_join": join}
+    async with listening(**options) as (receiver, address):
+        for method, request, reply_class in (
+            (HELLO_METHOD, pb.HelloRequest(node_id=2), pb.HelloReply),
+            (JOIN_METHOD, pb.JoinRequest(join=pb.JoinMember(number=2, address=claims["address"])), pb.JoinReply),
+        ):
+            reply = await connector.call_unary(address, method, request, reply_class, timeout_s=WAIT_S)
+            errors.append(connector.refusals[address] if reply is None else None)
+        try:
+            await fetch_snapshot(connector, address, make_handshake(**claims), destination)
+            errors.append(None)
+        except SnapshotTransferError as error:
+            errors.append(str(error))
+        async with dialing(address, connector=connector, **claims) as dialer:
+            dialer.send(1)
+            await until(lambda: receiver.messages or link_failure())
+            errors.append(link_failure())
+    effects = [joins, source.reads, destination.content == CONTENT, receiver.handshakes]
+    assert not any(effects) if any(errors) else all(effects)
+    return errors
+
+
+@pytest.mark.parametrize("host", [None, "db{}.db.example", "*.db.example"])
+async def test_own_certificates_are_accepted(certs, host, caplog):
+    files = [issue_for_host(certs, host.format(n)) if host else certs.node(n) for n in (1, 2)]
+    assert await try_every_call(*(presenting(certs, pair) for pair in files), caplog) == [None] * 4
+
+
+IMPOSTORS = {
+    "belongs to node 3": lambda certs, _: certs.node(3),
+    "wrong host name": lambda certs, _: issue_for_host(certs, "db3.db.example"),
+    "serverAuth": lambda certs, _: certs.client("root"),
+    "expired": lambda certs, _: Authority(certs.path).issue_node(3, days=-1),
+    " ca": lambda certs, node_id: Authority.create(certs.path / "other").issue_node(node_id),
+}
+
+
+@pytest.mark.parametrize("impostor", [1, 2], ids=["listener", "dialer"])
+@pytest.mark.parametrize("cause", IMPOSTORS)
+async def test_impostor_is_refused_whatever_it_claims(certs, cause, impostor, caplog):
+    ends = [presenting(certs, IMPOSTORS[cause](certs, n) if n == impostor else certs.node(n)) for n in (1, 2)]
+    for error in await try_every_call(*ends, caplog, claimed=MOVED):
+        assert cause.lower() in error.lower()
+
+
+@pytest.mark.parametrize("enforcer", [1, 2], ids=["listener", "dialer"])
+@pytest.mark.parametrize("cause", ["revoked", "allowed common name", "wrong host name"])
+async def test_restrictions_apply_at_both_ends(certs, cause, enforcer, caplog):
+    settings = {
+        "revoked": {"crl_file": write_crl(certs, certs.node(3 - enforcer).cert)},
+        "allowed common name": {"allowed_cns": ("other",)},
+        "wrong host name": {"allowed_hostnames": ("other",)},
+    }[cause]
+    ends = [presenting(certs, certs.node(n), **(settings if n == enforcer else {})) for n in (1, 2)]
+    for error in await try_every_call(*ends, caplog):
+        assert cause in error
+
+
+@pytest.mark.parametrize("plaintext", [1, 2], ids=["listener", "dialer"])
+async def test_both_ends_report_plaintext_against_tls(certs, plaintext, caplog):
+    ends = [None if n == plaintext else presenting(certs, certs.node(n)) for n in (1, 2)]
+    for error in await try_every_call(*ends, caplog):
+        assert "plaintext" in error
+    assert ("on a plaintext port" if plaintext == 1 else "TLS handshake failed") in caplog.text
+
+
+def test_host_certificate_follows_moves_joins_and_replacements(certs):
+    old, new = (parse_certificates(issue_for_host(certs, f"db{n}.db.example").cert.read_bytes())[0] for n in (2, 3))
+    identities = known_members()
+
+    def may_join(certificate, **fields) -> bool:
+        request = pb.JoinRequest(join=pb.JoinMember(address=NEW_ADDRESS, **fields))
+        return identities.check_join(certificate, request) is None
+
+    assert may_join(new, number=4)
+    assert not may_join(old, number=4)
+    assert may_join(new, number=2, replace=True, storage_id=b"a new disk")
+    assert not may_join(new, number=2, replace=True, storage_id=STORAGE_IDS[2])
+    assert identities.check_handshake(new, make_handshake(node_id=4, address=NEW_ADDRESS)) is None
+    assert identities.check_handshake(new, make_handshake(node_id=4, address="")) is not None
+
+    assert known_members({2: NEW_ADDRESS}).check_member(new, 2) is None
+    identities.set_members(MOVED)
+    assert identities.check_member(new, 2) is None
+    assert identities.check_member(old, 2) is not None
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, file permissions protect the socket")
+async def test_another_process_cannot_use_the_verified_connection():
+    program = "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect('\\0' + sys.argv[1]); s.recv(1)"
+    with connector_module._private_socket() as (private, target):
+        accepting = asyncio.create_task(connector_module._accept_own_process(private, asyncio.Protocol()))
+        process = await asyncio.create_subprocess_exec(sys.executable, "-Sc", program, target.partition(":")[2])
+        assert await asyncio.wait_for(process.wait(), WAIT_S) == 0
+        assert not accepting.done()
+        accepting.cancel()
+        await asyncio.wait([accepting])

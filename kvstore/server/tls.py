@@ -25,9 +25,9 @@ class NodeTls(Collector):
 
     def __init__(self, config: ServerConfig) -> None:
         self._config = config
-        self.client = config.client_tls and Credentials(config.client_tls, check_own=self._check_client_port)
+        self.client = Credentials(config.client_tls, check_own=self._check_client_port) if config.client_tls else None
         check_peer = partial(Certificate.check_node, node_id=config.node_id, addresses=[str(config.advertise_peer)])
-        self.peer = config.peer_tls and Credentials(config.peer_tls, check_own=check_peer)
+        self.peer = Credentials(config.peer_tls, check_own=check_peer) if config.peer_tls else None
         if self.peer and (problem := self.peer.current.certificate.check_node(config.node_id, ())):
             raise TlsConfigError(f"{self.peer.config.cert_file}: {problem}")
         self._by_port = {port: tls for port, tls in (("client", self.client), ("peer", self.peer)) if tls}

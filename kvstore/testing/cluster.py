@@ -371,7 +371,7 @@ class InProcessCluster:
         return {node_id: self._configure(node_id, peers=peers) for node_id in self.node_ids}
 
     def _configure(self, node_id: NodeId, **flags: Any) -> _Member:
-        tls = self.certs and ensure_certificates(self.certs.path, nodes=[node_id]).node_config(node_id)
+        tls = ensure_certificates(self.certs.path, nodes=[node_id]).node_config(node_id) if self.certs else None
         config = ServerConfig.build(
             node_id=node_id,
             data_dir=str(self.data_dir / str(node_id)),

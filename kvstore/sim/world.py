@@ -396,13 +396,16 @@ class World:
         return self.recorder.history()
 
     def check_histories(self) -> None:
-        """Run the end-of-run checks of linearizability, watches and locks."""
+        """Run the end-of-run checks of linearizability, watches, locks and the key indexes."""
         with self.reporting_violations():
             checker = PostRunChecker(self.tracker, self.consensus, self.states)
             checker.check_history(self.history())
             checker.check_serializable(self.serializable)
             checker.check_watchers(self.watchers)
             checker.check_lock(self.lock)
+            for process in self.processes.values():
+                if process.is_up:
+                    process.store.check_index()
 
     @contextmanager
     def reporting_violations(self) -> Iterator[None]:

@@ -253,20 +253,19 @@ class Budget:
         entries = changed = key_bytes = 0
         rest: Interval | None = keys
         while rest is not None and entries < entries_max:
+            start = rest.start
             page, rest = index.page(rest, _PAGE_KEYS, with_deleted=True)
-            heads = list(map(HEAD.unpack, index.heads(page)))
-            lengths = [
-                len(key)
-                for key, (_, revision, _, version, _, _, _, _, _) in zip(page, heads, strict=True)
-                if version or revision >= compacted
-            ]
-            entries += len(lengths)
-            key_bytes += sum(lengths)
+            charged = page
+            if compacted and index.count_deleted(Interval(start, keys.end if rest is None else rest.start)):
+                heads = zip(page, map(HEAD.unpack, index.heads(page)), strict=True)
+                charged = [key for key, (_, revision, _, version, *_) in heads if version or revision >= compacted]
+            entries += len(charged)
+            key_bytes += sum(map(len, charged))
             if rows_end is not None:
-                changed += sum([head[0] >= rows_end for head in heads])
+                changed += sum([HEAD.unpack(head)[0] >= rows_end for head in index.heads(page)])
             yield 1 + len(page) // 8
             if self._gc is not None and self._gc.is_due:
-                yield self._assist_gc(self._gc, len(page) - len(lengths))
+                yield self._assist_gc(self._gc, len(page) - len(charged))
         self._charge(min(entries, entries_max))
         self._charge(read_bytes=key_bytes)
         return entries, changed

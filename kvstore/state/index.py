@@ -129,6 +129,10 @@ class KeyIndex:
         """Count the live keys in an interval."""
         return _count(self._live, keys)
 
+    def count_deleted(self, keys: Interval) -> int:
+        """Count the keys in an interval whose head is a tombstone."""
+        return _count(self._deleted, keys)
+
     def count_before(self, keys: Interval, rows_end: int) -> tuple[int, int] | None:
         """Count the keys that were live before row `rows_end` was written.
 
@@ -140,7 +144,7 @@ class KeyIndex:
             return None
         count, first = self.count(keys), bisect_left(self._journal, (rows_end,))
         later = len(self._journal) - first
-        if later and later > _JOURNAL_ENTRIES_PER_KEY * (count + _count(self._deleted, keys)):
+        if later and later > _JOURNAL_ENTRIES_PER_KEY * (count + self.count_deleted(keys)):
             return None
         start, end = keys
         added = sum([step for _, key, step in self._journal[first:] if start <= key and (end is None or key < end)])

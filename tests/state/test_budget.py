@@ -187,9 +187,9 @@ def test_compacted_tombstones_are_neither_charged_nor_rescanned():
     connection = copy_of_template()
     store = Store(connection)
     run(store, compact(store.revision))
-    result, instructions = run_counting(connection, store, fan_out(get(*DELETED)))
+    result, units = run_counting(store, fan_out(get(*DELETED)))
     assert result.succeeded
-    assert instructions < 30_000_000
+    assert units < 300_000
 
 
 def test_compaction_lowers_costs_only_from_the_next_slot(store):
@@ -255,12 +255,19 @@ FAN_OUTS = st.builds(fan_out, RANGES | DELETES | COMPARES, REPEATS, REPEATS)
 TXNS = st.tuples(PUTS | DELETES | RANGES, FAN_OUTS, RANGES).map(lambda operations: txn(success=operations))
 
 
-def run_counting(connection: sqlite3.Connection, store: Store, request):
-    """Return the result and the number of SQLite instructions it took, which does not depend on the machine's load."""
-    ticks = []
+def run_counting(store: Store, request):
+    """Return the result and the work units that it took, which do not depend on the machine's load."""
     session = run(store, OpenSession()).session
-    connection.set_progress_handler(lambda: ticks.append(None), 10_000)
-    return run(store, request, session=session, sequence=1), len(ticks) * 10_000
+    results = []
+
+    def apply():
+        command = batch(entry(request, session=session, sequence=1))
+        results.extend((yield from store.apply_in_steps(store.applied_end, command)))
+
+    store.begin()
+    units = sum(apply())
+    store.commit()
+    return results[0], units
 
 
 @pytest.mark.slow
@@ -280,14 +287,14 @@ def test_search_for_expensive_requests(request_, compacted):
         pass
     rows_end = collected.rows_end
 
-    result, instructions = run_counting(connections[0], collected, request_)
-    other, _ = run_counting(connections[1], uncollected, request_)
+    result, units = run_counting(collected, request_)
+    other, _ = run_counting(uncollected, request_)
     for connection in connections:
         connection.close()
 
-    target(instructions, label="SQLite instructions")
+    target(units, label="work units")
     target(logical_size(result), label="response bytes")
-    assert instructions < 150_000_000
+    assert units < 1_500_000
     assert logical_size(result) <= RESPONSE_BYTES_MAX
     agree = result == other  # not in the assertion, whose report would print megabytes
     assert agree

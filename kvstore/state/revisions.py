@@ -301,8 +301,7 @@ class Revisions:
             add_to_hash(row, revision, key, b"", 0, 0, 0)
             row += 1
         self.index.delete(keys, tombstones)
-        for key in keys:
-            yield 1 + len(key) // BYTES_PER_UNIT
+        yield 1 + len(keys) // 2 + sum(map(len, keys)) // BYTES_PER_UNIT
 
     def import_pair(self, pair: KeyValue) -> None:
         """Append a row with the pair's own revisions and version, outside the log and the state hash."""

@@ -111,7 +111,7 @@ MUTANTS: Final = (
         test="tests/paxos/test_paxos_made_simple.py::test_p1a_proposal_below_promise_is_rejected",
     ),
     Mutant("commits the applied index without the sessions", Edit(Store.commit, "self._sessions.flush()", "pass")),
-    Mutant("commits the applied index without the rows", Edit(Store.commit, "self._revisions.flush()", "pass")),
+    Mutant("commits the applied index without the rows", Edit(Store.commit, "self._rows.flush()", "pass")),
     Mutant(
         "changes the state outside a transaction",
         Edit(Store.begin, 'self._connection.execute("BEGIN IMMEDIATE")', "pass"),

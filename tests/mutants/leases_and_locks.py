@@ -56,8 +56,8 @@ MUTANTS: Final = (
         "deletes each key of a lease in a separate revision",
         Edit(
             Executor._revoke,
-            "revisions.delete(key, head)",
-            "revisions.delete(key, head)\n        revisions.end_write()",
+            "yield from revisions.delete(keys)",
+            "for key in keys: yield from revisions.delete([key]); revisions.end_write()",
         ),
     ),
     Mutant(

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 
+import pytest
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse
 
 from kvstore.replica.leases import LeaseRequests
@@ -15,6 +16,12 @@ LOCK, BULK = 1, 2
 TTL_S = 2
 ITERATION_S = 0.02
 NOT_FOUND = -1
+
+
+@pytest.fixture(autouse=True)
+def one_key_per_step(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make deleting a few keys take as many steps as deleting very many does."""
+    monkeypatch.setattr("kvstore.state.revisions._PAGE_ROWS", 1)
 
 
 def slow_cluster() -> tuple[Cluster, Member, Member]:

@@ -43,6 +43,11 @@ READ_TXN = txn(
 )
 
 
+@pytest.fixture
+def one_key_per_step(monkeypatch):
+    monkeypatch.setattr("kvstore.state.revisions._PAGE_ROWS", 1)
+
+
 def filled_store(count: int = 10, *, key_suffix: bytes = b"", value: bytes = b"v") -> Store:
     store = new_store()
     run(store, grant(LEASE))
@@ -71,6 +76,7 @@ def start(store: Store, command):
 
 
 @DELETIONS
+@pytest.mark.usefixtures("one_key_per_step")
 def test_readers_never_see_a_half_applied_command(command):
     store, reference = filled_store(), filled_store()
     before = visible_state(store)
@@ -82,6 +88,7 @@ def test_readers_never_see_a_half_applied_command(command):
     assert (visible_state(store), store.state_hash) == (after, reference.state_hash)
 
 
+@pytest.mark.usefixtures("one_key_per_step")
 def test_a_half_applied_command_is_never_committed():
     store = filled_store()
     run(store, compact(1))

@@ -8,7 +8,7 @@ import base64
 import json
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, assert_never
 
 import click
@@ -50,7 +50,8 @@ def progress_bars() -> "Iterator[Progress]":
 
     console = Console(stderr=True)
     columns = (TextColumn("{task.description}"), BarColumn(), TimeRemainingColumn(), TextColumn("{task.fields[note]}"))
-    with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as progress:
+    progress = Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
+    with nullcontext() if progress.disable else progress:  # rich 13 prints an empty line even if disabled
         yield progress
 
 

@@ -4,12 +4,14 @@ import json
 import os
 import pty
 import subprocess
+from urllib.parse import urlencode
 
 import pytest
+from kvclient import Client, PermissionDenied
 
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
 from tests.e2e.clusters import kv_admin
-from tests.waiting import WAIT_S
+from tests.waiting import WAIT_S, until_blocking
 
 
 @pytest.fixture
@@ -86,3 +88,34 @@ def test_every_source_of_a_password(kv, store, tmp_path):
     kv.environment |= {"KV_USER": "root", "KV_PASSWORD": "new"}
     kv.ok("auth", "disable")
     assert kv.ok("--user", "", "get", "k") == b"v\n"
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1, secure=True)
+def test_certificates_from_options_url_and_environment(kv_cluster, monkeypatch, tmp_path):
+    root, endpoint = kv_cluster.certs.client("root"), f"https://{kv_cluster.endpoint(1)}"
+    files = {"cacert": kv_cluster.certs.ca.cert, "cert": root.cert, "key": root.key}
+    flags = [f"--{name}={path}" for name, path in files.items()]
+    kv = CliRunner(monkeypatch, KV_ENDPOINTS=endpoint, KV_TIMEOUT=str(WAIT_S))
+    assert kv.ok(*flags, "auth", "status") == b"enabled\n"
+    kv.ok(*flags, "bench", "put", "--duration", "0.01", "--inflight", "1")
+    kv_admin("backup", *flags, endpoint, tmp_path / "backup.db")
+
+    for name, value in {**files, "endpoints": endpoint, "timeout": WAIT_S}.items():
+        monkeypatch.setenv(f"KV_{name.upper()}", str(value))
+    kv.ok("user", "add", "web:secret")
+    kv.ok("role", "add", "shop")
+    kv.ok("user", "grant-role", "web", "shop")
+    url = f"https://web:secret@{kv_cluster.endpoint(1)}?{urlencode(kv_cluster.client_options)}"
+    with Client.from_env() as admin, Client.from_url(url, timeout=WAIT_S) as web:
+        admin.auth.grant_permission("shop", "readwrite", "shop/", prefix=True)
+        shop = web.namespace("shop/")  # needs no permission outside its prefix
+        with shop.lock("job"):
+            shop.update("k", lambda _: "v")
+        with shop.mirror("") as mirror:
+            admin.auth.revoke_permission("shop", "shop/", prefix=True)
+            revision = admin.put("shop/k", "new").revision
+            until_blocking(lambda: isinstance(mirror.error, PermissionDenied))
+            assert mirror == {"k": b"v"}
+            admin.auth.grant_permission("shop", "read", "shop/", prefix=True)
+            assert mirror.wait_for(revision)

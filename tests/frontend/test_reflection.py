@@ -42,6 +42,7 @@ async def test_put_and_get_using_only_reflection():
             ("Put", "etcdserverpb.PutRequest", "etcdserverpb.PutResponse"),
             ("DeleteRange", "etcdserverpb.DeleteRangeRequest", "etcdserverpb.DeleteRangeResponse"),
             ("Txn", "etcdserverpb.TxnRequest", "etcdserverpb.TxnResponse"),
+            ("RangeStream", "etcdserverpb.RangeRequest", "etcdserverpb.RangeStreamResponse"),
             ("Compact", "etcdserverpb.CompactionRequest", "etcdserverpb.CompactionResponse"),
         ]
 

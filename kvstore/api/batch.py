@@ -152,7 +152,10 @@ def _is_one_key(request: DeleteRangeRequest) -> bool:
 def _put_entries(puts: Sequence[PutRequest]) -> list[Entry]:
     """Build the log entries for `puts`, in the compact form if none has options."""
     if len(puts) == 1 or not all(map(is_plain_put, puts)):
-        return [Entry(put=put) for put in puts]
+        entries = [Entry() for _ in puts]
+        for entry, put in zip(entries, puts, strict=True):
+            entry.put.CopyFrom(put)  # the constructor would copy the value three times
+        return entries
     entry = Entry()
     entry.put_batch.keys.extend([put.key for put in puts])
     entry.put_batch.values.extend([put.value for put in puts])

@@ -60,7 +60,7 @@ class LeadershipChanged:
     role: Role
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Effects:
     """Work for the driver, like `Ready` in etcd's raft library.
 

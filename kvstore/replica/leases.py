@@ -89,6 +89,11 @@ class LeaseRequests:
         """Whether requests are waiting to be sent."""
         return any(self._queued.values())
 
+    @property
+    def has_in_flight(self) -> bool:
+        """Whether a message awaits the leader's reply."""
+        return bool(self._in_flight)
+
     def next_retry(self, timeout_s: float) -> float:
         """Return when the oldest message in flight times out."""
         return next(iter(self._in_flight.values())).sent_at + timeout_s if self._in_flight else inf

@@ -70,6 +70,11 @@ class LinearizableReads:
         """Whether local reads are waiting for a confirmation to start."""
         return bool(self._queued)
 
+    @property
+    def has_in_flight(self) -> bool:
+        """Whether a message awaits the leader's reply."""
+        return bool(self._in_flight)
+
     def next_retry(self, timeout_s: float) -> float:
         """Return when the oldest `ReadIndex` in flight times out."""
         return min([sent_at for _, sent_at in self._in_flight.values()]) + timeout_s if self._in_flight else inf

@@ -87,9 +87,10 @@ class Router:
     def dispatch(self, now: float) -> None:
         """Dispatch all requests that are due. Lease requests precede reads, because serving them starts a read."""
         self._expire_backoff(now)
-        self._reads.retry(now, self._retry_timeout_s)
         self._leases.tick(now)
-        self._leases.requests.retry(now, self._retry_timeout_s)
+        if self._awaits_reply:
+            self._reads.retry(now, self._retry_timeout_s)
+            self._leases.requests.retry(now, self._retry_timeout_s)
         if not self._applier.is_behind:  # otherwise overdue writes are probably in the backlog
             self._writes.resend_overdue(now)
         if self._leases.requests.has_queued:
@@ -125,9 +126,10 @@ class Router:
         """Return when to call `dispatch` next if no input arrives; -inf means immediately."""
         if self._proposals.next_is_due:
             return -inf
-        timeout_s = self._retry_timeout_s
-        retry_at = min(self._reads.next_retry(timeout_s), self._leases.requests.next_retry(timeout_s))
-        deadline = min(retry_at, self._writes.next_resend())
+        deadline = self._writes.next_resend()
+        if self._awaits_reply:
+            timeout_s = self._retry_timeout_s
+            deadline = min(deadline, self._reads.next_retry(timeout_s), self._leases.requests.next_retry(timeout_s))
         lease_due = self._leases.next_due()
         if lease_due < deadline and self._paxos.window_free:
             deadline = lease_due
@@ -178,6 +180,10 @@ class Router:
         """Return the leader if it is a reachable peer and no backoff is active."""
         leader = self._paxos.leader
         return leader if leader in self._reachable and self._backoff_until == -inf else None
+
+    @property
+    def _awaits_reply(self) -> bool:
+        return self._reads.has_in_flight or self._leases.requests.has_in_flight
 
     @property
     def _retry_timeout_s(self) -> float:

@@ -4,6 +4,8 @@ A slot is a log position; *decided* is Raft's *committed*. The `Commit` step is 
 
 A *session* numbers a client's writes so that retries are applied once. It is *attached* to the node that serves the
 client's stream. *Sessionless* writes come from clients without their own session, such as etcd's.
+
+The classes that are created for every request are not frozen, because that makes creating them much slower.
 """
 
 import enum
@@ -20,14 +22,14 @@ from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import Result
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Send:
     """Send these messages. Losing them affects only liveness."""
 
     messages: Sequence[Envelope[Message | ReplicaMessage]]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Commit:
     """Make `write` durable, then call `Replica.on_persisted`. Writes must become durable in order."""
 
@@ -75,7 +77,7 @@ class WriteOutcome(enum.Enum):
     """The write may have been applied, may still be, or may never be."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class WriteApplied:
     """A sessionless write was applied on this node. The result may be a rejection."""
 
@@ -91,7 +93,7 @@ class WriteFailed:
     outcome: WriteOutcome
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class ReadAllowed:
     """The local state is now recent enough to serve this linearizable read."""
 
@@ -114,7 +116,7 @@ class SessionReady:
     session: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class SessionResults:
     """The (sequence, result) pairs of an attached session's writes that were applied on this node."""
 
@@ -135,7 +137,7 @@ ClientResponse = (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Respond:
     """Deliver these responses to clients, in order."""
 

@@ -54,6 +54,13 @@ def count_requests(entry: Entry) -> int:
     return len(entry.put_batch.keys) if entry.HasField("put_batch") else 1
 
 
+def _add_entries(batch: CommandBatch, entries: Iterable[Entry]) -> None:
+    """Append entries with one copy each. `extend` makes three, because it encodes and decodes them."""
+    add = batch.entries.add
+    for entry in entries:
+        add().CopyFrom(entry)
+
+
 def _mark_outcome_unknown(result: Result) -> Result:
     """Adjust the result of a resent write: if its session has expired, an earlier copy may have been applied."""
     if isinstance(result, Rejection):
@@ -295,13 +302,13 @@ class WritePipeline:
             if is_forwarded:
                 taken = self._received.take(requests_max=requests_max, bytes_max=bytes_max, at_least_one=is_first)
                 for forwarded in taken:
-                    batch.entries.extend(forwarded.batch.entries)
+                    _add_entries(batch, forwarded.batch.entries)
                     bytes_max -= forwarded.size_bytes
                 proposal.has_forwarded = bool(taken)
                 proposal.requests += _total_requests(taken)
             else:
                 proposal.local = self._take_local(requests_max, bytes_max, at_least_one=is_first)
-                batch.entries.extend([submission.entry for submission in proposal.local])
+                _add_entries(batch, [submission.entry for submission in proposal.local])
                 bytes_max -= sum([submission.size_bytes for submission in proposal.local])
                 proposal.requests += _total_requests(proposal.local)
         if not proposal.requests:
@@ -319,7 +326,7 @@ class WritePipeline:
             self._next_forward += 1
             self._forwards[number] = _SentForward(local, now + self._resend_s)
             batch = CommandBatch()
-            batch.entries.extend([submission.entry for submission in local])
+            _add_entries(batch, [submission.entry for submission in local])
             yield number, batch
 
     def take_received(self) -> list[ReceivedForward]:

@@ -6,7 +6,8 @@ Any exception is fatal, because a replica in an unknown state must not vote.
 
 Log commits block the event loop on purpose. A commit thread costs a context switch and two GIL transfers per commit,
 and starves next to a busy loop. Blocking also means that a stalled disk stalls heartbeats, so a leader that cannot
-write is replaced. The task yields after sending or responding, so that the data is in flight during the next commit.
+write is replaced. Messages go to the sockets at once, and the task yields to the request handlers after responding, so
+that neither waits for the next commit.
 
 A *quarantined* node has found its state corrupt: it still votes, but serves no clients.
 """
@@ -17,6 +18,7 @@ import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from io import BufferedReader
 from typing import Generic, TypeVar, assert_never
 
@@ -80,6 +82,7 @@ T = TypeVar("T")
 
 _LOG_PAGE_BYTES_MAX = 1 << 20
 _APPLY_PAUSE_S = 0.001  # between slices of a long apply, so that gRPC's threads get the GIL
+_TIMER_RESOLUTION_S = 0.001  # uvloop rounds a shorter delay to zero, which would make the loop spin
 _GATHER_PASSES_MAX = 16  # event loop passes spent collecting client requests for one iteration
 _GATHER_ENTRIES_MAX = 512
 _INBOX_MAX = 65536  # queued peer messages and events
@@ -189,7 +192,7 @@ class Node:
         self._request_count = 0
         self._awaits_promotion = self.status().is_learner
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_deadline = math.inf
+        self._deadline = self._timer_deadline = math.inf
         self._applied_end = replica.store.applied_end
         self._stopping = False
         self._leadership_changed = asyncio.Event()
@@ -211,7 +214,7 @@ class Node:
             return
         for message in messages:
             if not self.replica.is_redundant(message):  # a vote beyond the quorum is not worth an iteration
-                self._post(lambda now, m=message: self.replica.receive(sender, m, now))  # type: ignore[misc]
+                self._post(partial(self.replica.receive, sender, message))
 
     def link_up(self, node_id: NodeId) -> None:
         """Notify the replica that the link to a peer is connected."""
@@ -465,15 +468,17 @@ class Node:
         seen_count = 0
         while not self._stopping:
             await self._wait_for_work()
-            if self._request_count != seen_count:
+            if self._request_count > seen_count + 1:  # a lone request does not wait for company
                 await self._gather_requests()
-                seen_count = self._request_count
+            seen_count = self._request_count
             self._has_work.clear()
             now = monotonic_clock()
             while self._inbox:
                 self._inbox.popleft()(now)
             for step in self.replica.run_iteration(now):
-                await self._perform(step)
+                self._perform(step)
+                if type(step) is Respond:
+                    await asyncio.sleep(0)
             if not self.replica.is_quarantined:
                 self._notify_applied()
             if self._awaits_promotion and not self.status().is_learner:
@@ -564,17 +569,22 @@ class Node:
         await self._has_work.wait()
 
     def _schedule_wakeup(self, deadline: float) -> None:
-        """Keep the timer if it fires early enough: an occasional idle iteration is cheaper than resetting it."""
+        """Keep the timer if it fires early enough, because nearly every iteration postpones the deadline."""
+        self._deadline = deadline
         if deadline >= self._timer_deadline:
             return
         if self._timer is not None:
             self._timer.cancel()
         self._timer_deadline = deadline
-        self._timer = asyncio.get_running_loop().call_later(deadline - monotonic_clock(), self._wake)
+        delay_s = max(deadline - monotonic_clock(), _TIMER_RESOLUTION_S)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
 
-    def _wake(self) -> None:
+    def _on_timer(self) -> None:
         self._timer_deadline = math.inf
-        self._has_work.set()
+        if monotonic_clock() >= self._deadline:
+            self._has_work.set()
+        else:
+            self._schedule_wakeup(self._deadline)
 
     def _notify_applied(self) -> None:
         """Notify subscribers of newly applied slots. Runs before any client gets a response for them."""
@@ -599,11 +609,10 @@ class Node:
             if self._request_count == before or self._request_count >= limit:
                 return
 
-    async def _perform(self, step: Step) -> None:
+    def _perform(self, step: Step) -> None:
         match step:
             case Send(messages):
                 self._send(messages)
-                await asyncio.sleep(0)
             case Commit(write):
                 failpoint("commit.before")
                 self._append(write)
@@ -618,7 +627,6 @@ class Node:
                 for response in responses:
                     self._deliver(response)
                 self._write_capacity.set()
-                await asyncio.sleep(0)
             case LeadershipStep(change):
                 self._handle_leadership_change(change)
             case MembershipChanged(configuration):

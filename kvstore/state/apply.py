@@ -103,7 +103,7 @@ class Executor:
 
     def _apply_put_batch(self, slot: int, entry: Entry) -> Work[PutBatchResult]:
         """Apply the puts in bulk if all are new and none can fail, otherwise one by one."""
-        keys, values = list(entry.put_batch.keys), list(entry.put_batch.values)
+        keys, values = entry.put_batch.keys[:], entry.put_batch.values[:]
         assert len(keys) == len(values) > 0, f"slot {slot}: put batch has {len(keys)} keys and {len(values)} values"
         session, sequence, unanswered_from = entry.session, entry.sequence, entry.unanswered_from
         cannot_fail = all(keys) and not self._alarms.active and self._auth.may_put(entry.credential, keys)

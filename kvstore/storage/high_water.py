@@ -42,7 +42,7 @@ _MARK_BYTES = _PREFIX.size + _BODY.size + _CHECKSUM_BYTES
 _PREFIX_BYTES = _PREFIX.pack(_MAGIC, _VERSION)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class HighWaterMark:
     """The identity and end of a log. `highest_accepted` is the last recorded slot, or -1 in a new log."""
 

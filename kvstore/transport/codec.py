@@ -59,13 +59,19 @@ from kvstore.replica.messages import (
     ReplicaMessage,
     StateDigest,
 )
-from kvstore.transport.wire import NUMBER_MAX, MalformedMessage
+from kvstore.transport.wire import NUMBER_MAX, MalformedMessage, field_prefix
 
 PeerMessage = Message | ReplicaMessage
+
+_LARGE_BYTES: Final = 32 << 10
+_PAYLOAD_PATH: Final = (pb.PeerMessage.ACCEPT_FIELD_NUMBER, pb.Accept.VALUE_FIELD_NUMBER, pb.Value.PAYLOAD_FIELD_NUMBER)
 
 
 def encode(message: PeerMessage) -> bytes:
     """Serialize a message. Raises `ValueError` if a number does not fit its field."""
+    if type(message) is Accept and type(message.value) is Payload and len(data := message.value.data) > _LARGE_BYTES:
+        # Protobuf merges concatenated messages. Appending the payload copies it once instead of three times.
+        return encode(replace(message, value=Payload(b""))) + field_prefix(_PAYLOAD_PATH, len(data)) + data
     field, fill = _TO_WIRE[type(message)]
     out = pb.PeerMessage()
     fill(getattr(out, field), message)

@@ -1,6 +1,6 @@
 """The peer protocol's method paths, limits and framing."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 import grpc.aio
@@ -57,6 +57,14 @@ def parse_frame(raw: bytes) -> pb.Frame:
         return pb.Frame.FromString(raw)
     except DecodeError as error:
         raise MalformedMessage(f"cannot parse a frame of {len(raw)} bytes: {error}") from error
+
+
+def field_prefix(path: Sequence[int], size: int) -> bytes:
+    """Encode what precedes `size` bytes in a nested protobuf field. `path` has the field numbers, outermost first."""
+    prefix = b""
+    for number in reversed(path):
+        prefix = _varint(number << 3 | 2) + _varint(len(prefix) + size) + prefix
+    return prefix
 
 
 def _varint(number: int) -> bytes:

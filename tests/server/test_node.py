@@ -267,3 +267,18 @@ def test_concurrent_backups_are_limited(cluster: InProcessCluster) -> None:
             assert backup.size_bytes
 
     run(cluster, check(node_of(cluster, 1)))
+
+
+def test_leader_sends_a_write_before_syncing_its_own_log(cluster: InProcessCluster, monkeypatch) -> None:
+    async def check(leader: Node) -> None:
+        append, queued = leader._log.append, []
+
+        def record_queues(write) -> None:
+            queued.append(sum(link.queued_messages for link in leader._transport.stats().values() if link.up))
+            append(write)
+
+        monkeypatch.setattr(leader._log, "append", record_queues)
+        await leader.write(put(b"key"))
+        assert set(queued) == {0}
+
+    run(cluster, check(node_of(cluster, cluster.leader())))

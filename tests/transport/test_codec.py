@@ -237,3 +237,9 @@ def test_addresses_are_decoded_in_node_order() -> None:
 def test_encoding_out_of_range_number_raises(number: int) -> None:
     with pytest.raises(ValueError, match="out of range"):
         encode(Heartbeat(Ballot(1, NodeId(1)), Slot(number), 0, 0.0))
+
+
+@pytest.mark.parametrize("size", [2**15, 2**15 + 1, 2**21 - 1, 2**21])
+def test_large_accept_round_trips(size: int) -> None:
+    accept = Accept(Ballot(3, 2), 7, Payload(b"x" * size), 5)
+    assert decode(encode(accept)) == accept

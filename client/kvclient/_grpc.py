@@ -37,7 +37,7 @@ STREAMS_MAX: Final = 128  # per connection, because h2 visits all streams whenev
 # A silent server is sent a probe, sooner if a response or event is awaited.
 TICK_S: Final = 0.25
 PROBE_AFTER_S: Final = 0.75
-IDLE_PROBE_AFTER_S: Final = 10.0
+IDLE_PROBE_AFTER_S: Final = 10.0  # a connection without any stream is closed instead
 PROBE_TIMEOUT_S: Final = 1.0  # then calls that are safe to repeat move to another connection
 DEAD_AFTER_S: Final = 10.0  # then the others fail too
 SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe gets extra time for the data ahead of it
@@ -315,7 +315,9 @@ class Connection(asyncio.BufferedProtocol):
         if self.failure is not None or not self.handshake.done():
             return
         self._silent_s += TICK_S
-        if self._probe_timeout_at_s is None:
+        if not self._streams and self._silent_s >= IDLE_PROBE_AFTER_S:
+            self.drain()
+        elif self._probe_timeout_at_s is None:
             is_waiting = self._unanswered_bytes or any(not stream.on_message for stream in self._streams.values())
             if self._silent_s >= (PROBE_AFTER_S if is_waiting else IDLE_PROBE_AFTER_S):
                 delay_s = min(self._handshake_s, PROBE_TIMEOUT_S) + self._unanswered_bytes / SLOW_LINK_BYTES_PER_S

@@ -34,6 +34,7 @@ class Channel:
         self._endpoint = endpoint
         self._tls = tls
         self._dialing: asyncio.Task[Failure | None] | None = None
+        self._addresses: list[tuple[int, Any]] = []
         self._last_address: Any = None
         self._is_closed = False
 
@@ -97,8 +98,13 @@ class Channel:
         host, port = split_endpoint(self._endpoint)
         if not is_host_name(self._endpoint):
             return [(socket.AF_INET6 if ":" in host else socket.AF_INET, (host, port))]
-        records = await run_in_thread(unpatched("socket", "getaddrinfo"), host, port, 0, socket.SOCK_STREAM)
-        addresses = list(dict.fromkeys((record[0], record[4]) for record in records))
+        try:
+            records = await run_in_thread(unpatched("socket", "getaddrinfo"), host, port, 0, socket.SOCK_STREAM)
+            self._addresses = list(dict.fromkeys((record[0], record[4]) for record in records))
+        except OSError:
+            if not self._addresses:  # otherwise ride out a DNS outage on the previous answer
+                raise
+        addresses = self._addresses
         first = next((index + 1 for index, entry in enumerate(addresses) if entry[1] == self._last_address), 0)
         return addresses[first:] + addresses[:first]
 

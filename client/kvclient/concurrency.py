@@ -17,6 +17,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._bridge import Runner
 from kvclient._calls import Call, parse_key_value, strip_key
 from kvclient._connection import ConnectionManager
+from kvclient._transport import remaining_s
 from kvclient.errors import (
     ClientClosed,
     ClusterChanged,
@@ -27,6 +28,7 @@ from kvclient.errors import (
     LeaseLost,
     NotAcquired,
     Unavailable,
+    UnknownOutcome,
 )
 from kvclient.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
 from kvclient.lease import AsyncLeaseHolder, LeaseHolder, clock, run_idempotent
@@ -221,14 +223,17 @@ class AsyncLock(AsyncLeaseHolder):
             message = f"not acquired within {wait_s} s; this lock object is in use"
             raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message) from None
         self._mutex_owner = owner
+        enqueue_by = clock() + timeout_s
         try:
             keep_alive = await self._start_lease(timeout_s)
             call = _enqueue_call(self._stored_key, self._value, keep_alive.lease_id)
-            create_revision = await run_idempotent(self._connections, call, timeout_s)
+            create_revision = await run_idempotent(self._connections, call, remaining_s(enqueue_by, clock()))
             if keep_alive.is_lost:
                 raise keep_alive.error()
             await keep_alive.run_while_held(self._wait_until_first(create_revision, deadline, timeout_s))
-        except BaseException:
+        except BaseException as error:
+            is_outage = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome)
+            self._require_lease().limit_stop(type(error), deadline=enqueue_by if is_outage else math.inf)
             await self._leave_queue(owner, timeout_s)
             raise
         self._create_revision, self._is_acquired = create_revision, True

@@ -6,6 +6,7 @@ paused right after checking its lease, so resources outside the store must be pr
 """
 
 import asyncio
+import math
 import os
 import sys
 import time
@@ -37,6 +38,7 @@ __all__ = ["AsyncLease", "AsyncLeases", "Lease", "Leases"]
 DEFAULT_TTL_S: Final = 10  # outlasts a leader election, yet frees a crashed holder's lock quickly
 RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thirds for retries
 RETRY_INTERVAL_S: Final = 0.05
+INTERRUPTED_WAIT_S: Final = 1.0  # for a revocation after Ctrl-C or a cancellation
 CLOCK_CHECK_S: Final = 1.0  # asyncio's timers stop while the machine sleeps
 
 T = TypeVar("T")
@@ -168,6 +170,7 @@ class KeepAlive:
         self._revocation: asyncio.Task[None] | None = None
         self._task: asyncio.Task[None] | None = None
         self._pid = os.getpid()
+        self._stop_waits_until = math.inf
 
     @property
     def is_inherited(self) -> bool:
@@ -228,7 +231,13 @@ class KeepAlive:
         if self._task is not None:
             self._task.cancel()
         if self._revocation is not None:
-            await asyncio.wait([self._revocation])
+            await asyncio.wait([self._revocation], timeout=min(timeout_s, self._stop_waits_until - clock()))
+
+    def limit_stop(self, exc_type: type[BaseException] | None, *, deadline: float = math.inf) -> None:
+        """Make `stop` return soon if `exc_type` is an interrupt, else by `deadline`. The revocation goes on."""
+        if exc_type is not None and not issubclass(exc_type, Exception):
+            deadline = clock() + INTERRUPTED_WAIT_S
+        self._stop_waits_until = deadline
 
     async def _revoke(self, timeout_s: float) -> None:
         with suppress(KvError, asyncio.CancelledError):  # a stored traceback would keep connections alive
@@ -359,6 +368,7 @@ class AsyncLeaseHolder:
         keep_alive = self._require_lease()
         was_lost = keep_alive.is_lost
         was_cancelled = await keep_alive.exit_scope(exc_type)
+        keep_alive.limit_stop(exc_type)
         await self._release()
         if was_cancelled or (was_lost and exc_type is None):
             raise keep_alive.error() from None
@@ -439,6 +449,7 @@ class LeaseHolder:
 
     def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
         loss_error = self._inner.loss_error()
+        self._inner._require_lease().limit_stop(exc_type)  # noqa: SLF001  # same module
         with suppress(ClientClosed):
             self._run(self._inner._release())  # noqa: SLF001  # same module
         if loss_error is not None and exc_type is None:

@@ -57,6 +57,7 @@ nav:
           - guides/watches.md
           - guides/locks.md
           - guides/recipes.md
+          - guides/process-models.md
           - guides/testing-applications.md
           - guides/etcd-tools.md
       - Operate a cluster:

@@ -72,6 +72,20 @@ def test_no_call_gives_up_before_its_timeout():
         assert min(pool.map(seconds_until_error, CALLS.values())) > 0.9
 
 
+def test_interrupt_does_not_wait_for_an_unreachable_cluster_to_release_a_lock():
+    def work() -> None:
+        with client.lock("job", ttl=600):
+            cluster.kill(1)
+            raise KeyboardInterrupt
+
+    with (
+        ThreadPoolExecutor() as pool,
+        InProcessCluster(nodes=1) as cluster,
+        Client(cluster.endpoints, timeout=600) as client,
+    ):
+        assert type(pool.submit(work).exception(WAIT_S)) is KeyboardInterrupt
+
+
 @pytest.mark.slow
 def test_calls_and_watches_leave_a_connection_that_drops_all_packets(monkeypatch):
     monkeypatch.setattr(_grpc, "DEAD_AFTER_S", 10 * WAIT_S)  # leaves only the fast ways to recover
@@ -159,13 +173,13 @@ def test_etcd_stream_limit_and_ping_policy(monkeypatch):
     async def scenario(endpoint: str) -> None:
         async with AsyncClient(endpoint, timeout=WAIT_S) as client, AsyncExitStack() as stack:
             watches = [await stack.enter_async_context(client.watch("a")) for _ in range(10)]
-            connections = list(client._connections.pool().channels[endpoint].connections)
+            connections = [c for c in client._connections.pool().channels[endpoint].connections if not c.failure]
             await asyncio.sleep(2)  # eight probes; etcd would disconnect at the fourth PING
             await asyncio.gather(*(client.put("a", "1") for _ in range(20)))
             for watch in watches:
                 assert (await watch.next(timeout=WAIT_S)).revision == 2
             assert len(connections) >= 3
-            assert not any(connection.failure for connection in connections if connection._streams_max)
+            assert not any(connection.failure for connection in connections)
 
     monkeypatch.setattr(_grpc, "PROBE_AFTER_S", 0)
     monkeypatch.setattr(_grpc, "PROBE_TIMEOUT_S", WAIT_S)

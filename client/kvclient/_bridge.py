@@ -68,6 +68,7 @@ class Bridge:
         self._ready: deque[_Waiter] = deque()  # callers that have a result but are still blocked
         self._drain_scheduled = False
         self._wakeup_scheduled = False
+        self._is_concurrent = False  # whether the last response batch woke several callers
         self._closer: _Waiter | None = None
         return inherited
 
@@ -205,6 +206,7 @@ class Bridge:
 
     def _start_wakeups(self) -> None:
         self._wakeup_scheduled = False
+        self._is_concurrent = len(self._ready) > 1
         self._wake_next()
 
     def _drain_inbox(self) -> None:
@@ -225,7 +227,7 @@ class Bridge:
 
     def _yield_to_callers(self) -> None:
         """Release the GIL while the inbox keeps growing, so that concurrent calls share a batch."""
-        queue_length = 1  # a lone call does not wait
+        queue_length = 0 if self._is_concurrent else 1  # a lone caller does not wait
         while len(self._inbox) > queue_length:
             queue_length = len(self._inbox)
             _sleep(0)

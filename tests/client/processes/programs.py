@@ -246,7 +246,7 @@ def measure_memory():
 
     async def work(rounds):
         for _ in range(rounds):
-            await asyncio.gather(*(client.get("a") for _ in range(160)), *(client.put("a", "1") for _ in range(30)))
+            await asyncio.gather(*(client.get("a") for _ in range(890)), *(client.put("a", "1") for _ in range(100)))
             for _ in range(8):
                 blocking.get("a")
             blocking.members()
@@ -256,7 +256,7 @@ def measure_memory():
         return psutil.Process().memory_info().rss, len(gc.get_objects())
 
     async def main():
-        before, after = await work(20), await work(int(sys.argv[3]) // 200)
+        before, after = await work(10), await work(int(sys.argv[3]) // 1000)
         print(after[0] - before[0], after[1] - before[1])
 
     client, blocking = connect("AsyncClient"), connect()

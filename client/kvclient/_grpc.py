@@ -281,7 +281,7 @@ class Connection(asyncio.BufferedProtocol):
     # Connecting, and detecting a dead server
 
     async def _run(self, family: int) -> None:
-        timer = self.loop.call_later(DEAD_AFTER_S, lambda: self.handshake.done() or self.close("timed out connecting"))
+        timer = self.loop.call_later(DEAD_AFTER_S, self._check_connected)
         try:
             sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
             with closed_in_child(sock):
@@ -309,6 +309,10 @@ class Connection(asyncio.BufferedProtocol):
             await self.loop.create_connection(lambda: self, sock=sock, ssl=context, server_hostname=host)
         except OSError as error:
             self.connection_lost(error)
+
+    def _check_connected(self) -> None:
+        if not self.handshake.done():
+            self.close("timed out connecting")
 
     def _check_liveness(self) -> None:
         """Probe a silent server. Counts ticks instead of time, so that a pause of this process does not count."""

@@ -53,7 +53,7 @@ async def run_in_thread(function: Callable[..., T], *arguments: Any) -> T:
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
 
-    def report(setter: Callable[[Any], None], outcome: object) -> None:
+    def report(setter: Callable[[Any], object], outcome: object) -> None:
         with suppress(RuntimeError):  # the loop is closed
             loop.call_soon_threadsafe(lambda: future.done() or setter(outcome))
 

@@ -178,7 +178,7 @@ class AsyncMaintenance:
         """Save a backup to `path` and return its size in bytes. See `Maintenance.snapshot`."""
         target = Path(path)
         part = target.with_name(f"{target.name}.part")
-        with await run_in_thread(part.open, "wb") as file:
+        with await run_in_thread(lambda: part.open("wb")) as file:
             try:
                 size = await _download(self._connections, file, progress)
                 await run_in_thread(_sync, file)

@@ -98,8 +98,10 @@ class KeyIndex:
 
     def release(self) -> None:
         """Free the memory piece by piece, so that other threads can run in between. The index is then unusable."""
-        for container in (self._live, self._deleted, self._leased, *self._shards):
-            container.clear()
+        for keys in (self._live, self._deleted, self._leased):
+            keys.clear()
+        for shard in self._shards:
+            shard.clear()
 
     # Reading
 

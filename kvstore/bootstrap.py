@@ -37,6 +37,7 @@ from kvstore.storage.errors import (
 from kvstore.storage.interface import AcceptorLog, RecoveredLog
 from kvstore.storage.records import decode_value, encode_value
 from kvstore.storage.recovery import reset_log, try_read_meta
+from kvstore.timing import StageTimers
 
 logger = logging.getLogger(__name__)
 
@@ -135,7 +136,7 @@ def is_state_marked_corrupt(directory: Path) -> bool:
     return (directory / _CORRUPT_STATE_MARKER).exists()
 
 
-def open_store(log: SqliteAcceptorLog) -> tuple[sqlite3.Connection, Store]:
+def open_store(log: SqliteAcceptorLog, timers: StageTimers | None = None) -> tuple[sqlite3.Connection, Store]:
     """Open the state database. If it is corrupt, replace it with an empty one for the log or a snapshot to fill.
 
     Raises:
@@ -147,7 +148,7 @@ def open_store(log: SqliteAcceptorLog) -> tuple[sqlite3.Connection, Store]:
     first_slot, _ = log.slot_range
     try:
         if not marker.exists():
-            return _load_store(state)
+            return _load_store(state, timers)
         corruption = StateCorrupt("it was quarantined before this start")
     except StateCorrupt as error:
         corruption = error
@@ -163,14 +164,14 @@ def open_store(log: SqliteAcceptorLog) -> tuple[sqlite3.Connection, Store]:
             state.with_name(state.name + suffix).unlink(missing_ok=True)
         marker.unlink(missing_ok=True)
         sync_directory(state.parent)
-    return _load_store(state)
+    return _load_store(state, timers)
 
 
-def _load_store(state: Path) -> tuple[sqlite3.Connection, Store]:
+def _load_store(state: Path, timers: StageTimers | None) -> tuple[sqlite3.Connection, Store]:
     with ExitStack() as on_failure:
         connection = open_state(state)
         on_failure.callback(connection.close)
-        store = Store(connection)
+        store = Store(connection, timers=timers)
         store.configurations()  # recovery needs these rows: find corruption while the state can still be replaced
         on_failure.pop_all()
     return connection, store

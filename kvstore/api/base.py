@@ -6,6 +6,7 @@ replicated log.
 
 import asyncio
 import math
+import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -64,6 +65,7 @@ class Context:
         credential: The number that stands for the authenticated user (see `kvstore.state.auth`).
         user: That user's name, for the audit log.
         on_denied: Records a denial that does not end its stream in the audit log. Takes the error message.
+        consensus_s: How long the call has waited for replication or for the leader, for the slow-request log.
     """
 
     timeout_s: float = math.inf
@@ -74,6 +76,7 @@ class Context:
     credential: int = ANONYMOUS
     user: str = ""
     on_denied: Callable[[str], None] = lambda _message: None
+    consensus_s: float = 0.0
 
     @property
     def cluster_id(self) -> int:
@@ -276,6 +279,7 @@ class Service:
         wait_s = min(self._backend.status().election_grace_s, context.timeout_s / 2)
         if context.fails_fast or wait_s <= 0:
             raise NoLeader
+        started_at = time.perf_counter()
         changed = asyncio.Event()
         stop_watching = self._backend.watch_leadership(changed.set)
         try:
@@ -286,6 +290,7 @@ class Service:
         except TimeoutError:
             raise NoLeader from None
         finally:
+            context.consensus_s += time.perf_counter() - started_at
             stop_watching()
 
     async def _write(self, entry: Entry, response_class: type[ResponseT], context: Context) -> ResponseT:
@@ -362,10 +367,13 @@ class Service:
     async def _with_deadline(self, awaitable: Awaitable[T], context: Context) -> T:
         """Await `awaitable`, raising `TimedOut` at the server's timeout or just before the client's."""
         client_s = context.timeout_s * _CLIENT_TIMEOUT_FRACTION
+        started_at = time.perf_counter()
         try:
             return await self._deadlines.wait(awaitable, min(client_s, self._request_timeout_s), busy_s=client_s)
         except TimeoutError:
             raise TimedOut from None
+        finally:
+            context.consensus_s += time.perf_counter() - started_at
 
     async def _with_leader(self, awaitable: Awaitable[T], context: Context) -> T:
         """Await `awaitable` without a deadline. Raise `NoLeader` if the client requires a leader and it is lost."""

@@ -17,6 +17,7 @@ from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.maintenance import MaintenanceService
 from kvstore.api.method import Handler, Method, Policy, StreamHandler
+from kvstore.api.metrics import RequestMetrics
 from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
 
@@ -33,6 +34,7 @@ def all_methods(
     watch_progress_s: float = PROGRESS_INTERVAL_S,
     token_ttl_s: int = TOKEN_TTL_S,
     audit: AuditLog | None = None,
+    metrics: RequestMetrics | None = None,
 ) -> dict[str, Method]:
     """Create the etcd v3 services and the session stream, and return their access-controlled methods by path.
 
@@ -42,10 +44,11 @@ def all_methods(
         watch_progress_s: Interval between progress notifications to idle watches.
         token_ttl_s: How long an unused auth token stays valid.
         audit: Receives logins, denials and administrative calls.
+        metrics: Counts the requests inside session streams, which the frontend cannot see.
     """
     tokens = Tokens(backend, ttl_s=token_ttl_s)
     auth = AuthService(backend, tokens)
-    sessions = SessionService(backend)
+    sessions = SessionService(backend, metrics)
     kv = KvService(backend)
     batched = BatchService(backend).handlers()
     maintenance = MaintenanceService(backend)

@@ -17,6 +17,7 @@ log.
 
 import asyncio
 import hashlib
+import math
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeVar
@@ -30,6 +31,7 @@ from kvproto.status import Code
 from kvstore.api.backend import Backend
 from kvstore.api.base import Context, NoLeaderMonitor, Service
 from kvstore.api.errors import ApiError, NoLeader, TimedOut
+from kvstore.api.metrics import Measurement, RequestMetrics
 from kvstore.state import PutBatchResult, Rejection, Result, txn_is_readonly
 from kvstore.state.auth import DENIAL_MESSAGES
 from kvstore.state.errors import LimitExceeded, RequestRejected, ResponseDropped
@@ -59,6 +61,14 @@ _WRITE_OVERHEAD_BYTES: Final = 256
 _OPEN_TIMEOUT_S: Final = 1.0
 _TOKEN_BYTES: Final = 16
 _SEQUENCE_END: Final = 2**63
+_ETCD_METHODS: Final[dict[str | None, str]] = {
+    "range": "/etcdserverpb.KV/Range",
+    "put": "/etcdserverpb.KV/Put",
+    "put_batch": "/etcdserverpb.KV/Put",
+    "delete_range": "/etcdserverpb.KV/DeleteRange",
+    "txn": "/etcdserverpb.KV/Txn",
+}
+"""The method under which each kind of request appears in the metrics."""
 
 T = TypeVar("T")
 
@@ -129,6 +139,18 @@ def _fill_error(wire: Error, rejection: Rejection, context: Context) -> None:
     wire.outcome_unknown = rejection.outcome_unknown
 
 
+class _Measurements(dict[str | None, Measurement]):
+    """The measurements of one batch by kind of request. Each starts, with no requests, when it is first used."""
+
+    def __init__(self, metrics: RequestMetrics, context: Context) -> None:
+        self._metrics = metrics
+        self._context = context
+
+    def __missing__(self, kind: str | None) -> Measurement:
+        measurement = self[kind] = self._metrics.measure(_ETCD_METHODS.get(kind, ""), self._context, 0)
+        return measurement
+
+
 class _StreamReads:
     """Executes the reads of one stream. `on_complete` receives the number of reads that have just completed."""
 
@@ -150,7 +172,7 @@ class _StreamReads:
         """An unexpected exception of a read. The stream must end with it, or reads would stay unanswered."""
 
     def start(self, batch: ClientBatch) -> None:
-        task = asyncio.get_running_loop().create_task(self._serve_batch(batch))
+        task = asyncio.get_running_loop().create_task(self._measure_batch(batch))
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
 
@@ -166,35 +188,52 @@ class _StreamReads:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _serve_batch(self, batch: ClientBatch) -> None:
+    async def _measure_batch(self, batch: ClientBatch) -> None:
+        context = Context(caller=self._context.caller, user=self._context.user)
+        measurements = _Measurements(self._service.metrics, context)
+        try:
+            await self._serve_batch(batch, context, measurements)
+        except BaseException as error:
+            for measurement in measurements.values():
+                measurement.abort(error)
+            raise
+
+    async def _serve_batch(self, batch: ClientBatch, context: Context, measurements: _Measurements) -> None:
         """Serve serializable ranges immediately, and all other reads after one shared read barrier."""
+        gets, ranges = batch.gets, measurements["range"]
+        ranges.add(len(gets.numbers))
         linearizable = []
         for read in batch.reads:
-            if read.WhichOneof("request") == "range" and read.range.serializable:
-                await self._serve_read(read)
+            kind = read.WhichOneof("request")
+            measurement = measurements[kind]
+            measurement.add(1)
+            if kind == "range" and read.range.serializable:
+                await self._serve_read(read, measurement)
             else:
-                linearizable.append(read)
-        gets = batch.gets
+                linearizable.append((read, measurement))
         if not (linearizable or gets.numbers):
             return
         try:
-            await self._service.confirm_reads()
+            await self._service.confirm_reads(context)
         except ApiError as error:
-            self._reject([*gets.numbers, *(read.number for read in linearizable)], Rejection(error.code, error.message))
+            rejection = Rejection(error.code, error.message)
+            self._reject(ranges, gets.numbers, rejection)
+            for read, measurement in linearizable:
+                self._reject(measurement, [read.number], rejection)
             return
         if gets.numbers:
-            await self._serve_gets(zip(gets.numbers, gets.keys, strict=True))
-        for read in linearizable:
-            await self._serve_read(read)
+            await self._serve_gets(zip(gets.numbers, gets.keys, strict=True), ranges)
+        for read, measurement in linearizable:
+            await self._serve_read(read, measurement)
 
-    async def _serve_gets(self, gets: Iterator[tuple[int, bytes]]) -> None:
+    async def _serve_gets(self, gets: Iterator[tuple[int, bytes]], measurement: Measurement) -> None:
         await self._buffer.wait_for_read_capacity()
-        self._buffer_gets(gets)
+        self._buffer_gets(gets, measurement)
         while self._buffer.is_full:
             await self._buffer.wait_for_read_capacity()
-            self._buffer_gets(gets)
+            self._buffer_gets(gets, measurement)
 
-    def _buffer_gets(self, gets: Iterator[tuple[int, bytes]]) -> None:
+    def _buffer_gets(self, gets: Iterator[tuple[int, bytes]], measurement: Measurement) -> None:
         """Consume `gets` until it ends or the results exceed `READ_BYTES_MAX`."""
         get, buffer = self._backend.store.get, self._buffer
         results = buffer.batch.get_results
@@ -206,7 +245,7 @@ class _StreamReads:
                     auth.check_get(self._context.credential, key)
                 value, create_revision, mod_revision, version, lease = get(key)
             except RequestRejected as error:
-                self._reject([number], Rejection.from_error(error))
+                self._reject(measurement, [number], Rejection.from_error(error))
                 continue
             results.numbers.append(number)
             results.values.append(value)
@@ -219,10 +258,11 @@ class _StreamReads:
             if size > READ_BYTES_MAX:
                 break
         buffer.read_bytes += size
+        measurement.end(count)
         self._on_complete(count)
         buffer.wake()
 
-    async def _serve_read(self, read: Read) -> None:
+    async def _serve_read(self, read: Read, measurement: Measurement) -> None:
         await self._buffer.wait_for_read_capacity()
         store = self._backend.store
         try:
@@ -231,6 +271,7 @@ class _StreamReads:
                     parts, range_response = await self._read(read.range, lambda: store.range_in_parts(read.range))
                     if parts:
                         self._buffer.add_encoded_range(read.number, [*parts, range_response.SerializeToString()])
+                        measurement.end()
                         self._on_complete(1)
                         self._buffer.wake()
                         return
@@ -240,19 +281,28 @@ class _StreamReads:
                     operations_max = self._backend.limits.txn_operations_max
                     check_txn(read.txn, store.limits, operations_max=operations_max)
                     if not txn_is_readonly(read.txn):
-                        self._reject([read.number], Rejection(Code.INVALID_ARGUMENT, "kvstore: a read must not write"))
+                        self._reject(
+                            measurement,
+                            [read.number],
+                            Rejection(Code.INVALID_ARGUMENT, "kvstore: a read must not write"),
+                        )
                         return
                     txn_response = await self._read(read.txn, lambda: store.read_txn_in_steps(read.txn, operations_max))
                     response = self._buffer.batch.reads.add()
                     response.txn.CopyFrom(txn_response)
                 case _:
-                    self._reject([read.number], Rejection(Code.INVALID_ARGUMENT, "kvstore: read has no range or txn"))
+                    self._reject(
+                        measurement,
+                        [read.number],
+                        Rejection(Code.INVALID_ARGUMENT, "kvstore: read has no range or txn"),
+                    )
                     return
         except RequestRejected as error:
-            self._reject([read.number], Rejection.from_error(error))
+            self._reject(measurement, [read.number], Rejection.from_error(error))
             return
         response.number = read.number
         self._buffer.read_bytes += response.ByteSize()
+        measurement.end()
         self._on_complete(1)
         self._buffer.wake()
 
@@ -268,11 +318,12 @@ class _StreamReads:
             await self._buffer.wait_for_read_capacity()
         return response
 
-    def _reject(self, numbers: Iterable[int], rejection: Rejection) -> None:
+    def _reject(self, measurement: Measurement, numbers: Iterable[int], rejection: Rejection) -> None:
         for number in numbers:
             response = self._buffer.batch.reads.add()
             response.number = number
             _fill_error(response.error, rejection, self._context)
+            measurement.end(1, rejection.code)
             self._on_complete(1)
         self._buffer.wake()
 
@@ -280,8 +331,9 @@ class _StreamReads:
 class SessionService(Service):
     """Handler of `kvstore.session.v1.Session`. Create it on the event loop that will run it."""
 
-    def __init__(self, backend: Backend) -> None:
+    def __init__(self, backend: Backend, metrics: RequestMetrics | None = None) -> None:
         super().__init__(backend)
+        self.metrics = metrics or RequestMetrics()
         self.leader_monitor = NoLeaderMonitor(backend)
         self._readers: dict[int, asyncio.Task[None]] = {}
         """The task that reads each session's newest stream on this node."""
@@ -325,6 +377,7 @@ class SessionService(Service):
             stop_watching()
             unsubscribe()
             self._backend.detach(session, stream.on_results)
+            stream.abandon_writes()
             await asyncio.gather(reader, stream.reads.close(), return_exceptions=True)
 
     async def _authorize_resume(self, request: Open, context: Context) -> None:
@@ -368,11 +421,11 @@ class SessionService(Service):
                 raise NoLeader from None
             raise
 
-    async def confirm_reads(self) -> None:
+    async def confirm_reads(self, context: Context | None = None) -> None:
         """Wait for a read barrier, raising `NoLeader` as soon as `leader_monitor` reports an outage."""
         if self.leader_monitor.is_leaderless:
             raise NoLeader
-        barrier = asyncio.ensure_future(self._read_barrier(Context()))
+        barrier = asyncio.ensure_future(self._read_barrier(context or Context()))
         unsubscribe = self.leader_monitor.subscribe(barrier.cancel)
         try:
             await barrier
@@ -404,6 +457,8 @@ class _Stream:
         self._in_flight = 0
         self._in_flight_bytes = 0
         self._pending: dict[int, _PendingWrite] = {}
+        # A write spends all of its time in the replica.
+        self._write_context = Context(caller=context.caller, user=context.user, consensus_s=math.inf)
         self._leader_known = False
 
     def first_response(self, token: bytes) -> ServerBatch:
@@ -448,6 +503,11 @@ class _Stream:
         self._leader_known = False
         self.buffer.wake()
 
+    def abandon_writes(self) -> None:
+        """Count the unanswered writes of a stream that has ended as cancelled."""
+        for pending in self._pending.values():
+            pending.measurement.end(pending.requests, Code.CANCELLED)
+
     def reject_unproposed(self) -> None:
         """Fail the writes that were certainly not proposed, so that the client can retry them on another node."""
         self._reject_no_leader(
@@ -466,6 +526,7 @@ class _Stream:
             if pending is not None:
                 self._in_flight -= pending.requests
                 self._in_flight_bytes -= pending.size
+                pending.record(result)
             self._buffer_result(sequence, result)
         self.buffer.wake()
 
@@ -521,14 +582,17 @@ class _Stream:
 
     async def _submit_writes(self, batch: ClientBatch) -> None:
         new_from = batch.new_from or _SEQUENCE_END
+        measurements = _Measurements(self._service.metrics, self._write_context)
         affordable = [
-            entry for entry in batch.entries if entry.sequence < new_from or not await self._reject_if_expensive(entry)
+            entry
+            for entry in batch.entries
+            if entry.sequence < new_from or not await self._reject_if_expensive(entry, measurements)
         ]
         entries = [
             part
             for entry in affordable
             for part in self._split_oversized(entry)
-            if self._admit(part, is_new=part.sequence >= new_from)
+            if self._admit(part, measurements, is_new=part.sequence >= new_from)
         ]
         if not entries:
             self.buffer.wake()
@@ -540,11 +604,12 @@ class _Stream:
             entries[0].unanswered_from = batch.unanswered_from
         await self._backend.submit(self._session, entries)
 
-    async def _reject_if_expensive(self, entry: Entry) -> bool:
+    async def _reject_if_expensive(self, entry: Entry, measurements: _Measurements) -> bool:
         """Reject a new write that exceeds a work limit. A retry may have been applied, so it must reach the log."""
         command = entry.WhichOneof("command")
         if command not in ("txn", "delete_range") or self._leader_monitor.is_leaderless:
             return False
+        measurement = measurements[command]
         try:
             if command == "delete_range":
                 check_delete_range(entry.delete_range)
@@ -554,6 +619,8 @@ class _Stream:
                 return False
             await self._service.check_cost(entry, Context(credential=self._context.credential))
         except LimitExceeded as error:
+            measurement.add(1)
+            measurement.end(1, error.code)
             self._buffer_result(entry.sequence, Rejection.from_error(error))
             self.buffer.wake()
             return True
@@ -573,7 +640,7 @@ class _Stream:
             for i in range(self._put_batch_length(entry))
         ]
 
-    def _admit(self, entry: Entry, *, is_new: bool) -> bool:
+    def _admit(self, entry: Entry, measurements: _Measurements, *, is_new: bool) -> bool:
         """Return whether to propose `entry`. An invalid request gets an error response; a protocol violation raises."""
         if entry.session != self._session or not entry.sequence:
             raise ApiError(
@@ -583,10 +650,9 @@ class _Stream:
             )
         if entry.sequence in self._pending:
             return False  # the response to the pending copy answers this one too
-        pending = _PendingWrite(1, entry.ByteSize())
         command = entry.WhichOneof("command")
-        if command == "put_batch":
-            pending = _PendingWrite(self._put_batch_length(entry), pending.size)
+        requests = self._put_batch_length(entry) if command == "put_batch" else 1
+        pending = _PendingWrite(requests, entry.ByteSize(), measurements[command])
         if entry.sequence + pending.requests > _SEQUENCE_END:
             last = entry.sequence + pending.requests - 1
             raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: sequence {last} is not below 2^63; open a new session")
@@ -614,10 +680,13 @@ class _Stream:
                     raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: unsupported session command: {other or 'none'}")
         except RequestRejected as error:
             self._add_in_flight(-pending.requests, -pending.size)
+            pending.measurement.add(requests)
+            pending.measurement.end(requests, error.code)
             self._buffer_result(entry.sequence, _rejected_result(pending.requests, Rejection.from_error(error)))
             return False
         entry.credential = self._context.credential  # never the client's claim
         self._pending[entry.sequence] = pending
+        pending.measurement.add(requests)
         return True
 
     def _put_batch_length(self, entry: Entry) -> int:
@@ -653,6 +722,17 @@ class _PendingWrite(NamedTuple):
 
     requests: int
     size: int
+    measurement: Measurement
+
+    def record(self, result: Result) -> None:
+        """Count the entry's requests by their outcome."""
+        if type(result) is Rejection:
+            self.measurement.end(self.requests, result.code)
+        elif type(result) is PutBatchResult and result.rejections:
+            for index in range(self.requests):
+                self.measurement.end(1, result.rejections[index].code if index in result.rejections else Code.OK)
+        else:
+            self.measurement.end(self.requests)
 
 
 def _hash_token(token: bytes) -> bytes:

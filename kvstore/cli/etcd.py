@@ -32,6 +32,7 @@ from kvstore.cli.server import (
     request_limit_options,
     run_command,
     run_node,
+    slow_log_options,
     token_ttl_option,
 )
 from kvstore.cli.tls_flags import TlsFlags, tls_options
@@ -99,6 +100,8 @@ def build_config(
     auth_token_ttl: int,
     audit_log: Path | None,
     watch_progress_notify_interval: str,
+    warning_apply_duration: str,
+    warning_unary_request_duration: str,
     tls: TlsFlags,
 ) -> ServerConfig:
     """Translate etcd's flags to a `ServerConfig`.
@@ -163,6 +166,8 @@ def build_config(
         max_txn_ops=max_txn_ops,
         auth_token_ttl=auth_token_ttl,
         audit_log=audit_log,
+        warning_apply_duration=warning_apply_duration,
+        warning_unary_request_duration=warning_unary_request_duration,
         client_tls=client_tls,
         peer_tls=peer_tls,
     )
@@ -247,6 +252,7 @@ def _parse_url(url: str, flag: str) -> Address:
 @request_limit_options
 @token_ttl_option
 @audit_log_option
+@slow_log_options
 @click.option(
     "--watch-progress-notify-interval", metavar="DURATION", default=WATCH_PROGRESS_INTERVAL, help=WATCH_PROGRESS_HELP
 )

@@ -32,8 +32,7 @@ IGNORED: Final = _reason_by_flag(
             grpc-keepalive-interval grpc-keepalive-min-time grpc-keepalive-timeout max-concurrent-streams
             socket-reuse-address socket-reuse-port""",
         "logs go to standard error, filtered by --log-level": """
-            debug enable-log-rotation log-output log-outputs log-package-levels log-rotation-config-json logger
-            warning-apply-duration warning-unary-request-duration""",
+            debug enable-log-rotation log-output log-outputs log-package-levels log-rotation-config-json logger""",
         "there is no tracing or Go profiling": """
             distributed-tracing-address distributed-tracing-instance-id distributed-tracing-sampling-rate
             distributed-tracing-service-name enable-distributed-tracing enable-pprof""",

@@ -23,6 +23,8 @@ from kvstore.server.config import (
     DISK_FREE_MIN_MIB,
     INDEX_QUOTA_BYTES,
     QUOTA_BYTES,
+    WARNING_APPLY_DURATION,
+    WARNING_REQUEST_DURATION,
     WATCH_PROGRESS_INTERVAL,
     ConfigError,
     ServerConfig,
@@ -107,6 +109,23 @@ def request_limit_options(function: Callable[..., None]) -> Callable[..., None]:
         help="Most compares, or operations per branch, in a transaction that this node accepts.",
     )
     return size(operations(function))
+
+
+def slow_log_options(function: Callable[..., None]) -> Callable[..., None]:
+    """Add `--warning-unary-request-duration` and `--warning-apply-duration` to a command."""
+    request = click.option(
+        "--warning-unary-request-duration",
+        metavar="DURATION",
+        default=WARNING_REQUEST_DURATION,
+        help="Log requests that take longer than this, with the time per stage. 0: never.",
+    )
+    apply = click.option(
+        "--warning-apply-duration",
+        metavar="DURATION",
+        default=WARNING_APPLY_DURATION,
+        help="Log when applying committed writes blocks the node for longer than this. 0: never.",
+    )
+    return request(apply(function))
 
 
 def run_command(command: click.Command, name: str, arguments: Sequence[str] | None = None) -> NoReturn:
@@ -269,6 +288,7 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 @request_limit_options
 @token_ttl_option
 @audit_log_option
+@slow_log_options
 @click.option(
     "--watch-progress-interval", metavar="DURATION", default=WATCH_PROGRESS_INTERVAL, help=WATCH_PROGRESS_HELP
 )

@@ -6,7 +6,6 @@ connection's share of the quotas and invokes their handlers.
 
 import asyncio
 import logging
-from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from typing import Final, Protocol
@@ -18,6 +17,7 @@ from prometheus_client.registry import Collector
 
 from kvstore.api import ApiError, Caller, Context, Method, StreamHandler, TooManyRequests
 from kvstore.api.errors import Quarantined
+from kvstore.api.metrics import Measurement, RequestMetrics
 from kvstore.net.http2 import BufferQuota
 from kvstore.net.tls import client_common_name
 from kvstore.state.errors import StateCorrupt
@@ -114,6 +114,7 @@ class Dispatcher:
     def __init__(
         self,
         *,
+        metrics: RequestMetrics,
         in_flight_max: int = IN_FLIGHT_MAX,
         request_bytes_max: int = REQUEST_BYTES_MAX,
         on_corruption: Callable[[StateCorrupt], None],
@@ -131,16 +132,17 @@ class Dispatcher:
         self.streams = Quota(STREAMS_MAX)
         self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.saw_late_request = False  # set when a request is rejected during shutdown
-        self.completed: Counter[tuple[str, str]] = Counter()  # by method path and status code name
+        self.metrics = metrics
+        self.bytes_received = self.bytes_sent = 0
 
     def find(self, path: str) -> Method | None:
         """Return the method that serves a gRPC path now."""
         return self.methods.get(path, self.fallback)
 
-    def record_failure(self, error: Exception, method: Method, *, calls: int = 1) -> ApiError:
-        """Count `calls` failed calls, and return the error to send to their clients."""
+    def record_failure(self, error: Exception, method: Method, measurement: Measurement) -> ApiError:
+        """Count the pending calls of `measurement` as failed, and return the error to send to their clients."""
         api_error = self.to_api_error(error, method.path)
-        self.completed[method.path, api_error.code.name] += calls
+        measurement.end(measurement.pending, api_error.code)
         return api_error
 
     def to_api_error(self, error: Exception, path: str) -> ApiError:
@@ -208,11 +210,9 @@ class Admission:
         if not self.try_acquire(1, size):
             raise TooManyRequests
         try:
-            response = await handle(request, context)
+            return await handle(request, context)
         finally:
             self.release(1, size)
-        self._dispatcher.completed[method.path, "OK"] += 1
-        return response
 
     def stream_handler(self, method: Method) -> StreamHandler:
         """Return a streaming handler for any method. A unary method runs once the client has half-closed."""
@@ -230,13 +230,12 @@ class Admission:
         return handle_unary
 
     @contextmanager
-    def track_stream(self, method: Method) -> Iterator[None]:
+    def track_stream(self) -> Iterator[None]:
         """Hold quota for one stream until the context exits, or raise `TooManyRequests`."""
         if not self._streams.try_acquire(1):
             raise TooManyRequests
         try:
             yield
-            self._dispatcher.completed[method.path, "OK"] += method.stream_handler is not None
         finally:
             self._streams.release(1)
 
@@ -253,8 +252,13 @@ class FrontendMetrics(Collector):
         dispatcher = self._dispatcher
         yield GaugeMetricFamily("kvstore_client_connections", "Open client connections.", self._connections())
         yield GaugeMetricFamily("kvstore_requests_in_flight", "Unary RPCs in progress.", dispatcher.requests.used)
-        yield GaugeMetricFamily("kvstore_streams", "Open streaming RPCs, such as watches.", dispatcher.streams.used)
-        completed = CounterMetricFamily("kvstore_requests", "Completed RPCs.", labels=("method", "code"))
-        for (path, code), count in sorted(dispatcher.completed.items()):
-            completed.add_metric((path.removeprefix("/"), code), count)
-        yield completed
+        yield GaugeMetricFamily(
+            "kvstore_client_streams", "Open streaming RPCs, such as watches.", dispatcher.streams.used
+        )
+        yield CounterMetricFamily(
+            "etcd_network_client_grpc_received_bytes", "Bytes received from API clients.", dispatcher.bytes_received
+        )
+        yield CounterMetricFamily(
+            "etcd_network_client_grpc_sent_bytes", "Bytes sent to API clients.", dispatcher.bytes_sent
+        )
+        yield from dispatcher.metrics.collect()

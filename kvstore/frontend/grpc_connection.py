@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, assert_never
 from google.protobuf.message import Message
 from kvproto.status import Code
 
-from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Caller, Context, Method, StreamHandler
+from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Context, Method, StreamHandler
 from kvstore.api.errors import TooManyLogins
 from kvstore.frontend.admission import Admission, Dispatcher, identify_caller, parse_request
 from kvstore.net import Http2Socket, StreamWriter
@@ -112,10 +112,10 @@ class _StreamCall(StreamWriter):
         assert self.method is not None, f"{self.head.path} has no handler"
         return parse_request(self.method, message)
 
-    async def run(self, handle: StreamHandler, stopping: "asyncio.Future[None]", caller: Caller) -> None:
+    async def run(self, handle: StreamHandler, context: Context) -> None:
         """Run the handler and send its responses. Raise TimeoutError at the client's deadline."""
         timeout_s = self.head.timeout_s
-        responses = handle(self, Context(timeout_s, self.head.metadata, stopping, caller=caller))
+        responses = handle(self, context)
         async with asyncio.timeout(None if timeout_s == math.inf else timeout_s), aclosing(responses):  # type: ignore[type-var] # handlers are generators
             async for response in responses:
                 await self.send(response.SerializeToString() if isinstance(response, Message) else response)
@@ -185,6 +185,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def data_received(self, data: bytes) -> None:
         """Parse received bytes and start the handlers of new calls."""
+        self._dispatcher.bytes_received += len(data)
         now = self._loop.time()
         if events := self._connection.receive(data, now):
             self._last_request_at = now
@@ -242,6 +243,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def _flush(self) -> None:
         super()._flush()
+        self._dispatcher.bytes_sent += self._bytes_sent
+        self._bytes_sent = 0
         self._report_buffered()
 
     def _report_buffered(self) -> None:
@@ -277,7 +280,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             try:
                 request = parse_request(method, message)
             except ApiError as error:
-                self._send_error(stream_id, self._dispatcher.record_failure(error, method))
+                self._dispatcher.metrics.measure(method.path, self._context(head)).end(1, error.code)
+                self._send_error(stream_id, error)
                 continue
             size = len(message)
             if batch_handler is None or size > self._dispatcher.request_bytes_max or not batch_handler.accepts(request):
@@ -310,37 +314,41 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         return Context(head.timeout_s, head.metadata, self._dispatcher.stopping, self._has_capacity, self._caller)
 
     async def _run_single(self, stream_id: int, method: Method, head: RequestHead, request: Message, size: int) -> None:
-        try:
-            response = await self._admission.call_unary(method, request, size, self._context(head))
-            self._send_response(stream_id, response if isinstance(response, list) else response.SerializeToString())
-        except Exception as error:
-            self._send_error(stream_id, self._dispatcher.record_failure(error, method))
-        finally:
-            self._tasks.remove(stream_id)
+        context = self._context(head)
+        with self._dispatcher.metrics.measure(method.path, context) as measurement:
+            try:
+                response = await self._admission.call_unary(method, request, size, context)
+                self._send_response(stream_id, response if isinstance(response, list) else response.SerializeToString())
+            except Exception as error:
+                self._send_error(stream_id, self._dispatcher.record_failure(error, method, measurement))
+            finally:
+                self._tasks.remove(stream_id)
 
     async def _run_batch(self, key: object, batch: _Batch) -> None:
         method, stream_ids = batch.method, batch.stream_ids
         assert method.batch_handler is not None, f"{method.path} has no batch handler"
-        completed = failures = 0
-        try:
-            responses = await method.batch_handler.handle(batch.requests, self._context(batch.head))
-            for stream_id, response in zip(stream_ids, responses, strict=True):
-                if isinstance(response, ApiError):
-                    failures += 1
-                    self._send_error(stream_id, self._dispatcher.record_failure(response, method))
-                else:
-                    self._calls.respond(stream_id, response)
-                    if len(response) > _LARGE_BYTES:
-                        self._flush()  # so that `_has_capacity` counts it before the next read runs
-                completed += 1
-            self._flush()  # now, because the node may be about to block on its disk
-        except Exception as error:
-            api_error = self._dispatcher.record_failure(error, method, calls=len(stream_ids) - completed)
-            for stream_id in stream_ids[completed:]:
-                self._send_error(stream_id, api_error)
-        finally:
-            self._dispatcher.completed[method.path, "OK"] += completed - failures
-            self._tasks.remove(key)
+        completed = 0
+        context = self._context(batch.head)
+        with self._dispatcher.metrics.measure(method.path, context, len(stream_ids)) as measurement:
+            try:
+                responses = await method.batch_handler.handle(batch.requests, context)
+                for stream_id, response in zip(stream_ids, responses, strict=True):
+                    if isinstance(response, ApiError):
+                        measurement.end(1, response.code)
+                        self._send_error(stream_id, response)
+                    else:
+                        self._calls.respond(stream_id, response)
+                        if len(response) > _LARGE_BYTES:
+                            self._flush()  # so that `_has_capacity` counts it before the next read runs
+                    completed += 1
+                self._flush()  # now, because the node may be about to block on its disk
+            except Exception as error:
+                api_error = self._dispatcher.to_api_error(error, method.path)
+                measurement.end(len(stream_ids) - completed, api_error.code)
+                for stream_id in stream_ids[completed:]:
+                    self._send_error(stream_id, api_error)
+            finally:
+                self._tasks.remove(key)
 
     # Streaming calls
 
@@ -369,18 +377,21 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._tasks.start(stream_id, self._run_stream(stream_id, stream.method, stream))
 
     async def _run_stream(self, stream_id: int, method: Method, stream: _StreamCall) -> None:
-        try:
-            with self._admission.track_stream(method):
-                await stream.run(self._admission.stream_handler(method), self._dispatcher.stopping, self._caller)
-            self._calls.end(stream_id)
-        except TimeoutError:
-            self._calls.end(stream_id, Code.DEADLINE_EXCEEDED, "deadline exceeded")
-        except Exception as error:
-            self._send_error(stream_id, self._dispatcher.record_failure(error, method))
-        finally:
-            self._tasks.remove(stream_id)
-            self._streams.pop(stream_id, None)
-            self._flush_soon()
+        context = Context(stream.head.timeout_s, stream.head.metadata, self._dispatcher.stopping, caller=self._caller)
+        with self._dispatcher.metrics.measure(method.path, context) as measurement:
+            try:
+                with self._admission.track_stream():
+                    await stream.run(self._admission.stream_handler(method), context)
+                self._calls.end(stream_id)
+            except TimeoutError:
+                measurement.end(1, Code.DEADLINE_EXCEEDED)
+                self._calls.end(stream_id, Code.DEADLINE_EXCEEDED, "deadline exceeded")
+            except Exception as error:
+                self._send_error(stream_id, self._dispatcher.record_failure(error, method, measurement))
+            finally:
+                self._tasks.remove(stream_id)
+                self._streams.pop(stream_id, None)
+                self._flush_soon()
 
     # Responses
 

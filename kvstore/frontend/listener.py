@@ -12,6 +12,7 @@ from google.protobuf.empty_pb2 import Empty
 from prometheus_client import CollectorRegistry
 
 from kvstore.api import Context, Method, NotReady, Policy
+from kvstore.api.metrics import RequestMetrics
 from kvstore.frontend.admission import IN_FLIGHT_MAX, Dispatcher, FrontendMetrics
 from kvstore.frontend.gateway import Converter, HttpConnection, Probes
 from kvstore.frontend.grpc_connection import GrpcConnection
@@ -124,6 +125,7 @@ class Frontend:
     Args:
         methods: The API's methods by gRPC path. `resume` can add more.
         metrics: The registry served at `/metrics`. The frontend adds its own collector.
+        request_metrics: Counts and times the calls.
         request_bytes_max: Size of the largest request that the API accepts.
         in_flight_max: Limit on concurrent unary calls.
         connections_max: Limit on open connections. Defaults to the clients' share of the file descriptor limit.
@@ -135,6 +137,7 @@ class Frontend:
         methods: Mapping[str, Method],
         *,
         metrics: CollectorRegistry | None = None,
+        request_metrics: RequestMetrics | None = None,
         request_bytes_max: int = REQUEST_BYTES_MAX,
         in_flight_max: int = IN_FLIGHT_MAX,
         connections_max: int | None = None,
@@ -143,7 +146,10 @@ class Frontend:
         self._methods: dict[str, Method] = {}
         self._health = HealthService()
         dispatcher = self._dispatcher = Dispatcher(
-            in_flight_max=in_flight_max, request_bytes_max=request_bytes_max, on_corruption=on_corruption
+            metrics=request_metrics or RequestMetrics(),
+            in_flight_max=in_flight_max,
+            request_bytes_max=request_bytes_max,
+            on_corruption=on_corruption,
         )
         self.resume(methods)
         metrics = metrics or CollectorRegistry()
@@ -220,12 +226,15 @@ class Frontend:
             self._dispatcher.methods.pop(path, None)
 
     def resume(self, methods: Mapping[str, Method]) -> None:
-        """End a suspension, and serve `methods` in addition to the earlier ones."""
+        """End a suspension, and serve `methods` in addition to the earlier ones. Cannot undo `disable`."""
+        if self._dispatcher.stopping.done():
+            return
         self._methods |= methods
         self._health.services |= {method.service for method in methods.values()}
         served = [*self._methods.values(), *self._health.methods()]
         self._dispatcher.methods = {method.path: method for method in (*served, reflection_method(served))}
         self._dispatcher.fallback = None
+        self._dispatcher.metrics.add_methods(self._dispatcher.methods.values())
 
     async def stop(self, *, grace_s: float) -> None:
         """Reject new requests, half-close streams, and wait up to `grace_s` for running calls to finish.
@@ -236,9 +245,7 @@ class Frontend:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + grace_s
         dispatcher = self._dispatcher
-        self._health.close()
-        if not dispatcher.stopping.done():
-            dispatcher.stopping.set_result(None)
+        self._begin_stopping()
         idle_polls = 0
         while idle_polls < _DRAIN_IDLE_POLLS and loop.time() < deadline:
             for client in self._connections.clients:
@@ -249,10 +256,23 @@ class Frontend:
             idle_polls = 0 if busy else idle_polls + 1
         await self._listener.close()
         await self._probe_listener.close()
+        await self._disconnect(linger_s=min(_LINGER_S, max(0.0, deadline - loop.time())))
+
+    async def disable(self, reason: str) -> None:
+        """End all calls at once and reject new ones with `reason` for good. Probes and metrics stay available."""
+        self.suspend(reason)
+        self._begin_stopping()
+        await self._disconnect(linger_s=0)
+
+    def _begin_stopping(self) -> None:
+        self._health.close()
+        if not self._dispatcher.stopping.done():
+            self._dispatcher.stopping.set_result(None)
+
+    async def _disconnect(self, *, linger_s: float) -> None:
         for transport in list(self._connections.sniffing):
             transport.abort()
         clients = list(self._connections.clients)
         for client in clients:
             client.close()
-        linger_s = min(_LINGER_S, max(0.0, deadline - loop.time()))
         await asyncio.gather(*(client.wait_closed(timeout_s=linger_s) for client in clients))

@@ -70,6 +70,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._flush_scheduled = False
         self._has_backlog = False  # the last flush left output behind
         self._lingering = False
+        self._bytes_sent = 0  # since a subclass last reset it
         self._close_waiter: asyncio.Future[None] = self._loop.create_future()
 
     def close(self) -> None:
@@ -148,6 +149,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             return
         output = self._connection.take_output(partial=is_open)
         if output and not self._transport.is_closing():  # uvloop raises on writes to a closed transport
+            self._bytes_sent += len(output)
             self._transport.write(output)
         if self._has_backlog or self._connection.has_output:
             self._has_backlog = self._connection.has_output

@@ -18,7 +18,7 @@ from kvproto.command_pb2 import Entry
 
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import EffectiveConfiguration, Write
-from kvstore.paxos.effects import DecidedValue, LeadershipChanged, LogRead, Status
+from kvstore.paxos.effects import ClusterProgress, DecidedValue, LeadershipChanged, LogRead, Status
 from kvstore.paxos.messages import Accept, Accepted, Decided, DecidedEntry, Envelope, Message, SnapshotOffer
 from kvstore.paxos.types import Ballot, Configuration, NodeId, Payload, ProposalId, Slot, WriteId, node_number
 from kvstore.replica.applier import Applier
@@ -182,7 +182,7 @@ class Replica:
                 self._leases.requests.on_reply(message)
                 if not message.remaining_s:
                     self._router.back_off(now)
-            case Accept() | Decided() if self._applier.is_full and self._corruption is None:
+            case Accept() | Decided() if self.is_backlogged:
                 pass  # dropped as if by the network; retransmission or catch-up brings these slots again
             case ChangeRequest() | ChangeReply():
                 self.membership.receive(sender, message, now)
@@ -260,6 +260,11 @@ class Replica:
     def is_quarantined(self) -> bool:
         """Whether the state machine was found to be corrupt."""
         return self._corruption is not None
+
+    @property
+    def is_backlogged(self) -> bool:
+        """Whether so many decided slots wait to be applied that the replica accepts no further ones."""
+        return self._applier.is_full and self._corruption is None
 
     def link_up(self, node_id: NodeId) -> None:
         """Report that a peer has become reachable."""
@@ -403,6 +408,10 @@ class Replica:
         """Return the status of the Paxos core."""
         return self._paxos.status()
 
+    def progress(self) -> ClusterProgress | None:
+        """Return the members' latest heartbeat replies, or None if this node is not the leader."""
+        return self._paxos.progress()
+
     def configurations(self) -> tuple[EffectiveConfiguration, ...]:
         """Return the configurations in effect for undecided slots, in slot order."""
         return self._paxos.configurations()
@@ -447,7 +456,8 @@ class Replica:
 
     def _apply(self, decided: Sequence[DecidedValue], now: float) -> None:
         has_remote_clients = self._applier.enqueue(decided)
-        size_bytes = self._applier.apply()
+        with self.store.timers.apply:
+            size_bytes = self._applier.apply()
         self._maintenance.on_applied(now, size_bytes=size_bytes)
         self._leases.on_applied(now)
         if has_remote_clients:

@@ -273,6 +273,11 @@ class WritePipeline:
         return self._local.requests + self._received.requests
 
     @property
+    def pending_count(self) -> int:
+        """The number of local requests that have no result yet."""
+        return self._pending_count
+
+    @property
     def sent_count(self) -> int:
         """The number of local requests in flight. Cancellations make it approximate."""
         return max(0, self._pending_count - self._local.requests)

@@ -1,6 +1,7 @@
 """Node configuration: parses and validates the settings from flags, environment variables and a TOML file."""
 
 import ipaddress
+import math
 import re
 import socket
 import tomllib
@@ -26,6 +27,8 @@ DISK_FREE_MIN_MIB = 64
 DEFAULT_RETENTION = {"periodic": "1h", "revision": "1000000"}  # by auto-compaction mode
 INDEX_QUOTA_BYTES = 2 << 30  # about 8 million keys of 50 bytes
 QUOTA_BYTES = 8 << 30
+WARNING_APPLY_DURATION = "100ms"
+WARNING_REQUEST_DURATION = "300ms"
 WATCH_PROGRESS_INTERVAL = "10m"
 WATCH_PROGRESS_MIN_S = 0.1
 
@@ -120,6 +123,8 @@ def parse_retention(mode: str, retention: str) -> HistoryRetention:
 
 def parse_duration(text: str, *, flag: str) -> float:
     """Convert a Go-style duration such as `1h30m` to seconds, or raise a `ConfigError` that names `flag`."""
+    if text == "0":
+        return 0.0
     parts = re.findall(r"(\d+(?:\.\d+)?)(h|ms|m|s|us|ns)", text)
     if not parts or "".join(number + unit for number, unit in parts) != text:
         raise ConfigError(f"{flag}: {text!r} is not a duration such as 90m, 1h30m or 24h")
@@ -174,6 +179,8 @@ class ServerConfig:
     auth_token_ttl_s: int = TOKEN_TTL_S
     audit_log: Path | None = None  # by default in the data directory
     watch_progress_s: float = PROGRESS_INTERVAL_S
+    slow_apply_s: float = math.inf  # thresholds for warnings in the log
+    slow_request_s: float = math.inf
     listen_metrics: tuple[Address, ...] = ()
     request_bytes_max: int = REQUEST_BYTES_MAX
     txn_operations_max: int = TXN_OPERATIONS_MAX
@@ -233,6 +240,8 @@ class ServerConfig:
         disk_free_min_mib: int = DISK_FREE_MIN_MIB,
         auth_token_ttl: int = TOKEN_TTL_S,
         audit_log: Path | None = None,
+        warning_apply_duration: str = "0",
+        warning_unary_request_duration: str = "0",
         watch_progress_interval: str = WATCH_PROGRESS_INTERVAL,
     ) -> "ServerConfig":
         """Validate the values of the `kv-server` flags of the same names, and fill in defaults.
@@ -313,6 +322,9 @@ class ServerConfig:
             auth_token_ttl_s=auth_token_ttl,
             audit_log=audit_log,
             watch_progress_s=watch_progress_s,
+            slow_apply_s=parse_duration(warning_apply_duration, flag="--warning-apply-duration") or math.inf,
+            slow_request_s=parse_duration(warning_unary_request_duration, flag="--warning-unary-request-duration")
+            or math.inf,
         )
 
 

@@ -1,40 +1,214 @@
-"""The node's Prometheus metrics."""
+"""The node's Prometheus metrics for consensus, storage and peers. `docs/reference/metrics.md` describes them.
 
-from collections.abc import Iterator
+A metric has etcd's name if etcd has one with the same meaning, so that existing alerts and dashboards work. Values are
+read when Prometheus asks for them. `/metrics` needs no login, so they must be cheap to read and reveal no keys.
+"""
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+import asyncio
+import enum
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from math import inf
+from typing import Final
+
+from kvproto.etcd.rpc_pb2 import CORRUPT, NOSPACE, AlarmType
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvstore.api import ETCD_API_VERSION
+from kvstore.paxos.types import node_number
+from kvstore.platform import monotonic_clock
+from kvstore.replica.replica import Replica
+from kvstore.server.config import ServerConfig
+from kvstore.server.disk_space import DiskSpaceMonitor
 from kvstore.server.node import Node
+from kvstore.state import Store
 from kvstore.storage import SqliteAcceptorLog
+from kvstore.timing import Histogram, StageTimers, doubling_buckets
+from kvstore.transport.handshake import Channel
+from kvstore.transport.transport import PeerTransport
+
+_LAG_SAMPLE_INTERVAL_S: Final = 0.1
 
 
-class NodeMetrics(Collector):
-    """Collects the consensus and storage metrics on each scrape."""
+class NodeState(enum.Enum):
+    """The values of the `state` label of `kvstore_node_state`."""
 
-    def __init__(self, node: Node, log: SqliteAcceptorLog) -> None:
-        self._node = node
-        self._log = log
+    STARTING = "starting"  # bootstrapping, joining or fetching a first snapshot
+    VERIFYING = "verifying"  # checking its database after a crash
+    LEARNER = "learner"
+    VOTER = "voter"
+    QUARANTINED = "quarantined"  # its database is corrupt: it serves no clients, and is about to rebuild it
+
+
+class ServerMetrics(Collector):
+    """The metrics that exist from the moment the client port opens, even if the node never finishes starting.
+
+    Args:
+        config: The node's settings.
+        timers: The node's storage timers.
+        space: Reports the free disk space.
+        current: Returns the node's state, and the node once it exists.
+    """
+
+    def __init__(
+        self,
+        config: ServerConfig,
+        timers: StageTimers,
+        space: DiskSpaceMonitor,
+        current: Callable[[], tuple[NodeState, Node | None]],
+    ) -> None:
+        self._config = config
+        self._timers = timers
+        self._space = space
+        self._current = current
+        self._loop_lag = Histogram(doubling_buckets(0.001, 14))
+
+    async def sample_loop_lag(self) -> None:
+        """Measure how late the event loop runs a timer, until cancelled."""
+        while True:
+            due = time.perf_counter() + _LAG_SAMPLE_INTERVAL_S
+            await asyncio.sleep(_LAG_SAMPLE_INTERVAL_S)
+            self._loop_lag.observe(max(0.0, time.perf_counter() - due))
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current values."""
-        status, log, store = self._node.replica.status(), self._log.stats(), self._node.store
-        for name, description, value in (
-            ("kvstore_paxos_is_leader", "Whether this node is the leader (1 or 0).", self._node.is_leader),
-            ("kvstore_paxos_has_leader", "Whether this node knows a leader (1 or 0).", status.leader is not None),
-            ("kvstore_paxos_ballot_round", "Round of the promised ballot, like a Raft term.", status.promised.round),
-            ("kvstore_paxos_decided_end_slots", "Decided index (exclusive).", status.decided_end),
-            ("kvstore_log_records", "Number of records in the acceptor log.", log.records),
-            ("kvstore_log_size_bytes", "Size of the acceptor log.", log.bytes_on_disk),
-            ("kvstore_state_applied_end_slots", "Applied index (exclusive).", store.applied_end),
-            ("kvstore_state_revision", "Current revision of the store.", store.revision),
-            ("kvstore_state_compacted_revision", "Revision of the last compaction.", store.compacted_revision),
-            ("kvstore_state_size_bytes", "Size of the state database.", store.size_bytes()),
-            ("kvstore_state_size_in_use_bytes", "Database size excluding free pages.", store.size_in_use_bytes()),
-            ("kvstore_state_leases", "Number of active leases.", len(store.leases())),
-        ):
-            yield GaugeMetricFamily(name, description, float(value))
-        yield CounterMetricFamily("kvstore_log_commits", "Acceptor log commits, each synced to disk.", log.commits)
-        yield CounterMetricFamily(
-            "kvstore_messages_dropped", "Peer messages dropped because the inbox was full.", self._node.dropped_messages
+        config, timers = self._config, self._timers
+        state, node = self._current()
+        has_leader = is_leader = is_learner = is_voting = False
+        if node is not None:
+            status = node.status()
+            has_leader, is_leader, is_learner = status.leader is not None, node.is_leader, status.is_learner
+            is_voting = has_leader and not is_learner and not node.replica.is_backlogged
+        states = {each.value: each is state for each in NodeState}
+        yield _gauge_by("state", "kvstore_node_state", "1 for the node's current state.", states)
+        yield _gauge_by("server_id", "etcd_server_id", "Member id, in hexadecimal.", {f"{config.node_id:x}": 1})
+        yield _gauge_by("server_version", "etcd_server_version", "Version of the etcd API.", {ETCD_API_VERSION: 1})
+        yield from _gauges(
+            ("kvstore_voting", "1 if this node is a voter that has a leader and accepts its proposals.", is_voting),
+            ("etcd_server_has_leader", "1 if this node knows a leader.", has_leader),
+            ("etcd_server_is_leader", "1 if this node is the leader.", is_leader),
+            ("etcd_server_is_learner", "1 if this node is a member without a vote.", is_learner),
+            ("etcd_server_quota_backend_bytes", "Quota of the state database.", config.quota_bytes or inf),
+            ("kvstore_index_quota_bytes", "Memory quota of the key index.", config.index_quota_bytes or inf),
+            ("kvstore_disk_free_bytes", "Free space on the data directory's file system.", self._space.free_bytes),
+            ("kvstore_disk_free_min_bytes", "Free space below which NOSPACE is raised.", config.disk_free_min_bytes),
         )
+        for name, description, histogram in (
+            ("etcd_disk_wal_fsync_duration_seconds", "Time to append to the log and sync it.", timers.log_sync),
+            ("etcd_disk_backend_commit_duration_seconds", "Time to commit the state database.", timers.state_commit),
+            ("kvstore_apply_duration_seconds", "Time spent applying log entries without a pause.", timers.apply),
+            ("kvstore_event_loop_lag_seconds", "Delay of a periodic timer on the event loop.", self._loop_lag),
+        ):
+            yield HistogramMetricFamily(name, description, histogram.buckets(), histogram.sum_s)
+
+
+class NodeMetrics(Collector):
+    """The metrics of a node that belongs to a cluster and has loaded its data."""
+
+    def __init__(self, node: Node, log: SqliteAcceptorLog, transport: PeerTransport) -> None:
+        self._node = node
+        self._log = log
+        self._transport = transport
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the current values."""
+        node, replica = self._node, self._node.replica
+        status, log = replica.status(), self._log.stats()
+        yield from _gauges(
+            # Despite their names, these two are gauges in etcd too.
+            ("etcd_server_proposals_committed_total", "Log entries known to be committed.", status.decided_end),
+            ("etcd_server_proposals_applied_total", "Log entries applied.", node.store.applied_end),
+            ("etcd_server_proposals_pending", "Writes waiting for their result.", replica.writes.pending_count),
+            ("kvstore_cluster_voters", "Voting members of the cluster.", len(node.configuration().voters)),
+            ("kvstore_paxos_ballot_round", "Round of the promised ballot, like a Raft term.", status.promised.round),
+            ("kvstore_log_records", "Records in the log.", log.records),
+            ("kvstore_log_size_bytes", "Size of the log.", log.bytes_on_disk),
+        )
+        for name, description, value in (
+            ("etcd_server_leader_changes_seen", "Elections whose winner this node has seen.", node.leader_changes),
+            ("etcd_server_proposals_failed", "Writes refused or abandoned before their result.", node.failed_writes),
+            ("kvstore_log_commits", "Log commits, each synced to disk.", log.commits),
+            ("kvstore_peer_messages_dropped", "Incoming peer messages dropped under overload.", node.dropped_messages),
+        ):
+            yield CounterMetricFamily(name, description, value)
+        yield from _replication_metrics(replica)
+        yield from _network_metrics(self._transport)
+        if node.corruption is None:
+            yield from _store_metrics(node.store)
+
+
+def _store_metrics(store: Store) -> Iterator[Metric]:
+    yield from _gauges(
+        ("etcd_mvcc_db_total_size_in_bytes", "Size of the state database.", store.size_bytes()),
+        ("etcd_mvcc_db_total_size_in_use_in_bytes", "Database size without free pages.", store.size_in_use_bytes()),
+        ("etcd_debugging_mvcc_current_revision", "Current revision.", store.revision),
+        ("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction.", store.compacted_revision),
+        ("etcd_debugging_mvcc_keys_total", "Keys at the current revision.", store.index.key_count),
+        ("kvstore_index_size_bytes", "Estimated memory of the key index.", store.index.memory_bytes),
+        ("kvstore_leases", "Active leases.", store.lease_count()),
+    )
+    active = {member.alarm for member in store.alarms()}
+    alarms = {AlarmType.Name(alarm): alarm in active for alarm in (NOSPACE, CORRUPT)}
+    yield _gauge_by("alarm", "kvstore_alarm_active", "1 while any member has this alarm.", alarms)
+
+
+def _replication_metrics(replica: Replica) -> Iterator[Metric]:
+    """Yield what heartbeat replies say about the other members. Only the leader gets those."""
+    if (progress := replica.progress()) is None:
+        return
+    now, status = monotonic_clock(), replica.status()
+    lags, ages = {}, {}
+    for member in replica.membership.configuration.members:
+        if member != status.node_id:
+            peer, report = str(node_number(member)), progress.reports.get(member)
+            ages[peer] = now - (progress.leader_since if report is None else report.sent_at)
+            if report is not None:
+                # A healthy peer's report is up to a heartbeat old, which must not count as lag.
+                is_silent = progress.is_silent(member, now)
+                lags[peer] = max(0, status.decided_end - report.decided_end if is_silent else report.lag_slots)
+    yield _gauge_by("peer", "kvstore_peer_lag_entries", "Committed log entries that a peer lacks.", lags)
+    yield _gauge_by("peer", "kvstore_peer_last_reply_age_seconds", "Age of the last heartbeat answered.", ages)
+    responsive = {member for member in progress.reports if not progress.is_silent(member, now)}
+    configurations = [effective.configuration for effective in replica.configurations()]
+    tolerance = min(len(responsive.intersection(each.voters)) - each.quorum_size for each in configurations)
+    yield GaugeMetricFamily("kvstore_cluster_failure_tolerance", "Further voters that may fail.", tolerance)
+
+
+def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
+    """Yield the traffic per peer. As in etcd, the labels are member ids in hexadecimal."""
+    sent, received, failures = Counter[str](), Counter[str](), Counter[str]()
+    round_trips = {}
+    for (member, channel), link in transport.stats().items():
+        peer = f"{node_number(member):x}"
+        sent[peer] += link.bytes_sent
+        failures[peer] += link.failed_connections + link.dropped_messages
+        if channel is Channel.PROTOCOL:
+            received[peer] += transport.bytes_received(member)
+            round_trips[peer] = link.round_trips
+    for name, description, label, values in (
+        ("etcd_network_peer_sent_bytes", "Bytes sent to a peer, without snapshots.", "To", sent),
+        ("etcd_network_peer_received_bytes", "Bytes received from a peer, without snapshots.", "From", received),
+        ("etcd_network_peer_sent_failures", "Failed connections and dropped messages to a peer.", "To", failures),
+    ):
+        counter = CounterMetricFamily(name, description, labels=[label])
+        for peer, value in values.items():
+            counter.add_metric([peer], value)
+        yield counter
+    family = HistogramMetricFamily("etcd_network_peer_round_trip_time_seconds", "Ping time to a peer.", labels=["To"])
+    for peer, histogram in round_trips.items():
+        family.add_metric([peer], histogram.buckets(), histogram.sum_s)
+    yield family
+
+
+def _gauges(*rows: tuple[str, str, float]) -> Iterator[Metric]:
+    for name, description, value in rows:
+        yield GaugeMetricFamily(name, description, value)
+
+
+def _gauge_by(label: str, name: str, description: str, values: Mapping[str, float]) -> Metric:
+    family = GaugeMetricFamily(name, description, labels=[label])
+    for label_value, value in values.items():
+        family.add_metric([label_value], value)
+    return family

@@ -44,7 +44,7 @@ from kvstore.paxos.durability import Write
 from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.messages import Envelope, Message
-from kvstore.paxos.types import Configuration, NodeId, node_number
+from kvstore.paxos.types import Ballot, Configuration, NodeId, node_number
 from kvstore.platform import monotonic_clock
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
@@ -155,6 +155,8 @@ class Node:
     Attributes:
         corruption: Why the node is quarantined, or None if it is not.
         dropped_messages: Number of peer messages dropped because the inbox was full.
+        failed_writes: Number of proposals that were refused, withdrawn, or lost with their leader.
+        leader_changes: Number of elections whose winner this node has seen.
     """
 
     def __init__(
@@ -182,7 +184,8 @@ class Node:
         self._backups = asyncio.Semaphore(_BACKUPS_MAX)
         self._inbox: deque[Callable[[float], None]] = deque()
         self._has_work = asyncio.Event()
-        self.dropped_messages = 0
+        self.dropped_messages = self.failed_writes = self.leader_changes = 0
+        self._leader_ballot: Ballot | None = None
         self._writes: _PendingRequests[Result] = _PendingRequests()
         self._reads: _PendingRequests[None] = _PendingRequests()
         self._leases: _PendingRequests[Mapping[int, int]] = _PendingRequests()
@@ -252,10 +255,12 @@ class Node:
             self._count_requests(len(entries))
             return await self._writes.wait_all(request_ids)
         except Overloaded:
+            self.failed_writes += len(entries)
             for request_id in request_ids:
                 self.replica.cancel_write(request_id)
             raise TooManyRequests from None
         except asyncio.CancelledError:
+            self.failed_writes += len(entries)
             unproposed = [self.replica.cancel_write(request_id) for request_id in request_ids]
             if all(unproposed):
                 raise (NoLeader if self.replica.status().leader is None else NotProposed) from None
@@ -280,6 +285,7 @@ class Node:
 
     def withdraw(self, session: int, sequence: int) -> bool:
         """Cancel a submitted request. Return True if this node has not proposed it and never will."""
+        self.failed_writes += 1
         return self.replica.writes.cancel(session, sequence)
 
     def watch_leadership(self, callback: Callable[[], None]) -> Callable[[], None]:
@@ -615,7 +621,8 @@ class Node:
                 self._send(messages)
             case Commit(write):
                 failpoint("commit.before")
-                self._append(write)
+                with self.store.timers.log_sync:
+                    self._append(write)
                 failpoint("commit.after")
                 self.replica.on_persisted(write.write_id, monotonic_clock())
                 failpoint("apply.before")
@@ -666,6 +673,7 @@ class Node:
             case WriteApplied(request_id, result):
                 self._writes.resolve(request_id, result)
             case WriteFailed(request_id):
+                self.failed_writes += 1
                 lost = LeadershipLost()
                 self._writes.resolve(request_id, Rejection(lost.code, lost.message, outcome_unknown=True))
             case ReadAllowed(request_id):
@@ -704,6 +712,8 @@ class Node:
             logger.info("no leader", extra={"role": change.role.value, "ballot": str(change.ballot)})
         if change.leader is not None:
             self._leaderless_since = None
+            self.leader_changes += change.ballot != self._leader_ballot
+            self._leader_ballot = change.ballot
         elif self._leaderless_since is None:
             self._leaderless_since = monotonic_clock()
         self._leadership_changed.set()

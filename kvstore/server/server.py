@@ -20,6 +20,7 @@ import os
 import signal
 import sqlite3
 import sys
+import time
 from collections.abc import Coroutine, Iterator
 from functools import partial
 from random import Random
@@ -33,6 +34,7 @@ from prometheus_client import CollectorRegistry, ProcessCollector
 from kvstore.api import ApiError, NodeLimits, all_methods
 from kvstore.api.auth.audit import AuditLog
 from kvstore.api.auth.recovery import apply_root_password
+from kvstore.api.metrics import RequestMetrics
 from kvstore.bootstrap import (
     SnapshotNeeded,
     mark_log_rolled_back,
@@ -56,7 +58,7 @@ from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.disk_space import DiskSpaceMonitor
-from kvstore.server.metrics import NodeMetrics
+from kvstore.server.metrics import NodeMetrics, NodeState, ServerMetrics
 from kvstore.server.node import Node
 from kvstore.server.startup import ClusterMismatch, NodeRemoved, Startup, membership_error
 from kvstore.server.tls import NodeTls
@@ -68,6 +70,7 @@ from kvstore.state.restore import finish_restore, read_origin
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import LogRollbackDetected, StorageError
+from kvstore.timing import StageTimers
 from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import Channel, Handshake, PeerHistory
 from kvstore.transport.snapshots import SnapshotSource
@@ -174,9 +177,12 @@ class Server:
         ProcessCollector(registry=self._metrics)
         self._tls = NodeTls(config)
         self._metrics.register(self._tls)
+        self._timers = StageTimers(time.perf_counter, slow_apply_s=config.slow_apply_s)
+        self._request_metrics = RequestMetrics(self._timers, slow_s=config.slow_request_s)
         self._frontend = Frontend(
             {},
             metrics=self._metrics,
+            request_metrics=self._request_metrics,
             request_bytes_max=config.request_bytes_max,
             on_corruption=lambda error: self._required_node().quarantine(error),
         )
@@ -201,10 +207,13 @@ class Server:
         log = open_log(config.data_dir, node_id=config.node_id, has_peers=has_peers, lease_ms=config.lease_ms)
         self._cleanup.callback(self._close_log, log)
         self._is_verified = consume_shutdown_marker(log.directory.state)
-        connection, store = open_store(log)
+        connection, store = open_store(log, self._timers)
         self._cleanup.callback(store.close)
         self._cleanup.callback(self._commit_state, store)
 
+        metrics = ServerMetrics(config, self._timers, space, lambda: (self._state(), self._node))
+        self._metrics.register(metrics)
+        self._run_until_stop(metrics.sample_loop_lag(), name="event loop lag")
         self._frontend.suspend("this node is starting")
         self._cleanup.push_async_callback(self._frontend.stop, grace_s=0)
         with _reporting_bind_errors("--listen-client"):
@@ -255,8 +264,9 @@ class Server:
             watch_progress_s=config.watch_progress_s,
             token_ttl_s=config.auth_token_ttl_s,
             audit=self._audit,
+            metrics=self._request_metrics,
         )
-        self._metrics.register(NodeMetrics(node, log))
+        self._metrics.register(NodeMetrics(node, log, transport))
         self._run_until_stop(self._restart_when_quarantined(node, frontend, snapshots), name="quarantine")
         node.watch_leadership(lambda: frontend.set_serving(replica.status().leader is not None))
         node.watch_membership(lambda: self._on_membership_change(node, log.acceptor_id))
@@ -299,6 +309,15 @@ class Server:
     def configuration(self) -> Configuration:
         """Return the newest membership that the node knows. Recovery must have finished."""
         return self._required_node().configuration()
+
+    def _state(self) -> NodeState:
+        if self._node is None:
+            return NodeState.STARTING
+        if self._node.corruption is not None:
+            return NodeState.QUARANTINED
+        if not self._is_verified:
+            return NodeState.VERIFYING
+        return NodeState.LEARNER if self._node.status().is_learner else NodeState.VOTER
 
     # Start-up and background tasks
 
@@ -470,7 +489,7 @@ class Server:
         mark_state_corrupt(self._config.data_dir)
         is_repeated = AlarmMember(memberID=self._config.node_id, alarm=CORRUPT) in node.store.alarms()
         snapshots.clear()
-        await frontend.stop(grace_s=0)
+        await frontend.disable("this node has found its data corrupt and is about to rebuild it")
         with contextlib.suppress(TimeoutError):  # there may be no quorum
             async with asyncio.timeout(_QUARANTINE_TIMEOUT_S):
                 await node.wait_corrupt_alarm()

@@ -127,6 +127,11 @@ class KeyIndex:
         rest = Interval(keys.start, page[size - 1]) if descending else Interval(page[size], keys.end)
         return page[:size], rest
 
+    @property
+    def key_count(self) -> int:
+        """The number of live keys."""
+        return len(self._live)
+
     def count(self, keys: Interval) -> int:
         """Count the live keys in an interval."""
         return _count(self._live, keys)

@@ -52,6 +52,11 @@ class LeaseTable:
         self.flush()
         return [Lease(id_, ttl_s) for id_, ttl_s, _ in LEASES.read(self._connection, "ORDER BY id")]
 
+    def count(self) -> int:
+        """Return the number of leases."""
+        self.flush()
+        return int(self._connection.execute("SELECT count(*) FROM leases").fetchone()[0])
+
     def get(self, lease_id: int) -> Lease | None:
         """Return the lease, or None if it does not exist."""
         found = self._find(lease_id)

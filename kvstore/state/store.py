@@ -62,6 +62,7 @@ from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION, StateHash
 from kvstore.state.txn import execute_txn, measure_txn, txn_is_readonly
 from kvstore.state.validation import LIMITS_VERSION, Limits, check_range, check_txn
 from kvstore.state.work import Work, finish
+from kvstore.timing import StageTimers
 
 _PARSED_BYTES_MAX = 2048  # a smaller response is cheaper to parse than to send in parts
 _BUSY_TIMEOUT_MS = 5000  # the default of `sqlite3.connect`
@@ -81,6 +82,7 @@ class Store:
         connection: The database. The store takes ownership, and must be used from one thread only.
         limits: Must equal the limits that the database was created with.
         in_background: Load the key index more slowly, but without blocking other threads.
+        timers: The node's storage timers, for metrics. They have no influence on the state.
     """
 
     def __init__(
@@ -89,8 +91,10 @@ class Store:
         limits: Limits = Limits(),  # noqa: B008 - frozen
         *,
         in_background: bool = False,
+        timers: StageTimers | None = None,
     ) -> None:
         self.limits = limits
+        self.timers = timers or StageTimers()
         self._in_iteration = False
         self.is_applying = False
         """Whether a slot is partly applied."""
@@ -306,7 +310,7 @@ class Store:
         self._in_iteration = False
         if not self._connection.in_transaction:
             return
-        with _translated_errors():
+        with _translated_errors(), self.timers.state_commit:
             self._rows.flush()
             self._leases.flush()
             self._sessions.flush()
@@ -333,7 +337,7 @@ class Store:
         """Commit and checkpoint the WAL. This advances `durable_end`, unless a reader blocks the checkpoint."""
         assert not self._in_iteration, "checkpoint during an iteration"
         self.commit()
-        with _translated_errors():
+        with _translated_errors(), self.timers.state_commit:
             _, frames, moved = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         if moved == frames:
             self._durable_end = self._committed_end
@@ -621,6 +625,11 @@ class Store:
         """Return the leases, sorted by id."""
         with _translated_errors():
             return self._leases.all()
+
+    def lease_count(self) -> int:
+        """Return the number of leases, without reading them."""
+        with _translated_errors():
+            return self._leases.count()
 
     def lease(self, lease_id: int) -> Lease | None:
         """Return the lease, or None if it does not exist."""

@@ -28,6 +28,7 @@ from kvproto import paxos_pb2 as pb
 from kvstore.net import Spawn
 from kvstore.net.http2.client import ClientCall
 from kvstore.paxos.types import NodeId, node_number
+from kvstore.timing import Histogram, doubling_buckets
 from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_to_wire, rejection_from_wire
 from kvstore.transport.watchdog import ConnectionStalled, Watchdog
@@ -40,6 +41,7 @@ BACKOFF_MAX_S: Final = 0.5
 _DIAL_TIMEOUT_S: Final = 3.0
 _FRAME_BATCH_BYTES: Final = 4 << 20  # bounds how long a heartbeat waits behind one frame
 _HANDSHAKE_REFRESH_S: Final = 1.0
+_PING_INTERVAL_S: Final = 1.0
 _OVERHEAD_BYTES: Final = 1 << 10  # tag, length and handshake in a frame with one message
 
 
@@ -105,6 +107,9 @@ class LinkStats:
     frames_sent: int
     messages_sent: int
     dials: int
+    bytes_sent: int
+    failed_connections: int
+    round_trips: Histogram  # measured on the protocol channel only
 
 
 class _LinkCall(asyncio.Protocol):
@@ -115,8 +120,12 @@ class _LinkCall(asyncio.Protocol):
         ended: Completes with the reason when the call ends.
     """
 
-    def __init__(self, call: ClientCall, *, on_ack: Callable[[], None], on_writable: Callable[[], None]) -> None:
+    def __init__(
+        self, call: ClientCall, round_trips: Histogram, *, on_ack: Callable[[], None], on_writable: Callable[[], None]
+    ) -> None:
         self._call = call
+        self._round_trips = round_trips
+        self._pinged_at = -math.inf
         self._on_ack = on_ack
         self._on_writable = on_writable
         self._transport: asyncio.Transport | None = None
@@ -132,6 +141,13 @@ class _LinkCall(asyncio.Protocol):
     def send(self, frame: bytes) -> None:
         self._call.send(frame)
         self._write()
+
+    def ping_if_due(self) -> None:
+        """Start measuring a round trip. The ping goes out with the next `send`."""
+        now = time.perf_counter()
+        if now >= self._pinged_at + _PING_INTERVAL_S and not self._call.awaits_ping_reply:
+            self._pinged_at = now
+            self._call.ping()
 
     def half_close(self) -> None:
         self._call.half_close()
@@ -149,6 +165,7 @@ class _LinkCall(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
+        awaited_ping_reply = self._call.awaits_ping_reply
         for message in self._call.receive(data):
             if not self.reply.done():
                 self.reply.set_result(message)
@@ -156,6 +173,8 @@ class _LinkCall(asyncio.Protocol):
                 self.end("the peer sent a second handshake reply")
             else:
                 self._on_ack()
+        if awaited_ping_reply and not self._call.awaits_ping_reply:
+            self._round_trips.observe(time.perf_counter() - self._pinged_at)
         if self._call.end_reason is not None:
             self.end(self._call.end_reason)
         self._write()
@@ -228,6 +247,8 @@ class PeerLink:
         self._last_rejection: HandshakeRejection | None = None
         self._last_failure: dict[str, str] = {}  # by address
         self._oversized = self._frames_sent = self._messages_sent = self._dials = 0
+        self._bytes_sent = self._failed_connections = 0
+        self._round_trips = Histogram(doubling_buckets(0.0001, 16))  # etcd's buckets
 
     @property
     def up(self) -> bool:
@@ -253,7 +274,9 @@ class PeerLink:
             return
         while self._queue and stream.call.is_writable:
             batch = self._queue.take(bytes_max=_FRAME_BATCH_BYTES)
-            stream.call.send(encode_frame(batch, handshake=self._refresh_handshake(stream)))
+            frame = encode_frame(batch, handshake=self._refresh_handshake(stream))
+            stream.call.send(frame)
+            self._bytes_sent += len(frame)
             self._frames_sent += 1
             self._messages_sent += len(batch)
         if self._closing and stream.call.is_writable:
@@ -278,6 +301,9 @@ class PeerLink:
             frames_sent=self._frames_sent,
             messages_sent=self._messages_sent,
             dials=self._dials,
+            bytes_sent=self._bytes_sent,
+            failed_connections=self._failed_connections,
+            round_trips=self._round_trips,
         )
 
     async def close(self, grace_s: float) -> None:
@@ -301,6 +327,7 @@ class PeerLink:
             failure = await self._connect()
             if self._closing:
                 return
+            self._failed_connections += 1
             if failure != self._last_failure.get(self.address):
                 logger.info("peer link down", extra={**self._log_fields, "reason": failure})
             self._last_failure[self.address] = failure
@@ -324,6 +351,7 @@ class PeerLink:
         self._addresses.rotate(-1)
         call = _LinkCall(
             ClientCall(LINK_METHOD, authority=self.address, scheme=self._connector.scheme),
+            self._round_trips,
             on_ack=self._watchdog.progress,
             on_writable=self.flush,
         )
@@ -390,6 +418,8 @@ class PeerLink:
 
     def _send_keepalive(self) -> None:
         if self._stream is not None and self._stream.call.is_writable:
+            if self._channel is Channel.PROTOCOL:
+                self._stream.call.ping_if_due()
             self._stream.call.send(encode_frame(()))
 
     def _refresh_handshake(self, stream: _Stream) -> pb.Handshake | None:

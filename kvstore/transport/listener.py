@@ -11,6 +11,7 @@ A peer's *log sequence* is the number of its last durable log record.
 
 import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final
@@ -81,6 +82,7 @@ class PeerListener:
         self._accepts_streams = self._closing = False
         self._streams: dict[tuple[NodeId, Channel], _LinkHandler] = {}
         self._snapshots = SnapshotSender(open_snapshot, verify=self._check_handshake)
+        self.bytes_received: dict[NodeId, int] = defaultdict(int)
         self._buffers = BufferQuota()
         self._connections: set[InboundConnection] = set()
         self._listener = Listener(
@@ -168,10 +170,12 @@ class PeerListener:
             return self._identities.check_handshake(certificate, handshake)
         return rejection
 
-    def _on_frame(self, stream: "_LinkHandler", frame: pb.Frame) -> None:
+    def _on_frame(self, stream: "_LinkHandler", data: bytes) -> None:
+        frame = parse_frame(data)
         if stream.handshake is None:
             self._on_first_frame(stream, frame)
             return
+        self.bytes_received[stream.handshake.node_id] += len(data)
         messages = decode_messages(frame)
         if frame.HasField("handshake"):
             handshake = handshake_from_wire(frame)
@@ -244,13 +248,13 @@ def _check_refresh(previous: Handshake, handshake: Handshake) -> None:
 @dataclass(slots=True, eq=False)
 class _LinkHandler:
     reply: ReplyStream
-    on_frame: Callable[["_LinkHandler", pb.Frame], None]
+    on_frame: Callable[["_LinkHandler", bytes], None]
     unregister: Callable[["_LinkHandler", Handshake], None]
     handshake: Handshake | None = None  # the latest accepted one
 
     def on_message(self, message: bytes) -> None:
         try:
-            self.on_frame(self, parse_frame(message))
+            self.on_frame(self, message)
         except MalformedMessage as error:
             peer = None if self.handshake is None else self.handshake.node_id
             fields = {"peer": peer, "address": str(self.reply.connection), "reason": str(error)[:1000]}

@@ -201,6 +201,10 @@ class PeerTransport:
         """Return the state and counters of every outbound link."""
         return {(peer, channel): links[channel].stats() for peer, links in self._links.items() for channel in links}
 
+    def bytes_received(self, peer: NodeId) -> int:
+        """Return the total size of the messages that `peer` has sent to this process."""
+        return self._listener.bytes_received[peer]
+
     async def close(self, grace_s: float) -> None:
         """Flush the links for up to `grace_s`, then close all connections."""
         links = [link.close(grace_s) for channels in self._links.values() for link in channels.values()]

@@ -24,7 +24,7 @@ COMMANDS = {
     "kvstore-etcd": etcd.command,
 }
 MAKE_TARGETS = set(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE))
-SOURCE_PATH = r"(?:\.ci|benchmarks|client|docs|examples|kvstore|protos|tests)/[\w./-]+"
+SOURCE_PATH = r"(?:\.ci|benchmarks|client|deploy|docs|examples|kvstore|protos|tests)/[\w./-]+"
 
 each_page = pytest.mark.parametrize("page", PAGES, ids=str)
 
@@ -90,9 +90,9 @@ def test_flags_and_environment_variables_exist():
 @pytest.mark.kv_cluster(nodes=1)
 def test_metrics_reference_matches_server(kv_cluster):
     with urlopen(f"http://{kv_cluster.endpoint(1)}/metrics") as response:
-        served = set(re.findall(r"# TYPE (kvstore_\w+)", response.read().decode()))
+        served = set(re.findall(r"# TYPE (?!process_)(\w+)", response.read().decode()))
     page = Page(ROOT / "docs/reference/metrics.md")
-    assert {code for code in page.inline_code if code.startswith("kvstore_")} == served
+    assert {code for code in page.inline_code if code.startswith(("kvstore_", "etcd_", "grpc_server_"))} == served
 
 
 def test_paxos_overview_cites_existing_code():

@@ -93,12 +93,17 @@ async def test_reads_are_rejected_while_responses_are_unread(monkeypatch):
     requests = b"".join(range_call(b"large", stream_id) for stream_id in range(1, 2000, 2))
     max_windows = frame(SETTINGS, 0, 0, b"\0\4\x7f\xff\xff\xff") + frame(WINDOW_UPDATE, 0, 0, b"\x7f\xff\0\0")
     metrics = CollectorRegistry()
-    labels = {"method": "etcdserverpb.KV/Range", "code": "RESOURCE_EXHAUSTED"}
+    labels = {
+        "grpc_type": "unary",
+        "grpc_service": "etcdserverpb.KV",
+        "grpc_method": "Range",
+        "grpc_code": "ResourceExhausted",
+    }
     async with serve(metrics=metrics) as server:
         await server.call("KV/Put", put(b"large", bytes(1 << 20)))
         async with connect(server) as (_, writer):
             writer.write(PREFACE + max_windows + requests)
-            await until(lambda: (metrics.get_sample_value("kvstore_requests_total", labels) or 0) > 900)
+            await until(lambda: (metrics.get_sample_value("grpc_server_handled_total", labels) or 0) > 900)
             await assert_serving(server)
 
 

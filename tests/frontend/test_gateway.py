@@ -109,8 +109,9 @@ async def test_metrics_count_requests_by_method_and_code():
         status, text = await http_request(server, "GET", "/metrics")
         lines = text.decode().splitlines()
         assert status == 200
-        assert 'kvstore_requests_total{code="OK",method="etcdserverpb.KV/Put"} 1.0' in lines
-        assert 'kvstore_requests_total{code="INVALID_ARGUMENT",method="etcdserverpb.KV/Put"} 1.0' in lines
+        labels = 'grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"'
+        for code in ("OK", "InvalidArgument"):
+            assert f'grpc_server_handled_total{{grpc_code="{code}",{labels}}} 1.0' in lines
         assert "kvstore_client_connections 1.0" in lines
 
 

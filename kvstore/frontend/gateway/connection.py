@@ -314,36 +314,42 @@ class HttpConnection(asyncio.Protocol):
             return HttpResponse(http_status(api_error), _JSON, encode_error(api_error))
 
     async def _handle_unary(self, method: Method, body: bytes, context: Context) -> HttpResponse:
-        try:
-            requests = await self._converter.decode_requests(body, method)
-            if len(requests) != 1:
-                raise ApiError(Code.INVALID_ARGUMENT, f"expected one JSON value in the body, got {len(requests)}")
-            response = await self._admission.call_unary(method, requests[0], len(body), context)
-            return HttpResponse(200, _JSON, await self._converter.encode_message(response))
-        except Exception as error:
-            api_error = self._dispatcher.record_failure(error, method)
-            if isinstance(api_error, TooManyLogins):
-                await asyncio.sleep(api_error.PAUSE_S)
-            return HttpResponse(http_status(api_error), _JSON, encode_error(api_error))
+        self._dispatcher.bytes_received += len(body)
+        with self._dispatcher.metrics.measure(method.path, context) as measurement:
+            try:
+                requests = await self._converter.decode_requests(body, method)
+                if len(requests) != 1:
+                    raise ApiError(Code.INVALID_ARGUMENT, f"expected one JSON value in the body, got {len(requests)}")
+                response = await self._admission.call_unary(method, requests[0], len(body), context)
+                text = await self._converter.encode_message(response)
+                self._dispatcher.bytes_sent += len(text)
+                return HttpResponse(200, _JSON, text)
+            except Exception as error:
+                api_error = self._dispatcher.record_failure(error, method, measurement)
+                if isinstance(api_error, TooManyLogins):
+                    await asyncio.sleep(api_error.PAUSE_S)
+                return HttpResponse(http_status(api_error), _JSON, encode_error(api_error))
 
     async def _handle_stream(self, method: Method, body: bytes, context: Context) -> None:
         self._is_streaming, head_sent = True, False
-        try:
-            handle = self._admission.stream_handler(method)
-            requests = _async_iter(await self._converter.decode_requests(body, method))
-            with self._admission.track_stream(method):
-                async with aclosing(handle(requests, context)) as responses:  # type: ignore[type-var] # handlers are generators
-                    async for item in responses:
-                        if not head_sent:
-                            head_sent = True
-                            self._send(_head(200, _JSON))
-                        await self._send_results(method, item if isinstance(item, tuple) else (item,))
-        except Exception as error:
-            api_error = self._dispatcher.record_failure(error, method)
-            if not head_sent:
-                head_sent = True
-                self._send(_head(http_status(api_error), _JSON))
-            self._send(h11.Data(data=encode_stream_error(api_error) + b"\n"))
+        self._dispatcher.bytes_received += len(body)
+        with self._dispatcher.metrics.measure(method.path, context) as measurement:
+            try:
+                handle = self._admission.stream_handler(method)
+                requests = _async_iter(await self._converter.decode_requests(body, method))
+                with self._admission.track_stream():
+                    async with aclosing(handle(requests, context)) as responses:  # type: ignore[type-var] # handlers are generators
+                        async for item in responses:
+                            if not head_sent:
+                                head_sent = True
+                                self._send(_head(200, _JSON))
+                            await self._send_results(method, item if isinstance(item, tuple) else (item,))
+            except Exception as error:
+                api_error = self._dispatcher.record_failure(error, method, measurement)
+                if not head_sent:
+                    head_sent = True
+                    self._send(_head(http_status(api_error), _JSON))
+                self._send(h11.Data(data=encode_stream_error(api_error) + b"\n"))
         if not head_sent:
             self._send(_head(200, _JSON))
         self._send(h11.EndOfMessage())
@@ -352,6 +358,7 @@ class HttpConnection(asyncio.Protocol):
         for item in items:
             response = method.response_class.FromString(item) if isinstance(item, bytes) else item
             text = await self._converter.encode_message(response)
+            self._dispatcher.bytes_sent += len(text)
             self._send(h11.Data(data=b'{"result":%b}\n' % text))
             await self._can_write.wait()
 

@@ -38,10 +38,12 @@ class ClientCall:
 
     Attributes:
         end_reason: The gRPC status or the error that ended the call, or None while it is open.
+        awaits_ping_reply: Whether the last `ping` is unanswered.
     """
 
     def __init__(self, path: str, *, authority: str, scheme: str) -> None:
         self.end_reason: str | None = None
+        self.awaits_ping_reply = False
         self._settings = PeerSettings()
         self._connection_window = self._stream_window = frames.WINDOW_DEFAULT
         self._unsent = memoryview(b"")
@@ -68,6 +70,11 @@ class ClientCall:
         assert self.can_send
         self._unsent = memoryview(_pack_message_prefix(len(message)) + message)
         self._frame_unsent()
+
+    def ping(self) -> None:
+        """Queue a PING frame."""
+        self.awaits_ping_reply = True
+        self._output.append(frame(frames.PING, 0, 0, bytes(8)))
 
     def half_close(self) -> None:
         """End the request stream. Requires `can_send`."""
@@ -134,6 +141,8 @@ class ClientCall:
                 self._output.append(frame(frames.SETTINGS, frames.ACK, 0))
             case frames.PING if not flags & frames.ACK:
                 self._output.append(frame(frames.PING, frames.ACK, 0, payload))
+            case frames.PING:
+                self.awaits_ping_reply = False
             case frames.HEADERS:
                 self._is_last_block = bool(flags & frames.END_STREAM)
                 skipped = frames.PRIORITY_BYTES if flags & frames.PRIORITY_FLAG else 0

@@ -1,0 +1,151 @@
+"""Request counts and latencies under etcd's `grpc_server_*` names, and the slow-request log.
+
+A request counts under its etcd method whether it arrives over gRPC, as JSON or inside kvclient's session stream.
+Requests that arrive together share one `Measurement`, so the cost is per batch.
+"""
+
+import logging
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from math import inf
+from typing import Final, Self
+
+from kvproto.status import Code
+from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from kvstore.api.base import Context
+from kvstore.api.method import Method
+from kvstore.timing import Histogram, StageTimers
+
+logger = logging.getLogger(__name__)
+
+_BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
+_CODE_LABELS: Final[dict[int, str]] = {
+    **{code: code.name.title().replace("_", "") for code in Code},
+    Code.OK: "OK",
+    Code.CANCELLED: "Canceled",
+}
+_SERVER_STREAMS: Final = ("KV/RangeStream", "Maintenance/Snapshot", "Election/Observe", "Health/Watch")
+_WAITS_FOR_OTHER_CLIENTS: Final = ("Lock", "Campaign")
+
+
+class _MethodStats:
+    def __init__(self, kind: str, service: str, name: str) -> None:
+        self.labels = (kind, service, name)
+        self.name = name
+        self.started = 0
+        # Prometheus misses the first increase of a counter that it has not seen at zero.
+        self.handled: dict[int, int] = defaultdict(int, {Code.OK: 0, Code.UNAVAILABLE: 0})
+        self.latency = Histogram(_BUCKETS_S) if kind == "unary" and name not in _WAITS_FOR_OTHER_CLIENTS else None
+
+
+class Measurement:
+    """Requests to one method that started at the same time.
+
+    As a context manager, it ends those that are still `pending` on exit: as OK, unless there is an exception.
+    """
+
+    __slots__ = ("_context", "_slow_s", "_stages_before", "_started_at", "_stats", "_timers", "pending")
+
+    def __init__(self, stats: _MethodStats, context: Context, count: int, timers: StageTimers, slow_s: float) -> None:
+        self._stats = stats
+        self._context = context
+        self._timers = timers
+        self._slow_s = slow_s
+        self._started_at = timers.clock()
+        self._stages_before = (timers.log_sync.sum_s, timers.apply.sum_s, timers.state_commit.sum_s)
+        self.pending = count
+        stats.started += count
+
+    def add(self, count: int) -> None:
+        """Include `count` more requests."""
+        self.pending += count
+        self._stats.started += count
+
+    def end(self, count: int = 1, code: int = Code.OK) -> None:
+        """Record that `count` requests have ended with the gRPC status `code`."""
+        stats = self._stats
+        self.pending -= count
+        stats.handled[code] += count
+        if stats.latency is not None:
+            duration_s = self._timers.clock() - self._started_at
+            stats.latency.observe(duration_s, count)
+            if duration_s > self._slow_s and count:
+                self._slow_s = inf  # one line per batch
+                self._log_slow(duration_s, count + self.pending, code)
+
+    def abort(self, error: BaseException) -> None:
+        """End the pending requests because their task was cancelled or failed unexpectedly."""
+        self.end(self.pending, Code.INTERNAL if isinstance(error, Exception) else Code.CANCELLED)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if error is not None:
+            self.abort(error)
+        elif self.pending:
+            self.end(self.pending)
+
+    def _log_slow(self, duration_s: float, count: int, code: int) -> None:
+        """Log where the time went. Storage work blocks the event loop, so it delays every request in progress."""
+        context, timers = self._context, self._timers
+        log_sync_s, apply_s, state_commit_s = self._stages_before
+        consensus_s = min(context.consensus_s, duration_s)
+        fields = {
+            "method": self._stats.name,
+            "code": _CODE_LABELS[code],
+            "requests": count,
+            "client": context.caller.address,
+            "user": context.user,
+            "duration_s": duration_s,
+            "consensus_s": consensus_s,
+            "handler_s": duration_s - consensus_s,
+            "log_sync_s": timers.log_sync.sum_s - log_sync_s,
+            "apply_s": timers.apply.sum_s - apply_s,
+            "state_commit_s": timers.state_commit.sum_s - state_commit_s,
+        }
+        logger.warning("slow request", extra=fields)
+
+
+class RequestMetrics(Collector):
+    """The request statistics of one node.
+
+    Args:
+        timers: The node's clock and storage timers. Without them, requests are only counted.
+        slow_s: Unary requests that take longer than this are logged, without their keys and values.
+    """
+
+    def __init__(self, timers: StageTimers | None = None, *, slow_s: float = inf) -> None:
+        self._timers = timers or StageTimers()
+        self._slow_s = slow_s
+        self._unknown = _MethodStats("unary", "unknown", "unknown")
+        self._by_path: dict[str, _MethodStats] = {}
+
+    def add_methods(self, methods: Iterable[Method]) -> None:
+        """Create the time series of `methods`. All other paths count as `unknown`, so clients cannot add series."""
+        for method in methods:
+            stream_kind = "server_stream" if method.path.endswith(_SERVER_STREAMS) else "bidi_stream"
+            kind = stream_kind if method.handler is None else "unary"
+            self._by_path.setdefault(method.path, _MethodStats(kind, method.service, method.name))
+
+    def measure(self, path: str, context: Context, count: int = 1) -> Measurement:
+        """Start measuring `count` requests to the method at the gRPC `path`."""
+        return Measurement(self._by_path.get(path, self._unknown), context, count, self._timers, self._slow_s)
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the current values."""
+        started = CounterMetricFamily("grpc_server_started", "Requests and streams started.", labels=_LABELS)
+        handled = CounterMetricFamily(
+            "grpc_server_handled", "Requests and streams ended.", labels=(*_LABELS, "grpc_code")
+        )
+        latency = HistogramMetricFamily("grpc_server_handling_seconds", "Duration of unary requests.", labels=_LABELS)
+        for stats in (*self._by_path.values(), self._unknown):
+            started.add_metric(stats.labels, stats.started)
+            for code, count in stats.handled.items():
+                handled.add_metric((*stats.labels, _CODE_LABELS[code]), count)
+            if stats.latency is not None and stats.started:
+                latency.add_metric(stats.labels, stats.latency.buckets(), stats.latency.sum_s)
+        yield from (started, handled, latency)

@@ -1,0 +1,81 @@
+"""Latency histograms that are cheap enough for the request path.
+
+prometheus_client's histogram takes locks and records one value per call. These run on one thread and record a whole
+batch at once. The clock is passed in, so that the state machine and the replica stay deterministic in the simulator.
+"""
+
+import logging
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from itertools import accumulate
+from math import inf
+from typing import Final
+
+logger = logging.getLogger(__name__)
+
+_SLOW_DISK_S: Final = 1.0  # as for etcd's "slow fdatasync" warning
+
+
+def doubling_buckets(first_s: float, count: int) -> list[float]:
+    """Return `count` bucket bounds, each twice the one before."""
+    return [first_s * 2**power for power in range(count)]
+
+
+class Histogram:
+    """Counts durations in buckets with the inclusive upper bounds `bounds_s`, and adds them up in `sum_s`."""
+
+    def __init__(self, bounds_s: Sequence[float]) -> None:
+        self._bounds_s = bounds_s
+        self._counts = [0] * (len(bounds_s) + 1)
+        self.sum_s = 0.0
+
+    def observe(self, duration_s: float, count: int = 1) -> None:
+        """Record `count` operations that each took `duration_s`."""
+        self._counts[bisect_left(self._bounds_s, duration_s)] += count
+        self.sum_s += duration_s * count
+
+    def buckets(self) -> list[tuple[str, float]]:
+        """Return each bucket's Prometheus `le` label and cumulative count."""
+        labels = [*(f"{bound:g}" for bound in self._bounds_s), "+Inf"]
+        return list(zip(labels, accumulate(self._counts), strict=True))
+
+
+class StageTimer(Histogram):
+    """A histogram of the time spent in its `with` blocks, which must not nest. Logs those longer than `slow_s`."""
+
+    def __init__(self, stage: str, clock: Callable[[], float], bounds_s: Sequence[float], *, slow_s: float) -> None:
+        super().__init__(bounds_s)
+        self._stage = stage
+        self._clock = clock
+        self._slow_s = slow_s
+        self._started_at = 0.0
+
+    def __enter__(self) -> None:
+        self._started_at = self._clock()
+
+    def __exit__(self, _kind: object, _error: object, _traceback: object) -> None:
+        duration_s = self._clock() - self._started_at
+        self.observe(duration_s)
+        if duration_s > self._slow_s:
+            logger.warning("slow storage operation", extra={"stage": self._stage, "duration_s": duration_s})
+
+
+class StageTimers:
+    """Times the stages of a write that block a node's event loop. The buckets include etcd's.
+
+    Args:
+        clock: Monotonic time in seconds. By default time stands still.
+        slow_apply_s: An uninterrupted apply that takes longer than this is logged.
+
+    Attributes:
+        log_sync: Appending to the replicated log and syncing it to disk.
+        apply: Executing committed commands.
+        state_commit: Committing or checkpointing the state database.
+    """
+
+    def __init__(self, clock: Callable[[], float] = lambda: 0.0, *, slow_apply_s: float = inf) -> None:
+        self.clock = clock
+        disk_buckets = doubling_buckets(0.00025, 16)
+        self.log_sync = StageTimer("log_sync", clock, disk_buckets, slow_s=_SLOW_DISK_S)
+        self.apply = StageTimer("apply", clock, doubling_buckets(0.0001, 16), slow_s=slow_apply_s)
+        self.state_commit = StageTimer("state_commit", clock, disk_buckets, slow_s=_SLOW_DISK_S)

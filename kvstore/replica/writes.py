@@ -32,7 +32,8 @@ class Overloaded(Exception):
     """A request was rejected because too many are pending on this node."""
 
 
-class Submission(NamedTuple):
+@dataclass(slots=True)
+class Submission:
     """An entry with its frequently used fields cached. `sequence` is that of its first request."""
 
     entry: Entry

@@ -31,7 +31,7 @@ from kvstore.state.results import CommandResult, LeasesExpired, PutBatchResult, 
 from kvstore.state.revisions import Revisions
 from kvstore.state.sessions import Sessions, logical_size
 from kvstore.state.txn import check_put_key, check_put_lease, execute_delete_range, execute_put, execute_txn
-from kvstore.state.validation import Limits, check_delete_range, check_put, check_txn, is_plain_put
+from kvstore.state.validation import Limits, check_delete_range, check_put, check_txn
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
 
@@ -128,12 +128,16 @@ class Executor:
                 yield from self._auth.authorize(entry)
             if self._alarms.active:
                 self._alarms.check(entry)
+            # Puts and transactions are handled here because every level of generators slows them down measurably.
             if not entry.HasField("put"):
+                if entry.HasField("txn"):
+                    return (yield from self._txn(entry.txn, entry.txn_operations_max))
                 return (yield from self._dispatch(slot, entry))
-            # Puts are handled here because every level of generators slows them down measurably.
             request = entry.put
-            if not is_plain_put(request):
+            if request.prev_kv or request.ignore_value or request.ignore_lease or not request.key:
                 self._check_put(request)
+            else:
+                check_put_lease(self._revisions, request)
         except RequestRejected as error:
             return Rejection.from_error(error)
         response = PutResponse()
@@ -145,8 +149,6 @@ class Executor:
         match entry.WhichOneof("command"):
             case "delete_range":
                 return (yield from self._delete_range(entry.delete_range))
-            case "txn":
-                return (yield from self._txn(entry.txn, entry.txn_operations_max))
             case "lease_grant":
                 lease = self._revisions.leases.grant(slot, entry.lease_grant.ID, entry.lease_grant.TTL)
                 return LeaseGrantResponse(header=self._header(), ID=lease.id, TTL=lease.ttl_s)

@@ -84,6 +84,8 @@ class Budget:
 
     def begin_command(self) -> None:
         """Add the previous command's cost to the slot and start counting from zero."""
+        if not (self._steps or self._read_bytes or self._response_bytes or self._built_bytes):
+            return
         self._slot_steps += min(self._steps, _STEPS_MAX)
         self._slot_read_bytes += min(self._read_bytes, READ_BYTES_MAX)
         self._slot_response_bytes += self._built_bytes

@@ -56,7 +56,7 @@ _HEAD_FIELDS = _OPERAND_FIELDS | {Compare.MOD: "revision"}
 
 def txn_is_readonly(request: TxnRequest) -> bool:
     """Return whether no branch contains a write, in which case the transaction can bypass the log."""
-    return all(_operation_is_readonly(op) for branch in (request.success, request.failure) for op in branch)
+    return all(map(_operation_is_readonly, request.success)) and all(map(_operation_is_readonly, request.failure))
 
 
 def _operation_is_readonly(operation: RequestOp) -> bool:

@@ -20,15 +20,16 @@ from kvstore.storage.errors import DiskFull, PragmaRejected, UnknownFormat, Unre
 FORMAT_VERSION = 2  # has the tables of version 1, whose readers would overlook membership changes
 # Page size of a new log. Against 4 KiB, appending 400 kB takes a third less CPU time, and 300 bytes about the same.
 PAGE_BYTES = 16384
-# WAL size that triggers a checkpoint. A larger one has the same mean cost, but makes the worst append slower.
-CHECKPOINT_BYTES = 3 << 19
+# WAL size that triggers a checkpoint. Each takes three syncs, but a larger one makes the worst append slower.
+CHECKPOINT_BYTES = 4 << 20
 FREE_PAGES_MAX = 512  # free pages kept for reuse after truncation
 # SQLite's error messages can quote corrupt bytes, which the sqlite3 module then fails to decode.
 SQLITE_READ_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
 
 # A flipped bit in the schema shows up as SQLITE_ERROR ("no such column").
 _CORRUPTION_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
-_VACUUM_PAGES = 1024
+_VACUUM_PAGES = 256
+_WAL_INITIAL_BYTES = 5 << 18  # the first commits allocate the rest, which is then reused too
 _BUSY_TIMEOUT_S = 1.0
 
 
@@ -87,10 +88,9 @@ def allocate_wal(connection: sqlite3.Connection, wal: Path) -> None:
 
     This is best effort: a full disk must not prevent startup.
     """
-    working_bytes = CHECKPOINT_BYTES + CHECKPOINT_BYTES // 8
     try:
-        if not wal.exists() or wal.stat().st_size < working_bytes:
-            connection.execute("INSERT INTO ballast (bytes) VALUES (zeroblob(?))", (working_bytes,))
+        if not wal.exists() or wal.stat().st_size < _WAL_INITIAL_BYTES:
+            connection.execute("INSERT INTO ballast (bytes) VALUES (zeroblob(?))", (_WAL_INITIAL_BYTES,))
             connection.execute("DELETE FROM ballast")
         connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
     except sqlite3.OperationalError as error:
@@ -98,11 +98,12 @@ def allocate_wal(connection: sqlite3.Connection, wal: Path) -> None:
             raise
 
 
-def release_free_pages(connection: sqlite3.Connection) -> None:
-    """Return a bounded number of the free pages beyond `FREE_PAGES_MAX` to the file system."""
+def release_free_pages(connection: sqlite3.Connection) -> bool:
+    """Release a bounded number of the free pages beyond `FREE_PAGES_MAX`, and return whether there were any."""
     (free,) = connection.execute("PRAGMA freelist_count").fetchone()
     if free > FREE_PAGES_MAX:
         connection.execute(f"PRAGMA incremental_vacuum({min(free - FREE_PAGES_MAX, _VACUUM_PAGES)})").fetchall()
+    return free > FREE_PAGES_MAX
 
 
 def _version(connection: sqlite3.Connection) -> int:

@@ -46,6 +46,7 @@ _INSERT = (
 )
 _SELECT = "SELECT sequence, kind, slot, round, node, value, checksum, chain FROM records WHERE sequence = ?"
 _ROW_OVERHEAD_BYTES = 64
+_TRUNCATION_PAGES = 16  # about as many as a truncation rewrites
 _PEER_SEQUENCE_INTERVAL = 64  # in commits; storing the peers' sequences makes a commit about a sixth slower
 
 
@@ -193,8 +194,10 @@ class SqliteAcceptorLog:
         index.truncate(anchor)
         self._write_high_water_mark()
         with translate_errors(self.directory.database):
-            schema.release_free_pages(self._connection)
-        self._checkpoint()
+            has_shrunk = schema.release_free_pages(self._connection)
+        self._wal_bytes += _TRUNCATION_PAGES * schema.PAGE_BYTES
+        if has_shrunk or self._wal_bytes >= schema.CHECKPOINT_BYTES:
+            self._checkpoint()
 
     def store_cluster_info(self, cluster_info: ClusterInfo) -> None:
         """Durably store the result of cluster bootstrap."""

@@ -42,7 +42,7 @@ def any_peer_messages(draw: st.DrawFn) -> pb.PeerMessage:
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
             for key in draw(st.lists(st.integers(0, 3), max_size=3)):
                 getattr(message, field.name)[key] = scalar(field.message_type.fields_by_name["value"])
-        elif field.label == field.LABEL_REPEATED:
+        elif field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED:
             for _ in range(draw(st.integers(0, 3))):
                 if field.message_type is None:
                     getattr(message, field.name).append(

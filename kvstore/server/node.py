@@ -43,7 +43,7 @@ from kvstore.failpoints import failpoint
 from kvstore.paxos.durability import Write
 from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.membership import Change, ChangeOutcome
-from kvstore.paxos.messages import Envelope, Message
+from kvstore.paxos.messages import Envelope, HeartbeatReply, Message
 from kvstore.paxos.types import Ballot, Configuration, NodeId, node_number
 from kvstore.platform import monotonic_clock
 from kvstore.replica.messages import ReplicaMessage
@@ -69,6 +69,7 @@ from kvstore.replica.steps import (
     WriteFailed,
 )
 from kvstore.replica.writes import Overloaded
+from kvstore.server.thrifty import ThriftyHeartbeats
 from kvstore.snapshot.create import BackupStream, Snapshotter
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import Rejection, Result
@@ -179,6 +180,7 @@ class Node:
         self._free_space = free_space
         self._log = log
         self._transport = transport
+        self._thrifty = ThriftyHeartbeats()
         self._election_grace_s = _ELECTION_GRACE_TIMEOUTS * election_timeout_s
         self._leaderless_since: float | None = monotonic_clock()
         self._backups = asyncio.Semaphore(_BACKUPS_MAX)
@@ -216,6 +218,8 @@ class Node:
             self.dropped_messages += len(messages)  # Paxos tolerates message loss
             return
         for message in messages:
+            if type(message) is HeartbeatReply:
+                self._thrifty.on_reply(sender, message, self.configuration().voters)
             if not self.replica.is_redundant(message):  # a vote beyond the quorum is not worth an iteration
                 self._post(partial(self.replica.receive, sender, message))
 
@@ -485,6 +489,8 @@ class Node:
                 self._perform(step)
                 if type(step) is Respond:
                     await asyncio.sleep(0)
+            if now >= self._thrifty.deadline:
+                self._send(())
             if not self.replica.is_quarantined:
                 self._notify_applied()
             if self._awaits_promotion and not self.status().is_learner:
@@ -567,7 +573,7 @@ class Node:
             await yield_to_requests()
         if self._has_work.is_set():
             return
-        deadline = self.replica.next_deadline()
+        deadline = min(self.replica.next_deadline(), self._thrifty.deadline)
         if deadline <= monotonic_clock():
             await asyncio.sleep(0)
             return
@@ -663,7 +669,7 @@ class Node:
 
     def _send(self, messages: Sequence[Envelope[Message | ReplicaMessage]]) -> None:
         failpoint("send.before")
-        for envelope in messages:
+        for envelope in self._thrifty.select(messages, monotonic_clock()):
             self._transport.send(envelope.to, envelope.message)
         self._transport.flush()
         failpoint("send.after")

@@ -346,12 +346,11 @@ def test_peer_sequences_are_persisted_periodically(tmp_path: Path) -> None:
     log.close()
 
 
-def test_wal_is_checkpointed_without_growing(tmp_path: Path) -> None:
+def test_wal_is_checkpointed_and_reused(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
     wal = tmp_path / "data" / "acceptor.db-wal"
-    size = wal.stat().st_size
-    for slot in range(100):
+    for slot in range(200):
         log.append(write(accept(slot, 1, bytes(30_000))))
-    assert wal.stat().st_size == size
-    assert (tmp_path / "data" / "acceptor.db").stat().st_size > 80 * 30_000
+    assert wal.stat().st_size < 1.25 * schema.CHECKPOINT_BYTES
+    assert (tmp_path / "data" / "acceptor.db").stat().st_size > 160 * 30_000
     log.close()

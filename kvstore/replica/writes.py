@@ -23,9 +23,10 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import NodeId, ProposalId
 from kvstore.state.results import PutBatchResult, Rejection, Result, SessionOpened
-from kvstore.state.validation import LIMITS_VERSION
+from kvstore.state.validation import LIMITS_VERSION, is_plain_put
 
 _CANCELLED_MAX = 1024  # cancelled requests tolerated in the queue before it is purged
+_COALESCED_BYTES_MAX = 16 << 10  # copying a larger put costs more than merging it saves
 
 
 class Overloaded(Exception):
@@ -53,6 +54,39 @@ class Submission:
 def count_requests(entry: Entry) -> int:
     """Return the number of client requests in an entry."""
     return len(entry.put_batch.keys) if entry.HasField("put_batch") else 1
+
+
+def coalesce_puts(submissions: Iterable[Submission]) -> Iterator[Entry]:
+    """Merge consecutive plain puts of one session and user into put batches, which are much cheaper to apply.
+
+    The API already does this within a connection. This covers many connections with one put each.
+    """
+    puts: list[Entry] = []
+    expected = (0, 0, 0)  # the (session, sequence, credential) that would extend `puts`
+    for submission in submissions:
+        entry, session, sequence = submission.entry, submission.session, submission.sequence
+        is_small_put = entry.HasField("put") and submission.size_bytes <= _COALESCED_BYTES_MAX
+        can_merge = session and is_small_put and is_plain_put(entry.put)
+        if puts and (not can_merge or entry.unanswered_from or (session, sequence, entry.credential) != expected):
+            yield _merge_puts(puts)
+            puts = []
+        if can_merge:
+            puts.append(entry)
+            expected = (session, sequence + 1, entry.credential)
+        else:
+            yield entry
+    if puts:
+        yield _merge_puts(puts)
+
+
+def _merge_puts(puts: list[Entry]) -> Entry:
+    if len(puts) == 1:
+        return puts[0]
+    merged = Entry()
+    merged.CopyFrom(puts[0])  # setting `put_batch` clears `put`
+    merged.put_batch.keys.extend([entry.put.key for entry in puts])
+    merged.put_batch.values.extend([entry.put.value for entry in puts])
+    return merged
 
 
 def _add_entries(batch: CommandBatch, entries: Iterable[Entry]) -> None:
@@ -314,7 +348,7 @@ class WritePipeline:
                 proposal.requests += _total_requests(taken)
             else:
                 proposal.local = self._take_local(requests_max, bytes_max, at_least_one=is_first)
-                _add_entries(batch, [submission.entry for submission in proposal.local])
+                _add_entries(batch, coalesce_puts(proposal.local))
                 bytes_max -= sum([submission.size_bytes for submission in proposal.local])
                 proposal.requests += _total_requests(proposal.local)
         if not proposal.requests:
@@ -332,7 +366,7 @@ class WritePipeline:
             self._next_forward += 1
             self._forwards[number] = _SentForward(local, now + self._resend_s)
             batch = CommandBatch()
-            _add_entries(batch, [submission.entry for submission in local])
+            _add_entries(batch, coalesce_puts(local))
             yield number, batch
 
     def take_received(self) -> list[ReceivedForward]:

@@ -103,7 +103,7 @@ def release_free_pages(connection: sqlite3.Connection) -> bool:
     (free,) = connection.execute("PRAGMA freelist_count").fetchone()
     if free > FREE_PAGES_MAX:
         connection.execute(f"PRAGMA incremental_vacuum({min(free - FREE_PAGES_MAX, _VACUUM_PAGES)})").fetchall()
-    return free > FREE_PAGES_MAX
+    return bool(free > FREE_PAGES_MAX)
 
 
 def _version(connection: sqlite3.Connection) -> int:

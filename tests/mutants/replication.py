@@ -7,7 +7,7 @@ from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads
 from kvstore.replica.node_session import NodeSession
 from kvstore.replica.router import Router
-from kvstore.replica.writes import Proposals, RequestQueue, WritePipeline
+from kvstore.replica.writes import Proposals, RequestQueue, WritePipeline, coalesce_puts
 from kvstore.state import txn
 from kvstore.state.apply import Executor
 from kvstore.state.budget import Budget
@@ -161,6 +161,11 @@ MUTANTS: Final = (
         test="tests/replica/test_node_session.py::test_window_waits_for_lowest_pending_sequence",
     ),
     # Writes
+    Mutant(
+        "merges the puts of different users",
+        Edit(coalesce_puts, "(session, sequence, entry.credential) != expected", "(session, sequence) != expected[:2]"),
+        test="tests/replica/test_writes.py::test_puts_of_different_users_are_never_coalesced",
+    ),
     Mutant(
         "reports a sent write as not proposed",
         Edit(WritePipeline.cancel, "sequence > attached.sent_end", "True"),

@@ -2,10 +2,11 @@
 
 import pytest
 from kvproto.command_pb2 import CommandBatch, Entry, PutBatch
+from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, PutRequest
 
 from kvstore.paxos.types import NodeId
 from kvstore.replica.messages import Forward, ForwardRejected
-from kvstore.replica.writes import Overloaded, Proposal, ReceivedForward, WritePipeline
+from kvstore.replica.writes import Overloaded, Proposal, ReceivedForward, Submission, WritePipeline, coalesce_puts
 from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.results import PutBatchResult, SessionOpened
 from tests.replica.cluster import RETRY_S, Cluster, put, session_put
@@ -358,3 +359,49 @@ def test_differently_batched_copy_does_not_complete_put_batch(decided: list[tupl
     )
     ((_, results),) = pipeline.take_results()
     assert [sequence for sequence, _ in results] == [1, 3, 6]
+
+
+def test_coalesced_puts_get_individual_results(cluster: Cluster) -> None:
+    leader, follower, _ = cluster.ready()
+    before = leader.store.revision
+    request_ids = [follower.replica.write(put(f"k{number}")) for number in range(5)]
+    cluster.settle()
+    assert [follower.results[request_id].header.revision for request_id in request_ids] == [
+        *range(before + 1, before + 6)
+    ]
+
+
+def test_only_consecutive_plain_puts_of_a_session_are_coalesced() -> None:
+    with_ack = session_put(1, 6, "f")
+    with_ack.unanswered_from = 4
+    entries = [
+        Entry(put=PutRequest(key=b"0")),
+        session_put(1, 1, "a"),
+        session_put(1, 2, "b"),
+        session_put(2, 3, "c"),
+        session_put(1, 4, "d"),
+        session_put(1, 5, "e"),
+        with_ack,
+        session_put(1, 7, "g"),
+        Entry(session=1, sequence=8, put=PutRequest(key=b"h", prev_kv=True)),
+        Entry(session=1, sequence=9, put=PutRequest(key=b"i", lease=7)),
+        Entry(session=1, sequence=10, delete_range=DeleteRangeRequest(key=b"j")),
+        put_batch_entry(1, 11, 2),
+        session_put(1, 13, "l"),
+        session_put(1, 15, "m"),
+        session_put(1, 14, "n"),
+    ]
+    coalesced = list(coalesce_puts(map(Submission.of, entries)))
+    lengths = [len(entry.put_batch.keys) for entry in coalesced]
+    assert lengths == [0, 2, 0, 2, 2, 0, 0, 0, 2, 0, 0, 0]
+    assert coalesced[4].unanswered_from == 4
+    assert list(expand_entries(coalesced)) == list(expand_entries(entries))
+
+
+def test_puts_of_different_users_are_never_coalesced() -> None:
+    entries = [
+        Entry(session=1, sequence=sequence, credential=credential, put=PutRequest(key=b"%d" % sequence))
+        for sequence, credential in enumerate([7, 7, 8, 8, 0, 0], start=1)
+    ]
+    coalesced = [(entry.credential, entry.put_batch.keys) for entry in coalesce_puts(map(Submission.of, entries))]
+    assert coalesced == [(7, [b"1", b"2"]), (8, [b"3", b"4"]), (0, [b"5", b"6"])]

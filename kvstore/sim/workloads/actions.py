@@ -57,6 +57,7 @@ def expand_entries(entries: Iterable[Entry]) -> Iterator[Entry]:
                 session=entry.session,
                 sequence=entry.sequence + offset,
                 unanswered_from=0 if offset else entry.unanswered_from,
+                credential=entry.credential,
                 put=PutRequest(key=key, value=value),
             )
 

@@ -70,6 +70,7 @@ nav:
           - guides/migrate-from-etcd.md
           - guides/upgrade.md
           - guides/monitoring.md
+          - guides/runbook.md
           - guides/backup.md
           - guides/maintenance.md
           - guides/troubleshooting.md

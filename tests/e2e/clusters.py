@@ -6,7 +6,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -204,3 +204,12 @@ def make_followers_lag(cluster: LocalCluster, *, last_value: int, count: int = 1
 
 def count_installed_snapshots(cluster: LocalCluster, node_id: int) -> int:
     return read_log(cluster, node_id).count("installed snapshot")
+
+
+def fill(file: Path) -> None:
+    """Grow `file` until the file system has no free block."""
+    with file.open("ab", buffering=0) as output:
+        for size in (1 << 20, 1 << 12):
+            with suppress(OSError):
+                while True:
+                    output.write(bytes(size))

@@ -1,5 +1,6 @@
 """Fixtures that run three-node clusters of real `kv-server` processes."""
 
+import subprocess
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -39,3 +40,14 @@ def clients(cluster: LocalCluster) -> Iterator[Mapping[int, Client]]:
 def shared_clients(shared_cluster: LocalCluster) -> Iterator[Mapping[int, Client]]:
     with clients_of(shared_cluster) as clients:
         yield clients
+
+
+@pytest.fixture
+def small_disk(tmp_path: Path) -> Iterator[Path]:
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    result = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=48m", "tmpfs", disk], capture_output=True, check=False)
+    if result.returncode != 0:
+        pytest.skip("mounting a tmpfs requires root")
+    yield disk
+    subprocess.run(["umount", disk], check=True)

@@ -1,42 +1,15 @@
 """A node on a full disk keeps running and rejects puts with NOSPACE until space is freed."""
 
 import os
-import subprocess
-from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 from kvclient import Client, KvError
 
-from tests.e2e.clusters import connect, get_value, run_cluster, wait_for_log
+from tests.e2e.clusters import connect, fill, get_value, run_cluster, wait_for_log
 from tests.waiting import until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("mount")]
-
-DISK_MIB = 48
-
-
-@pytest.fixture
-def small_disk(tmp_path: Path) -> Iterator[Path]:
-    disk = tmp_path / "disk"
-    disk.mkdir()
-    result = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "tmpfs", disk], capture_output=True, check=False
-    )
-    if result.returncode != 0:
-        pytest.skip("mounting a tmpfs requires root")
-    yield disk
-    subprocess.run(["umount", disk], check=True)
-
-
-def fill(file: Path) -> None:
-    """Grow `file` until the file system has no free block."""
-    with file.open("ab", buffering=0) as output:
-        for size in (1 << 20, 1 << 12):
-            with suppress(OSError):
-                while True:
-                    output.write(bytes(size))
 
 
 def rejects_put(client: Client) -> bool:

@@ -23,6 +23,7 @@ from kvstore.server import server as server_module
 from kvstore.server.config import ServerConfig
 from kvstore.server.server import Server
 from kvstore.state.errors import StateCorrupt
+from tests.metrics import scrape
 from tests.storage.helpers import flip
 from tests.waiting import WAIT_S, start_task, until
 
@@ -239,3 +240,31 @@ def test_failed_background_task_stops_the_node(
 
     monkeypatch.setattr(f"kvstore.{task}", fail)
     asyncio.run(run())
+
+
+async def test_metrics_show_verification_and_quarantine(config: ServerConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    is_verifying, may_finish = asyncio.Event(), asyncio.Event()
+
+    async def verify(*_arguments: object, **_options: object) -> None:
+        is_verifying.set()
+        await may_finish.wait()
+
+    monkeypatch.setattr(server_module, "consume_shutdown_marker", lambda _state: False)
+    monkeypatch.setattr(server_module, "verify_state", verify)
+    corrupt(config)
+    async with open_server(config) as (server, channel):
+        start = await start_task(server.start())
+        await is_verifying.wait()
+        metric = await asyncio.to_thread(scrape, config.listen_client)
+        assert (metric("kvstore_node_state", state="verifying"), metric("kvstore_voting")) == (1, 0)
+        may_finish.set()
+        await start
+        await assert_unavailable(call(channel, RANGE, [GET]), "corrupt")
+        await asyncio.shield(server.failure)
+        metric = await asyncio.to_thread(scrape, config.listen_client)
+        assert metric("kvstore_node_state", state="quarantined") == 1
+        # The port is still open, but serves no data.
+        assert await asyncio.to_thread(http_status, config, "/livez") == 200
+        assert await asyncio.to_thread(http_status, config, "/readyz") == 503
+        for path, requests in READS.values():
+            await assert_unavailable(call(channel, path, requests[:1]), "about to rebuild")

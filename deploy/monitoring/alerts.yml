@@ -1,0 +1,180 @@
+# Prometheus alert rules. They cover every job with "kvstore" in its name, and expect one cluster per job and namespace.
+# Each `runbook` annotation names the section of the documentation that says what to do.
+groups:
+  - name: kvstore-availability
+    rules:
+      - alert: KvstoreNodeDown
+        expr: up{job=~".*kvstore.*"} == 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} does not answer scrapes."
+          runbook: docs/guides/runbook.md#kvstorenodedown
+
+      - alert: KvstoreNoLeader
+        expr: max by (job, namespace) (etcd_server_is_leader{job=~".*kvstore.*"} or 0 * up{job=~".*kvstore.*"}) == 0
+        for: 30s
+        labels: { severity: critical }
+        annotations:
+          summary: "Cluster {{ $labels.job }} has no leader, so it accepts no writes."
+          runbook: docs/guides/runbook.md#kvstorenoleader
+
+      - alert: KvstoreNoFailureTolerance
+        expr: |
+          max by (job, namespace) (kvstore_cluster_failure_tolerance{job=~".*kvstore.*"}) < 1
+          and max by (job, namespace) (kvstore_cluster_voters{job=~".*kvstore.*"}) > 2
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "Cluster {{ $labels.job }} stops if one more node fails."
+          runbook: docs/guides/runbook.md#kvstorenofailuretolerance
+
+      - alert: KvstoreNodeNotVoting
+        expr: |
+          kvstore_voting{job=~".*kvstore.*"} == 0
+          and etcd_server_is_learner{job=~".*kvstore.*"} == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is running but does not vote."
+          runbook: docs/guides/runbook.md#kvstorenodenotvoting
+
+      - alert: KvstorePeerUnresponsive
+        expr: max by (job, namespace, peer) (kvstore_peer_last_reply_age_seconds{job=~".*kvstore.*"}) > 10
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Member {{ $labels.peer }} of {{ $labels.job }} has not answered the leader for {{ $value | humanizeDuration }}."
+          runbook: docs/guides/runbook.md#kvstorepeerunresponsive
+
+      - alert: KvstorePeerLagging
+        expr: max by (job, namespace, peer) (kvstore_peer_lag_entries{job=~".*kvstore.*"}) > 1000
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Member {{ $labels.peer }} of {{ $labels.job }} is {{ $value }} log entries behind."
+          runbook: docs/guides/runbook.md#kvstorepeerlagging
+
+      - alert: KvstoreFrequentElections
+        expr: max by (job, namespace) (increase(etcd_server_leader_changes_seen_total{job=~".*kvstore.*"}[15m])) > 5
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Cluster {{ $labels.job }} keeps changing its leader."
+          runbook: docs/guides/runbook.md#kvstorefrequentelections
+
+  - name: kvstore-storage
+    rules:
+      - alert: KvstoreNoSpace
+        expr: max by (job, namespace) (kvstore_alarm_active{job=~".*kvstore.*", alarm="NOSPACE"}) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "Cluster {{ $labels.job }} rejects puts because a disk or a quota is full."
+          runbook: docs/guides/runbook.md#kvstorenospace
+
+      - alert: KvstoreDiskSpaceLow
+        expr: |
+          kvstore_disk_free_bytes{job=~".*kvstore.*"}
+          < 2 * kvstore_disk_free_min_bytes{job=~".*kvstore.*"} + etcd_mvcc_db_total_size_in_bytes{job=~".*kvstore.*"}
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has only {{ $value | humanize1024 }}B of free disk space."
+          runbook: docs/guides/runbook.md#kvstorediskspacelow
+
+      - alert: KvstoreDatabaseQuotaNear
+        expr: |
+          etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*kvstore.*"}
+          / etcd_server_quota_backend_bytes{job=~".*kvstore.*"} > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its database quota."
+          runbook: docs/guides/runbook.md#kvstoredatabasequotanear
+
+      - alert: KvstoreIndexQuotaNear
+        expr: kvstore_index_size_bytes{job=~".*kvstore.*"} / kvstore_index_quota_bytes{job=~".*kvstore.*"} > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its key index quota."
+          runbook: docs/guides/runbook.md#kvstoreindexquotanear
+
+      - alert: KvstoreCorruption
+        expr: |
+          max by (job, namespace) (
+            kvstore_alarm_active{job=~".*kvstore.*", alarm="CORRUPT"}
+            or kvstore_node_state{job=~".*kvstore.*", state="quarantined"}
+          ) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "A node of {{ $labels.job }} has found its database corrupt."
+          runbook: docs/guides/runbook.md#kvstorecorruption
+
+      - alert: KvstoreDiskSlow
+        expr: |
+          histogram_quantile(0.99, rate(etcd_disk_wal_fsync_duration_seconds_bucket{job=~".*kvstore.*"}[5m])) > 0.1
+          or histogram_quantile(0.99, rate(etcd_disk_backend_commit_duration_seconds_bucket{job=~".*kvstore.*"}[5m])) > 0.25
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "1% of the disk writes on {{ $labels.instance }} take over {{ $value | humanizeDuration }}."
+          runbook: docs/guides/runbook.md#kvstorediskslow
+
+  - name: kvstore-requests
+    rules:
+      - alert: KvstoreRequestsFailing
+        expr: |
+          sum by (job, namespace, instance) (rate(grpc_server_handled_total{job=~".*kvstore.*", grpc_type="unary",
+            grpc_code=~"Unknown|Internal|Unavailable|DataLoss|DeadlineExceeded|ResourceExhausted"}[5m]))
+          / sum by (job, namespace, instance) (rate(grpc_server_handled_total{job=~".*kvstore.*", grpc_type="unary"}[5m])) > 0.02
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} fail."
+          runbook: docs/guides/runbook.md#kvstorerequestsfailing
+
+      - alert: KvstoreRequestsSlow
+        expr: |
+          histogram_quantile(0.99, sum by (job, namespace, instance, grpc_method, le) (
+            rate(grpc_server_handling_seconds_bucket{job=~".*kvstore.*", grpc_method=~"Range|Put|DeleteRange|Txn"}[5m])
+          )) > 0.5
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "1% of the {{ $labels.grpc_method }} requests to {{ $labels.instance }} take over {{ $value | humanizeDuration }}."
+          runbook: docs/guides/runbook.md#kvstorerequestsslow
+
+      - alert: KvstoreEventLoopLagging
+        expr: histogram_quantile(0.99, rate(kvstore_event_loop_lag_seconds_bucket{job=~".*kvstore.*"}[5m])) > 0.25
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} stalls for {{ $value | humanizeDuration }} at a time."
+          runbook: docs/guides/runbook.md#kvstoreeventlooplagging
+
+  - name: kvstore-certificates
+    rules:
+      - alert: KvstoreCertificateExpiring
+        expr: kvstore_tls_certificate_expiry_timestamp_seconds{job=~".*kvstore.*"} - time() < 21 * 86400
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of the {{ $labels.port }} port of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+          runbook: docs/guides/runbook.md#kvstorecertificateexpiring
+
+      - alert: KvstoreCertificateExpiring
+        expr: kvstore_tls_certificate_expiry_timestamp_seconds{job=~".*kvstore.*"} - time() < 3 * 86400
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of the {{ $labels.port }} port of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+          runbook: docs/guides/runbook.md#kvstorecertificateexpiring
+
+      - alert: KvstoreCertificateReloadFailed
+        expr: kvstore_tls_reload_failed{job=~".*kvstore.*"} == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the TLS files of its {{ $labels.port }} port."
+          runbook: docs/guides/runbook.md#kvstorecertificatereloadfailed

@@ -1,0 +1,11 @@
+# Monitors the cluster that `kv-cluster up` starts. For another cluster, list the address of every node.
+global:
+  scrape_interval: 15s
+  evaluation_interval: 15s
+
+rule_files: [alerts.yml]
+
+scrape_configs:
+  - job_name: kvstore
+    static_configs:
+      - targets: ["127.0.0.1:2379", "127.0.0.1:2389", "127.0.0.1:2399"]

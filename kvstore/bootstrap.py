@@ -91,6 +91,18 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, lease_ms: int
     return SqliteAcceptorLog.open(directory, node_id=node_id, lease_ms=lease_ms)
 
 
+def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:
+    """Reset the log of a node that knows of its own removal, so that it can join again as a new acceptor.
+
+    The state is kept, and so is the cluster id: the node can neither join another cluster nor bootstrap one.
+    """
+    data = DataDirectory(directory)
+    meta = try_read_meta(data.database, immutable=not data.database_wal.exists())  # creates no WAL
+    is_removed = meta and meta.cluster_info and meta.cluster_info.configuration.find(node_id) is None
+    if is_removed and reset_log(directory, node_id=node_id):
+        logger.warning("this node was removed from the cluster; joining it again with a new acceptor log")
+
+
 def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool) -> None:
     """Raise `UnrecoverableLog` if the other members could never admit a replacement for this node."""
     data = DataDirectory(directory)

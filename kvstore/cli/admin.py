@@ -31,6 +31,7 @@ from kvstore.admin.restore import (
     reset_acceptor_log,
     restore,
 )
+from kvstore.admin.retention import prune_backups, start_backup
 from kvstore.api.auth.recovery import request_root_password
 from kvstore.cli.certs import certs
 from kvstore.net.tls import TlsConfigError
@@ -161,21 +162,34 @@ def sql(*, directory: Path, query: str | None, output: Literal["text", "json"]) 
     _console.print(table)
 
 
-@cli.command(epilog="\b\nExample:\n  kv-admin backup 127.0.0.1:2379 backup.db")
+@cli.command(
+    epilog="\b\nExamples:\n  kv-admin backup 127.0.0.1:2379 backup.db\n  kv-admin backup db1:2379 /backups --keep 7"
+)
 @click.argument("endpoint", metavar="ENDPOINT")
-@_backup
+@click.argument("path", type=click.Path(path_type=Path))
+@click.option(
+    "--keep",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="PATH is a directory: save kvstore-TIME.db in it, then delete all but the newest N such files.",
+)
 @credential_options
-def backup(*, endpoint: str, backup: Path, credentials: Credentials) -> None:
-    """Save a snapshot of a running node to FILE.
+def backup(*, endpoint: str, path: Path, keep: int | None, credentials: Credentials) -> None:
+    """Save a snapshot of a running node to the file PATH.
 
     ENDPOINT is the node's client address, as HOST:PORT. With authentication enabled, this needs the role root.
     """
+    if path.is_dir() != bool(keep):
+        raise click.UsageError(f"{path} must be an existing directory with --keep, and a file name without it")
+    backup = start_backup(path) if keep else path
     with credentials.connect(Client, endpoint) as client, _progress() as progress:
         task = progress.add_task(f"downloading from {endpoint}", total=None)
         size_bytes = client.maintenance.snapshot(
             backup, progress=lambda done, remaining: progress.update(task, completed=done, total=done + remaining)
         )
     click.echo(f"saved {size_bytes} bytes to {backup}")
+    for old in prune_backups(backup, keep=keep) if keep else ():
+        click.echo(f"deleted {old}")
 
 
 @cli.command(
@@ -224,7 +238,10 @@ def import_etcd_command(
     help="Add N to the backup's revision; 0 keeps the revision and the history.  [default: derived from the clock]",
 )
 @click.option("--mark-compacted", is_flag=True, help="Mark all history compacted. Implied unless --bump-revision is 0.")
-def restore_command(*, backup: Path, data_dir: Path, bump_revision: int | None, mark_compacted: bool) -> None:
+@click.option("--skip-existing", is_flag=True, help="Do nothing if DIR already has a database. For init containers.")
+def restore_command(
+    *, backup: Path, data_dir: Path, bump_revision: int | None, mark_compacted: bool, skip_existing: bool
+) -> None:
     """Create a data directory for a new cluster from the backup FILE.
 
     Run this once per node with the same FILE and options, then start the nodes with --peers. The cluster gets a new id.
@@ -232,6 +249,9 @@ def restore_command(*, backup: Path, data_dir: Path, bump_revision: int | None, 
     By default the revision jumps to the time of the first start, in microseconds since 1970, and history is marked
     compacted. Watchers then re-list and fencing tokens keep rising, even if the same backup is restored again.
     """
+    if skip_existing and any((data_dir / name).exists() for name in ("state.db", "acceptor.db")):
+        click.echo(f"{data_dir} already has a database; nothing was restored")
+        return
     with _progress() as progress:
         task = progress.add_task(f"copying {backup.name}", total=backup.stat().st_size if backup.exists() else None)
         advance = partial(progress.advance, task)

@@ -221,6 +221,13 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     "never be used again.",
 )
 @click.option(
+    "--auto-join",
+    is_flag=True,
+    help="For orchestrators. --peers must always list every node. If all of them are empty, they form a cluster. "
+    "Otherwise an empty node joins, or replaces the failed member with its --id. A removed node idles instead of "
+    "exiting, and joins again at its next start.",
+)
+@click.option(
     "--listen-client",
     metavar="HOST:PORT",
     help="Address to listen on for clients.  [default: this node's peer address, with the port minus 1; "
@@ -326,7 +333,7 @@ def command(*, log_level: str, log_format: LogFormat, certs_dir: str | None, ins
     try:
         run_node(serve(config))
     except ReplacementNeeded as error:
-        if config.replace:
+        if config.replace or config.auto_join:
             raise
         command_line = shlex.join(["kv-server", *sys.argv[1:], "--replace"])
         raise ClusterMismatch(f"{error}. If node {config.node_id} has lost its data, run: {command_line}") from error

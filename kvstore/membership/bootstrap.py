@@ -45,6 +45,7 @@ class BootstrapFailure:
 
     reason: str
     is_wiped: bool = False  # the cluster knows this node with another data directory
+    cluster_exists: bool = False  # a peer belongs to a cluster that was formed without this data directory
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,9 +125,9 @@ class ClusterBootstrap:
         if self.outcome is not None:
             return
         if reply.error:
-            expected = _decode_storage_ids(reply).get(self.node_id, self._storage_id)
-            is_wiped = bool(reply.cluster_id) and expected != self._storage_id
-            self.outcome = BootstrapFailure(reply.error, is_wiped)
+            expected = _decode_storage_ids(reply).get(self.node_id)
+            exists = bool(reply.cluster_id) and expected != self._storage_id
+            self.outcome = BootstrapFailure(reply.error, is_wiped=exists and bool(expected), cluster_exists=exists)
         elif reply.node_id != node_id:
             self._fail(
                 f"{self.peers[node_id]} should be node {node_id}, but is node {reply.node_id}: "

@@ -58,6 +58,7 @@ class Joiner:
         has_data: Whether the state database has applied any slot.
         is_learner: Stay a learner.
         replace: Take over from the member with the same node number.
+        auto_join: Replace that member if there is one, and otherwise be added, even after a removal.
         version: Highest cluster version that the node supports.
 
     Attributes:
@@ -77,6 +78,7 @@ class Joiner:
         has_data: bool = False,
         is_learner: bool = False,
         replace: bool = False,
+        auto_join: bool = False,
         version: int = VERSION,
     ) -> None:
         assert log.cluster_info is None, "the node has already joined"
@@ -86,6 +88,7 @@ class Joiner:
             )
         self._log = log
         self._address = address
+        self._chooses_replace = auto_join and not must_rejoin(log)
         predecessor = log.predecessor
         join = Join(
             number=log.identity.node_id,
@@ -95,7 +98,7 @@ class Joiner:
             # A reset node may still have --replace among its flags, but must not evict its own successor.
             replace=replace and not must_rejoin(log),
             predecessors=predecessor.storage_ids if predecessor else (),
-            was_member=must_rejoin(log),
+            was_member=must_rejoin(log) and not auto_join,
             version=version,
         )
         self.request = pb.JoinRequest(
@@ -155,6 +158,10 @@ class Joiner:
         self.waiting_for = refusal.message
         if refusal.reason in _TEMPORARY_REASONS:
             self._add_seeds(_started_addresses(configuration))
+            return
+        join = self.request.join
+        if self._chooses_replace and refusal.reason is (Reason.NOT_FOUND if join.replace else Reason.ID_EXISTS):
+            join.replace = not join.replace
             return
         if refusal.reason is Reason.WRONG_CLUSTER:  # Another cluster may have taken over a former member's address.
             self._foreign_seeds.add(self._current_seed)

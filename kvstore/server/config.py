@@ -161,6 +161,7 @@ class ServerConfig:
     join: tuple[Address, ...] = ()  # client endpoints
     learner: bool = False
     replace: bool = False
+    auto_join: bool = False
     peer_addresses: dict[NodeId, Address] = field(default_factory=dict)  # take precedence over the member list
     name: str = ""  # member name; "node<id>" if empty
     extra_listen_client: tuple[Address, ...] = ()
@@ -217,6 +218,7 @@ class ServerConfig:
         join: str | None = None,
         learner: bool = False,
         replace: bool = False,
+        auto_join: bool = False,
         advertise_peer: str | None = None,
         peer_addresses: str | None = None,
         listen_client: str | None = None,
@@ -256,6 +258,8 @@ class ServerConfig:
         _check_join_flags(
             node_id, has_peers=peers is not None, has_join=join is not None, learner=learner, replace=replace
         )
+        if auto_join and (peers is None or join is not None or replace):
+            raise ConfigError("--auto-join needs --peers with every node, and takes the place of --join and --replace")
         is_standalone = peers is None and join is None and own_id == 1
         if peers is not None:
             members = _parse_initial_members(peers, node_id)
@@ -297,6 +301,7 @@ class ServerConfig:
             join=() if join is None else tuple(parse_client_urls(join or ",", flag="--join", tls=client_tls)),
             learner=learner,
             replace=replace,
+            auto_join=auto_join,
             peer_addresses=addresses,
             listen_client=client,
             listen_peer=peer,

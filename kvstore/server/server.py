@@ -22,6 +22,7 @@ import sqlite3
 import sys
 import time
 from collections.abc import Coroutine, Iterator
+from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import Any, Final, NoReturn
@@ -42,6 +43,7 @@ from kvstore.bootstrap import (
     open_log,
     open_store,
     recover_replica,
+    reset_log_if_removed,
 )
 from kvstore.frontend import Frontend
 from kvstore.integrity import consume_shutdown_marker, mark_clean_shutdown, scrub, verify_state
@@ -60,7 +62,7 @@ from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.disk_space import DiskSpaceMonitor
 from kvstore.server.metrics import NodeMetrics, NodeState, ServerMetrics
 from kvstore.server.node import Node
-from kvstore.server.startup import ClusterMismatch, NodeRemoved, Startup, membership_error
+from kvstore.server.startup import ClusterExists, ClusterMismatch, NodeRemoved, Startup, membership_error
 from kvstore.server.tls import NodeTls
 from kvstore.snapshot.create import SnapshotCache
 from kvstore.snapshot.install import SnapshotFetcher
@@ -89,7 +91,7 @@ _REBUILD_BACKOFF_S: Final = 60.0
 
 
 async def serve(config: ServerConfig) -> None:
-    """Run a node until SIGTERM or SIGINT, or until it is removed from its cluster.
+    """Run a node until SIGTERM or SIGINT, or, without `--auto-join`, until it is removed from its cluster.
 
     Corruption that a rebuild can repair restarts the process. Any other failure of a running node exits with status 1.
 
@@ -104,10 +106,27 @@ async def serve(config: ServerConfig) -> None:
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    server = Server(config)
+    while not stop.is_set():
+        server = Server(config)
+        try:
+            await _run(server, stop)
+        except ClusterExists:
+            logger.info("found an existing cluster; joining it")
+            config = replace(config, may_bootstrap=False)
+        except NodeRemoved as removal:
+            if not config.auto_join:
+                logger.warning("no longer a member; exiting", extra={"reason": removal})
+                return
+            if server.has_been_member:  # otherwise it was removed before this start, and now joins again
+                logger.warning("no longer a member; idling until stopped")
+                await _idle(config, stop)
+
+
+async def _run(server: "Server", stop: asyncio.Event) -> None:
+    """Run `server` until `stop` is set, or raise the reason why it cannot continue."""
+    loop = asyncio.get_running_loop()
     stop_task = loop.create_task(stop.wait())
     start_task = loop.create_task(server.start())
-    removal: NodeRemoved | None = None
     try:
         await asyncio.wait((start_task, server.failure, stop_task), return_when=asyncio.FIRST_COMPLETED)
         if start_task.done():
@@ -120,15 +139,22 @@ async def serve(config: ServerConfig) -> None:
                 _restart_process(failure)
             _abort_process(failure)
         logger.info("stopping")
-    except NodeRemoved as error:
-        removal = error
     finally:
         for task in (start_task, stop_task):
             task.cancel()
         await asyncio.gather(start_task, stop_task, return_exceptions=True)
         await server.stop()
-    if removal is not None:
-        logger.warning("no longer a member; exiting", extra={"reason": removal})
+
+
+async def _idle(config: ServerConfig, stop: asyncio.Event) -> None:
+    """Be live but not ready. If a removed node exited, its orchestrator would restart it, and it would join again."""
+    frontend, tls = Frontend({}), NodeTls(config)
+    frontend.suspend("this node was removed from the cluster; restart it to join again")
+    for address in config.listen_metrics or (config.listen_client,):
+        frontend.listen(str(address), tls=tls.for_clients_at(address), probes_only=True)
+    await frontend.start(asyncio.create_task)
+    await stop.wait()
+    await frontend.stop(grace_s=0)
 
 
 def _abort_process(error: BaseException) -> NoReturn:
@@ -161,6 +187,7 @@ class Server:
 
     Attributes:
         failure: Completes with the cause when the node must exit or restart.
+        has_been_member: Whether the cluster has accepted the node at some time since `start`.
     """
 
     def __init__(self, config: ServerConfig, *, message_filter: MessageFilter | None = None) -> None:
@@ -188,6 +215,7 @@ class Server:
         )
         self._crashing = self._is_leaving = False
         self._is_verified = False
+        self.has_been_member = False
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
     async def start(self) -> None:
@@ -204,6 +232,8 @@ class Server:
         space = DiskSpaceMonitor(DataDirectory(config.data_dir).path, free_min_bytes=config.disk_free_min_bytes)
         await space.wait_for_space()
         has_peers = len(peers) > 1 or not config.may_bootstrap
+        if config.auto_join:
+            reset_log_if_removed(config.data_dir, node_id=config.node_id)
         log = open_log(config.data_dir, node_id=config.node_id, has_peers=has_peers, lease_ms=config.lease_ms)
         self._cleanup.callback(self._close_log, log)
         self._is_verified = consume_shutdown_marker(log.directory.state)
@@ -225,6 +255,7 @@ class Server:
         await self._frontend.start(self._spawn)
 
         startup = Startup(config, log, store, self._frontend, self._tls)
+        is_new = log.cluster_info is None
         await startup.join_if_needed()
         cluster = log.cluster_info
         bootstrap = ClusterBootstrap(
@@ -239,6 +270,7 @@ class Server:
         with _reporting_bind_errors("--listen-peer"):
             await transport.listen()
         cluster = cluster or await startup.bootstrap(bootstrap, self._rng)
+        self.has_been_member = is_new
         finish_restore(connection, store, bootstrap_time_ms=cluster.created_at_ms)
         replica = await self._recover(log, store, startup, transport)
         await self._start_node(replica, log, transport, space)
@@ -268,7 +300,7 @@ class Server:
         )
         self._metrics.register(NodeMetrics(node, log, transport))
         self._run_until_stop(self._restart_when_quarantined(node, frontend, snapshots), name="quarantine")
-        node.watch_leadership(lambda: frontend.set_serving(replica.status().leader is not None))
+        node.watch_leadership(lambda: self._on_leader_change(has_leader=replica.status().leader is not None))
         node.watch_membership(lambda: self._on_membership_change(node, log.acceptor_id))
         self._cleanup.push_async_callback(self._stop_node)
         self._cleanup.push_async_callback(lambda: frontend.stop(grace_s=self._grace_s(_CLIENT_GRACE_S)))
@@ -498,6 +530,10 @@ class Server:
             logger.error("state.db is corrupt again; delaying the restart", extra={"delay_s": _REBUILD_BACKOFF_S})
             await asyncio.sleep(_REBUILD_BACKOFF_S)
         self._fail(corruption)
+
+    def _on_leader_change(self, *, has_leader: bool) -> None:
+        self._frontend.set_serving(has_leader)
+        self.has_been_member |= has_leader
 
     def _on_membership_change(self, node: Node, acceptor_id: NodeId) -> None:
         configuration = node.configuration()

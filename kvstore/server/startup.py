@@ -2,6 +2,9 @@
 
 The decisions are made in `kvstore.membership`. This module makes the network calls and retries them for as long as it
 takes. Every step can be interrupted, and the next start with the same settings continues it.
+
+With `--auto-join`, an empty node tries to bootstrap, and joins instead as soon as any peer reports a cluster. Silence
+never counts as absence: a bootstrap needs every node in `--peers` to answer and to be empty.
 """
 
 import asyncio
@@ -50,6 +53,10 @@ class ClusterMismatch(Exception):
 
 class ReplacementNeeded(ClusterMismatch):
     """The cluster knows this node's id, but with another data directory."""
+
+
+class ClusterExists(ClusterMismatch):
+    """A node with `--auto-join` has found a cluster, and must start over to join it."""
 
 
 class NodeRemoved(ClusterMismatch):
@@ -103,6 +110,8 @@ class Startup:
         """Form a new cluster with the initial peers. The caller must serve `Hello` meanwhile."""
         outcome = await bootstrap_cluster(bootstrap, self._connector, rng=rng, report=self._report)
         if isinstance(outcome, BootstrapFailure):
+            if outcome.cluster_exists and self._config.auto_join:
+                raise ClusterExists(outcome.reason)
             raise (ReplacementNeeded if outcome.is_wiped else ClusterMismatch)(outcome.reason)
         if self._store.members():  # a restore removes the members
             raise ClusterMismatch(
@@ -178,6 +187,7 @@ class Startup:
             has_data=self._store.applied_end > 0,
             is_learner=config.learner,
             replace=config.replace,
+            auto_join=config.auto_join,
         )
         timeout_s = _QUERY_TIMEOUT_S + _JOIN_ELECTION_TIMEOUTS * config.election_timeout_ms / 1000
         self._frontend.suspend("this node is joining the cluster")

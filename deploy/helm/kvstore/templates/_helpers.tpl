@@ -1,0 +1,61 @@
+{{- define "kvstore.labels" -}}
+app.kubernetes.io/name: kvstore
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{/* Selects the nodes, and not the backup pods. */}}
+{{- define "kvstore.nodeLabels" -}}
+{{ include "kvstore.labels" . }}
+app.kubernetes.io/component: node
+{{- end }}
+
+{{- define "kvstore.clientHost" -}}
+{{ .Release.Name }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{/* Each node's DNS name is its pod's name in this domain. */}}
+{{- define "kvstore.peerDomain" -}}
+{{ .Release.Name }}-peers.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{/* Settings of every pod. */}}
+{{- define "kvstore.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false # a Service named kv would set KV_* variables
+securityContext: {{ toJson .Values.podSecurityContext }}
+imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+nodeSelector: {{ toJson .Values.nodeSelector }}
+tolerations: {{ toJson .Values.tolerations }}
+{{- end }}
+
+{{/* Settings of every container. */}}
+{{- define "kvstore.container" -}}
+{{- $repository := required "set image.repository to an image built from deploy/Dockerfile" .Values.image.repository -}}
+image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+{{- end }}
+
+{{/* Makes kv-client and kv-admin act as the user root. */}}
+{{- define "kvstore.rootEnv" -}}
+- { name: KV_CACERT, value: /etc/kvstore/root/ca.crt }
+- { name: KV_CERT, value: /etc/kvstore/root/tls.crt }
+- { name: KV_KEY, value: /etc/kvstore/root/tls.key }
+{{- end }}
+
+{{- define "kvstore.rootVolume" -}}
+- name: root-tls
+  secret:
+    secretName: {{ .Values.tls.rootSecret | default (print .Release.Name "-client-root") }}
+    defaultMode: 0440
+{{- end }}
+
+{{- define "kvstore.backupVolume" -}}
+- name: backups
+  persistentVolumeClaim:
+    claimName: {{ .Values.backup.existingClaim | default (print .Release.Name "-backups") }}
+{{- end }}

@@ -1,0 +1,25 @@
+{{- /* Refuses settings and upgrades that would break the cluster. Renders nothing. */}}
+{{- $replicas := int .Values.replicas }}
+{{- if gt (len .Release.Name) 45 }}
+  {{- fail "the release name must have at most 45 characters" }}
+{{- end }}
+{{- if and .Values.restoreFrom (ne $replicas 1) }}
+  {{- fail "restoreFrom needs replicas=1; clear it when you scale up" }}
+{{- end }}
+{{- if ne (empty .Values.tls.nodeSecret) (empty .Values.tls.rootSecret) }}
+  {{- fail "set both tls.nodeSecret and tls.rootSecret, or neither" }}
+{{- end }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+  {{- if eq $.Values.tls.enabled (has "--insecure" (first .spec.template.spec.containers).args) }}
+    {{- fail "tls.enabled cannot change in a rolling update; uninstall, which keeps the data, and install again" }}
+  {{- end }}
+  {{- /* The pod of a removed member is not ready. */}}
+  {{- range $id := untilStep (int .spec.replicas) $replicas -1 }}
+    {{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $.Release.Name $id) }}
+    {{- range dig "status" "conditions" list $pod }}
+      {{- if and (eq .type "Ready") (eq .status "True") }}
+        {{- fail (printf "node %d is still a member; run 'kv-client member remove %d' and wait until its pod is not ready" $id $id) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,41 @@
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- include "kvstore.labels" . | nindent 4 }}
+spec:
+  selector: {{- include "kvstore.nodeLabels" . | nindent 4 }}
+  ports:
+    - { name: client, port: 2379 }
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-peers
+  labels: {{- include "kvstore.nodeLabels" . | nindent 4 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true # nodes must find each other to become ready
+  selector: {{- include "kvstore.nodeLabels" . | nindent 4 }}
+  ports:
+    - { name: client, port: 2379 }
+    - { name: peer, port: 2380 }
+    - { name: metrics, port: 2381 }
+{{- if .Values.serviceMonitor.enabled }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: ServiceMonitor
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{ merge (include "kvstore.labels" . | fromYaml) .Values.serviceMonitor.labels | toJson }}
+spec:
+  selector:
+    matchLabels: {{- include "kvstore.nodeLabels" . | nindent 6 }}
+  endpoints:
+    - port: metrics
+      interval: {{ .Values.serviceMonitor.interval }}
+      relabelings:
+        # One job per cluster, and instance names that outlive a pod's IP address.
+        - { targetLabel: job, replacement: kvstore-{{ .Release.Namespace }}-{{ .Release.Name }} }
+        - { targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name] }
+{{- end }}

@@ -1,0 +1,28 @@
+"""A directory of scheduled backups, named by their time in UTC. Files with other names are never touched."""
+
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+from kvstore.storage.directory import sync_directory
+
+_PATTERN: Final = f"kvstore-{'[0-9]' * 8}T{'[0-9]' * 6}Z.db"
+
+
+def start_backup(directory: Path) -> Path:
+    """Delete the partial downloads of killed runs, and return the path for a new backup."""
+    for partial in directory.glob(f"{_PATTERN}.part"):
+        partial.unlink()
+    return directory / f"kvstore-{datetime.now(UTC):%Y%m%dT%H%M%SZ}.db"
+
+
+def prune_backups(saved: Path, *, keep: int) -> list[Path]:
+    """Delete the oldest backups beside `saved` until `keep` remain, and return their paths.
+
+    `saved` itself always remains, even if the clock has gone back.
+    """
+    sync_directory(saved.parent)  # the new backup must be durable before an old one goes
+    expired = sorted(set(saved.parent.glob(_PATTERN)) - {saved}, reverse=True)[keep - 1 :]
+    for path in expired:
+        path.unlink()
+    return expired

@@ -1,0 +1,145 @@
+"""Runs commands much as a container engine would, using only Linux namespaces. Needs root.
+
+Each host has its own IP address and a root file system that it cannot write, with this machine's programs in place of
+an image. Host names come from a shared `/etc/hosts`.
+"""
+
+import ctypes
+import itertools
+import os
+import shlex
+import subprocess
+import sys
+import threading
+import urllib.error
+import urllib.request
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.waiting import WAIT_S
+
+ROOT = Path(__file__).resolve().parents[2]
+NEEDS_NAMESPACES = [
+    pytest.mark.e2e,
+    pytest.mark.needs("ip", "unshare", "nsenter", "chroot"),
+    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
+]
+_CLONE_NEWNET = 0x40000000
+
+
+class Host:
+    """A network and a mount namespace, in which commands run as `user` (`UID:GID`) with the variables `env`."""
+
+    def __init__(self, directory: Path, address: str, namespaces_pid: int, user: str) -> None:
+        self.address = address
+        self.env: dict[str, str] = {}
+        self.process: subprocess.Popen[bytes] | None = None
+        self.log = directory.with_suffix(".log")
+        self._enter = ("nsenter", f"--target={namespaces_pid}", "--net", "--mount", "chroot", f"--userspec={user}")
+        self._directory = directory
+
+    def start(self, command: Sequence[str]) -> None:
+        """Start the host's main process."""
+        with self.log.open("ab") as log:
+            self.process = subprocess.Popen(self._inside(command), stdout=log, stderr=log)
+
+    def run(self, *command: str) -> str:
+        """Run a command to its end and return its output, or raise `CalledProcessError`."""
+        return subprocess.check_output(self._inside(command), text=True, timeout=2 * WAIT_S)
+
+    def stop(self) -> int:
+        """Send SIGTERM to the main process and return its exit status."""
+        self.process.terminate()
+        return self.process.wait(WAIT_S)
+
+    def kill(self) -> None:
+        if self.process is not None:
+            self.process.kill()
+            self.process.wait()
+
+    def unplug(self) -> None:
+        """Leave the network, so that packets to this address go unanswered."""
+        subprocess.run(["ip", "link", "set", self._directory.name, "down"], check=True)
+
+    def http(self, port: int, path: str) -> str:
+        """Return the status code and body of a GET request, or an empty string if nothing answers."""
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        try:
+            response = opener.open(f"http://{self.address}:{port}{path}", timeout=WAIT_S)
+        except urllib.error.HTTPError as error:
+            response = error
+        except OSError:
+            return ""
+        with response:
+            return f"{response.status} {response.read().decode()}"
+
+    def _inside(self, command: Sequence[str]) -> list[str]:
+        env = {"PATH": f"{sys.prefix}/bin:/usr/bin", "KV_TIMEOUT": str(WAIT_S)} | self.env
+        return [*self._enter, str(self._directory), "/usr/bin/env", "-i", *map("=".join, env.items()), *command]
+
+
+class Network:
+    """Hosts on one bridge. They live until `cleanup` closes."""
+
+    def __init__(self, directory: Path, cleanup: ExitStack) -> None:
+        self.hosts: list[Host] = []
+        self._directory = directory
+        self._cleanup = cleanup
+        self._numbers = itertools.count(2)
+        self._names = directory / "hosts"
+        self._names.touch()
+        self.publish({})
+
+    def publish(self, addresses: Mapping[str, str]) -> None:
+        """Make exactly these host names resolve."""
+        lines = (f"{address} {name}\n" for name, address in {"localhost": "127.0.0.1", **addresses}.items())
+        with self._names.open("r+") as file:  # one write in place: hosts read the file at any time
+            file.write("".join(lines).ljust(4096))
+
+    def add_host(self, *, user: str, mounts: Mapping[str, Path]) -> Host:
+        """Create a host with a new address. `mounts` maps its paths to directories of this machine."""
+        number = next(self._numbers)
+        root, address = self._directory / f"host{number}", f"10.0.0.{number}"
+        (root / "etc").mkdir(parents=True)
+        (root / "etc/hosts").hardlink_to(self._names)
+        (root / "etc/nsswitch.conf").write_text("hosts: files\n")
+        shared = {"/usr", "/bin", "/lib", "/lib64", "/dev", "/proc", str(ROOT), sys.prefix, sys.base_prefix}
+        mounts = {path: Path(path) for path in shared if Path(path).exists()} | dict(mounts)
+        script = [
+            *(shlex.join(["mount", "--bind", "--mkdir", str(mounts[at]), f"{root}{at}"]) for at in sorted(mounts)),
+            f"ip link add name eth0 type veth peer name {root.name} netns {threading.get_native_id()}",
+            f"ip address add {address}/24 dev eth0; ip link set eth0 up; ip link set lo up",
+            "echo ready; exec cat",
+        ]
+        command = ["unshare", "--net", "--mount", "sh", "-ec", "\n".join(script)]
+        holder = self._cleanup.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        assert holder.stdout.readline() == b"ready\n"
+        subprocess.run(["ip", "link", "set", root.name, "master", "bridge0", "up"], check=True)
+        host = Host(root, address, holder.pid, user)
+        self.hosts.append(host)
+        self._cleanup.callback(host.kill)
+        return host
+
+
+@contextmanager
+def private_network(directory: Path) -> Iterator[Network]:
+    """Move this thread, and the processes that it starts, into a network of their own. Print the logs on exit."""
+    libc = ctypes.CDLL(None)
+    with open("/proc/thread-self/ns/net") as original, ExitStack() as cleanup:
+        assert libc.unshare(_CLONE_NEWNET) == 0
+        cleanup.callback(libc.setns, original.fileno(), _CLONE_NEWNET)
+        cleanup.callback(os.umask, os.umask(0o022))
+        script = (
+            "link set lo up\n"
+            "link add name bridge0 address 02:00:00:00:00:01 up type bridge\n"
+            "address add 10.0.0.1/24 dev bridge0\n"
+        )
+        subprocess.run(["ip", "-batch", "-"], input=script, text=True, check=True)
+        try:
+            yield Network(directory, cleanup)
+        finally:
+            for log in sorted(directory.glob("host*.log")):
+                print(f"--- {log.stem}", *log.read_text().splitlines()[-12:], sep="\n")

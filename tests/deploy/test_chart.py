@@ -1,0 +1,249 @@
+"""Follows the guide "Deploy on Kubernetes" with real Helm, a real apiserver and the real StatefulSet controller.
+
+The namespace enforces the restricted Pod Security Standard. `kubelet.py` runs the pods.
+"""
+
+import base64
+import http.client
+import json
+import socket
+import ssl
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.deploy.hosts import NEEDS_NAMESPACES, ROOT, private_network
+from tests.deploy.kubelet import API, DOMAIN, Kubelet
+from tests.e2e.nodes import machines
+from tests.kubernetes.control_plane import ControlPlane, KubernetesError, control_plane
+from tests.waiting import WAIT_S
+
+pytestmark = [*NEEDS_NAMESPACES, pytest.mark.needs("helm", "kubectl", "kube-apiserver", "kube-controller-manager")]
+
+CHART = ROOT / "deploy/helm/kvstore"
+IMAGE = "--set=image.repository=registry.example.com/kvstore"
+
+
+class Release:
+    """The Helm release `kv`, and a client that remembers which of its writes were acknowledged."""
+
+    def __init__(self, plane: ControlPlane, kubelet: Kubelet) -> None:
+        self.plane = plane
+        self.kubelet = kubelet
+        self.pods = kubelet.pods
+        self.keys: set[str] = set()
+        self.cluster_ids: set[str] = set()
+        self._tls: ssl.SSLContext | None = None
+
+    def helm(self, *values: str) -> None:
+        """Install or upgrade. The client keeps the certificates of the first installation."""
+        settings = (f"--set={value}" for value in values)
+        self.plane.run("helm", "upgrade", "--install", "kv", CHART, "--reuse-values", IMAGE, *settings)
+        self.kubelet.secret("kv-node")
+        root = self.kubelet.secret("kv-client-root")
+        if self._tls is None:
+            self._tls = ssl.create_default_context(cafile=root / "ca.crt")
+            self._tls.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13
+            self._tls.load_cert_chain(root / "tls.crt", root / "tls.key")
+
+    def kv_client(self, arguments: str) -> str:
+        return self.pods["kv-1"].host.run("kv-client", *arguments.split())
+
+    def call(self, pod: str, path: str, **request: object) -> dict:
+        """Call the JSON gateway of one pod, as if through the Service. Raises `OSError`."""
+        with closing(http.client.HTTPConnection(pod)) as connection:
+            plain = socket.create_connection((self.pods[pod].host.address, 2379), WAIT_S)
+            connection.sock = self._tls.wrap_socket(plain, server_hostname=f"kv.{DOMAIN}")
+            connection.request("POST", f"/v3/{path}", json.dumps(request))
+            response = json.load(connection.getresponse())
+        if "header" not in response:
+            raise ConnectionError(response)
+        self.cluster_ids.add(response["header"]["cluster_id"])
+        return response
+
+    def wait_rollout(self, replicas: int) -> None:
+        """Keep writing until all pods are up to date and ready. Then check each one's members and data."""
+        ids = [str(number + 1) for number in range(replicas)]
+
+        def is_done() -> bool:
+            ready = {name: pod for name, pod in self.pods.items() if pod.is_ready}
+            for name in ready:
+                key = base64.b64encode(b"key%d" % len(self.keys)).decode()
+                with suppress(OSError):
+                    self.call(name, "kv/put", key=key, value=key)
+                    self.keys.add(key)
+            found = self.plane.request("GET", "/apis/apps/v1/namespaces/default/statefulsets/kv")
+            status = found["status"]
+            revisions = [pod.metadata["labels"]["controller-revision-hash"] for pod in ready.values()]
+            return (
+                status.get("observedGeneration") == found["metadata"]["generation"]
+                and sum("hostname" in pod.spec for pod in self.pods.values()) == replicas
+                and revisions == [status["updateRevision"]] * replicas
+            )
+
+        self.kubelet.run_until(is_done)
+        for name in (f"kv-{node_id}" for node_id in ids):
+            pairs = self.call(name, "kv/range", key="AA==", range_end="AA==")["kvs"]
+            assert {pair["key"] for pair in pairs if pair["key"] == pair["value"]} >= self.keys
+            members = self.call(name, "cluster/member/list")["members"]
+            assert [member["ID"] for member in members] == ids
+        assert len(self.cluster_ids) == 1
+
+    def wait_unready(self, reason: str, *names: str) -> None:
+        def has_reason(name: str) -> bool:
+            pod = self.pods.get(name)
+            return bool(pod and pod.has_started and not pod.is_ready and reason in pod.probe("readiness"))
+
+        self.kubelet.run_until(lambda: all(map(has_reason, names)))
+        assert all(self.pods[name].probe("liveness").startswith("200") for name in names)
+
+    def crash(self, *names: str, lose_volumes: bool = False) -> None:
+        for name in names:
+            host = self.pods.pop(name).host
+            host.unplug()
+            host.kill()
+        for name in names:
+            if lose_volumes:
+                self.plane.request("DELETE", f"{API}/persistentvolumeclaims/data-{name}")
+            self.plane.request("DELETE", f"{API}/pods/{name}")
+
+    def back_up(self) -> list[str]:
+        """Run the backup job and return the names of all backups."""
+        self.plane.run("kubectl", "create", "job", "now", "--from=cronjob/kv-backup")
+        job = "/apis/batch/v1/namespaces/default/jobs/now"
+        self.kubelet.run_until(lambda: self.plane.request("GET", job)["status"].get("succeeded"))
+        return sorted(path.name for path in self.kubelet.claim("kv-backups").glob("*.db"))
+
+    def restore(self, file: str) -> None:
+        self.plane.run("helm", "uninstall", "kv")
+        selector = "app.kubernetes.io/instance=kv,app.kubernetes.io/component=node"
+        self.plane.run("kubectl", "delete", "pods,pvc", "-l", selector)  # no garbage collector runs here
+        self.cluster_ids.clear()
+        self.helm("replicas=1", f"restoreFrom={file}")
+        self.wait_rollout(1)
+
+
+@pytest.fixture
+def release(tmp_path: Path) -> Iterator[Release]:
+    with private_network(tmp_path) as network, machines(tmp_path, 1) as nodes:
+        store = nodes[1].start("--listen-peer", nodes[1].peer).wait_voting()
+        no_finalizers = "--disable-admission-plugins=StorageObjectInUseProtection"
+        with control_plane(tmp_path / "plane", [f"http://{store.client}"], no_finalizers) as plane:
+            plane.start_controllers("statefulset", "job", "serviceaccount")
+            labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
+            plane.request("PATCH", API, {"metadata": {"labels": labels}})
+            kubelet = Kubelet(plane, network, tmp_path)
+            kubelet.run_until(lambda: plane.request("GET", f"{API}/serviceaccounts")["items"])
+            yield Release(plane, kubelet)
+        assert not [host.log for host in network.hosts if "Traceback" in host.log.read_text()]
+
+
+def test_install_restart_scale_lose_volumes_and_back_up(release: Release) -> None:
+    release.helm("backup.keep=2")
+    release.wait_rollout(3)
+    for command in ("user add root --no-password", "user grant-role root root", "auth enable"):
+        release.kv_client(command)
+
+    first_hosts = {name: release.pods[name].host for name in ("kv-1", "kv-2", "kv-3")}
+    release.helm("replicas=5")
+    release.wait_rollout(5)
+    with pytest.raises(KubernetesError, match="node 5 is still a member"):
+        release.helm("replicas=3")
+    # Node 5 is removed while it runs, and node 4 while it is down.
+    release.kv_client("member remove 5")
+    release.wait_unready("was removed", "kv-5")
+    release.crash("kv-4")
+    release.kv_client("member remove 4")
+    release.kubelet.unschedulable = {"kv-4"}
+    release.helm("replicas=3")
+    release.wait_rollout(3)
+    assert all(release.pods[name].host is host for name, host in first_hosts.items())
+
+    release.helm("extraArgs={--log-retention-slots=100}")
+    release.wait_rollout(3)
+    assert all(host.process.returncode == 0 for host in first_hosts.values())
+
+    release.kubelet.unschedulable.clear()
+    release.helm("replicas=5")  # on the volumes that the removed nodes left
+    release.wait_rollout(5)
+    release.crash("kv-1", "kv-2", lose_volumes=True)
+    release.wait_rollout(5)
+
+    old = ["kvstore-20200101T000000Z.db", "kvstore-20210101T000000Z.db"]
+    for name in old:
+        (release.kubelet.claim("kv-backups") / name).touch()
+    kept, new = release.back_up()
+    assert kept == old[1]
+    release.restore(new)
+
+
+@pytest.mark.long
+def test_empty_pods_never_form_a_second_cluster(release: Release) -> None:
+    release.helm("replicas=1")
+    release.wait_rollout(1)
+    release.helm("replicas=3")
+    release.wait_rollout(3)
+
+    # The only initial member comes back empty, and cannot see the others.
+    release.kubelet.unschedulable = {"kv-2", "kv-3"}
+    release.crash("kv-2", "kv-3")
+    release.crash("kv-1", lose_volumes=True)
+    release.wait_unready("waiting for initial members 2=", "kv-1")
+    release.kubelet.unschedulable.clear()
+    release.wait_rollout(3)
+
+    # A majority comes back empty.
+    release.kubelet.unschedulable = {"kv-3"}
+    release.crash("kv-1", "kv-2", lose_volumes=True)
+    release.crash("kv-3")
+    release.wait_unready("waiting for initial members 3=", "kv-1", "kv-2")
+    release.kubelet.unschedulable.clear()
+    release.wait_unready("has no quorum", "kv-1", "kv-2")
+
+    recovered = "/var/lib/kvstore/recovered.db"
+    release.pods["kv-3"].host.run("kv-admin", "recover", "/var/lib/kvstore", recovered, "--accept-data-loss")
+    (release.kubelet.claim("data-kv-3") / "recovered.db").rename(release.kubelet.claim("kv-backups") / "recovered.db")
+    release.restore("recovered.db")
+    release.helm("replicas=3", "restoreFrom=")
+    release.wait_rollout(3)
+
+
+@pytest.mark.long
+def test_optional_settings(release: Release) -> None:
+    run = release.plane.run
+
+    def validate(values: str) -> dict[str, dict]:
+        rendered = run("helm", "template", "kv", CHART, IMAGE, f"--set={values}")
+        objects = list(filter(None, yaml.safe_load_all(rendered)))
+        built_in = yaml.safe_dump_all(each for each in objects if each["kind"] != "ServiceMonitor")
+        run("kubectl", "create", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "-f-", stdin=built_in)
+        return {f"{each['kind']}/{each['metadata']['name']}": each for each in objects}
+
+    run("helm", "lint", "--strict", CHART, IMAGE)
+    objects = validate("serviceMonitor.enabled=true,backup.shell=true,tls.users={shop},antiAffinity.required=false")
+    assert "Secret/kv-client-shop" in objects
+    monitor, service = objects["ServiceMonitor/kv"]["spec"], objects["Service/kv-peers"]
+    assert monitor["selector"]["matchLabels"] == service["metadata"]["labels"]
+    assert monitor["endpoints"][0]["port"] in [port["name"] for port in service["spec"]["ports"]]
+    objects = validate("tls.nodeSecret=a,tls.rootSecret=b,backup.existingClaim=c,storage.className=d")
+    assert not [name for name in objects if name.startswith(("Secret", "PersistentVolumeClaim"))]
+    for values, error in {
+        "podSecurityContext.runAsUser=0": "violate PodSecurity",
+        "restoreFrom=a.db": "needs replicas=1",
+        "tls.nodeSecret=a": "set both",
+        "backup.keep=0": "minimum",
+    }.items():
+        with pytest.raises(KubernetesError, match=error):
+            validate(values)
+
+    run("helm", "install", "kv", CHART, IMAGE, "--set=replicas=1,tls.enabled=false")
+    release.kubelet.run_until(lambda: any(pod.is_ready for pod in release.pods.values()))
+    for command in ("user add root:secret", "user grant-role root root", "auth enable"):
+        release.kv_client(command)
+    run("kubectl", "create", "secret", "generic", "kv-backup-login", "--from-literal=user=root:secret")
+    assert release.back_up()
+    with pytest.raises(KubernetesError, match="cannot change in a rolling update"):
+        release.helm("tls.enabled=true")

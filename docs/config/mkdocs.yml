@@ -61,7 +61,9 @@ nav:
           - guides/testing-applications.md
           - guides/etcd-tools.md
       - Operate a cluster:
-          - guides/deployment.md
+          - guides/kubernetes.md
+          - guides/systemd.md
+          - guides/docker.md
           - guides/security.md
           - guides/access-control.md
           - guides/membership.md

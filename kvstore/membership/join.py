@@ -162,6 +162,7 @@ class Joiner:
         join = self.request.join
         if self._chooses_replace and refusal.reason is (Reason.NOT_FOUND if join.replace else Reason.ID_EXISTS):
             join.replace = not join.replace
+            self.waiting_for = f"asking to {'replace' if join.replace else 'add'} member {join.number}"
             return
         if refusal.reason is Reason.WRONG_CLUSTER:  # Another cluster may have taken over a former member's address.
             self._foreign_seeds.add(self._current_seed)

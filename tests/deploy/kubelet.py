@@ -27,6 +27,7 @@ class Pod:
     host: Host
     has_started: bool = False
     is_ready: bool = False
+    has_been_ready: bool = False
 
     def probe(self, kind: str) -> str:
         """Return the status code and the body of a probe such as `readiness`."""
@@ -139,8 +140,9 @@ class Kubelet:
             assert exit_status is None, f"{name} has exited"
             pod.has_started = pod.has_started or pod.probe("startup").startswith("200")
             pod.is_ready = pod.has_started and pod.probe("readiness").startswith("200")
+            pod.has_been_ready |= pod.is_ready
             # The port closes for a moment when a node turns to joining or idling.
-            assert any(pod.probe("liveness")[:3] in ("200", "") for _ in range(3)), f"{name} is not live"
+            assert pod.probe("liveness")[:3] in ("200", ""), f"{name} is not live"
         phase, ready = "Running" if exit_status is None else "Succeeded", str(pod.is_ready)
         if (reported["phase"], [each["status"] for each in reported.get("conditions", ())]) != (phase, [ready]):
             condition = {"type": "Ready", "status": ready, "lastTransitionTime": pod.metadata["creationTimestamp"]}

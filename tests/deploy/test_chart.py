@@ -64,12 +64,13 @@ class Release:
         self.cluster_ids.add(response["header"]["cluster_id"])
         return response
 
-    def wait_rollout(self, replicas: int) -> None:
+    def wait_rollout(self, replicas: int, *, ready_min: int = 0) -> None:
         """Keep writing until all pods are up to date and ready. Then check each one's members and data."""
         ids = [str(number + 1) for number in range(replicas)]
 
         def is_done() -> bool:
             ready = {name: pod for name, pod in self.pods.items() if pod.is_ready}
+            assert sum(pod.has_been_ready for pod in self.pods.values()) >= ready_min
             for name in ready:
                 key = base64.b64encode(b"key%d" % len(self.keys)).decode()
                 with suppress(OSError):
@@ -163,7 +164,7 @@ def test_install_restart_scale_lose_volumes_and_back_up(release: Release) -> Non
     assert all(release.pods[name].host is host for name, host in first_hosts.items())
 
     release.helm("extraArgs={--log-retention-slots=100}")
-    release.wait_rollout(3)
+    release.wait_rollout(3, ready_min=2)
     assert all(host.process.returncode == 0 for host in first_hosts.values())
 
     release.kubelet.unschedulable.clear()

@@ -180,3 +180,39 @@ def test_membership_survives_the_loss_of_the_state() -> None:
     assert cluster[1].replica.membership.configuration.voters == (1, 2)
     cluster.run(3.0)
     assert cluster.put().header.revision == 3
+
+
+def auto_join(cluster: Cluster, node: Node) -> None:
+    joiner = Joiner(node.log, address=f"node{node.number}:1", seeds=["seed:1"], auto_join=True)
+    info = cluster.leader().log.cluster_info
+    assert any(joiner.on_reply(join_reply(info, cluster.change(parse_join(joiner.request, info)))) for _ in range(2))
+    cluster.nodes[node.number] = node
+    cluster.start(node)
+    cluster.run_until(lambda: node.log.acceptor_id in cluster.leader().configuration.voters)
+
+
+def test_auto_join_replaces_only_a_failed_member() -> None:
+    cluster = Cluster()
+    auto_join(cluster, Node(4, cluster.rng))
+    old = cluster[4]
+    with pytest.raises(JoinFailed, match="still running"):
+        auto_join(cluster, Node(4, cluster.rng))
+    cluster.stop(4)
+    auto_join(cluster, Node(4, cluster.rng))
+    assert old.log.acceptor_id not in cluster.leader().configuration.members
+
+    cluster.stop(4)  # the old disk must not evict its successor
+    with pytest.raises(JoinFailed, match="already a member"):
+        auto_join(cluster, reset_log(cluster, old))
+
+
+def test_auto_join_adds_a_removed_node_as_a_new_acceptor() -> None:
+    cluster = Cluster()
+    node = cluster.join(4)
+    old_id = node.log.acceptor_id
+    cluster.stop(4)
+    cluster.change(RemoveMember(4))
+    cluster.put()
+    auto_join(cluster, reset_log(cluster, node))
+    assert node.log.acceptor_id != old_id
+    assert node.store.get(b"key")[0] == b"value"

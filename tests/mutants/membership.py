@@ -72,6 +72,11 @@ MUTANTS: Final = (
         test="tests/membership/test_join.py::test_lagging_node_follows_a_leader_that_it_has_never_heard_of",
     ),
     Mutant(
+        "lets an old disk evict its successor with --auto-join",
+        Edit(Joiner.__init__, "auto_join and not must_rejoin(log)", "auto_join"),
+        test="tests/membership/test_join.py::test_auto_join_replaces_only_a_failed_member",
+    ),
+    Mutant(
         "makes a change that leaves no live quorum",
         Edit(_check_health, "if not is_quorum(configuration, live):", "if False:"),
     ),

@@ -1,0 +1,103 @@
+"""Runs the commands of the Dockerfile and of the Compose file in namespaces, without a container engine."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from tests.deploy.hosts import NEEDS_NAMESPACES, ROOT, Host, private_network
+from tests.waiting import until_blocking
+
+pytestmark = NEEDS_NAMESPACES
+
+INSTRUCTIONS = re.findall(r"^([A-Z]+) (.*)", (ROOT / "deploy/Dockerfile").read_text().replace("\\\n", ""), re.MULTILINE)
+IMAGE = dict(INSTRUCTIONS)  # the last of each kind
+IMAGE_ENV = dict(pair.split("=") for pair in IMAGE["ENV"].split())
+
+
+def is_healthy(host: Host) -> bool:
+    with suppress(subprocess.CalledProcessError):
+        host.run(*json.loads(IMAGE["HEALTHCHECK"].partition("CMD")[2]))
+        return True
+    return False
+
+
+def wait_healthy(host: Host) -> None:
+    until_blocking(lambda: host.http(2381, "/readyz").startswith("200") and is_healthy(host))
+
+
+def run_instruction(command: str, root: Path) -> None:
+    """Run a shell command with its absolute paths moved under `root`."""
+    subprocess.run(command.replace(" /", f" {root}/"), shell=True, env=os.environ | IMAGE_ENV, check=True)
+
+
+@pytest.mark.needs("docker-compose")
+def test_compose_cluster_survives_a_lost_volume(tmp_path: Path) -> None:
+    command = ["docker-compose", "-f", ROOT / "deploy/compose.yaml", "config", "--format=json"]
+    services = json.loads(subprocess.check_output(command))["services"]
+    assert Path(services["certs"]["build"]["context"], services["certs"]["build"]["dockerfile"]).exists()
+    run_instruction(IMAGE["RUN"], tmp_path / "image")
+    hosts: dict[str, Host] = {}
+
+    with private_network(tmp_path) as network:
+
+        def up(name: str) -> Host:
+            service = services[name]
+            mounts = {volume["target"]: tmp_path / volume["source"] for volume in service["volumes"]}
+            for target, volume in mounts.items():
+                if not volume.exists():
+                    subprocess.run(["cp", "-a", f"{tmp_path}/image{target}", volume], check=True)
+            host = hosts[name] = network.add_host(user=IMAGE["USER"], mounts=mounts)
+            host.env = IMAGE_ENV | service["environment"]
+            del host.env["PATH"]
+            network.publish({name: each.address for name, each in hosts.items()})
+            host.start(service["command"])
+            return host
+
+        assert up("certs").process.wait() == 0
+        first = up("kv1")
+        until_blocking(lambda: "waiting for initial members" in first.http(2381, "/readyz"))
+        assert not is_healthy(first)
+        for host in (first, up("kv2"), up("kv3")):
+            wait_healthy(host)
+        first.run("kv-client", "put", "greeting", "hello")
+
+        assert first.stop() == 0
+        shutil.rmtree(tmp_path / "data1")
+        assert up("certs").process.wait() == 0
+        wait_healthy(up("kv1"))
+        hosts["kv2"].kill()
+        assert hosts["kv1"].run("kv-client", "get", "greeting") == "hello\n"
+
+
+@pytest.mark.long
+def test_build_steps_produce_a_working_server(tmp_path: Path) -> None:
+    """Downloads the dependencies. This machine stands in for the base image."""
+    image = tmp_path / "image"
+    (image / "src").mkdir(parents=True)
+    context = (ROOT / "deploy/Dockerfile.dockerignore").read_text().split()
+    for kind, arguments in INSTRUCTIONS:
+        if kind == "COPY" and not arguments.startswith("--from"):
+            *sources, target = arguments.split()
+            assert all(f"!{source}" in context for source in sources)
+            subprocess.run(["cp", "-r", *sources, f"{image}{target}"], cwd=ROOT, check=True)
+        elif kind == "RUN":
+            run_instruction(arguments, image)
+    shutil.rmtree(image / "src")
+
+    venv = image / "opt/kvstore"  # its scripts name this path, so it is mounted there too
+    mounts = {"/opt/kvstore": venv, str(venv): venv, "/var/lib/kvstore": image / "var/lib/kvstore"}
+    with private_network(tmp_path) as network:
+        host = network.add_host(user=IMAGE["USER"], mounts=mounts)
+        host.env = IMAGE_ENV
+        host.start(json.loads(IMAGE["CMD"]))
+        assert host.process.wait() == 2
+        assert "without TLS" in host.log.read_text()
+        host.start(["kv-server", "--insecure"])
+        wait_healthy(host)
+        assert host.run("kv-client", "put", "greeting", "hello") == "OK\n"

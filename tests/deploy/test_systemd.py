@@ -1,0 +1,63 @@
+"""Verifies the systemd units, and runs their commands on three hosts as in the guide "Deploy with systemd"."""
+
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvstore.net.tls.authority import Authority
+from tests.deploy.hosts import NEEDS_NAMESPACES, ROOT, private_network
+from tests.waiting import until_blocking
+
+pytestmark = NEEDS_NAMESPACES
+
+UNITS = ROOT / "deploy/systemd"
+SERVER, BACKUP = "kvstore.service", "kvstore-backup.service"
+
+
+def settings(unit: str, name: str) -> list[str]:
+    """Return the words of all lines that set `name`."""
+    return " ".join(re.findall(rf"^{name}=(.*)", (UNITS / unit).read_text(), re.MULTILINE)).split()
+
+
+@pytest.mark.needs("systemd-analyze")
+def test_units_verify_without_warnings(tmp_path: Path) -> None:
+    for name in (SERVER, BACKUP, "kvstore-backup.timer"):
+        (tmp_path / name).write_text((UNITS / name).read_text().replace("/opt/kvstore", sys.prefix))
+    output = subprocess.check_output(["systemd-analyze", "verify", *tmp_path.iterdir()], stderr=subprocess.STDOUT)
+    assert b"kvstore" not in output
+
+
+@pytest.mark.needs("curl")
+def test_commands_form_a_cluster_and_back_it_up(tmp_path: Path) -> None:
+    authority = Authority.create(tmp_path / "certs")
+    root = authority.issue_client("root")
+    with private_network(tmp_path) as network:
+        hosts = {}
+        for node_id in (1, 2, 3):
+            machine = tmp_path / f"kv{node_id}"
+            (machine / "etc/certs").mkdir(parents=True)
+            for file in (authority.directory.ca.cert, *authority.issue_node(node_id, [machine.name]), *root):
+                shutil.copy(file, machine / "etc/certs")
+            config = (UNITS / "kvstore.toml").read_text().replace("id = 1", f"id = {node_id}")
+            (machine / "etc/kvstore.toml").write_text(config)
+            mounts = {"/opt/kvstore": Path(sys.prefix), "/etc/kvstore": machine / "etc"}
+            for name in settings(SERVER, "StateDirectory") + settings(BACKUP, "StateDirectory"):
+                (machine / name).mkdir(mode=0o700)
+                mounts[f"/var/lib/{name}"] = machine / name
+            subprocess.run(["chown", "-R", "900:900", machine], check=True)
+            host = hosts[machine.name] = network.add_host(user="900:900", mounts=mounts)
+            host.start(settings(SERVER, "ExecStart"))
+        network.publish({name: host.address for name, host in hosts.items()})
+        until_blocking(lambda: "ready to serve" in host.log.read_text())
+        assert host.run("curl", "-fs", "--retry", "60", "--retry-delay", "1", "127.0.0.1:2381/readyz") == "ok\n"
+
+        host.env = dict(pair.split("=") for pair in settings(BACKUP, "Environment"))
+        host.run("kv-client", "--endpoints=kv1:2379", "put", "greeting", "hello from kv1")
+        host.run(*settings(BACKUP, "ExecStart"))
+        (backup,) = (machine / "kvstore-backups").iterdir()
+        assert b"hello from kv1" in backup.read_bytes()
+        assert host.stop() == 0

@@ -246,7 +246,7 @@ class SecureKvStore(KvStore):
                 client.auth.add_user(name, None)
                 client.auth.add_role(name)
                 client.auth.grant_role(name, name)
-            for prefix in ("key-", "leased/", "missing", "objects/"):
+            for prefix in ("key-", "leased/", "missing", "objects/", "txn/"):
                 client.auth.grant_permission("app", "readwrite", prefix, prefix=True)
             client.auth.enable()
 

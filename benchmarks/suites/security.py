@@ -44,6 +44,7 @@ SUITE: Final = Suite(
         "secure-failover": _compare("Write outage, leader killed", workloads.failover, "outage_ms", at_most=2),
         "secure-put": _compare("Puts, 256 in flight", workloads.puts, "per_second", at_least=0.8),
         "secure-get": _compare("Gets, 256 in flight", workloads.gets, "per_second", at_least=0.8),
+        "secure-txn": _compare("Transactions, 64 in flight", workloads.transactions, "per_second", at_least=0.8),
         "secure-mixed": _compare("Mixed reads, writes and watches", workloads.mixed, "per_second", at_least=0.8),
     },
 )

@@ -81,11 +81,15 @@ def restore(
     try:
         with backup.open("rb") as source, incoming.open("xb") as target:
             origin = _extract_database(source, target, backup, progress)
+        with closing(sqlite3.connect(incoming)) as connection:
+            if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():  # it would pass for a new store
+                raise AdminError(f"{backup} is not a valid backup: it is empty; use another one")
         with closing(open_state(incoming)) as connection:
             result = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
             if result != "ok":
                 raise AdminError(f"{backup} is corrupt: {' '.join(str(result).split())}")
             store = Store(connection)
+            _verify_rows(incoming)
             keys = store.index.count(Interval(b"", None))
             summary = RestoreSummary(revision=store.revision, keys=keys, origin=origin)
             if bump_revision is not None:

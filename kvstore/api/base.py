@@ -330,11 +330,16 @@ class Service:
         else:
             return
         store = self._backend.store
-        if not txn_may_be_expensive(request) or _is_cheap(store.measure_in_steps(request)):
+
+        def measure() -> Work[None]:
+            # Measuring evaluates the comparisons. Without the check, its duration would reveal forbidden values.
+            return self.authorized(request, store.measure_in_steps(request), context)
+
+        if not txn_may_be_expensive(request) or _is_cheap(measure()):
             return
         await self._read_barrier(context)
         try:
-            await self._read(lambda: self.authorized(request, store.measure_in_steps(request), context))
+            await self._read(measure)
         except LimitExceeded:
             raise
         except RequestRejected:

@@ -117,18 +117,20 @@ class BatchService(Service):
         found = RangeResponse.FromString(not_found)
         found.count = 1
         kv = found.kvs.add()
-        for request in gets:
+        keys = [request.key for request in gets]
+        may_get_all = store.auth.may_get(context.credential, keys)
+        for key in keys:
             if not context.has_capacity():
                 yield TooManyRequests()
                 continue
-            if store.auth.is_enabled:
+            if not may_get_all:
                 try:
-                    store.auth.check_get(context.credential, request.key)
+                    store.auth.check_get(context.credential, key)
                 except AccessDenied as error:
                     yield ApiError.from_rejection(error)
                     continue
-            kv.key = request.key
-            kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease = store.get(request.key)
+            kv.key = key
+            kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease = store.get(key)
             yield found.SerializeToString() if kv.version else not_found
 
 

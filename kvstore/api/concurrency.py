@@ -116,6 +116,10 @@ class WaitQueues(Service):
         self._cleanups: set[asyncio.Task[None]] = set()
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
         """Key, create revision and version of the entries whose deletion is in flight."""
+        self._blocked: dict[asyncio.Timeout, tuple[int, bytes]] = {}
+        """The credential and key of each call that waits for a deletion, by the timeout that can interrupt it."""
+        self._auth_version = (False, 0)
+        backend.watch_applied(self._interrupt_unauthorized)
 
     async def wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
         """Enqueue a key and wait until it is the oldest in its queue.
@@ -189,7 +193,7 @@ class WaitQueues(Service):
                 await self._require(PutRequest(key=entry.key.key), context)
                 if predecessor is None:
                     return entry.key, header
-                await self._wait_for_delete((predecessor, entry.key.key), after=header.revision, context=context)
+                await self._wait_for_delete(predecessor, entry.key.key, after=header.revision, context=context)
         except BaseException:
             with suppress(ApiError):
                 await self._with_deadline(asyncio.shield(self._clean_up(self._dequeue(entry))), Context())
@@ -216,11 +220,28 @@ class WaitQueues(Service):
             raise KeyDeleted(entry.key)
         return result.header, older[0].key if older else None
 
-    async def _wait_for_delete(self, keys: tuple[bytes, ...], *, after: int, context: Context) -> None:
-        """Wait until one of `keys` is deleted, or a compaction may have hidden its deletion."""
-        creates = [WatchCreateRequest(key=key, start_revision=after + 1, filters=[_NOPUT]) for key in keys]
-        async with aclosing(_watch_events(self._watches, creates, context)) as deletions:
-            await anext(deletions, None)
+    async def _wait_for_delete(self, predecessor: bytes, own: bytes, *, after: int, context: Context) -> None:
+        """Wait until either key is deleted, a compaction may have hidden that, or the caller loses a permission."""
+        creates = [
+            WatchCreateRequest(key=key, start_revision=after + 1, filters=[_NOPUT]) for key in (predecessor, own)
+        ]
+        deletions = _watch_events(self._watches, creates, context)
+        with suppress(TimeoutError):
+            async with aclosing(deletions), asyncio.timeout(None) as interrupt:
+                self._blocked[interrupt] = context.credential, own
+                try:
+                    await anext(deletions, None)
+                finally:
+                    del self._blocked[interrupt]
+
+    def _interrupt_unauthorized(self) -> None:
+        """Wake the waiters that may no longer write their key. Those that may not read it lose their watch."""
+        auth = self._backend.store.auth
+        if (version := (auth.is_enabled, auth.revision)) != self._auth_version:
+            self._auth_version = version
+            for interrupt, (credential, key) in self._blocked.items():
+                if not interrupt.expired() and not auth.may_put(credential, [key]):
+                    interrupt.reschedule(0)
 
     def _clean_up(self, cleanup: Coroutine[None, None, None]) -> asyncio.Task[None]:
         """Run `cleanup` independently of the call that needs it. It counts towards `WAITERS_MAX` meanwhile."""

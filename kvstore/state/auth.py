@@ -182,6 +182,14 @@ class Auth:
                 raise PermissionDenied
             yield 1 + len(keys) // 8
 
+    def may_get(self, credential: int, keys: Sequence[bytes]) -> bool:
+        """Return whether the credential permits reading all `keys`. Faster than `check_get` for each."""
+        try:
+            permissions = self.permissions(credential)
+        except AccessDenied:
+            return False
+        return permissions.is_root or permissions.readable.covers_all(keys)
+
     def may_put(self, credential: int, keys: Sequence[bytes]) -> bool:
         """Return whether the credential permits puts without options to all `keys`."""
         try:

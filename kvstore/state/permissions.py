@@ -5,8 +5,8 @@ permissions of its comparisons and of both branches, and `prev_kv` makes a write
 """
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
 
 from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
@@ -17,6 +17,7 @@ Grant = tuple[bytes, bytes, int]
 """The key, range end and `Permission.Type` of one permission."""
 
 ROOT_GRANT: Final[Grant] = (b"", b"\0", rpc.Permission.READWRITE)
+_READS: Final = frozenset({rpc.RangeRequest, rpc.Compare, rpc.WatchCreateRequest})
 
 
 class KeySet:
@@ -37,12 +38,19 @@ class KeySet:
             self._ends.append(end)
 
     def covers(self, key: bytes, range_end: bytes = b"") -> bool:
-        """Return whether the set contains `key` and, given a request's `range_end`, the whole range."""
+        """Return whether the set contains `key` and, given a request's `range_end`, the whole range.
+
+        A range that ends before its start is never contained. etcd denies some of those, though they hold no keys.
+        """
         index = bisect_right(self._starts, key)
         if not index:
             return False
         end = self._ends[index - 1]
-        return end is None or (key < end and range_end <= end and range_end != b"\0")
+        if not range_end:
+            return end is None or key < end
+        if range_end == b"\0":
+            return end is None
+        return key <= range_end and (end is None or (key < end and range_end <= end))
 
     def covers_all(self, keys: Sequence[bytes]) -> bool:
         """Return whether the set contains all `keys`, of which there is at least one."""
@@ -57,34 +65,33 @@ class Permissions:
         self.readable = KeySet(interval(key, end) for key, end, kind in grants if kind != rpc.Permission.WRITE)
         self.writable = KeySet(interval(key, end) for key, end, kind in grants if kind != rpc.Permission.READ)
 
-    def allows(self, request: Message) -> bool:
+    def allows(self, request: Any) -> bool:
         """Return whether the keys that `request` names are permitted. A request not listed here needs the root role."""
         if self.is_root:
             return True
-        readable, writable = self.readable.covers, self.writable.covers
-        match request:
-            case rpc.PutRequest():
-                return writable(request.key) and (not request.prev_kv or readable(request.key))
-            case rpc.RangeRequest() | rpc.Compare() | rpc.WatchCreateRequest():
-                return readable(request.key or b"\0", request.range_end)
-            case rpc.DeleteRangeRequest():
-                keys = request.key, request.range_end
-                return writable(*keys) and (not request.prev_kv or readable(*keys))
-            case rpc.TxnRequest():
-                return all(map(self.allows, flatten(request)))
-            case _:
-                return isinstance(request, rpc.LeaseGrantRequest | rpc.LeaseRevokeRequest)
+        kind = type(request)  # `match` is several times slower, and every replica runs this for every write
+        if kind is rpc.PutRequest:
+            return self.writable.covers(request.key) and (not request.prev_kv or self.readable.covers(request.key))
+        if kind in _READS:
+            return self.readable.covers(request.key or b"\0", request.range_end)
+        if kind is rpc.DeleteRangeRequest:
+            keys = request.key, request.range_end
+            return self.writable.covers(*keys) and (not request.prev_kv or self.readable.covers(*keys))
+        if kind is rpc.TxnRequest:
+            return all(map(self.allows, flatten(request)))
+        return kind in (rpc.LeaseGrantRequest, rpc.LeaseRevokeRequest)
 
 
 UNRESTRICTED: Final = Permissions([ROOT_GRANT], is_root=True)
 
 
-def flatten(txn: rpc.TxnRequest) -> Iterator[Message]:
-    """Yield the comparisons and operations of both branches, including those of nested transactions."""
-    yield from txn.compare
-    for operation in (*txn.success, *txn.failure):
+def flatten(txn: rpc.TxnRequest) -> list[Message]:
+    """Return the comparisons and operations of both branches, including those of nested transactions."""
+    parts: list[Message] = [*txn.compare[:]]  # slicing a repeated field is faster than iterating over it
+    for operation in txn.success[:] + txn.failure[:]:
         kind = operation.WhichOneof("request")
         if kind == "request_txn":
-            yield from flatten(operation.request_txn)
+            parts += flatten(operation.request_txn)
         elif kind is not None:
-            yield getattr(operation, kind)
+            parts.append(getattr(operation, kind))
+    return parts

@@ -5,12 +5,15 @@ Examples run as written, except on free ports. Each must succeed and print the o
 
 import re
 import signal
+import socket
+import ssl
 import subprocess
 import sys
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from kvclient import Client
 
 from kvstore.net.ports import free_base_port
 from tests.docs.pages import PAGES, ROOT, Page, parse_console
@@ -32,6 +35,7 @@ class Shell:
     def __init__(self, directory: Path, cleanup: ExitStack) -> None:
         self._directory = directory
         self._cleanup = cleanup
+        self.servers: list[subprocess.Popen] = []
         self._base_port = free_base_port(nodes=9)
         self._env = clean_environment()
         self._env["PATH"] = f"{Path(sys.executable).parent}:{self._env['PATH']}"
@@ -63,12 +67,19 @@ class Shell:
             )
             assert not expected or output == expected, command
 
+    def port(self, node_id: int) -> int:
+        """Return a node's client port."""
+        return self._base_port + 10 * (node_id - 1)
+
     def _start(self, command: str) -> None:
         with (self._directory / "servers.out").open("a") as output:
             process = subprocess.Popen(command.split(), stdout=output, cwd=self._directory, env=self._env)
+        self.servers.append(process)
 
         @self._cleanup.callback
         def interrupt() -> None:
+            if process.returncode == -signal.SIGKILL:
+                return  # killed and waited for by the test
             process.send_signal(signal.SIGINT)
             assert process.wait(timeout=WAIT_S) == 0
 
@@ -87,8 +98,47 @@ def test_quick_start(shell, name):
     shell.run_page(Page(ROOT / name))
 
 
-@pytest.mark.parametrize("page", GUIDES, ids=str)
+@pytest.mark.parametrize("page", [page for page in GUIDES if page.path.name != "security.md"], ids=str)
 def test_guide(shell, page):
-    if page.path.name != "security.md":  # that guide starts its own nodes
-        shell.run("kv-cluster up")
+    shell.run("kv-cluster up")
     shell.run_page(page)
+
+
+def test_security_guide_then_other_clients_survive_rotation_and_leader_kill(shell, tmp_path):
+    shell.run_page(Page(ROOT / "docs/guides/security.md"))
+    ca, cert, key = (tmp_path / "certs" / name for name in ("ca.crt", "client.billing.crt", "client.billing.key"))
+    flags, urls = (
+        f"--cacert {ca} --cert {cert} --key {key}",
+        {n: f"https://127.0.0.1:{shell.port(n)}" for n in (1, 2, 3)},
+    )
+
+    def use_clients(node_id: int, value: str) -> None:
+        """As the guide's restricted user, write with python-etcd3, and read with etcdctl and curl."""
+        put = (
+            f"etcd3.client('127.0.0.1', {shell.port(node_id)}, '{ca}', '{key}', '{cert}').put('invoices/2', '{value}')"
+        )
+        shell.run(f'PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION=python python -c "import etcd3; {put}"')
+        etcdctl = f"etcdctl {flags} --endpoints {','.join(urls.values())} --command-timeout {WAIT_S}s"
+        shell.run(f"{etcdctl} get invoices/2 --print-value-only", f"{value}\n")
+        shell.run(f"{etcdctl} get greeting 2>&1 | grep 'permission denied'")
+        curl = f"curl -s -o /dev/null -w '%{{http_code}}' {flags} {urls[node_id]}/v3/kv/range"
+        for encoded_key, status in (("aW52b2ljZXMvMg==", "200"), ("Z3JlZXRpbmc=", "403")):  # the same two keys
+            shell.run(f"""{curl} -d '{{"key": "{encoded_key}"}}'""", status)
+
+    def serves_newest_certificate(node_id: int) -> bool:
+        context = ssl.create_default_context(cafile=ca)
+        context.load_cert_chain(cert, key)
+        with context.wrap_socket(socket.socket(), server_hostname="127.0.0.1") as sock:
+            sock.connect(("127.0.0.1", shell.port(node_id)))
+            served = ssl.DER_cert_to_PEM_cert(sock.getpeercert(binary_form=True))
+        return served in ca.with_name(f"node{node_id}.crt").read_text()
+
+    with Client(list(urls.values()), ca_cert=ca, cert=cert, key=key, timeout=WAIT_S) as client:
+        use_clients(1, "before")
+        shell.run("kv-admin certs node 1 2 3 && kv-admin certs client billing")
+        until_blocking(lambda: all(map(serves_newest_certificate, urls)))
+        leader = next(member.member_id for member in client.members() if member.role == "leader")
+        shell.servers[leader - 1].kill()
+        shell.servers[leader - 1].wait()
+        client.put("invoices/1", "a new leader is elected")
+        use_clients(leader % 3 + 1, "after")

@@ -1,9 +1,12 @@
 """Access control on real nodes, through failures, backups and a lost root password."""
 
 import json
+import subprocess
+import time
 import urllib.request
 
 import pytest
+from kvclient import Client
 
 from tests.e2e.clusters import kv_admin, leader_of, peers_of, run_cluster, wait_for_log
 from tests.e2e.etcdctl import Etcdctl
@@ -66,3 +69,30 @@ def test_life_of_a_cluster_with_passwords(cluster, tmp_path):
         etcdctl = Etcdctl(restored.endpoint(1))
         assert etcdctl(APP, "get", "app/1") == "app/1\none\n"
         assert NO_USER in etcdctl("get", "app/1", fails=True)
+
+
+def test_clients_keep_and_add_watches_after_their_tokens_expire(tmp_path):
+    with run_cluster(tmp_path / "cluster", nodes=1, flags=("--auth-token-ttl=2",)) as cluster:
+        endpoint, output = cluster.endpoint(1), tmp_path / "output"
+        for command in ("user add root:hunter-root", "auth enable"):
+            Etcdctl(endpoint)(*command.split())
+        if "3.4." in Etcdctl(endpoint)("version"):
+            pytest.skip("needs etcdctl 3.5; run make tools")
+        command = ["etcdctl", "--endpoints", endpoint, f"--dial-timeout={WAIT_S}s", ROOT, "watch", "--interactive"]
+        with (
+            Client(endpoint, user="root", password="hunter-root", timeout=WAIT_S) as client,
+            output.open("w") as file,
+            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=file, text=True) as etcdctl,
+        ):
+            print("watch --rev=1 a", file=etcdctl.stdin, flush=True)
+            old = client.watch("a", start_revision=1)
+            client.put("a", "first")
+            until_blocking(lambda: "first" in output.read_text())
+            time.sleep(4.1)  # polling a token would keep it alive
+            print("watch --rev=1 b", file=etcdctl.stdin, flush=True)
+            new = client.watch("b", start_revision=1)
+            client.put("b", "second")
+            until_blocking(lambda: "second" in output.read_text())
+            client.put("a", "third")
+            until_blocking(lambda: "third" in output.read_text())
+            assert [next(watch).value for watch in (old, new, old)] == [b"first", b"second", b"third"]

@@ -7,11 +7,12 @@ from kvstore.api.session import SessionService, _Stream
 from kvstore.api.watch.hub import Stream
 from kvstore.state.apply import Executor
 from kvstore.state.auth import Auth
-from kvstore.state.permissions import Permissions, flatten
+from kvstore.state.permissions import KeySet, Permissions, flatten
 from tests.mutants.mutant import Edit, Mutant
 
 _PARTITION: Final = "tests/sim/test_auth.py::test_partitioned_node_cannot_write_for_a_revoked_user"
 _STATE: Final = "tests/state/test_auth.py"
+_CONFIDENTIALITY: Final = "tests/api/auth/test_confidentiality.py::test_responses_hold_only_readable_keys[0]"
 _API: Final = "tests/api/auth/test_authorization.py"
 
 MUTANTS: Final = (
@@ -32,12 +33,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "does not authorize nested transactions",
-        Edit(flatten, "yield from flatten(operation.request_txn)", "pass"),
+        Edit(flatten, "parts += flatten(operation.request_txn)", "pass"),
         test=f"{_STATE}::test_every_part_of_a_write_needs_permission",
     ),
     Mutant(
         "returns the previous value to a write-only user",
-        Edit(Permissions.allows, "readable(request.key))", "True)"),
+        Edit(Permissions.allows, "self.readable.covers(request.key))", "True)"),
         test=f"{_STATE}::test_every_part_of_a_write_needs_permission",
     ),
     Mutant(
@@ -59,6 +60,16 @@ MUTANTS: Final = (
         "keeps a watch whose permission was revoked",
         Edit(Stream.cancel_outside, "list(self._watches.values())", "()"),
         test=f"{_API}::test_revocation_ends_only_that_users_watch[permission]",
+    ),
+    Mutant(
+        "authorizes only the first of several gets",
+        Edit(Auth.may_get, "covers_all(keys)", "covers(keys[0])"),
+        test=_CONFIDENTIALITY,
+    ),
+    Mutant(
+        "permits all keys from a permitted one on",
+        Edit(KeySet.covers, "if not range_end:", 'if range_end <= b"\\0":'),
+        test=_CONFIDENTIALITY,
     ),
     Mutant(
         "authorizes a membership change on stale roles",

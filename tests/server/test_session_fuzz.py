@@ -1,46 +1,20 @@
 """No message on a session stream can stop a node (invariant: Total apply). Runs against complete nodes over gRPC."""
 
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from queue import SimpleQueue
 from random import Random
 
 import grpc
 import pytest
-from google.protobuf.descriptor import FieldDescriptor
-from google.protobuf.message import Message
 from kvclient import Client
 from kvclient._session.pipeline import STREAM_METHOD
 from kvproto.session_pb2 import ClientBatch, Open, ServerBatch
 
+from kvstore.net.tls.authority import ensure_certificates
 from kvstore.testing.cluster import InProcessCluster
+from tests.fuzzing import KEYS, NUMBERS, randomize
 from tests.waiting import WAIT_S
-
-NUMBERS = (0, 1, 2, 3, 4, 5, 4097, -1, 2**31 - 1, -(2**63), 2**63 - 2, 2**63 - 1, 2**63, 2**64 - 2, 2**64 - 1)
-KEYS = (b"a", b"a", b"b", b"c", b"\0", b"\xff", b"")
-
-
-def randomize(message: Message, rng: Random, depth: int = 4) -> None:
-    """Set random fields to boundary values, and sometimes add deeply nested unknown fields."""
-    message.SetInParent()
-    for field in message.DESCRIPTOR.fields:
-        if field.name != "key" and rng.random() < 0.6:
-            continue
-        current = getattr(message, field.name)
-        repeated = hasattr(current, "append")
-        if field.message_type is not None:
-            if depth:
-                randomize(current.add() if repeated else current, rng, depth - 1)
-            continue
-        value = rng.choice(KEYS if field.type == FieldDescriptor.TYPE_BYTES else NUMBERS)
-        with suppress(TypeError, ValueError):  # the value does not fit the field
-            if repeated:
-                current.append(value)
-            else:
-                setattr(message, field.name, bool(value) if isinstance(current, bool) else value)
-    if rng.random() < 0.03:
-        groups = rng.randrange(94, 100)  # protobuf stops parsing at 100 levels
-        message.MergeFromString(b"\xa3\x06" * groups + b"\xa4\x06" * groups)
 
 
 def random_batch(rng: Random, session: int) -> bytes:
@@ -83,10 +57,24 @@ def fuzz_stream(channel: grpc.Channel, rng: Random, sessions: list[Open], cleanu
         assert call.code() is not grpc.StatusCode.INTERNAL or "unmarshalling" in call.details()
 
 
-@pytest.fixture
-def cluster() -> Iterator[InProcessCluster]:
+def connect(cluster: InProcessCluster) -> list[grpc.Channel]:
+    """Connect to each node. In a secured cluster, do so as a new user who may use only some of the keys."""
+    if cluster.certs is None:
+        return list(map(grpc.insecure_channel, cluster.endpoints))
+    with Client(cluster.endpoints, timeout=WAIT_S, **cluster.client_options) as root:
+        root.auth.add_user("app", None)
+        root.auth.add_role("app")
+        root.auth.grant_role("app", "app")
+        root.auth.grant_permission("app", "readwrite", "a", prefix=True)
+    app = ensure_certificates(cluster.certs.path, nodes=[], users=["app"]).client("app")
+    tls = grpc.ssl_channel_credentials(*(path.read_bytes() for path in (cluster.certs.ca.cert, app.key, app.cert)))
+    return [grpc.secure_channel(endpoint, tls) for endpoint in cluster.endpoints]
+
+
+@pytest.fixture(params=["open", pytest.param("secure", marks=pytest.mark.slow)])
+def cluster(request) -> Iterator[InProcessCluster]:
     """Three nodes; teardown raises if one of them has failed."""
-    with InProcessCluster(election_timeout_ms=1000) as cluster:
+    with InProcessCluster(election_timeout_ms=1000, secure=request.param == "secure") as cluster:
         yield cluster
 
 
@@ -95,7 +83,7 @@ def test_random_session_messages_leave_every_node_serving(cluster: InProcessClus
     rng = Random(rounds)
     sessions: list[Open] = []
     with ExitStack() as stack:
-        channels = [stack.enter_context(grpc.insecure_channel(endpoint)) for endpoint in cluster.endpoints]
+        channels = list(map(stack.enter_context, connect(cluster)))
         for _ in range(rounds):
             with ExitStack() as cleanup:
                 for _ in range(10):
@@ -103,6 +91,7 @@ def test_random_session_messages_leave_every_node_serving(cluster: InProcessClus
             cluster.wait_serving()
     assert sessions
     for endpoint in cluster.endpoints:
-        with Client(endpoint, pipelined=False, timeout=WAIT_S) as client:
+        with Client(endpoint, pipelined=False, timeout=WAIT_S, **cluster.client_options) as client:
+            assert cluster.certs is None or client.get("b") is None
             client.put("key", endpoint)
             assert client.get("key").value == endpoint.encode()

@@ -1,9 +1,13 @@
 """Authorization in a simulated cluster, whose checkers compare the results and state hashes of all replicas."""
 
+import re
+
 import pytest
-from kvproto.command_pb2 import Entry
+from kvproto.command_pb2 import AuthCommand, Entry
 
 from kvstore.sim import World
+from kvstore.state.auth import ANONYMOUS
+from tests.api.auth.random_requests import RandomRequests, Request, setup_requests
 from tests.sim.helpers import any_follower, catch_up, elect, start_world, wait
 from tests.state.accounts import REVOCATIONS, enable_auth
 from tests.state.helpers import grant, put
@@ -66,3 +70,39 @@ def test_leader_still_expires_leases_and_compacts() -> None:
         Entry(put=put(b"a/1", lease=7), credential=alice),
     )
     wait(world, lambda: store.revision == 3 and store.compacted_revision >= 2)
+
+
+def submit_write(world: World, node_id: int, request: Request) -> None:
+    """Submit a request if it is a write, under the identity that the node's possibly stale state gives its user."""
+    name = "_".join(re.findall("[A-Z][a-z]+", request.method.removeprefix("Auth"))).lower()
+    user = world.processes[node_id].store.auth.users.get(request.user)
+    credential = ANONYMOUS if user is None else user.password_id
+    if name in AuthCommand.DESCRIPTOR.fields_by_name:
+        submit(world, node_id, Entry(auth={name: request.fields}, credential=credential))
+    elif name in Entry.DESCRIPTOR.fields_by_name:
+        submit(world, node_id, Entry(**{name: request.fields}, credential=credential))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
+def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int) -> None:
+    """Restarts and snapshots empty a replica's permission caches, which must not change any outcome."""
+    world, rng = start_world(seed=seed, log_slots_max=32, cached_slots_max=2), RandomRequests(seed)
+    leader = elect(world)
+    for request in setup_requests():
+        submit_write(world, leader, request)
+    wait(world, lambda: all(process.store.auth.is_enabled for process in world.processes.values()))
+    for _ in range(8):
+        world.isolate(rng.choice(world.up))
+        for _ in range(200):
+            submit_write(world, rng.choice(world.up), rng.request())
+            world.run_for(0.02)
+        world.heal()
+        world.crash(victim := rng.choice(world.up), power_lost=True)
+        world.restart(victim)
+        elect(world)
+    world.run_for(5)
+    catch_up(world)
+    stores = [process.store for process in world.processes.values()]
+    assert len({store.state_hash for store in stores}) == 1
+    assert min(stores[0].revision, stores[0].auth.revision) > 30

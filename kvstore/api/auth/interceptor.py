@@ -12,7 +12,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
-from kvproto.session_pb2 import ClientBatch
+from kvproto.status import Code
 
 from kvstore.api.auth.audit import AuditLog, Event
 from kvstore.api.auth.tokens import Tokens, find_token
@@ -98,16 +98,17 @@ class Interceptor(Service):
             raise
 
     async def _checked(self, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
-        """Yield a stream's requests for as long as its credential is valid.
-
-        Only a session stream ends when its token expires. etcd's clients would not reopen a watch stream.
-        """
+        """Yield a stream's requests for as long as its credential and its token are valid."""
         token = find_token(context)
         async for request in requests:
             if (auth := self._backend.store.auth).is_enabled:
                 auth.permissions(context.credential)
-                if token and self._tokens.use(token) is None and type(request) is ClientBatch:
-                    raise InvalidToken
+                if token and self._tokens.use(token) is None:
+                    if type(request) is not rpc.WatchRequest:
+                        raise InvalidToken
+                    if request.HasField("create_request"):
+                        # With this code, etcd's Go client logs in again and resumes its watches instead of giving up.
+                        raise ApiError(Code.UNAVAILABLE, InvalidToken.message)
             yield request
 
     async def _admit(self, policy: Policy, context: Context) -> None:

@@ -93,6 +93,7 @@ def _check(value: object, descriptor: Any) -> None:
         raise ValueError("an object is expected")
     fields = _checked_fields(descriptor)
     for name, field_value in value.items():
+        name.encode()  # raises ValueError for an unpaired surrogate, for which protobuf raises SystemError
         expected = fields.get(name)
         if expected is None or field_value is None:
             continue
@@ -101,6 +102,8 @@ def _check(value: object, descriptor: Any) -> None:
                 _check(item, expected)
             elif isinstance(item, str) and not expected.fullmatch(item):
                 raise ValueError(f"{name} cannot be {item[:40]!r}")
+            elif isinstance(item, bool | float):
+                raise ValueError(f"{name} cannot be {item}")
         if expected is _BASE64 and isinstance(field_value, str):
             value[name] = field_value.replace("+", "-").replace("/", "_")
 
@@ -136,7 +139,7 @@ def encode_stream_error(api_error: ApiError) -> bytes:
 
 
 def _dump(value: object) -> bytes:
-    return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode("utf-8")
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode(errors="replace")  # errors quote input
 
 
 class Converter:

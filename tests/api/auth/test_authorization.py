@@ -179,3 +179,37 @@ async def test_tokens_do_not_outlive_disabling():
     async with secured_node() as node:
         node.apply_all([admin(disable={}), admin(enable={})])
         assert await node.outcome("root", "Status") == INVALID_TOKEN
+
+
+async def test_lock_waiter_fails_as_soon_as_it_may_only_read():
+    async with secured_node() as node:
+        await node.call("root", "Lock", name=b"a/lock")
+        watches = next(watcher.__self__ for watcher in node.applied_watchers if hasattr(watcher.__self__, "_calls"))
+        waiter = asyncio.create_task(node.outcome("alice", "Lock", name=b"a/lock"))
+        await until(lambda: watches._calls)
+        node.apply(permit("alice", "READ", b"a/", b"a0"))
+        assert await waiter == DENIED
+        assert node.store.range(get(b"a/lock/", b"a/lock0")).count == 1
+
+
+async def test_user_attaches_keys_only_to_leases_without_foreign_keys():
+    async with secured_node() as node:
+        await node.call("alice", "LeaseGrant", ID=7, TTL=60)
+        for key in (b"a/1", b"w/1"):
+            await node.call("alice", "Put", key=key, lease=7)
+        assert await node.outcome("bob", "Put", key=b"b/1", lease=7) == DENIED
+        assert (await node.call("root", "LeaseTimeToLive", ID=7, keys=True)).keys == [b"a/1", b"w/1"]
+
+
+async def test_denied_transaction_does_not_reveal_a_comparison_by_its_delay():
+    """An expensive branch makes a node consult the leader first, which a client can notice."""
+    async with secured_node() as node:
+        node.apply_all([Entry(put=put(b"b/%d" % i, b"m" * 4000), credential=INTERNAL) for i in range(500)])
+
+        async def consults_leader(user: str, guess: bytes) -> bool:
+            before, compare = node.read_barriers, {"key": b"b/1", "target": "VALUE", "result": "LESS", "value": guess}
+            await node.outcome(user, "Txn", compare=[compare], success=[op(get(b"b/", b"b0")), op(put(b"b/x"))])
+            return node.read_barriers > before
+
+        assert [await consults_leader("bob", guess) for guess in (b"a", b"z")] == [False, True]
+        assert [await consults_leader("alice", guess) for guess in (b"a", b"z")] == [False, False]

@@ -5,6 +5,7 @@ import time
 from dataclasses import replace
 from types import SimpleNamespace
 
+from kvproto.etcd.rpc_pb2 import LeaseKeepAliveRequest, WatchRequest
 from kvproto.session_pb2 import ClientBatch
 
 from kvstore.api import TooManyRequests
@@ -74,6 +75,17 @@ async def test_token_expires_only_when_unused(monkeypatch):
         assert await outcome_of(session.read()) == INVALID_TOKEN
         now_s += 2 * tokens.TOKEN_TTL_S
         assert await node.outcome("alice", "Status") == INVALID_TOKEN
+
+
+async def test_open_stream_cannot_add_watches_or_renew_leases_with_an_expired_token(monkeypatch):
+    async with secured_node() as node:
+        requests = {"Watch": WatchRequest(create_request={"key": b"a/1"}), "LeaseKeepAlive": LeaseKeepAliveRequest()}
+        streams = {name: node.stream("alice", name) for name in requests}
+        for expected in ("ok", INVALID_TOKEN):
+            for name, stream in streams.items():
+                await stream.write(requests[name])
+                assert await outcome_of(stream.read()) == expected
+            monkeypatch.setattr(tokens, "time", SimpleNamespace(time=lambda: time.time() + 2 * tokens.TOKEN_TTL_S))
 
 
 async def test_auth_waits_for_the_cluster_version():

@@ -1,0 +1,56 @@
+"""A damaged backup is refused with a message, or restores the same data and accounts. It never crashes the command."""
+
+import hashlib
+import shutil
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+from kvproto.command_pb2 import CommandBatch, Entry
+
+from kvstore.admin.restore import AdminError, restore
+from kvstore.state import Store, open_state
+from tests.fuzzing import mutate
+from tests.state.accounts import enable_auth
+from tests.state.helpers import get, grant, put
+
+
+def create_database(path: Path) -> bytes:
+    puts = [Entry(put=put(b"key%d" % (i % 20), b"value%d" % i, lease=7 * (i % 2))) for i in range(40)]
+    with closing(open_state(path)) as connection:
+        store = Store(connection)
+        store.begin()
+        store.apply(0, CommandBatch(entries=[Entry(lease_grant=grant(7)), *puts, *enable_auth()]))
+        store.commit()
+    return path.read_bytes()
+
+
+def contents(path: Path) -> tuple:
+    with closing(open_state(path)) as connection:
+        store = Store(connection)
+        return store.range(get(b"\0", b"\0")), store.leases(), store.auth.is_enabled, store.auth.users, store.auth.roles
+
+
+@pytest.mark.parametrize(
+    "count", [pytest.param(150, marks=pytest.mark.slow), pytest.param(2000, marks=pytest.mark.long)]
+)
+def test_damaged_backup(tmp_path, count):
+    rng, backup, target = Random(count), tmp_path / "backup", tmp_path / "restored"
+    database = create_database(tmp_path / "state.db")
+    expected, used = contents(tmp_path / "state.db"), [offset for offset, byte in enumerate(database) if byte]
+    samples = [b"", b"x", database[:512], database]
+    for number in range(count):
+        damaged = bytearray(database)
+        damaged[rng.choice(used)] ^= 1 << rng.randrange(8)
+        data = samples.pop() if samples else rng.choice([damaged] * 9 + [mutate(database, rng)])
+        # The SHA-256 at the end is optional, and would catch everything if it were not recomputed.
+        backup.write_bytes(data + rng.choice([b"", hashlib.sha256(data).digest()]))
+        try:
+            restore(backup, target, bump_revision=0)
+        except AdminError:
+            assert data != database
+            assert not (target / "state.db").exists()
+        else:
+            assert contents(target / "state.db") == expected, number
+        shutil.rmtree(target)

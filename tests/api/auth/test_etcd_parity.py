@@ -1,0 +1,134 @@
+"""Sends the same random requests by random users to etcd 3.5 and to kvstore, while permissions change.
+
+Responses and errors must be equal, except where `documented_difference` names an entry of the compatibility page.
+"""
+
+from collections import Counter
+from typing import NamedTuple
+
+import grpc
+import pytest
+from google.protobuf.message import Message
+
+from kvstore.api import ApiError, Method
+from tests.api.auth.direct_client import FORGED_TOKENS, DirectClient
+from tests.api.auth.random_requests import RandomRequests, Request, setup_requests
+from tests.client.etcd import etcd
+from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER
+from tests.waiting import WAIT_S
+
+pytestmark = [pytest.mark.needs("etcd"), pytest.mark.usefixtures("cheap_passwords")]
+
+ETCD_FLAGS = (
+    *("--bcrypt-cost=4", "--unsafe-no-fsync", "--auth-token-ttl=3600", "--log-level=error"),
+    "--backend-batch-limit=1",  # with batched commits, etcd 3.5.30 was seen to honour a revoked role for a moment
+)
+STORE_SPECIFIC = {"Status", "Hash", "HashKV", "MemberList", "Snapshot", "Authenticate"}
+"""Of these methods, only errors are compared."""
+
+# Locking again with the same lease writes the key here but not in etcd, so revisions and versions drift apart.
+IGNORED_FIELDS = {"header", "TTL", "rev", "create_revision", "mod_revision", "version"}
+
+
+class Error(NamedTuple):
+    code: str
+    text: str
+
+
+DUPLICATE_KEY = Error("INVALID_ARGUMENT", "etcdserver: duplicate key given in txn request")
+
+
+class EtcdClient:
+    """Sends each request with the token of its user's last login."""
+
+    def __init__(self, channel: grpc.Channel) -> None:
+        self._channel = channel
+        self._tokens = dict(FORGED_TOKENS)
+
+    def call(self, method: Method, request: Request) -> Message | Error:
+        make_stub = self._channel.unary_stream if method.stream_handler else self._channel.unary_unary
+        stub = make_stub(method.path, method.request_class.SerializeToString, method.response_class.FromString)
+        metadata = [("token", self._tokens[request.user])] if request.user in self._tokens else []
+        try:
+            response = stub(method.request_class(**request.fields), metadata=metadata, timeout=WAIT_S)
+            if method.stream_handler:
+                stream, response = response, next(response)
+                stream.cancel()
+        except grpc.RpcError as error:
+            return Error(error.code().name, error.details())
+        if request.method == "Authenticate":
+            self._tokens[request.fields["name"]] = response.token
+        return response
+
+
+def comparable(method: str, result: Message | Error) -> object:
+    if isinstance(result, Error):
+        return result
+    if method == "Watch" and result.canceled:
+        return Error("watch canceled", result.cancel_reason)
+    if method == "LeaseLeases":
+        return sorted(lease.ID for lease in result.leases)
+    if method == "LeaseTimeToLive":
+        result.keys.sort()
+    return "ok" if method in STORE_SPECIFIC else without_ignored_fields(result)
+
+
+def without_ignored_fields(value: object) -> object:
+    if isinstance(value, Message):
+        return {f.name: without_ignored_fields(item) for f, item in value.ListFields() if f.name not in IGNORED_FIELDS}
+    return value if isinstance(value, int | str | bytes) else list(map(without_ignored_fields, value))
+
+
+def documented_difference(request: Request, ours: object, theirs: object) -> str | None:
+    """Name the difference between two results, if it is a known one."""
+    if not isinstance(ours, Error):
+        is_regression = request.method == "Status" and theirs == Error("PERMISSION_DENIED", DENIED)
+        return "Status needs root in etcd 3.5.28 to 3.5.31" if is_regression else None
+    if isinstance(theirs, Error) and theirs.code in {"UNKNOWN", "watch canceled"} and reason(theirs) == reason(ours):
+        return "same error with a specific code"
+    if ours.text in {NO_USER, INVALID_TOKEN} and (request.method == "Txn" or isinstance(theirs, Error)):
+        return "credentials are checked first"
+    if ours.text.endswith(DENIED):
+        keys = request.fields.get("create_request", request.fields)
+        if request.method == "Watch" and keys["range_end"] == b"\0":
+            return "open-ended watch"
+        if b"\0" < keys.get("range_end", b"") < keys.get("key", b""):
+            return "range that ends before its start"
+    return None
+
+
+def reason(error: Error) -> str:
+    return error.text.rpartition(": ")[2]
+
+
+@pytest.mark.parametrize(
+    ("seed", "count"), [(0, 2500), *(pytest.param(seed, 5200, marks=pytest.mark.long) for seed in range(1, 21))]
+)
+async def test_access_control_is_at_least_as_strict_as_etcd(seed, count):
+    generator, client, outcomes, unexplained = RandomRequests(seed), DirectClient(), Counter(), {}
+    with (
+        etcd(*ETCD_FLAGS) as process,
+        grpc.insecure_channel(process.endpoint) as channel,
+    ):
+        reference = EtcdClient(channel)
+        if not reference.call(client.methods["Status"], Request("", "Status", {})).version.startswith("3.5"):
+            pytest.skip("needs etcd 3.5; run make tools")
+        for number, request in enumerate([*setup_requests(), *(generator.request() for _ in range(count))]):
+            try:
+                ours = comparable(request.method, await client.call(request))
+            except ApiError as error:
+                ours = Error(error.code.name, error.message)
+            if ours == DUPLICATE_KEY:  # etcd executes some of these, after which the data would differ
+                outcomes["not sent to etcd"] += 1
+                continue
+            theirs = comparable(request.method, reference.call(client.methods[request.method], request))
+            if ours == theirs:
+                outcomes[ours.code if isinstance(ours, Error) else "OK"] += 1
+            elif difference := documented_difference(request, ours, theirs):
+                outcomes[difference] += 1
+            else:
+                kind = (request.method, *(result if isinstance(result, Error) else "OK" for result in (ours, theirs)))
+                unexplained.setdefault(kind, f"{number} {request}: kvstore {ours}, etcd {theirs}")
+    print(dict(outcomes), *unexplained.values(), sep="\n")
+    assert not unexplained
+    assert min(outcomes["OK"], outcomes["PERMISSION_DENIED"]) > count / 10

@@ -1,0 +1,88 @@
+"""Random JSON, HTTP requests and tokens get a proper error: no internal error, no exception in the log, no access."""
+
+import asyncio
+import json
+from contextlib import suppress
+from random import Random
+
+import pytest
+from google.protobuf.json_format import MessageToDict
+
+from kvstore.frontend.gateway.connection import ROUTES
+from tests.api.auth.helpers import Node, secured_node
+from tests.fuzzing import NUMBERS, TEXTS, mutate, randomize
+from tests.waiting import WAIT_S
+
+pytestmark = pytest.mark.parametrize("count", [300, pytest.param(10_000, marks=pytest.mark.long)])
+
+ODD_VALUES = (None, True, [], {}, [None], [[{}]], 0.5, 1e308, float("inf"), float("nan"), 10**400, "1e999", "\ud800")
+ANONYMOUS_ONLY = {"Lock", "Campaign", "Observe", "Watch", "AuthDisable"}
+"""Methods that may wait for ever if the request is valid, or that end access control."""
+
+
+def corrupt(value: object, rng: Random) -> object:
+    """Replace random parts of a JSON value."""
+    if rng.random() < 0.15:
+        return rng.choice(rng.choice([ODD_VALUES, ODD_VALUES, NUMBERS, TEXTS]))
+    if isinstance(value, dict):
+        return {rng.choice([name] * 30 + ["\ud800", "[a]"]): corrupt(item, rng) for name, item in value.items()}
+    return [corrupt(item, rng) for item in value] if isinstance(value, list) else value
+
+
+def post(url: str, token: bytes, body: bytes) -> bytes:
+    return b"POST %b HTTP/1.0\r\nAuthorization: %b\r\nContent-Length: %d\r\n\r\n%b" % (
+        url.encode(),
+        token,
+        len(body),
+        body,
+    )
+
+
+async def status_of(node: Node, request: bytes, *, half_close: bool = False) -> int:
+    """Return the status of the response, or 0 if the server closes the connection without one."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
+    writer.write(request)
+    try:
+        with suppress(ConnectionError):
+            if half_close:
+                writer.write_eof()
+            return int((await asyncio.wait_for(reader.readline(), WAIT_S))[9:12] or 0)
+        return 0
+    finally:
+        writer.close()
+
+
+@pytest.mark.usefixtures("cheap_passwords")
+async def test_random_json(count, caplog):
+    rng, failures = Random(count), {}
+    async with secured_node() as node:
+        for url, path in rng.choices(list(ROUTES.items()), k=count):
+            method = node.methods[path.rpartition("/")[2]]
+            randomize(message := method.request_class(), rng)
+            body = json.dumps(corrupt(MessageToDict(message), rng)).encode()
+            user = "" if method.name in ANONYMOUS_ONLY else rng.choice(["root", "root", "bob"])
+            request = post(url, node.tokens[user].encode(), mutate(body, rng) if rng.random() < 0.1 else body)
+            caplog.clear()
+            status = await status_of(node, request)
+            if rng.random() < 0.2:
+                await status_of(node, mutate(request, rng), half_close=True)
+            if not status or any(record.exc_info for record in caplog.records):
+                failures[caplog.text[-60:]] = f"{request[:400]} {caplog.text[-500:]}"
+    assert not failures, "\n".join(failures.values())
+
+
+async def test_damaged_token_is_rejected(count, caplog):
+    rng = Random(count)
+    async with secured_node() as node:
+        secret, _, position = node.tokens["root"].encode().partition(b".")
+        assert await status_of(node, post("/v3/auth/user/list", secret + b"." + position, b"")) == 200
+        stored_hashes = [digest.encode() for digest in node.store.auth.tokens]
+        for _ in range(count):
+            token = rng.choice([b"", b"", b"Bearer "]) + rng.choice([mutate(secret, rng)] * 20 + stored_hashes)
+            token += b"." + rng.choice([position, mutate(position, rng), b"9" * 5000, b"%d" % rng.choice(NUMBERS)])
+            if secret not in token and b"\n" not in token:
+                assert await status_of(node, post("/v3/auth/user/list", token, b"")) in {400, 401}, token
+                if token.isascii() and token.decode().isprintable():
+                    node.tokens["forger"] = token.decode().strip()
+                    assert "invalid auth token" in await node.outcome("forger", "UserList")
+    assert not any(record.exc_info for record in caplog.records)

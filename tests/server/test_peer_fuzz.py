@@ -1,0 +1,68 @@
+"""No request of a non-member on the peer port can stop a node. The port has no TLS here, so every request is parsed.
+
+Members are trusted to follow Paxos. The decoding of their messages is fuzzed in `tests/transport/test_codec.py`.
+"""
+
+import socket
+from random import Random
+
+import grpc
+import pytest
+from kvclient import Client
+from kvproto import paxos_pb2 as pb
+
+from kvstore.net.http2.frames import PREFACE, frame
+from kvstore.paxos.types import VERSION
+from kvstore.testing.cluster import InProcessCluster
+from kvstore.transport import wire
+from tests.api.auth.helpers import read_audit_log
+from tests.fuzzing import mutate, randomize
+from tests.waiting import WAIT_S
+
+
+def random_call(rng: Random, cluster_id: bytes) -> tuple[str, bytes]:
+    """Return a method and a plausible request, of which some fields or bytes are random."""
+    sender = {"protocol_version": VERSION, "node_id": rng.randrange(1, 4), "storage_id": rng.randbytes(16)}
+    handshake = pb.Handshake(**sender, cluster_id=cluster_id, to_node_id=1, channel=pb.CHANNEL_BULK, incarnation=1)
+    join = pb.JoinMember(number=rng.randrange(2, 99), storage_id=rng.randbytes(16), version=VERSION)
+    method, request = rng.choice(
+        [
+            (wire.LINK_METHOD, pb.Frame(handshake=handshake)),
+            (wire.SNAPSHOT_METHOD, pb.SnapshotRequest(handshake=handshake)),
+            (wire.HELLO_METHOD, pb.HelloRequest(**sender)),
+            (wire.JOIN_METHOD, pb.JoinRequest(join=join, cluster_id=cluster_id)),
+        ]
+    )
+    randomize(request, rng)
+    return method, mutate(request.SerializeToString(), rng) if rng.random() < 0.2 else request.SerializeToString()
+
+
+@pytest.mark.parametrize("count", [300, pytest.param(10_000, marks=pytest.mark.long)])
+def test_random_peer_requests_leave_the_node_serving(count, caplog):
+    rng = Random(count)
+    with InProcessCluster(nodes=1) as cluster, Client(cluster.endpoints, timeout=WAIT_S) as client:
+        host, client_port = cluster.endpoint(1).split(":")
+        port = int(client_port) + 1
+        with grpc.insecure_channel(f"{host}:{port}") as channel:
+            cluster_id = pb.HelloReply.FromString(channel.unary_unary(wire.HELLO_METHOD)(b"")).cluster_id
+        assert cluster_id
+        for _ in range(count // 20):
+            with grpc.insecure_channel(f"{host}:{port}") as channel:
+                for method, request in (random_call(rng, cluster_id) for _ in range(20)):
+                    try:
+                        channel.unary_unary(method)(request, timeout=WAIT_S)
+                    except grpc.RpcError as error:
+                        if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                            pytest.fail(f"no response to {method} {request}")
+            with socket.create_connection((host, port)) as sock:
+                frames = (frame(rng.randrange(11), rng.randrange(8), 1, rng.randbytes(8)) for _ in range(5))
+                sock.sendall(mutate(PREFACE + frame(4, 0, 0) + b"".join(frames), rng))
+        client.put("key", "value")
+    assert not [record.exc_info for record in caplog.records if record.exc_info]
+
+
+def test_join_is_audited():
+    with InProcessCluster(nodes=1) as cluster:
+        cluster.add(learner=True)
+        record, *_ = read_audit_log(cluster.data_dir / "1" / "audit.log")
+    assert record.items() >= {"event": "admin", "method": "Join", "outcome": "ok", "node": "2"}.items()

@@ -108,7 +108,7 @@ def restore(
         sync_directory(data_dir)
     except OSError as error:
         raise AdminError(f"cannot restore {backup} into {data_dir}: {error.strerror or error}") from error
-    except (sqlite3.Error, StateUnusable) as error:
+    except (sqlite3.Error, StateUnusable, UnicodeDecodeError) as error:  # SQLite's message may quote a damaged schema
         raise AdminError(f"{backup} is not a valid backup: {error}") from error
     finally:
         for leftover in data_dir.glob(incoming.name + "*"):

@@ -13,7 +13,7 @@ from tests.api.auth.helpers import Node, secured_node
 from tests.fuzzing import NUMBERS, TEXTS, mutate, randomize
 from tests.waiting import WAIT_S
 
-pytestmark = pytest.mark.parametrize("count", [300, pytest.param(10_000, marks=pytest.mark.long)])
+short_and_long = pytest.mark.parametrize("count", [300, pytest.param(10_000, marks=pytest.mark.long)])
 
 ODD_VALUES = (None, True, [], {}, [None], [[{}]], 0.5, 1e308, float("inf"), float("nan"), 10**400, "1e999", "\ud800")
 ANONYMOUS_ONLY = {"Lock", "Campaign", "Observe", "Watch", "AuthDisable"}
@@ -53,6 +53,7 @@ async def status_of(node: Node, request: bytes, *, half_close: bool = False) -> 
 
 
 @pytest.mark.usefixtures("cheap_passwords")
+@short_and_long
 async def test_random_json(count, caplog):
     rng, failures = Random(count), {}
     async with secured_node() as node:
@@ -71,6 +72,7 @@ async def test_random_json(count, caplog):
     assert not failures, "\n".join(failures.values())
 
 
+@short_and_long
 async def test_damaged_token_is_rejected(count, caplog):
     rng = Random(count)
     async with secured_node() as node:
@@ -86,3 +88,10 @@ async def test_damaged_token_is_rejected(count, caplog):
                     node.tokens["forger"] = token.decode().strip()
                     assert "invalid auth token" in await node.outcome("forger", "UserList")
     assert not any(record.exc_info for record in caplog.records)
+
+
+async def test_invalid_json_that_protobuf_mishandles():
+    bodies = (rb'{"\ud800": 1}', rb'{"compare": [{"result": true}]}', rb'{"compare": [{"result": 1e999}]}')
+    async with secured_node() as node:
+        for url, body in [*(("kv/txn", body) for body in bodies), ("cluster/member/add", rb'{"peerURLs": "\ud800"}')]:
+            assert await status_of(node, post(f"/v3/{url}", node.tokens["root"].encode(), body)) == 400

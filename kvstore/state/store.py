@@ -36,6 +36,7 @@ from kvstore.state.errors import (
     KeyNotProvided,
     StateCorrupt,
     StateReplaced,
+    StateUnusable,
     UnknownCommand,
     translate_error,
     translate_open_error,
@@ -175,7 +176,7 @@ class Store:
     @property
     def installed_end(self) -> int:
         """Slots below this one came from a peer's snapshot; 0 if none did."""
-        with _translated_errors():
+        with self._translated_errors():
             return installed_end(self._connection)
 
     @property
@@ -218,8 +219,8 @@ class Store:
     def begin(self) -> None:
         """Start an iteration, opening a transaction if none is open."""
         assert not self._in_iteration, "the previous iteration has not ended"
-        if not self._connection.in_transaction:
-            with _translated_errors():
+        if not self._in_transaction():
+            with self._translated_errors():
                 self._connection.execute("BEGIN IMMEDIATE")
         self._leases.take_changes()  # discard those of the previous iteration
         self._in_iteration = True
@@ -276,7 +277,7 @@ class Store:
                     self._alarms.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=number))
             yield from self._hash.end_slot(slot, self._revisions.logical_rows)
         except sqlite3.Error as error:
-            raise translate_error(error) from error
+            raise self._fail(error) from error
         self.is_applying = False
         self._applied_end = slot + 1
         return results
@@ -291,7 +292,7 @@ class Store:
     def set_configurations(self, configurations: Sequence[tuple[int, bytes]]) -> None:
         """Replace the stored (from_slot, encoded configuration) pairs. They vary by node, so they are not hashed."""
         assert self._in_iteration, "set_configurations outside an iteration"
-        with _translated_errors():
+        with self._translated_errors():
             self._connection.execute("DELETE FROM configurations")
             CONFIGURATIONS.write(self._connection, configurations)
 
@@ -308,9 +309,9 @@ class Store:
         if self.is_applying:
             return
         self._in_iteration = False
-        if not self._connection.in_transaction:
+        if not self._in_transaction():
             return
-        with _translated_errors(), self.timers.state_commit:
+        with self._translated_errors(), self.timers.state_commit:
             self._rows.flush()
             self._leases.flush()
             self._sessions.flush()
@@ -337,7 +338,7 @@ class Store:
         """Commit and checkpoint the WAL. This advances `durable_end`, unless a reader blocks the checkpoint."""
         assert not self._in_iteration, "checkpoint during an iteration"
         self.commit()
-        with _translated_errors(), self.timers.state_commit:
+        with self._translated_errors(), self.timers.state_commit:
             _, frames, moved = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         if moved == frames:
             self._durable_end = self._committed_end
@@ -346,7 +347,7 @@ class Store:
         """Commit, empty the WAL and close the database. Return False, leaving it open, if a reader prevents that."""
         assert not self._in_iteration, "detach during an iteration"
         self.commit()
-        with _translated_errors():
+        with self._translated_errors():
             self._connection.execute("PRAGMA busy_timeout = 0")
             busy, _, _ = self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
             if busy:
@@ -367,6 +368,7 @@ class Store:
         """
         connection.isolation_level = None  # disable implicit transactions
         self._connection = connection
+        self._failure: StateUnusable | None = None
         self._durable_end = 0
         try:
             if prepare(connection, self.limits) < FORMAT_VERSION:
@@ -399,7 +401,7 @@ class Store:
         """
         assert self._rows.end == 1, "the store is not empty"
         self.begin()
-        with _translated_errors():
+        with self._translated_errors():
             for lease_id, ttl_s in leases:
                 self._leases.grant(0, lease_id, ttl_s)
             for pair in pairs:
@@ -412,7 +414,7 @@ class Store:
     def check_index(self) -> None:
         """Derive the key index from the database again, and raise `StateCorrupt` if the one in use differs. Blocks."""
         derived = KeyIndex()
-        with _translated_errors():
+        with self._translated_errors():
             self._rows.flush()
             derived.load(self._rows.all_heads())
         if derived != self.index:
@@ -422,11 +424,36 @@ class Store:
         """Close the database without committing. Safe to call twice."""
         self._connection.close()
 
+    def _fail(self, error: sqlite3.Error) -> StateUnusable:
+        """Translate an SQLite error. Unless it is corruption, close the database, so that all later use fails too.
+
+        On a full disk or an I/O error, SQLite rolls back the open transaction, even during a read, whose error reaches
+        only one client. A later commit would record the lost slots as applied.
+        """
+        failure = self._failure or translate_error(error)
+        if not isinstance(failure, StateCorrupt):
+            self._failure = failure
+            self._connection.close()
+        return failure
+
+    @contextmanager
+    def _translated_errors(self) -> Iterator[None]:
+        """Raise `StateUnusable` for SQLite errors. Hot paths use a plain `try`, which is faster."""
+        try:
+            yield
+        except sqlite3.Error as error:
+            raise self._fail(error) from error
+
+    def _in_transaction(self) -> bool:
+        if self._failure is not None:
+            raise self._failure
+        return self._connection.in_transaction
+
     @contextmanager
     def _transaction(self) -> Iterator[None]:
         """Join the open transaction, or run in a new one."""
-        joins = self._connection.in_transaction
-        with _translated_errors():
+        joins = self._in_transaction()
+        with self._translated_errors():
             if not joins:
                 self._connection.execute("BEGIN IMMEDIATE")
             yield
@@ -480,7 +507,7 @@ class Store:
         return database_bytes is None or self.size_in_use_bytes() <= database_bytes
 
     def _pragma(self, name: str) -> int:
-        with _translated_errors():
+        with self._translated_errors():
             return int(self._connection.execute(f"PRAGMA {name}").fetchone()[0])
 
     # Reads. These are local: for a linearizable read, the caller first waits for the read index to be applied.
@@ -496,7 +523,7 @@ class Store:
         try:
             return self._revisions.get(key)
         except sqlite3.Error as error:
-            raise translate_error(error) from error
+            raise self._fail(error) from error
 
     def range(self, request: RangeRequest) -> RangeResponse:
         """Run `range_in_steps` to its end without pausing."""
@@ -542,9 +569,10 @@ class Store:
             result: T = done.value
             return result
         except sqlite3.ProgrammingError:  # its connection is closed
-            pass
+            if self._failure is not None:
+                raise self._failure from None
         except sqlite3.Error as error:
-            raise translate_error(error) from error
+            raise self._fail(error) from error
         finally:
             work.close()
         raise StateReplaced
@@ -561,7 +589,7 @@ class Store:
     def begin_hash(self, revision: int) -> KvHash:
         """Start a `KvHash` for `hash_in_steps`. Finish garbage collection first, so replicas hash the same rows."""
         assert not self._gc.is_due, "garbage collection must finish before hashing"
-        with _translated_errors():
+        with self._translated_errors():
             return KvHash(self._revisions, revision)
 
     def hash_in_steps(self, scan: KvHash) -> Work[int]:
@@ -605,35 +633,35 @@ class Store:
                 from_revision=from_revision, rows_max=rows_max, bytes_max=bytes_max, from_row=from_row
             )
         except sqlite3.Error as error:
-            raise translate_error(error) from error
+            raise self._fail(error) from error
 
     def position_after(self, change: Change) -> tuple[int, int]:
         """Return the `from_revision` and `from_row` that follow `change`. The row is 0 at the start of a revision."""
         try:
             return self._changes.next_position(change)
         except sqlite3.Error as error:
-            raise translate_error(error) from error
+            raise self._fail(error) from error
 
     def previous_record(self, change: Change) -> bytes:
         """Return the record that `change` replaced, or empty bytes if the key was absent or that row is compacted."""
         try:
             return self._changes.previous_record(change)
         except sqlite3.Error as error:
-            raise translate_error(error) from error
+            raise self._fail(error) from error
 
     def leases(self) -> list[Lease]:
         """Return the leases, sorted by id."""
-        with _translated_errors():
+        with self._translated_errors():
             return self._leases.all()
 
     def lease_count(self) -> int:
         """Return the number of leases, without reading them."""
-        with _translated_errors():
+        with self._translated_errors():
             return self._leases.count()
 
     def lease(self, lease_id: int) -> Lease | None:
         """Return the lease, or None if it does not exist."""
-        with _translated_errors():
+        with self._translated_errors():
             return self._leases.get(lease_id)
 
     def lease_keys(self, lease_id: int) -> list[bytes]:
@@ -662,7 +690,8 @@ class Store:
 
     def session_token_hash(self, session: int) -> bytes:
         """Return the hash of the session's token, or empty bytes if no client may resume the session."""
-        return self._sessions.token_hash(session)
+        with self._translated_errors():
+            return self._sessions.token_hash(session)
 
     def has_session_unused_since(self, slot: int) -> bool:
         """Return whether any session was last used before `slot`."""
@@ -674,19 +703,10 @@ class Store:
 
     def members(self) -> list[PublishMember]:
         """Return the published members, sorted by node id."""
-        with _translated_errors():
+        with self._translated_errors():
             return self._members.all()
 
     def configurations(self) -> list[tuple[int, bytes]]:
         """Return the stored (from_slot, encoded configuration) pairs, sorted by slot."""
-        with _translated_errors():
+        with self._translated_errors():
             return list(CONFIGURATIONS.read(self._connection, "ORDER BY from_slot"))
-
-
-@contextmanager
-def _translated_errors() -> Iterator[None]:
-    """Raise `StateUnusable` for SQLite errors. Hot paths use a plain `try`, which is faster."""
-    try:
-        yield
-    except sqlite3.Error as error:
-        raise translate_error(error) from error

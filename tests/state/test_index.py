@@ -10,16 +10,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kvproto.etcd.rpc_pb2 import KeyValue
 
-from kvstore.state import Store
-from kvstore.state.errors import StateCorrupt, StateReplaced
+from kvstore.state import Store, open_state
+from kvstore.state.errors import StateCorrupt, StateFull, StateReplaced
 from kvstore.state.records import encode_record, value_of
 from kvstore.state.work import finish
 from tests.state.helpers import (
+    batch,
     collect_garbage,
     compact,
     crash_and_reopen,
     decode,
     delete,
+    entry,
     get,
     grant,
     new_store,
@@ -162,3 +164,27 @@ def test_imported_keys_keep_their_revisions_and_leases(store):
     assert list(store.range(get(*ALL)).kvs) == [KeyValue(key=b"b", create_revision=40, mod_revision=101, version=2)]
     collect_garbage(store)
     verify(store)
+
+
+@pytest.mark.parametrize("read", [lambda store: store.range(get(*ALL, revision=3)), Store.leases])
+def test_nothing_is_committed_after_a_read_finds_the_disk_full(tmp_path, read):
+    """A read may flush buffered writes. Only its client sees the error, but SQLite rolls back all applied slots."""
+    connection = open_state(tmp_path / "state.db")
+    store = Store(connection)
+    run_all(store, grant(7), put(b"a"), put(b"b"))
+    committed_end = store.applied_end
+    connection.execute("PRAGMA max_page_count = 1")  # stays at the current size
+    commands = (revoke(7), put(b"a", bytes(100_000)), *(grant(2**62 + n) for n in range(1000)))
+    store.begin()
+    store.apply(committed_end, batch(*map(entry, commands)))
+    store.end_iteration()
+    with pytest.raises(StateFull):
+        read(store)
+    with suppress(sqlite3.ProgrammingError):
+        connection.execute("PRAGMA max_page_count = 1000")
+    for use in (Store.begin, Store.commit, read):
+        with pytest.raises(StateFull):
+            use(store)
+    with closing(Store(open_state(tmp_path / "state.db"))) as restarted:
+        assert (restarted.applied_end, restarted.leases()[0].id) == (committed_end, 7)
+        verify(restarted)

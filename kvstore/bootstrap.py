@@ -11,12 +11,14 @@ from it. A slot is a position in the replicated log.
 import logging
 import sqlite3
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Final
 
+from kvstore.integrity import check_pages
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptedValue, DurableState, EffectiveConfiguration
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot
@@ -148,8 +150,12 @@ def is_state_marked_corrupt(directory: Path) -> bool:
     return (directory / _CORRUPT_STATE_MARKER).exists()
 
 
-def open_store(log: SqliteAcceptorLog, timers: StageTimers | None = None) -> tuple[sqlite3.Connection, Store]:
+def open_store(
+    log: SqliteAcceptorLog, timers: StageTimers | None = None, *, after_crash: bool = False
+) -> tuple[sqlite3.Connection, Store]:
     """Open the state database. If it is corrupt, replace it with an empty one for the log or a snapshot to fill.
+
+    With `after_crash`, a second thread checks the file's pages while the key index loads.
 
     Raises:
         StateFailed: If the database is corrupt, the log is truncated and there is no peer to rebuild from.
@@ -160,7 +166,7 @@ def open_store(log: SqliteAcceptorLog, timers: StageTimers | None = None) -> tup
     first_slot, _ = log.slot_range
     try:
         if not marker.exists():
-            return _load_store(state, timers)
+            return _load_store(state, timers, after_crash=after_crash)
         corruption = StateCorrupt("it was quarantined before this start")
     except StateCorrupt as error:
         corruption = error
@@ -179,11 +185,17 @@ def open_store(log: SqliteAcceptorLog, timers: StageTimers | None = None) -> tup
     return _load_store(state, timers)
 
 
-def _load_store(state: Path, timers: StageTimers | None) -> tuple[sqlite3.Connection, Store]:
+def _load_store(
+    state: Path, timers: StageTimers | None, *, after_crash: bool = False
+) -> tuple[sqlite3.Connection, Store]:
     with ExitStack() as on_failure:
         connection = open_state(state)
         on_failure.callback(connection.close)
-        store = Store(connection, timers=timers)
+        with ThreadPoolExecutor(1) as thread:
+            check = thread.submit(check_pages, state) if after_crash else None
+            store = Store(connection, timers=timers)
+        if check is not None:
+            check.result()
         store.configurations()  # recovery needs these rows: find corruption while the state can still be replaced
         on_failure.pop_all()
     return connection, store

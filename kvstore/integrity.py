@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from kvstore.paxos.types import Slot
-from kvstore.state.errors import StateCorrupt
+from kvstore.state.errors import StateCorrupt, StateFailed
 from kvstore.state.verification import Verification
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import open_state_read_only
@@ -68,12 +68,13 @@ async def verify_state(
         state: The database file. Its owner may keep writing to it.
         cpu_share: Fraction of one core to spend on the rows.
         rows_per_step: Number of rows to check in one read transaction.
-        with_history: False skips the keys and values, for a database whose key index has just been loaded.
+        with_history: False skips the pages, keys and values, for a database that `open_store` has just checked.
 
     Raises:
         StateCorrupt: If the database is corrupt.
     """
-    await _run_check(_check_database, state)
+    if with_history:
+        await _run_check(check_pages, state)
     verification, is_done = Verification(with_history=with_history), False
     while not is_done:
         is_done, elapsed_s = await _run_check(_verify_step, state, verification, rows_per_step)
@@ -101,7 +102,7 @@ async def _verify_log(log: SqliteAcceptorLog) -> None:
         await asyncio.sleep(_LOG_PAGE_PAUSE_S)
 
 
-class _OpenFailed(Exception):
+class _OpenFailed(StateFailed):
     """The database exists but cannot be opened, usually for lack of file descriptors. This is not corruption."""
 
 
@@ -132,7 +133,8 @@ def _verify_step(state: Path, verification: Verification, rows_max: int) -> bool
         return verification.step(connection, rows_max=rows_max)
 
 
-def _check_database(state: Path) -> None:
+def check_pages(state: Path) -> None:
+    """Run SQLite's structural check, and raise `StateCorrupt` if it fails. Blocks, but lets other threads run."""
     try:
         with closing(_open(state)) as connection:
             result = str(connection.execute("PRAGMA quick_check(1)").fetchone()[0])

@@ -20,7 +20,7 @@ from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.state import Store
 from kvstore.state.errors import StateFailed
-from kvstore.state.schema import mark_installed
+from kvstore.state.schema import PAGE_BYTES, mark_installed
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.errors import UnrecoverableLog
 from kvstore.storage.interface import ClusterInfo
@@ -63,6 +63,20 @@ def test_invalid_state_is_rebuilt(tmp_path: Path) -> None:
     assert (tmp_path / "data" / "state.db.damaged").read_bytes() == GARBAGE
     connection.close()
     log.close()
+
+
+def test_corrupt_page_header_is_found_after_a_crash(tmp_path: Path) -> None:
+    """The damage affects no row, so only SQLite's structural check can notice."""
+    with closing(open_sqlite(tmp_path / "data")) as log:
+        with closing(open_store(log)[1]) as store:
+            apply_no_ops(store, 1)
+        with closing(open_store(log, after_crash=True)[1]) as store:
+            assert store.applied_end == 1
+        with log.directory.state.open("r+b") as file:
+            file.seek(2 * PAGE_BYTES + 7)  # the count of fragmented bytes in the first table's page
+            file.write(b"\1")
+        with closing(open_store(log, after_crash=True)[1]) as store:
+            assert store.applied_end == 0
 
 
 def test_quarantined_state_is_not_reused(tmp_path: Path) -> None:

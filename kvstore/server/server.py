@@ -237,7 +237,7 @@ class Server:
         log = open_log(config.data_dir, node_id=config.node_id, has_peers=has_peers, lease_ms=config.lease_ms)
         self._cleanup.callback(self._close_log, log)
         self._is_verified = consume_shutdown_marker(log.directory.state)
-        connection, store = open_store(log, self._timers)
+        connection, store = open_store(log, self._timers, after_crash=not self._is_verified)
         self._cleanup.callback(store.close)
         self._cleanup.callback(self._commit_state, store)
 

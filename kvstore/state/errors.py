@@ -209,7 +209,7 @@ class StateFormatError(StateUnusable):
 
 
 class StateFull(StateUnusable):
-    """The disk is full. The same slots may be applied again once there is space."""
+    """The disk is full. The same slots may be applied again after a restart, once there is space."""
 
 
 class StateFailed(StateUnusable):

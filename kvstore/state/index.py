@@ -77,11 +77,11 @@ class KeyIndex:
         head = _ZERO
         for key, head in rows:
             shard = shards[hash(key) % _SHARDS]
-            if key in shard:
-                deleted_or_leased.pop(key, None)
-            else:
+            if shard.setdefault(key, head) is head:
                 keys.append(key)
-            shard[key] = head
+            else:
+                shard[key] = head
+                deleted_or_leased.pop(key, None)
             if head[_VERSION] == _ZERO or head[_LEASE] != _ZERO:
                 deleted_or_leased[key] = head
         self.last_delete = int.from_bytes(head[_ROW])
@@ -200,10 +200,17 @@ class KeyIndex:
         if head[_LEASE] != old_lease:
             self._change_lease(key, old_lease, head[_LEASE])
 
+    def add(self, keys: list[bytes], heads: list[bytes]) -> None:
+        """Do `set` for puts without leases, whose keys are not in the index and whose rows are consecutive."""
+        shards, add = self._shards, self._live.add
+        for key, head in zip(keys, heads, strict=True):
+            shards[hash(key) % _SHARDS][key] = head
+            add(key)
+        self.memory_bytes += sum(map(len, keys)) + len(keys) * KEY_BYTES
+        self._extend_journal(heads[0], keys, 1)
+
     def delete(self, keys: list[bytes], tombstones: list[bytes]) -> None:
         """Do `set` for live keys and their tombstones, whose rows are consecutive."""
-        if not keys:
-            return
         shards, remove, add = self._shards, self._live.remove, self._deleted.add
         for key, tombstone in zip(keys, tombstones, strict=True):
             shard = shards[hash(key) % _SHARDS]
@@ -212,8 +219,12 @@ class KeyIndex:
             shard[key] = tombstone
             remove(key)
             add(key)
-        self.last_delete = last = int.from_bytes(tombstones[-1][_ROW])
-        self._journal += zip(range(last + 1 - len(keys), last + 1), keys, repeat(-1))
+        self.last_delete = int.from_bytes(tombstones[-1][_ROW])
+        self._extend_journal(tombstones[0], keys, -1)
+
+    def _extend_journal(self, first_head: bytes, keys: list[bytes], step: int) -> None:
+        first = int.from_bytes(first_head[_ROW])
+        self._journal += zip(range(first, first + len(keys)), keys, repeat(step))
         self._journal_bytes += sum(map(len, keys)) + len(keys) * _JOURNAL_ENTRY_BYTES
         self._trim_journal()
 

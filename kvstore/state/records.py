@@ -50,6 +50,14 @@ def encode_tombstones(keys: list[bytes], revision: int) -> list[bytes]:
     return [prefixes[len(key)] + key + suffix for key in keys]
 
 
+def encode_txn_response(revision: int, puts: int, *, succeeded: bool) -> bytes:
+    """Encode the `TxnResponse` of a branch that consists of `puts` puts without `prev_kv`."""
+    number = varint(revision)
+    header = b"\x0a%c\x18%b" % (len(number) + 1, number)  # header { revision }
+    put = b"\x1a%c\x12%c%b" % (len(header) + 2, len(header), header)  # responses { response_put { header } }
+    return b"%b\x10%c%b" % (header, succeeded, put * puts)
+
+
 def value_of(record: bytes, value_length: int) -> bytes:
     """Return the value at the end of a record."""
     return record[len(record) - value_length :]

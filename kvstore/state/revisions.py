@@ -8,8 +8,8 @@ A *write transaction* consists of the writes between two calls of `end_write`. T
 return `Work` yield their cost, so that the caller can pause them (see `kvstore.state.work`).
 """
 
-from collections.abc import Iterator, Sequence
-from itertools import compress
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import compress, repeat
 from typing import Final, Protocol
 from weakref import WeakSet
 
@@ -24,11 +24,15 @@ from kvstore.state.state_hash import StateHash
 from kvstore.state.validation import Interval
 from kvstore.state.work import BYTES_PER_UNIT, Work, finish
 
+BULK_ROWS_MIN = 8
+"""From this many rows on, it is faster to compute each of their columns at once than to write them one by one."""
+
 _PAGE_ROWS = 512
 _PAGE_BYTES = 1 << 20
 _CACHED_BOUNDS_MAX = 1024
 
 _ABSENT: Final = (b"", 0, 0, 0, 0)
+_NO_HEAD: Final = (0,) * len(Head._fields)
 _unpack = HEAD.unpack
 
 
@@ -230,12 +234,10 @@ class Revisions:
     def logical_rows(self, ids: range) -> Iterator[list[tuple[int, int, bytes, bytes, int, int, int]]]:
         """Yield pages of (id, revision, key, value, create revision, version, lease), which is what hashes cover."""
         for page in self._pages_by_id(ids):
-            records = self.rows.records([head.row for _, head in page])
+            records = iter(self.rows.records([head.row for _, head in page if head.value_length]))
             yield [
-                (row, revision, key, value_of(record, length), created, version, lease)
-                for (key, (row, revision, created, version, lease, _, length, _, _)), record in zip(
-                    page, records, strict=True
-                )
+                (row, revision, key, value_of(next(records), length) if length else b"", created, version, lease)
+                for key, (row, revision, created, version, lease, _, length, _, _) in page
             ]
 
     def _pages_by_id(self, ids: range) -> Iterator[list[tuple[bytes, Head]]]:
@@ -278,6 +280,20 @@ class Revisions:
         create_revision, version = self._append(key, value, lease, revision)
         self._hash.add_row(row, revision, key, value, create_revision, version, lease)
 
+    def put_all(self, keys: list[bytes], values: list[bytes], leases: list[int]) -> None:
+        """Do `put` for a page of distinct keys."""
+        revision = self.revision + 1
+        old = [_unpack(head) if head else _NO_HEAD for head in map(self.index.get, keys)]
+        created = [create_revision or revision for _, _, create_revision, _, _, _, _, _, _ in old]
+        versions = [version + 1 for _, _, _, version, _, _, _, _, _ in old]
+        records = list(map(encode_record, keys, values, created, repeat(revision), versions, leases))
+        heads = self._extend(keys, values, records, old, (created, versions, leases))
+        if old.count(_NO_HEAD) == len(keys) and not any(leases):
+            self.index.add(keys, heads)
+        else:
+            for key, head in zip(keys, heads, strict=True):
+                self.index.set(key, head)
+
     def put_batch(self, keys: Sequence[bytes], values: Sequence[bytes]) -> range:
         """Append puts without leases, each in its own write transaction, and return their revisions."""
         assert self._write_start == self.rows.end, "a write transaction is in progress"
@@ -292,15 +308,15 @@ class Revisions:
 
     def delete(self, keys: list[bytes]) -> Work[None]:
         """Append tombstones for a page of live keys."""
-        row, revision, append, add_to_hash = self.rows.end, self.revision + 1, self.rows.append, self._hash.add_row
-        tombstones = []
-        for key, old, record in zip(keys, self.index.heads(keys), encode_tombstones(keys, revision), strict=True):
-            previous, _, _, _, _, _, _, milestone, ordinal = _unpack(old)
-            milestone, ordinal = milestone if ordinal else previous, (ordinal + 1) % MILESTONE_EVERY
-            tombstones.append(append(key, (row, revision, 0, 0, 0, previous, 0, milestone, ordinal), record))
-            add_to_hash(row, revision, key, b"", 0, 0, 0)
-            row += 1
-        self.index.delete(keys, tombstones)
+        revision = self.revision + 1
+        if len(keys) < BULK_ROWS_MIN:
+            for key in keys:
+                self._hash.add_row(self.rows.end, revision, key, b"", 0, 0, 0)
+                self._append(key, b"", 0, revision, (0, 0))
+        else:
+            zeros, records = [0] * len(keys), encode_tombstones(keys, revision)
+            old = map(_unpack, self.index.heads(keys))
+            self.index.delete(keys, self._extend(keys, [b""] * len(keys), records, old, (zeros, zeros, zeros)))
         yield 1 + len(keys) // 2 + sum(map(len, keys)) // BYTES_PER_UNIT
 
     def import_pair(self, pair: KeyValue) -> None:
@@ -331,3 +347,20 @@ class Revisions:
         record = encode_record(key, value, create_revision, revision, version, lease)
         self.index.set(key, self.rows.append(key, head, record))
         return written
+
+    def _extend(
+        self,
+        keys: list[bytes],
+        values: list[bytes],
+        records: list[bytes],
+        old_heads: Iterable[tuple[int, ...]],
+        new: tuple[list[int], list[int], list[int]],
+    ) -> list[bytes]:
+        """Write and hash rows, and return their packed heads. `new` has their create revisions, versions and leases."""
+        previous, *_, old_milestones, old_ordinals = zip(*old_heads, strict=True)
+        links = zip(previous, old_milestones, old_ordinals, strict=True)
+        milestones = [milestone if ordinal else row for row, milestone, ordinal in links]
+        ordinals = [(ordinal + 1) % MILESTONE_EVERY for ordinal in old_ordinals]
+        hashed = (list(range(self.rows.end, self.rows.end + len(keys))), [self.revision + 1] * len(keys), *new)
+        self._hash.add_rows(keys, values, hashed)
+        return self.rows.extend(keys, (*hashed, previous, list(map(len, values)), milestones, ordinals), records)

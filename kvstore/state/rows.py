@@ -13,7 +13,7 @@ import struct
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from operator import lt
 from typing import Any, Final, NamedTuple
 from zlib import crc32
@@ -137,6 +137,17 @@ class RowTable:
             self.flush()
         return packed
 
+    def extend(self, keys: Sequence[bytes], fields: Sequence[Sequence[int]], records: Sequence[bytes]) -> list[bytes]:
+        """Do `append` for a page of rows, without a Python loop. `fields` has one column for each field of `Head`."""
+        rows, packed = fields[0], list(map(_pack, *fields))
+        checksums = map(crc32, keys, map(crc32, packed, rows)), map(crc32, records, rows)
+        self._pending += chain.from_iterable(zip(*fields[:7], *checksums, packed, keys, records, strict=True))
+        self.end += len(rows)
+        self._pending_bytes += sum(map(len, records)) + len(rows) * _PENDING_ROW_BYTES
+        if self._pending_bytes >= _PENDING_BYTES_MAX:
+            self.flush()
+        return packed
+
     def flush(self) -> None:
         """Write the buffered rows to SQLite, without committing."""
         if not self._pending:
@@ -209,7 +220,7 @@ class RowTable:
     def _select(self, columns: str, rows: list[int]) -> sqlite3.Cursor:
         if len(rows) == 1:
             return self._connection.execute(f"{columns} {_BY_ID}", rows)
-        return self._connection.execute(f"{columns} {_BY_IDS}", (str(rows),))
+        return self._connection.execute(f"{columns} {_BY_IDS}", (str(sorted(rows)),))
 
     def page(self, start: int, end: int, *, rows_max: int, bytes_max: int) -> list[tuple[bytes, Head]]:
         """Return the keys and heads of the first rows in [`start`, `end`). `bytes_max` counts keys and values."""

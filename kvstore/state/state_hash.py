@@ -12,6 +12,7 @@ slot are equal. All replicas restart the hash every `RESTART_INTERVAL_SLOTS`, wh
 import hashlib
 import struct
 from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, repeat
 
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
@@ -60,11 +61,21 @@ class StateHash:
         """Add one row of the `revisions` table."""
         size = _ROW.size + len(key) + len(value)
         if self._buffered_bytes >= _BUFFER_BYTES_MAX:
-            self._defer(row, size)
+            self._defer(range(row, row + 1), size)
             return
         self._buffered_bytes += size
         header = _ROW.pack(_ROW_TAG, row, revision, create_revision, version, lease, len(key), len(value))
         self._parts += (header, key, value)
+
+    def add_rows(self, keys: Sequence[bytes], values: Sequence[bytes], fields: Sequence[Sequence[int]]) -> None:
+        """Do `add_row` for consecutive rows. `fields` has their id, revision, create revision, version and lease."""
+        size = len(keys) * _ROW.size + sum(map(len, keys)) + sum(map(len, values))
+        if self._buffered_bytes >= _BUFFER_BYTES_MAX:
+            self._defer(range(fields[0][0], fields[0][-1] + 1), size)
+            return
+        self._buffered_bytes += size
+        headers = map(_ROW.pack, repeat(_ROW_TAG), *fields, map(len, keys), map(len, values))
+        self._parts.append(b"".join(chain.from_iterable(zip(headers, keys, values, strict=True))))
 
     def add_puts(  # noqa: PLR0917 - hot path; keyword arguments are slower
         self,
@@ -126,12 +137,12 @@ class StateHash:
         self._deferred.clear()
         self._buffered_bytes = self._deferred_bytes = 0
 
-    def _defer(self, row: int, size: int) -> None:
+    def _defer(self, rows: range, size: int) -> None:
         if self._parts or not self._deferred:
-            preceding, first, self._parts = b"".join(self._parts), row, []
+            preceding, first, self._parts = b"".join(self._parts), rows.start, []
             size += len(preceding)
         else:
             preceding, ids = self._deferred.pop()
             first = ids.start
-        self._deferred.append((preceding, range(first, row + 1)))
+        self._deferred.append((preceding, range(first, rows.stop)))
         self._deferred_bytes += size

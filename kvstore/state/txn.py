@@ -28,13 +28,14 @@ from kvproto.etcd.rpc_pb2 import (
 from kvstore.state.budget import Budget
 from kvstore.state.errors import Compacted, KeyNotFound, LeaseNotFound
 from kvstore.state.ranges import RangeScan
-from kvstore.state.records import as_field_3
-from kvstore.state.revisions import Revisions
+from kvstore.state.records import as_field_3, encode_txn_response
+from kvstore.state.revisions import BULK_ROWS_MIN, Revisions
 from kvstore.state.rows import HEAD, Head, make_head
 from kvstore.state.validation import ITEM_BYTES, SMALL_BYTES, Interval, interval
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
 _COMPARED_KEYS_PER_STEP = 256
+_PUTS_PER_STEP = 128
 _CHEAP_READS_MAX = 10  # this many values of the largest size fit into a response
 
 _VALUE = Compare.VALUE  # looking it up on the class is slow
@@ -109,6 +110,8 @@ def execute_txn(
         LimitExceeded: If the transaction exceeds `budget`.
     """
     plan = yield from measure_txn(revisions, request, budget, at)
+    if plan.only_puts:
+        return (yield from _execute_puts(revisions, plan))
     response = TxnResponse()
     yield from _execute(revisions, plan, response, budget, at)
     if at is not None:
@@ -139,6 +142,7 @@ def measure_txn(revisions: Revisions, request: TxnRequest, budget: Budget, at: i
             if kind == "request_range":
                 _check_revision(revisions, operation.revision)
         yield from budget.charge_operations(operations)
+    plan.only_puts = is_free and bool(operations)
     return plan
 
 
@@ -215,6 +219,7 @@ class _Plan:
     succeeded: bool
     operations: list[tuple[str, Any]]  # the name of a field of `RequestOp`, and the request in it
     nested: list["_Plan"]
+    only_puts: bool = False  # all operations are puts that do not read the previous pair
 
 
 def _plan(revisions: Revisions, request: TxnRequest, budget: Budget, at: int | None) -> Work[_Plan]:
@@ -257,6 +262,23 @@ def _check_revision(revisions: Revisions, revision: int) -> None:
     if revision < -1 or (revision == -1 and revisions.compacted_revision):
         raise Compacted(required=revision, first_revision=revisions.compacted_revision)
     revisions.check_readable(revision, current=revisions.revision)
+
+
+def _execute_puts(revisions: Revisions, plan: _Plan) -> Work[TxnResponse]:
+    """Run a branch of puts that read nothing. Their responses are all the same, so only one is encoded."""
+    count = len(plan.operations)
+    if count < BULK_ROWS_MIN:
+        for _, put in plan.operations:
+            key, value = put.key, put.value
+            revisions.put(key, value, put.lease)
+            yield 1 + (len(key) + len(value)) // BYTES_PER_UNIT
+    else:
+        for start in range(0, count, _PUTS_PER_STEP):
+            puts = [put for _, put in plan.operations[start : start + _PUTS_PER_STEP]]
+            keys, values = [put.key for put in puts], [put.value for put in puts]
+            revisions.put_all(keys, values, [put.lease for put in puts])
+            yield len(puts) + sum(map(len, keys + values)) // BYTES_PER_UNIT
+    return TxnResponse.FromString(encode_txn_response(revisions.revision + 1, count, succeeded=plan.succeeded))
 
 
 def _execute(revisions: Revisions, plan: _Plan, response: TxnResponse, budget: Budget, at: int | None) -> Work[None]:

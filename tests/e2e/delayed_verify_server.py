@@ -6,14 +6,15 @@ from pathlib import Path
 from kvstore import integrity
 from kvstore.cli.server import main
 from kvstore.devcluster.state import wait_until
+from kvstore.state.verification import Verification
 
-check_database = integrity._check_database
+verify_step = integrity._verify_step
 
 
-def check_after_hold(state: Path) -> None:
+def check_after_hold(state: Path, verification: Verification, rows_max: int) -> bool:
     wait_until(lambda: not state.with_name("hold").exists(), timeout_s=inf)
-    check_database(state)
+    return verify_step(state, verification, rows_max)
 
 
-integrity._check_database = check_after_hold
+integrity._verify_step = check_after_hold
 main()

@@ -269,6 +269,11 @@ MUTANTS: Final = (
         test="tests/state/test_index.py::test_work_of_a_page_with_its_count_does_not_grow_with_the_range",
     ),
     Mutant(
+        "keeps writing after a read has lost the transaction",
+        Edit(Store._fail, "if not isinstance(failure, StateCorrupt):", "if False:"),
+        test="tests/state/test_index.py::test_nothing_is_committed_after_a_read_finds_the_disk_full",
+    ),
+    Mutant(
         "loads an index that lacks rows",
         Edit(RowTable.all_heads, "(count, last) != (expected, self.end - 1)", "False"),
         test="tests/state/test_index.py::test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key",

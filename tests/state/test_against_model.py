@@ -161,6 +161,8 @@ def test_results_match_model_with_tiny_buffers_and_concurrent_gc(steps, commit_f
         patch.setattr(index, "_JOURNAL_BYTES_MAX", 500)
         patch.setattr(index, "_PAGE_KEY_BYTES", 2)
         patch.setattr(revisions, "MILESTONE_EVERY", 2)
+        patch.setattr("kvstore.state.txn.BULK_ROWS_MIN", 1)
+        patch.setattr(revisions, "BULK_ROWS_MIN", 1)
         store, model, slots = drive(
             steps, commit_flags, after_commit=lambda store: store.collect_garbage(rows_max=gc_rows)
         )

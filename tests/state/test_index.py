@@ -28,6 +28,7 @@ from tests.state.helpers import (
     put,
     revoke,
     run_all,
+    txn,
     verify,
 )
 
@@ -68,6 +69,27 @@ def test_work_of_a_page_with_its_count_does_not_grow_with_the_range():
         costs.append([sum(store.range_in_steps(request)) for request in (page, old_page)])
         assert store.range(old_page) == crash_and_reopen(store).range(old_page)
     assert costs[0] == costs[1]
+
+
+@pytest.mark.parametrize("first_revision", [1, 2**50])
+def test_bulk_writes_have_the_same_effects_as_single_ones(first_revision, monkeypatch):
+    def write() -> tuple[object, ...]:
+        store = new_store()
+        store.bump_revision(first_revision)
+        new, leased, mixed = (
+            txn(success=[put(b"%03d" % n, bytes(n), lease=lease * (n % 2)) for n in numbers])
+            for numbers, lease in ((range(150), 0), (range(150, 200), 7), (range(220), 0))
+        )
+        responses = run_all(store, grant(7), new, leased, delete(b"01", b"02"), mixed, leased, revoke(7))
+        store.check_index()
+        verify(store)
+        pages = [store.range(get(*ALL, limit=20, revision=n)) for n in range(first_revision, store.revision + 1)]
+        return responses, pages, store.state_hash, store._connection.execute("SELECT * FROM revisions").fetchall()
+
+    in_bulk = write()
+    monkeypatch.setattr("kvstore.state.txn.SMALL_BYTES", 0)  # every transaction now runs operation by operation
+    monkeypatch.setattr("kvstore.state.revisions.BULK_ROWS_MIN", 1000)
+    assert write() == in_bulk
 
 
 def test_keys_of_adjacent_lease_ids_are_kept_apart(store):

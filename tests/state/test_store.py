@@ -236,9 +236,9 @@ def test_full_disk_is_a_distinct_recoverable_error(tmp_path):
     store.apply(0, batch(entry(put(b"a", bytes(100_000)))))
     with pytest.raises(StateFull):
         store.commit()
-    store = crash_and_reopen(store)
+    connection = open_state(tmp_path / "state.db")
+    store = Store(connection)
     assert (store.applied_end, store.revision) == (0, 1)
-    connection.execute("PRAGMA max_page_count = 100000")
     assert run(store, put(b"a", bytes(100_000))).header.revision == 2
     connection.execute("DROP TABLE revisions")
     with pytest.raises(StateFailed, match="revisions"):

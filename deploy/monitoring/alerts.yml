@@ -105,7 +105,8 @@ groups:
           max by (job, namespace) (
             kvstore_alarm_active{job=~".*kvstore.*", alarm="CORRUPT"}
             or kvstore_node_state{job=~".*kvstore.*", state="quarantined"}
-          ) == 1
+            or increase(kvstore_corruption_alarms_total{job=~".*kvstore.*"}[30m])
+          ) > 0
         labels: { severity: critical }
         annotations:
           summary: "A node of {{ $labels.job }} has found its database corrupt."

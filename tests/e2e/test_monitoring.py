@@ -63,6 +63,7 @@ SCENARIOS = [
     ),
     ("IndexQuotaNear", {"kvstore_index_size_bytes{}": "9", "kvstore_index_quota_bytes{}": "10"}),
     ("Corruption", {'kvstore_alarm_active{alarm="CORRUPT"}': "0", 'kvstore_node_state{state="quarantined"}': "1"}),
+    ("Corruption", {'kvstore_alarm_active{alarm="CORRUPT"}': "0", "kvstore_corruption_alarms_total{}": "0 0 1"}),
     ("DiskSlow", slow_histogram("etcd_disk_wal_fsync_duration_seconds")),
     ("DiskSlow", slow_histogram("etcd_disk_backend_commit_duration_seconds")),
     ("RequestsFailing", {'grpc_server_handled_total{grpc_type="unary",grpc_code="Unavailable"}': "0+9"}),

@@ -50,6 +50,8 @@ class NodeStatus:
     is_learner: bool
     pending_voters: tuple[int, ...] = ()
     """Members whose promotion is decided but not yet in effect. They cannot make up for a stopped voter."""
+    connected: frozenset[int] = frozenset()
+    """This node and the peers to which it has working connections."""
     election_grace_s: float = 0.0
     """While there is no leader: seconds left until that counts as an outage rather than an ordinary election."""
 

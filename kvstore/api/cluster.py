@@ -145,13 +145,13 @@ class ClusterService(Service):
 
     def _members(self, configuration: Configuration, *, with_roles: bool = False) -> list[Member]:
         published = {member.node_id: member for member in self._backend.store.members()}
-        members = []
+        members, status = [], self._backend.status()
         for node_id in sorted(configuration.members, key=node_number):
-            role = _role(configuration, node_id, self._backend.status())
+            role = _role(configuration, node_id, status)
             member = Member(
                 ID=node_number(node_id),
                 isLearner=role in (MemberDetails.LEARNER, MemberDetails.LEAVING),
-                details=MemberDetails(role=role) if with_roles else None,
+                details=MemberDetails(role=role, is_connected=node_id in status.connected) if with_roles else None,
             )
             if not (address := configuration.addresses[node_id]).startswith(_WILDCARDS):
                 member.peerURLs.append(f"{self._scheme}://{address}")

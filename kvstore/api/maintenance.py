@@ -9,6 +9,7 @@ from kvproto.etcd.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
     AlarmType,
+    CallerDetails,
     DefragmentRequest,
     DefragmentResponse,
     DowngradeInfo,
@@ -39,7 +40,7 @@ ETCD_API_VERSION = "3.6.0"
 class MaintenanceService(Service):
     """Handlers of `etcdserverpb.Maintenance`."""
 
-    async def status(self, _request: StatusRequest, context: Context) -> StatusResponse:
+    async def status(self, request: StatusRequest, context: Context) -> StatusResponse:
         """Return the local status, which needs no leader. Paxos log positions (slots) are reported as Raft indexes."""
         await self._check_call(context)
         status = self._backend.status()
@@ -63,7 +64,15 @@ class MaintenanceService(Service):
         response.header.revision = store.revision
         self._fill_header(response)
         response.raftTerm = response.header.raft_term
+        if request.with_caller:
+            await self._authorize(lambda: self._describe_caller(response.caller, context), context)
         return response
+
+    def _describe_caller(self, caller: CallerDetails, context: Context) -> None:
+        auth = self._backend.store.auth
+        caller.user = context.user if auth.is_enabled else ""
+        for start, end in auth.permissions(context.credential).readable:
+            caller.readable.add(key=start or b"\0", range_end=end or b"\0")
 
     async def alarm(self, request: AlarmRequest, context: Context) -> AlarmResponse:
         """Activate, deactivate or list alarms."""

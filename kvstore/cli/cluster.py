@@ -95,6 +95,7 @@ def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags
         _console.print(f"{len(cluster.node_ids)} nodes are up; their logs are in {escape(str(data_dir))}")
         for node_id in cluster.node_ids:
             _console.print(f"  node {node_id}  [bold]{cluster.endpoint(node_id)}[/bold]")
+        _print_console_address(cluster)
         _print_exports(cluster)
         _console.print("Ctrl-C stops them.")
         _report_changes(cluster)
@@ -209,6 +210,14 @@ def down(*, data_dir: Path) -> None:
 def main() -> None:
     """Run `kv-cluster`."""
     cli(prog_name="kv-cluster")
+
+
+def _print_console_address(cluster: LocalCluster) -> None:
+    address = cluster.endpoint(cluster.node_ids[0]).rpartition("://")[2]
+    if cluster.certs is None:
+        _console.print(f"Web console: http://{address}/ui")
+    else:
+        _console.print(f"Web console: https://{address}/ui (import a client certificate; see docs/guides/console.md)")
 
 
 def _print_exports(cluster: LocalCluster) -> None:

@@ -181,6 +181,7 @@ class Node:
         self._log = log
         self._transport = transport
         self._thrifty = ThriftyHeartbeats()
+        self._connected = frozenset({log.acceptor_id})
         self._election_grace_s = _ELECTION_GRACE_TIMEOUTS * election_timeout_s
         self._leaderless_since: float | None = monotonic_clock()
         self._backups = asyncio.Semaphore(_BACKUPS_MAX)
@@ -225,10 +226,12 @@ class Node:
 
     def link_up(self, node_id: NodeId) -> None:
         """Notify the replica that the link to a peer is connected."""
+        self._connected |= {node_id}
         self._post(lambda _now: self.replica.link_up(node_id))
 
     def link_lost(self, node_id: NodeId) -> None:
         """Notify the replica that the link to a peer has failed."""
+        self._connected -= {node_id}
         self._post(lambda now: self.replica.link_lost(node_id, now))
 
     def learn_configuration(self, configuration: Configuration) -> None:
@@ -396,6 +399,7 @@ class Node:
             decided_end=status.decided_end,
             is_learner=status.node_id not in newest or status.node_id not in in_effect,
             pending_voters=() if newest == in_effect else tuple(voter for voter in newest if voter not in in_effect),
+            connected=self._connected,
             election_grace_s=max(0.0, self._election_grace_s - leaderless_s),
         )
 

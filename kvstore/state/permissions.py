@@ -37,6 +37,9 @@ class KeySet:
             self._starts.append(start)
             self._ends.append(end)
 
+    def __iter__(self) -> Iterator[Interval]:
+        return map(Interval, self._starts, self._ends)
+
     def covers(self, key: bytes, range_end: bytes = b"") -> bool:
         """Return whether the set contains `key` and, given a request's `range_end`, the whole range.
 

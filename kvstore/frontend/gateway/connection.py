@@ -20,6 +20,7 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Caller, Context, Method
 from kvstore.api.errors import TooManyLogins
 from kvstore.frontend.admission import Admission, Dispatcher, identify_caller
+from kvstore.frontend.gateway.console import console_responses
 from kvstore.frontend.gateway.json_codec import Converter, encode_error, encode_stream_error, http_status
 from kvstore.frontend.gateway.probes import HttpResponse, Probes
 from kvstore.net.http2 import BufferQuota
@@ -91,6 +92,7 @@ _POST_ONLY: Final = HttpResponse(405, _TEXT, b"Method Not Allowed\n")
 _HEAD_TOO_LARGE: Final = HttpResponse(431, _TEXT, b"Request Header Fields Too Large\n")
 _TOO_LARGE: Final = HttpResponse(413, _TEXT, b"etcdserver: request is too large\n")
 _INTERNAL_ERROR: Final = HttpResponse(500, _TEXT, b"Internal Server Error; see the server's log\n")
+_CROSS_ORIGIN: Final = HttpResponse(403, _TEXT, b"Web pages of other origins may not call this API\n")
 _AMBIGUOUS: Final = HttpResponse(400, _TEXT, b"Content-Length and Transfer-Encoding exclude each other\n")
 
 ROUTES: Final = {prefix + path: f"/{name}" for name, paths in _PATHS.items() for path in paths for prefix in PREFIXES}
@@ -110,6 +112,7 @@ class HttpConnection(asyncio.Protocol):
         probes_only: bool = False,
     ) -> None:
         self._routes = {} if probes_only else ROUTES
+        self._console = {} if probes_only else console_responses()
         self._body_bytes_max = 2 * dispatcher.message_bytes_max  # allows for base64 and field names
         self._dispatcher = dispatcher
         self._admission = Admission(dispatcher)
@@ -268,12 +271,14 @@ class HttpConnection(asyncio.Protocol):
         method = None if route is None else self._dispatcher.find(route)
         try:
             if request.method in (b"GET", b"HEAD"):
-                response = await self._handle_get(target, query)
+                response = self._console.get(target) or await self._handle_get(target, query)
                 self._send_response(response or (_NOT_FOUND if method is None else _POST_ONLY))
             elif method is None:
                 self._send_response(_NOT_FOUND)
             elif request.method != b"POST":
                 self._send_response(_POST_ONLY)
+            elif _is_cross_origin(request):
+                self._send_response(_CROSS_ORIGIN)
             elif method.handler is not None:
                 self._send_response(
                     await self._handle_unary(
@@ -363,7 +368,7 @@ class HttpConnection(asyncio.Protocol):
             await self._can_write.wait()
 
     def _send_response(self, response: HttpResponse) -> None:
-        head = _head(response.status, response.content_type, len(response.body))
+        head = _head(response.status, response.content_type, len(response.body), response.headers)
         if self._request is not None and self._request.method == b"HEAD":
             self._send(head, h11.EndOfMessage())
         else:
@@ -377,12 +382,27 @@ class HttpConnection(asyncio.Protocol):
 
 
 @lru_cache(maxsize=256)
-def _head(status: int, content_type: str, length: int | None = None) -> h11.Response:
+def _head(
+    status: int, content_type: str, length: int | None = None, extra: tuple[tuple[str, str], ...] = ()
+) -> h11.Response:
     """Build a response head. Without a length, the body uses chunked encoding."""
-    headers = [("Content-Type", content_type), ("X-Content-Type-Options", "nosniff")]
+    headers = [("Content-Type", content_type), ("X-Content-Type-Options", "nosniff"), *extra]
     if length is not None:
         headers.append(("Content-Length", str(length)))
     return h11.Response(status_code=status, headers=headers, reason=HTTPStatus(status).phrase)
+
+
+def _is_cross_origin(request: h11.Request) -> bool:
+    """Return whether a browser sent the request for a page that this node did not serve.
+
+    Any page can make a browser POST to any address, with the user's client certificate (cross-site request forgery).
+    Pages cannot forge either header. Browsers send `Sec-Fetch-Site` only over TLS or loopback, but unlike `Origin` it
+    stays meaningful behind a proxy that rewrites `Host`.
+    """
+    headers = dict(request.headers)
+    if (site := headers.get(b"sec-fetch-site")) is not None:
+        return site not in (b"same-origin", b"none")
+    return b"origin" in headers and headers[b"origin"].partition(b"://")[2] != headers.get(b"host")
 
 
 async def _async_iter(requests: Iterable[Message]) -> AsyncIterator[Message]:

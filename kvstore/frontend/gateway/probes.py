@@ -20,7 +20,7 @@ from kvstore.api.errors import Quarantined
 from kvstore.state.auth import INTERNAL
 
 PUBLIC_PATHS: Final = ("health", "livez", "readyz", "version", "metrics")
-"""The first path segments of all GET routes. They need no authentication, so they must reveal no keys or values."""
+"""The first path segments of these routes. They need no authentication, so they must reveal no keys or values."""
 
 _PROBE_TIMEOUT_S: Final = 2.0
 _JSON: Final = "application/json"
@@ -42,6 +42,7 @@ class HttpResponse(NamedTuple):
     status: int
     content_type: str
     body: bytes
+    headers: tuple[tuple[str, str], ...] = ()
 
 
 class Probes:

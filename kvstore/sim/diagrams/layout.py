@@ -1,25 +1,28 @@
 """Computes the coordinates of a space-time diagram, with one vertical lifeline per participant.
 
 Time runs downward on a non-linear scale: busy periods are stretched until no labels overlap, and idle periods are
-compressed. Labels are placed in the columns between lifelines. All coordinates are in pixels.
+compressed. Labels are wrapped to fit the columns between lifelines; their font is monospaced, so their size is known
+without a browser. All coordinates are in pixels.
 """
 
 from bisect import bisect_right
 from dataclasses import dataclass
+from textwrap import wrap
 from typing import Final
 
-from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Item, Mark, MarkKind, Participant, Recorder
+from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Mark, MarkKind, Participant, Point, Recorder
 
-NODE_PX: Final = 244
+NODE_PX: Final = 228
 TOP_PX: Final = 64
-UNLABELED: Final = (MarkKind.FOLLOWER, MarkKind.LEADERLESS, MarkKind.LEARNED, MarkKind.REJECTED)
+CHAR_PX: Final = 6.7
+LINE_PX: Final = 15
 
-_CLIENT_PX: Final = 170
-_LEFT_PX: Final = 190
-_LINE_PX: Final = 16
+_CLIENT_PX: Final = 134
+_LEFT_PX: Final = 126
+_MARGIN_PX: Final = 13  # between a lifeline and a label
+_GAP_PX: Final = 5  # between labels
 _IDLE_MAX_PX: Final = 44
 _PX_PER_S: Final = 3000.0
-_NOTE_PX: Final = 34
 # For each kind of mark (an event drawn on a lifeline): the node state that it starts, and the states that it ends.
 _TRANSITIONS: Final[dict[MarkKind, tuple[str, tuple[str, ...]]]] = {
     MarkKind.LEADER: ("leader", ("candidate", "leader")),
@@ -34,13 +37,32 @@ _TRANSITIONS: Final[dict[MarkKind, tuple[str, tuple[str, ...]]]] = {
 
 
 @dataclass(slots=True)
-class Placement:
-    """The vertical position of an item. An arrow runs from `from_y` to `y`; a fault is placed at both its ends."""
+class Label:
+    """Lines of text, and the box that they occupy."""
 
-    item: Item
+    lines: list[str]
+    left: float
+    top: float = 0.0
+
+    @property
+    def width(self) -> float:
+        """The width of the longest line."""
+        return CHAR_PX * max(map(len, self.lines))
+
+    @property
+    def height(self) -> float:
+        """The height of all lines."""
+        return LINE_PX * len(self.lines)
+
+
+@dataclass(slots=True)
+class Placement:
+    """The position of an event. An arrow runs from `from_y` to `y`; a fault is placed at both its ends."""
+
+    point: Point
+    label: Label
     y: float
-    from_y: float = 0.0
-    is_fault_end: bool = False
+    from_y: float
 
 
 @dataclass(slots=True)
@@ -69,14 +91,14 @@ class Layout:
         self.breaks: list[tuple[float, float]] = []
         self._times: list[float] = []
         self._ys: list[float] = []
-        self._place_items()
         self.width = self.x(self.participants[-1]) + NODE_PX
-        self.height = (self._ys[-1] if self._ys else TOP_PX) + 50
+        self._place_items()
+        self.height = max([TOP_PX, *self._ys, *(p.label.top + p.label.height for p in self.placements)]) + 50
 
     def x(self, participant: Participant) -> float:
         """Return the horizontal position of a lifeline. Clients are spaced more closely than nodes."""
         index = self.participants.index(participant)
-        client_columns = min(index, max(0, len(self.recorder.clients) - 1))
+        client_columns = min(index, len(self.recorder.clients))
         return _LEFT_PX + _CLIENT_PX * client_columns + NODE_PX * (index - client_columns)
 
     def y(self, time: float) -> float:
@@ -92,61 +114,56 @@ class Layout:
         fraction = (time - self._times[before]) / (self._times[after] - self._times[before])
         return self._ys[before] + fraction * (self._ys[after] - self._ys[before])
 
-    def label_column(self, item: Arrow | Mark) -> int | None:
-        """Return the column of an item's label, or None if it has none. Column i is to the right of lifeline i."""
-        if isinstance(item, Mark):
-            return self.participants.index(item.node) if item.kind not in UNLABELED else None
-        if item.is_idle:
-            return None
-        sender, to = self.participants.index(item.sender), self.participants.index(item.to)
-        if item.drop_reason:
-            return sender if to > sender else sender - 1
-        if item.to in self.recorder.clients:
-            return 0  # Response labels are wider than the client columns, so those count as one.
-        return to - 1 if to > sender else to
-
-    def _list_points(self) -> list[tuple[float, str, Item]]:
-        """Return (time, "start" or "end", item) in drawing order."""
-        points: list[tuple[float, int, str, Item]] = []  # The integer breaks ties between simultaneous points.
-        for arrow in self.recorder.arrows:
-            if not arrow.is_idle:
-                points.append((arrow.sent_at, 1, "start", arrow))
-                if arrow.ended_at is not None:
-                    points.append((arrow.ended_at, 2, "end", arrow))
-        points += [(mark.at, 0 if mark.kind is MarkKind.NOTE else 3, "start", mark) for mark in self.recorder.marks]
-        for span in self.recorder.faults:
-            points.append((span.since, 0, "start", span))
-            if span.until is not None:
-                points.append((span.until, 0, "end", span))
-        return [(at, edge, item) for at, _, edge, item in sorted(points, key=lambda point: point[:2])]
+    def _make_label(self, point: Point) -> tuple[Label, range]:
+        """Return a point's label and the columns that it occupies. Column i is to the right of lifeline i."""
+        index, count, is_right_aligned = self.participants.index, 1, False
+        match item := point.item:
+            case FaultSpan():
+                text = f"{item.kind} ends" if point.is_end else f"{item.kind}: {item.text}"
+                first, count = 0, len(self.participants)
+            case Mark(kind=MarkKind.NOTE):
+                text, first, count = item.text, 0, len(self.participants)
+            case Mark():
+                text, first = item.text, index(item.node)
+            case Arrow():  # next to the receiver, or to the sender if the message was dropped
+                text = f"{item.text}, to {item.to}" if item.drop_reason else item.text
+                near, far = (item.sender, item.to) if item.drop_reason else (item.to, item.sender)
+                is_right_aligned = index(far) < index(near)
+                first = index(near) - is_right_aligned
+        edges = [*map(self.x, self.participants), self.width]
+        left, right = edges[first] + _MARGIN_PX, edges[first + count] - _MARGIN_PX
+        label = Label(wrap(text, int((right - left) / CHAR_PX), break_on_hyphens=False), left)
+        if is_right_aligned:
+            label.left = right - label.width
+        return label, range(first, first + count)
 
     def _place_items(self) -> None:
-        y = TOP_PX + 20.0
-        last_label_ys = [y - _LINE_PX] * len(self.participants)
+        y = float(TOP_PX)
+        free_ys = dict.fromkeys(range(len(self.participants)), y)  # by column: where the next label may start
         send_ys: dict[int, float] = {}
-        for at, edge, item in self._list_points():
+        for point in self.recorder.points:
+            at, item = point.at, point.item
+            if isinstance(item, Arrow) and item.is_idle:
+                continue
             elapsed_s = at - self._times[-1] if self._times else 0.0
             if elapsed_s * _PX_PER_S > 3 * _IDLE_MAX_PX:
                 self.breaks.append((y + _IDLE_MAX_PX / 2, elapsed_s))
             y += min(elapsed_s * _PX_PER_S, _IDLE_MAX_PX)
-            if isinstance(item, Arrow) and edge == "start":
+            if isinstance(item, Arrow) and not point.is_end:
                 send_ys[id(item)] = y
-            elif isinstance(item, FaultSpan) or item.kind is MarkKind.NOTE:
-                y = max(y, *last_label_ys) + _NOTE_PX / 2
-                self.placements.append(Placement(item, y, is_fault_end=edge == "end"))
-                y += _NOTE_PX / 2 + 2
-                last_label_ys = [y - _LINE_PX + 4] * len(last_label_ys)
             else:
-                column = self.label_column(item)
-                if column is not None:
-                    y = max(y, last_label_ys[column] + _LINE_PX)
-                    last_label_ys[column] = y + 8 if isinstance(item, Mark) else y  # Mark labels sit 8 px lower.
-                self.placements.append(Placement(item, y, from_y=send_ys.get(id(item), y)))
-            if self._times and self._times[-1] == at:
-                self._ys[-1] = y
-            else:
+                label, columns = self._make_label(point)
+                # A label sits above its arrow, and beside its mark.
+                rise = label.height + 4 if isinstance(item, Arrow) else LINE_PX / 2
+                label.top = max(y - rise, *(free_ys[column] for column in columns))
+                y = label.top + rise
+                free_ys |= dict.fromkeys(columns, max(y, label.top + label.height) + _GAP_PX)
+                self.placements.append(Placement(point, label, y, from_y=send_ys.get(id(item), y)))
+            if not self._times or self._times[-1] != at:
                 self._times.append(at)
                 self._ys.append(y)
+            elif isinstance(item, Mark) and item.kind in _TRANSITIONS:
+                self._ys[-1] = y  # so that the bar of a state starts at its mark
 
 
 def find_state_spans(recorder: Recorder) -> list[StateSpan]:

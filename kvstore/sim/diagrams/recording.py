@@ -9,13 +9,14 @@ import enum
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Accepted, Decided, Heartbeat, Nack, Prepare, PreVoteReply, Promise, Transfer
 from kvstore.paxos.types import Ballot, Configuration, NodeId, Slot
+from kvstore.sim.diagrams.acceptors import StateChange, state_changes
 from kvstore.sim.diagrams.labels import (
     MessageKind,
     classify_message,
@@ -112,11 +113,22 @@ class FaultSpan:
 Item = Arrow | Mark | FaultSpan
 
 
+class Point(NamedTuple):
+    """A mark, or the start or end of an arrow or fault. `changes` counts the state changes up to and including it."""
+
+    at: float
+    item: Item
+    is_end: bool
+    changes: int
+
+
 class Recorder:
     """Collects the items of a diagram. Subscribe `record` to the simulator's trace.
 
     Attributes:
         timeline: Delivered or dropped arrows, faults, and marks that no message caused, in time order.
+        points: Everything that happened, in order, even if it took no simulated time.
+        changes: All changes of acceptor state. The first `initial_changes` of them precede `started_at`.
         initial_roles: Marks for the nodes that were leader or candidate at `started_at`.
         sent_counts: Number of messages sent, by type.
         drop_counts: Number of messages dropped, by reason.
@@ -131,6 +143,9 @@ class Recorder:
         self.marks: list[Mark] = []
         self.faults: list[FaultSpan] = []
         self.timeline: list[Item] = []
+        self.points: list[Point] = []
+        self.changes: list[StateChange] = []
+        self.initial_changes = 0
         self.now = 0.0
         self.started_at = 0.0
         self.initial_roles: list[Mark] = []
@@ -147,6 +162,7 @@ class Recorder:
     def record(self, event: Event) -> None:
         """Add a simulator event to the recording."""
         self.now = event.at
+        self.changes += state_changes(event)
         match event:
             case events.MessageSent():
                 self._record_send(event.number, event)
@@ -176,10 +192,12 @@ class Recorder:
             case events.FaultBegan():
                 self.faults.append(FaultSpan(event.number, event.kind, event.text, event.at))
                 self.timeline.append(self.faults[-1])
+                self._add_point(self.faults[-1])
             case events.FaultEnded():
                 for span in self.faults:
                     if span.number == event.number and span.until is None:
                         span.until = event.at
+                        self._add_point(span, is_end=True)
             case events.ClientCalled():
                 if event.client not in self.clients:
                     self.clients.append(event.client)
@@ -192,6 +210,7 @@ class Recorder:
     def add_note(self, text: str) -> None:
         """Insert an explanatory note at the current time."""
         mark = Mark(self.now, "", MarkKind.NOTE, text)
+        self._add_point(mark)
         self.marks.append(mark)
         self.timeline.append(mark)
 
@@ -200,11 +219,16 @@ class Recorder:
         roles = {mark.node: mark for mark in self.marks if mark.ballot is not None}
         self.initial_roles = [mark for mark in roles.values() if mark.kind in (MarkKind.LEADER, MarkKind.CANDIDATE)]
         self.started_at = self.now
+        self.initial_changes = len(self.changes)
+        self.points.clear()
         self.arrows.clear()
         self.marks.clear()
         self.faults.clear()
         self.timeline.clear()
         self._in_flight.clear()
+
+    def _add_point(self, item: Item, *, is_end: bool = False) -> None:
+        self.points.append(Point(self.now, item, is_end, len(self.changes)))
 
     def _record_lifecycle(self, event: Event) -> None:
         match event:
@@ -236,6 +260,7 @@ class Recorder:
         arrow = Arrow(number, str(event.sender), str(event.to), kind, text, detail, event.at, message=message)
         self.arrows.append(arrow)
         self._in_flight[number] = arrow
+        self._add_point(arrow)
 
     def _record_rejection(self, event: events.MessageSent, nack: Nack) -> None:
         """Attribute a Nack to the oldest matching message handled in the same loop iteration."""
@@ -256,12 +281,14 @@ class Recorder:
             return  # Sent before the timeline was reset.
         arrow.ended_at = self.now
         arrow.drop_reason = drop_reason
+        self._add_point(arrow, is_end=True)
         if not drop_reason:
             self._deliveries[arrow.to].append(arrow)
         self.timeline.append(arrow)
 
     def _add_client_arrow(self, sender: Participant, to: Participant, text: str) -> None:
         arrow = Arrow(0, sender, to, MessageKind.CLIENT, text, text, self.now, self.now)
+        self._add_point(arrow, is_end=True)
         self.arrows.append(arrow)
         self.timeline.append(arrow)
 
@@ -332,6 +359,7 @@ class Recorder:
         self, node: NodeId, kind: MarkKind, text: str, cause: Arrow | None = None, ballot: Ballot | None = None
     ) -> None:
         mark = Mark(self.now, str(node), kind, text, ballot)
+        self._add_point(mark)
         self.marks.append(mark)
         if cause is not None:
             cause.effects.append(mark)

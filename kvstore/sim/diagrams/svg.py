@@ -1,20 +1,34 @@
 """Renders a recording as a space-time diagram, either as an SVG file or as a self-contained HTML page.
 
 Messages are arrows between lifelines, and dropped ones end in a cross. Bars show when a node is leader or candidate,
-and symbols show its state changes. The HTML page adds a sticky header, message filters and tooltips that can be pinned.
+and symbols show its state changes. The HTML page (`page.html`, `page.css` and `page.js`) adds message filters, and lets
+the reader step through the events with each acceptor's state beside them.
 """
 
+import json
 from html import escape
+from importlib.resources import files
+from string import Template
 from typing import Final
 
 from kvstore.sim.diagrams.labels import MessageKind
-from kvstore.sim.diagrams.layout import NODE_PX, TOP_PX, UNLABELED, Layout, Placement, StateSpan, find_state_spans
+from kvstore.sim.diagrams.layout import (
+    CHAR_PX,
+    LINE_PX,
+    NODE_PX,
+    TOP_PX,
+    Label,
+    Layout,
+    Placement,
+    StateSpan,
+    find_state_spans,
+)
 from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Mark, MarkKind, Participant, Recorder
 
 _COLORS: Final = {
     MessageKind.PREPARE: "#2563eb",
-    MessageKind.PROMISE: "#0891b2",
-    MessageKind.ACCEPT: "#d97706",
+    MessageKind.PROMISE: "#0e7490",
+    MessageKind.ACCEPT: "#b45309",
     MessageKind.ACCEPTED: "#15803d",
     MessageKind.NACK: "#dc2626",
     MessageKind.PRE_VOTE: "#9333ea",
@@ -48,74 +62,23 @@ _LEGEND_SYMBOLS: Final = {
     "leader": ("bar", "#fbbf24"),
     "candidate": ("bar", "#93c5fd"),
 }
-_LABEL_CHARS: Final = 39
 _HEADING_PX: Final = 26
 _CROP_PX: Final = TOP_PX - 14  # The HTML page shows the participants' names in its header instead.
 _STYLE: Final = """
-text { font: 11.5px ui-sans-serif, system-ui, "Segoe UI", "DejaVu Sans", sans-serif; fill: #1f2937; }
-.halo { paint-order: stroke; stroke: #fff; stroke-width: 5px; stroke-linejoin: round; }
+text { font: 11px ui-monospace, Menlo, Consolas, "DejaVu Sans Mono", monospace; fill: currentColor; }
+svg { color: #1f2937; text-rendering: geometricPrecision; }
+.backing { fill: #fff; fill-opacity: .9; }
 .lifeline { stroke: #9ca3af; stroke-width: 1.5; }
 .head { font-weight: 700; font-size: 14px; text-anchor: middle; }
 .time { fill: #6b7280; font-size: 10.5px; text-anchor: end; }
-.note { font-weight: 600; font-size: 12.5px; }
-.effect { fill: #374151; font-style: italic; }
-.fault { fill: #b91c1c; font-weight: 600; }
+.note text, .fault text, .heading { font-weight: 700; }
+.note .backing { fill: #e0e7ff; fill-opacity: 1; }
+.fault { color: #b91c1c; } .fault .backing { fill: #fee2e2; fill-opacity: 1; }
 .leader { fill: #fbbf24; } .candidate { fill: #93c5fd; }
 .erase { stroke: #fff; stroke-width: 3; } .down { stroke: #dc2626; stroke-width: 1.5; stroke-dasharray: 2 5; }
 .paused { stroke: #f59e0b; stroke-width: 5; stroke-dasharray: 3 3; }
 .arrow line { stroke-width: 1.6; } .arrow.idle { opacity: .28; } .arrow.client line { stroke-dasharray: 5 3; }
 .arrow .hitbox { stroke-width: 11; stroke: transparent; }
-"""
-_PAGE_STYLE: Final = """
-body { margin: 0; font: 13px ui-sans-serif, system-ui, "Segoe UI", "DejaVu Sans", sans-serif; color: #1f2937; }
-header { position: sticky; top: 0; background: #fffffff2; border-bottom: 1px solid #d1d5db; z-index: 2; }
-h1 { font-size: 15px; margin: 0; padding: 10px 16px 4px; font-family: ui-monospace, "DejaVu Sans Mono", monospace; }
-.legend { padding: 0 16px 6px; display: flex; flex-wrap: wrap; gap: 2px 16px; }
-.legend label { cursor: pointer; white-space: nowrap; }
-.legend i { display: inline-block; width: 18px; height: 3px; vertical-align: middle; margin-right: 5px; }
-.legend span { white-space: nowrap; color: #4b5563; } .legend svg { vertical-align: middle; margin-right: 4px; }
-.participants { position: relative; height: 22px; font-weight: 700; }
-.participants span { position: absolute; transform: translateX(-50%); }
-#tip { position: fixed; display: none; max-width: 460px; background: #111827; color: #f9fafb; padding: 7px 10px;
-       border-radius: 6px; white-space: pre-wrap; pointer-events: none; z-index: 3;
-       font-size: 12px; line-height: 1.45; }
-g.arrow:hover line, g.arrow.pinned line { stroke-width: 3.2; } g.arrow .hitbox { stroke-width: 11 !important; }
-g.arrow, g.mark { cursor: pointer; } .hidden { display: none; }
-"""
-_SCRIPT: Final = """
-const tip = document.getElementById("tip");
-let pinned = null;
-for (const group of document.querySelectorAll("g.arrow, g.mark")) {
-  const title = group.querySelector("title");
-  const text = title.textContent;
-  title.remove();
-  const show = event => {
-    tip.textContent = text;
-    tip.style.display = "block";
-    tip.style.left = Math.min(event.clientX + 14, innerWidth - tip.offsetWidth - 8) + "px";
-    tip.style.top = Math.min(event.clientY + 14, innerHeight - tip.offsetHeight - 8) + "px";
-  };
-  group.addEventListener("mousemove", event => { if (!pinned) show(event); });
-  group.addEventListener("mouseleave", () => { if (!pinned) tip.style.display = "none"; });
-  group.addEventListener("click", event => {
-    event.stopPropagation();
-    if (pinned) pinned.classList.remove("pinned");
-    pinned = pinned === group ? null : group;
-    if (pinned) { pinned.classList.add("pinned"); show(event); }
-  });
-}
-document.addEventListener("click", () => {
-  if (pinned) pinned.classList.remove("pinned");
-  pinned = null;
-  tip.style.display = "none";
-});
-for (const box of document.querySelectorAll(".legend input")) {
-  box.addEventListener("change", () => {
-    for (const group of document.querySelectorAll("g.arrow." + box.value)) {
-      group.classList.toggle("hidden", !box.checked);
-    }
-  });
-}
 """
 
 
@@ -124,13 +87,13 @@ def render_svg(recorder: Recorder, title: str) -> str:
     layout = Layout(recorder)
     legend, legend_px = _draw_legend(layout.width)
     top = _HEADING_PX + legend_px
-    width, height = layout.width, layout.height + top
+    width, height = max(layout.width, 32 + CHAR_PX * len(title)), layout.height + top
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width:.0f} {height:.0f}" '
         f'width="{width:.0f}" height="{height:.0f}">\n'
         f"<style>{_STYLE}</style>\n"
         f'<rect width="100%" height="100%" fill="#fff"/>\n'
-        f'<text x="16" y="22" class="note">{escape(title)}</text>\n{legend}\n'
+        f'<text x="16" y="22" class="heading">{escape(title)}</text>\n{legend}\n'
         f'<g transform="translate(0 {top})">\n{_draw_diagram(layout)}\n</g>\n</svg>\n'
     )
 
@@ -153,16 +116,45 @@ def render_html(recorder: Recorder, title: str) -> str:
         f'<span style="left:{layout.x(name):.0f}px">{_format_name(name)}</span>' for name in layout.participants
     )
     width, height = layout.width, layout.height - _CROP_PX
-    return (
-        f'<!DOCTYPE html>\n<html lang="en"><head><meta charset="utf-8"><title>{escape(title)}</title>\n'
-        f"<style>{_PAGE_STYLE}{_STYLE}</style></head>\n<body>\n"
-        f'<header style="min-width:{width:.0f}px"><h1>{escape(title)}</h1>\n'
-        f'<div class="legend">{kinds}{symbols}</div>\n'
-        f'<div class="participants">{names}</div></header>\n'
+    diagram = (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width:.0f}" height="{height:.0f}" '
-        f'viewBox="0 {_CROP_PX} {width:.0f} {height:.0f}">\n{_draw_diagram(layout)}\n</svg>\n'
-        f'<div id="tip"></div>\n<script>{_SCRIPT}</script>\n</body></html>\n'
+        f'viewBox="0 {_CROP_PX} {width:.0f} {height:.0f}">\n<line id="cursor" x1="84" x2="{width:.0f}"/>\n'
+        f"{_draw_diagram(layout)}\n</svg>"
     )
+    page, style, script = (
+        (files("kvstore.sim.diagrams") / f"page.{suffix}").read_text("utf-8") for suffix in ("html", "css", "js")
+    )
+    return Template(page).substitute(
+        title=escape(title),
+        style=_STYLE + style,
+        legend=kinds + symbols,
+        width=width,
+        participants=names,
+        diagram=diagram,
+        recording=_encode_steps(layout),
+        script=script,
+    )
+
+
+def _encode_steps(layout: Layout) -> str:
+    """Return the JSON that `page.js` reads, escaped so that no text can end its script element."""
+    recorder = layout.recorder
+    hint = "Press → and ← to step through the events, or click one in the diagram."
+    steps = [{"y": 0, "text": hint, "changes": recorder.initial_changes}]
+    steps += [{"y": round(p.y), "text": _describe(p), "changes": p.point.changes} for p in layout.placements]
+    return json.dumps({"nodes": recorder.nodes, "steps": steps, "changes": recorder.changes}).replace("<", "\\u003c")
+
+
+def _describe(placement: Placement) -> str:
+    item = placement.point.item
+    if isinstance(item, Arrow):
+        fate = f" (dropped: {item.drop_reason})" if item.drop_reason else ""
+        text = f"{_format_name(item.sender)} → {_format_name(item.to)}{fate}\n{item.text}"
+    elif isinstance(item, Mark) and item.node:
+        text = f"node {item.node} {item.text}"
+    else:
+        text = " ".join(placement.label.lines)
+    return f"{placement.point.at * 1000:.3f} ms: {text}"
 
 
 def _draw_diagram(layout: Layout) -> str:
@@ -178,36 +170,39 @@ def _draw_diagram(layout: Layout) -> str:
     parts += [_draw_state_span(layout, span) for span in find_state_spans(recorder)]
     parts += [_draw_fault_bar(layout, span, index) for index, span in enumerate(recorder.faults)]
     parts += [
-        f'<text class="time" x="98" y="{y + 4:.1f}">⋮ +{seconds * 1000:.0f} ms ⋮</text>' for y, seconds in layout.breaks
+        f'<text class="time" x="78" y="{y + 4:.1f}">+{seconds * 1000:.0f} ms</text>' for y, seconds in layout.breaks
     ]
     parts += [_draw_idle_heartbeat(layout, arrow) for arrow in recorder.arrows if arrow.is_idle]
-    arrows = [(placement, placement.item) for placement in layout.placements if isinstance(placement.item, Arrow)]
-    parts += [_draw_arrow(layout, arrow, placement) for placement, arrow in arrows]
-    parts += [_draw_arrow_label(layout, arrow, placement) for placement, arrow in arrows]
-    parts += [_draw_annotation(layout, placement) for placement in layout.placements]
+    steps = list(enumerate(layout.placements, start=1))
+    for step, placement in steps:
+        if isinstance(arrow := placement.point.item, Arrow):
+            parts.append(f'<g data-step="{step}">{_draw_arrow(layout, arrow, placement)}</g>')
+    parts += [f'<g data-step="{step}">{_draw_annotation(layout, placement)}</g>' for step, placement in steps]
     parts += _draw_timestamps(layout)
     return "\n".join(part for part in parts if part)
 
 
 def _draw_annotation(layout: Layout, placement: Placement) -> str:
-    match placement.item:
+    label = _draw_label(placement.label)
+    match item := placement.point.item:
+        case Arrow():
+            return _wrap_arrow(item, f'<g color="{_COLORS[item.kind]}">{label}</g>')
+        case FaultSpan():
+            return f'<g class="fault">{label}</g>'
         case Mark(kind=MarkKind.NOTE):
-            return _draw_banner(layout, placement.y, placement.item.text, "note", "#f3f4f6")
-        case Mark():
-            return _draw_mark(layout, placement.item, placement.y)
-        case FaultSpan() as fault:
-            text = f"{fault.kind} ends" if placement.is_fault_end else f"{fault.kind}: {fault.text}"
-            return _draw_banner(layout, placement.y, text, "fault", "#fef2f2")
+            return f'<g class="note">{label}</g>'
         case _:
-            return ""
+            symbol = _SYMBOLS.get(item.kind)
+            shape = _draw_symbol(symbol[0], layout.x(item.node), placement.y, symbol[1]) if symbol else ""
+            return f"<title>{escape(_describe(placement))}</title>{shape}{label}"
 
 
-def _draw_banner(layout: Layout, y: float, text: str, style: str, color: str) -> str:
-    left = layout.x(layout.participants[0]) - 60
-    return (
-        f'<rect x="{left:.1f}" y="{y - 12:.1f}" width="{layout.width - left - 10:.1f}" height="19" rx="4" '
-        f'fill="{color}" fill-opacity=".92"/>'
-        f'<text class="{style}" x="{left + 8:.1f}" y="{y + 2:.1f}">{escape(text)}</text>'
+def _draw_label(label: Label) -> str:
+    """Draw the text on a background that fades the lines behind it."""
+    box = f'x="{label.left - 3:.1f}" y="{label.top:.1f}" width="{label.width + 6:.1f}" height="{label.height}"'
+    return f'<rect class="backing" {box} rx="3"/>' + "".join(
+        f'<text x="{label.left:.1f}" y="{label.top + LINE_PX * number - 4:.1f}">{escape(line)}</text>'
+        for number, line in enumerate(label.lines, start=1)
     )
 
 
@@ -223,18 +218,6 @@ def _draw_arrow(layout: Layout, arrow: Arrow, placement: Placement) -> str:
         tail, marker = "", f' marker-end="url(#m-{arrow.kind.name})"'
     line = f'x1="{x1:.1f}" y1="{placement.from_y:.1f}" x2="{end:.1f}" y2="{placement.y:.1f}"'
     return _wrap_arrow(arrow, f'<line class="hitbox" {line}/><line {line} stroke="{color}"{marker}/>{tail}')
-
-
-def _draw_arrow_label(layout: Layout, arrow: Arrow, placement: Placement) -> str:
-    """Draw the label next to the receiver, or next to the sender if the message was dropped."""
-    x1, x2 = layout.x(arrow.sender), layout.x(arrow.to)
-    direction = 1 if x2 > x1 else -1
-    is_dropped = bool(arrow.drop_reason)
-    x = x1 + 9 * direction if is_dropped else x2 - 12 * direction
-    anchor = "end" if (direction > 0) != is_dropped else "start"
-    text = _truncate(f"{arrow.text}, to {arrow.to}" if is_dropped else arrow.text)
-    attributes = f'x="{x:.1f}" y="{placement.y - 4:.1f}" text-anchor="{anchor}" style="fill:{_COLORS[arrow.kind]}"'
-    return _wrap_arrow(arrow, f'<text class="halo" {attributes}>{escape(text)}</text>')
 
 
 def _wrap_arrow(arrow: Arrow, content: str) -> str:
@@ -260,17 +243,6 @@ def _format_tooltip(arrow: Arrow) -> str:
         lines.append(f"dropped: {arrow.drop_reason}")
     lines += [f"{mark.node} {mark.text}" for mark in arrow.effects]
     return "\n".join(lines)
-
-
-def _draw_mark(layout: Layout, mark: Mark, y: float) -> str:
-    x = layout.x(mark.node)
-    symbol = _SYMBOLS.get(mark.kind)
-    shape = _draw_symbol(symbol[0], x, y, symbol[1]) if symbol else ""
-    tip = f"{mark.at * 1000:.3f} ms: {mark.node} {mark.text}"
-    label = ""
-    if mark.kind not in UNLABELED:
-        label = f'<text class="effect halo" x="{x + 11:.1f}" y="{y + 4:.1f}">{escape(_truncate(mark.text))}</text>'
-    return f'<g class="mark"><title>{escape(tip)}</title>{shape}{label}</g>' if shape or label else ""
 
 
 def _format_name(participant: Participant) -> str:
@@ -312,7 +284,7 @@ def _draw_state_span(layout: Layout, span: StateSpan) -> str:
 
 
 def _draw_fault_bar(layout: Layout, span: FaultSpan, index: int) -> str:
-    x = 104 + 6 * (index % 7)
+    x = 84 + 5 * (index % 7)
     y1 = layout.y(span.since)
     y2 = layout.y(span.until if span.until is not None else layout.recorder.now)
     return (
@@ -322,16 +294,16 @@ def _draw_fault_bar(layout: Layout, span: FaultSpan, index: int) -> str:
 
 
 def _draw_timestamps(layout: Layout) -> list[str]:
-    """Draw delivery times in the left margin, skipping those that would overlap."""
+    """Draw times in the left margin, skipping those that would overlap."""
     parts: list[str] = []
     last = 0.0
     break_ys = [y for y, _ in layout.breaks]
     for placement in layout.placements:
-        at = placement.item.ended_at if isinstance(placement.item, Arrow) else None
-        if at is None or placement.y < last + 38 or any(abs(placement.y - y) < 14 for y in break_ys):
+        at = placement.point.at
+        if placement.y < last + 38 or any(abs(placement.y - y) < 14 for y in break_ys):
             continue
         last = placement.y
-        parts.append(f'<text class="time" x="92" y="{placement.y + 4:.1f}">{at * 1000:.1f} ms</text>')
+        parts.append(f'<text class="time" x="78" y="{placement.y + 4:.1f}">{at * 1000:.1f} ms</text>')
     return parts
 
 
@@ -351,7 +323,7 @@ def _draw_legend(width: float) -> tuple[str, int]:
     entries: list[tuple[str, str, str]] = [(kind.value, "line", color) for kind, color in _COLORS.items()]
     entries += [(text, shape, color) for text, (shape, color) in _LEGEND_SYMBOLS.items()]
     for text, shape, color in entries:
-        entry_px = 40 + 6.4 * len(text)
+        entry_px = 40 + CHAR_PX * len(text)
         if x + entry_px > width:
             x, y = 16.0, y + 20
         sample = _draw_symbol(shape, x + 11, y - 4, color)
@@ -359,7 +331,3 @@ def _draw_legend(width: float) -> tuple[str, int]:
         x += entry_px
     height = int(y + 14)
     return f'<g transform="translate(0 {_HEADING_PX})">{"".join(parts)}</g>', height
-
-
-def _truncate(text: str) -> str:
-    return text if len(text) <= _LABEL_CHARS else text[: _LABEL_CHARS - 1] + "…"

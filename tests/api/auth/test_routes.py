@@ -9,6 +9,7 @@ from kvproto.command_pb2 import Entry
 
 from kvstore.api import Policy
 from kvstore.frontend.gateway.connection import ROUTES
+from kvstore.frontend.gateway.console import console_responses
 from kvstore.frontend.gateway.probes import PUBLIC_PATHS
 from kvstore.state.auth import INTERNAL
 from tests.api.auth.helpers import Node, secured_node
@@ -65,6 +66,32 @@ async def test_rpc_and_its_json_routes(name):
             for response in (*responses, await node.outcome(user, name, **REQUESTS[name])):
                 failures = (NO_USER, INVALID_TOKEN, DENIED, "internal error", "Deadline")
                 assert "".join(text for text in failures if text in response) == error, (user, response)
+
+
+async def test_console_routes_serve_only_static_files():
+    async with secured_node() as node:
+        for path, response in console_responses().items():
+            assert await node.http("", "GET", path) == (response.status, response.body.decode())
+        for path in ("/ui/../console.py", "/ui/%2e%2e/console.py", "/ui//etc/passwd"):
+            assert (await node.http("root", "GET", path))[0] == 404
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ("Origin: https://kv:2379", 200),
+        ("Origin: https://proxy\r\nSec-Fetch-Site: same-origin", 200),
+        ("Origin: https://kv:8080", 403),
+        ("Origin: null", 403),
+        ("Sec-Fetch-Site: same-site", 403),
+        ("Sec-Fetch-Site: cross-site", 403),
+    ],
+)
+async def test_pages_of_other_origins_cannot_call_the_api(headers, status):
+    async with secured_node() as node:
+        node.tokens["browser"] = f"{node.tokens['root']}\r\nHost: kv:2379\r\n{headers}"
+        assert (await node.http("browser", "POST", "/v3/kv/put", '{"key": "YQ=="}'))[0] == status
+        assert node.store.revision == (2 if status == 200 else 1)
 
 
 async def test_get_routes_are_public_and_reveal_no_data():

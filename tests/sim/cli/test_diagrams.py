@@ -1,8 +1,6 @@
 """The text, Mermaid, SVG and HTML renderings of a `kv-sim` run are complete and legible."""
 
 import re
-from collections import defaultdict
-from itertools import pairwise
 from xml.etree import ElementTree as ET
 
 import pytest
@@ -11,7 +9,7 @@ from kvstore.sim import FaultKind
 from kvstore.sim.cli.scenarios import SCENARIOS, Rounds
 from kvstore.sim.diagrams.layout import Layout, find_state_spans
 from kvstore.sim.diagrams.mermaid import render_mermaid
-from kvstore.sim.diagrams.recording import Arrow, Mark, MarkKind, Recorder
+from kvstore.sim.diagrams.recording import Arrow, Mark, Recorder
 from kvstore.sim.diagrams.svg import render_html, render_svg
 from tests.sim.cli.helpers import simulate
 
@@ -44,14 +42,10 @@ def test_html_is_self_contained(recorder: Recorder) -> None:
     ET.fromstring(page[page.index("<svg xmlns") : page.rindex("</svg>") + len("</svg>")])
 
 
-def test_labels_do_not_overlap(recorder: Recorder) -> None:
-    layout = Layout(recorder)
-    columns = defaultdict(list)
-    for placement in layout.placements:
-        if isinstance(placement.item, Arrow | Mark) and placement.item.kind is not MarkKind.NOTE:
-            columns[layout.label_column(placement.item)].append(placement.y)
-    columns.pop(None, None)
-    assert min(lower - upper for ys in columns.values() for upper, lower in pairwise(sorted(ys))) >= 12
+def test_labels_are_complete(recorder: Recorder) -> None:
+    for placement in Layout(recorder).placements:
+        if isinstance(item := placement.point.item, Arrow | Mark):
+            assert item.text.replace(" ", "") in "".join(placement.label.lines).replace(" ", "")
 
 
 def test_time_runs_downward(recorder: Recorder) -> None:

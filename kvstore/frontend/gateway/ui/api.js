@@ -1,0 +1,112 @@
+// Calls etcd's JSON API on the node that served this page.
+//
+// Keys and values are "byte strings": one character per byte, as `atob` returns them, so `<` orders them as the server
+// does. 64-bit integers stay decimal strings or become BigInts. The server omits fields whose value is zero.
+
+const TIMEOUT_MS = 15_000;
+
+/** Sorts after every byte string. As the end of a range, it means "no upper bound". */
+export const END = "\u0100";
+
+export class TooLarge extends Error {}
+
+/** POST the requests to /v3/`path` and return the response. Throws the server's error message. */
+async function post(path, requests, signal) {
+  const token = sessionStorage.getItem("token");
+  const response = await fetch(`../v3/${path}`, {
+    method: "POST",
+    // Without a leader, the calls that need one fail at once instead of timing out.
+    headers: {
+      ...(token && { Authorization: token }),
+      ...(/^(lease|auth)\//.test(path) && { "Grpc-Metadata-hasleader": "true" }),
+    },
+    body: requests.map(request => JSON.stringify(request)).join("\n"),
+    signal,
+  });
+  if (response.ok) return response;
+  const body = await response.json().catch(() => ({}));
+  throw new Error(body.message ?? body.error?.message ?? `HTTP status ${response.status}`);
+}
+
+/** Make a unary call. Throws `TooLarge` instead of downloading more than `bytesMax`. */
+export async function call(path, request, signal, { bytesMax = Infinity, timeoutMs = TIMEOUT_MS } = {}) {
+  const response = await post(path, [request], AbortSignal.any([signal, AbortSignal.timeout(timeoutMs)]));
+  if (Number(response.headers.get("Content-Length")) > bytesMax) {
+    await response.body.cancel();
+    throw new TooLarge();
+  }
+  return response.json();
+}
+
+/** Read the keys in [start, end) from this node's own copy, which needs no quorum. */
+export async function range(keys, options, signal) {
+  const response = await call("kv/range", { ...encodeRange(keys), serializable: true, ...options }, signal);
+  return { pairs: (response.kvs ?? []).map(decodePair), count: Number(response.count ?? 0), more: response.more };
+}
+
+/** Yield the events of each watch response. Throws `TooLarge` once more than `bytesPerSecondMax` arrive. */
+export async function* watch(ranges, bytesPerSecondMax, signal) {
+  const response = await post("watch", ranges.map(keys => ({ create_request: encodeRange(keys) })), signal);
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let partialLine = "", bytes = 0, since = performance.now();
+  try {
+    for (let chunk; !(chunk = await reader.read()).done; ) {
+      if (performance.now() - since > 1000) [bytes, since] = [0, performance.now()];
+      const lines = (partialLine + chunk.value).split("\n");
+      partialLine = lines.pop();
+      for (const line of lines) {
+        const { result, error } = JSON.parse(line);
+        if (error || result.canceled) throw new Error(error?.message ?? result.cancel_reason ?? "watch canceled");
+        yield (result.events ?? []).map(event => ({ ...decodePair(event.kv), isDelete: event.type === "DELETE" }));
+      }
+      bytes += chunk.value.length;
+      // Let a large response finish, within reason, so that a busy prefix still shows some changes.
+      if (bytes > bytesPerSecondMax && (lines.length || partialLine.length > 4 << 20)) throw new TooLarge();
+    }
+    throw new Error("the node closed the stream");
+  } finally {
+    reader.cancel().catch(() => {}); // rejects if the stream has already failed
+  }
+}
+
+function encodeRange([start, end]) {
+  return { key: btoa(start || "\0"), range_end: btoa(end === END ? "\0" : end) };
+}
+
+export function decodeRange({ key, range_end }) {
+  return [atob(key), atob(range_end) === "\0" ? END : atob(range_end)];
+}
+
+function decodePair(pair) {
+  return { ...pair, key: atob(pair.key), value: atob(pair.value ?? "") };
+}
+
+/** Return the first byte string after all those that start with `prefix`. */
+export function prefixEnd(prefix) {
+  const stem = prefix.replace(/\xff+$/, "");
+  return stem ? stem.slice(0, -1) + String.fromCharCode(stem.charCodeAt(stem.length - 1) + 1) : END;
+}
+
+/** Return the parts of `ranges` within [from, to). The server refuses a range that is only partly permitted. */
+export function intersect(ranges, from, to) {
+  return ranges
+    .map(([start, end]) => [start > from ? start : from, end < to ? end : to])
+    .filter(([start, end]) => start < end);
+}
+
+/** Run `task` until `signal` aborts. A slow task runs less often, so that the console cannot keep a node busy. */
+export async function poll(intervalMs, signal, task, onError) {
+  while (!signal.aborted) {
+    const started = performance.now();
+    try {
+      await task();
+    } catch (error) {
+      if (!signal.aborted) onError(error);
+    }
+    await sleep(Math.min(Math.max(intervalMs, 4 * (performance.now() - started)), 5 * intervalMs));
+  }
+}
+
+export function sleep(ms) {
+  return new Promise(resolve => setTimeout(resolve, ms));
+}

@@ -1,0 +1,99 @@
+// Charts of the write rate, request rate and latency, from differences between successive readings of /metrics.
+
+import { element, muted, render } from "./view.js";
+
+const WINDOW_S = { min: 30, max: 300 };
+const PLOT = { left: 42, right: 352, top: 8, bottom: 118 };
+// The console polls the first two itself, and the others wait for other clients for as long as it takes.
+const IGNORED_METHODS = /grpc_method="(Status|MemberList|Lock|Campaign)"/;
+const NUMBER = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+
+let previous;
+let points = [];
+
+/** Add a point to each chart. `revision` is the store's revision at `revisionAt`, in milliseconds. */
+export async function updateCharts(revision, revisionAt) {
+  const text = await fetch("../metrics", { signal: AbortSignal.timeout(5000) })
+    .then(response => (response.ok ? response.text() : null))
+    .catch(() => null);
+  const reading = { revision: BigInt(revision ?? 0), revisionAt, at: performance.now(), ...parseMetrics(text) };
+  if (previous) points.push(difference(previous, reading));
+  previous = reading;
+  points = points.filter(point => reading.at - point.at <= WINDOW_S.max * 1000);
+  render("charts",
+    chart("Writes", "whole cluster", [{ field: "writes", unit: "revisions/s", tone: "good" }]),
+    chart("Requests", "this node", [{ field: "requests", unit: "requests/s", tone: "accent" }]),
+    chart("Latency", "this node", [
+      { field: "median", unit: "ms median", tone: "accent" },
+      { field: "p99", unit: "ms p99", tone: "warning" },
+    ]));
+}
+
+/** Sum the request counter and the latency histogram over all unary methods. `text` is null if it is unavailable. */
+function parseMetrics(text) {
+  let requests = text === null ? NaN : 0;
+  const buckets = new Map();
+  for (const [, name, labels, value] of (text ?? "").matchAll(/^grpc_server_(\w+)\{(.*)\} (\S+)$/gm)) {
+    if (!labels.includes('grpc_type="unary"') || IGNORED_METHODS.test(labels)) continue;
+    if (name === "handled_total") requests += Number(value);
+    if (name === "handling_seconds_bucket") {
+      const bound = Number(/\ble="([^"]+)"/.exec(labels)[1].replace("Inf", "Infinity"));
+      buckets.set(bound, (buckets.get(bound) ?? 0) + Number(value));
+    }
+  }
+  return { requests, buckets };
+}
+
+function difference(before, after) {
+  const point = { at: after.at, writes: NaN, requests: NaN, median: NaN, p99: NaN }; // NaN leaves a gap
+  if (after.revision >= before.revision) {
+    point.writes = (1000 * Number(after.revision - before.revision)) / (after.revisionAt - before.revisionAt);
+  }
+  if (after.requests >= before.requests) { // a restart resets the counters
+    const buckets = [...after.buckets].map(([bound, count]) => [bound, count - (before.buckets.get(bound) ?? 0)]);
+    point.requests = (1000 * (after.requests - before.requests)) / (after.at - before.at);
+    point.median = 1000 * quantile(0.5, buckets);
+    point.p99 = 1000 * quantile(0.99, buckets);
+  }
+  return point;
+}
+
+/** Estimate a quantile from ascending [upper bound, cumulative count] pairs, like PromQL's histogram_quantile. */
+export function quantile(fraction, buckets) {
+  const rank = fraction * buckets.at(-1)?.[1];
+  if (!(rank > 0)) return NaN;
+  const index = buckets.findIndex(([, count]) => count >= rank);
+  const [lower, below] = buckets[index - 1] ?? [0, 0];
+  const [upper, count] = buckets[index];
+  return upper === Infinity ? lower : lower + ((upper - lower) * (rank - below)) / (count - below);
+}
+
+function chart(title, scope, series) {
+  const peak = Math.max(0, ...series.flatMap(({ field }) => points.map(point => point[field] || 0)));
+  const magnitude = 10 ** Math.floor(Math.log10(peak || 1));
+  const top = [1, 2, 4, 6, 8, 10].find(step => step * magnitude >= peak) * magnitude;
+  const ageS = point => (previous.at - point.at) / 1000;
+  const windowS = Math.ceil(Math.max(WINDOW_S.min, ...points.map(ageS)));
+  const x = point => PLOT.right - ((PLOT.right - PLOT.left) * ageS(point)) / windowS;
+  const y = value => PLOT.bottom - ((PLOT.bottom - PLOT.top) * value) / top;
+  const trace = field => points.map((point, index) => {
+    if (isNaN(point[field])) return "";
+    return `${isNaN(points[index - 1]?.[field]) ? "M" : "L"}${x(point)} ${y(point[field])}h0`;
+  }).join("");
+
+  return element("section", { class: "card chart" },
+    element("h2", {}, `${title} `, muted(scope)),
+    element("div", { class: "row" }, series.map(({ field, unit, tone }) => {
+      const value = points.at(-1)?.[field];
+      const text = isNaN(value) ? "–" : NUMBER.format(value);
+      return element("span", { class: tone }, element("b", { id: `latest-${field}` }, text), muted(` ${unit}`));
+    })),
+    element("svg", { viewBox: "0 0 356 138", role: "img", "aria-label": `${title}, peak ${NUMBER.format(peak)}` },
+      [0, top / 2, top].map(value => [
+        element("line", { x1: PLOT.left, x2: PLOT.right, y1: y(value), y2: y(value) }),
+        element("text", { x: PLOT.left - 8, y: y(value) + 4, "text-anchor": "end" }, NUMBER.format(value)),
+      ]),
+      element("text", { x: PLOT.left, y: 134 }, `${windowS} s ago`),
+      element("text", { x: PLOT.right, y: 134, "text-anchor": "end" }, "now"),
+      series.map(({ field, tone }) => element("path", { class: tone, d: trace(field) }))));
+}

@@ -1,0 +1,86 @@
+// Shows the failure tolerance, the alarms and the members.
+//
+// Reachability and lag are the leader's view, which any node fetches for us. If no leader answers, they are absent,
+// and all that this node knows is which peers it is connected to.
+
+import { badge, banner, element, formatInteger, formatSize, muted, plural, render, table } from "./view.js";
+
+const ALARM_ADVICE = {
+  NOSPACE: "Writes that add data are refused. Free disk space, or delete keys and compact, or raise the quota.",
+  CORRUPT: "The member found its data damaged and rebuilds it. Check its log and its disk.",
+};
+
+const roleOf = member => member.details?.role ?? "VOTER";
+const isVoter = member => ["VOTER", "LEADER"].includes(roleOf(member));
+const nameOf = member => member.name ?? `member ${member.ID}`;
+const listNames = members => members.map(nameOf).join(", ");
+
+/** Render the responses of Maintenance.Status and Cluster.MemberList. */
+export function renderCluster(status, members) {
+  const hasLeader = members.some(member => member.details?.is_reachable);
+  const leader = hasLeader && members.find(member => member.ID === status.leader);
+  const findName = id => nameOf(members.find(member => member.ID === id) ?? { ID: id });
+  render("health", healthBanner(members.filter(isVoter), hasLeader));
+
+  // Unlike Maintenance.Alarm, the status lists alarms without a quorum.
+  const alarms = (status.errors ?? []).map(text => /(?:memberID:(\d+) )?alarm:(\w+)/.exec(text)).filter(Boolean);
+  render("alarms", alarms.map(([, id, type]) =>
+    banner("bad", `${type} alarm${id ? ` on ${findName(id)}` : ""}`, ALARM_ADVICE[type])));
+
+  const quota = status.dbSizeQuota > 0 ? `of a ${formatSize(status.dbSizeQuota)} quota` : "no quota";
+  render("facts",
+    fact("Leader", leader ? nameOf(leader) : "None", `ballot round ${formatInteger(status.raftTerm)}`),
+    fact("Revision", formatInteger(status.header.revision), `log index ${formatInteger(status.raftAppliedIndex)}`),
+    fact("Data size", formatSize(status.dbSizeInUse ?? 0), quota),
+    fact("Alarms", alarms.length || "None", "for disk space or corruption"));
+  render("members", table(
+    ["Name", "ID", "Role", "Status", "Lag behind leader", "Client URL", "Peer URL"],
+    members.map(member => memberRow(member, member.ID === status.header.member_id, hasLeader))));
+}
+
+function healthBanner(voters, hasLeader) {
+  const quorum = Math.floor(voters.length / 2) + 1;
+  const down = voters.filter(({ details }) => !(hasLeader ? details?.is_reachable : details?.is_connected));
+  const up = voters.length - down.length;
+  const summary = `${up} of ${plural(voters.length, "voter")} ${hasLeader ? "responding" : "reachable from this node"}`
+    + `; a quorum is ${quorum}.${down.length ? ` Missing: ${listNames(down)}.` : ""}`;
+  const outage = "Writes and linearizable reads fail here, and the keys shown may be stale.";
+  if (up < quorum) {
+    return banner("bad", "No quorum", `${summary} ${outage} Restart or reconnect ${plural(quorum - up, "voter")}. `
+      + "If only this node is cut off, the others may still be serving.");
+  }
+  if (!hasLeader) {
+    return banner("bad", "No leader is answering", `${summary} ${outage} An election takes a few seconds. If this `
+      + "lasts, no quorum can vote: look for full disks, stalled processes or dropped packets.");
+  }
+  if (up === quorum) return banner("warning", "The cluster cannot tolerate another failure", summary);
+  const title = `The cluster can tolerate ${plural(up - quorum, "more failure")}`;
+  return banner(down.length ? "warning" : "good", title, summary);
+}
+
+function fact(label, value, detail) {
+  return element("div", { class: "card" },
+    element("dt", { class: "muted" }, label), element("dd", {}, value), element("dd", { class: "muted" }, detail));
+}
+
+function memberRow(member, isThisNode, hasLeader) {
+  const isLeader = hasLeader && roleOf(member) === "LEADER";
+  const role = isVoter(member) ? "voter" : `${roleOf(member).toLowerCase()}, no vote`;
+  const url = member.clientURLs?.[0] ?? "–";
+  return [
+    [element("b", {}, nameOf(member)), isThisNode && muted(" this node")],
+    member.ID,
+    isLeader ? badge("accent", "leader") : badge("neutral", role),
+    statusBadge(member, hasLeader),
+    hasLeader && !isLeader ? plural(member.details.lag_slots, "entry", "entries") : "–",
+    element("a", { href: /^https?:\/\//.test(url) && `${url}/ui/` }, element("code", {}, url)),
+    element("code", {}, member.peerURLs?.[0] ?? "–"),
+  ];
+}
+
+function statusBadge({ name, details = {} }, hasLeader) {
+  if (details.is_reachable) return badge("good", "healthy");
+  if (!name && !details.is_connected) return badge("neutral", "not started");
+  if (hasLeader) return badge("bad", "not responding");
+  return details.is_connected ? badge("warning", "connected") : badge("bad", "unreachable");
+}

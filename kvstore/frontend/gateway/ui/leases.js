@@ -1,0 +1,104 @@
+// Shows one page of leases, and the locks and elections in which they take part.
+//
+// As in etcd, each contender for the lock or election NAME owns the key NAME/<its lease id in hexadecimal>. The one
+// whose key was created first holds it.
+
+import { END, TooLarge, call, intersect, poll, prefixEnd, range } from "./api.js";
+import { code, element, errorNote, formatInteger, hex, link, muted, note, plural, render, table } from "./view.js";
+
+const PAGE_ROWS = 50;
+const KEYS_SHOWN = 3;
+const SCANNED_KEYS_MAX = 2000;
+const LEASE_BYTES_MAX = 256 << 10;
+const REFRESH_MS = 3000;
+
+/** Show the page until `signal` aborts. `view` holds the URL's `prefix`, `from` (a key) and `offset` (in leases). */
+export function openLeases(view, readable, signal) {
+  const oversized = new Set(); // leases whose keys are not requested again
+  render("leases", note("Loading…"));
+  poll(REFRESH_MS, signal, () => refresh(view, readable, oversized, signal), error =>
+    render("leases", errorNote(`Cannot show leases, whose timers are kept by the leader: ${error.message}`)));
+}
+
+async function refresh(view, readable, oversized, signal) {
+  const offset = Number(view.offset) || 0;
+  const { found, nextKey } = await findLeases(view, readable, signal);
+  const leases = [];
+  for (const lease of found.slice(offset, offset + PAGE_ROWS)) {
+    leases.push(await describeLease(lease, oversized, signal));
+  }
+  const live = leases.filter(lease => lease.TTL !== "-1");
+  const queues = new Set(live.flatMap(({ ID, keys = [] }) =>
+    keys.filter(key => key.endsWith(`/${hex(ID)}`)).map(key => key.slice(0, -hex(ID).length))));
+  const locks = [];
+  for (const queue of [...queues].sort().slice(0, PAGE_ROWS)) locks.push(await lockRow(queue, readable, signal));
+
+  const next = offset + PAGE_ROWS < found.length
+    ? { ...view, offset: offset + PAGE_ROWS }
+    : nextKey && { prefix: view.prefix, from: nextKey };
+  const isLaterPage = Boolean(offset || view.from);
+  const lockScope = next || isLaterPage ? "of the leases on this page" : "";
+  render("leases",
+    card("locks", "Locks and elections", queues.size > PAGE_ROWS ? `first ${PAGE_ROWS}` : lockScope,
+      ["Name", "Holder's lease", "Value", "Fencing token", "Waiting"], locks.filter(Boolean)),
+    card("lease-list", "Leases", `${formatInteger(found.length)}${nextKey ? " so far; more keys remain" : ""}`,
+      ["ID", "Time left", "Keys"], live.map(leaseRow)),
+    element("p", { class: "row" },
+      isLaterPage && link("leases", { prefix: view.prefix }, "First page"),
+      next && link("leases", next, "Next page")));
+}
+
+/** List all leases if the user may read all keys, which that call requires. Otherwise find them through their keys. */
+async function findLeases({ prefix, from }, readable, signal) {
+  if (!prefix && covers(readable, "\0", END)) return { found: (await call("lease/leases", {}, signal)).leases ?? [] };
+  const pairs = [];
+  for (const keys of intersect(readable, from ?? prefix, prefixEnd(prefix))) {
+    const limit = SCANNED_KEYS_MAX + 1 - pairs.length;
+    if (limit > 0) pairs.push(...(await range(keys, { keys_only: true, limit }, signal)).pairs);
+  }
+  const byLease = Map.groupBy(pairs.slice(0, SCANNED_KEYS_MAX).filter(pair => pair.lease), pair => pair.lease);
+  const found = [...byLease].map(([ID, attached]) => ({ ID, keys: attached.map(pair => pair.key) }));
+  return { found, nextKey: pairs[SCANNED_KEYS_MAX]?.key };
+}
+
+const covers = (ranges, from, to) => ranges.some(([start, end]) => start <= from && to <= end);
+
+/** Add the time to live and, unless they are known or too many, the keys. */
+async function describeLease({ ID, keys }, oversized, signal) {
+  const wantsKeys = !keys && !oversized.has(ID);
+  try {
+    const lease = await call("lease/timetolive", { ID, keys: wantsKeys }, signal, { bytesMax: LEASE_BYTES_MAX });
+    return { ...lease, keys: wantsKeys ? (lease.keys ?? []).map(key => atob(key)) : keys };
+  } catch (error) {
+    if (!(error instanceof TooLarge)) throw error;
+    oversized.add(ID);
+    return describeLease({ ID }, oversized, signal);
+  }
+}
+
+/** Return the table row for the lock whose keys start with `queue`, or nothing if it was released meanwhile. */
+async function lockRow(queue, readable, signal) {
+  const keys = [queue, prefixEnd(queue)];
+  const name = link("keys", { prefix: queue }, code(queue.slice(0, -1)));
+  if (!covers(readable, ...keys)) return [name, muted("you may not read all contenders"), "", "", ""];
+  const oldest = { sort_target: "CREATE", sort_order: "ASCEND", limit: 1 };
+  const { pairs: [holder], count } = await range(keys, oldest, signal);
+  if (!holder) return undefined;
+  return [name, code(hex(holder.lease ?? 0)), code(holder.value, 40), holder.create_revision, formatInteger(count - 1)];
+}
+
+function leaseRow({ ID, TTL = 0, grantedTTL, keys }) {
+  const meter = element("meter", { value: TTL, max: grantedTTL, "aria-hidden": "true" });
+  const links = keys?.slice(0, KEYS_SHOWN).map(key =>
+    element("div", {}, link("keys", { prefix: key.slice(0, key.lastIndexOf("/") + 1), key }, code(key))));
+  return [
+    code(hex(ID)),
+    [meter, ` ${formatInteger(TTL)} of ${formatInteger(grantedTTL)} s`],
+    [links ?? muted("too many to list"), keys?.length > KEYS_SHOWN && muted(`${plural(keys.length, "key")} in all`)],
+  ];
+}
+
+function card(id, title, detail, headings, rows) {
+  return element("section", { id, class: "card scroll" },
+    element("h2", {}, `${title} `, muted(detail)), rows.length ? table(headings, rows) : note("None."));
+}

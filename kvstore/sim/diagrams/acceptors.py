@@ -1,0 +1,57 @@
+"""Derives changes of acceptor state from simulator events. The HTML diagram replays them up to the selected step.
+
+Promises and log entries count once they are on disk, so the state shown is the one that would survive a crash. A slot
+is a position in the replicated log.
+"""
+
+from typing import Required, TypedDict
+
+from kvstore.paxos.durability import PromiseRecord
+from kvstore.sim.diagrams.labels import format_value
+from kvstore.sim.engine import events
+
+
+class StateChange(TypedDict, total=False):
+    """New values for some of a node's fields."""
+
+    node: Required[int]
+    acceptor: int  # a replacement node has another acceptor id, and starts with an empty log
+    role: str
+    is_paused: bool
+    promised: str
+    applied_end: int
+    entry: tuple[int, str, str]  # the slot, ballot and value to store
+    snapshot_end: int  # a snapshot supersedes the entries below this slot
+
+
+def state_changes(event: events.Event) -> list[StateChange]:
+    """Return the changes that `event` makes, which are none for most events."""
+    match event:
+        case events.ProcessStarted(node=node):
+            return [
+                StateChange(node=node, acceptor=event.acceptor, role="follower", is_paused=False),
+                StateChange(node=node, promised=str(event.promised), applied_end=event.decided_end),
+            ]
+        case events.CommitPersisted(node=node):
+            return [
+                StateChange(node=node, promised=str(record.ballot))
+                if isinstance(record, PromiseRecord)
+                else StateChange(node=node, entry=(record.slot, str(record.ballot), format_value(record.value)))
+                for record in event.write.records
+            ]
+        case events.LogReset():
+            return [StateChange(node=event.node, acceptor=0, promised="nothing")]
+        case events.SlotsApplied():
+            return [StateChange(node=event.node, applied_end=event.end)]
+        case events.SnapshotInstalled():
+            return [StateChange(node=event.node, applied_end=event.end, snapshot_end=event.end)]
+        case events.LeadershipChanged():
+            return [StateChange(node=event.node, role=event.role.name.lower())]
+        case events.ProcessCrashed():
+            return [StateChange(node=event.node, role="down", is_paused=False, applied_end=event.applied_end)]
+        case events.ProcessExited():
+            return [StateChange(node=event.node, role="down", is_paused=False)]
+        case events.ProcessPaused() | events.ProcessResumed():
+            return [StateChange(node=event.node, is_paused=isinstance(event, events.ProcessPaused))]
+        case _:
+            return []

@@ -1,0 +1,32 @@
+"""Drives the system's Chromium with Playwright."""
+
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from playwright.sync_api import Browser, Page, expect, sync_playwright
+
+TIMEOUT_MS = 60_000
+
+
+@contextmanager
+def chromium() -> Iterator[Browser]:
+    """Start a browser. Playwright runs an event loop in this thread meanwhile, so `async` tests cannot run."""
+    expect.set_options(timeout=TIMEOUT_MS)
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"])
+        yield browser
+        browser.close()
+
+
+@contextmanager
+def checked_page(browser: Browser, **options) -> Iterator[Page]:
+    """Open a page in a fresh profile, and fail on uncaught exceptions and violations of the content security policy."""
+    errors = []
+    with browser.new_context(**options) as context:
+        page = context.new_page()
+        page.set_default_timeout(TIMEOUT_MS)
+        page.on("pageerror", errors.append)
+        page.on("console", lambda message: "Content Security Policy" in message.text and errors.append(message.text))
+        yield page
+    assert not errors

@@ -1,0 +1,235 @@
+"""The web console in Chromium, against real nodes."""
+
+import re
+from base64 import b64encode
+
+import pytest
+from kvclient import Client, Put
+from playwright.sync_api import Error, Page, expect
+
+from kvstore.testing.cluster import InProcessCluster
+from tests.browser import checked_page, chromium
+from tests.waiting import until_blocking
+
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("chromium")]
+
+TIMING = {"heartbeat_ms": 100, "election_timeout_ms": 1000}
+MARKUP = "<img src=x onerror=alert(1)><script>alert(2)</script>"
+LARGEST_ID = 2**63 - 1  # a JavaScript number would round it
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as browser:
+        yield browser
+
+
+@pytest.fixture(scope="module")
+def shared_page(browser):
+    with checked_page(browser) as page:
+        yield page
+
+
+@pytest.fixture
+def page(shared_page):
+    yield shared_page
+    shared_page.goto("about:blank")
+
+
+@pytest.fixture
+def client():
+    with InProcessCluster(nodes=1, **TIMING) as cluster, Client(cluster.endpoints, timeout=60) as client:
+        yield client
+
+
+def visit(page: Page, client: Client, fragment: str = "") -> None:
+    page.goto(f"http://{client.endpoints[0]}/ui/#{fragment}")
+
+
+def post(page: Page, client: Client, path: str, **request) -> None:
+    assert page.request.post(f"http://{client.endpoints[0]}/v3/{path}", data=request).ok
+
+
+def click(page: Page, name: str) -> None:
+    page.get_by_role("link", name=name, exact=True).first.click()
+
+
+def browse(page: Page, prefix: str) -> None:
+    page.get_by_label("Key prefix").fill(prefix)
+    page.keyboard.press("Enter")
+
+
+def sign_in(page: Page, user: str, password: str) -> None:
+    page.get_by_label("User").fill(user)
+    page.get_by_label("Password").fill(password)
+    page.keyboard.press("Enter")
+
+
+def fill(client: Client, count: int, *, lease: int = 0) -> None:
+    for start in range(0, count, 100):
+        puts = [Put(f"many/{number:07}", "v", lease=lease) for number in range(start, start + 100)]
+        client.txn().then(*puts).commit()
+
+
+def test_failure_tolerance_on_a_follower(page):
+    with InProcessCluster(**TIMING) as cluster, Client(cluster.endpoints, timeout=60) as client:
+        client.put("survivor", "1")
+        cluster.add(learner=True)
+        client.membership.add("127.0.0.1:1")  # a future voter that never starts
+        leader = cluster.leader()
+        follower, other = {1, 2, 3} - {leader}
+        page.goto(f"http://{cluster.endpoint(follower)}/ui")
+        health, rows = page.locator("#health"), page.locator("#members tbody tr")
+        expect(health).to_contain_text(re.compile(r"can tolerate 1 more failure.*3 of 3 voters"))
+        expect(rows.nth(follower - 1)).to_contain_text("this node")
+        expect(rows.nth(3)).to_contain_text(re.compile(r"learner, no vote.*healthy"))
+        expect(rows.nth(4)).to_contain_text(re.compile(r"joining, no vote.*not started"))
+
+        cluster.partition(other, {leader, follower})  # still connected, but no longer voting
+        expect(health).to_contain_text(re.compile(f"cannot tolerate another failure.*Missing: node{other}"))
+        cluster.kill(other)
+        client.put("survivor", "2")
+        expect(rows.nth(other - 1)).to_contain_text(re.compile(r"not responding[1-9]\d* entr"))
+
+        cluster.kill(leader)
+        page.reload()
+        expect(health).to_contain_text(re.compile(r"No quorum.*1 of 3 voters.*reconnect 1 voter"))
+        click(page, "Keys")
+        expect(page.locator("#keys")).to_contain_text("survivor")
+        click(page, "Leases and locks")
+        expect(page.locator("#leases")).to_contain_text("no leader")
+
+        cluster.restart(leader)
+        expect(health).to_contain_text("cannot tolerate another failure")
+        cluster.kill(follower)
+        expect(health).to_contain_text("This node is not serving")
+
+
+def test_charts_and_alarms(page, client):
+    visit(page, client)
+    expect(page.locator("#latest-requests")).to_have_text("0")  # the console's own polling does not count
+
+    def shows_traffic() -> bool:
+        client.put("key", "value")
+        return all(re.search(r"[1-9]", text) for text in page.locator(".chart b").all_inner_texts())
+
+    until_blocking(shows_traffic)
+    median = "import('./charts.js').then(charts => charts.quantile(0.5, [[1, 2], [3, 6], [Infinity, 10]]))"
+    assert page.evaluate(median) == 2.5
+    post(page, client, "maintenance/alarm", action="ACTIVATE", alarm="NOSPACE")
+    expect(page.locator("#alarms")).to_contain_text("NOSPACE alarm")
+
+
+def test_binary_keys_markup_and_huge_values(page, client):
+    huge = bytes(range(256)) * 5000
+    for key, value in {b"\0": "", "<b>": MARKUP, "a\\x41?&#": "", "é\u202e": "", b"\xff\xff": huge}.items():
+        client.put(key, value)
+    visit(page, client, "keys")
+    keys = page.locator("#keys td a")
+    expect(keys).to_have_text([r"\x00", "<b>", r"a\\x41?&#", r"é\xe2\x80\xae", r"\xff\xff"])
+    click(page, "<b>")
+    expect(page.locator("pre")).to_have_text(MARKUP)
+    for name in keys.all_inner_texts():
+        browse(page, name)
+        expect(keys).to_have_text([name])
+    keys.click()
+    expect(page.locator("#history")).to_contain_text("Only the first 16 KiB")
+    with pytest.raises(Error, match="TrustedHTML"):  # even a bug could not turn a value into markup
+        page.evaluate("markup => document.body.innerHTML = markup", MARKUP)
+    with page.expect_download() as download:
+        page.get_by_role("button", name="Download").click()
+    assert download.value.path().read_bytes() == huge
+
+
+def test_history_and_live_changes(page, client):
+    revisions = [client.put("key", str(version)).revision for version in range(1, 8)]
+    client.maintenance.compact(revisions[1])
+    visit(page, client, "keys?key=key")
+    expect(page.locator("#watch-state")).to_contain_text("Watching")
+    client.put("key", "8")
+    expect(page.locator("pre")).to_have_text(list("87654"))
+    client.delete("key")
+    expect(page.locator("#changes .badge")).to_have_text(["delete", "put"])
+    expect(page.locator("#history")).to_contain_text("does not exist")
+    page.locator("#changes a").first.click()
+    click(page, "Older versions")
+    expect(page.locator("pre")).to_have_text(list("32"))
+    expect(page.locator("#history")).to_contain_text("compacted")
+
+
+@pytest.mark.parametrize("count", [5000, pytest.param(1_000_000, marks=pytest.mark.long)])
+def test_many_keys_and_a_high_write_rate(page, client, count):
+    visit(page, client, "keys")
+    expect(page.locator("#watch-state")).to_contain_text("Watching")
+    fill(client, count)
+    client.put("next", "")
+    expect(page.locator("#watch-state")).to_contain_text("sample")
+    expect(page.locator("#key-count")).to_contain_text(f"{count + 1:,}")
+    expect(page.locator("#keys td a")).to_have_text(["many/", "next"])
+    assert page.locator("*").count() < 1000
+    page.evaluate("performance.clearResourceTimings()")
+    click(page, "many/")
+    click(page, "Next page")
+    expect(page.locator("#keys td a")).to_have_text([f"{number:07}" for number in range(25, 50)])
+    responses = page.evaluate("performance.getEntriesByType('resource').map(entry => entry.toJSON())")
+    assert 0 < max(entry["encodedBodySize"] for entry in responses if "kv/range" in entry["name"]) < 10_000
+
+
+def test_leases_and_lock_holders(page, client):
+    for lease in (LARGEST_ID, 1, 2):
+        post(page, client, "lease/grant", ID=str(lease), TTL=900)
+    post(page, client, "lock/lock", name=b64encode(b"jobs").decode(), lease=str(LARGEST_ID))
+    client.put("jobs/1", "", lease=1)  # sorts first, but came second
+    for number in range(100):
+        client.put(f"{number:03000}", "", lease=2)
+    visit(page, client, "leases")
+    expect(page.locator("#locks td")).to_have_text(["jobs", f"{LARGEST_ID:x}", "", "2", "1"])
+    expect(page.locator("#lease-list tbody tr")).to_contain_text(["jobs/1", "too many to list", "of 900 s"])
+    client.leases.revoke(LARGEST_ID)
+    expect(page.locator("#locks td")).to_have_text(["jobs", "1", "", "3", "0"])
+
+
+def test_user_sees_only_permitted_keys(page, client):
+    post(page, client, "lease/grant", ID=7, TTL=900)
+    for key in ("app/lock/7", "secret", "single", "single-secret"):
+        client.put(key, "", lease=7)
+    for user in ("root", "alice"):
+        client.auth.add_user(user, "password")
+        client.auth.add_role(user)
+        client.auth.grant_role(user, user)
+    client.auth.grant_permission("alice", "read", "app/", prefix=True)
+    client.auth.grant_permission("alice", "read", "single")
+    client.auth.grant_permission("alice", "write", "secret")
+    client.auth.enable()
+
+    visit(page, client, "keys?key=secret")
+    sign_in(page, "alice", "wrong")
+    expect(page.locator("#login-error")).to_contain_text("authentication failed")
+    sign_in(page, "alice", "password")
+    expect(page.locator("#keys td a")).to_have_text(["app/", "single"])
+    expect(page.locator("#history")).to_contain_text("permission denied")
+    expect(page.locator("#watch-state")).to_contain_text("Watching")
+    with Client(client.endpoints, user="root", password="password", timeout=60) as root:
+        root.put("secret", "new", lease=7)
+        root.put("single", "new")
+        expect(page.locator("#changes a")).to_have_text(["single"])
+        click(page, "Leases and locks")
+        expect(page.locator("#leases td a")).to_have_text(["app/lock", "app/lock/7"])
+        root.auth.change_password("alice", "another")
+    expect(page.locator("#login-error")).to_contain_text("session has ended")
+    assert "app/" not in page.content()
+
+
+def test_certificate_signs_in_but_other_sites_cannot_use_it(browser, client):
+    with InProcessCluster(nodes=1, secure=True, **TIMING) as cluster:
+        origin, files = f"https://{cluster.endpoint(1)}", cluster.certs.client("root")
+        certificate = {"origin": origin, "certPath": files.cert, "keyPath": files.key}
+        with checked_page(browser, client_certificates=[certificate], ignore_https_errors=True) as page:
+            put = """([origin, key]) => fetch(`${origin}/v3/kv/put`,
+                {method: "POST", mode: "no-cors", credentials: "include", body: JSON.stringify({key: btoa(key)})})"""
+            page.goto(f"http://{client.endpoints[0]}/livez")  # any page of another origin
+            page.evaluate(put, [origin, "forged"])
+            page.goto(f"{origin}/ui/#keys")
+            page.evaluate(put, [origin, "own"])
+            expect(page.locator("#identity")).to_contain_text("root (certificate)")
+            expect(page.locator("#keys td a")).to_have_text(["own"])

@@ -1,0 +1,72 @@
+"""The diagrams of `kv-sim` in Chromium: labels are legible, and stepping shows the acceptors' state."""
+
+import re
+
+import pytest
+from playwright.sync_api import expect
+
+from kvstore.sim.cli.scenarios import SCENARIOS
+from kvstore.sim.diagrams.svg import render_html, render_svg
+from tests.browser import checked_page, chromium
+from tests.sim.cli.helpers import simulate
+from tests.sim.cli.test_diagrams import record
+
+pytestmark = pytest.mark.needs("chromium")
+
+FIND_ILLEGIBLE = """texts => {
+    const frame = texts[0].ownerSVGElement.getBoundingClientRect();
+    const boxes = texts.map(text => ({...text.getBoundingClientRect().toJSON(), text: text.textContent}));
+    const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+    const isClipped = a => a.left < frame.left || a.right > frame.right || a.top < frame.top || a.bottom > frame.bottom;
+    return boxes.filter(a => isClipped(a) || boxes.some(b => a !== b && overlap(a, b))).map(a => a.text);
+}"""
+
+
+@pytest.fixture(scope="module")
+def page():
+    with chromium() as browser, checked_page(browser) as page:
+        yield page
+
+
+def load(page, document: str) -> None:
+    page.goto("about:blank")
+    page.set_content(document)
+
+
+def run(name: str):
+    return simulate(SCENARIOS[name].script, SCENARIOS[name].seed)
+
+
+@pytest.mark.parametrize("name", [*SCENARIOS, "all-faults"])
+def test_no_label_overlaps_or_is_clipped(page, name):
+    recorder = run(name)[1].recorder if name in SCENARIOS else record(name)
+    for render, texts in ((render_svg, "text"), (render_html, "text:not(.head)")):  # the page has its own heads
+        load(page, render(recorder, name))
+        assert page.locator(texts).evaluate_all(FIND_ILLEGIBLE) == []
+
+
+def test_stepping_shows_promises_and_logs(page):
+    result, cluster = run("adoption")
+    cluster.recorder.add_note("</script> is only text")
+    load(page, render_html(cluster.recorder, "adoption"))
+    first, second, third = result.leader_ballots
+    promises, logs = page.locator("section b"), page.locator(".log")
+    expect(promises).to_have_text([first] * 3)
+
+    page.locator("text", has_text="Nodes 1 and 2 restart").click()
+    expect(page.locator("section.down")).to_have_count(3)
+    expect(promises).to_have_text([first, second, second])
+    expect(logs).to_contain_text([f"{first}put x=alice", f"{second}put x=bob"])
+    expect(logs.last).not_to_contain_text("put")
+
+    page.locator("text", has_text=f"promises {third}").first.click()
+    expect(page.locator(".changed")).to_have_text(f"Promised {third}")
+    page.keyboard.press("ArrowLeft")
+    expect(promises).to_have_text([first, second, second])
+    page.get_by_role("button", name="Next").click()
+    expect(page.locator("#event")).to_contain_text(f"promises {third}")
+
+    page.keyboard.press("End")
+    expect(page.locator(".current")).to_be_in_viewport()
+    decided = re.compile(".*".join(f"{row.slot} ✓.*{re.escape(row.value)}" for row in result.log))
+    expect(logs).to_have_text([decided] * 3)

@@ -1,6 +1,7 @@
 """The package's requirements and its lock file. `make test-versions` tests real installations."""
 
 import tomllib
+from importlib.resources import files
 from pathlib import Path
 
 from packaging.requirements import Requirement
@@ -24,3 +25,9 @@ def test_lock_file_satisfies_the_requirements_and_names_no_index() -> None:
     for requirement in map(Requirement, PROJECT["dependencies"] + extras["dev"] + extras["docs"]):
         versions = [version for name, version in pins if name == canonicalize_name(requirement.name)]
         assert any(requirement.specifier.filter(versions)), f"{requirement} is not locked; run make lock"
+
+
+def test_web_pages_are_installed():
+    """`make test-versions` runs this against the wheel, which includes only the data files that are declared."""
+    for path in ("frontend/gateway/ui/index.html", "frontend/gateway/ui/main.js", "sim/diagrams/page.html"):
+        assert files("kvstore").joinpath(path).is_file()

@@ -73,6 +73,7 @@ nav:
           - guides/upgrade.md
           - guides/monitoring.md
           - guides/runbook.md
+          - guides/console.md
           - guides/backup.md
           - guides/maintenance.md
           - guides/troubleshooting.md

@@ -2,6 +2,7 @@
 
 import re
 from base64 import b64encode
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from kvclient import Client, Put
@@ -65,10 +66,12 @@ def sign_in(page: Page, user: str, password: str) -> None:
     page.keyboard.press("Enter")
 
 
-def fill(client: Client, count: int, *, lease: int = 0) -> None:
-    for start in range(0, count, 100):
-        puts = [Put(f"many/{number:07}", "v", lease=lease) for number in range(start, start + 100)]
-        client.txn().then(*puts).commit()
+def fill(client: Client, count: int) -> None:
+    def put_hundred(start: int) -> None:
+        client.txn().then(*(Put(f"many/{number:07}", "v") for number in range(start, start + 100))).commit()
+
+    with ThreadPoolExecutor(32) as pool:
+        list(pool.map(put_hundred, range(0, count, 100)))
 
 
 def test_failure_tolerance_on_a_follower(page):
@@ -82,7 +85,7 @@ def test_failure_tolerance_on_a_follower(page):
         health, rows = page.locator("#health"), page.locator("#members tbody tr")
         expect(health).to_contain_text(re.compile(r"can tolerate 1 more failure.*3 of 3 voters"))
         expect(rows.nth(follower - 1)).to_contain_text("this node")
-        expect(rows.nth(3)).to_contain_text(re.compile(r"learner, no vote.*healthy"))
+        expect(rows.nth(3)).to_contain_text(re.compile(r"learner, no vote\s*responding"))
         expect(rows.nth(4)).to_contain_text(re.compile(r"joining, no vote.*not started"))
 
         cluster.partition(other, {leader, follower})  # still connected, but no longer voting
@@ -129,6 +132,7 @@ def test_binary_keys_markup_and_huge_values(page, client):
     expect(keys).to_have_text([r"\x00", "<b>", r"a\\x41?&#", r"é\xe2\x80\xae", r"\xff\xff"])
     click(page, "<b>")
     expect(page.locator("pre")).to_have_text(MARKUP)
+    expect(page.locator("#keys [aria-current]")).to_be_focused()
     for name in keys.all_inner_texts():
         browse(page, name)
         expect(keys).to_have_text([name])

@@ -80,6 +80,7 @@ def cluster(tmp_path: Path) -> Iterator[RunningCluster]:
 def test_kill_restart_pause_resume_and_down(cluster: RunningCluster) -> None:
     output = cluster.output.read_text()
     assert "3 nodes are up" in output
+    assert "Web console: http://127.0.0.1:" in output
     assert f"export KV_ENDPOINTS={','.join(cluster.endpoints)}" in output
     assert cluster.client("put", "key", "value") == "OK\n"
 

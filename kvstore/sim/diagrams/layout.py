@@ -20,7 +20,7 @@ LINE_PX: Final = 15
 _CLIENT_PX: Final = 134
 _LEFT_PX: Final = 126
 _MARGIN_PX: Final = 13  # between a lifeline and a label
-_GAP_PX: Final = 5  # between labels
+_GAP_PX: Final = 7  # between labels
 _IDLE_MAX_PX: Final = 44
 _PX_PER_S: Final = 3000.0
 # For each kind of mark (an event drawn on a lifeline): the node state that it starts, and the states that it ends.
@@ -126,7 +126,11 @@ class Layout:
             case Mark():
                 text, first = item.text, index(item.node)
             case Arrow():  # next to the receiver, or to the sender if the message was dropped
-                text = f"{item.text}, to {item.to}" if item.drop_reason else item.text
+                text = (
+                    f"{item.text}, to\N{NO-BREAK SPACE}node\N{NO-BREAK SPACE}{item.to}"
+                    if item.drop_reason
+                    else item.text
+                )
                 near, far = (item.sender, item.to) if item.drop_reason else (item.to, item.sender)
                 is_right_aligned = index(far) < index(near)
                 first = index(near) - is_right_aligned
@@ -150,14 +154,15 @@ class Layout:
                 self.breaks.append((y + _IDLE_MAX_PX / 2, elapsed_s))
             y += min(elapsed_s * _PX_PER_S, _IDLE_MAX_PX)
             if isinstance(item, Arrow) and not point.is_end:
-                send_ys[id(item)] = y
+                crossed = range(*sorted(map(self.participants.index, (item.sender, item.to))))
+                y = send_ys[id(item)] = max([y, *(free_ys[column] for column in crossed)])
             else:
                 label, columns = self._make_label(point)
-                # A label sits above its arrow, and beside its mark.
-                rise = label.height + 4 if isinstance(item, Arrow) else LINE_PX / 2
-                label.top = max(y - rise, *(free_ys[column] for column in columns))
-                y = label.top + rise
-                free_ys |= dict.fromkeys(columns, max(y, label.top + label.height) + _GAP_PX)
+                # Arrows descend, so a label below the tip never hides its own arrow. Other labels are centered.
+                offset = 5 if isinstance(item, Arrow) else -LINE_PX / 2
+                y = max(y, max(free_ys[column] for column in columns) + LINE_PX / 2)
+                label.top = y + offset
+                free_ys |= dict.fromkeys(columns, label.top + label.height + _GAP_PX)
                 self.placements.append(Placement(point, label, y, from_y=send_ys.get(id(item), y)))
             if not self._times or self._times[-1] != at:
                 self._times.append(at)

@@ -344,6 +344,12 @@ class Recorder:
             case Role.FOLLOWER:
                 kind, text, triggers = MarkKind.FOLLOWER, f"follows node {event.leader}", (Heartbeat, Accept)
         self._add_mark(event.node, kind, text, self._find_cause(event.node, lambda m: isinstance(m, triggers)), ballot)
+        # A node reports its new role only after it has sent the first messages in that role. Draw the role first.
+        for index in reversed(range(len(self.points) - 1)):
+            sent, role = self.points[index : index + 2]
+            if sent.at != self.now or not isinstance(sent.item, Arrow) or sent.item.sender != str(event.node):
+                break
+            self.points[index : index + 2] = role, sent._replace(changes=role.changes)
 
     def _find_cause(self, node: NodeId, predicate: Callable[[AnyMessage], bool]) -> Arrow | None:
         """Return the latest matching message delivered to `node` within `CAUSE_WINDOW_S`."""

@@ -67,7 +67,7 @@ _CROP_PX: Final = TOP_PX - 14  # The HTML page shows the participants' names in 
 _STYLE: Final = """
 text { font: 11px ui-monospace, Menlo, Consolas, "DejaVu Sans Mono", monospace; fill: currentColor; }
 svg { color: #1f2937; text-rendering: geometricPrecision; }
-.backing { fill: #fff; fill-opacity: .9; }
+.backing { fill: #fff; fill-opacity: .82; }
 .lifeline { stroke: #9ca3af; stroke-width: 1.5; }
 .head { font-weight: 700; font-size: 14px; text-anchor: middle; }
 .time { fill: #6b7280; font-size: 10.5px; text-anchor: end; }
@@ -77,7 +77,7 @@ svg { color: #1f2937; text-rendering: geometricPrecision; }
 .leader { fill: #fbbf24; } .candidate { fill: #93c5fd; }
 .erase { stroke: #fff; stroke-width: 3; } .down { stroke: #dc2626; stroke-width: 1.5; stroke-dasharray: 2 5; }
 .paused { stroke: #f59e0b; stroke-width: 5; stroke-dasharray: 3 3; }
-.arrow line { stroke-width: 1.6; } .arrow.idle { opacity: .28; } .arrow.client line { stroke-dasharray: 5 3; }
+.arrow line { stroke-width: 1.6; } .arrow.idle { opacity: .2; } .arrow.client line { stroke-dasharray: 5 3; }
 .arrow .hitbox { stroke-width: 11; stroke: transparent; }
 """
 

@@ -62,7 +62,7 @@ def test_stepping_shows_promises_and_logs(page):
     page.locator("text", has_text=f"promises {third}").first.click()
     expect(page.locator(".changed")).to_have_text(f"Promised {third}")
     page.keyboard.press("ArrowLeft")
-    expect(promises).to_have_text([first, second, second])
+    expect(promises).to_have_text(["2.1", second, second])  # node 1 first campaigned with too low a ballot
     page.get_by_role("button", name="Next").click()
     expect(page.locator("#event")).to_contain_text(f"promises {third}")
 

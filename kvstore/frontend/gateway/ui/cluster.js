@@ -27,7 +27,7 @@ export function renderCluster(status, members) {
   render("alarms", alarms.map(([, id, type]) =>
     banner("bad", `${type} alarm${id ? ` on ${findName(id)}` : ""}`, ALARM_ADVICE[type])));
 
-  const quota = status.dbSizeQuota > 0 ? `of a ${formatSize(status.dbSizeQuota)} quota` : "no quota";
+  const quota = status.dbSizeQuota > 0 ? `quota ${formatSize(status.dbSizeQuota)}` : "no quota";
   render("facts",
     fact("Leader", leader ? nameOf(leader) : "None", `ballot round ${formatInteger(status.raftTerm)}`),
     fact("Revision", formatInteger(status.header.revision), `log index ${formatInteger(status.raftAppliedIndex)}`),
@@ -51,7 +51,7 @@ function healthBanner(voters, hasLeader) {
   }
   if (!hasLeader) {
     return banner("bad", "No leader is answering", `${summary} ${outage} An election takes a few seconds. If this `
-      + "lasts, no quorum can vote: look for full disks, stalled processes or dropped packets.");
+      + "lasts, no quorum can vote: look for hung disks, stalled processes or dropped packets.");
   }
   if (up === quorum) return banner("warning", "The cluster cannot tolerate another failure", summary);
   const title = `The cluster can tolerate ${plural(up - quorum, "more failure")}`;
@@ -79,7 +79,7 @@ function memberRow(member, isThisNode, hasLeader) {
 }
 
 function statusBadge({ name, details = {} }, hasLeader) {
-  if (details.is_reachable) return badge("good", "healthy");
+  if (details.is_reachable) return badge("good", "responding");
   if (!name && !details.is_connected) return badge("neutral", "not started");
   if (hasLeader) return badge("bad", "not responding");
   return details.is_connected ? badge("warning", "connected") : badge("bad", "unreachable");

@@ -4,7 +4,7 @@
 
 import { TooLarge, intersect, poll, prefixEnd, range, sleep, watch } from "./api.js";
 import {
-  badge, byId, code, element, errorNote, escapeBytes, formatSize, hex, link, muted, note, plural, render, table,
+  badge, byId, code, element, errorNote, escapeBytes, formatInteger, formatSize, hex, link, muted, note, render, table,
   toByteArray,
 } from "./view.js";
 
@@ -35,7 +35,7 @@ export function openKeys(view, readable, signal) {
 }
 
 function renderBreadcrumbs(prefix) {
-  const parents = [...prefix.matchAll(/[^/]*\/|[^/]+/g)].map(({ 0: part, index }) =>
+  const parents = [...prefix.matchAll(/(?:^\/)?[^/]*\/|[^]+/g)].map(({ 0: part, index }) =>
     [muted(" › "), link("keys", { prefix: prefix.slice(0, index + part.length) }, code(part))]);
   render("breadcrumbs", link("keys", {}, "All keys"), parents);
 }
@@ -53,7 +53,7 @@ async function refreshList(view, ranges, signal) {
     return [anchor, version, mod_revision];
   });
   const empty = ranges.length ? "No keys have this prefix." : "You may not read any keys with this prefix.";
-  render("key-count", plural(count, "readable key"));
+  render("key-count", formatInteger(count));
   render("keys",
     rows.length ? table(["Key", "Version", "Revision"], rows) : note(empty),
     element("p", { class: "row" },

@@ -23,7 +23,11 @@ const isPresent = value => value !== false && value !== undefined;
 
 /** Set the children of the element `id`. Unchanged nodes stay, and with them the focus and selected text. */
 export function render(id, ...children) {
-  patchChildren(byId(id), element("div", {}, children));
+  const parent = byId(id), focused = document.activeElement;
+  patchChildren(parent, element("div", {}, children));
+  if (focused?.isConnected === false) { // a keyboard user's link has moved or changed
+    [...parent.querySelectorAll("a")].find(a => a.textContent === focused.textContent)?.focus({ preventScroll: true });
+  }
 }
 
 function patchChildren(current, wanted) {

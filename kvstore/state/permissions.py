@@ -5,7 +5,7 @@ permissions of its comparisons and of both branches, and `prev_kv` makes a write
 """
 
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from google.protobuf.message import Message

@@ -1,7 +1,6 @@
 """Derives changes of acceptor state from simulator events. The HTML diagram replays them up to the selected step.
 
-Promises and log entries count once they are on disk, so the state shown is the one that would survive a crash. A slot
-is a position in the replicated log.
+Promises and log entries count once they are on disk. A slot is a position in the replicated log.
 """
 
 from typing import Required, TypedDict
@@ -21,6 +20,7 @@ class StateChange(TypedDict, total=False):
     promised: str
     applied_end: int
     entry: tuple[int, str, str]  # the slot, ballot and value to store
+    decided: tuple[int, str]  # a slot and its value, which a node may apply before its own log has it
     snapshot_end: int  # a snapshot supersedes the entries below this slot
 
 
@@ -41,6 +41,8 @@ def state_changes(event: events.Event) -> list[StateChange]:
             ]
         case events.LogReset():
             return [StateChange(node=event.node, acceptor=0, promised="nothing")]
+        case events.Decided():
+            return [StateChange(node=event.node, decided=(event.slot, format_value(event.value)))]
         case events.SlotsApplied():
             return [StateChange(node=event.node, applied_end=event.end)]
         case events.SnapshotInstalled():

@@ -3,6 +3,7 @@
 
 const byId = id => document.getElementById(id);
 const { nodes, steps, changes } = JSON.parse(byId("recording").textContent);
+const UNSYNCED = "unsynced"; // shown as the ballot of a decided value that is not yet in the log on disk
 const slider = byId("step");
 
 function element(tag, className, ...children) {
@@ -18,6 +19,11 @@ function stateAt(node, step) {
     if ("acceptor" in change && change.acceptor !== state.acceptor) state.log.clear();
     if (change.snapshot_end) state.log = new Map([...state.log].filter(([slot]) => slot >= change.snapshot_end));
     if (change.entry) state.log.set(change.entry[0], change.entry);
+    if (change.decided) {
+      const [slot, value] = change.decided;
+      if (!state.log.has(slot)) state.log.set(slot, [slot, UNSYNCED, value]);
+    }
+    if (change.role === "down") state.log = new Map([...state.log].filter(([, [, ballot]]) => ballot !== UNSYNCED));
     Object.assign(state, change);
   }
   return state;

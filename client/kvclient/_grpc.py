@@ -5,34 +5,30 @@ as values, and say whether the server can have seen the request.
 """
 
 import asyncio
-import logging
+import io
 import os
 import socket
 import ssl
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Any, Final, Self, TypeAlias, cast
 from urllib.parse import unquote
 
 from h2 import events
-from h2.config import H2Configuration
-from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.exceptions import H2Error, ProtocolError
-from h2.settings import SettingCodes, Settings
 
 from kvclient._credentials import Credentials, explain_tls_error
+from kvclient._http2 import CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, STREAM_WINDOW_BYTES, Http2
 from kvclient._process import closed_in_child, start_task
 from kvclient._retry import CLOSED_DURING_CALL, TLS_FAILED, Failure, to_error_code
 from kvclient.errors import Code
 
 Metadata: TypeAlias = Sequence[tuple[str, str]]
 
-STREAM_WINDOW_BYTES: Final = 2 << 20  # how far a server can get ahead of a slow reader
-CONNECTION_WINDOW_BYTES: Final = 1 << 30
-FRAME_BYTES_MAX: Final = 1 << 20
-STREAMS_MAX: Final = 128  # per connection, because h2 visits all streams whenever it opens one
+STREAMS_MAX: Final = 128  # per connection, because h2 regularly visits all streams
 
 # A silent server is sent a probe, sooner if a response or event is awaited.
 TICK_S: Final = 0.25
@@ -49,14 +45,6 @@ _STREAM_ID_MAX: Final = 2**31 - 1
 _HTTP_STATUSES: Final = {b"401": Code.UNAUTHENTICATED, b"404": Code.UNIMPLEMENTED} | dict.fromkeys(
     (b"429", b"502", b"503", b"504"), Code.UNAVAILABLE
 )
-
-# hpack logs every header, tokens included. An application that turns on debug logging globally does not want that.
-if logging.getLogger("hpack").level == logging.NOTSET:
-    logging.getLogger("hpack").setLevel(logging.INFO)
-
-
-class _Http2(H2Connection):
-    MAX_CLOSED_STREAMS = 1024  # by default h2 spends megabytes on remembering finished streams
 
 
 class Stream:
@@ -83,10 +71,11 @@ class Stream:
         self.metadata = metadata
         self.is_repeatable = is_repeatable
         self.on_message = on_message
-        self.unsent = bytearray()
+        self.unsent: deque[bytes | memoryview] = deque()
         self.is_request_complete = False
         self._connection = connection
-        self._received = bytearray()
+        self._header = b""  # of the message that is being received
+        self._body = io.BytesIO()  # unlike a bytearray, it becomes bytes without a copy
         self._messages: deque[bytes] = deque()
         self._unacknowledged_bytes = 0
         self._has_ended = False
@@ -102,8 +91,8 @@ class Stream:
     def send(self, message: bytes, *, is_last: bool = False) -> None:
         """Send a message without waiting. If the RPC has ended, `read` tells why."""
         if not self._has_ended:
-            self.unsent += len(message).to_bytes(_MESSAGE_HEADER_BYTES)  # the first byte, 0, means uncompressed
-            self.unsent += message
+            header = len(message).to_bytes(_MESSAGE_HEADER_BYTES)  # the first byte, 0, means uncompressed
+            self.unsent += (header + message,) if len(message) < FRAME_BYTES_MAX else (header, message)
             self.is_request_complete = is_last
             self._connection.send(self)
 
@@ -141,18 +130,21 @@ class Stream:
 
     def on_data(self, data: bytes, flow_controlled_bytes: int) -> None:
         """Split response data into messages."""
-        received = self._received
-        received += data
         self._unacknowledged_bytes += flow_controlled_bytes
-        while len(received) >= _MESSAGE_HEADER_BYTES and not self._has_ended:
-            if received[0]:
+        view, start = memoryview(data), 0
+        while start < len(data) and not self._has_ended:
+            body = start + _MESSAGE_HEADER_BYTES - len(self._header)
+            self._header += data[start:body]
+            if self._header[0]:
                 self.fail(Code.INTERNAL, "malformed response: not an uncompressed gRPC message")
                 return
-            end = _MESSAGE_HEADER_BYTES + int.from_bytes(received[:_MESSAGE_HEADER_BYTES])
-            if len(received) < end:
+            start = body + int.from_bytes(self._header) - self._body.tell()
+            self._body.write(view[body:start])
+            if start > len(data):
                 break
-            message = bytes(memoryview(received)[_MESSAGE_HEADER_BYTES:end])
-            del received[:end]
+            message, self._header, self._body = self._body.getvalue(), b"", io.BytesIO()
+            if len(message) > FRAME_BYTES_MAX:
+                _raise_malloc_thresholds()
             if self.on_message is not None:
                 self.on_message(message)
             else:
@@ -171,7 +163,7 @@ class Stream:
         elif status != b"0":
             message = " ".join(unquote(headers.get(b"grpc-message", b"")).split())
             self.fail(to_error_code(int(status[:9])) if status.isdigit() else Code.UNKNOWN, message)
-        elif self._received:
+        elif self._header:
             self.fail(Code.INTERNAL, "malformed response: truncated message")
         elif is_last:
             self._end(None, reset=bool(self.unsent) or not self.is_request_complete)
@@ -217,9 +209,9 @@ class Connection(asyncio.BufferedProtocol):
         self._tls = tls
         self._transport: asyncio.Transport | None = None
         self._closed: asyncio.Future[None] = self.loop.create_future()
-        self._h2 = _new_http2()
-        self._read_buffer = memoryview(bytearray(256 * 1024))
-        self._received = bytearray()
+        self._h2 = Http2()
+        self._read_buffer = memoryview(bytearray(2 * (_FRAME_HEADER_BYTES + FRAME_BYTES_MAX)))
+        self._unparsed_bytes = 0  # an incomplete frame at the start of the buffer
         self._streams: dict[int, Stream] = {}
         self._streams_max = 0
         self._is_draining = False
@@ -364,13 +356,20 @@ class Connection(asyncio.BufferedProtocol):
 
     def send(self, stream: Stream) -> None:
         """Send as much of a stream's request as flow control allows."""
-        h2, unsent = self._h2, stream.unsent
+        h2, unsent, unflushed_bytes = self._h2, stream.unsent, 0
         with suppress(H2Error):  # the server has ended the stream, and that event is about to be handled
             while unsent and (size := min(h2.local_flow_control_window(stream.id), h2.max_outbound_frame_size)) > 0:
-                chunk = bytes(memoryview(unsent)[:size])
-                del unsent[:size]
+                chunk = unsent.popleft()
+                if len(chunk) > size:
+                    view = memoryview(chunk)
+                    chunk = view[:size]
+                    unsent.appendleft(view[size:])
                 h2.send_data(stream.id, chunk, end_stream=stream.is_request_complete and not unsent)
                 self._unanswered_bytes += len(chunk)
+                unflushed_bytes += len(chunk)
+                if unflushed_bytes >= FRAME_BYTES_MAX:  # small buffers are reused, and stay in the CPU's cache
+                    unflushed_bytes = 0
+                    self._flush()
         if stream.on_message or len(self._streams) <= 2:
             self._flush()
         elif not self._flush_scheduled:  # concurrent calls share a system call
@@ -403,29 +402,31 @@ class Connection(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002
         """Return the buffer that the socket is read into."""
-        return self._read_buffer
+        return self._read_buffer[self._unparsed_bytes :]
 
     def buffer_updated(self, nbytes: int) -> None:
         """Handle received bytes."""
         self._silent_s, self._probe_timeout_at_s, self._unanswered_bytes = 0.0, None, 0
-        self._received += self._read_buffer[:nbytes]
-        if not self.handshake.done() and len(self._received) > 3 and self._received[3] != _SETTINGS:
-            if self._tls and self._received[3] == _GOAWAY:  # kvstore's reason for refusing a verified certificate
-                self.close(TLS_FAILED + self._received[17:300].decode(errors="replace"))
-            elif self._received.startswith(b"\x15\x03") or b"TLS" in self._received or b"HTTPS" in self._received:
+        received = self._read_buffer[: self._unparsed_bytes + nbytes]
+        if not self.handshake.done() and len(received) > 3 and received[3] != _SETTINGS:
+            reply = bytes(received)
+            if self._tls and reply[3] == _GOAWAY:  # kvstore's reason for refusing a verified certificate
+                self.close(TLS_FAILED + reply[17:300].decode(errors="replace"))
+            elif reply.startswith(b"\x15\x03") or b"TLS" in reply or b"HTTPS" in reply:
                 self.close(f"{TLS_FAILED}the server requires TLS; use https:// and its CA certificate")
             else:
                 self.close("the server does not speak gRPC; check the port")
         if self.failure is None:
             try:
-                self._receive_frames()
+                self._receive_frames(received)
             except H2Error as error:
                 self.close(f"HTTP/2 protocol error: {error}")
             self._flush()
 
-    def _receive_frames(self) -> None:
-        frames, goaways, size_bytes = _split_frames(self._received)
-        del self._received[:size_bytes]
+    def _receive_frames(self, received: memoryview) -> None:
+        frames, goaways, size_bytes = _split_frames(received)
+        self._unparsed_bytes = len(received) - size_bytes
+        received[: self._unparsed_bytes] = received[size_bytes:]
         for event in self._h2.receive_data(frames):
             self._on_event(event)
         for payload in goaways:
@@ -472,14 +473,14 @@ def split_endpoint(endpoint: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-def _split_frames(data: bytearray) -> tuple[bytearray, list[bytes], int]:
+def _split_frames(data: memoryview) -> tuple[bytearray, list[bytes], int]:
     """Return the complete frames in `data` for h2, the payloads of GOAWAY frames, and the number of bytes consumed.
 
     h2 must not see GOAWAY, after which it would reject the responses that are still due. It is also slow per frame, so
     the 16 kB DATA frames in which servers send a large message are merged.
     """
     frames, goaways = bytearray(), []
-    view, start, previous = memoryview(data), 0, 0  # `previous` is the offset of the last frame in `frames`
+    start, previous = 0, 0  # `previous` is the offset of the last frame in `frames`
     while (body := start + _FRAME_HEADER_BYTES) <= len(data):
         size = int.from_bytes(data[start : start + 3])
         if size > FRAME_BYTES_MAX:
@@ -488,45 +489,32 @@ def _split_frames(data: bytearray) -> tuple[bytearray, list[bytes], int]:
             break
         kind, flags = data[start + 3], data[start + 4]
         if kind == _GOAWAY and size >= 8:
-            goaways.append(bytes(view[body:end]))
+            goaways.append(bytes(data[body:end]))
         elif (
             (kind, flags) == (_DATA, 0)
-            and frames.startswith(view[start + 3 : body], previous + 3)  # the same type, flags and stream
+            and frames.startswith(data[start + 3 : body], previous + 3)  # the same type, flags and stream
             and (merged_size := len(frames) - previous - _FRAME_HEADER_BYTES + size) <= FRAME_BYTES_MAX
         ):
             frames[previous : previous + 3] = merged_size.to_bytes(3)
-            frames += view[body:end]
+            frames += data[body:end]
         else:
             previous = len(frames)
-            frames += view[start:end]
+            frames += data[start:end]
         start = end
     return frames, goaways, start
+
+
+@cache
+def _raise_malloc_thresholds() -> None:
+    """Make glibc reuse the memory of large messages, since faulting it in again triples the cost of a 1 MB read.
+
+    glibc keeps up to twice the largest block freed so far (mallopt(3), M_MMAP_THRESHOLD), but decoding a message takes
+    three times its size. This block is never touched, and thresholds that the application has set stay as they are.
+    """
+    bytes(4 << 20)
 
 
 def _describe(error: Exception) -> str:
     if isinstance(error, ssl.SSLError):
         return explain_tls_error(error)
     return os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)
-
-
-def _new_http2() -> H2Connection:
-    """Create the HTTP/2 state, with the preface ready to send. Header checks are slow, and gRPC needs none of them."""
-    h2 = _Http2(
-        H2Configuration(
-            validate_outbound_headers=False,
-            normalize_outbound_headers=False,
-            validate_inbound_headers=False,
-            normalize_inbound_headers=False,
-        )
-    )
-    h2.local_settings = Settings(
-        initial_values={
-            SettingCodes.ENABLE_PUSH: 0,
-            SettingCodes.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
-            SettingCodes.MAX_FRAME_SIZE: FRAME_BYTES_MAX,
-        }
-    )
-    h2.max_inbound_frame_size = FRAME_BYTES_MAX
-    h2.initiate_connection()
-    h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
-    return h2

@@ -46,7 +46,7 @@ async def update_async(client: "AsyncClient", key: Text, function: AsyncUpdater,
         state.current = await client.get(key, timeout=state.remaining_s())
         for _ in range(_ATTEMPTS_PER_READ):
             value = function(state.value)
-            txn = state.prepare(client.txn(), await value if inspect.isawaitable(value) else value)
+            txn = state.prepare(client.txn(), await state.wait_for(value) if inspect.isawaitable(value) else value)
             if state.finish(await txn.commit(timeout=state.remaining_s())):
                 return state.new_value
         await asyncio.sleep(state.backoff_s())
@@ -67,6 +67,15 @@ class _Update:
     @property
     def value(self) -> bytes | None:
         return None if self.current is None else self.current.value
+
+    async def wait_for(self, value: Awaitable[Text | None]) -> Text | None:
+        try:
+            async with asyncio.timeout(self._deadline - time.monotonic()) as timeout:
+                return await value
+        except TimeoutError:
+            if timeout.expired():
+                raise self._timeout_error() from None
+            raise
 
     def prepare(self, txn: _Transaction, value: Text | None) -> _Transaction:
         revision, lease = (0, 0) if self.current is None else (self.current.mod_revision, self.current.lease)
@@ -90,5 +99,8 @@ class _Update:
         # A retry at the last moment would time out in flight, turning a certain failure into an unknown outcome.
         if remaining_s > (min(1.0, self._timeout_s / 10) if self._conflicts else 0):
             return remaining_s
+        raise self._timeout_error()
+
+    def _timeout_error(self) -> DeadlineExceeded:
         message = f"{to_printable(self._key)} was not updated within {self._timeout_s} s ({self._conflicts} conflicts)"
-        raise DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=self._endpoint)
+        return DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=self._endpoint)

@@ -17,6 +17,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._bridge import Runner
 from kvclient._calls import Call, parse_key_value, strip_key
 from kvclient._connection import ConnectionManager
+from kvclient._retry import TIMEOUT_MAX_S
 from kvclient._transport import remaining_s
 from kvclient.errors import (
     ClientClosed,
@@ -47,7 +48,8 @@ __all__ = [
 ]
 
 _TXN_METHOD = "/etcdserverpb.KV/Txn"
-_REQUEST_TIMEOUT_MIN_S = 1.0  # even a very short wait needs time to ask whether the lock is free
+_OUTAGE_MIN_S = 0.5  # a request that times out sooner may just have been slow
+_LEAVE_QUEUE_S = 0.1  # reserved at the end of a time limit, because the process may exit right afterwards
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,7 +206,7 @@ class AsyncLock(AsyncLeaseHolder):
             raise ValueError("cannot specify a timeout for a non-blocking call")
         elif not wait_s >= 0:
             raise ValueError(f"timeout must be non-negative or -1, not {wait_s}")
-        timeout_s = min(self._timeout_s, max(wait_s, _REQUEST_TIMEOUT_MIN_S)) if wait_s else self._timeout_s
+        timeout_s = wait_s if 0 < wait_s < TIMEOUT_MAX_S else self._timeout_s
         try:
             await self._join_queue(owner, wait_s=wait_s, timeout_s=timeout_s)
         except NotAcquired:
@@ -212,8 +214,10 @@ class AsyncLock(AsyncLeaseHolder):
         return True
 
     async def _join_queue(self, owner: object, *, wait_s: float | None, timeout_s: float) -> None:
-        """Wait up to `wait_s` to hold the lock, allowing `timeout_s` for each request."""
-        deadline = math.inf if wait_s is None else clock() + wait_s
+        """Enter the queue within `timeout_s` and reach its front within `wait_s`. Never outlast the longer of them."""
+        wait_until = math.inf if wait_s is None else clock() + wait_s
+        deadline = max(wait_until, clock() + timeout_s)
+        wait_until = min(wait_until, deadline - min(_LEAVE_QUEUE_S, timeout_s / 10))
         if self._pid != os.getpid():  # a forked child contends with its parent like any other process
             self._pid, self._mutex, self._keep_alive, self._is_acquired = os.getpid(), asyncio.Lock(), None, False
         try:
@@ -223,18 +227,21 @@ class AsyncLock(AsyncLeaseHolder):
             message = f"not acquired within {wait_s} s; this lock object is in use"
             raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message) from None
         self._mutex_owner = owner
-        enqueue_by = clock() + timeout_s
+        enqueue_by = min(deadline, clock() + timeout_s)
+        is_short_of_time = bool(wait_s) and deadline - clock() < _OUTAGE_MIN_S
         try:
-            keep_alive = await self._start_lease(timeout_s)
+            keep_alive = await self._start_lease(remaining_s(enqueue_by, clock()))
             call = _enqueue_call(self._stored_key, self._value, keep_alive.lease_id)
             create_revision = await run_idempotent(self._connections, call, remaining_s(enqueue_by, clock()))
             if keep_alive.is_lost:
                 raise keep_alive.error()
-            await keep_alive.run_while_held(self._wait_until_first(create_revision, deadline, timeout_s))
+            await keep_alive.run_while_held(self._wait_until_first(create_revision, wait_until, deadline))
         except BaseException as error:
             is_outage = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome)
-            self._require_lease().limit_stop(type(error), deadline=enqueue_by if is_outage else math.inf)
-            await self._leave_queue(owner, timeout_s)
+            self._require_lease().limit_stop(type(error), deadline=enqueue_by if is_outage else deadline)
+            await self._leave_queue(owner)
+            if is_short_of_time and isinstance(error, KvError) and error.message.startswith("timed out"):
+                raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, f"not acquired within {wait_s} s") from error
             raise
         self._create_revision, self._is_acquired = create_revision, True
 
@@ -242,43 +249,49 @@ class AsyncLock(AsyncLeaseHolder):
         if self._is_acquired:
             await self._leave_queue(self._mutex_owner)
 
-    async def _leave_queue(self, owner: object, timeout_s: float | None = None) -> None:
+    async def _leave_queue(self, owner: object) -> None:
         """Revoke the lease of `owner`, which deletes its key and makes a put that is still in flight fail."""
         if self._mutex_owner is not owner or self._pid != os.getpid():
             return
         self._is_acquired = False
         try:
             if self._keep_alive is not None:
-                await self._keep_alive.stop(timeout_s or self._timeout_s)
+                await self._keep_alive.stop(self._timeout_s)
         finally:
             if self._mutex_owner is owner:  # an interrupted `Lock.acquire` gets here twice
                 self._mutex_owner = None
                 self._mutex.release()
 
-    async def _wait_until_first(self, create_revision: int, deadline: float, timeout_s: float) -> None:
-        while True:
+    async def _wait_until_first(self, create_revision: int, wait_until: float, deadline: float) -> None:
+        """Wait for other contenders until `wait_until`, and for the server's answers until `deadline`."""
+        call = _position_call(self._queue, self._stored_key, create_revision)
+        blocker = None
+        while blocker is None or clock() < wait_until:
             try:
-                call = _position_call(self._queue, self._stored_key, create_revision)
-                position = await self._connections.run_unary(call, timeout_s)
+                position = await self._connections.run_unary(call, min(self._timeout_s, remaining_s(deadline, clock())))
             except (Unavailable, DeadlineExceeded):
-                if clock() >= deadline:
+                if blocker is None and clock() >= wait_until:
                     raise
                 continue  # the queue position is safe while the lease is alive
             if not position.create_revision:
                 raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self._stored_key)} was deleted")
             if position.predecessor is None:
                 return
-            if clock() >= deadline:
-                message = f"not acquired within {self._wait_s} s; blocked by {to_printable(position.predecessor.key)}"
-                raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message)
-            await self._wait_for_delete(position.predecessor.key, since=position.revision, deadline=deadline)
+            blocker = position.predecessor.key
+            if clock() < wait_until:
+                await self._wait_for_delete(blocker, since=position.revision, deadline=wait_until)
+        message = f"not acquired within {self._wait_s} s; blocked by {to_printable(blocker)}"
+        raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message)
 
     async def _wait_for_delete(self, key: bytes, *, since: int, deadline: float) -> None:
         """Wait until `key` is deleted or the deadline passes. May return early, so the caller must check again."""
         cursor = WatchCursor(single_key(key), start_revision=since + 1, prev_kv=False, puts=False)
+        watch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
         with suppress(Compacted, Unavailable, DeadlineExceeded):
-            async with AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s) as watch:
+            try:  # not `async with`, which would start the watch without regard to the deadline
                 await watch.next(timeout=None if deadline == math.inf else deadline - clock())
+            finally:
+                await watch.close()
 
     def _error(self, kind: type[KvError], code: Code, message: str) -> KvError:
         message = f"{to_printable(to_bytes(self._name))}: {message}"
@@ -306,10 +319,12 @@ class Lock(LeaseHolder):
 
         Args:
             blocking: If False, give up at once if the lock is taken.
-            timeout: Maximum seconds to wait; -1 or None for the `wait` of `Client.lock`, which defaults to no limit.
+            timeout: Time limit in seconds, including the three round trips that even a free lock needs. 0 is the same
+                as `blocking=False`; -1 or None means the `wait` of `Client.lock`, which defaults to no limit.
 
         Returns:
-            True if the lock is now held, or False if `blocking` or `timeout` ended the wait for another holder.
+            True if the lock is now held. False if it was still taken when last seen, or if `timeout` left the
+            server less than half a second and it did not answer in that time.
 
         Raises:
             ValueError: If `timeout` is otherwise negative, or is combined with `blocking=False`.

@@ -27,9 +27,12 @@ from kvclient.errors import (
     ClusterChanged,
     ClusterChangedLeaseLost,
     Code,
+    DeadlineExceeded,
     FailedPrecondition,
     KvError,
     LeaseLost,
+    Unavailable,
+    UnknownOutcome,
 )
 from kvclient.results import LeaseStatus
 
@@ -236,12 +239,18 @@ class KeepAlive:
     def limit_stop(self, exc_type: type[BaseException] | None, *, deadline: float = math.inf) -> None:
         """Make `stop` return soon if `exc_type` is an interrupt, else by `deadline`. The revocation goes on."""
         if exc_type is not None and not issubclass(exc_type, Exception):
-            deadline = clock() + INTERRUPTED_WAIT_S
+            deadline = min(deadline, clock() + INTERRUPTED_WAIT_S)
         self._stop_waits_until = deadline
 
     async def _revoke(self, timeout_s: float) -> None:
+        """Keep trying for one TTL, so that an abandoned lock does not block others once an outage is over."""
+        deadline = clock() + self.ttl_s
         with suppress(KvError, asyncio.CancelledError):  # a stored traceback would keep connections alive
-            await run_idempotent(self._connections, _revoke_call(self.lease_id), timeout_s)
+            while clock() < deadline:
+                with suppress(Unavailable, DeadlineExceeded, UnknownOutcome):
+                    await run_idempotent(self._connections, _revoke_call(self.lease_id), timeout_s)
+                    return
+                await asyncio.sleep(RETRY_INTERVAL_S)
 
     def enter_scope(self) -> CancelScope:
         """Cancel the current task if the lease is lost before `exit_scope` is called."""

@@ -1,7 +1,7 @@
 """A mirror: a local, read-only copy of the keys under a prefix, kept current by a watch, like a Kubernetes informer.
 
 A silent watch can mean that nothing changed, or that its server is cut off. To tell which, the mirror periodically
-makes a linearizable read that counts the keys and asks for any that is newer than the copy.
+reads the store's revision linearizably, and requests progress notifications until the watch has reached it.
 """
 
 import asyncio
@@ -12,13 +12,12 @@ from contextlib import suppress
 from copy import copy
 from typing import Final, Self
 
-from kvproto.etcd import rpc_pb2 as rpc
-
 from kvclient import _calls
 from kvclient._bridge import Runner
 from kvclient._connection import ConnectionManager
+from kvclient._transport import remaining_s
 from kvclient.errors import ClientClosed, DeadlineExceeded, KvError, Unavailable
-from kvclient.keys import Text, prefix_range, to_bytes
+from kvclient.keys import Text, prefix_range, single_key, to_bytes
 from kvclient.lease import clock
 from kvclient.results import Event
 from kvclient.watch import AsyncWatch, WatchCursor
@@ -30,6 +29,8 @@ logger = logging.getLogger(__name__)
 CHECK_INTERVAL_S: Final = 5.0
 _RELIST_DELAY_S: Final = (0.1, 1.0)  # random, so that the mirrors of many processes do not all list at once
 _POLL_INTERVAL_S: Final = 0.005
+_RETRY_INTERVAL_S: Final = 0.1
+_STALL_S: Final = 2.0  # a watch that is behind and silent for this long is replaced
 
 
 class MirrorSnapshot(Mapping[str, bytes]):
@@ -86,7 +87,7 @@ class PrefixFollower:
     async def start(self) -> None:
         """List the keys if this is the first call, and keep them current from now on."""
         if self.snapshot is None and not self._is_closed:
-            await self._list()
+            await self._list(deadline=clock() + self._timeout_s)
         self.resume()
 
     def resume(self) -> None:
@@ -128,13 +129,14 @@ class PrefixFollower:
                 must_list = True
                 await asyncio.sleep(self._connections.context.rng.uniform(*_RELIST_DELAY_S))
 
-    async def _list(self) -> None:
+    async def _list(self, *, deadline: float = math.inf) -> None:
         started_at, previous = clock(), self.snapshot
         scan = _calls.Scan(prefix_range(self._prefix), revision=0, keys_only=False)
         values: dict[str, bytes] = {}
         revision = cluster_id = 0
         while scan.call is not None:
-            page = await self._connections.run_unary(scan.call, self._timeout_s, cluster_id=cluster_id)
+            timeout_s = min(self._timeout_s, remaining_s(deadline, clock()))
+            page = await self._connections.run_unary(scan.call, timeout_s, cluster_id=cluster_id)
             revision, cluster_id = revision or page.revision, self._connections.context.cluster.id
             values.update((self._name(kv.key), kv.value) for kv in scan.advance(page))
         if self.snapshot is previous:  # otherwise a concurrent `start` was faster
@@ -143,56 +145,53 @@ class PrefixFollower:
             self.confirmed_at, self.error = started_at, None
 
     async def _follow(self) -> None:
-        """Apply the watch's events. Return if it delivers none for a whole interval although keys have changed."""
+        """Apply the watch's events. Return if it is stuck behind the store."""
         cursor = WatchCursor(prefix_range(self._prefix), start_revision=self._revision + 1, prev_kv=False)
         watch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
         cursor.cluster_id = self._cluster_id
-        target_revision, target_at = 0, 0.0  # what the store had reached, and when, if the copy is behind
+        # Any read returns the store's revision. This one is cheap, and needs no further permission.
+        call = _calls.range_(single_key(prefix_range(self._prefix).key), count_only=True)
         async with watch:
             while True:
-                check_at, is_stalled = clock() + self._interval_s, bool(target_revision)
-                while (wait_s := check_at - clock()) > 0 and (event := await watch.next(timeout=wait_s)):
-                    self._apply([event, *iter(watch.next_nowait, None)])
-                    is_stalled = False
-                    if 0 < target_revision <= self._revision:
-                        self.confirmed_at, self.error, target_revision = target_at, None, 0
-                if is_stalled:
-                    return
+                await self._consume(watch, _RETRY_INTERVAL_S if self.error else self._interval_s)
                 started_at = clock()
                 try:
-                    is_current, revision = await self._check()
+                    result = await self._connections.run_unary(call, self._timeout_s, cluster_id=self._cluster_id)
                 except (Unavailable, DeadlineExceeded) as error:  # the watch reconnects by itself
                     self._record(error)
-                    target_revision = 0
                     continue
-                if is_current:
-                    self._publish(self._values, revision)
-                    self.confirmed_at, self.error, target_revision = started_at, None, 0
-                elif not target_revision:
-                    target_revision, target_at = revision, started_at
+                if not await self._catch_up(watch, result.revision):
+                    return
+                self.confirmed_at, self.error = started_at, None
 
-    async def _check(self) -> tuple[bool, int]:
-        """Return whether the copy equals the store, and the store's revision."""
+    async def _catch_up(self, watch: AsyncWatch, revision: int) -> bool:
+        """Return True once the copy has reached `revision`, or False if it stops advancing."""
+        advanced_at = clock()
+        while (previous := self._revision) < revision:
+            await watch._request_progress()  # noqa: SLF001  # repeated, because a follower may itself be behind
+            await self._consume(watch, min(self._interval_s, _RETRY_INTERVAL_S))
+            if self._revision > previous:
+                advanced_at = clock()
+            elif clock() - advanced_at > _STALL_S:
+                return False
+        return True
 
-        def parse(response: rpc.RangeResponse) -> tuple[bool, int]:
-            # `count` ignores the revision filter, so it reveals deletions.
-            return not response.kvs and response.count == len(self._values), response.header.revision
-
-        key, end = prefix_range(self._prefix)
-        request = rpc.RangeRequest(key=key, range_end=end, min_mod_revision=self._revision + 1, limit=1, keys_only=True)
-        call = _calls.Call("/etcdserverpb.KV/Range", request, rpc.RangeResponse, parse, is_read=True)
-        return await self._connections.run_unary(call, self._timeout_s, cluster_id=self._cluster_id)
+    async def _consume(self, watch: AsyncWatch, duration_s: float) -> None:
+        """Apply events and progress notifications for `duration_s`."""
+        until = clock() + duration_s
+        while (wait_s := until - clock()) > 0 and (event := await watch.next(timeout=wait_s)):
+            self._apply([event, *iter(watch.next_nowait, None)])
+        if watch.revision > self._revision:
+            self._publish(self._values, watch.revision)
 
     def _apply(self, events: list[Event]) -> None:
         values = self._values.copy()  # readers must never see half a transaction
         for event in events:
-            if event.revision <= self._revision:
-                continue  # a check has already moved the copy past it
             if event.kv is None:
                 values.pop(self._name(event.key), None)
             else:
                 values[self._name(event.key)] = event.kv.value
-        self._publish(values, max(self._revision, events[-1].revision))
+        self._publish(values, events[-1].revision)
 
     def _publish(self, values: dict[str, bytes], revision: int) -> None:
         self._values, self._revision = values, revision

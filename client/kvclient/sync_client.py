@@ -246,9 +246,8 @@ class Client:
 
         Args:
             prefix: The key prefix, which is removed from the mapping's keys.
-            check_interval: Seconds between the checks that bound `Mirror.staleness`. Each makes the server scan the
-                prefix, so raise this for many thousands of keys. Changes do not wait for a check.
-            timeout: Time limit per request in seconds.
+            check_interval: Seconds between the checks that bound `Mirror.staleness`. Changes do not wait for one.
+            timeout: Time limit for loading the keys, in seconds.
         """
         timeout_s = self._context.timeout(timeout)
         follower = PrefixFollower(self._connections, prefix, interval_s=check_interval, timeout_s=timeout_s)
@@ -400,7 +399,8 @@ class Client:
             name: The non-empty lock name. Keys under `name/` are reserved for the lock.
             ttl: Seconds until the lock is released if its holder dies, at least 1.
             wait: Maximum seconds to wait for the lock; None for no limit.
-            timeout: Time limit per request in seconds.
+            timeout: Time limit for joining or leaving the lock's queue, in seconds. Acquiring takes at most the longer
+                of `wait` and `timeout`.
         """
         timeout_s = self._context.timeout(timeout)
         return Lock(AsyncLock(self._connections, name, ttl_s=ttl, wait_s=wait, timeout_s=timeout_s), self._await)

@@ -6,6 +6,7 @@ the stream of a slow consumer, and events do not accumulate in the client.
 
 import asyncio
 import os
+import re
 import weakref
 from collections import deque
 from collections.abc import Iterable
@@ -17,7 +18,7 @@ from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._bridge import Runner
-from kvclient._calls import REQUIRE_LEADER, parse_key_value
+from kvclient._calls import REQUIRE_LEADER, parse_key_value, status
 from kvclient._connection import ConnectionManager
 from kvclient._grpc import Stream
 from kvclient._retry import (
@@ -164,6 +165,12 @@ def _parse_event(message: rpc.Event, namespace: bytes) -> Event:
     )
 
 
+def _has_reliable_progress(version: str) -> bool:
+    """Return whether a server version never reports progress ahead of its events, as older etcd releases can."""
+    numbers = tuple(map(int, re.findall(r"[0-9]{1,9}", version)))
+    return numbers >= (3, 5, 13) or (3, 4, 31) <= numbers < (3, 5)
+
+
 class _WatchTask:
     """The task that reads a watch's stream. Creation is limited to `timeout_s`; reconnection is unlimited."""
 
@@ -181,6 +188,8 @@ class _WatchTask:
         self._is_stopped = False
         self._state_changed = asyncio.Event()  # set on creation, on each batch and on termination
         self._batch_consumed = asyncio.Event()
+        self._stream: tuple[Stream, str] | None = None  # the latest on which the watch was created, and its endpoint
+        self._server_version: str | None = None
         self._pid = os.getpid()
         self._task = connections.spawn(self._run())
 
@@ -209,6 +218,20 @@ class _WatchTask:
         self._batch_consumed.set()
         buffer.add(events, complete_revision=complete_revision)
         return True
+
+    async def request_progress(self) -> None:
+        """Ask for a progress notification, unless the server's answer could make the watch skip events."""
+        if (current := self._stream) is None:
+            return
+        stream, endpoint = current
+        if self._server_version is None:
+            timeout_s = self._connections.context.connect_timeout_s
+            result = await self._connections.call_endpoint(status(endpoint), endpoint, timeout_s)
+            if isinstance(result, Failure) or current is not self._stream:
+                return
+            self._server_version = result.version
+        if _has_reliable_progress(self._server_version):
+            stream.send(rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString())
 
     def hand_over(self, buffer: EventBuffer) -> None:
         """Add to `buffer` the response, if any, that had been read ahead at the time of the fork."""
@@ -246,6 +269,7 @@ class _WatchTask:
         except asyncio.CancelledError:  # not re-raised, because the task would store the traceback
             self._error = ClientClosed()
         finally:
+            self._stream = None
             self._state_changed.set()
 
     def _limit_s(self, duration_s: float) -> float:
@@ -295,6 +319,7 @@ class _WatchTask:
             if isinstance(events, Failure):
                 return events
             if response.created:
+                self._stream, self._server_version = (stream, endpoint), None
                 self._created_at = self._cursor.next_revision - 1
                 self._state_changed.set()
             else:
@@ -380,6 +405,11 @@ class AsyncWatch:
             weakref.finalize(self, _cancel_threadsafe, asyncio.get_running_loop(), self._task).atexit = False
         if self._task is not None and not self._cursor.is_created:
             self._buffer.add((), complete_revision=await self._task.wait_created())
+
+    async def _request_progress(self) -> None:
+        """Ask the server to advance `revision` even without events. A later `next` receives the answer, if any."""
+        if self._task is not None:
+            await self._task.request_progress()
 
     def next_nowait(self) -> Event | None:
         """Return the next buffered event, or None if there is none."""

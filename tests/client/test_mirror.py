@@ -6,9 +6,27 @@ import sys
 import time
 
 import pytest
-from kvclient import AsyncClient, AsyncWatch, Client, Delete, KvError, Put
+from kvclient import AsyncClient, AsyncWatch, Client, Delete, KvError, Put, _calls
+from kvclient.watch import _has_reliable_progress
 
 from tests.waiting import WAIT_S, until, until_blocking
+
+
+@pytest.mark.kv_cluster(nodes=1)
+def test_confirms_freshness_without_reading_the_prefix(kv_client, monkeypatch):
+    monkeypatch.setattr("kvclient.mirror._STALL_S", WAIT_S)
+    with kv_client.mirror("c/", check_interval=0.01) as mirror:
+        ranges, range_ = [], _calls.rpc.RangeRequest
+        monkeypatch.setattr(_calls.rpc, "RangeRequest", lambda **fields: ranges.append(fields) or range_(**fields))
+        revision, written_at = kv_client.put("elsewhere", "").revision, time.monotonic()
+        until_blocking(lambda: time.monotonic() - written_at > mirror.staleness)
+        assert mirror.revision == revision
+        assert not any(fields["range_end"] for fields in ranges)
+
+
+def test_distrusts_progress_responses_of_old_etcd_releases():
+    assert all(map(_has_reliable_progress, ["3.4.31", "3.5.13", "3.6.0-rc.1", "3.10.0"]))
+    assert not any(map(_has_reliable_progress, ["3.4.23", "3.5.0", "3.5.12", ""]))
 
 
 def test_follows_whole_transactions(client):
@@ -20,7 +38,7 @@ def test_follows_whole_transactions(client):
             assert len(snapshot) == 120
         assert (len(before), len(snapshot), mirror.get(b"\xff"), mirror.get("1")) == (120, 90, b"new", None)
         assert not mirror.wait_for(revision + 1, timeout=0.03)
-        assert mirror.wait_for(client.put("elsewhere", "").revision)
+        assert mirror.wait_for(client.put("elsewhere", "").revision, timeout=WAIT_S)
     assert mirror.get("2") == b"old"
 
 
@@ -43,6 +61,7 @@ async def test_lists_again_after_compaction(store, monkeypatch):
 
 @pytest.mark.parametrize(("change", "expected"), [(Put("k", "2"), {"k": b"2"}), (Delete("k"), {})])
 async def test_silent_watch_is_not_mistaken_for_freshness(store, monkeypatch, change, expected):
+    monkeypatch.setattr("kvclient.mirror._STALL_S", 0.01)
     monkeypatch.setattr(AsyncWatch, "next", lambda _, timeout: asyncio.sleep(timeout))
     async with AsyncClient(store) as client:
         await client.put("k", "1")

@@ -1,0 +1,90 @@
+"""A call that makes several requests has one time limit for all of them, whenever an outage begins."""
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+from kvclient import AsyncClient, DeadlineExceeded, Put, Unavailable, UnknownOutcome
+from kvclient._connection import ConnectionManager
+from kvclient._pool import ConnectionPool
+from kvclient._retry import Failure
+from kvclient.errors import Code
+
+from tests.waiting import WAIT_S
+
+pytestmark = pytest.mark.kv_cluster(nodes=1)
+
+FOREVER_S = 3600
+
+
+@pytest.fixture
+def client(kv_cluster):
+    return AsyncClient(kv_cluster.endpoints, timeout=FOREVER_S, pipelined=False)
+
+
+def begin_outage(monkeypatch, *, after_requests: int) -> None:
+    allowed, open_stream = iter(range(after_requests)), ConnectionPool.open
+
+    async def open_or_fail(pool, endpoint, *arguments, **options):
+        if next(allowed, None) is None:
+            return Failure(Code.UNAVAILABLE, "cannot connect", endpoint, was_sent=False)
+        return await open_stream(pool, endpoint, *arguments, **options)
+
+    monkeypatch.setattr(ConnectionPool, "open", open_or_fail)
+
+
+async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
+    async with client:
+        await client.txn().then(*(Put(f"c/{number}", "") for number in range(120))).commit()  # more than one page
+        timeouts, run_unary = [], ConnectionManager.run_unary
+
+        def record(connections, call, timeout_s, **options):
+            timeouts.append(timeout_s)
+            return run_unary(connections, call, timeout_s, **options)
+
+        monkeypatch.setattr(ConnectionManager, "run_unary", record)
+        for operation in (
+            lambda: client.lock("a", FOREVER_S).acquire(timeout=WAIT_S),
+            lambda: client.lock("b", FOREVER_S).acquire(blocking=False),
+            lambda: client.put("k", "", ttl=FOREVER_S),
+            lambda: client.compare_and_swap("k", None, "", ttl=FOREVER_S),
+            lambda: client.update("k", lambda _: "new"),
+            client.mirror("c/").start,
+        ):
+            timeouts.clear()
+            await operation()
+            assert len(timeouts) > 1
+            assert timeouts == sorted(set(timeouts), reverse=True)
+
+
+async def test_acquire_gives_up_at_any_step(client, monkeypatch):
+    async with client:
+        await client.lock("job", FOREVER_S).acquire()
+        for requests in range(5):  # grant, enqueue, read the position, watch, revoke
+            async with AsyncClient(client.endpoints, timeout=FOREVER_S) as waiter, asyncio.timeout(WAIT_S):
+                with monkeypatch.context() as patch, suppress(Unavailable, UnknownOutcome):
+                    begin_outage(patch, after_requests=requests)
+                    assert not await waiter.lock("job", FOREVER_S).acquire(timeout=0.15)
+
+
+async def test_lock_released_during_an_outage_is_freed_afterwards(client, monkeypatch):
+    async with client:
+        lock = client.lock("job", FOREVER_S, timeout=0.3)
+        assert await lock.acquire(timeout=WAIT_S)
+        with monkeypatch.context() as patch:
+            begin_outage(patch, after_requests=0)
+            await lock.release()
+        assert await client.lock("job", FOREVER_S).acquire(timeout=WAIT_S)
+
+
+async def test_update_cancels_a_function_that_outlasts_the_timeout(client):
+    async with client:
+        await client.get("k")
+        with pytest.raises(DeadlineExceeded):
+            await asyncio.wait_for(client.update("k", lambda _: asyncio.sleep(FOREVER_S), timeout=0.2), WAIT_S)
+
+
+async def test_acquire_returns_false_if_the_timeout_is_too_short_for_an_answer(server):
+    server.pause()
+    async with AsyncClient(server.endpoint) as client:
+        assert not await client.lock("job").acquire(timeout=0.05)

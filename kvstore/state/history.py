@@ -87,6 +87,7 @@ class GarbageCollector:
             if size >= _GC_BYTES_MAX:
                 break
         rows.delete(garbage)
+        self._revisions.index.forget_counts(current.next_row)
         if not page or current.next_row >= current.rows_end:
             self.gc_revision = current.revision
             self._pass = None

@@ -246,10 +246,13 @@ class KeyIndex:
             self._trim_journal()
 
     def _trim_journal(self) -> None:
-        journal = self._journal
         while self._journal_bytes > _JOURNAL_BYTES_MAX:
-            oldest = journal[: len(journal) // 8 + 1]
-            del journal[: len(oldest)]
+            self.forget_counts(self._journal[len(self._journal) // 8][0] + 1)
+
+    def forget_counts(self, rows_end: int) -> None:
+        """Free what `count_before` needs only for rows before `rows_end`."""
+        if oldest := self._journal[: bisect_left(self._journal, (rows_end,))]:
+            del self._journal[: len(oldest)]
             self._journal_start = oldest[-1][0] + 1
             self._journal_bytes -= sum([len(entry[1]) for entry in oldest]) + len(oldest) * _JOURNAL_ENTRY_BYTES
 

@@ -106,8 +106,11 @@ class _Cache:
         entries.update(new)
         self._bytes_left -= sum(map(len, new.values())) + len(new) * _CACHE_ENTRY_BYTES
         while self._bytes_left < 0:
-            oldest = list(islice(entries, len(entries) // 32 + 1))
-            self._bytes_left += sum(map(len, map(entries.pop, oldest))) + len(oldest) * _CACHE_ENTRY_BYTES
+            self.discard(islice(entries, len(entries) // 32 + 1))
+
+    def discard(self, rows: Iterable[int]) -> None:
+        cached = self.entries.keys() & rows
+        self._bytes_left += sum(map(len, map(self.entries.pop, cached))) + len(cached) * _CACHE_ENTRY_BYTES
 
 
 class RowTable:
@@ -166,6 +169,9 @@ class RowTable:
     def delete(self, rows: Iterable[int]) -> None:
         """Delete those of the given rows that still exist."""
         self.flush()
+        rows = list(rows)
+        self._records.discard(rows)
+        self._heads.discard(rows)
         count = self._connection.executemany("DELETE FROM revisions WHERE id = ?", zip(rows)).rowcount
         if count > 0:
             write_collected(self._connection, _read_collected(self._connection) + count)

@@ -24,6 +24,7 @@ settings.load_profile("untimed")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--fail-on-skip", action="store_true", help="fail the run if any test is skipped")
+    parser.addoption("--soak-minutes", type=float, default=60, help="duration of the long run in tests/soak")
 
 
 def pytest_configure() -> None:

@@ -19,6 +19,7 @@ from kvstore.storage.records import encode_value
 from tests.e2e.load import Load
 
 _CLIENTS_PER_NODE = 8
+_KEYS = [b"mixed/%d" % number for number in range(5)]
 
 
 class MixedLoad(Load):
@@ -27,7 +28,6 @@ class MixedLoad(Load):
     def __init__(self, cluster: LocalCluster, *, pause_s: float = 0.0) -> None:
         super().__init__(cluster)
         self._pause_s = pause_s
-        self._keys = [b"mixed/%d" % number for number in range(5)]
         self.recorder = linearizability.Recorder()
 
     async def _run(self) -> None:
@@ -46,44 +46,50 @@ class MixedLoad(Load):
                     if self._stop.is_set():
                         break
                     await asyncio.sleep(rng.uniform(0, 2 * self._pause_s))
-                    action = self._choose_action(rng, f"{name}.{next(numbers)}".encode(), last_read)
-                    outcome = await self._execute(client, name, action)
+                    action = choose_action(rng, f"{name}.{next(numbers)}".encode(), last_read)
+                    outcome = await execute(self.recorder, client, name, action)
                     if isinstance(outcome, Response):
                         self.acknowledged_by_node[node_id] += 1
                         if isinstance(action, Range) and not action.range_end:
                             last_read[action.key] = outcome.entries[0].value if outcome.entries else None
 
-    def _choose_action(self, rng: Random, value: bytes, last_read: Mapping[bytes, bytes | None]) -> Action:
-        key = rng.choice(self._keys)
-        kind = rng.random()
-        if kind < 0.4:
-            return Range(key) if kind < 0.3 else Range(self._keys[0], self._keys[-1] + b"\0")
-        if kind < 0.7:
-            return Put(key, value)
-        if kind < 0.75:
-            return Delete(key)
-        expected = last_read.get(key)
-        if expected is None:
-            return CompareAndSwap(key, "version", 0, value)
-        return CompareAndSwap(key, "value", expected, value)
 
-    async def _execute(self, client: AsyncClient, name: str, action: Action) -> linearizability.Outcome:
-        operation_id = self.recorder.record_invocation(name, action, at=time.monotonic())
-        outcome: linearizability.Outcome
-        try:
-            outcome = await _send(client, action)
-        except UnknownOutcome as error:
-            outcome = linearizability.Unknown(error.message)
-        except KvError as error:
-            outcome = linearizability.Failed(error.message)
-        self.recorder.record_return(operation_id, outcome, at=time.monotonic())
-        return outcome
+def choose_action(rng: Random, value: bytes, last_read: Mapping[bytes, bytes | None]) -> Action:
+    """Return a random operation. A compare-and-swap expects the value that `last_read` has for its key."""
+    key = rng.choice(_KEYS)
+    kind = rng.random()
+    if kind < 0.4:
+        return Range(key) if kind < 0.3 else Range(_KEYS[0], _KEYS[-1] + b"\0")
+    if kind < 0.7:
+        return Put(key, value)
+    if kind < 0.75:
+        return Delete(key)
+    expected = last_read.get(key)
+    if expected is None:
+        return CompareAndSwap(key, "version", 0, value)
+    return CompareAndSwap(key, "value", expected, value)
 
 
-async def _send(client: AsyncClient, action: Action) -> Response:
+async def execute(
+    recorder: linearizability.Recorder, client: AsyncClient, name: str, action: Action, *, lease: int = 0
+) -> linearizability.Outcome:
+    """Run and record an operation of the client called `name`. A put attaches its key to `lease`."""
+    operation_id = recorder.record_invocation(name, action, at=time.monotonic())
+    outcome: linearizability.Outcome
+    try:
+        outcome = await _send(client, action, lease)
+    except UnknownOutcome as error:
+        outcome = linearizability.Unknown(error.message)
+    except KvError as error:
+        outcome = linearizability.Failed(error.message)
+    recorder.record_return(operation_id, outcome, at=time.monotonic())
+    return outcome
+
+
+async def _send(client: AsyncClient, action: Action, lease: int) -> Response:
     match action:
         case Put(key, value):
-            return Response((await client.put(key, value)).revision)
+            return Response((await client.put(key, value, lease=lease)).revision)
         case Range(key, range_end):
             result = await client.range(key, range_end or key + b"\0")
             entries = tuple(

@@ -1,0 +1,131 @@
+"""The clients of the soak test: a steady load of reads, writes, watches and leases, recorded as one history.
+
+The linearizability checker knows only reads and writes, so the rest is recorded in those terms:
+
+- A watch event is a read of its key that began with the test and returned the event's revision.
+- The end of a lease is a delete of its only key. It begins when the lease is revoked or may first expire.
+"""
+
+import asyncio
+import itertools
+import time
+from collections import Counter
+from contextlib import suppress
+from random import Random
+
+from kvclient import AsyncClient, DeadlineExceeded, Event, KvError, ResourceExhausted, Unavailable
+
+from kvstore.sim.linearizability import Action, Delete, KeyValue, Put, Range, Recorder, Response
+from tests.e2e.mixed_load import choose_action, execute
+from tests.soak.cluster import NODE_IDS, PASSWORD, Cluster, eventually
+from tests.waiting import WAIT_S
+
+_TICK_S = 0.25  # each client starts one operation per tick, all at the same moment so that they conflict
+_LEASE_TTL_S = 3
+_LEASED = b"mixed/leased/"
+
+
+class Load:
+    """Clients of the user `app`. `counts` has the number of operations by outcome, of events and of leases."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.recorder = Recorder()
+        self.counts: Counter[str] = Counter()
+        self._cluster = cluster
+        self._is_stopping = False
+        self._lease_ends: dict[bytes, float] = {}  # by key: the earliest time at which it may be deleted
+        self._watched: dict[str, int] = {}  # by watcher: the revision of its last event
+
+    async def run(self) -> None:
+        """Run until `stop`, then wait until all leases have ended and the watchers have seen every change."""
+        async with asyncio.TaskGroup() as group:
+            watchers = [
+                group.create_task(self._watch("permanent watcher", events_per_connection=1 << 60)),
+                group.create_task(self._watch("reconnecting watcher", events_per_connection=200)),
+            ]
+            clients = [self._read_and_write(i, pipelined=pipelined) for i in NODE_IDS for pipelined in (False, True)]
+            await asyncio.wait([group.create_task(client) for client in (*clients, self._use_leases())])
+
+            async def is_complete() -> bool:
+                leased = await client.get_prefix(_LEASED)
+                return not leased.count and set(self._watched.values()) == {leased.revision}
+
+            async with self._cluster.connect("app") as client:
+                await eventually(is_complete)
+            for watcher in watchers:
+                watcher.cancel()
+
+    def stop(self) -> None:
+        self._is_stopping = True
+
+    def _connect(self, first: int, **options: object) -> AsyncClient:
+        return self._cluster.connect("app", sorted(NODE_IDS, key=lambda i: i != first), **options)
+
+    async def _read_and_write(self, node_id: int, *, pipelined: bool) -> None:
+        """Use a session that fails over, or else etcd's RPCs with a password on one node, even if that is cut off."""
+        name = f"{'session' if pipelined else 'unary'}{node_id}"
+        rng, numbers = Random(name), itertools.count()
+        last_read: dict[bytes, bytes | None] = {}
+        while not self._is_stopping:
+            async with (
+                self._connect(node_id)
+                if pipelined
+                else self._cluster.connect("app", [node_id], pipelined=False, user="app", password=PASSWORD)
+            ) as client:
+                for number in itertools.islice(numbers, rng.randrange(100, 400)):
+                    await asyncio.sleep(_TICK_S - time.monotonic() % _TICK_S)
+                    if self._is_stopping:
+                        return
+                    action = choose_action(rng, f"{name}.{number}".encode().ljust(256), last_read)
+                    outcome = await execute(self.recorder, client, name, action)
+                    self.counts["ok" if isinstance(outcome, Response) else type(outcome).__name__.lower()] += 1
+                    if isinstance(outcome, Response):
+                        last_read.update((entry.key, entry.value) for entry in outcome.entries or ())
+
+    async def _use_leases(self) -> None:
+        """Attach a new key to each lease and renew it once. Revoke every other lease, and let the rest expire."""
+        async with self._connect(1) as client:
+            for number in itertools.count():
+                await asyncio.sleep(1)
+                if self._is_stopping:
+                    return
+                key = b"%s%d" % (_LEASED, number)
+                with suppress(KvError):
+                    self._lease_ends[key] = time.monotonic() + _LEASE_TTL_S
+                    lease_id = (await client.leases.grant(_LEASE_TTL_S)).lease_id
+                    await execute(self.recorder, client, "leases", Put(key, b""), lease=lease_id)
+                    await asyncio.sleep(1)
+                    renewed_at = time.monotonic()
+                    if await client.leases.keep_alive(lease_id):
+                        self._lease_ends[key] = renewed_at + _LEASE_TTL_S
+                    if number % 2:
+                        self._lease_ends[key] = min(self._lease_ends[key], time.monotonic())
+                        await client.leases.revoke(lease_id)
+
+    async def _watch(self, name: str, *, events_per_connection: int) -> None:
+        self._watched[name] = 1
+        for node_id in itertools.cycle(NODE_IDS):
+            with suppress(Unavailable, DeadlineExceeded, ResourceExhausted):
+                async with (
+                    self._connect(node_id, timeout=WAIT_S, pipelined=False) as client,
+                    client.watch("mixed/", prefix=True, start_revision=self._watched[name] + 1, prev_kv=True) as watch,
+                ):
+                    for _ in range(events_per_connection):
+                        self._record_event(name, await watch.next())
+
+    def _record_event(self, name: str, event: Event) -> None:
+        key, kv, revision = event.key, event.kv, event.revision
+        # Every revision of this load changes exactly one key.
+        assert revision == self._watched[name] + 1, f"the {name} got {event} after revision {self._watched[name]}"
+        if kv is None and key.startswith(_LEASED) and revision > max(self._watched.values()):
+            assert self._lease_ends[key] <= time.monotonic(), f"the lease of {key!r} ended early"
+            self._record("leases", Delete(key), Response(revision, count=1), invoked_at=self._lease_ends[key])
+            self.counts["leases"] += 1
+        entries = () if kv is None else (KeyValue(key, kv.value, kv.create_revision, kv.mod_revision, kv.version),)
+        self._record(name, Range(key), Response(revision, entries), invoked_at=0)
+        self._watched[name] = revision
+        self.counts["events"] += 1
+
+    def _record(self, name: str, action: Action, response: Response, *, invoked_at: float) -> None:
+        operation_id = self.recorder.record_invocation(name, action, at=invoked_at)
+        self.recorder.record_return(operation_id, response, at=time.monotonic())

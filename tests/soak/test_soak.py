@@ -1,0 +1,173 @@
+"""A secured cluster stays linearizable and does not grow under kills, partitions and node replacements.
+
+Node 1 is partitioned but never killed, so that a leak has the whole run to show. To follow a run and keep its history,
+resource samples and logs in DIR, which pytest empties first:
+
+    pytest tests/soak -m long -s --soak-minutes 60 --basetemp DIR
+"""
+
+import asyncio
+import itertools
+import json
+import time
+from collections import Counter
+from pathlib import Path
+from random import Random
+from statistics import median
+
+import pytest
+from kvclient import KvError
+
+from kvstore.sim.linearizability import check, write_history
+from tests.deploy.hosts import NEEDS_NAMESPACES, private_network
+from tests.soak.cluster import NODE_IDS, Cluster, eventually
+from tests.soak.load import Load
+
+pytestmark = NEEDS_NAMESPACES
+
+# The history, the log and the tokens reach their final sizes within five minutes.
+FLAGS = (
+    "--auto-compaction-mode=revision",
+    "--auto-compaction-retention=2000",
+    "--log-retention-slots=1000",
+    "--auth-token-ttl=60",
+)
+FAULTS = ("kill", "isolate", "replace", "drop outgoing packets", "kill two", "cut one link")
+GROWTH_MAX = {"memory_kib": 4096, "descriptors": 6, "disk_kib": 1024}
+SAMPLE_INTERVAL_S = 5
+
+Sample = dict[int, dict[str, int]]  # by node id and resource
+
+
+@pytest.mark.long
+@pytest.mark.timeout(0)  # every wait has its own limit
+async def test_long_run_is_linearizable_and_does_not_grow(tmp_path: Path, pytestconfig: pytest.Config) -> None:
+    duration_s = 60 * pytestconfig.getoption("--soak-minutes")
+    samples = await soak(tmp_path, duration_s=duration_s, fault_s=12, operations_between_faults=400)
+    assert not find_growth(samples)
+
+
+async def test_each_fault_once_is_linearizable(tmp_path: Path) -> None:
+    await soak(tmp_path, duration_s=0, fault_s=3, operations_between_faults=20)
+
+
+async def soak(directory: Path, *, duration_s: float, fault_s: float, operations_between_faults: int) -> list[Sample]:
+    """Inject faults of up to `fault_s` for `duration_s`, and each at least once. Check the history and the hashes."""
+    rng, faults, samples = Random(0), Counter(), []
+    with private_network(directory) as network:
+        cluster = Cluster(directory / "cluster", network, FLAGS)
+        await cluster.set_up()
+        load, start = Load(cluster), time.monotonic()
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(load.run())
+                sampler = group.create_task(take_samples(cluster, samples, directory / "samples.jsonl"))
+                for fault in itertools.cycle(FAULTS):
+                    await wait_for_operations(load, operations_between_faults)
+                    elapsed_s = time.monotonic() - start
+                    if elapsed_s >= duration_s and fault in faults:
+                        break
+                    print(f"\n{elapsed_s:5.0f} s  {dict(load.counts)}  node 1: {samples[-1][1]}", flush=True)
+                    await inject(cluster, fault, rng, duration_s=rng.uniform(fault_s / 2, fault_s))
+                    faults[fault] += 1
+                sampler.cancel()
+                load.stop()
+        finally:
+            history = load.recorder.history()
+            with (directory / "history.jsonl").open("w") as file:
+                write_history(history, file)
+        await check_replicas_agree(cluster)
+
+    verdict = check(history)
+    print(f"{elapsed_s:.0f} s, faults: {dict(faults)}, operations: {dict(load.counts)}")
+    print(f"linearizability of {directory}/history.jsonl: {verdict}")
+    assert verdict.ok
+    assert load.counts["leases"]
+    assert load.counts["ok"] > load.counts["failed"] + load.counts["unknown"]
+    assert not [host.log for host in cluster.hosts.values() if "Traceback" in host.log.read_text()]
+    return samples
+
+
+async def wait_for_operations(load: Load, count: int) -> None:
+    target = load.counts["ok"] + count
+
+    async def is_reached() -> bool:
+        return load.counts["ok"] >= target
+
+    await eventually(is_reached)
+
+
+async def inject(cluster: Cluster, fault: str, rng: Random, *, duration_s: float) -> None:
+    """Inject one of `FAULTS`, more often than not into the leader. Then repair it and wait for all nodes to vote."""
+    node_id = rng.choice(NODE_IDS[1:] if fault.startswith(("kill", "replace")) else NODE_IDS)
+    leader = rng.choice([node_id, 1])
+    await cluster.move_leader(leader)
+    print(f"{time.strftime('%T')} {fault}: node {node_id} for {duration_s:.0f} s, leader {leader}", flush=True)
+
+    outgoing = [(node_id, i) for i in NODE_IDS if i != node_id]
+    incoming = [(i, node_id) for i in NODE_IDS if i != node_id]
+    killed, cut = {
+        "kill": ([node_id], []),
+        "kill two": (NODE_IDS[1:], []),
+        "replace": ([node_id], []),
+        "isolate": ([], outgoing + incoming),
+        "drop outgoing packets": ([], outgoing),
+        "cut one link": ([], [outgoing[0], incoming[0]]),
+    }[fault]
+    for i in killed:
+        cluster.kill(i)
+    for link in cut:
+        await asyncio.to_thread(cluster.drop_packets, *link)
+    if fault == "replace":
+        cluster.wipe(node_id)
+    await asyncio.sleep(duration_s)
+    if fault == "isolate":  # shows that the partition is real
+        async with cluster.connect("app", [node_id], pipelined=False, timeout=0.5) as client:
+            with pytest.raises(KvError):
+                await client.get("mixed/0")
+    for link in cut:
+        await asyncio.to_thread(cluster.deliver_packets, *link)
+    for i in killed:
+        cluster.start(i)
+    await cluster.wait_voting()
+
+
+async def check_replicas_agree(cluster: Cluster) -> None:
+    async def compare() -> bool:
+        hashes = await root.maintenance.hash_kv()
+        if any(h.error for h in hashes) or len({(h.revision, h.compact_revision) for h in hashes}) > 1:
+            return False
+        print(*hashes, sep="\n")
+        assert len({h.hash for h in hashes}) == 1
+        assert not await root.maintenance.alarms()
+        return True
+
+    async with cluster.connect("root") as root:
+        await eventually(compare)
+
+
+async def take_samples(cluster: Cluster, samples: list[Sample], path: Path) -> None:
+    with path.open("w") as file:
+        while True:
+            samples.append(cluster.measure())
+            print(json.dumps({"time": round(time.time()), "nodes": samples[-1]}), file=file, flush=True)
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
+
+
+def find_growth(samples: list[Sample]) -> list[str]:
+    """Print the median usage in each quarter of the run, and return the lines that show growth.
+
+    The first quarter is warm-up. The last is compared with the second: with that of node 1, if that is higher, because
+    the usage of the other nodes depends on how recently they were restarted.
+    """
+    quarters = [samples[len(samples) * n // 4 : len(samples) * (n + 1) // 4] for n in range(4)]
+    growing = []
+    for resource, growth_max in GROWTH_MAX.items():
+        medians = {i: [round(median(s[i][resource] for s in q if i in s)) for q in quarters] for i in NODE_IDS}
+        for node_id, values in medians.items():
+            limit = max(values[1], medians[1][1]) + growth_max
+            line = f"node {node_id} {resource} by quarter: {values}, limit {limit}"
+            print(line)
+            if values[-1] > limit:
+                growing.append(line)
+    return growing

@@ -165,13 +165,11 @@ class Suite:
 
 
 def find_version(name: str, settings: Settings) -> str | None:
-    """Return the version of etcd or of a Python package, or None if it is not installed."""
-    if name == "etcd":
-        if shutil.which(settings.etcd) is None:
+    """Return the version of a program or of a Python package, or None if it is not installed."""
+    if program := {"etcd": settings.etcd, "kube-apiserver": name}.get(name):
+        if shutil.which(program) is None:
             return None
-        version = re.search(
-            r"\d+(\.\d+)+", subprocess.check_output([settings.etcd, "--version"], text=True, timeout=60)
-        )
+        version = re.search(r"\d+(\.\d+)+", subprocess.check_output([program, "--version"], text=True, timeout=60))
         return version[0] if version else "unknown"
     try:
         return importlib.metadata.version(name)

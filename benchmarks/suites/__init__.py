@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from benchmarks.suites import api, compare, keys, membership, scaling, security, storage
+from benchmarks.suites import api, compare, keys, kubernetes, membership, scaling, security, storage
 
 SUITES: Final = (
     compare.SUITE,
@@ -10,6 +10,7 @@ SUITES: Final = (
     compare.NETWORK_SUITE,
     compare.FAILOVER_SUITE,
     security.SUITE,
+    kubernetes.SUITE,
     scaling.SUITE,
     api.SUITE,
     storage.SUITE,

@@ -73,15 +73,26 @@ class ControlPlane:
 
     def request(self, method: str, path: str, body: object = None) -> Any:
         """Call the API and return its JSON or text, or raise `KubernetesError`. PATCH takes a JSON merge patch."""
+        with closing(self.connect()) as connection:
+            response = self.send(connection, method, path, body)
+            text = response.read().decode()
+        return json.loads(text) if response.getheader("Content-Type") == "application/json" else text
+
+    def connect(self) -> http.client.HTTPSConnection:
+        """Return a connection for `send`."""
+        return http.client.HTTPSConnection(HOST, int(self.port), timeout=TIMEOUT_S, context=self._tls)
+
+    def send(
+        self, connection: http.client.HTTPSConnection, method: str, path: str, body: object = None
+    ) -> http.client.HTTPResponse:
+        """Call the API like `request`, but leave it to the caller to read the response."""
         content_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
         headers = {"Authorization": f"Bearer {self._token}", "Content-Type": content_type}
-        with closing(http.client.HTTPSConnection(HOST, int(self.port), timeout=TIMEOUT_S, context=self._tls)) as server:
-            server.request(method, path, None if body is None else json.dumps(body), headers)
-            response = server.getresponse()
-            text = response.read().decode()
+        connection.request(method, path, None if body is None else json.dumps(body), headers)
+        response = connection.getresponse()
         if response.status >= 300:
-            raise KubernetesError(f"{method} {path}: {response.status} {text}")
-        return json.loads(text) if response.getheader("Content-Type") == "application/json" else text
+            raise KubernetesError(f"{method} {path}: {response.status} {response.read().decode()}")
+        return response
 
     def run(self, *command: object, stdin: str = "") -> str:
         """Run kubectl or helm and return its output, or raise `KubernetesError`."""
@@ -94,12 +105,11 @@ class ControlPlane:
         return result.stdout
 
     def stop(self) -> None:
-        """Kill the processes, and print the end of their logs for pytest's failure report."""
+        """Kill the processes. They can be started again."""
         while self.processes:
-            program, process = self.processes.popitem()
+            _, process = self.processes.popitem()
             process.kill()
             process.wait()
-            print(f"--- {program}", *(self.directory / f"{program}.log").read_text().splitlines()[-10:], sep="\n")
 
     def _start(self, program: str, *flags: str) -> None:
         with (self.directory / f"{program}.log").open("ab") as log:
@@ -121,3 +131,5 @@ def control_plane(directory: Path, etcd_urls: Iterable[str], *apiserver_flags: s
         yield plane
     finally:
         plane.stop()
+        for log in directory.glob("kube-*.log"):  # for pytest's failure report
+            print(f"--- {log.stem}", *log.read_text().splitlines()[-10:], sep="\n")

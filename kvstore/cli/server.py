@@ -1,7 +1,6 @@
 """The `kv-server` command, and the process set-up that it shares with `kvstore-etcd`."""
 
 import asyncio
-import gc
 import os
 import shlex
 import sys
@@ -31,6 +30,7 @@ from kvstore.server.config import (
     load_toml,
 )
 from kvstore.server.logs import LogFormat, configure
+from kvstore.server.memory import tune_memory
 from kvstore.server.server import serve
 from kvstore.server.startup import ClusterMismatch, ReplacementNeeded
 from kvstore.state.errors import StateUnusable
@@ -147,17 +147,11 @@ def run_node(node: Coroutine[Any, Any, None]) -> None:
         ConfigError: If the hard limit on open files is too low.
     """
     os.umask(0o077)  # the data directory itself may be a volume that others can read
-    # Requests create few reference cycles. Collecting less often saves about 10% of a put's CPU time.
-    gc.collect()
-    gc.freeze()
-    gc.set_threshold(20_000, 50, 100)
-    # glibc maps fresh pages for every large buffer, until it has seen a larger one freed (see M_MMAP_THRESHOLD in
-    # mallopt(3)). Those page faults cost more than copying a large value does.
-    bytes(8 << 20)
     if (limit := platform.raise_open_file_limit()) < _OPEN_FILES_MIN:
         node.close()
         raise ConfigError(f"the open file limit is {limit}, but {_OPEN_FILES_MIN} is required; raise ulimit -n")
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        tune_memory(runner.get_loop())
         runner.run(node)
 
 

@@ -1,0 +1,39 @@
+"""Tuning of Python's garbage collector and the C allocator for a server process that runs for months."""
+
+import asyncio
+import ctypes
+import gc
+import time
+from typing import Final
+
+_RELEASE_INTERVAL_MIN_S: Final = 30.0
+_RELEASE_CPU_SHARE_MAX: Final = 0.0005  # a collection blocks the event loop, and takes longer with more keys
+_M_ARENA_MAX: Final = -8  # see mallopt(3)
+
+_libc: Final = ctypes.CDLL(None)
+_IS_GLIBC: Final = hasattr(_libc, "gnu_get_libc_version")
+
+
+def tune_memory(loop: asyncio.AbstractEventLoop) -> None:
+    """Make allocation cheap, and release unused memory periodically on `loop`. Call this before starting threads."""
+    # Requests create few reference cycles. Collecting less often saves about 10% of a put's CPU time.
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(20_000, 50, 100)
+    # glibc maps fresh pages for every large buffer, until it has seen a larger one freed (see M_MMAP_THRESHOLD in
+    # mallopt(3)). Those page faults cost more than copying a large value does.
+    bytes(8 << 20)
+    if _IS_GLIBC:
+        # Otherwise each worker thread has its own heap, which keeps the megabytes that a snapshot once needed.
+        _libc.mallopt(_M_ARENA_MAX, 1)
+    loop.call_later(_RELEASE_INTERVAL_MIN_S, _release_memory, loop)
+
+
+def _release_memory(loop: asyncio.AbstractEventLoop) -> None:
+    """Free old reference cycles, such as those of closed connections, which the thresholds above hardly ever reach."""
+    start = time.thread_time()
+    gc.collect()
+    if _IS_GLIBC:
+        _libc.malloc_trim(ctypes.c_size_t(0))
+    interval_s = max(_RELEASE_INTERVAL_MIN_S, (time.thread_time() - start) / _RELEASE_CPU_SHARE_MAX)
+    loop.call_later(interval_s, _release_memory, loop)

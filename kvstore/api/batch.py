@@ -135,8 +135,8 @@ class BatchService(Service):
 
 
 def _is_plain_get(request: RangeRequest) -> bool:
-    """Return whether the request reads one key and sets no options."""
-    return bool(request.key) and len(request.ListFields()) == 1
+    """Return whether the request reads one key and sets no option but a limit, which Kubernetes always sends."""
+    return bool(request.key) and len(request.ListFields()) == 1 + bool(request.limit)
 
 
 def _is_valid_put(request: PutRequest) -> bool:

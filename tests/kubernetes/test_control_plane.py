@@ -79,7 +79,8 @@ def test_control_plane_survives_leader_kill_replacement_and_compaction(members: 
 
         # A new apiserver finds the same objects. Its compaction ends the list that began above.
         plane.stop()
-        plane.start_apiserver(members.urls.values(), *members.apiserver_flags, "--etcd-compaction-interval=2s")
+        flags = ("--etcd-compaction-interval=2s", "--delete-collection-workers=32")
+        plane.start_apiserver(members.urls.values(), *members.apiserver_flags, *flags)
         revision = first_page["metadata"]["resourceVersion"]
         until_blocking(lambda: "has been compacted" in members.etcdctl("get", "key", f"--rev={revision}").stderr)
         with pytest.raises(KubernetesError, match=r"410 .*Expired"):
@@ -109,16 +110,16 @@ def test_control_plane_moves_from_etcd(members: Members, tmp_path: Path) -> None
         plane.run("kubectl", "create", "deployment", "web", "--image=web")
         scale_deployment(plane, 3)
         objects = ConfigMaps(plane, "test")
-        objects.create(range(OBJECTS))
+        objects.create(range(PAGE_SIZE + 1))
 
         # 1. Rehearse.
         with keep_updating(plane, f"{objects.path}/c0000"):
             import_etcd(tmp_path / "members/rehearsal.db")
 
-        # 2. Stop the writers and import. The apiserver's own lease would expire later, and change the revision.
+        # 2. Stop the writers and import, once the apiserver's lease has expired.
         before, versions_before = list_objects(), versions(objects.read_all())
         plane.stop()
-        members.etcdctl("del", "/registry/masterleases/", "--prefix").check_returncode()
+        until_blocking(lambda: count_keys(members, "/registry/masterleases/")["Count"] == 0)
         backup = tmp_path / "members/etcd.db"
         report, in_etcd = import_etcd(backup), count_keys(members, "")
         assert set(in_etcd.values()) <= set(map(int, re.findall(r"\d+", report.replace(",", ""))))

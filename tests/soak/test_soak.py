@@ -25,7 +25,7 @@ from tests.soak.load import Load
 
 pytestmark = NEEDS_NAMESPACES
 
-# The history, the log and the tokens reach their final sizes within five minutes.
+# The history, the log and the tokens reach their final sizes within about seven minutes.
 FLAGS = (
     "--auto-compaction-mode=revision",
     "--auto-compaction-retention=2000",
@@ -33,7 +33,7 @@ FLAGS = (
     "--auth-token-ttl=60",
 )
 FAULTS = ("kill", "isolate", "replace", "drop outgoing packets", "kill two", "cut one link")
-GROWTH_MAX = {"memory_kib": 4096, "descriptors": 6, "disk_kib": 1024}
+GROWTH_MAX = {"memory_kib": 4096, "descriptors": 6, "disk_kib": 2048}  # a WAL file alone can vary by 1 MiB
 SAMPLE_INTERVAL_S = 5
 
 Sample = dict[int, dict[str, int]]  # by node id and resource
@@ -43,16 +43,15 @@ Sample = dict[int, dict[str, int]]  # by node id and resource
 @pytest.mark.timeout(0)  # every wait has its own limit
 async def test_long_run_is_linearizable_and_does_not_grow(tmp_path: Path, pytestconfig: pytest.Config) -> None:
     duration_s = 60 * pytestconfig.getoption("--soak-minutes")
-    samples = await soak(tmp_path, duration_s=duration_s, fault_s=12, operations_between_faults=400)
-    assert not find_growth(samples)
+    await soak(tmp_path, duration_s=duration_s, fault_s=12, operations_between_faults=400)
 
 
 async def test_each_fault_once_is_linearizable(tmp_path: Path) -> None:
     await soak(tmp_path, duration_s=0, fault_s=3, operations_between_faults=20)
 
 
-async def soak(directory: Path, *, duration_s: float, fault_s: float, operations_between_faults: int) -> list[Sample]:
-    """Inject faults of up to `fault_s` for `duration_s`, and each at least once. Check the history and the hashes."""
+async def soak(directory: Path, *, duration_s: float, fault_s: float, operations_between_faults: int) -> None:
+    """Inject faults of up to `fault_s` for `duration_s`, and each at least once. Check for growth unless that is 0."""
     rng, faults, samples = Random(0), Counter(), []
     with private_network(directory) as network:
         cluster = Cluster(directory / "cluster", network, FLAGS)
@@ -81,11 +80,12 @@ async def soak(directory: Path, *, duration_s: float, fault_s: float, operations
     verdict = check(history)
     print(f"{elapsed_s:.0f} s, faults: {dict(faults)}, operations: {dict(load.counts)}")
     print(f"linearizability of {directory}/history.jsonl: {verdict}")
+    growing = find_growth(samples) if duration_s else []
     assert verdict.ok
+    assert not growing
     assert load.counts["leases"]
     assert load.counts["ok"] > load.counts["failed"] + load.counts["unknown"]
     assert not [host.log for host in cluster.hosts.values() if "Traceback" in host.log.read_text()]
-    return samples
 
 
 async def wait_for_operations(load: Load, count: int) -> None:

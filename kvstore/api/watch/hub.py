@@ -639,7 +639,9 @@ class Hub:
         for feed, first in touched.items():
             self._woken += feed.wake(revision=first)
         self._young_feeds.update(dict.fromkeys(touched))
-        if self._young_bytes > self.limits.feed_bytes_max // 2:
+        # Compacted events go sooner, but not at once: a watch that is only just behind must survive a compaction.
+        is_old_compacted = self._young_start <= store.compacted_revision
+        if self._young_bytes > self.limits.feed_bytes_max // (32 if is_old_compacted else 2):
             self._trim_feeds()
 
     def _trim_feeds(self) -> None:

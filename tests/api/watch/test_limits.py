@@ -1,5 +1,7 @@
 """Bounds on the memory and per-step work that many or slow watchers can cause."""
 
+import tracemalloc
+
 import grpc
 import grpc.aio
 import pytest
@@ -8,7 +10,7 @@ from kvproto.etcd.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 
 from tests.api.watch.harness import HubHarness, format_event
 from tests.frontend.helpers import serve
-from tests.state.helpers import compact, delete, put, txn
+from tests.state.helpers import collect_garbage, compact, delete, put, txn
 
 KEYS = [b"k%02d" % n for n in range(40)]
 
@@ -202,3 +204,23 @@ def test_oversized_revision_cancels_only_the_watches_that_it_overflows(replays):
     assert last.canceled
     assert "revision 42 exceed the limit" in last.cancel_reason
     assert (len(plain.events()), len(narrow.events())) == (81, 3)
+
+
+def test_compaction_frees_events_and_cached_values():
+    harness = HubHarness()
+    client, store = harness.client(), harness.replica.store
+    client.watch(b"a")
+    tracemalloc.start()
+    try:
+        for _ in range(100):
+            harness.write_and_settle(put(b"a", bytes(100_000)), compact(store.revision + 1))
+            collect_garbage(store)
+            store.get(b"a")
+            assert client.take()[-1].events
+        snapshot = tracemalloc.take_snapshot()
+    finally:
+        tracemalloc.stop()
+    kept = snapshot.filter_traces(
+        [tracemalloc.Filter(True, "*/watch/events.py"), tracemalloc.Filter(True, "*/state/rows.py")]
+    )
+    assert sum(trace.size for trace in kept.traces) < 3_000_000

@@ -98,7 +98,7 @@ def test_rolled_back_log_is_reset_once(tmp_path: Path) -> None:
     storage_ids = []
     for _ in range(2):
         log = open_log(tmp_path / "data", node_id=NodeId(1), has_peers=True, lease_ms=0)
-        assert log.predecessor is not None
+        assert log.replaced_log is not None
         storage_ids.append(log.identity.storage_id)
         log.close()
     assert storage_ids[0] == storage_ids[1]
@@ -128,7 +128,7 @@ def test_founder_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Path) -> N
         assert log.cluster_info.configuration == grown
     (tmp_path / "data" / "high-water").unlink()
     with closing(open_log(tmp_path / "data", node_id=NodeId(1), has_peers=False, lease_ms=0)) as log:
-        assert "node3:1" in log.predecessor.addresses
+        assert "node3:1" in log.replaced_log.addresses
 
 
 def test_only_copy_of_state_is_preserved(tmp_path: Path) -> None:

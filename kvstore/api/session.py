@@ -600,8 +600,8 @@ class _Stream:
         if self._leader_monitor.is_leaderless:
             self._reject_no_leader([entry.sequence for entry in entries])
             return
-        if batch.unanswered_from:
-            entries[0].unanswered_from = batch.unanswered_from
+        if batch.acknowledged_below:
+            entries[0].acknowledged_below = batch.acknowledged_below
         await self._backend.submit(self._session, entries)
 
     async def _reject_if_expensive(self, entry: Entry, measurements: _Measurements) -> bool:

@@ -44,7 +44,7 @@ class JoinFailed(Exception):
 
 def must_rejoin(log: AcceptorLog) -> bool:
     """Return whether the log replaces a member's corrupt one and has not been admitted yet."""
-    return log.predecessor is not None and log.predecessor.was_member
+    return log.replaced_log is not None and log.replaced_log.was_member
 
 
 class Joiner:
@@ -89,7 +89,7 @@ class Joiner:
         self._log = log
         self._address = address
         self._chooses_replace = auto_join and not must_rejoin(log)
-        predecessor = log.predecessor
+        replaced_log = log.replaced_log
         join = Join(
             number=log.identity.node_id,
             address=address,
@@ -97,17 +97,17 @@ class Joiner:
             is_learner=is_learner,
             # A reset node may still have --replace among its flags, but must not evict its own successor.
             replace=replace and not must_rejoin(log),
-            predecessors=predecessor.storage_ids if predecessor else (),
+            replaced_storage_ids=replaced_log.storage_ids if replaced_log else (),
             was_member=must_rejoin(log) and not auto_join,
             version=version,
         )
         self.request = pb.JoinRequest(
-            join=join_to_wire(join), cluster_id=predecessor.cluster_id if predecessor else b""
+            join=join_to_wire(join), cluster_id=replaced_log.cluster_id if replaced_log else b""
         )
         self.waiting_for = "no member has been contacted yet"
         self._attempts = itertools.count()
         self._seeds: list[str] = []
-        self._add_seeds([*seeds, *(predecessor.addresses if predecessor else ())])
+        self._add_seeds([*seeds, *(replaced_log.addresses if replaced_log else ())])
         self._add_seeds([address for entry in state for address in _started_addresses(entry.configuration)])
         if not self._seeds:
             raise JoinFailed(Reason.INVALID, "no other member's address is known; name one with --join")

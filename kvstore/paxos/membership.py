@@ -52,7 +52,7 @@ class Join:
     Attributes:
         is_learner: Do not promote the node. A member that already exists keeps its role.
         replace: Take over from whichever disk the node had.
-        predecessors: Take over only from one of these disks, which the node has reset itself.
+        replaced_storage_ids: Take over only from one of these disks, which the node has reset itself.
         was_member: Do not add the node, because it must have been removed if it is unknown.
         version: Highest cluster version that the node supports.
     """
@@ -62,7 +62,7 @@ class Join:
     storage_id: bytes
     is_learner: bool = False
     replace: bool = False
-    predecessors: tuple[bytes, ...] = ()
+    replaced_storage_ids: tuple[bytes, ...] = ()
     was_member: bool = False
     version: int = VERSION
 
@@ -251,7 +251,7 @@ def _replace_member(current: Configuration, member: NodeId, join: Join) -> Confi
             Reason.ID_EXISTS,
             f"the data directory of node {join.number} is a copy from before it joined; empty it and use --replace",
         )
-    if not join.replace and current.storage_ids.get(member) not in join.predecessors:
+    if not join.replace and current.storage_ids.get(member) not in join.replaced_storage_ids:
         if join.was_member:
             return Refusal(
                 Reason.NOT_FOUND,

@@ -106,7 +106,7 @@ class NodeSession:
                 entries.append(write.entry)
             self._queued.popleft()
         if entries:
-            entries[0].unanswered_from = lowest
+            entries[0].acknowledged_below = lowest
             self._writes.submit(self._session, entries)
 
     def claim_session(self, number: int, session: int) -> bool:
@@ -155,7 +155,7 @@ class NodeSession:
         previous = self._pending[request_id]
         entry = Entry()
         entry.CopyFrom(previous.entry)
-        entry.ClearField("unanswered_from")
+        entry.ClearField("acknowledged_below")
         self._pending[request_id] = _PendingWrite(entry, previous.requests)
         self._queued.append(request_id)
 

@@ -67,7 +67,7 @@ def coalesce_puts(submissions: Iterable[Submission]) -> Iterator[Entry]:
         entry, session, sequence = submission.entry, submission.session, submission.sequence
         is_small_put = entry.HasField("put") and submission.size_bytes <= _COALESCED_BYTES_MAX
         can_merge = session and is_small_put and is_plain_put(entry.put)
-        if puts and (not can_merge or entry.unanswered_from or (session, sequence, entry.credential) != expected):
+        if puts and (not can_merge or entry.acknowledged_below or (session, sequence, entry.credential) != expected):
             yield _merge_puts(puts)
             puts = []
         if can_merge:
@@ -176,7 +176,7 @@ class _AttachedSession:
     """A session whose client is connected to this node."""
 
     pending: dict[int, Submission] = field(default_factory=dict)  # by first sequence number
-    sent_end: int = 0  # sequences up to and including this one may have been proposed
+    highest_sent: int = 0  # sequences up to and including this one may have been proposed
     resent: set[int] = field(default_factory=set)  # sequences that may have been proposed more than once
     results: list[tuple[int, Result]] = field(default_factory=list)
 
@@ -293,7 +293,7 @@ class WritePipeline:
         self._pending_count -= submission.requests
         attached.resent.discard(sequence)
         self._purge_cancelled()
-        return sequence > attached.sent_end
+        return sequence > attached.highest_sent
 
     def receive(self, forwarded: ReceivedForward) -> bool:
         """Queue a forward, or return False if it does not fit. An empty queue takes any size, to avoid starvation."""
@@ -449,7 +449,7 @@ class WritePipeline:
         for submission in taken:
             if submission.session:
                 attached = self._attached[submission.session]
-                attached.sent_end = max(attached.sent_end, submission.sequence)
+                attached.highest_sent = max(attached.sent_end, submission.sequence)
         return taken
 
     def _requeue(self, sent: Iterable[Submission]) -> None:

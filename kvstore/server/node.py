@@ -69,12 +69,12 @@ from kvstore.replica.steps import (
     WriteFailed,
 )
 from kvstore.replica.writes import Overloaded
-from kvstore.server.thrifty import ThriftyHeartbeats
 from kvstore.snapshot.create import BackupStream, Snapshotter
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import Rejection, Result
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.errors import DiskFull, StorageError
+from kvstore.transport.thrifty import ThriftyHeartbeats
 from kvstore.transport.transport import PeerTransport
 
 logger = logging.getLogger(__name__)

@@ -47,7 +47,7 @@ from kvstore.bootstrap import (
 )
 from kvstore.frontend import Frontend
 from kvstore.integrity import consume_shutdown_marker, mark_clean_shutdown, scrub, verify_state
-from kvstore.membership.bootstrap import ClusterBootstrap, ClusterIdentity
+from kvstore.membership.initial_cluster import ClusterBootstrap, ClusterIdentity
 from kvstore.membership.join import join_reply, parse_join
 from kvstore.net import is_wildcard
 from kvstore.net.http2 import CallRejected
@@ -405,8 +405,8 @@ class Server:
 
     def _create_transport(self, log: SqliteAcceptorLog, bootstrap: ClusterBootstrap) -> PeerTransport:
         history = PeerHistory(
-            load_sequence=log.peer_sequence,
-            store_sequence=lambda node_id, sequence: log.record_peer_sequence(node_id, log_sequence=sequence),
+            load_sequence=log.peer_log_sequence,
+            store_sequence=lambda node_id, sequence: log.record_peer_log_sequence(node_id, log_sequence=sequence),
         )
         return PeerTransport(
             node_id=log.acceptor_id,

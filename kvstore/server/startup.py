@@ -21,7 +21,7 @@ from kvproto.etcd.rpc_pb2 import MemberListRequest, MemberListResponse
 from kvstore.bootstrap import load_configurations
 from kvstore.failpoints import failpoint
 from kvstore.frontend import Frontend
-from kvstore.membership.bootstrap import BootstrapFailure, ClusterBootstrap, bootstrap_cluster
+from kvstore.membership.initial_cluster import BootstrapFailure, ClusterBootstrap, bootstrap_cluster
 from kvstore.membership.join import Joiner, JoinFailed, must_rejoin, refresh_membership
 from kvstore.paxos.membership import Reason, exit_reason
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot, node_number

@@ -238,8 +238,12 @@ class Nemesis:
             return None
         others = [other for other in self._world.processes.values() if other is not process and other.is_in_service]
         lost = self._world.consensus.identity.lost
-        peer_sequence = min(0 if o.acceptor_id in lost else o.disk.peer_sequence(process.acceptor_id) for o in others)
-        corruptor = _CORRUPTORS.get(fault.kind) or partial(LogFiles.roll_back_directory, peer_sequence=peer_sequence)
+        peer_log_sequence = min(
+            0 if o.acceptor_id in lost else o.disk.peer_log_sequence(process.acceptor_id) for o in others
+        )
+        corruptor = _CORRUPTORS.get(fault.kind) or partial(
+            LogFiles.roll_back_directory, peer_log_sequence=peer_log_sequence
+        )
         process.kill(fault.kind.value, power_lost=fault.kind is FaultKind.LOST_WRITE)
         if process.disk.corrupt(corruptor, self._rng(fault)):
             process.disk.is_rolled_back = fault.kind is FaultKind.DIRECTORY_ROLLBACK

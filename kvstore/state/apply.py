@@ -80,13 +80,15 @@ class Executor:
         """Apply one entry of the batch decided in `slot`, or return the cached result if it is a retry."""
         if entry.HasField("put_batch"):
             return self._apply_put_batch(slot, entry)
-        return self._apply(slot, entry, entry.session, entry.sequence, entry.unanswered_from)
+        return self._apply(slot, entry, entry.session, entry.sequence, entry.acknowledged_below)
 
-    def _apply(self, slot: int, entry: Entry, session: int, sequence: int, unanswered_from: int) -> Work[CommandResult]:
+    def _apply(
+        self, slot: int, entry: Entry, session: int, sequence: int, acknowledged_below: int
+    ) -> Work[CommandResult]:
         if not session:
             return (yield from self._execute(slot, entry))
         try:
-            result = self._sessions.lookup(session, sequence, slot, unanswered_from)
+            result = self._sessions.lookup(session, sequence, slot, acknowledged_below)
         except RequestRejected as error:
             return Rejection.from_error(error)  # not cached: the command was never executed
         if result is None:
@@ -105,9 +107,9 @@ class Executor:
         """Apply the puts in bulk if all are new and none can fail, otherwise one by one."""
         keys, values = entry.put_batch.keys[:], entry.put_batch.values[:]
         assert len(keys) == len(values) > 0, f"slot {slot}: put batch has {len(keys)} keys and {len(values)} values"
-        session, sequence, unanswered_from = entry.session, entry.sequence, entry.unanswered_from
+        session, sequence, acknowledged_below = entry.session, entry.sequence, entry.acknowledged_below
         cannot_fail = all(keys) and not self._alarms.active and self._auth.may_put(entry.credential, keys)
-        if cannot_fail and self._sessions.admit_put_batch(session, sequence, len(keys), slot, unanswered_from):
+        if cannot_fail and self._sessions.admit_put_batch(session, sequence, len(keys), slot, acknowledged_below):
             revisions = self._revisions.put_batch(keys, values)
             self._sessions.record_puts(session, sequence, revisions)
             yield len(keys) // 2
@@ -115,7 +117,7 @@ class Executor:
         results = []
         for index, (key, value) in enumerate(zip(keys, values, strict=True)):
             put = Entry(put=PutRequest(key=key, value=value), credential=entry.credential)
-            result = yield from self._apply(slot, put, session, sequence + index, 0 if index else unanswered_from)
+            result = yield from self._apply(slot, put, session, sequence + index, 0 if index else acknowledged_below)
             results.append(result)
         return PutBatchResult(
             [result.header.revision if isinstance(result, Message) else 0 for result in results],

@@ -293,14 +293,14 @@ class Sessions:
             self._drop(session)
         return SessionsExpired(len(expired))
 
-    def lookup(self, session_id: int, sequence: int, slot: int, unanswered_from: int) -> CommandResult | None:
+    def lookup(self, session_id: int, sequence: int, slot: int, acknowledged_below: int) -> CommandResult | None:
         """Mark the session as used, and return the request's cached result, or None if the request is new.
 
         Args:
             session_id: The request's session.
             sequence: The request's number within the session.
             slot: The slot being applied.
-            unanswered_from: The client acknowledges all responses below this sequence number.
+            acknowledged_below: The client acknowledges all responses below this sequence number.
 
         Raises:
             RequestRejected: If the session is unknown, the sequence invalid, or the response no longer available.
@@ -310,7 +310,7 @@ class Sessions:
             raise SessionExpired(session_id)
         if not 1 <= sequence <= _INTEGER_MAX:
             raise SequenceInvalid(session=session_id, sequence=sequence)
-        self._touch(session, sequence, slot, unanswered_from)
+        self._touch(session, sequence, slot, acknowledged_below)
         if sequence > session.highest_sequence:
             return None
         if sequence <= session.floor:
@@ -329,12 +329,12 @@ class Sessions:
             return decode_result(kind, number, body)
         return None
 
-    def admit_put_batch(self, session_id: int, sequence: int, count: int, slot: int, unanswered_from: int) -> bool:
+    def admit_put_batch(self, session_id: int, sequence: int, count: int, slot: int, acknowledged_below: int) -> bool:
         """Do `lookup` for `count` consecutive requests if all are certainly new, and return whether they are."""
         session = self._sessions.get(session_id)
         if session is None or sequence <= session.highest_sequence or sequence + count - 1 > _INTEGER_MAX:
             return False
-        self._touch(session, sequence, slot, unanswered_from)
+        self._touch(session, sequence, slot, acknowledged_below)
         return True
 
     def record(self, session_id: int, sequence: int, result: CommandResult) -> None:
@@ -377,13 +377,13 @@ class Sessions:
         session.puts.add(sequence, revisions.start, len(revisions))
         self._advance(session, sequence, len(revisions))
 
-    def _touch(self, session: _Session, sequence: int, slot: int, unanswered_from: int) -> None:
+    def _touch(self, session: _Session, sequence: int, slot: int, acknowledged_below: int) -> None:
         self._changed[session.id] = session
         if session.last_slot != slot:
             session.last_slot = slot
             self._sessions[session.id] = self._sessions.pop(session.id)
-        if unanswered_from > session.floor + 1:  # the floor never falls: those responses are gone
-            session.floor = max(session.floor, min(unanswered_from, sequence) - 1)
+        if acknowledged_below > session.floor + 1:  # the floor never falls: those responses are gone
+            session.floor = max(session.floor, min(acknowledged_below, sequence) - 1)
         while session.sizes and session.sizes[0][0] <= session.floor:  # a restart would not count these either
             session.cached_bytes -= session.sizes.pop(0)[1]
 

@@ -89,7 +89,7 @@ class ClusterInfo:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Predecessor:
+class ReplacedLog:
     """What a reset could salvage from the corrupt log, so that the new one can take its place in the cluster.
 
     Attributes:
@@ -146,7 +146,7 @@ class AcceptorLog(Protocol):
         """The id under which this log votes. It is final once `cluster_info` is stored."""
 
     @property
-    def predecessor(self) -> Predecessor | None:
+    def replaced_log(self) -> ReplacedLog | None:
         """The corrupt log that this one replaces, until `cluster_info` is stored."""
 
     @property
@@ -182,10 +182,10 @@ class AcceptorLog(Protocol):
     def store_configuration(self, configuration: Configuration) -> None:
         """Durably store a decided configuration in `cluster_info`, if it is newer. Raises like `append`."""
 
-    def record_peer_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
+    def record_peer_log_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
         """Remember how far a peer's log is durable. This is persisted with a later commit or on `close`."""
 
-    def peer_sequence(self, node_id: NodeId) -> int:
+    def peer_log_sequence(self, node_id: NodeId) -> int:
         """Return the highest sequence recorded for a peer, or 0. A peer that reports less has lost data."""
 
     def stats(self) -> LogStats:

@@ -21,8 +21,8 @@ from kvstore.storage.interface import (
     ClusterInfo,
     Identity,
     LogStats,
-    Predecessor,
     RecoveredLog,
+    ReplacedLog,
     validate_cluster_info,
 )
 from kvstore.storage.meta import Meta
@@ -87,7 +87,7 @@ class MemoryAcceptorLog:
                 identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0),
                 anchor=initial_anchor(node_id=node_id, storage_id=storage_id),
                 cluster_info=None,
-                peer_sequences={},
+                peer_log_sequences={},
             )
         meta = verify_files_present(disk.meta, disk.high_water.mark, high_water="the high-water mark")
         if meta.identity.node_id != node_id:
@@ -104,7 +104,7 @@ class MemoryAcceptorLog:
         self._disk = disk
         self._meta = meta
         self._index = index
-        self._peer_sequences = dict(meta.peer_sequences)
+        self._peer_log_sequences = dict(meta.peer_log_sequences)
         self._commits = 0
         self._closed = False
 
@@ -124,9 +124,9 @@ class MemoryAcceptorLog:
         return acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
 
     @property
-    def predecessor(self) -> Predecessor | None:
+    def replaced_log(self) -> ReplacedLog | None:
         """The corrupt log that this one replaces, until `cluster_info` is stored."""
-        return None if self._meta.cluster_info else self._meta.predecessor
+        return None if self._meta.cluster_info else self._meta.replaced_log
 
     @property
     def sequence(self) -> int:
@@ -182,13 +182,13 @@ class MemoryAcceptorLog:
             self._store(replace(self._meta, cluster_info=replace(self._meta.cluster_info, latest=configuration)))
             self._end_commit()
 
-    def record_peer_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
+    def record_peer_log_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
         """Remember a peer's log sequence, to be stored with the next commit."""
-        self._peer_sequences[node_id] = max(log_sequence, self.peer_sequence(node_id))
+        self._peer_log_sequences[node_id] = max(log_sequence, self.peer_log_sequence(node_id))
 
-    def peer_sequence(self, node_id: NodeId) -> int:
+    def peer_log_sequence(self, node_id: NodeId) -> int:
         """Return the highest sequence recorded for a peer, or 0."""
-        return self._peer_sequences.get(node_id, 0)
+        return self._peer_log_sequences.get(node_id, 0)
 
     def stats(self) -> LogStats:
         """Return size and commit counters. The size covers only the values."""
@@ -216,5 +216,5 @@ class MemoryAcceptorLog:
         self._meta = self._disk.meta = meta
 
     def _store_peers(self) -> None:
-        if self._peer_sequences != self._meta.peer_sequences:
-            self._store(replace(self._meta, peer_sequences=dict(self._peer_sequences)))
+        if self._peer_log_sequences != self._meta.peer_log_sequences:
+            self._store(replace(self._meta, peer_log_sequences=dict(self._peer_log_sequences)))

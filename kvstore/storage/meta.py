@@ -15,13 +15,13 @@ from typing import Any
 
 from kvstore.paxos.types import VERSION_MIN, Ballot, NodeId, Slot
 from kvstore.storage.errors import CorruptMeta
-from kvstore.storage.interface import ClusterInfo, Identity, Predecessor
+from kvstore.storage.interface import ClusterInfo, Identity, ReplacedLog
 from kvstore.storage.records import Anchor, configuration_from_json, configuration_to_json
 
 # Row names and JSON keys are part of the stored format, so some differ from the names used in the code.
 _IDENTITY, _ANCHOR, _CLUSTER_INFO, _PEERS = "identity", "anchor", "formation", "peer_sequences"
-_PREDECESSOR = "predecessor"
-_STORAGE_ID, _STORAGE_IDS, _IS_RECOVERING = "birth_id", "births", "is_amnesiac"
+_REPLACED_LOG = "predecessor"
+_STORAGE_ID, _STORAGE_IDS, _WAS_RESET_IN_PLACE = "birth_id", "births", "is_amnesiac"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,8 +31,8 @@ class Meta:
     identity: Identity
     anchor: Anchor
     cluster_info: ClusterInfo | None
-    peer_sequences: dict[NodeId, int]
-    predecessor: Predecessor | None = None
+    peer_log_sequences: dict[NodeId, int]
+    replaced_log: ReplacedLog | None = None
 
 
 def read_meta(connection: sqlite3.Connection) -> Meta | None:
@@ -61,11 +61,11 @@ def read_meta(connection: sqlite3.Connection) -> Meta | None:
             chain=bytes.fromhex(anchor["chain"]),
             promised=Ballot(anchor["promised"][0], NodeId(anchor["promised"][1])),
             first_slot=Slot(anchor["first_slot"]),
-            is_recovering=anchor.get(_IS_RECOVERING, False),
+            was_reset_in_place=anchor.get(_WAS_RESET_IN_PLACE, False),
         ),
         cluster_info=cluster_info,
-        peer_sequences={NodeId(int(node)): sequence for node, sequence in rows.get(_PEERS, {}).items()},
-        predecessor=_decode_predecessor(rows[_PREDECESSOR]) if _PREDECESSOR in rows else None,
+        peer_log_sequences={NodeId(int(node)): sequence for node, sequence in rows.get(_PEERS, {}).items()},
+        replaced_log=_decode_replaced_log(rows[_REPLACED_LOG]) if _REPLACED_LOG in rows else None,
     )
 
 
@@ -82,7 +82,7 @@ def write_anchor(connection: sqlite3.Connection, anchor: Anchor) -> None:
         "chain": anchor.chain.hex(),
         "promised": anchor.promised,
         "first_slot": anchor.first_slot,
-        _IS_RECOVERING: anchor.is_recovering,
+        _WAS_RESET_IN_PLACE: anchor.was_reset_in_place,
     }
     _write(connection, _ANCHOR, fields)
 
@@ -102,24 +102,24 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
     _write(connection, _CLUSTER_INFO, fields)
 
 
-def write_peer_sequences(connection: sqlite3.Connection, sequences: Mapping[NodeId, int]) -> None:
+def write_peer_log_sequences(connection: sqlite3.Connection, sequences: Mapping[NodeId, int]) -> None:
     """Store the highest log sequence seen from each peer."""
     _write(connection, _PEERS, {str(node): sequence for node, sequence in sequences.items()})
 
 
-def write_predecessor(connection: sqlite3.Connection, predecessor: Predecessor) -> None:
+def write_replaced_log(connection: sqlite3.Connection, replaced_log: ReplacedLog) -> None:
     """Store what is known about the corrupt log that this one replaces."""
     fields = {
-        "storage_ids": [storage_id.hex() for storage_id in predecessor.storage_ids],
-        "cluster_id": predecessor.cluster_id.hex(),
-        "addresses": predecessor.addresses,
-        "was_member": predecessor.was_member,
+        "storage_ids": [storage_id.hex() for storage_id in replaced_log.storage_ids],
+        "cluster_id": replaced_log.cluster_id.hex(),
+        "addresses": replaced_log.addresses,
+        "was_member": replaced_log.was_member,
     }
-    _write(connection, _PREDECESSOR, fields)
+    _write(connection, _REPLACED_LOG, fields)
 
 
-def _decode_predecessor(fields: dict[str, Any]) -> Predecessor:
-    return Predecessor(
+def _decode_replaced_log(fields: dict[str, Any]) -> ReplacedLog:
+    return ReplacedLog(
         storage_ids=tuple(map(bytes.fromhex, fields["storage_ids"])),
         cluster_id=bytes.fromhex(fields["cluster_id"]),
         addresses=tuple(fields["addresses"]),

@@ -156,14 +156,15 @@ def verify_checksum(row: Row) -> None:
 class Anchor:
     """The start of the hash chain, and a summary of the truncated records up to and including `sequence`.
 
-    `is_recovering` marks a log of format 1 that was reset. It has lost votes unless a RECOVERY_DONE record follows.
+    `was_reset_in_place` is set only in logs of format 1, whose releases emptied a corrupt log but kept its identity.
+    Such a log has lost votes, unless a RECOVERY_DONE record shows that it has since recovered them from its peers.
     """
 
     sequence: int
     chain: bytes
     promised: Ballot
     first_slot: Slot
-    is_recovering: bool = False
+    was_reset_in_place: bool = False
 
 
 def initial_anchor(*, node_id: NodeId, storage_id: bytes) -> Anchor:

@@ -29,13 +29,13 @@ from kvstore.storage.errors import (
 )
 from kvstore.storage.high_water import HighWaterFile, HighWaterMark, read_mark
 from kvstore.storage.index import LogIndex
-from kvstore.storage.interface import STORAGE_ID_BYTES, STORAGE_ID_TIME_BYTES, Identity, Predecessor
+from kvstore.storage.interface import STORAGE_ID_BYTES, STORAGE_ID_TIME_BYTES, Identity, ReplacedLog
 from kvstore.storage.meta import (
     Meta,
     read_meta,
     write_anchor,
     write_identity,
-    write_predecessor,
+    write_replaced_log,
 )
 from kvstore.storage.records import RECOVERY_DONE, Anchor, Row, initial_anchor, verify_row
 from kvstore.storage.schema import translate_errors
@@ -149,15 +149,15 @@ def verify_log(rows: Iterable[Row], *, anchor: Anchor, mark: HighWaterMark) -> L
         StorageError: If a row fails `verify_row`.
     """
     index = LogIndex(anchor)
-    is_recovering = anchor.is_recovering
+    was_reset_in_place = anchor.was_reset_in_place
     chain_at_mark = anchor.chain if mark.sequence == anchor.sequence else None
     for row in rows:
         verify_row(row, sequence=index.sequence, chain=index.chain)
         index.add(row)
-        is_recovering = is_recovering and row.kind != RECOVERY_DONE
+        was_reset_in_place = was_reset_in_place and row.kind != RECOVERY_DONE
         if row.sequence == mark.sequence:
             chain_at_mark = row.chain
-    if is_recovering:
+    if was_reset_in_place:
         raise UnfinishedReset
     if index.sequence < mark.sequence:
         raise LogIntegrityError(
@@ -243,28 +243,28 @@ def build_reset_meta(
     if any((source.node_id, source.storage_id) != (node_id, sources[0].storage_id) for source in sources):
         return None
     cluster = None if meta is None else meta.cluster_info
-    if meta is not None and meta.predecessor is not None and meta.predecessor.was_member and cluster is None:
-        predecessor = replace(meta.predecessor, storage_ids=(*meta.predecessor.storage_ids, sources[0].storage_id))
+    if meta is not None and meta.replaced_log is not None and meta.replaced_log.was_member and cluster is None:
+        replaced_log = replace(meta.replaced_log, storage_ids=(*meta.replaced_log.storage_ids, sources[0].storage_id))
     else:
         cluster_id = max(source.cluster_id or b"" for source in sources)
-        predecessor = Predecessor(
+        replaced_log = ReplacedLog(
             storage_ids=(sources[0].storage_id,),
             cluster_id=cluster_id,
             addresses=() if cluster is None else tuple(cluster.configuration.addresses.values()),
-            was_member=bool(cluster_id) or (meta is not None and meta.anchor.is_recovering),
+            was_member=bool(cluster_id) or (meta is not None and meta.anchor.was_reset_in_place),
         )
     return Meta(
         identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0),
         anchor=initial_anchor(node_id=node_id, storage_id=storage_id),
         cluster_info=None,
-        peer_sequences={},
-        predecessor=predecessor,
+        peer_log_sequences={},
+        replaced_log=replaced_log,
     )
 
 
 def _prepare_reset(data: DataDirectory, meta: Meta) -> None:
     """Atomically create the new database beside the old one. From then on the old one is never opened again."""
-    assert meta.predecessor is not None
+    assert meta.replaced_log is not None
     new = data.database.with_name(f"{data.database.name}.new")
     for leftover in data.path.glob(f"{new.name}*"):
         leftover.unlink()
@@ -273,7 +273,7 @@ def _prepare_reset(data: DataDirectory, meta: Meta) -> None:
         schema.migrate(connection)
         write_identity(connection, meta.identity)
         write_anchor(connection, meta.anchor)
-        write_predecessor(connection, meta.predecessor)
+        write_replaced_log(connection, meta.replaced_log)
         connection.execute("COMMIT")
     new.rename(data.path / _RESET_FILE)
     sync_directory(data.path)

@@ -26,8 +26,8 @@ from kvstore.storage.errors import (
 )
 from kvstore.storage.high_water import HighWaterFile, read_mark
 from kvstore.storage.index import LogIndex
-from kvstore.storage.interface import ClusterInfo, Identity, LogStats, Predecessor, RecoveredLog, validate_cluster_info
-from kvstore.storage.meta import Meta, write_anchor, write_cluster_info, write_identity, write_peer_sequences
+from kvstore.storage.interface import ClusterInfo, Identity, LogStats, RecoveredLog, ReplacedLog, validate_cluster_info
+from kvstore.storage.meta import Meta, write_anchor, write_cluster_info, write_identity, write_peer_log_sequences
 from kvstore.storage.records import Row, build_rows
 from kvstore.storage.recovery import (
     check_no_reset_pending,
@@ -116,9 +116,9 @@ class SqliteAcceptorLog:
         self._high_water = high_water
         self._identity = meta.identity
         self._cluster_info = meta.cluster_info
-        self._predecessor = meta.predecessor
+        self._replaced_log = meta.replaced_log
         self._index = index
-        self._peer_sequences = dict(meta.peer_sequences)
+        self._peer_log_sequences = dict(meta.peer_log_sequences)
         self._peers_changed = False
         self._peers_due = 0  # commit count at which the peer sequences are next stored
         self._commits = 0
@@ -142,9 +142,9 @@ class SqliteAcceptorLog:
         return acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
 
     @property
-    def predecessor(self) -> Predecessor | None:
+    def replaced_log(self) -> ReplacedLog | None:
         """The corrupt log that this one replaces, until `cluster_info` is stored."""
-        return None if self._cluster_info else self._predecessor
+        return None if self._cluster_info else self._replaced_log
 
     @property
     def sequence(self) -> int:
@@ -218,15 +218,15 @@ class SqliteAcceptorLog:
                 write_cluster_info(self._connection, cluster_info)
             self._cluster_info = cluster_info
 
-    def record_peer_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
+    def record_peer_log_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
         """Remember a peer's log sequence, to be stored with a later commit."""
-        if log_sequence > self.peer_sequence(node_id):
-            self._peer_sequences[node_id] = log_sequence
+        if log_sequence > self.peer_log_sequence(node_id):
+            self._peer_log_sequences[node_id] = log_sequence
             self._peers_changed = True
 
-    def peer_sequence(self, node_id: NodeId) -> int:
+    def peer_log_sequence(self, node_id: NodeId) -> int:
         """Return the highest sequence recorded for a peer, or 0."""
-        return self._peer_sequences.get(node_id, 0)
+        return self._peer_log_sequences.get(node_id, 0)
 
     def stats(self) -> LogStats:
         """Return size and commit counters."""
@@ -293,7 +293,7 @@ class SqliteAcceptorLog:
             yield
             peers_due = self._peers_are_due
             if peers_due:
-                write_peer_sequences(self._connection, self._peer_sequences)
+                write_peer_log_sequences(self._connection, self._peer_log_sequences)
             self._connection.execute("COMMIT")
         except sqlite3.Error as error:
             raise self._write_error(error) from error

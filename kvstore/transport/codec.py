@@ -414,7 +414,7 @@ def join_to_wire(join: Join) -> pb.JoinMember:
 
 def join_from_wire(wire: pb.JoinMember) -> Join:
     """Convert a `Join` from its protobuf form, without validating it."""
-    return replace(Join(**_fields_of(wire, Join)), predecessors=tuple(wire.predecessors))
+    return replace(Join(**_fields_of(wire, Join)), replaced_storage_ids=tuple(wire.replaced_storage_ids))
 
 
 def refusal_to_wire(refusal: Refusal) -> pb.Refusal:

@@ -305,13 +305,13 @@ class AddMember(_message.Message):
     def __init__(self, address: _Optional[str] = ..., is_learner: bool = ..., number: _Optional[int] = ...) -> None: ...
 
 class JoinMember(_message.Message):
-    __slots__ = ("number", "address", "storage_id", "is_learner", "replace", "predecessors", "was_member", "version")
+    __slots__ = ("number", "address", "storage_id", "is_learner", "replace", "replaced_storage_ids", "was_member", "version")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STORAGE_ID_FIELD_NUMBER: _ClassVar[int]
     IS_LEARNER_FIELD_NUMBER: _ClassVar[int]
     REPLACE_FIELD_NUMBER: _ClassVar[int]
-    PREDECESSORS_FIELD_NUMBER: _ClassVar[int]
+    REPLACED_STORAGE_IDS_FIELD_NUMBER: _ClassVar[int]
     WAS_MEMBER_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     number: int
@@ -319,10 +319,10 @@ class JoinMember(_message.Message):
     storage_id: bytes
     is_learner: bool
     replace: bool
-    predecessors: _containers.RepeatedScalarFieldContainer[bytes]
+    replaced_storage_ids: _containers.RepeatedScalarFieldContainer[bytes]
     was_member: bool
     version: int
-    def __init__(self, number: _Optional[int] = ..., address: _Optional[str] = ..., storage_id: _Optional[bytes] = ..., is_learner: bool = ..., replace: bool = ..., predecessors: _Optional[_Iterable[bytes]] = ..., was_member: bool = ..., version: _Optional[int] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., address: _Optional[str] = ..., storage_id: _Optional[bytes] = ..., is_learner: bool = ..., replace: bool = ..., replaced_storage_ids: _Optional[_Iterable[bytes]] = ..., was_member: bool = ..., version: _Optional[int] = ...) -> None: ...
 
 class PromoteMember(_message.Message):
     __slots__ = ("number",)

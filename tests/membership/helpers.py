@@ -2,7 +2,7 @@
 
 import hashlib
 
-from kvstore.membership.bootstrap import BootstrapFailure, ClusterBootstrap
+from kvstore.membership.initial_cluster import BootstrapFailure, ClusterBootstrap
 from kvstore.paxos.types import NodeId
 
 

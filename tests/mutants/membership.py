@@ -26,7 +26,7 @@ MUTANTS: Final = (
     Mutant("keeps its identity after a log reset", Edit(build_reset_meta, "cluster_info=None", "cluster_info=cluster")),
     Mutant(
         "does not name its old disk after a log reset",
-        Edit(Joiner.__init__, "predecessor.storage_ids if predecessor else ()", "()"),
+        Edit(Joiner.__init__, "replaced_log.storage_ids if replaced_log else ()", "()"),
     ),
     Mutant(
         "does not promote the replacement of a voter",

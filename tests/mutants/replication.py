@@ -150,8 +150,8 @@ MUTANTS: Final = (
         "acknowledges responses that are still pending",
         Edit(
             NodeSession.submit,
-            "entries[0].unanswered_from = lowest",
-            "entries[0].unanswered_from = self._next_sequence",
+            "entries[0].acknowledged_below = lowest",
+            "entries[0].acknowledged_below = self._next_sequence",
         ),
         test="tests/replica/test_node_session.py::test_entries_acknowledge_received_results",
     ),
@@ -168,7 +168,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reports a sent write as not proposed",
-        Edit(WritePipeline.cancel, "sequence > attached.sent_end", "True"),
+        Edit(WritePipeline.cancel, "sequence > attached.highest_sent", "True"),
         test="tests/replica/test_node_session.py::test_write_cancelled_in_flight_is_applied_without_response",
     ),
     Mutant(

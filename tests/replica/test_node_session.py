@@ -50,7 +50,7 @@ def test_entries_acknowledge_received_results() -> None:
     cluster.iterate(1)
     (proposal,) = node.replica._proposals.in_flight.values()
     (entry,) = proposal.batch.entries
-    assert (entry.sequence, entry.unanswered_from) == (7, 7)
+    assert (entry.sequence, entry.acknowledged_below) == (7, 7)
     cluster.stalled.clear()
     cluster.settle()
     assert node.store._sessions._sessions[entry.session].floor == 6

@@ -128,7 +128,7 @@ def test_retry_of_acknowledged_sequence_has_unknown_outcome(cluster: Cluster) ->
     submit(leader, session, 1, 2)
     cluster.settle()
     entry = session_put(session, 3, "s3")
-    entry.unanswered_from = 3
+    entry.acknowledged_below = 3
     leader.replica.writes.submit(session, [entry])
     cluster.settle()
     submit(leader, session, 2)

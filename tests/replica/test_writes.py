@@ -373,7 +373,7 @@ def test_coalesced_puts_get_individual_results(cluster: Cluster) -> None:
 
 def test_only_consecutive_plain_puts_of_a_session_are_coalesced() -> None:
     with_ack = session_put(1, 6, "f")
-    with_ack.unanswered_from = 4
+    with_ack.acknowledged_below = 4
     entries = [
         Entry(put=PutRequest(key=b"0")),
         session_put(1, 1, "a"),
@@ -394,7 +394,7 @@ def test_only_consecutive_plain_puts_of_a_session_are_coalesced() -> None:
     coalesced = list(coalesce_puts(map(Submission.of, entries)))
     lengths = [len(entry.put_batch.keys) for entry in coalesced]
     assert lengths == [0, 2, 0, 2, 2, 0, 0, 0, 2, 0, 0, 0]
-    assert coalesced[4].unanswered_from == 4
+    assert coalesced[4].acknowledged_below == 4
     assert list(expand_entries(coalesced)) == list(expand_entries(entries))
 
 

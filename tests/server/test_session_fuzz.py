@@ -21,7 +21,7 @@ def random_batch(rng: Random, session: int) -> bytes:
     """Build a batch that usually passes the first checks, so that it reaches the replica."""
     if rng.random() < 0.03:
         return rng.randbytes(20)
-    batch = ClientBatch(unanswered_from=abs(rng.choice(NUMBERS)))
+    batch = ClientBatch(acknowledged_below=abs(rng.choice(NUMBERS)))
     for _ in range(rng.randrange(4)):
         sequence = abs(rng.choice(NUMBERS)) if rng.random() < 0.2 else rng.randrange(1, 12)
         entry = batch.entries.add(session=session, sequence=sequence)

@@ -107,10 +107,10 @@ def test_peers_detect_directory_rollback() -> None:
     world = start_world()
     follower = follower_with_history(world)
     resets = record(world, LogReset)
-    sequence = min(world.processes[n].disk.peer_sequence(follower) for n in world.node_ids if n != follower)
+    sequence = min(world.processes[n].disk.peer_log_sequence(follower) for n in world.node_ids if n != follower)
     world.crash(follower)
     assert world.processes[follower].disk.corrupt(
-        partial(LogFiles.roll_back_directory, peer_sequence=sequence), Random(1)
+        partial(LogFiles.roll_back_directory, peer_log_sequence=sequence), Random(1)
     )
     world.restart(follower)
     assert resets == []

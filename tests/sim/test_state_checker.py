@@ -29,8 +29,8 @@ LARGE = DeleteRangeResponse()
 LARGE.prev_kvs.add(value=bytes(60))
 
 
-def request(session: int, sequence: int, *, unanswered_from: int = 0) -> Entry:
-    return Entry(session=session, sequence=sequence, unanswered_from=unanswered_from, put=PutRequest(key=b"k"))
+def request(session: int, sequence: int, *, acknowledged_below: int = 0) -> Entry:
+    return Entry(session=session, sequence=sequence, acknowledged_below=acknowledged_below, put=PutRequest(key=b"k"))
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_responses_are_evicted_at_count_limit(model: SessionModel) -> None:
 
 def test_acknowledged_responses_are_evicted(model: SessionModel) -> None:
     assert model.apply(1, request(1, 1), RESPONSE) is None
-    assert model.apply(1, request(1, 2, unanswered_from=2), RESPONSE) is None
+    assert model.apply(1, request(1, 2, acknowledged_below=2), RESPONSE) is None
     assert model.apply(1, request(1, 1), EVICTED) is None
     assert model.must_respond(1, 1), "a node must not acknowledge a request that is still pending"
 

@@ -17,9 +17,9 @@ LIMITS = Limits(sessions_max=2, responses_per_session_max=5, response_bytes_per_
 SEQUENCES_MAX = 2**64 - 1
 
 
-def put_batch(session: int, sequence: int, *puts: tuple[bytes, bytes], unanswered_from: int = 0) -> Entry:
+def put_batch(session: int, sequence: int, *puts: tuple[bytes, bytes], acknowledged_below: int = 0) -> Entry:
     command = PutBatch(keys=[key for key, _ in puts], values=[value for _, value in puts])
-    return entry(command, session=session, sequence=sequence, unanswered_from=unanswered_from)
+    return entry(command, session=session, sequence=sequence, acknowledged_below=acknowledged_below)
 
 
 def split_puts(original: Entry) -> list[Entry]:
@@ -30,7 +30,7 @@ def split_puts(original: Entry) -> list[Entry]:
         entry(put(key, value), session=original.session, sequence=original.sequence + index)
         for index, (key, value) in enumerate(zip(original.put_batch.keys, original.put_batch.values, strict=True))
     ]
-    singles[0].unanswered_from = original.unanswered_from
+    singles[0].acknowledged_below = original.acknowledged_below
     return singles
 
 
@@ -50,8 +50,8 @@ keys = st.sampled_from((b"a", b"b", b"c", b"c", b"d", b"d", b""))
 sessions = st.sampled_from((1, 1, 1, 2, 3))
 sequences = st.integers(1, 16)
 put_batches = st.builds(
-    lambda session, sequence, puts, unanswered_from: put_batch(
-        session, sequence, *puts, unanswered_from=unanswered_from
+    lambda session, sequence, puts, acknowledged_below: put_batch(
+        session, sequence, *puts, acknowledged_below=acknowledged_below
     ),
     sessions,
     sequences,
@@ -120,7 +120,7 @@ def test_retry_does_not_restore_evicted_response():
     apply_batches(
         store, batch(put_batch(1, 1, (b"a", b"")), entry(large, session=1, sequence=3), put_batch(1, 4, (b"a", b"")))
     )
-    apply_batches(store, batch(put_batch(1, 1, (b"a", b""), unanswered_from=5)))
+    apply_batches(store, batch(put_batch(1, 1, (b"a", b""), acknowledged_below=5)))
     (result,) = apply_batches(store, batch(put_batch(1, 3, (b"a", b""))))
     assert [response.outcome_unknown for response in result.results()] == [True]
 

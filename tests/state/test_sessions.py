@@ -172,7 +172,7 @@ def test_acknowledged_responses_are_evicted(store):
     session = open_session(store)
     for sequence in (1, 2, 3):
         run(store, put(b"a"), session=session, sequence=sequence)
-    run(store, put(b"a"), session=session, sequence=4, unanswered_from=3)
+    run(store, put(b"a"), session=session, sequence=4, acknowledged_below=3)
     ((packed,),) = store._connection.execute("SELECT puts FROM sessions").fetchall()
     assert struct.unpack("<3Q", packed) == (3, 4, 2), "(first sequence, first revision, count)"
     assert "evicted its responses up to sequence 2" in run(store, put(b"a"), session=session, sequence=2).message
@@ -181,7 +181,7 @@ def test_acknowledged_responses_are_evicted(store):
 
 def test_acknowledgement_is_capped_at_current_sequence(store):
     session = open_session(store)
-    run(store, put(b"a"), session=session, sequence=1, unanswered_from=100)
+    run(store, put(b"a"), session=session, sequence=1, acknowledged_below=100)
     assert run(store, put(b"a"), session=session, sequence=2).header.revision == 3
     assert run(store, put(b"a"), session=session, sequence=1).header.revision == 2
 

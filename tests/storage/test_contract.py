@@ -201,16 +201,16 @@ def test_cluster_info_with_wrong_storage_id_is_rejected(disk: Disk) -> None:
     assert log.identity.cluster_id is None
 
 
-def test_peer_sequences_are_durable_and_monotonic(disk: Disk) -> None:
+def test_peer_log_sequences_are_durable_and_monotonic(disk: Disk) -> None:
     log = disk.reopen()
-    assert log.peer_sequence(NodeId(2)) == 0
-    log.record_peer_sequence(NodeId(2), log_sequence=10)
+    assert log.peer_log_sequence(NodeId(2)) == 0
+    log.record_peer_log_sequence(NodeId(2), log_sequence=10)
     log.append(write(promise(1)))
-    log.record_peer_sequence(NodeId(2), log_sequence=9)
-    log.record_peer_sequence(NodeId(3), log_sequence=4)
-    assert log.peer_sequence(NodeId(2)) == 10
+    log.record_peer_log_sequence(NodeId(2), log_sequence=9)
+    log.record_peer_log_sequence(NodeId(3), log_sequence=4)
+    assert log.peer_log_sequence(NodeId(2)) == 10
     log = disk.reopen()
-    assert (log.peer_sequence(NodeId(2)), log.peer_sequence(NodeId(3))) == (10, 4)
+    assert (log.peer_log_sequence(NodeId(2)), log.peer_log_sequence(NodeId(3))) == (10, 4)
 
 
 def test_wrong_node_id_is_rejected(disk: Disk) -> None:

@@ -88,7 +88,7 @@ def test_reset_gives_a_new_storage_id_and_remembers_the_old_one(
     log = open_sqlite(directory)
     recovered = log.recover(from_slot=Slot(0))
     assert log.identity.storage_id != before.storage_id
-    assert (log.predecessor.storage_ids, log.predecessor.cluster_id) == ((before.storage_id,), b"cluster!")
+    assert (log.replaced_log.storage_ids, log.replaced_log.cluster_id) == ((before.storage_id,), b"cluster!")
     assert (log.cluster_info, recovered.accepted, recovered.promised) == (None, {}, ballot(0, 0))
     log.close()
 
@@ -102,14 +102,14 @@ def test_log_reset_by_format_1_is_usable_only_if_it_had_recovered(
             patch.setattr(records, "PROMISE", records.RECOVERY_DONE)
             log.append(write(promise(2)))
     with closing(sqlite3.connect(directory / "acceptor.db", isolation_level=None)) as connection:
-        write_anchor(connection, replace(read_meta(connection).anchor, is_recovering=True))
+        write_anchor(connection, replace(read_meta(connection).anchor, was_reset_in_place=True))
         connection.execute("PRAGMA user_version = 1")
     if not has_finished:
         assert_corrupt(directory)
         assert reset_log(directory, node_id=NODE_ID)
     for _ in range(2):
         with closing(open_sqlite(directory)) as log:
-            assert (log.predecessor is None) == has_finished
+            assert (log.replaced_log is None) == has_finished
             log.truncate(first_slot=Slot(2))
 
 
@@ -120,7 +120,7 @@ def test_reset_keeps_readable_metadata(directory: Path) -> None:
         open_sqlite(directory)
     assert reset_log(directory, node_id=NODE_ID), caught.value
     log = open_sqlite(directory)
-    assert log.predecessor.addresses == ("a:1",)
+    assert log.replaced_log.addresses == ("a:1",)
     log.close()
 
 
@@ -159,7 +159,7 @@ def test_identity_survives_failure_of_each_rename(
     assert failures >= 2
     monkeypatch.undo()
     log = open_sqlite(directory)
-    assert log.predecessor.storage_ids == (before.storage_id,)
+    assert log.replaced_log.storage_ids == (before.storage_id,)
     log.close()
 
 

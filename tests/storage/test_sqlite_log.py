@@ -331,18 +331,18 @@ def test_connection_is_durable_and_exclusive(directory: Path) -> None:
     log.close()
 
 
-def test_peer_sequences_are_persisted_periodically(tmp_path: Path) -> None:
+def test_peer_log_sequences_are_persisted_periodically(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
-    log.record_peer_sequence(NodeId(2), log_sequence=1)
+    log.record_peer_log_sequence(NodeId(2), log_sequence=1)
     log.append(write(promise(1)))
-    log.record_peer_sequence(NodeId(2), log_sequence=2)
+    log.record_peer_log_sequence(NodeId(2), log_sequence=2)
     for round_ in range(2, 100):
         log.append(write(promise(round_)))
     crashed = copy_directory(tmp_path / "data", tmp_path / "killed")
     log.close()
 
     log = open_sqlite(crashed)
-    assert log.peer_sequence(NodeId(2)) == 2
+    assert log.peer_log_sequence(NodeId(2)) == 2
     log.close()
 
 

@@ -85,7 +85,9 @@ def _configurations(draw: st.DrawFn) -> Configuration:
 CONFIGURATIONS = _configurations()
 CHANGES = st.one_of(
     st.builds(AddMember, ADDRESSES, st.booleans(), NUMBERS),
-    st.builds(Join, NUMBERS, ADDRESSES, st.binary(), replace=st.booleans(), predecessors=st.tuples(st.binary())),
+    st.builds(
+        Join, NUMBERS, ADDRESSES, st.binary(), replace=st.booleans(), replaced_storage_ids=st.tuples(st.binary())
+    ),
     st.builds(PromoteMember, NUMBERS),
     st.builds(RemoveMember, NUMBERS),
     st.builds(UpdateMember, NUMBERS, ADDRESSES),
@@ -133,7 +135,7 @@ def _batches(draw: st.DrawFn) -> CommandBatch:
     for sequence in draw(st.lists(st.integers(1, NUMBER_MAX), max_size=4)):
         entry = batch.entries.add(session=draw(st.integers(1, NUMBER_MAX)), sequence=sequence)
         entry.put.key, entry.put.value = draw(st.binary(max_size=20)), draw(st.binary(max_size=200))
-        entry.unanswered_from = draw(st.integers(0, sequence))
+        entry.acknowledged_below = draw(st.integers(0, sequence))
     return batch
 
 

@@ -233,7 +233,7 @@ class SessionEngine:
             window.last_activity_at = now
         if message.entries:
             writes.last_write_at = now
-        message.unanswered_from = writes.first_unacknowledged()
+        message.acknowledged_below = writes.first_unacknowledged()
         return message
 
     def take_results(self) -> list[tuple[PendingCall, Any]]:

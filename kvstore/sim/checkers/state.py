@@ -102,7 +102,7 @@ class SessionModel:
             return _Outcome.EXPIRED
         sequence = entry.sequence
         session.last_slot = slot
-        session.floor = max(session.floor, min(entry.unanswered_from, sequence) - 1)
+        session.floor = max(session.floor, min(entry.acknowledged_below, sequence) - 1)
         if sequence <= session.floor:
             return _Outcome.EVICTED
         if sequence not in session.sizes:

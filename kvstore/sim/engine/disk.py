@@ -94,9 +94,9 @@ class LogFiles:
         """The first slot that the log retains."""
         return self._meta.anchor.first_slot
 
-    def peer_sequence(self, node_id: NodeId) -> int:
+    def peer_log_sequence(self, node_id: NodeId) -> int:
         """Return the highest log sequence durably recorded for a peer."""
-        return 0 if self._disk.meta is None else self._meta.peer_sequences.get(node_id, 0)
+        return 0 if self._disk.meta is None else self._meta.peer_log_sequences.get(node_id, 0)
 
     def bootstrap(self, cluster: ClusterInfo) -> None:
         """Create the log of a founding member."""
@@ -105,7 +105,7 @@ class LogFiles:
             identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0, cluster_id=cluster.cluster_id),
             anchor=initial_anchor(node_id=node_id, storage_id=storage_id),
             cluster_info=cluster,
-            peer_sequences={},
+            peer_log_sequences={},
         )
 
     def open(self, rng: Random) -> MemoryAcceptorLog:
@@ -193,9 +193,9 @@ class LogFiles:
         self._restore(rng.choice(older))
         return True
 
-    def roll_back_directory(self, rng: Random, *, peer_sequence: int) -> bool:
-        """Restore both files from a backup older than `peer_sequence`, so that every peer can detect it."""
-        if not (older := [backup for backup in self._backups if backup.mark.sequence < peer_sequence]):
+    def roll_back_directory(self, rng: Random, *, peer_log_sequence: int) -> bool:
+        """Restore both files from a backup older than `peer_log_sequence`, so that every peer can detect it."""
+        if not (older := [backup for backup in self._backups if backup.mark.sequence < peer_log_sequence]):
             return False
         backup = rng.choice(older)
         self._restore(backup)
@@ -391,9 +391,9 @@ class SimulatedDisk:
         """Make the next start reset the log, because a peer has detected a rollback."""
         self._stale_reason = reason
 
-    def peer_sequence(self, node_id: NodeId) -> int:
+    def peer_log_sequence(self, node_id: NodeId) -> int:
         """Return the highest log sequence durably recorded for a peer."""
-        return self._files.peer_sequence(node_id)
+        return self._files.peer_log_sequence(node_id)
 
     def _finish(self, log: MemoryAcceptorLog | None, write: Write) -> None:
         if log is not self._log or not self._pending:

@@ -49,8 +49,8 @@ class Handshaker:
     def __init__(self, log: MemoryAcceptorLog) -> None:
         self._log = log
         self._history = PeerHistory(
-            load_sequence=log.peer_sequence,
-            store_sequence=lambda node_id, sequence: log.record_peer_sequence(node_id, log_sequence=sequence),
+            load_sequence=log.peer_log_sequence,
+            store_sequence=lambda node_id, sequence: log.record_peer_log_sequence(node_id, log_sequence=sequence),
         )
 
     @property

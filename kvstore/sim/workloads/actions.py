@@ -56,7 +56,7 @@ def expand_entries(entries: Iterable[Entry]) -> Iterator[Entry]:
             yield Entry(
                 session=entry.session,
                 sequence=entry.sequence + offset,
-                unanswered_from=0 if offset else entry.unanswered_from,
+                acknowledged_below=0 if offset else entry.acknowledged_below,
                 credential=entry.credential,
                 put=PutRequest(key=key, value=value),
             )

@@ -24,7 +24,7 @@ def test_queued_calls_share_one_batch(driver):
     ]
     assert [(r.number, r.range.key) for r in batch.reads] == [(1, b"a")]
     assert (batch.entries[3].put.key, batch.entries[3].put.value) == (b"d", b"2")
-    assert (batch.unanswered_from, batch.HasField("open")) == (1, False)
+    assert (batch.acknowledged_below, batch.HasField("open")) == (1, False)
     assert driver.take() is None
 
 
@@ -73,7 +73,7 @@ def test_in_flight_write_times_out_with_unknown_outcome(driver):
     assert type(write.future.only) is errors.UnknownOutcome
     assert type(read.future.only) is errors.DeadlineExceeded
     driver.submit(put())
-    assert driver.take().unanswered_from == 2, "the server may discard the first response"
+    assert driver.take().acknowledged_below == 2, "the server may discard the first response"
 
 
 def test_in_doubt_write_times_out_with_unknown_outcome(driver):
@@ -112,7 +112,7 @@ def test_cancelled_write_counts_as_acknowledged(driver, where):
     driver.submit(put())
     driver.wait(0.3)
     batch = driver.take()
-    assert ([e.sequence for e in batch.entries], batch.unanswered_from) == ([2], 2)
+    assert ([e.sequence for e in batch.entries], batch.acknowledged_below) == ([2], 2)
     driver.ack_puts({1: 4, 2: 5})
     assert call.future.all == []
 

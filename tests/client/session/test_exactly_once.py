@@ -42,12 +42,12 @@ class ServerModel:
     def expire(self, session: int) -> None:
         self.sessions.pop(session, None)
 
-    def apply(self, entry: Entry, unanswered_from: int) -> int | Error:
+    def apply(self, entry: Entry, acknowledged_below: int) -> int | Error:
         """Apply a write and return its revision. A duplicate gets the cached revision."""
         responses = self.sessions.get(entry.session)
         if responses is None:
             return EXPIRED
-        acknowledged = max(self.acknowledged[entry.session], min(unanswered_from, entry.sequence) - 1)
+        acknowledged = max(self.acknowledged[entry.session], min(acknowledged_below, entry.sequence) - 1)
         self.acknowledged[entry.session] = acknowledged
         if entry.sequence <= acknowledged:
             return Error(code=9, message="kvstore: the cached response was discarded", outcome_unknown=True)
@@ -141,8 +141,8 @@ class ExactlyOnce(RuleBasedStateMachine):
         assert self.stream.in_flight <= REQUESTS_MAX
         sequences = [entry.sequence for entry in batch.entries]
         assert len(set(sequences)) == len(sequences)
-        assert max(sequences) < batch.unanswered_from + REQUESTS_MAX
-        assert min(sequences) >= batch.unanswered_from
+        assert max(sequences) < batch.acknowledged_below + REQUESTS_MAX
+        assert min(sequences) >= batch.acknowledged_below
 
     @precondition(lambda self: self.in_transit)
     @rule(data=st.data(), rejections=st.sampled_from([0, 0, 0, 1, 3]), overload=st.booleans())
@@ -155,7 +155,7 @@ class ExactlyOnce(RuleBasedStateMachine):
     def execute(self, batch, rejections, rejection):
         for number, entry in enumerate(batch.entries):
             response = WriteResponse(sequence=entry.sequence)
-            outcome = rejection if number < rejections else self.servers.apply(entry, batch.unanswered_from)
+            outcome = rejection if number < rejections else self.servers.apply(entry, batch.acknowledged_below)
             if isinstance(outcome, Error):
                 response.error.CopyFrom(outcome)
             elif entry.HasField("put"):
@@ -214,7 +214,7 @@ class ExactlyOnce(RuleBasedStateMachine):
         while self.in_transit:
             _, batch = self.in_transit.pop(0)
             for entry in batch.entries:
-                self.servers.apply(entry, batch.unanswered_from)
+                self.servers.apply(entry, batch.acknowledged_below)
         self.outcomes_match_applied_writes()
         if self.stream is not None:
             self.lose_stream()

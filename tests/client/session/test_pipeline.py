@@ -259,7 +259,7 @@ def test_client_respects_server_window(loop):
         loop.run(scenario(server))
         assert max(len(batch.entries) for batch in server.batches) == 8
         for batch in server.batches:
-            assert batch.entries[-1].sequence < batch.unanswered_from + 8
+            assert batch.entries[-1].sequence < batch.acknowledged_below + 8
         assert server.store.applied == 100
 
 
@@ -288,7 +288,7 @@ def test_cancellation_does_not_affect_other_calls(loop):
         loop.run(scenario(server))
         assert sorted(server.store.values) == [b"last", b"other"]
         writes = [batch for batch in server.batches if batch.entries]
-        assert [batch.unanswered_from for batch in writes] == [1, 2, 3]
+        assert [batch.acknowledged_below for batch in writes] == [1, 2, 3]
 
 
 def test_close_fails_calls_in_other_threads():

@@ -29,7 +29,7 @@ def test_rejection_maps_to_a_definite_error(driver, code, text, kind):
     assert type(call.future.only) is kind
     assert call.future.only.message == text
     driver.submit(put())
-    assert driver.take().unanswered_from == 2
+    assert driver.take().acknowledged_below == 2
 
 
 @pytest.mark.parametrize(

@@ -15,13 +15,13 @@ def test_batch_reports_first_unacknowledged_sequence(driver):
     driver.take()
     driver.ack_puts({2: 5})
     driver.submit(put())
-    assert driver.take().unanswered_from == 1
+    assert driver.take().acknowledged_below == 1
     driver.ack_puts({1: 6, 3: 7, 4: 8})
     driver.submit(put())
-    assert driver.take().unanswered_from == 5
+    assert driver.take().acknowledged_below == 5
     driver.ack_puts({5: 9})
     driver.submit(get())
-    assert driver.take().unanswered_from == 6
+    assert driver.take().acknowledged_below == 6
 
 
 def test_retries_keep_session_and_sequence(driver):
@@ -38,7 +38,7 @@ def test_retries_keep_session_and_sequence(driver):
         (7, 4, "put"),
     ]
     assert [r.range.key for r in batch.reads] == [b"c"]
-    assert batch.unanswered_from == 2
+    assert batch.acknowledged_below == 2
 
 
 def test_unapplied_writes_move_to_the_renewed_session(driver):

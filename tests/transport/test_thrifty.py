@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.paxos.messages import Accept, Envelope, Heartbeat, HeartbeatReply
 from kvstore.paxos.types import Ballot, Noop
-from kvstore.server.thrifty import DELAY_MAX_S, ThriftyHeartbeats
+from kvstore.transport.thrifty import DELAY_MAX_S, ThriftyHeartbeats
 
 BALLOT = Ballot(1, 1)
 VOTERS, LEARNER = (1, 2, 3, 4, 5), 6

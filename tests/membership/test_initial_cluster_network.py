@@ -11,7 +11,7 @@ import grpc.aio
 import pytest
 from kvproto import paxos_pb2 as pb
 
-from kvstore.membership.bootstrap import (
+from kvstore.membership.initial_cluster import (
     BootstrapFailure,
     ClusterBootstrap,
     ClusterIdentity,

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kvproto import paxos_pb2 as pb
 
-from kvstore.membership.bootstrap import ClusterBootstrap, ClusterIdentity, derive_cluster_id, normalize_peers
+from kvstore.membership.initial_cluster import ClusterBootstrap, ClusterIdentity, derive_cluster_id, normalize_peers
 from kvstore.paxos.types import NodeId
 from kvstore.transport.handshake import PROTOCOL_VERSION
 from tests.membership.helpers import address, failure_reason, make_storage_id, new_node, peers

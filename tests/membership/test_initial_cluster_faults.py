@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kvproto import paxos_pb2 as pb
 
-from kvstore.membership.bootstrap import ClusterBootstrap, ClusterIdentity, HelloQuery, derive_cluster_id
+from kvstore.membership.initial_cluster import ClusterBootstrap, ClusterIdentity, HelloQuery, derive_cluster_id
 from kvstore.paxos.types import NodeId
 from tests.membership.helpers import failure_reason, make_storage_id, peers
 from tests.transport.messages import HYPOTHESIS_SETTINGS

@@ -449,7 +449,7 @@ class WritePipeline:
         for submission in taken:
             if submission.session:
                 attached = self._attached[submission.session]
-                attached.highest_sent = max(attached.sent_end, submission.sequence)
+                attached.highest_sent = max(attached.highest_sent, submission.sequence)
         return taken
 
     def _requeue(self, sent: Iterable[Submission]) -> None:

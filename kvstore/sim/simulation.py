@@ -34,6 +34,7 @@ from kvstore.state.validation import Limits
 
 _READ_LEASE_CHANCE: Final = 0.25
 _SHORT_LOG_CHANCE: Final = 0.5
+_THRIFTY_HEARTBEATS_CHANCE: Final = 0.5
 _COMPACTIONS_CHANCE: Final = 0.5
 _LEASE_EXPIRY_CHANCE: Final = 0.5
 _CHANGES_CHANCE: Final = 0.3
@@ -94,6 +95,8 @@ class SimulationConfig:
             world = replace(world, log_slots_max=option_rng.choice((32, 48, 96)))
         if Random(f"{seed} history").random() < _COMPACTIONS_CHANCE:  # noqa: S311
             world = replace(world, history_s=2 * world.election_timeout_s)
+        if Random(f"{seed} thrifty").random() < _THRIFTY_HEARTBEATS_CHANCE:  # noqa: S311
+            world = replace(world, thrifty_heartbeats=True)
         safety_s = world.election_timeout_s * rng.uniform(16.0, 24.0) * (0.6 if dense else 1.0)
         clients = rng.randint(4, 10)
         node_ids = tuple(NodeId(n) for n in range(1, world.nodes + 1))

@@ -50,6 +50,7 @@ class WorldConfig:
         latency_s: Mean one-way network latency.
         commit_s: Mean latency of a log write.
         inline_commits: Whether nodes block on log writes.
+        thrifty_heartbeats: Whether a busy leader delays heartbeats to members outside its fastest majority.
         lease_ms: Duration of the read lease; 0 disables it.
         clock_drift: Largest relative difference between two clocks' rates; 0 for exact clocks.
         clock_drift_max: The drift that the nodes are configured to tolerate.
@@ -71,6 +72,7 @@ class WorldConfig:
     latency_s: float = 0.001
     commit_s: float = 0.001
     inline_commits: bool = True
+    thrifty_heartbeats: bool = False
     lease_ms: int = 0
     clock_drift: float = 0.0
     clock_drift_max: float = 0.1
@@ -457,4 +459,5 @@ def _settings(config: WorldConfig) -> ProcessSettings:
         ),
         limits=config.limits,
         inline_commits=config.inline_commits,
+        thrifty_heartbeats=config.thrifty_heartbeats,
     )

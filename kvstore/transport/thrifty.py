@@ -4,8 +4,9 @@ Linearizable reads wait until a majority has answered a new heartbeat. Further a
 members get just the newest such heartbeat every few milliseconds. If a voter of the fastest majority stalls, reads wait
 `DELAY_MAX_S` longer once, and the voter that answers takes its place.
 
-This only delays and drops messages, as any network may, so it cannot affect safety. The term is from Moraru, Andersen
-and Kaminsky, "There Is More Consensus in Egalitarian Parliaments", 2013.
+This only delays and drops messages, as any network may, so it cannot affect safety: a reply confirms only the reads
+that arrived before its heartbeat was built, and the leader counts a read lease from that time too. The term is from
+Moraru, Andersen and Kaminsky, "There Is More Consensus in Egalitarian Parliaments", 2013.
 """
 
 from collections.abc import Collection, Sequence
@@ -30,7 +31,7 @@ class ThriftyHeartbeats:
         self.deadline = inf
         self._delayed: dict[NodeId, Envelope[PeerMessage]] = {}
         self._sent: dict[NodeId, Heartbeat] = {}  # the last heartbeat that each peer got without delay
-        self._newest_round = (ZERO_BALLOT, 0)
+        self._newest_round = (ZERO_BALLOT, 0)  # the leader's ballot, and the number of the heartbeat within it
         self._responders: set[NodeId] = set()  # the voters that have answered `_newest_round`
         self._fastest: set[NodeId] = set()
 
@@ -42,7 +43,7 @@ class ThriftyHeartbeats:
         if read_round > self._newest_round:
             self._newest_round, self._responders = read_round, set()
         self._responders.add(sender)
-        if len(self._responders) == len(voters) // 2:
+        if len(self._responders) == len(voters) // 2:  # the leader itself completes the majority
             self._fastest = set(self._responders)
 
     def select(self, messages: Sequence[Envelope[PeerMessage]], now: float) -> list[Envelope[PeerMessage]]:

@@ -9,6 +9,7 @@ from kvstore.paxos.leader import LeaderState, PhaseOne
 from kvstore.paxos.learner import CatchUpScheduler, Learner
 from kvstore.paxos.proposer import Proposer
 from kvstore.paxos.types import Configuration
+from kvstore.transport.thrifty import ThriftyHeartbeats
 from tests.mutants.mutant import Edit, Mutant
 
 MUTANTS: Final = (
@@ -249,5 +250,15 @@ MUTANTS: Final = (
     Mutant(
         "returns a read index below the decided end at arrival",
         Edit(LeaderState.take_confirmed_reads, "max(r.index, end)", "end"),
+    ),
+    Mutant(
+        "never sends the heartbeats that it delayed",
+        Edit(ThriftyHeartbeats.select, "selected += self._delayed.values()", "pass"),
+        test="tests/sim/test_thrifty_heartbeats.py::test_stalled_voter_delays_one_read_briefly",
+    ),
+    Mutant(
+        "keeps a stalled voter in the fastest majority",
+        Edit(ThriftyHeartbeats.on_reply, "set(self._responders)", "self._fastest or set(self._responders)"),
+        test="tests/sim/test_thrifty_heartbeats.py::test_stalled_voter_delays_one_read_briefly",
     ),
 )

@@ -14,7 +14,7 @@ from kvstore.bootstrap import load_configurations, recover_replica
 from kvstore.paxos.durability import DurableState, Write
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.membership import exit_reason
-from kvstore.paxos.messages import Envelope
+from kvstore.paxos.messages import Envelope, HeartbeatReply
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, ReadId, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.steps import (
@@ -53,6 +53,7 @@ from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.state.validation import Limits
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.handshake import Handshake, HandshakeRejection
+from kvstore.transport.thrifty import ThriftyHeartbeats
 
 _LOG_PAGE_BYTES_MAX: Final = 1 << 20
 _WAKE_S: Final = 1e-4
@@ -65,12 +66,15 @@ class ProcessSettings:
 
     With `inline_commits` a node blocks on each log write, as the server does. Without it, iterations continue and
     several writes may be pending at a crash, which the consensus core also supports.
+
+    With `thrifty_heartbeats` a busy leader delays heartbeats to members outside its fastest majority, like the server.
     """
 
     paxos: PaxosConfig
     replica: ReplicaConfig
     limits: Limits
     inline_commits: bool
+    thrifty_heartbeats: bool = False
 
 
 class _Killed(BaseException):
@@ -114,6 +118,7 @@ class Incarnation:
     ) -> None:
         self._node_id = node_id
         self._inline_commits = settings.inline_commits
+        self._thrifty = ThriftyHeartbeats() if settings.thrifty_heartbeats else None
         self._scheduler = scheduler
         self._clock = clock
         self._network = network
@@ -284,6 +289,8 @@ class Incarnation:
             if isinstance(item, Packet):
                 causes.append(item.number)
                 self._consensus.on_receive(self._acceptor_id, item.sender, item.message)
+                if self._thrifty and isinstance(item.message, HeartbeatReply):
+                    self._thrifty.on_reply(item.sender, item.message, self.replica.membership.configuration.voters)
                 self.replica.receive(item.sender, item.message, now)
             else:
                 item(now)
@@ -300,6 +307,8 @@ class Incarnation:
                     self._perform(step)
                 if self._blocked or self._ended:
                     return
+            if self._thrifty and self._clock.now() >= self._thrifty.deadline:
+                self._send(())
         except _Killed:
             return
         self._steps = None
@@ -307,6 +316,8 @@ class Incarnation:
         self.locks.on_iteration_end()
         self.paxos.check_invariants()
         deadline = self.replica.next_deadline()
+        if self._thrifty:
+            deadline = min(deadline, self._thrifty.deadline)
         if self._inbox or deadline <= self._clock.now():
             self.wake()
         else:
@@ -347,6 +358,9 @@ class Incarnation:
         self._hit_failpoint("send.before")
         for envelope in messages:
             self._consensus.on_send(self._acceptor_id, envelope.message)
+        if self._thrifty:  # The checker treats a heartbeat that waits here like one that the network delays.
+            messages = self._thrifty.select(messages, self._clock.now())
+        for envelope in messages:
             if envelope.to in self.routes:
                 self._network.send(self._node_id, self.routes[envelope.to], envelope.message, causes=self._causes)
             self._hit_failpoint("send.middle")

@@ -1,0 +1,49 @@
+"""Simulated reads on a leader that sends heartbeats to its fastest majority at once, and delays those to the others."""
+
+from kvproto.etcd.rpc_pb2 import RangeResponse
+
+from kvstore.paxos.messages import Heartbeat
+from kvstore.paxos.types import NodeId
+from kvstore.sim import World
+from kvstore.sim.engine.events import MessageSent
+from kvstore.sim.linearizability.model import Range
+from kvstore.transport.thrifty import DELAY_MAX_S
+from tests.sim.helpers import elect, read, record, send, start_world, wait, write
+
+
+def start_busy_leader() -> tuple[World, NodeId, NodeId]:
+    """Return a three-node cluster, its leader, and the only follower that got the latest read's heartbeat."""
+    world = start_world(thrifty_heartbeats=True, latency_s=DELAY_MAX_S / 100)
+    leader = elect(world)
+    write(world, leader, b"k", b"old")
+    read(world, leader, b"k")  # Both followers get this heartbeat, and the leader sees which one answers first.
+    sent = record(world, MessageSent)
+    read(world, leader, b"k")
+    (fast_follower,) = (event.to for event in sent if isinstance(event.message, Heartbeat))
+    return world, leader, fast_follower
+
+
+def time_read(world: World, node_id: NodeId) -> float:
+    started_at = world.scheduler.now
+    assert read(world, node_id, b"k") == b"old"
+    return world.scheduler.now - started_at
+
+
+def test_stalled_voter_delays_one_read_briefly() -> None:
+    world, leader, fast_follower = start_busy_leader()
+    world.pause(fast_follower)
+    assert DELAY_MAX_S / 2 < time_read(world, leader) < 2 * DELAY_MAX_S
+    assert max(time_read(world, leader) for _ in range(3)) < DELAY_MAX_S / 2
+
+
+def test_heartbeat_delayed_beyond_an_election_confirms_no_stale_read() -> None:
+    world, old_leader, follower = start_busy_leader()
+    world.pause(old_leader)  # It still holds the heartbeat for the slower follower.
+    world.isolate(old_leader)
+    write(world, follower, b"k", b"new")
+    late_read = send(world, old_leader, Range(b"k"))
+    world.heal()
+    world.resume(old_leader)
+    wait(world, lambda: bool(late_read.replies))
+    assert isinstance(late_read.reply, RangeResponse)
+    assert late_read.reply.kvs[0].value == b"new"

@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar
 
 from kvstore.paxos.types import Slot
 from kvstore.state.errors import StateCorrupt, StateFailed
-from kvstore.state.verification import Verification
+from kvstore.state.verification import Verification, find_page_error
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import open_state_read_only
 
@@ -137,8 +137,8 @@ def check_pages(state: Path) -> None:
     """Run SQLite's structural check, and raise `StateCorrupt` if it fails. Blocks, but lets other threads run."""
     try:
         with closing(_open(state)) as connection:
-            result = str(connection.execute("PRAGMA quick_check(1)").fetchone()[0])
+            page_error = find_page_error(connection)
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
         raise StateCorrupt(error) from error
-    if result != "ok":
-        raise StateCorrupt(" ".join(result.split()))
+    if page_error is not None:
+        raise StateCorrupt(page_error)

@@ -21,7 +21,7 @@ import psutil
 from kvstore.admin.restore import AdminError
 from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, translate_open_error
 from kvstore.state.schema import check_format, read_progress
-from kvstore.state.verification import Verification, count_steps
+from kvstore.state.verification import Verification, count_steps, find_page_error
 from kvstore.storage.directory import open_state_read_only
 from kvstore.storage.errors import StorageError
 from kvstore.storage.high_water import read_mark
@@ -110,8 +110,8 @@ def check_state(
     try:
         with closing(open_state_read_only(state)) as connection:
             check_format(connection)
-            message = " ".join(str(connection.execute("PRAGMA integrity_check(1)").fetchone()[0]).split())
-            integrity = CheckResult(name="SQLite integrity", ok=message == "ok", detail=message)
+            page_error = find_page_error(connection, with_indexes=True)
+            integrity = CheckResult(name="SQLite integrity", ok=page_error is None, detail=page_error or "ok")
             if not integrity.ok:
                 return [integrity]
             verification, steps = Verification(), count_steps(connection, rows_max=_ROWS_PER_STEP)

@@ -25,7 +25,7 @@ from kvstore.state.apply import decode_batch
 from kvstore.state.errors import StateCorrupt, StateUnusable
 from kvstore.state.restore import prepare_for_restore
 from kvstore.state.validation import Interval
-from kvstore.state.verification import Verification
+from kvstore.state.verification import Verification, find_page_error
 from kvstore.storage.directory import DataDirectory, sync_directory
 from kvstore.storage.records import decode_value, encode_value
 from kvstore.storage.recovery import reset_log, try_read_meta
@@ -85,9 +85,8 @@ def restore(
             if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():  # it would pass for a new store
                 raise AdminError(f"{backup} is not a valid backup: it is empty; use another one")
         with closing(open_state(incoming)) as connection:
-            result = connection.execute("PRAGMA integrity_check(1)").fetchone()[0]
-            if result != "ok":
-                raise AdminError(f"{backup} is corrupt: {' '.join(str(result).split())}")
+            if (page_error := find_page_error(connection, with_indexes=True)) is not None:
+                raise AdminError(f"{backup} is corrupt: {page_error}")
             store = Store(connection)
             _verify_rows(incoming)
             keys = store.index.count(Interval(b"", None))

@@ -23,6 +23,7 @@ from kvstore.state import Store, open_state
 from kvstore.state.errors import StateUnusable
 from kvstore.state.index import KeyIndex
 from kvstore.state.schema import mark_installed
+from kvstore.state.verification import find_page_error
 from kvstore.storage.directory import state_swap_lock, sync_directory, translate_os_errors
 from kvstore.storage.errors import CorruptSnapshot, DirectoryUnusable, StorageError
 from kvstore.transport.snapshots import SnapshotDestination, SnapshotHeader, SnapshotTransferError
@@ -84,11 +85,11 @@ class IncomingSnapshot:
             raise CorruptSnapshot(self.path, reason=f"its digest is {digest.hex()}, not {self._digest.hex()}")
         with closing(sqlite3.connect(self.path)) as connection:
             try:
-                result = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
+                page_error = find_page_error(connection)
             except sqlite3.Error as error:
                 raise CorruptSnapshot(self.path, reason=str(error)) from error
-        if result != "ok":
-            raise CorruptSnapshot(self.path, reason=" ".join(str(result).split()))
+        if page_error is not None:
+            raise CorruptSnapshot(self.path, reason=page_error)
 
     def discard(self) -> None:
         """Delete the download, so that the next transfer starts at offset 0."""

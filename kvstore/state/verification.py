@@ -165,6 +165,28 @@ def _plan(connection: sqlite3.Connection, *, with_history: bool) -> list[_TableS
     return [*_TABLES, _HISTORY, _TableScan("progress", ("id",), (_ROW_COUNT, _LEASES_EXIST))]
 
 
+def find_page_error(connection: sqlite3.Connection, *, with_indexes: bool = False) -> str | None:
+    """Run SQLite's check of the file's structure. Blocks.
+
+    Args:
+        connection: A state database.
+        with_indexes: Also compare indexes with their tables, which takes longer.
+
+    Returns:
+        The first error as one line, or None if there is none.
+
+    Raises:
+        sqlite3.Error: If the file is unreadable.
+    """
+    # SQLite 3.40 skips the list of free pages if the first object that it checks is a view, as it is in this schema. A
+    # wrong entry there lets a later write overwrite a page in use. Checking `sqlite_master` always includes that list.
+    for pragma in ("integrity_check(1)" if with_indexes else "quick_check(1)", "quick_check(sqlite_master)"):
+        result = str(connection.execute(f"PRAGMA {pragma}").fetchone()[0])
+        if result != "ok":
+            return " ".join(result.splitlines()[:2])  # a heading, then one line per error
+    return None
+
+
 def count_steps(connection: sqlite3.Connection, *, rows_max: int) -> int:
     """Predict the number of steps of a full `Verification`. A step never spans two tables."""
     queries = [f"SELECT count(*) FROM {scan.table}" for scan in _plan(connection, with_history=True)]  # noqa: S608

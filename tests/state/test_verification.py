@@ -8,9 +8,25 @@ import pytest
 from kvproto.command_pb2 import OpenSession, PublishMember
 from kvproto.etcd.rpc_pb2 import AlarmRequest
 
+from kvstore.integrity import check_pages
 from kvstore.state import Store, open_state
 from kvstore.state.errors import StateCorrupt
-from tests.state.helpers import compact, delete, dump, get, grant, new_store, put, revoke, run, txn, verify
+from kvstore.state.schema import PAGE_BYTES
+from kvstore.state.verification import find_page_error
+from tests.state.helpers import (
+    collect_garbage,
+    compact,
+    delete,
+    dump,
+    get,
+    grant,
+    new_store,
+    put,
+    revoke,
+    run,
+    txn,
+    verify,
+)
 
 
 def fill(store: Store) -> Store:
@@ -91,9 +107,8 @@ def load_and_verify(content: bytes) -> Store:
     connection = sqlite3.connect(":memory:")
     connection.deserialize(content)
     store = Store(connection)
-    verdict = connection.execute("PRAGMA quick_check(1)").fetchone()
-    if verdict != ("ok",):
-        raise StateCorrupt(verdict)
+    if page_error := find_page_error(connection):
+        raise StateCorrupt(page_error)
     verify(store, 1000)
     return store
 
@@ -129,3 +144,28 @@ def test_file_header_bit_flip_is_detected_or_harmless(tmp_path, offset: int):
                 assert flipped.revision > 100
         except StateCorrupt:
             pass
+
+
+@pytest.mark.parametrize("damage", ["wrong count", "lists a page in use"])
+def test_corrupt_list_of_free_pages_is_detected(tmp_path, damage: str):
+    """The offsets are those of https://sqlite.org/fileformat.html#the_freelist."""
+    state = tmp_path / "state.db"
+    store = fill(Store(connection := open_state(state)))
+    run(store, put(b"large", bytes(5 * PAGE_BYTES)))
+    run(store, put(b"large", b""))
+    run(store, compact(store.revision))
+    collect_garbage(store)
+    (leases_page,) = connection.execute("SELECT rootpage FROM sqlite_master WHERE name = 'leases'").fetchone()
+    store.detach()
+    check_pages(state)
+
+    content = bytearray(state.read_bytes())
+    trunk_page, free_count = int.from_bytes(content[32:36]), int.from_bytes(content[36:40])
+    if damage == "wrong count":
+        content[36:40] = (free_count + 1).to_bytes(4)
+    else:
+        first_entry = (trunk_page - 1) * PAGE_BYTES + 8
+        content[first_entry : first_entry + 4] = leases_page.to_bytes(4)
+    state.write_bytes(content)
+    with pytest.raises(StateCorrupt):
+        check_pages(state)

@@ -333,7 +333,7 @@ class Service:
 
         def measure() -> Work[None]:
             # Measuring evaluates the comparisons. Without the check, its duration would reveal forbidden values.
-            return self.authorized(request, store.measure_in_steps(request), context)
+            return self.authorized(request, store.dry_run_txn_in_steps(request), context)
 
         if not txn_may_be_expensive(request) or _is_cheap(measure()):
             return

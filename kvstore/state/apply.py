@@ -96,7 +96,7 @@ class Executor:
             self._sessions.record(session, sequence, result)
             if not self._budget.enforced:  # the batch was logged by a release without work limits
                 try:
-                    self._budget.admit_unmeasured(logical_size(result))
+                    self._budget.count_unmeasured_response(logical_size(result))
                 except ResponseDropped as dropped:
                     return Rejection.from_error(dropped)
         else:

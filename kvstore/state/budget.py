@@ -22,7 +22,7 @@ from kvstore.state.errors import LimitExceeded, ResponseDropped
 from kvstore.state.history import GarbageCollector
 from kvstore.state.ranges import match_filters
 from kvstore.state.revisions import Pin, Revisions
-from kvstore.state.rows import HEAD, make_head
+from kvstore.state.rows import ROW_HEADER, make_header
 from kvstore.state.validation import (
     ITEM_BYTES,
     READ_BYTES_MAX,
@@ -34,14 +34,14 @@ from kvstore.state.validation import (
 )
 from kvstore.state.work import Work
 
-# Work is counted in steps. One step passes over an index entry, as counting a key or skipping a deleted one does.
-_KEY_STEPS: Final = 20
-_SCAN_STEPS: Final = 4 * _KEY_STEPS
-_HISTORY_STEPS: Final = 8
-_STEPS_MAX: Final = READ_KEYS_MAX * _KEY_STEPS
-_SMALL_STEPS: Final = 256 * _KEY_STEPS
+# Reads are priced in points. Passing over an index entry costs one, as counting a key or skipping a deleted one does.
+_KEY_POINTS: Final = 20
+_SCAN_POINTS: Final = 4 * _KEY_POINTS
+_HISTORY_POINTS: Final = 8
+_POINTS_MAX: Final = READ_KEYS_MAX * _KEY_POINTS
+_SMALL_POINTS: Final = 256 * _KEY_POINTS
 
-_SLOT_COMMANDS: Final = 4
+_SLOT_LIMIT_FACTOR: Final = 4
 """A slot may cost as much as this many commands at their limits. After that it accepts only small commands."""
 
 _SKIPPED_VALUE_DIVISOR: Final = 256
@@ -49,7 +49,7 @@ _SKIPPED_VALUE_DIVISOR: Final = 256
 
 _PAGE_KEYS: Final = 1024
 
-_GARBAGE_MAX: Final = 500_000
+_TOMBSTONES_PASSED_MAX: Final = 500_000
 """Compacted tombstones that a slot passes over before it starts to garbage-collect them."""
 
 _REMEDY: Final = "use narrower ranges, or read the keys with paginated Range requests outside a transaction"
@@ -71,25 +71,25 @@ class Budget:
     def __init__(self, revisions: Revisions, gc: GarbageCollector | None = None) -> None:
         self._gc = gc
         self._revisions = revisions
-        self._unreported_steps = 0
+        self._unreported_points = 0
         self.begin_slot(enforced=True)
 
     def begin_slot(self, *, enforced: bool) -> None:
         """Reset all counters."""
         self.enforced = enforced
         self._compacted = self._revisions.compacted_revision  # a compaction within the slot counts from the next one
-        self._garbage = 0
-        self._slot_steps = self._slot_read_bytes = self._slot_response_bytes = self._replayed_bytes = 0
-        self._steps = self._read_bytes = self._response_bytes = self._built_bytes = 0
+        self._tombstones_passed = 0
+        self._slot_points = self._slot_read_bytes = self._slot_response_bytes = self._replayed_bytes = 0
+        self._points = self._read_bytes = self._response_bytes = self._built_bytes = 0
 
     def begin_command(self) -> None:
         """Add the previous command's cost to the slot and start counting from zero."""
-        if not (self._steps or self._read_bytes or self._response_bytes or self._built_bytes):
+        if not (self._points or self._read_bytes or self._response_bytes or self._built_bytes):
             return
-        self._slot_steps += min(self._steps, _STEPS_MAX)
+        self._slot_points += min(self._points, _POINTS_MAX)
         self._slot_read_bytes += min(self._read_bytes, READ_BYTES_MAX)
         self._slot_response_bytes += self._built_bytes
-        self._steps = self._read_bytes = self._response_bytes = self._built_bytes = 0
+        self._points = self._read_bytes = self._response_bytes = self._built_bytes = 0
 
     # Before a command runs
 
@@ -142,7 +142,7 @@ class Budget:
                     yield from self._charge_range(request, after_write=after_write)
                     if puts:
                         self._charge_own_puts(request, puts)
-            yield self._take_cost()
+            yield self._take_work_units()
         if len(deletes) > 1:
             yield from self._charge_overlaps(deletes)
         self._charge()
@@ -163,7 +163,7 @@ class Budget:
         if self._built_bytes > RESPONSE_BYTES_MAX:
             raise ResponseDropped
 
-    def check_pinned_response(self) -> None:
+    def check_read_only_response(self) -> None:
         """Raise `LimitExceeded` if the response of a read-only transaction is incomplete.
 
         Such a transaction is measured on the newest state, which can hold less than the revision that it reads.
@@ -171,25 +171,25 @@ class Budget:
         if self.response_bytes_left < 0:
             self._charge(response_bytes=self._built_bytes)
 
-    def admit_unmeasured(self, size_bytes: int) -> None:
+    def count_unmeasured_response(self, size_bytes: int) -> None:
         """Count a response that is replayed from a session or belongs to a batch that predates the limits.
 
         Raises:
             ResponseDropped: If the slot holds too many such responses. The state is the same either way.
         """
         self._replayed_bytes += size_bytes
-        if size_bytes > SMALL_BYTES and self._replayed_bytes > _SLOT_COMMANDS * RESPONSE_BYTES_MAX:
+        if size_bytes > SMALL_BYTES and self._replayed_bytes > _SLOT_LIMIT_FACTOR * RESPONSE_BYTES_MAX:
             raise ResponseDropped
 
     # Measuring
 
     def _charge_key(self, key: bytes, *, with_value: bool, returned: bool) -> int:
         """Charge for reading one current key, and return the length of the value that was read."""
-        head = self._revisions.live_head(key)
-        if head is None:
+        header = self._revisions.live_header(key)
+        if header is None:
             return 0
-        length = head.value_length if with_value else 0
-        self._charge(_KEY_STEPS, read_bytes=length, response_bytes=len(key) + length + ITEM_BYTES if returned else 0)
+        length = header.value_length if with_value else 0
+        self._charge(_KEY_POINTS, read_bytes=length, response_bytes=len(key) + length + ITEM_BYTES if returned else 0)
         return length
 
     def _charge_range(self, request: RangeRequest, *, after_write: bool = False) -> Work[None]:
@@ -217,14 +217,14 @@ class Budget:
         keys = interval(request.key, request.range_end)
         entries, changed = yield from self._charge_index(keys, rows_end if is_historical else None)
         if request.revision > 0:
-            self._charge(entries * _HISTORY_STEPS)  # even counting has to look up each key's row
+            self._charge(entries * _HISTORY_POINTS)  # even counting has to look up each key's row
         if changed:
-            # Walking back over n changes of a key takes at most min(n, 64 + n / 64) rows (see `rows.Head`).
+            # Walking back over n changes of a key takes at most min(n, 64 + n / 64) rows (see `rows.RowHeader`).
             newer = revisions.rows.end - rows_end
-            head = None if request.range_end else revisions.live_head(request.key)
-            if head is not None and head.create_revision <= request.revision:
-                newer = min(newer, head.version)  # never deleted since then, so its version counts all its changes
-            self._charge(min(newer, 64 * changed + newer // 64) * _HISTORY_STEPS)
+            header = None if request.range_end else revisions.live_header(request.key)
+            if header is not None and header.create_revision <= request.revision:
+                newer = min(newer, header.version)  # never deleted since then, so its version counts all its changes
+            self._charge(min(newer, 64 * changed + newer // 64) * _HISTORY_POINTS)
         sizes: list[int] = []
         if request.count_only or not entries:
             return sizes
@@ -233,25 +233,25 @@ class Budget:
         rest: Interval | None = keys
         size = 4  # pages start small because a range with a limit needs only its first keys
         while rest is not None:
-            page, heads, rest = yield from revisions.page(rest, rows_end, size, descending=descending)
+            page, headers, rest = yield from revisions.page(rest, rows_end, size, descending=descending)
             size = min(8 * size, _PAGE_KEYS)
-            for key, packed, matches in zip(page, heads, match_filters(request, heads), strict=True):
-                value_length = make_head(HEAD.unpack(packed)).value_length
+            for key, packed, matches in zip(page, headers, match_filters(request, headers), strict=True):
+                value_length = make_header(ROW_HEADER.unpack(packed)).value_length
                 read_bytes = value_length if matches and reads_values else value_length // _SKIPPED_VALUE_DIVISOR
-                self._charge(_KEY_STEPS - 1, read_bytes=read_bytes)
+                self._charge(_KEY_POINTS - 1, read_bytes=read_bytes)
                 if matches:
                     if 0 < matches_max == len(sizes):
                         return sizes  # the range reads one more match to learn whether there are more
                     sizes.append(len(key) + ITEM_BYTES + (0 if keys_only else value_length))
-            yield self._take_cost()
+            yield self._take_work_units()
         return sizes
 
     def _charge_index(self, keys: Interval, rows_end: int | None = None) -> Work[tuple[int, int]]:
         """Charge for one pass over the index. Return the number of entries, and of those from `rows_end` on."""
-        self._charge(_SCAN_STEPS)
+        self._charge(_SCAN_POINTS)
         index, compacted = self._revisions.index, self._compacted
         # Page boundaries depend on garbage collection, so only the totals are charged, capped just beyond the limit.
-        entries_max = (_SMALL_STEPS if self._slot_is_full else _STEPS_MAX + _SCAN_STEPS) - self._steps + 1
+        entries_max = (_SMALL_POINTS if self._slot_is_full else _POINTS_MAX + _SCAN_POINTS) - self._points + 1
         entries = changed = key_bytes = 0
         rest: Interval | None = keys
         while rest is not None and entries < entries_max:
@@ -259,12 +259,12 @@ class Budget:
             page, rest = index.page(rest, _PAGE_KEYS, with_deleted=True)
             charged = page
             if compacted and index.count_deleted(Interval(start, keys.end if rest is None else rest.start)):
-                heads = zip(page, map(HEAD.unpack, index.heads(page)), strict=True)
-                charged = [key for key, (_, revision, _, version, *_) in heads if version or revision >= compacted]
+                headers = zip(page, map(ROW_HEADER.unpack, index.headers(page)), strict=True)
+                charged = [key for key, (_, revision, _, version, *_) in headers if version or revision >= compacted]
             entries += len(charged)
             key_bytes += sum(map(len, charged))
             if rows_end is not None:
-                changed += sum([HEAD.unpack(head)[0] >= rows_end for head in index.heads(page)])
+                changed += sum([ROW_HEADER.unpack(header)[0] >= rows_end for header in index.headers(page)])
             yield 1 + len(page) // 8
             if self._gc is not None and self._gc.is_due:
                 yield self._assist_gc(self._gc, len(page) - len(charged))
@@ -278,9 +278,9 @@ class Budget:
         Other replicas may have removed them already, so they cannot be charged. Without this, a command could pass over
         them thousands of times for free.
         """
-        self._garbage += garbage
-        if not garbage or self._garbage <= _GARBAGE_MAX:
-            return garbage // _KEY_STEPS
+        self._tombstones_passed += garbage
+        if not garbage or self._tombstones_passed <= _TOMBSTONES_PASSED_MAX:
+            return garbage // _KEY_POINTS
         _pin = Pin(self._revisions, self._compacted)  # later rows are still charged, and may be hashed with this slot
         rows = garbage // 2 + 1
         gc.step(rows)
@@ -293,7 +293,7 @@ class Budget:
         reads_values = _reads_values(request)
         for key, value_length in puts[bisect_left(puts, (keys.start,)) : end]:
             size = len(key) + (value_length if reads_values else 0)
-            self._charge(_KEY_STEPS, read_bytes=size, response_bytes=0 if request.count_only else size + ITEM_BYTES)
+            self._charge(_KEY_POINTS, read_bytes=size, response_bytes=0 if request.count_only else size + ITEM_BYTES)
 
     def _charge_overlaps(self, deletes: list[Interval]) -> Work[None]:
         """Charge for the keys that several deletes pass over. Only the first pass over a key is free."""
@@ -307,22 +307,22 @@ class Budget:
     @property
     def _slot_is_full(self) -> bool:
         return (
-            self._slot_steps >= _SLOT_COMMANDS * _STEPS_MAX
-            or self._slot_read_bytes >= _SLOT_COMMANDS * READ_BYTES_MAX
-            or self._slot_response_bytes >= _SLOT_COMMANDS * RESPONSE_BYTES_MAX
+            self._slot_points >= _SLOT_LIMIT_FACTOR * _POINTS_MAX
+            or self._slot_read_bytes >= _SLOT_LIMIT_FACTOR * READ_BYTES_MAX
+            or self._slot_response_bytes >= _SLOT_LIMIT_FACTOR * RESPONSE_BYTES_MAX
         )
 
-    def _take_cost(self) -> int:
+    def _take_work_units(self) -> int:
         """Return the work units spent on measuring since the last call."""
-        cost, self._unreported_steps = divmod(self._unreported_steps, 2 * _KEY_STEPS)
+        cost, self._unreported_points = divmod(self._unreported_points, 2 * _KEY_POINTS)
         return cost
 
-    def _charge(self, steps: int = 0, *, read_bytes: int = 0, response_bytes: int = 0) -> None:
-        self._unreported_steps += steps
-        self._steps += steps
+    def _charge(self, points: int = 0, *, read_bytes: int = 0, response_bytes: int = 0) -> None:
+        self._unreported_points += points
+        self._points += points
         self._read_bytes += read_bytes
         self._response_bytes += response_bytes
-        if self._steps <= _SMALL_STEPS and self._read_bytes <= SMALL_BYTES and self._response_bytes <= SMALL_BYTES:
+        if self._points <= _SMALL_POINTS and self._read_bytes <= SMALL_BYTES and self._response_bytes <= SMALL_BYTES:
             return
         if self._response_bytes > RESPONSE_BYTES_MAX:
             raise LimitExceeded(
@@ -330,16 +330,16 @@ class Budget:
             )
         if self._read_bytes > READ_BYTES_MAX:
             raise LimitExceeded(f"it would read more than the limit of {READ_BYTES_MAX >> 20} MiB", _REMEDY)
-        if self._steps > _STEPS_MAX + _SCAN_STEPS:
+        if self._points > _POINTS_MAX + _SCAN_POINTS:
             raise LimitExceeded(
                 f"it would read more than the limit of {READ_KEYS_MAX} keys",
                 f"omit prev_kv, compact old revisions, {_REMEDY}",
             )
         if self._slot_is_full:
             raise LimitExceeded(
-                f"concurrent requests reached their shared limit of {_SLOT_COMMANDS * READ_KEYS_MAX} keys or "
-                f"{_SLOT_COMMANDS * READ_BYTES_MAX >> 20} MiB read, or "
-                f"{_SLOT_COMMANDS * RESPONSE_BYTES_MAX >> 20} MiB returned",
+                f"concurrent requests reached their shared limit of {_SLOT_LIMIT_FACTOR * READ_KEYS_MAX} keys or "
+                f"{_SLOT_LIMIT_FACTOR * READ_BYTES_MAX >> 20} MiB read, or "
+                f"{_SLOT_LIMIT_FACTOR * RESPONSE_BYTES_MAX >> 20} MiB returned",
                 "send it again, with fewer large requests at a time",
             )
 

@@ -1,6 +1,7 @@
 """Scans of the MVCC history in revision order: garbage collection, the change feed for watches, and HashKV.
 
-A key's *head* is its newest row in the `revisions` table. A *pinned* revision is one that a running read still needs.
+Each change of a key is a row of the `revisions` table. A row's *header* holds its id, revisions and version, and its
+*record* is the encoded `KeyValue`. A *pinned* revision is one that a running read still needs.
 """
 
 from contextlib import closing
@@ -31,7 +32,7 @@ class GarbageCollector:
 
     Collection is local to a replica and is not hashed. After a compaction at revision C, each key keeps its newest row
     up to C and all later ones. A pass visits only the rows added since the previous compaction, and deletes the
-    predecessor of each. Tombstones older than C are deleted too, with the key's head if it points to them. Tombstones
+    predecessor of each. Tombstones older than C are deleted too, with the index entry that points to them. Tombstones
     at C survive until the next compaction, because a watch that starts at C must receive them.
 
     Attributes:
@@ -74,20 +75,20 @@ class GarbageCollector:
     def _collect(self, current: _Pass, rows_max: int) -> None:
         rows = self._revisions.rows
         page = rows.page(current.next_row, current.rows_end, rows_max=rows_max, bytes_max=_GC_BYTES_MAX)
-        lengths = rows.value_lengths([head.previous for _, head in page if head.previous])
+        lengths = rows.value_lengths([header.previous for _, header in page if header.previous])
         garbage, size = [], 0
-        for key, head in page:
-            if head.previous:
-                garbage.append(head.previous)
-            if not head.version and head.row < current.newest_from:
-                garbage.append(head.row)
-                self._revisions.index.forget(key, head.row)
-            current.next_row = head.row + 1
-            size += lengths.get(head.previous, 0)
+        for key, header in page:
+            if header.previous:
+                garbage.append(header.previous)
+            if not header.version and header.row < current.newest_from:
+                garbage.append(header.row)
+                self._revisions.index.forget(key, header.row)
+            current.next_row = header.row + 1
+            size += lengths.get(header.previous, 0)
             if size >= _GC_BYTES_MAX:
                 break
         rows.delete(garbage)
-        self._revisions.index.forget_counts(current.next_row)
+        self._revisions.index.discard_journal_before(current.next_row)
         if not page or current.next_row >= current.rows_end:
             self.gc_revision = current.revision
             self._pass = None

@@ -1,8 +1,9 @@
 """The in-memory key index: every key's newest row, and the keys in order.
 
 As in etcd, the index is never stored. It is derived from the `revisions` table when the database is opened, so a write
-only appends to that table. A key's *head* describes its newest row (see `rows.Head`). Heads are kept packed: an object
-per key would triple the memory and lengthen the pauses of Python's garbage collector.
+only appends to that table. The index holds the *header* of each key's newest row: its id, revisions, version and lease
+(see `rows.RowHeader`). Headers are kept packed into bytes: an object per key would triple the memory and lengthen the
+pauses of Python's garbage collector.
 
 A deleted key stays in the index until compaction removes its tombstone, but in a list of its own. Counting live keys
 and finding a page of them therefore take O(log n), however many were deleted.
@@ -29,7 +30,7 @@ _JOURNAL_BYTES_MAX = 8 << 20
 _JOURNAL_ENTRY_BYTES = 150
 _JOURNAL_ENTRIES_PER_KEY = 8  # scanning this many costs about as much as looking up one key
 
-# Fields of a packed head.
+# Fields of a packed header.
 _ROW: Final = slice(0, 8)
 _VERSION: Final = slice(24, 32)
 _LEASE: Final = slice(32, 40)
@@ -37,16 +38,16 @@ _ZERO: Final = bytes(8)
 
 
 class KeyIndex:
-    """Maps keys to packed heads, and lists them by key range and by lease.
+    """Maps keys to packed headers, and lists them by key range and by lease.
 
     Attributes:
         memory_bytes: Estimated memory of the index.
-        last_delete: Id of the newest tombstone row, or an upper bound of it.
+        last_tombstone_row: Id of the newest tombstone row, or an upper bound of it.
     """
 
     def __init__(self) -> None:
         self.memory_bytes = 0
-        self.last_delete = 0
+        self.last_tombstone_row = 0
         self._shards: list[dict[bytes, bytes]] = [{} for _ in range(_SHARDS)]  # never iterated: `hash` is randomized
         self._live: SortedList[bytes] = SortedList()
         self._deleted: SortedList[bytes] = SortedList()
@@ -60,13 +61,13 @@ class KeyIndex:
         """Fill an empty index.
 
         Args:
-            pages: The keys and packed heads of all rows, oldest first.
+            pages: The keys and packed headers of all rows, oldest first.
             in_background: Insert keys one by one. That is slower than sorting them, which blocks all other threads.
         """
         rows = chain.from_iterable(starmap(zip, pages))
         if in_background:
-            for key, head in rows:
-                self.set(key, head)
+            for key, header in rows:
+                self.set(key, header)
         else:
             self._load_and_sort(rows)
 
@@ -74,20 +75,20 @@ class KeyIndex:
         shards = self._shards
         keys: list[bytes] = []
         deleted_or_leased: dict[bytes, bytes] = {}
-        head = _ZERO
-        for key, head in rows:
+        header = _ZERO
+        for key, header in rows:
             shard = shards[hash(key) % _SHARDS]
-            if shard.setdefault(key, head) is head:
+            if shard.setdefault(key, header) is header:
                 keys.append(key)
             else:
-                shard[key] = head
+                shard[key] = header
                 deleted_or_leased.pop(key, None)
-            if head[_VERSION] == _ZERO or head[_LEASE] != _ZERO:
-                deleted_or_leased[key] = head
-        self.last_delete = int.from_bytes(head[_ROW])
-        self._journal_start = self.last_delete + 1
-        leased = [head[_LEASE] + key for key, head in deleted_or_leased.items() if head[_LEASE] != _ZERO]
-        deleted = {key for key, head in deleted_or_leased.items() if head[_VERSION] == _ZERO}
+            if header[_VERSION] == _ZERO or header[_LEASE] != _ZERO:
+                deleted_or_leased[key] = header
+        self.last_tombstone_row = int.from_bytes(header[_ROW])
+        self._journal_start = self.last_tombstone_row + 1
+        leased = [header[_LEASE] + key for key, header in deleted_or_leased.items() if header[_LEASE] != _ZERO]
+        deleted = {key for key, header in deleted_or_leased.items() if header[_VERSION] == _ZERO}
         self.memory_bytes = sum(map(len, keys)) + len(keys) * KEY_BYTES
         self.memory_bytes += sum(map(len, leased)) + len(leased) * (LEASED_KEY_BYTES - len(_ZERO))
         self._leased.update(leased)
@@ -106,11 +107,11 @@ class KeyIndex:
     # Reading
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the key's packed head, which may be a tombstone, or None if it has no rows."""
+        """Return the key's packed header, which may be a tombstone, or None if it has no rows."""
         return self._shards[hash(key) % _SHARDS].get(key)
 
-    def heads(self, keys: Iterable[bytes]) -> list[bytes]:
-        """Return the packed heads of keys that are in the index."""
+    def headers(self, keys: Iterable[bytes]) -> list[bytes]:
+        """Return the packed headers of keys that are in the index."""
         shards = self._shards
         return [shards[hash(key) % _SHARDS][key] for key in keys]
 
@@ -121,7 +122,7 @@ class KeyIndex:
         page = _first(self._live, keys, size + 1, descending)
         if with_deleted and (deleted := _first(self._deleted, keys, size + 1, descending)):
             page = sorted(page + deleted, reverse=descending)
-        size = min(size, _fitting(page))
+        size = min(size, _count_fitting(page))
         if len(page) <= size:
             return page, None
         rest = Interval(keys.start, page[size - 1]) if descending else Interval(page[size], keys.end)
@@ -137,7 +138,7 @@ class KeyIndex:
         return _count(self._live, keys)
 
     def count_deleted(self, keys: Interval) -> int:
-        """Count the keys in an interval whose head is a tombstone."""
+        """Count the keys in an interval whose newest row is a tombstone."""
         return _count(self._deleted, keys)
 
     def count_before(self, keys: Interval, rows_end: int) -> tuple[int, int] | None:
@@ -154,7 +155,7 @@ class KeyIndex:
         if later and later > _JOURNAL_ENTRIES_PER_KEY * (count + self.count_deleted(keys)):
             return None
         start, end = keys
-        added = sum([step for _, key, step in self._journal[first:] if start <= key and (end is None or key < end)])
+        added = sum([delta for _, key, delta in self._journal[first:] if start <= key and (end is None or key < end)])
         return count - added, later
 
     def lease_page(self, lease_id: int, start: bytes, size: int) -> list[bytes]:
@@ -162,7 +163,7 @@ class KeyIndex:
         prefix = lease_id.to_bytes(len(_ZERO), signed=True)
         end = None if lease_id == -1 else (int.from_bytes(prefix) + 1).to_bytes(len(_ZERO))
         page = _first(self._leased, Interval(prefix + start, end), size, False)
-        return [entry[len(prefix) :] for entry in page[: _fitting(page)]]
+        return [entry[len(prefix) :] for entry in page[: _count_fitting(page)]]
 
     def lease_ids(self) -> Iterator[int]:
         """Yield the id of each lease that has keys."""
@@ -177,16 +178,16 @@ class KeyIndex:
 
     # Writing
 
-    def set(self, key: bytes, head: bytes) -> None:
-        """Make a new row the key's head."""
+    def set(self, key: bytes, header: bytes) -> None:
+        """Store the packed header of the key's newest row."""
         shard = self._shards[hash(key) % _SHARDS]
         old = shard.get(key)
-        is_live = head[_VERSION] != _ZERO
+        is_live = header[_VERSION] != _ZERO
         if old is None:
             self.memory_bytes += len(key) + KEY_BYTES
             if is_live:
                 self._live.add(key)
-                self._add_to_journal(head, key, 1)
+                self._add_to_journal(header, key, 1)
             else:
                 self._deleted.add(key)
         elif is_live == (old[_VERSION] == _ZERO):
@@ -194,20 +195,20 @@ class KeyIndex:
             source.remove(key)
             target.add(key)
             del shard[key]  # so that the dict and the list share one copy of the key
-            self._add_to_journal(head, key, 1 if is_live else -1)
-        shard[key] = head
+            self._add_to_journal(header, key, 1 if is_live else -1)
+        shard[key] = header
         old_lease = _ZERO if old is None else old[_LEASE]
-        if head[_LEASE] != old_lease:
-            self._change_lease(key, old_lease, head[_LEASE])
+        if header[_LEASE] != old_lease:
+            self._change_lease(key, old_lease, header[_LEASE])
 
-    def add(self, keys: list[bytes], heads: list[bytes]) -> None:
+    def add(self, keys: list[bytes], headers: list[bytes]) -> None:
         """Do `set` for puts without leases, whose keys are not in the index and whose rows are consecutive."""
         shards, add = self._shards, self._live.add
-        for key, head in zip(keys, heads, strict=True):
-            shards[hash(key) % _SHARDS][key] = head
+        for key, header in zip(keys, headers, strict=True):
+            shards[hash(key) % _SHARDS][key] = header
             add(key)
         self.memory_bytes += sum(map(len, keys)) + len(keys) * KEY_BYTES
-        self._extend_journal(heads[0], keys, 1)
+        self._extend_journal(headers[0], keys, 1)
 
     def delete(self, keys: list[bytes], tombstones: list[bytes]) -> None:
         """Do `set` for live keys and their tombstones, whose rows are consecutive."""
@@ -219,12 +220,12 @@ class KeyIndex:
             shard[key] = tombstone
             remove(key)
             add(key)
-        self.last_delete = int.from_bytes(tombstones[-1][_ROW])
+        self.last_tombstone_row = int.from_bytes(tombstones[-1][_ROW])
         self._extend_journal(tombstones[0], keys, -1)
 
-    def _extend_journal(self, first_head: bytes, keys: list[bytes], step: int) -> None:
-        first = int.from_bytes(first_head[_ROW])
-        self._journal += zip(range(first, first + len(keys)), keys, repeat(step))
+    def _extend_journal(self, first_header: bytes, keys: list[bytes], delta: int) -> None:
+        first = int.from_bytes(first_header[_ROW])
+        self._journal += zip(range(first, first + len(keys)), keys, repeat(delta))
         self._journal_bytes += sum(map(len, keys)) + len(keys) * _JOURNAL_ENTRY_BYTES
         self._trim_journal()
 
@@ -236,20 +237,20 @@ class KeyIndex:
             self._leased.add(new + key)
             self.memory_bytes += len(key) + LEASED_KEY_BYTES
 
-    def _add_to_journal(self, head: bytes, key: bytes, step: int) -> None:
-        journal, row = self._journal, int.from_bytes(head[_ROW])
-        journal.append((row, key, step))
-        if step < 0:
-            self.last_delete = row
+    def _add_to_journal(self, header: bytes, key: bytes, delta: int) -> None:
+        journal, row = self._journal, int.from_bytes(header[_ROW])
+        journal.append((row, key, delta))
+        if delta < 0:
+            self.last_tombstone_row = row
         self._journal_bytes += len(key) + _JOURNAL_ENTRY_BYTES
         if self._journal_bytes > _JOURNAL_BYTES_MAX:
             self._trim_journal()
 
     def _trim_journal(self) -> None:
         while self._journal_bytes > _JOURNAL_BYTES_MAX:
-            self.forget_counts(self._journal[len(self._journal) // 8][0] + 1)
+            self.discard_journal_before(self._journal[len(self._journal) // 8][0] + 1)
 
-    def forget_counts(self, rows_end: int) -> None:
+    def discard_journal_before(self, rows_end: int) -> None:
         """Free what `count_before` needs only for rows before `rows_end`."""
         if oldest := self._journal[: bisect_left(self._journal, (rows_end,))]:
             del self._journal[: len(oldest)]
@@ -276,7 +277,7 @@ def _count(keys: "SortedList[bytes]", span: Interval) -> int:
     return max(end - keys.bisect_left(span.start), 0)
 
 
-def _fitting(page: list[bytes]) -> int:
+def _count_fitting(page: list[bytes]) -> int:
     """Return how many of the keys make a page of acceptable size."""
     if sum(map(len, page)) <= _PAGE_KEY_BYTES:
         return len(page)

@@ -53,6 +53,16 @@ def _move_rows(connection: sqlite3.Connection, table: RowTable) -> int:
     """Convert the oldest rows and return their number. Deleting them at once lets the new table reuse their pages."""
     with closing(connection.execute(_OLD_ROWS, (_ROWS_PER_STEP,))) as cursor:
         for row, revision, key, value, created, version, lease, previous, milestone, ordinal in cursor:
-            head = (row, revision, created, version, lease, previous, len(value), milestone, ordinal % MILESTONE_EVERY)
-            table.append(key, head, encode_record(key, value, created, revision, version, lease))
+            header = (
+                row,
+                revision,
+                created,
+                version,
+                lease,
+                previous,
+                len(value),
+                milestone,
+                ordinal % MILESTONE_EVERY,
+            )
+            table.append(key, header, encode_record(key, value, created, revision, version, lease))
     return connection.execute("DELETE FROM old_revisions WHERE id < ?", (table.end,)).rowcount

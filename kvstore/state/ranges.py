@@ -1,6 +1,6 @@
 """Range reads with all options of etcd's `KV.Range`.
 
-The key index supplies the keys and their *heads*: the revisions, version, lease and value length. Counts, filters and
+The key index supplies the keys and their *headers*: the revisions, version, lease and value length. Counts, filters and
 `keys_only` need nothing else. The pairs of a response are the stored *records* (see `records`), joined unparsed.
 
 `count` is the number of keys in the range, regardless of `limit` and the revision filters. There are two differences
@@ -20,7 +20,7 @@ from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 from kvstore.state.errors import LimitExceeded
 from kvstore.state.records import encode_record
 from kvstore.state.revisions import Pin, Revisions
-from kvstore.state.rows import HEAD, Head, make_head
+from kvstore.state.rows import ROW_HEADER, RowHeader, make_header
 from kvstore.state.validation import ITEM_BYTES, RANGE_BYTES_MAX, Interval, interval
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
@@ -29,7 +29,7 @@ _PAGE_BYTES = 1 << 20
 _SORTED_ROW_BYTES = 256  # Python's overhead for a row that waits to be sorted
 _UNLIMITED: Final = 2**63
 
-_ROW_AND_VALUE_LENGTH: Final = struct.Struct(">q40xI9x")  # two fields of a packed head
+_ROW_AND_VALUE_LENGTH: Final = struct.Struct(">q40xI9x")  # two fields of a packed header
 _SORT_FIELDS: Final[dict[int, str]] = {
     RangeRequest.VERSION: "version",
     RangeRequest.CREATE: "create_revision",
@@ -98,25 +98,27 @@ class RangeScan:
     def _read_key(self) -> None:
         """Read one current key, the commonest read."""
         request, key = self._request, self._request.key
-        head = self._revisions.live_head(key)
-        self._count = int(head is not None)
-        if head is not None and not request.count_only:
-            self.parts.append(_without_value(key, head) if request.keys_only else self._revisions.rows.record(head.row))
-            self.response_bytes = len(key) + ITEM_BYTES + (0 if request.keys_only else head.value_length)
+        header = self._revisions.live_header(key)
+        self._count = int(header is not None)
+        if header is not None and not request.count_only:
+            self.parts.append(
+                _without_value(key, header) if request.keys_only else self._revisions.rows.record(header.row)
+            )
+            self.response_bytes = len(key) + ITEM_BYTES + (0 if request.keys_only else header.value_length)
 
     def _read_by_key(self, rest: Interval | None) -> Work[None]:
         descending = self._request.sort_order == RangeRequest.DESCEND
         size = self._remaining + 1  # one more key shows whether to set `more`
         while rest is not None and not self._more:
             size = min(size, _PAGE_ROWS)
-            keys, heads, rest = yield from self._page(rest, size, descending=descending)
-            yield from self._add(keys, heads)
+            keys, headers, rest = yield from self._page(rest, size, descending=descending)
+            yield from self._add(keys, headers)
             size *= 4
 
     def _read_sorted(self, rest: Interval | None) -> Work[None]:
         """Keep the rows that can still be within the limit. They arrive in key order, which the stable sort keeps."""
         field = _SORT_FIELDS.get(self._request.sort_target)
-        rows: list[tuple[Any, bytes, bytes, int]] = []  # the value to sort by, key, packed head, memory
+        rows: list[tuple[Any, bytes, bytes, int]] = []  # the value to sort by, key, packed header, memory
         held_bytes = 0
 
         def sort() -> int:
@@ -126,11 +128,11 @@ class RangeScan:
             return freed_bytes
 
         while rest is not None:
-            keys, heads, rest = yield from self._page(rest, _PAGE_ROWS)
-            for key, packed in zip(keys, heads, strict=True):
-                head = make_head(HEAD.unpack(packed))
-                size = _SORTED_ROW_BYTES + (0 if field else head.value_length)
-                rows.append((getattr(head, field) if field else self._revisions.value(head), key, packed, size))
+            keys, headers, rest = yield from self._page(rest, _PAGE_ROWS)
+            for key, packed in zip(keys, headers, strict=True):
+                header = make_header(ROW_HEADER.unpack(packed))
+                size = _SORTED_ROW_BYTES + (0 if field else header.value_length)
+                rows.append((getattr(header, field) if field else self._revisions.value(header), key, packed, size))
                 held_bytes += size
                 if len(rows) > 2 * self._remaining + 2:
                     held_bytes -= sort()
@@ -142,31 +144,31 @@ class RangeScan:
             yield len(keys) // 4
         sort()
         while rows and not self._more:
-            _, sorted_keys, sorted_heads, _ = zip(*rows[:_PAGE_ROWS], strict=True)
+            _, sorted_keys, sorted_headers, _ = zip(*rows[:_PAGE_ROWS], strict=True)
             del rows[:_PAGE_ROWS]
-            yield from self._add(sorted_keys, sorted_heads)
+            yield from self._add(sorted_keys, sorted_headers)
 
     def _page(
         self, span: Interval, size: int, *, descending: bool = False
     ) -> Work[tuple[list[bytes], list[bytes], Interval | None]]:
         """Run `Revisions.page` and apply the request's filters."""
-        keys, heads, rest = yield from self._revisions.page(span, self._rows_end, size, descending=descending)
+        keys, headers, rest = yield from self._revisions.page(span, self._rows_end, size, descending=descending)
         if is_filtered(self._request):
-            matches = match_filters(self._request, heads)
-            keys, heads = list(compress(keys, matches)), list(compress(heads, matches))
+            matches = match_filters(self._request, headers)
+            keys, headers = list(compress(keys, matches)), list(compress(headers, matches))
             yield len(matches) // 16
-        return keys, heads, rest
+        return keys, headers, rest
 
-    def _add(self, keys: Sequence[bytes], heads: Sequence[bytes]) -> Work[None]:
+    def _add(self, keys: Sequence[bytes], headers: Sequence[bytes]) -> Work[None]:
         """Append pairs to the response, up to the request's limit, in parts of about `_PAGE_BYTES`."""
         if len(keys) > self._remaining:
             self._more = True
-            keys, heads = keys[: self._remaining], heads[: self._remaining]
+            keys, headers = keys[: self._remaining], headers[: self._remaining]
         if not keys:
             return
         self._remaining -= len(keys)
         keys_only = self._request.keys_only
-        rows, lengths = zip(*_ROW_AND_VALUE_LENGTH.iter_unpack(b"".join(heads)), strict=True)
+        rows, lengths = zip(*_ROW_AND_VALUE_LENGTH.iter_unpack(b"".join(headers)), strict=True)
         sizes = map(len, keys) if keys_only else map(add, map(len, keys), lengths)
         offsets = list(accumulate(sizes, initial=0))
         start = 0
@@ -180,7 +182,7 @@ class RangeScan:
             self.response_bytes += size + (end - start) * ITEM_BYTES
             self._check_size(self.response_bytes)
             if keys_only:
-                records = list(map(_without_value, keys[start:end], map(HEAD.unpack, heads[start:end])))
+                records = list(map(_without_value, keys[start:end], map(ROW_HEADER.unpack, headers[start:end])))
             else:
                 records = self._revisions.rows.records(rows[start:end])
             self.parts.append(b"".join(records))
@@ -196,13 +198,13 @@ class RangeScan:
             )
 
 
-def match_filters(request: RangeRequest, heads: Sequence[bytes]) -> list[bool]:
-    """Return, for each packed head, whether it passes the request's revision filters."""
+def match_filters(request: RangeRequest, headers: Sequence[bytes]) -> list[bool]:
+    """Return, for each packed header, whether it passes the request's revision filters."""
     mod_min, mod_max = request.min_mod_revision, request.max_mod_revision or _UNLIMITED
     create_min, create_max = request.min_create_revision, request.max_create_revision or _UNLIMITED
     return [
         mod_min <= revision <= mod_max and create_min <= create_revision <= create_max
-        for _, revision, create_revision, *_ in map(HEAD.unpack, heads)
+        for _, revision, create_revision, *_ in map(ROW_HEADER.unpack, headers)
     ]
 
 
@@ -216,6 +218,6 @@ def is_filtered(request: RangeRequest) -> bool:
     )
 
 
-def _without_value(key: bytes, head: Head | tuple[int, ...]) -> bytes:
-    _, revision, create_revision, version, lease = head[:5]
+def _without_value(key: bytes, header: RowHeader | tuple[int, ...]) -> bytes:
+    _, revision, create_revision, version, lease = header[:5]
     return encode_record(key, b"", create_revision, revision, version, lease)

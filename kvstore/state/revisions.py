@@ -1,8 +1,9 @@
 """The MVCC key space: the append-only table of changes (`rows`), and the index that finds keys in it (`index`).
 
-A key's *head* describes its newest row. A read at an older revision starts from the current index and corrects only the
-keys that have changed since, by following their rows' links backwards. Row ids increase with revisions, so a revision
-is converted to a bound on row ids, called `rows_end`, by bisection.
+A row's *header* holds its id, revisions, version, lease and links to earlier rows of its key. The index has the header
+of each key's newest row, *packed* into bytes. A read at an older revision starts from the current index and corrects
+only the keys that have changed since, by following their rows' links backwards. Row ids increase with revisions, so a
+revision is converted to a bound on row ids, called `rows_end`, by bisection.
 
 A *write transaction* consists of the writes between two calls of `end_write`. They share one new revision. Methods that
 return `Work` yield their cost, so that the caller can pause them (see `kvstore.state.work`).
@@ -19,7 +20,7 @@ from kvstore.state.errors import Compacted, FutureRevision, StateCorrupt
 from kvstore.state.index import KeyIndex
 from kvstore.state.leases import LeaseTable
 from kvstore.state.records import encode_record, encode_tombstones, value_of
-from kvstore.state.rows import HEAD, MILESTONE_EVERY, Head, RowTable, make_head
+from kvstore.state.rows import MILESTONE_EVERY, ROW_HEADER, RowHeader, RowTable, make_header
 from kvstore.state.state_hash import StateHash
 from kvstore.state.validation import Interval
 from kvstore.state.work import BYTES_PER_UNIT, Work, finish
@@ -32,8 +33,8 @@ _PAGE_BYTES = 1 << 20
 _CACHED_BOUNDS_MAX = 1024
 
 _ABSENT: Final = (b"", 0, 0, 0, 0)
-_NO_HEAD: Final = (0,) * len(Head._fields)
-_unpack = HEAD.unpack
+_NO_HEADER: Final = (0,) * len(RowHeader._fields)
+_unpack = ROW_HEADER.unpack
 
 
 class Reader(Protocol):
@@ -120,19 +121,19 @@ class Revisions:
 
     # Reading one key
 
-    def head(self, key: bytes) -> Head | None:
-        """Return the key's newest row, which may be a tombstone, or None if it has no rows."""
+    def header(self, key: bytes) -> RowHeader | None:
+        """Return the header of the key's newest row, which may be a tombstone, or None if it has no rows."""
         packed = self.index.get(key)
-        return None if packed is None else make_head(_unpack(packed))
+        return None if packed is None else make_header(_unpack(packed))
 
-    def live_head(self, key: bytes) -> Head | None:
-        """Return the key's newest row, or None if the key is absent or deleted."""
-        head = self.head(key)
-        return head if head is not None and head.version else None
+    def live_header(self, key: bytes) -> RowHeader | None:
+        """Return the header of the key's newest row, or None if the key is absent or deleted."""
+        header = self.header(key)
+        return header if header is not None and header.version else None
 
-    def value(self, head: Head) -> bytes:
+    def value(self, header: RowHeader) -> bytes:
         """Return the value stored in a row, or raise `StateCorrupt` if the row is missing or fails its checksum."""
-        return value_of(self.rows.record(head.row), head.value_length)
+        return value_of(self.rows.record(header.row), header.value_length)
 
     def get(self, key: bytes) -> tuple[bytes, int, int, int, int]:
         """Return (value, create revision, mod revision, version, lease). An absent key has version 0."""
@@ -154,36 +155,36 @@ class Revisions:
         """Examine up to `size` keys of an interval as they were before row `rows_end`, which the caller has pinned.
 
         Returns:
-            The keys that were live, their packed heads at that time, and the rest of the interval, if any.
+            The keys that were live, their packed headers at that time, and the rest of the interval, if any.
         """
-        with_deleted = self.index.last_delete >= rows_end
+        with_deleted = self.index.last_tombstone_row >= rows_end
         keys, rest = self.index.page(span, size, descending=descending, with_deleted=with_deleted)
-        heads = self.index.heads(keys)
+        headers = self.index.headers(keys)
         yield 1 + len(keys) // 16
-        if heads and (with_deleted or _unpack(max(heads))[0] >= rows_end):
-            heads = yield from self._walk_back(heads, rows_end)
-            keys, heads = list(compress(keys, heads)), list(filter(None, heads))
-        return keys, heads, rest
+        if headers and (with_deleted or _unpack(max(headers))[0] >= rows_end):
+            headers = yield from self._walk_back(headers, rows_end)
+            keys, headers = list(compress(keys, headers)), list(filter(None, headers))
+        return keys, headers, rest
 
-    def _walk_back(self, heads: list[bytes], rows_end: int) -> Work[list[bytes]]:
-        """Replace each packed head by its key's last one below `rows_end`, or by empty bytes if the key was absent."""
-        positions: Sequence[int] = range(len(heads))
+    def _walk_back(self, headers: list[bytes], rows_end: int) -> Work[list[bytes]]:
+        """Replace each packed header by its key's last one below `rows_end`, or by empty bytes for an absent key."""
+        positions: Sequence[int] = range(len(headers))
         while positions:
             older: dict[int, int] = {}  # position -> the row to look at next
             for position in positions:
-                row, _, _, version, _, previous, _, milestone, _ = _unpack(heads[position])
+                row, _, _, version, _, previous, _, milestone, _ = _unpack(headers[position])
                 if row < rows_end:
                     if not version:
-                        heads[position] = b""
+                        headers[position] = b""
                 elif version == 1 and previous < rows_end:  # no row, or a tombstone that may have been collected
-                    heads[position] = b""
+                    headers[position] = b""
                 else:
                     older[position] = milestone if milestone >= rows_end else previous
             positions = list(older)
-            for position, head in zip(positions, self.rows.heads(list(older.values())), strict=True):
-                heads[position] = head
+            for position, header in zip(positions, self.rows.headers(list(older.values())), strict=True):
+                headers[position] = header
             yield (len(positions) + 3) // 4
-        return heads
+        return headers
 
     def count(self, span: Interval, rows_end: int) -> Work[int]:
         """Count the keys of an interval that were live before row `rows_end`, which the caller has pinned."""
@@ -219,13 +220,15 @@ class Revisions:
         _pin, rows_end = Pin(self, self.revision), self._write_start
         keys: dict[bytes, None] = {}
         for attached in self.lease_pages(lease_id):
-            for key, packed in zip(attached, self.index.heads(attached), strict=True):
+            for key, packed in zip(attached, self.index.headers(attached), strict=True):
                 if _unpack(packed)[0] < rows_end:
                     keys[key] = None
                 yield 1 + len(key) // BYTES_PER_UNIT
         for page in self._pages_by_id(range(rows_end, self.rows.end)):
-            replaced = {head.previous: key for key, head in page if head.version != 1 and head.previous < rows_end}
-            for previous in map(make_head, map(_unpack, self.rows.heads(list(replaced)))):
+            replaced = {
+                header.previous: key for key, header in page if header.version != 1 and header.previous < rows_end
+            }
+            for previous in map(make_header, map(_unpack, self.rows.headers(list(replaced)))):
                 if previous.lease == lease_id:
                     keys[replaced[previous.row]] = None
             yield len(page) + sum(len(key) for key, _ in page) // BYTES_PER_UNIT
@@ -234,13 +237,13 @@ class Revisions:
     def logical_rows(self, ids: range) -> Iterator[list[tuple[int, int, bytes, bytes, int, int, int]]]:
         """Yield pages of (id, revision, key, value, create revision, version, lease), which is what hashes cover."""
         for page in self._pages_by_id(ids):
-            records = iter(self.rows.records([head.row for _, head in page if head.value_length]))
+            records = iter(self.rows.records([header.row for _, header in page if header.value_length]))
             yield [
                 (row, revision, key, value_of(next(records), length) if length else b"", created, version, lease)
                 for key, (row, revision, created, version, lease, _, length, _, _) in page
             ]
 
-    def _pages_by_id(self, ids: range) -> Iterator[list[tuple[bytes, Head]]]:
+    def _pages_by_id(self, ids: range) -> Iterator[list[tuple[bytes, RowHeader]]]:
         start = ids.start
         while start < ids.stop and (
             page := self.rows.page(start, ids.stop, rows_max=_PAGE_ROWS, bytes_max=_PAGE_BYTES)
@@ -283,16 +286,16 @@ class Revisions:
     def put_all(self, keys: list[bytes], values: list[bytes], leases: list[int]) -> None:
         """Do `put` for a page of distinct keys."""
         revision = self.revision + 1
-        old = [_unpack(head) if head else _NO_HEAD for head in map(self.index.get, keys)]
+        old = [_unpack(header) if header else _NO_HEADER for header in map(self.index.get, keys)]
         created = [create_revision or revision for _, _, create_revision, _, _, _, _, _, _ in old]
         versions = [version + 1 for _, _, _, version, _, _, _, _, _ in old]
         records = list(map(encode_record, keys, values, created, repeat(revision), versions, leases))
-        heads = self._extend(keys, values, records, old, (created, versions, leases))
-        if old.count(_NO_HEAD) == len(keys) and not any(leases):
-            self.index.add(keys, heads)
+        headers = self._extend(keys, values, records, old, (created, versions, leases))
+        if old.count(_NO_HEADER) == len(keys) and not any(leases):
+            self.index.add(keys, headers)
         else:
-            for key, head in zip(keys, heads, strict=True):
-                self.index.set(key, head)
+            for key, header in zip(keys, headers, strict=True):
+                self.index.set(key, header)
 
     def put_batch(self, keys: Sequence[bytes], values: Sequence[bytes]) -> range:
         """Append puts without leases, each in its own write transaction, and return their revisions."""
@@ -315,7 +318,7 @@ class Revisions:
                 self._append(key, b"", 0, revision, (0, 0))
         else:
             zeros, records = [0] * len(keys), encode_tombstones(keys, revision)
-            old = map(_unpack, self.index.heads(keys))
+            old = map(_unpack, self.index.headers(keys))
             self.index.delete(keys, self._extend(keys, [b""] * len(keys), records, old, (zeros, zeros, zeros)))
         yield 1 + len(keys) // 2 + sum(map(len, keys)) // BYTES_PER_UNIT
 
@@ -343,9 +346,9 @@ class Revisions:
                 milestone = previous
         create_revision, version = written = given or (create_revision or revision, version + 1)
         ordinal = (ordinal + 1) % MILESTONE_EVERY
-        head = (self.rows.end, revision, create_revision, version, lease, previous, len(value), milestone, ordinal)
+        header = (self.rows.end, revision, create_revision, version, lease, previous, len(value), milestone, ordinal)
         record = encode_record(key, value, create_revision, revision, version, lease)
-        self.index.set(key, self.rows.append(key, head, record))
+        self.index.set(key, self.rows.append(key, header, record))
         return written
 
     def _extend(
@@ -353,11 +356,11 @@ class Revisions:
         keys: list[bytes],
         values: list[bytes],
         records: list[bytes],
-        old_heads: Iterable[tuple[int, ...]],
+        old_headers: Iterable[tuple[int, ...]],
         new: tuple[list[int], list[int], list[int]],
     ) -> list[bytes]:
-        """Write and hash rows, and return their packed heads. `new` has their create revisions, versions and leases."""
-        previous, *_, old_milestones, old_ordinals = zip(*old_heads, strict=True)
+        """Write and hash rows, and return their packed headers. `new` has create revisions, versions and leases."""
+        previous, *_, old_milestones, old_ordinals = zip(*old_headers, strict=True)
         links = zip(previous, old_milestones, old_ordinals, strict=True)
         milestones = [milestone if ordinal else row for row, milestone, ordinal in links]
         ordinals = [(ordinal + 1) % MILESTONE_EVERY for ordinal in old_ordinals]

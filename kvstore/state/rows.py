@@ -1,11 +1,12 @@
 """The append-only `revisions` table, with its write buffer, checksums and caches.
 
-A *row* is one change of one key. It holds the key, a few integers (its `Head`) and a *record*: the encoded `KeyValue`
-that responses are made of. Row ids increase with revisions. Rows never change, so the caches need no invalidation.
+A *row* is one change of one key. It holds the key, a few integers (its `RowHeader`) and a *record*: the encoded
+`KeyValue` that responses are made of. Row ids increase with revisions. Rows never change, so the caches need no
+invalidation.
 
 Each row has two checksums, so that the key index can be loaded without reading any value. Both are CRC-32s that start
-from the row id. `record_checksum` covers the record. `head_checksum` covers the packed head and the key.
-Keys, heads and records are verified whenever they are read: a wrong or missing row raises `StateCorrupt`.
+from the row id. `record_checksum` covers the record. `header_checksum` covers the packed header and the key.
+Keys, headers and records are verified whenever they are read: a wrong or missing row raises `StateCorrupt`.
 """
 
 import sqlite3
@@ -24,7 +25,7 @@ from kvstore.state.errors import StateCorrupt
 MILESTONE_EVERY = 64  # rows of one key
 
 
-class Head(NamedTuple):
+class RowHeader(NamedTuple):
     """A row without its key and value. A `version` of 0 marks a tombstone.
 
     A historical read walks back along `previous`. As in a skip list, a row also links to the key's last *milestone*
@@ -42,13 +43,13 @@ class Head(NamedTuple):
     ordinal: int  # rows of the key since that milestone; 0 if this row is one
 
 
-HEAD: Final = struct.Struct(">6qIqB")
-"""A packed `Head`, which takes a third of the memory. Packed heads compare like their row ids."""
+ROW_HEADER: Final = struct.Struct(">6qIqB")
+"""A packed `RowHeader`, which takes a third of the memory. Packed headers compare like their row ids."""
 
-_pack, _unpack = HEAD.pack, HEAD.unpack
+_pack, _unpack = ROW_HEADER.pack, ROW_HEADER.unpack
 
-make_head: Final = partial(tuple.__new__, Head)
-"""Builds a `Head` from a tuple twice as fast as the constructor."""
+make_header: Final = partial(tuple.__new__, RowHeader)
+"""Builds a `RowHeader` from a tuple twice as fast as the constructor."""
 
 
 class Change(NamedTuple):
@@ -64,9 +65,10 @@ class Change(NamedTuple):
 
 _make_change: Final = partial(tuple.__new__, Change)
 
-# These repeat fields of the packed head for SQL queries. No response depends on them, and `check_rows` verifies them.
-_SQL_FIELDS: Final = Head._fields[1:7]
+# These repeat fields of the packed header for SQL queries. No response depends on them; `check_rows` verifies them.
+_SQL_FIELDS: Final = RowHeader._fields[1:7]
 # The record comes last, because SQLite has to pass over a long column to reach those behind it.
+# The column `head` holds the packed `RowHeader`.
 COLUMNS: Final[dict[str, type]] = {
     **dict.fromkeys(("id", *_SQL_FIELDS, "head_checksum", "record_checksum"), int),
     **dict.fromkeys(("head", "key", "record"), bytes),
@@ -79,13 +81,13 @@ _PENDING_BYTES_MAX = 4 << 20
 _PENDING_ROW_BYTES = 2048  # charged per row, which also limits the number of rows that one flush writes
 _ROWS_PER_INSERT = 64
 _RECORD_CACHE_BYTES = 48 << 20
-_HEAD_CACHE_BYTES = 8 << 20
+_HEADER_CACHE_BYTES = 8 << 20
 _CACHE_ENTRY_BYTES = 130  # an integer, the header of a bytes object and a dict slot
 _LOAD_ROWS = 128
 
-_HEADS = "SELECT t.id, head_checksum, head, t.key"
+_HEADERS = "SELECT t.id, head_checksum, head, t.key"
 _RECORDS = "SELECT t.id, record_checksum, record"
-_CHANGES = f"{_HEADS}, record_checksum, record"
+_CHANGES = f"{_HEADERS}, record_checksum, record"
 _BY_ID = "FROM revisions t WHERE id = ?"
 _BY_IDS = "FROM json_each(?) j CROSS JOIN revisions t ON t.id = j.value"
 _BETWEEN = "FROM revisions t WHERE id >= ? AND id < ? ORDER BY id"
@@ -127,12 +129,12 @@ class RowTable:
         self._pending: list[Any] = []  # the columns of all buffered rows, in one list
         self._pending_bytes = 0
         self._records = _Cache(_RECORD_CACHE_BYTES)
-        self._heads = _Cache(_HEAD_CACHE_BYTES)
+        self._headers = _Cache(_HEADER_CACHE_BYTES)
 
-    def append(self, key: bytes, head: tuple[int, ...], record: bytes) -> bytes:
-        """Buffer a row and return its packed head. `head` has the fields of `Head`."""
-        row, packed, pending = head[0], _pack(*head), self._pending
-        pending += head[:7]
+    def append(self, key: bytes, header: tuple[int, ...], record: bytes) -> bytes:
+        """Buffer a row and return its packed header. `header` has the fields of `RowHeader`."""
+        row, packed, pending = header[0], _pack(*header), self._pending
+        pending += header[:7]
         pending += (crc32(key, crc32(packed, row)), crc32(record, row), packed, key, record)
         self.end = row + 1
         self._pending_bytes += len(record) + _PENDING_ROW_BYTES
@@ -141,7 +143,7 @@ class RowTable:
         return packed
 
     def extend(self, keys: Sequence[bytes], fields: Sequence[Sequence[int]], records: Sequence[bytes]) -> list[bytes]:
-        """Do `append` for a page of rows, without a Python loop. `fields` has one column for each field of `Head`."""
+        """Do `append` for a page of rows, without a Python loop. `fields` has one column per field of `RowHeader`."""
         rows, packed = fields[0], list(map(_pack, *fields))
         checksums = map(crc32, keys, map(crc32, packed, rows)), map(crc32, records, rows)
         self._pending += chain.from_iterable(zip(*fields[:7], *checksums, packed, keys, records, strict=True))
@@ -171,7 +173,7 @@ class RowTable:
         self.flush()
         rows = list(rows)
         self._records.discard(rows)
-        self._heads.discard(rows)
+        self._headers.discard(rows)
         count = self._connection.executemany("DELETE FROM revisions WHERE id = ?", zip(rows)).rowcount
         if count > 0:
             write_collected(self._connection, _read_collected(self._connection) + count)
@@ -204,18 +206,18 @@ class RowTable:
         self._records.add(loaded)
         return loaded
 
-    def heads(self, rows: Sequence[int]) -> list[bytes]:
-        """Return the packed heads of distinct rows that must exist."""
-        cached: list[Any] = list(map(self._heads.entries.get, rows))
+    def headers(self, rows: Sequence[int]) -> list[bytes]:
+        """Return the packed headers of distinct rows that must exist."""
+        cached: list[Any] = list(map(self._headers.entries.get, rows))
         if all(cached):
             return cached
         missing = [row for row, hit in zip(rows, cached, strict=True) if not hit]
         if max(missing) >= self._stored_end:
             self.flush()
-        with closing(self._select(_HEADS, missing)) as cursor:
-            loaded = {row: head for row, head, _ in _verify_heads(cursor)}
+        with closing(self._select(_HEADERS, missing)) as cursor:
+            loaded = {row: header for row, header, _ in _verify_headers(cursor)}
         _check_found(missing, loaded)
-        self._heads.add(loaded)
+        self._headers.add(loaded)
         return [hit or loaded[row] for row, hit in zip(rows, cached, strict=True)]
 
     def value_lengths(self, rows: list[int]) -> dict[int, int]:
@@ -228,18 +230,18 @@ class RowTable:
             return self._connection.execute(f"{columns} {_BY_ID}", rows)
         return self._connection.execute(f"{columns} {_BY_IDS}", (str(sorted(rows)),))
 
-    def page(self, start: int, end: int, *, rows_max: int, bytes_max: int) -> list[tuple[bytes, Head]]:
-        """Return the keys and heads of the first rows in [`start`, `end`). `bytes_max` counts keys and values."""
+    def page(self, start: int, end: int, *, rows_max: int, bytes_max: int) -> list[tuple[bytes, RowHeader]]:
+        """Return the keys and headers of the first rows in [`start`, `end`). `bytes_max` counts keys and values."""
         if end > self._stored_end:
             self.flush()
         page = []
-        with closing(self._connection.execute(f"{_HEADS} {_BETWEEN}", (start, end))) as cursor:
-            for _, packed, key in _verify_heads(cursor):
-                head = make_head(_unpack(packed))
-                if head.row < start:
-                    raise StateCorrupt(f"row {head.row} is out of order")
-                page.append((key, head))
-                bytes_max -= len(key) + head.value_length
+        with closing(self._connection.execute(f"{_HEADERS} {_BETWEEN}", (start, end))) as cursor:
+            for _, packed, key in _verify_headers(cursor):
+                header = make_header(_unpack(packed))
+                if header.row < start:
+                    raise StateCorrupt(f"row {header.row} is out of order")
+                page.append((key, header))
+                bytes_max -= len(key) + header.value_length
                 if bytes_max <= 0 or len(page) == rows_max:
                     break
         return page
@@ -253,23 +255,23 @@ class RowTable:
             row, revision, _, version, _, previous, _, _, _, _, key, record = self._pending[offset : offset + _WIDTH]
             yield _make_change((row, revision, key, version, previous, record))
 
-    def all_heads(self) -> Iterator[tuple[Sequence[bytes], Sequence[bytes]]]:
-        """Yield the keys and packed heads of all rows, in pages, and finally check that no row was missing.
+    def all_headers(self) -> Iterator[tuple[Sequence[bytes], Sequence[bytes]]]:
+        """Yield the keys and packed headers of all rows, in pages, and finally check that no row was missing.
 
         This is most of a restart, so it works on whole columns, without a Python loop over the rows.
         """
         count = last = 0
-        with closing(self._connection.execute(f"{_HEADS} FROM revisions t ORDER BY id")) as cursor:
+        with closing(self._connection.execute(f"{_HEADERS} FROM revisions t ORDER BY id")) as cursor:
             while page := cursor.fetchmany(_LOAD_ROWS):
-                rows, checksums, heads, keys = zip(*page, strict=True)
+                rows, checksums, headers, keys = zip(*page, strict=True)
                 try:
-                    is_intact = tuple(map(crc32, keys, map(crc32, heads, rows))) == checksums
+                    is_intact = tuple(map(crc32, keys, map(crc32, headers, rows))) == checksums
                 except TypeError:
                     is_intact = False
                 if not is_intact or not all(map(lt, (last, *rows), rows)):
                     raise StateCorrupt(f"checksum mismatch or wrong order in rows {rows[0]} to {rows[-1]}")
                 count, last = count + len(rows), rows[-1]
-                yield keys, heads
+                yield keys, headers
         expected = self.end - 1 - _read_collected(self._connection)
         if (count, last) != (expected, self.end - 1):
             raise StateCorrupt(f"found {count} rows up to id {last}, expected {expected} up to id {self.end - 1}")
@@ -293,22 +295,22 @@ def _read_collected(connection: sqlite3.Connection) -> int:
     return sum(int(value) for _, value in META.read(connection, "WHERE name = ?", _COLLECTED))
 
 
-def _verify_heads(cursor: sqlite3.Cursor) -> Iterator[tuple[int, bytes, bytes]]:
-    for row, checksum, head, key in cursor:
+def _verify_headers(cursor: sqlite3.Cursor) -> Iterator[tuple[int, bytes, bytes]]:
+    for row, checksum, header, key in cursor:
         # A flipped bit in SQLite's header of a row changes the types of its columns.
-        if not (type(head) is type(key) is bytes and crc32(key, crc32(head, row)) == checksum):
+        if not (type(header) is type(key) is bytes and crc32(key, crc32(header, row)) == checksum):
             raise _mismatch(row)
-        yield row, head, key
+        yield row, header, key
 
 
 def _verify_changes(cursor: sqlite3.Cursor) -> Iterator[Change]:
-    for row, head_checksum, head, key, record_checksum, record in cursor:
+    for row, header_checksum, header, key, record_checksum, record in cursor:
         try:
-            if crc32(key, crc32(head, row)) != head_checksum or crc32(record, row) != record_checksum:
+            if crc32(key, crc32(header, row)) != header_checksum or crc32(record, row) != record_checksum:
                 raise _mismatch(row)
         except TypeError:
             raise _mismatch(row) from None
-        _, revision, _, version, _, previous, _, _, _ = _unpack(head)
+        _, revision, _, version, _, previous, _, _, _ = _unpack(header)
         yield _make_change((row, revision, key, version, previous, record))
 
 

@@ -321,7 +321,7 @@ class Sessions:
             return response
         index = bisect_left(session.sizes, (sequence,))
         if index < len(session.sizes) and session.sizes[index][0] == sequence:
-            self._budget.admit_unmeasured(session.sizes[index][1])
+            self._budget.count_unmeasured_response(session.sizes[index][1])
         if (columns := self._unflushed.get((session_id, sequence))) is not None:
             kind, number, _, body = columns
             return decode_result(kind, number, body)

@@ -60,7 +60,7 @@ from kvstore.state.schema import (
 )
 from kvstore.state.sessions import Sessions
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION, StateHash
-from kvstore.state.txn import execute_txn, measure_txn, txn_is_readonly
+from kvstore.state.txn import execute_txn, plan_txn, txn_is_readonly
 from kvstore.state.validation import LIMITS_VERSION, Limits, check_range, check_txn
 from kvstore.state.work import Work, finish
 from kvstore.timing import StageTimers
@@ -106,7 +106,7 @@ class Store:
         self._rows = RowTable(self._connection, end=progress.rows_end)
         if index is None:
             index = KeyIndex()
-            index.load(self._rows.all_heads(), in_background=in_background)
+            index.load(self._rows.all_headers(), in_background=in_background)
             granted = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
             if not granted.issuperset(index.lease_ids()):
                 raise StateCorrupt("a key is attached to a missing lease")
@@ -416,7 +416,7 @@ class Store:
         derived = KeyIndex()
         with self._translated_errors():
             self._rows.flush()
-            derived.load(self._rows.all_heads())
+            derived.load(self._rows.all_headers())
         if derived != self.index:
             raise StateCorrupt("the key index does not match the revisions table")
 
@@ -577,14 +577,14 @@ class Store:
             work.close()
         raise StateReplaced
 
-    def measure_in_steps(self, request: TxnRequest) -> Work[None]:
+    def dry_run_txn_in_steps(self, request: TxnRequest) -> Work[None]:
         """Check a validated transaction against the current state without executing it.
 
         Raises:
             RequestRejected: If it would be rejected, for example with `LimitExceeded`.
         """
         pin = self.pin(self.revision)
-        yield from self._read(measure_txn(self._revisions, request, Budget(self._revisions), pin.revision))
+        yield from self._read(plan_txn(self._revisions, request, Budget(self._revisions), pin.revision))
 
     def begin_hash(self, revision: int) -> KvHash:
         """Start a `KvHash` for `hash_in_steps`. Finish garbage collection first, so replicas hash the same rows."""

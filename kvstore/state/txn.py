@@ -4,8 +4,9 @@ As in etcd, a transaction is fully checked before it writes. First its compares,
 against the state before the transaction. Then the operations of the chosen branches are checked. A rejection therefore
 needs no rollback. Ranges see the transaction's earlier writes, and all writes share one revision.
 
-A key's *head* is its newest row, with version 0 if the key is deleted. Functions that return `Work` yield their cost
-in work units, so that the caller can pause them (see `kvstore.state.work`).
+A `RowHeader` holds the revisions, version and lease of one change of a key, and a *record* is its encoded `KeyValue`.
+Garbage collection spares a *pinned* revision. Functions that return `Work` yield their cost in work units, so that the
+caller can pause them (see `kvstore.state.work`).
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -30,7 +31,7 @@ from kvstore.state.errors import Compacted, KeyNotFound, LeaseNotFound
 from kvstore.state.ranges import RangeScan
 from kvstore.state.records import as_field_3, encode_txn_response
 from kvstore.state.revisions import BULK_ROWS_MIN, Revisions
-from kvstore.state.rows import HEAD, Head, make_head
+from kvstore.state.rows import ROW_HEADER, RowHeader, make_header
 from kvstore.state.validation import ITEM_BYTES, SMALL_BYTES, Interval, interval
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
@@ -52,7 +53,7 @@ _OPERAND_FIELDS: dict[int, str] = {
     Compare.VALUE: "value",
     Compare.LEASE: "lease",
 }
-_HEAD_FIELDS = _OPERAND_FIELDS | {Compare.MOD: "revision"}
+_HEADER_FIELDS = _OPERAND_FIELDS | {Compare.MOD: "revision"}
 
 
 def txn_is_readonly(request: TxnRequest) -> bool:
@@ -109,40 +110,40 @@ def execute_txn(
         FutureRevision: If a range reads a revision that does not exist yet.
         LimitExceeded: If the transaction exceeds `budget`.
     """
-    plan = yield from measure_txn(revisions, request, budget, at)
+    plan = yield from plan_txn(revisions, request, budget, at)
     if plan.only_puts:
         return (yield from _execute_puts(revisions, plan))
     response = TxnResponse()
     yield from _execute(revisions, plan, response, budget, at)
     if at is not None:
-        budget.check_pinned_response()
+        budget.check_read_only_response()
     response.header.revision = at or revisions.visible_revision
     return response
 
 
-def measure_txn(revisions: Revisions, request: TxnRequest, budget: Budget, at: int | None) -> Work["_Plan"]:
+def plan_txn(revisions: Revisions, request: TxnRequest, budget: Budget, at: int | None) -> Work["_Plan"]:
     """Choose the branches and raise any rejection, without writing. The arguments are those of `execute_txn`."""
-    plan = yield from _plan(revisions, request, budget, at)
+    plan = yield from _choose_branches(revisions, request, budget, at)
     operations = list(_operations(plan)) if plan.nested else plan.operations
-    is_free = len(operations) * ITEM_BYTES <= SMALL_BYTES  # puts that read nothing are the usual case
+    only_plain_puts = len(operations) * ITEM_BYTES <= SMALL_BYTES  # puts that read nothing are the usual case
     # etcd checks all puts before any range, which determines the error if both are invalid.
     for kind, operation in operations:
         if kind != "request_put":
-            is_free = False
+            only_plain_puts = False
             continue
         if operation.prev_kv or operation.ignore_value or operation.ignore_lease:
-            is_free = False
+            only_plain_puts = False
             check_put_key(revisions, operation)
         if operation.lease:
             check_put_lease(revisions, operation)
-        if operation.lease or not is_free:
+        if operation.lease or not only_plain_puts:
             yield 1
-    if not is_free:
+    if not only_plain_puts:
         for kind, operation in operations:
             if kind == "request_range":
                 _check_revision(revisions, operation.revision)
         yield from budget.charge_operations(operations)
-    plan.only_puts = is_free and bool(operations)
+    plan.only_puts = only_plain_puts and bool(operations)
     return plan
 
 
@@ -157,7 +158,7 @@ def check_put_lease(revisions: Revisions, request: PutRequest) -> None:
 
 def check_put_key(revisions: Revisions, request: PutRequest) -> None:
     """Raise `KeyNotFound` if the put reuses the value or lease of an absent key."""
-    if (request.ignore_value or request.ignore_lease) and revisions.live_head(request.key) is None:
+    if (request.ignore_value or request.ignore_lease) and revisions.live_header(request.key) is None:
         raise KeyNotFound
 
 
@@ -165,14 +166,14 @@ def execute_put(revisions: Revisions, request: PutRequest, response: PutResponse
     """Apply a put that passed both checks, and return its cost in work units."""
     key, value, lease = request.key, request.value, request.lease
     size = len(key)
-    if (request.prev_kv or request.ignore_value or request.ignore_lease) and (head := revisions.live_head(key)):
+    if (request.prev_kv or request.ignore_value or request.ignore_lease) and (header := revisions.live_header(key)):
         if request.prev_kv and budget.response_bytes_left >= 0:
-            response.MergeFromString(_previous_record(revisions, key, head, budget))
-            size += head.value_length
+            response.MergeFromString(_previous_record(revisions, key, header, budget))
+            size += header.value_length
         if request.ignore_value:
-            value = revisions.value(head)
+            value = revisions.value(header)
         if request.ignore_lease:
-            lease = head.lease
+            lease = header.lease
     revisions.put(key, value, lease)
     response.header.revision = revisions.revision + 1
     return 1 + (size + len(value)) // BYTES_PER_UNIT
@@ -186,21 +187,21 @@ def execute_delete_range(
     if request.range_end:
         pages: Iterable[list[bytes]] = revisions.live_pages(interval(request.key, request.range_end))
     else:
-        pages = [[request.key]] if revisions.live_head(request.key) else []
+        pages = [[request.key]] if revisions.live_header(request.key) else []
     for keys in pages:
         for key in keys if with_previous else ():
-            if budget.response_bytes_left >= 0 and (head := revisions.head(key)):
-                response.MergeFromString(as_field_3(_previous_record(revisions, key, head, budget)))
-                yield 1 + head.value_length // BYTES_PER_UNIT
+            if budget.response_bytes_left >= 0 and (header := revisions.header(key)):
+                response.MergeFromString(as_field_3(_previous_record(revisions, key, header, budget)))
+                yield 1 + header.value_length // BYTES_PER_UNIT
         yield from revisions.delete(keys)
         deleted += len(keys)
     response.deleted = deleted
     response.header.revision = revisions.visible_revision
 
 
-def _previous_record(revisions: Revisions, key: bytes, head: Head, budget: Budget) -> bytes:
-    budget.add_to_response(len(key) + head.value_length + ITEM_BYTES)
-    return revisions.rows.record(head.row)
+def _previous_record(revisions: Revisions, key: bytes, header: RowHeader, budget: Budget) -> bytes:
+    budget.add_to_response(len(key) + header.value_length + ITEM_BYTES)
+    return revisions.rows.record(header.row)
 
 
 def _scan(revisions: Revisions, request: RangeRequest, budget: Budget, at: int | None) -> Work[RangeScan]:
@@ -222,7 +223,7 @@ class _Plan:
     only_puts: bool = False  # all operations are puts that do not read the previous pair
 
 
-def _plan(revisions: Revisions, request: TxnRequest, budget: Budget, at: int | None) -> Work[_Plan]:
+def _choose_branches(revisions: Revisions, request: TxnRequest, budget: Budget, at: int | None) -> Work[_Plan]:
     compares = request.compare[:]  # iterating over a repeated field ends with a slow IndexError
     for compare in compares:
         if compare.range_end or compare.target == _VALUE:
@@ -232,10 +233,10 @@ def _plan(revisions: Revisions, request: TxnRequest, budget: Budget, at: int | N
         if compare.range_end or (at is not None and at != revisions.visible_revision):
             succeeded = yield from _holds_for_range(revisions, compare, at)
         else:
-            head = revisions.live_head(compare.key)
-            succeeded = _holds(revisions, compare, head)
-            if head is not None and compare.target == _VALUE:
-                yield head.value_length // BYTES_PER_UNIT
+            header = revisions.live_header(compare.key)
+            succeeded = _holds(revisions, compare, header)
+            if header is not None and compare.target == _VALUE:
+                yield header.value_length // BYTES_PER_UNIT
         if not succeeded:
             break
     plan = _Plan(succeeded, [], [])
@@ -243,7 +244,7 @@ def _plan(revisions: Revisions, request: TxnRequest, budget: Budget, at: int | N
         kind = operation.WhichOneof("request") or ""
         plan.operations.append((kind, getattr(operation, kind)))
         if kind == "request_txn":
-            plan.nested.append((yield from _plan(revisions, operation.request_txn, budget, at)))
+            plan.nested.append((yield from _choose_branches(revisions, operation.request_txn, budget, at)))
     yield 1 + (len(compares) + len(plan.operations)) // 4
     return plan
 
@@ -309,19 +310,21 @@ def _holds_for_range(revisions: Revisions, compare: Compare, at: int | None) -> 
     rows_end = revisions.rows_end_at(at or revisions.revision)
     rest: Interval | None = interval(compare.key, compare.range_end)
     while rest is not None:
-        _, heads, rest = yield from revisions.page(rest, rows_end, _COMPARED_KEYS_PER_STEP)
-        for head in map(make_head, map(HEAD.unpack, heads)):
+        _, headers, rest = yield from revisions.page(rest, rows_end, _COMPARED_KEYS_PER_STEP)
+        for header in map(make_header, map(ROW_HEADER.unpack, headers)):
             found = True
-            yield 1 + (head.value_length // BYTES_PER_UNIT if compare.target == _VALUE else 0)
-            if not _holds(revisions, compare, head):
+            yield 1 + (header.value_length // BYTES_PER_UNIT if compare.target == _VALUE else 0)
+            if not _holds(revisions, compare, header):
                 return False
     return found or _holds(revisions, compare, None)
 
 
-def _holds(revisions: Revisions, compare: Compare, head: Head | None) -> bool:
+def _holds(revisions: Revisions, compare: Compare, header: RowHeader | None) -> bool:
     """Evaluate a compare for one key. If the key is absent, a value compare fails and all other targets are zero."""
     target, holds = compare.target, _OPERATORS[compare.result]
     expected = getattr(compare, _OPERAND_FIELDS[target])  # zero or empty if another field is set, as in etcd
-    if head is None:
+    if header is None:
         return target != _VALUE and bool(holds(0, expected))
-    return bool(holds(revisions.value(head) if target == _VALUE else getattr(head, _HEAD_FIELDS[target]), expected))
+    return bool(
+        holds(revisions.value(header) if target == _VALUE else getattr(header, _HEADER_FIELDS[target]), expected)
+    )

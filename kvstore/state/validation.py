@@ -220,39 +220,40 @@ def _check_writes(branch: Iterable[RequestOp]) -> tuple[list[bytes], list[Interv
     """
     puts: dict[bytes, int] = {}
     deletes: list[tuple[Interval, int]] = []
-    for step, operation in enumerate(branch):
-        step_puts, step_deletes = _writes_of(operation)
-        for key in step_puts:
-            if puts.setdefault(key, step) != step:
+    for position, operation in enumerate(branch):
+        own_puts, own_deletes = _writes_of(operation)
+        for key in own_puts:
+            if puts.setdefault(key, position) != position:
                 raise DuplicateKey
-        deletes += ((span, step) for span in step_deletes)
+        deletes += ((span, position) for span in own_deletes)
     if puts and deletes:
         _check_overlaps(puts, deletes)
     return list(puts), [span for span, _ in deletes]
 
 
 def _check_overlaps(puts: dict[bytes, int], deletes: list[tuple[Interval, int]]) -> None:
-    """Reject a put whose key is deleted by another step of the branch, in one pass over the sorted keys.
+    """Reject a put whose key is deleted by another operation of the branch, in one pass over the sorted keys.
 
     A small request can hold some 100,000 operations in nested transactions: comparing all pairs would stall a replica.
     """
     waiting = sorted(deletes, key=lambda delete: delete[0].start, reverse=True)
-    # Of the deletes that start at or before the key: the one that reaches furthest, and the furthest of another step.
-    furthest = runner_up = (_reach(b""), -1)
+    # Of the deletes that start at or before the key: the one that reaches furthest, and the furthest of any other
+    # operation. Each is (end, position of its operation in the branch).
+    furthest = runner_up = (_end_sort_key(b""), -1)
     for key in sorted(puts):
         while waiting and waiting[-1][0].start <= key:
-            span, step = waiting.pop()
-            candidate = (_reach(span.end), step)
+            span, position = waiting.pop()
+            candidate = (_end_sort_key(span.end), position)
             if candidate[0] > furthest[0]:
-                furthest, runner_up = candidate, (furthest if furthest[1] != step else runner_up)
-            elif step != furthest[1] and candidate[0] > runner_up[0]:
+                furthest, runner_up = candidate, (furthest if furthest[1] != position else runner_up)
+            elif position != furthest[1] and candidate[0] > runner_up[0]:
                 runner_up = candidate
         reach = runner_up[0] if furthest[1] == puts[key] else furthest[0]
-        if reach > _reach(key):
+        if reach > _end_sort_key(key):
             raise DuplicateKey
 
 
-def _reach(end: bytes | None) -> tuple[bool, bytes]:
+def _end_sort_key(end: bytes | None) -> tuple[bool, bytes]:
     """Return a sort key for interval ends, in which an unbounded end comes last."""
     return (end is None, end or b"")
 

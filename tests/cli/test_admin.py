@@ -130,7 +130,7 @@ def test_log_with_an_oversized_txn_from_before_the_limits_is_replayed(tmp_path: 
     """Its 1 GB response used to stop every node, and recovery too. Its put may have been acknowledged."""
     data = tmp_path / "data"
     monkeypatch.setattr("kvstore.replica.writes.LIMITS_VERSION", 0)
-    monkeypatch.setattr("kvstore.state.Store.measure_in_steps", lambda *_: iter(()))
+    monkeypatch.setattr("kvstore.state.Store.dry_run_txn_in_steps", lambda *_: iter(()))
     with InProcessCluster(data, nodes=1) as cluster, Client(cluster.endpoint(1), timeout=60) as client:
         for number in range(8):
             client.put(f"big/{number}", bytes(1_000_000))

@@ -265,7 +265,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "omits keys deleted since an older revision",
-        Edit(Revisions.page, "self.index.last_delete >= rows_end", "False"),
+        Edit(Revisions.page, "self.index.last_tombstone_row >= rows_end", "False"),
         test="tests/state/test_index.py::test_work_of_a_page_with_its_count_does_not_grow_with_the_range",
     ),
     Mutant(
@@ -275,7 +275,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "loads an index that lacks rows",
-        Edit(RowTable.all_heads, "(count, last) != (expected, self.end - 1)", "False"),
+        Edit(RowTable.all_headers, "(count, last) != (expected, self.end - 1)", "False"),
         test="tests/state/test_index.py::test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key",
     ),
     Mutant(

@@ -157,7 +157,7 @@ def test_results_match_model_with_tiny_buffers_and_concurrent_gc(steps, commit_f
         patch.setattr(rows, "_PENDING_BYTES_MAX", 3000)
         patch.setattr(revisions, "_PAGE_ROWS", 1)
         patch.setattr(rows, "_RECORD_CACHE_BYTES", 0)
-        patch.setattr(rows, "_HEAD_CACHE_BYTES", 0)
+        patch.setattr(rows, "_HEADER_CACHE_BYTES", 0)
         patch.setattr(index, "_JOURNAL_BYTES_MAX", 500)
         patch.setattr(index, "_PAGE_KEY_BYTES", 2)
         patch.setattr(revisions, "MILESTONE_EVERY", 2)

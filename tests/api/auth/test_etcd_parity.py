@@ -3,14 +3,18 @@
 Responses and errors must be equal, except where `documented_difference` names an entry of the compatibility page.
 """
 
+import socket
 from collections import Counter
-from typing import NamedTuple
+from functools import cache
+from typing import BinaryIO, NamedTuple
 
-import grpc
+import hpack
 import pytest
 from google.protobuf.message import Message
+from kvproto.status import Code
 
 from kvstore.api import ApiError, Method
+from kvstore.net.http2 import frames
 from tests.api.auth.direct_client import FORGED_TOKENS, DirectClient
 from tests.api.auth.random_requests import RandomRequests, Request, setup_requests
 from tests.client.etcd import etcd
@@ -39,26 +43,45 @@ DUPLICATE_KEY = Error("INVALID_ARGUMENT", "etcdserver: duplicate key given in tx
 
 
 class EtcdClient:
-    """Sends each request with the token of its user's last login."""
+    """Sends each request with the token of its user's last login. It speaks HTTP/2 itself to save CPU time."""
 
-    def __init__(self, channel: grpc.Channel) -> None:
-        self._channel = channel
+    def __init__(self, connection: BinaryIO) -> None:
+        self._connection = connection
         self._tokens = dict(FORGED_TOKENS)
+        self._decoder = hpack.Decoder()
+        self._stream_id = -1
+        connection.write(frames.PREFACE + frames.frame(frames.SETTINGS, 0, 0) + frames.window_update(0, 1 << 30))
 
     def call(self, method: Method, request: Request) -> Message | Error:
-        make_stub = self._channel.unary_stream if method.stream_handler else self._channel.unary_unary
-        stub = make_stub(method.path, method.request_class.SerializeToString, method.response_class.FromString)
-        metadata = [("token", self._tokens[request.user])] if request.user in self._tokens else []
-        try:
-            response = stub(method.request_class(**request.fields), metadata=metadata, timeout=WAIT_S)
-            if method.stream_handler:
-                stream, response = response, next(response)
-                stream.cancel()
-        except grpc.RpcError as error:
-            return Error(error.code().name, error.details())
+        """Return the first response, or the error."""
+        stream = self._stream_id = self._stream_id + 2
+        body = method.request_class(**request.fields).SerializeToString()
+        head = encode_headers(method.path, self._tokens.get(request.user))
+        self._connection.write(frames.frame(frames.HEADERS, frames.END_HEADERS, stream, head))
+        self._connection.write(frames.frame(frames.DATA, frames.END_STREAM, stream, len(body).to_bytes(5) + body))
+        self._connection.flush()
+        data = b""
+        while len(data) < 5 + int.from_bytes(data[:5]):  # gRPC's length prefix
+            high, low, kind, _, stream_id = frames.unpack_frame_header(self._connection.read(9), 0)
+            payload = self._connection.read(high << 8 | low)
+            headers = dict(self._decoder.decode(payload)) if kind == frames.HEADERS else {}
+            if stream_id == stream and "grpc-status" in headers:
+                return Error(Code(int(headers["grpc-status"])).name, headers["grpc-message"])
+            if stream_id == stream and kind == frames.DATA:
+                data += payload
+        if method.stream_handler:
+            self._connection.write(frames.frame(frames.RST_STREAM, 0, stream, frames.ErrorCode.CANCEL.to_bytes(4)))
+        response = method.response_class.FromString(data[5:][: int.from_bytes(data[:5])])
         if request.method == "Authenticate":
             self._tokens[request.fields["name"]] = response.token
         return response
+
+
+@cache
+def encode_headers(path: str, token: str | None) -> bytes:
+    headers = {":method": "POST", ":scheme": "http", ":path": path, ":authority": "etcd", "te": "trailers"}
+    headers |= {"content-type": "application/grpc"} | ({"token": token} if token else {})
+    return hpack.Encoder().encode(headers, huffman=False)
 
 
 def comparable(method: str, result: Message | Error) -> object:
@@ -108,9 +131,10 @@ async def test_access_control_is_at_least_as_strict_as_etcd(seed, count):
     generator, client, outcomes, unexplained = RandomRequests(seed), DirectClient(), Counter(), {}
     with (
         etcd(*ETCD_FLAGS) as process,
-        grpc.insecure_channel(process.endpoint) as channel,
+        socket.create_connection(process.endpoint.split(":"), WAIT_S) as sock,
+        sock.makefile("rwb") as connection,
     ):
-        reference = EtcdClient(channel)
+        reference = EtcdClient(connection)
         if not reference.call(client.methods["Status"], Request("", "Status", {})).version.startswith("3.5"):
             pytest.skip("needs etcd 3.5; run make tools")
         for number, request in enumerate([*setup_requests(), *(generator.request() for _ in range(count))]):

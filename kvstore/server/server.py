@@ -52,6 +52,7 @@ from kvstore.membership.join import join_reply, parse_join
 from kvstore.net import is_wildcard
 from kvstore.net.http2 import CallRejected
 from kvstore.net.ports import is_free
+from kvstore.net.tls import Certificate
 from kvstore.paxos.effects import Status
 from kvstore.paxos.membership import UpdateMember
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig
@@ -432,7 +433,9 @@ class Server:
             spawn=self._spawn,
         )
 
-    async def _handle_join(self, log: SqliteAcceptorLog, request: pb.JoinRequest) -> pb.JoinReply:
+    async def _handle_join(
+        self, log: SqliteAcceptorLog, request: pb.JoinRequest, certificate: Certificate | None
+    ) -> pb.JoinReply:
         assert log.cluster_info is not None, "peers are accepted only once the node runs"
         parsed = parse_join(request, log.cluster_info)
         if isinstance(parsed, pb.JoinReply):
@@ -442,7 +445,8 @@ class Server:
         except ApiError as error:
             raise CallRejected(error.code, error.message) from error
         if outcome.refusal is None:
-            self._audit.record("admin", method="Join", outcome="ok", node=str(parsed.number))
+            caller = {"address": parsed.address, "certificate": certificate.common_name if certificate else ""}
+            self._audit.record("admin", None, method="Join", outcome="ok", node=str(parsed.number), **caller)
         return join_reply(log.cluster_info, outcome)
 
     async def _recover(

@@ -92,7 +92,7 @@ class Startup:
         self._log = log
         self._store = store
         self._frontend = frontend
-        self._reported = ""
+        self._reported: set[str] = set()  # since `_reported_at`; reasons alternate as members are tried in turn
         self._reported_at = -math.inf
 
     async def join_if_needed(self) -> None:
@@ -238,8 +238,10 @@ class Startup:
         refusals = self._client_connector.refusals | self._connector.refusals
         reason += _describe_refusals(refusals)
         self._frontend.suspend(reason)
-        if reason != self._reported or time.monotonic() >= self._reported_at + _REPORT_INTERVAL_S:
-            self._reported, self._reported_at = reason, time.monotonic()
+        if time.monotonic() >= self._reported_at + _REPORT_INTERVAL_S:
+            self._reported, self._reported_at = set(), time.monotonic()
+        if reason not in self._reported:
+            self._reported.add(reason)
             logger.info("not ready", extra={"reason": reason})
 
 

@@ -1,6 +1,7 @@
 """A node's TLS credentials for its client port and for its peers, and their metrics."""
 
 import asyncio
+import logging
 from collections.abc import Iterator
 from functools import partial
 from urllib.parse import urlsplit
@@ -10,6 +11,8 @@ from prometheus_client.registry import Collector
 
 from kvstore.net.tls import Certificate, Credentials, TlsConfigError
 from kvstore.server.config import Address, ServerConfig
+
+logger = logging.getLogger(__name__)
 
 
 class NodeTls(Collector):
@@ -38,13 +41,18 @@ class NodeTls(Collector):
 
     async def watch(self) -> None:
         """Reload changed files and warn about expiring certificates, until cancelled."""
+        if self._clients_may_pass_as_peers():
+            logger.warning(
+                "one CA signs for clients and peers, so a client whose certificate has a host name and is not limited "
+                "to clientAuth can join and read all data; set --peer-cert-allowed-cn or use a separate peer CA"
+            )
         await asyncio.gather(*(tls.watch() for tls in self._by_port.values()))
 
     def collect(self) -> Iterator[Metric]:
         """Yield the TLS metrics, which have no samples for a plaintext port."""
         expiry = GaugeMetricFamily(
             "kvstore_tls_certificate_expiry_timestamp_seconds",
-            "Unix time at which this node's certificate, or the first of its trusted CAs, expires.",
+            "Unix time at which this node's certificate, or the first of its intermediate and trusted CAs, expires.",
             labels=["port", "certificate"],
         )
         reload_failed = GaugeMetricFamily(
@@ -55,11 +63,18 @@ class NodeTls(Collector):
         )
         for port, tls in self._by_port.items():
             expiry.add_metric([port, "node"], tls.current.certificate.not_after.timestamp())
-            if authorities := tls.current.authorities:
+            if authorities := tls.current.intermediates + tls.current.authorities:
                 expiry.add_metric([port, "ca"], min(authority.not_after for authority in authorities).timestamp())
             reload_failed.add_metric([port], tls.reload_error is not None)
             failures.add_metric([port], tls.handshake_failures)
         yield from (expiry, reload_failed, failures)
+
+    def _clients_may_pass_as_peers(self) -> bool:
+        if not (self.client and self.peer) or self.peer.config.allowed_cns or self.peer.config.allowed_hostnames:
+            return False
+        if self.peer.current.certificate.node_ids:
+            return False  # `kv-admin certs` issues no such client certificates
+        return not set(self.client.current.authorities).isdisjoint(self.peer.current.authorities)
 
     def _check_client_port(self, certificate: Certificate) -> str | None:
         urls = [url for url in self._config.advertise_client.split(",") if url.startswith("https://")]

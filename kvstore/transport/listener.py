@@ -59,7 +59,7 @@ class PeerListener:
         identities: PeerIdentities,
         verify: Callable[[Handshake], HandshakeRejection | None],
         handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
-        handle_join: Callable[[pb.JoinRequest], Awaitable[pb.JoinReply]],
+        handle_join: Callable[[pb.JoinRequest, Certificate | None], Awaitable[pb.JoinReply]],
         on_handshake: Callable[[Handshake], None],
         on_messages: Callable[[NodeId, list[PeerMessage]], None],
         on_lost: Callable[[NodeId], None],
@@ -157,7 +157,7 @@ class PeerListener:
             raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
         if certificate is not None:
             _deny_if(self._identities.check_join(certificate, request))
-        return await self._handle_join(request)
+        return await self._handle_join(request, certificate)
 
     def _check_handshake(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
         if self._closing:

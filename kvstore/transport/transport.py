@@ -17,6 +17,7 @@ from typing import Final, TypeAlias
 from kvproto import paxos_pb2 as pb
 
 from kvstore.net import Spawn
+from kvstore.net.tls import Certificate
 from kvstore.paxos.types import Configuration, NodeId, node_number
 from kvstore.transport.codec import PeerMessage, encode
 from kvstore.transport.connector import Connector
@@ -77,7 +78,7 @@ class PeerTransport:
         history: PeerHistory,
         make_handshake: Callable[[NodeId, Channel], Handshake],
         handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
-        handle_join: Callable[[pb.JoinRequest], Awaitable[pb.JoinReply]],
+        handle_join: Callable[[pb.JoinRequest, Certificate | None], Awaitable[pb.JoinReply]],
         on_configuration: Callable[[Configuration], None],
         on_messages: Callable[[NodeId, list[PeerMessage]], None],
         on_up: Callable[[NodeId], None],

@@ -1,5 +1,6 @@
 """The TLS flags of `kv-server` and `kvstore-etcd`, and `kv-admin certs`."""
 
+import asyncio
 import json
 from pathlib import Path
 
@@ -8,7 +9,11 @@ from click.testing import CliRunner
 
 from kvstore.cli import admin, etcd, server
 from kvstore.net.tls import CertsDirectory
+from kvstore.net.tls.authority import Authority, ensure_certificates
+from kvstore.net.tls.certificate import parse_certificates
 from kvstore.server.config import Address
+from kvstore.server.tls import NodeTls
+from tests.net.tls.certificates import issue_for_host
 
 FILES = ("--cert-file=a", "--key-file=b")
 
@@ -33,6 +38,35 @@ def test_certs_dir_requires_client_certificates_by_default(run_main):
     Path("node.toml").write_text('certs-dir = "certs"\nclient-cert-auth = false\npeer-client-cert-auth = false')
     config = run_main(server.main, "--config=node.toml")
     assert (config.client_tls.require_certificate, config.peer_tls.require_certificate) == (False, True)
+
+
+def start_tls(config) -> NodeTls:
+    """Load a node's certificates and let it log its first warnings."""
+    tls = NodeTls(config)
+
+    async def watch_briefly():
+        await asyncio.wait([asyncio.create_task(tls.watch())], timeout=0.01)
+
+    asyncio.run(watch_briefly())
+    return tls
+
+
+def test_ca_shared_with_clients_is_a_warning_unless_peers_are_restricted(run_main, capfd):
+    cert, key = issue_for_host(ensure_certificates(Path("certs"), nodes=[1]), "127.0.0.1")
+    Authority.create(Path("clients"))
+    by_host = (f"--peer-cert-file={cert}", f"--peer-key-file={key}")
+    for flags in ((), (*by_host, "--peer-cert-allowed-cn=db"), (*by_host, "--trusted-ca-file=clients/ca.crt"), by_host):
+        start_tls(run_main(server.main, "--certs-dir=certs", *flags))
+        assert ("one CA signs for clients and peers" in capfd.readouterr().err) == (flags == by_host)
+
+
+def test_expiry_of_an_intermediate_ca_is_a_warning_and_a_metric(run_main, capfd):
+    chain = ensure_certificates(Path("certs"), nodes=[1]).node(1).cert
+    expiring = Authority.create(Path("other"), days=0.005).directory.ca.cert.read_bytes()
+    chain.write_bytes(chain.read_bytes() + expiring)
+    expiry, *_ = start_tls(run_main(server.main, "--certs-dir=certs")).collect()
+    assert min(sample.value for sample in expiry.samples) == parse_certificates(expiring)[0].not_after.timestamp()
+    assert "expires soon" in capfd.readouterr().err
 
 
 def test_etcd_urls_choose_tls_per_address(run_main):

@@ -62,7 +62,9 @@ def test_random_peer_requests_leave_the_node_serving(count, caplog):
 
 
 def test_join_is_audited():
-    with InProcessCluster(nodes=1) as cluster:
+    with InProcessCluster(nodes=1, secure=True) as cluster:
         cluster.add(learner=True)
-        record, *_ = read_audit_log(cluster.data_dir / "1" / "audit.log")
+        *_, record = read_audit_log(cluster.data_dir / "1" / "audit.log")
     assert record.items() >= {"event": "admin", "method": "Join", "outcome": "ok", "node": "2"}.items()
+    assert record["certificate"] == "kvstore node 2"
+    assert record["address"].startswith("127.")

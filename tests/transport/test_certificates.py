@@ -43,7 +43,7 @@ async def try_every_call(listener_tls, dialer_tls, caplog, *, claimed=MEMBERS) -
     connector = Connector(dialer_tls).expecting(lambda certificate: identities.check_member(certificate, 1))
     claims = {"configuration": claimed, "address": claimed.addresses[2]}
 
-    async def join(request):
+    async def join(request, _certificate):
         joins.append(request)
         return pb.JoinReply()
 

@@ -5,11 +5,10 @@ Established connections stay open, unless their certificate has been revoked.
 """
 
 import asyncio
-import contextlib
 import logging
 import ssl
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Final, TypeVar
@@ -45,11 +44,19 @@ _CIPHER_NAMES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class LoadedFiles:
-    """One usable version of the certificate, key and CA files, with the contexts for both ends of a connection."""
+    """One usable version of the certificate, key and CA files, with the contexts for both ends of a connection.
+
+    Attributes:
+        content: The bytes of the certificate, key and CA file.
+        intermediates: The CA certificates that follow `certificate` in its file.
+        trust_problem: Why a client with the same CA file would reject `certificate`, or None.
+    """
 
     content: tuple[bytes, ...]
     certificate: Certificate
+    intermediates: list[Certificate]
     authorities: list[Certificate]
+    trust_problem: str | None
     server_context: ssl.SSLContext
     client_context: ssl.SSLContext
 
@@ -92,7 +99,7 @@ class Credentials:
     def check_revocation(self, chain: Sequence[Certificate], connection: asyncio.WriteTransport) -> str | None:
         """Return which certificate in `chain` is revoked, or None. If one is revoked later, abort `connection`."""
         self._connections[connection] = {certificate.serial for certificate in chain}
-        return next((f"{one} has been revoked" for one in chain if one.serial in self._revoked), None)
+        return self._check_not_revoked(chain)
 
     async def watch(self) -> None:
         """Reload changed files and warn about expiring certificates, until cancelled."""
@@ -131,23 +138,40 @@ class Credentials:
         if (content := _read_files(self.config)) == self.current.content:
             return
         loaded, path = _load(self.config, content), self.config.cert_file
-        if (problem := self._check_own(loaded.certificate)) and not self._check_own(self.current.certificate):
-            raise TlsConfigError(f"{path}: {problem}")
+        if problem := self._check_replacement(loaded):
+            raise TlsConfigError(f"{path}: {problem}; if this is intended, restart the node")
         if _read_files(self.config) == content:  # otherwise OpenSSL may have read other files than were checked
             self.current = loaded
             logger.info("reloaded TLS certificates", extra={"file": path, "expires": loaded.certificate.not_after})
+
+    def _check_replacement(self, loaded: LoadedFiles) -> str | None:
+        """Return a reason for others to reject the new certificate that does not apply to the current one."""
+        checks: list[Callable[[LoadedFiles], str | None]] = [
+            lambda files: self._check_own(files.certificate),
+            lambda files: self._check_not_revoked([files.certificate, *files.intermediates]),
+            _check_intermediates,
+        ]
+        if self.config.is_signed_by_trusted_ca:  # the certificate is also presented to nodes with the same settings
+            checks.append(lambda files: self.check_allowed(files.certificate))
+        if loaded.authorities == self.current.authorities:  # nothing may hold up the removal of a client CA
+            checks.append(lambda files: files.trust_problem)
+        return next((problem for check in checks if (problem := check(loaded)) and not check(self.current)), None)
+
+    def _check_not_revoked(self, chain: Sequence[Certificate]) -> str | None:
+        return next((f"{one} has been revoked" for one in chain if one.serial in self._revoked), None)
 
     def _warn(self) -> None:
         config, own = self.config, self.current.certificate
         if problem := self._check_own(own):
             logger.warning("others may reject this certificate", extra={"file": config.cert_file, "reason": problem})
-        for certificate in (own, *self.current.authorities):
+        for certificate in (own, *self.current.intermediates, *self.current.authorities):
             remaining = certificate.not_after - datetime.now(UTC)
             # Short-lived certificates are usually renewed automatically, when a third of their life is left.
             if remaining < min(_EXPIRY_WARNING, (certificate.not_after - certificate.not_before) / 4):
-                path = config.cert_file if certificate is own else config.trusted_ca_file
+                path = config.trusted_ca_file if certificate in self.current.authorities else config.cert_file
                 message = "certificate expires soon" if remaining > timedelta() else "certificate has expired"
-                logger.warning("%s; renew it", message, extra={"file": path, "expires": certificate.not_after})
+                fields = {"file": path, "common_name": certificate.common_name, "expires": certificate.not_after}
+                logger.warning("%s; renew it", message, extra=fields)
 
 
 def describe_ssl_error(error: ssl.SSLError) -> str:
@@ -186,7 +210,7 @@ def _parse(parse: Callable[[bytes], T], content: bytes, problem: str) -> T:
 
 def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
     path, ca_path = config.cert_file, config.trusted_ca_file
-    certificate = _parse(parse_certificates, content[0], f"{path} is not a PEM certificate")[0]
+    certificate, *intermediates = _parse(parse_certificates, content[0], f"{path} is not a PEM certificate")
     authorities = _parse(parse_certificates, content[2], f"{ca_path} is not a PEM certificate") if ca_path else []
     if certificate.not_after < datetime.now(UTC):
         raise TlsConfigError(f"{path} expired on {certificate.not_after}; renew it")
@@ -195,12 +219,18 @@ def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
     if not certificate.is_for_servers:
         raise TlsConfigError(f"{path} is a client certificate; a node needs one with serverAuth usage")
     server, client = _context(config, is_server=True), _context(config, is_server=False)
+    trust_problem = None
     if config.is_signed_by_trusted_ca:
-        try:
-            _handshake_in_memory(server, client)
-        except ssl.SSLError as error:
-            raise TlsConfigError(f"{path} does not work with {ca_path}: {describe_ssl_error(error)}") from error
-    return LoadedFiles(content, certificate, authorities, server, client)
+        if problem := _check_handshake(server, client):
+            raise TlsConfigError(f"{path} does not work with {ca_path}: {problem}")
+    elif ca_path:  # verify only the server's end, since this certificate need not be valid for clients
+        trust_problem = _check_handshake(_context(replace(config, trusted_ca_file=None), is_server=True), client)
+    return LoadedFiles(content, certificate, intermediates, authorities, trust_problem, server, client)
+
+
+def _check_intermediates(files: LoadedFiles) -> str | None:
+    expired = [one for one in files.intermediates if one.not_after < datetime.now(UTC)]
+    return f"the intermediate {expired[0]} expired on {expired[0].not_after}" if expired else None
 
 
 def _context(config: TlsConfig, *, is_server: bool) -> ssl.SSLContext:
@@ -243,10 +273,15 @@ def _openssl_ciphers(suites: Sequence[str]) -> str:
     return ":".join(_CIPHER_NAMES[name] for name in names) or _DEFAULT_CIPHERS
 
 
-def _handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
-    """Connect this node to itself, which fails with `ssl.SSLError` if peers with the same CA would reject it."""
+def _check_handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> str | None:
+    """Connect this node to itself in memory. Return why others with the same CA would reject it, or None."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True))
     for end in ends * 3:  # the longest handshake has three flights in each direction
-        with contextlib.suppress(ssl.SSLWantReadError):
+        try:
             end.do_handshake()
+        except ssl.SSLWantReadError:
+            continue
+        except ssl.SSLError as error:
+            return describe_ssl_error(error)
+    return None

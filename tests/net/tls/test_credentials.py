@@ -2,13 +2,14 @@
 
 import asyncio
 import shutil
+from dataclasses import replace
 
 import pytest
 
 from kvstore.net.tls import Credentials, TlsConfigError
 from kvstore.net.tls.authority import Authority, ensure_certificates
 from kvstore.net.tls.certificate import parse_certificates
-from tests.net.tls.certificates import logged_reasons
+from tests.net.tls.certificates import issue_for_host, logged_reasons, write_crl
 from tests.waiting import until
 
 
@@ -57,6 +58,46 @@ async def test_another_nodes_certificate_is_ignored_at_reload(certs):
     await tls.reload()
     assert "belongs to node 2" in tls.reload_error
     assert tls.current.certificate.node_ids == ("1",)
+
+
+def append_expired_ca(certs) -> None:
+    expired = Authority.create(certs.path / "expired", days=-1).directory.ca.cert
+    certs.node(1).cert.write_bytes(certs.node(1).cert.read_bytes() + expired.read_bytes())
+
+
+REJECTED_BY_OTHERS = {
+    "not signed by a trusted CA": ({"is_signed_by_trusted_ca": False}, MISTAKES["not signed by a trusted CA"]),
+    "allowed common name": (
+        {"allowed_cns": ("kvstore node 1",)},
+        lambda certs: install(issue_for_host(certs, "localhost"), certs),
+    ),
+    "has been revoked": ({}, lambda certs: install(certs.node(2), certs)),
+    "the intermediate": ({"is_signed_by_trusted_ca": False, "trusted_ca_file": None}, append_expired_ca),
+}
+
+
+@pytest.mark.parametrize("cause", REJECTED_BY_OTHERS)
+async def test_certificate_that_others_would_reject_takes_a_restart(certs, cause):
+    settings, make_mistake = REJECTED_BY_OTHERS[cause]
+    config = replace(certs.node_config(1), crl_file=write_crl(certs, certs.node(2).cert), **settings)
+    tls = Credentials(config)
+    original = tls.current
+    make_mistake(certs)
+    await tls.reload()
+    assert tls.current is original
+    assert cause in tls.reload_error
+    assert Credentials(config).current.content != original.content
+
+
+async def test_client_ca_and_server_certificate_rotate_independently(certs):
+    tls = Credentials(replace(certs.node_config(1), is_signed_by_trusted_ca=False))
+    server_ca = Authority(certs.path)
+    shutil.copy(Authority.create(certs.path / "clients").directory.ca.cert, certs.ca.cert)
+    await tls.reload()
+    assert tls.current.authorities == parse_certificates(certs.ca.cert.read_bytes())
+    renewed = server_ca.issue_node(1)
+    await tls.reload()
+    assert [tls.current.certificate] == parse_certificates(renewed.cert.read_bytes())
 
 
 async def test_expiring_certificate_is_logged(certs, caplog):

@@ -27,7 +27,7 @@ class Administrator:
 
     def change_membership(self, target: Process, rng: Random) -> bool:
         """Start a random change, and return False if none is possible. A removal prefers `target`."""
-        world, configuration = self._world, self._world.consensus.newest
+        world, configuration = self._world, self._world.consensus.newest_configuration
         if not world.up or self._has_undetected_rollback():
             return False
         member = target.acceptor_id
@@ -69,7 +69,9 @@ class Administrator:
         if not process.is_up or self._has_undetected_rollback():
             return False
         lost = consensus.identity.lost | self._replacing | {process.acceptor_id}
-        needed = consensus.configurations[-1 if self._world.changes.is_settled(consensus.newest) else -2 :]
+        needed = consensus.configurations[
+            -1 if self._world.change_checker.is_settled(consensus.newest_configuration) else -2 :
+        ]
         for entry in needed:
             staying = {voter for voter in entry.configuration.voters if node_number(voter) not in self._removing}
             if len(staying - lost) <= len(lost.intersection(entry.configuration.members)):
@@ -85,7 +87,7 @@ class Administrator:
 
     def _number_for(self, host: NodeId) -> int:
         """Return the number reserved for a machine, or else the first free one from its own number on."""
-        configuration = self._world.consensus.newest
+        configuration = self._world.consensus.newest_configuration
         if (reserved := configuration.find_address(address_of(host))) is not None:
             return node_number(reserved)
         return next(number for number in count(host) if configuration.find(number) is None)

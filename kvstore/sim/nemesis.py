@@ -22,7 +22,7 @@ _CORRUPTORS: Final[Mapping[FaultKind, Callable[[LogFiles, Random], bool]]] = {
     FaultKind.LOST_FILE: LogFiles.lose_file,
     FaultKind.BIT_FLIP: LogFiles.flip_bit,
     FaultKind.TRUNCATED_LOG: LogFiles.lose_tail,
-    FaultKind.LOST_WRITE: LogFiles.lose_synced,
+    FaultKind.LOST_WRITE: LogFiles.lose_synced_records,
     FaultKind.LOG_ROLLBACK: LogFiles.roll_back_log,
 }
 """Directory rollback is missing because it needs a further argument; see `Nemesis._corrupt`."""

@@ -73,11 +73,11 @@ class SimulationConfig:
         *,
         nodes: Sequence[int] = (3, 5, 5, 7),
         kinds: Iterable[FaultKind] = FaultKind,
-        dense: bool = False,
+        membership_profile: bool = False,
     ) -> "SimulationConfig":
         """Draw a configuration with one of the cluster sizes in `nodes` and only faults of the given `kinds`.
 
-        A `dense` run is short and has few client operations, but always changes the membership.
+        A `membership_profile` run is short and has few client operations, but always changes the membership.
         """
         rng = Random(f"{seed} configuration")  # noqa: S311
         allowed = tuple(kinds)
@@ -85,8 +85,10 @@ class SimulationConfig:
         changes = tuple(kind for kind in kinds if kind in CHANGES)
         corruptions = tuple(kind for kind in kinds if kind in CORRUPTIONS)
         kinds = tuple(kind for kind in kinds if kind not in CHANGES + CORRUPTIONS)
-        changes_members = bool(changes) and (dense or not kinds or rng.random() < _CHANGES_CHANCE)
-        world = _draw_world(rng, rng.choice(list(nodes)), changes_members=changes_members, dense=dense)
+        changes_members = bool(changes) and (membership_profile or not kinds or rng.random() < _CHANGES_CHANCE)
+        world = _draw_world(
+            rng, rng.choice(list(nodes)), changes_members=changes_members, membership_profile=membership_profile
+        )
         if kinds != (FaultKind.CLOCK_JUMP,) and Random(f"{seed} leases").random() < _READ_LEASE_CHANCE:  # noqa: S311
             kinds = tuple(kind for kind in kinds if kind is not FaultKind.CLOCK_JUMP)
             world = replace(world, lease_ms=_lease_ms(world), clock_drift=_CLOCK_DRIFT)
@@ -97,7 +99,7 @@ class SimulationConfig:
             world = replace(world, history_s=2 * world.election_timeout_s)
         if Random(f"{seed} thrifty").random() < _THRIFTY_HEARTBEATS_CHANCE:  # noqa: S311
             world = replace(world, thrifty_heartbeats=True)
-        safety_s = world.election_timeout_s * rng.uniform(16.0, 24.0) * (0.6 if dense else 1.0)
+        safety_s = world.election_timeout_s * rng.uniform(16.0, 24.0) * (0.6 if membership_profile else 1.0)
         clients = rng.randint(4, 10)
         node_ids = tuple(NodeId(n) for n in range(1, world.nodes + 1))
         plan = draw_plan(
@@ -107,7 +109,7 @@ class SimulationConfig:
             end_s=safety_s,
             timeout_s=world.election_timeout_s,
             clock_drift=world.clock_drift,
-            counts=(5, 8, 14) if dense else (12, 20, 30, 45),
+            counts=(5, 8, 14) if membership_profile else (12, 20, 30, 45),
         )
         config = cls(
             world=world,
@@ -119,14 +121,14 @@ class SimulationConfig:
             heal_majority_only=world.inline_commits and not changes_members and rng.random() < 0.3,
             await_lease_expiry=Random(f"{seed} end").random() < _LEASE_EXPIRY_CHANCE,  # noqa: S311
         )
-        if dense:
+        if membership_profile:
             config = replace(config, clients=2, lease_holders=0, think_s=safety_s / 20)
         option_rng = Random(f"{seed} changes")  # noqa: S311
         draw = partial(draw_changes, option_rng, nodes=node_ids, end_s=safety_s, timeout_s=world.election_timeout_s)
         if changes_members:
             plan += draw(kinds=changes, count=option_rng.randint(5, 10), first_number=len(plan) + 1)
-        if corruptions and (dense or not kinds or option_rng.random() < _CORRUPTION_CHANCE):
-            count = option_rng.randint(1, 4) if dense else option_rng.randint(3, 9)
+        if corruptions and (membership_profile or not kinds or option_rng.random() < _CORRUPTION_CHANCE):
+            count = option_rng.randint(1, 4) if membership_profile else option_rng.randint(3, 9)
             plan += draw(kinds=corruptions, count=count, first_number=len(plan) + 1)
         return config if plan == config.plan else replace(config, plan=plan, heal_majority_only=False)
 
@@ -245,7 +247,7 @@ class Simulation:
         return True
 
     def _leases_done(self) -> bool:
-        return not (self.config.await_lease_expiry and self.world.states.leases.active)
+        return not (self.config.await_lease_expiry and self.world.state_checker.leases.active)
 
     def _check_progress(self) -> None:
         """Check the deadlines for recovery and lease expiry. Each election restarts all lease TTLs."""
@@ -254,7 +256,7 @@ class Simulation:
         if self._recovered_s is not None:
             since = max(self._leaders.newest_at, self._healed_at + self._recovered_s)
             leases_until = since + bounds.lease_bound_s(TTL_S)
-            if (active := self.world.states.leases.active) and next_at > leases_until:
+            if (active := self.world.state_checker.leases.active) and next_at > leases_until:
                 self.world.tracker.fail(
                     "Lease lifetime", f"leases {list(active)} did not expire; idle since {since:.6f} s"
                 )
@@ -272,16 +274,16 @@ class Simulation:
             healed_nodes=self.healed_nodes,
             events=sum(counts.get(name, 0) for name in ("MessageDelivered", "CommitPersisted", "TimerFired")),
             counts=counts,
-            operations=len(self.world.history().operations) + len(self.world.serializable),
-            completed=sum(client.completed for client in workers) + len(self.world.serializable),
+            operations=len(self.world.history().operations) + len(self.world.serializable_reads),
+            completed=sum(client.completed for client in workers) + len(self.world.serializable_reads),
             decided=self.world.consensus.decided_end,
             leader_changes=self._leaders.changes,
             faults=self.nemesis.fired,
-            changes=self.world.changes.completed,
+            changes=self.world.change_checker.completed,
             checks=self.world.tracker.checks,
             simulated_s=self.world.scheduler.now,
             lease_ms=self.config.world.lease_ms,
-            lease_reads=self.world.consensus.leases.reads,
+            lease_reads=self.world.consensus.read_leases.reads,
             recovered_s=self._recovered_s,
         )
 
@@ -298,7 +300,7 @@ class Simulation:
             self._workers.append(client)
             worker = Worker(
                 client,
-                sessions=self._rng.random() < 0.6,
+                uses_session=self._rng.random() < 0.6,
                 keys=self.config.keys,
                 think_s=self.config.think_s,
                 timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
@@ -308,7 +310,7 @@ class Simulation:
             holder = LeaseHolder(
                 number,
                 self.world.client,
-                self.world.lock,
+                self.world.lock_checker,
                 keys=self.config.keys,
                 lifetime_s=self.config.world.lease_lifetime_s(TTL_S),
                 timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
@@ -383,7 +385,11 @@ class Simulation:
     def _describe_stall(self) -> str:
         states = ", ".join(
             f"node {node_id} {process.state.value}"
-            + (f" {process.status()} applied_end={self.world.states.applied_end(node_id)}" if process.is_up else "")
+            + (
+                f" {process.status()} applied_end={self.world.state_checker.applied_end(node_id)}"
+                if process.is_up
+                else ""
+            )
             for node_id, process in self.world.processes.items()
         )
         waiting = [client.name for client in self._probes if not client.done]
@@ -411,13 +417,13 @@ def _lease_ms(world: WorldConfig) -> int:
     return round(world.election_timeout_s * 1000) // 2
 
 
-def _draw_world(rng: Random, nodes: int, *, changes_members: bool, dense: bool) -> WorldConfig:
+def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_profile: bool) -> WorldConfig:
     election_timeout_s = rng.choice((0.3, 0.5, 1.0))
-    alpha = rng.choice((2, 2, 3, 4) if dense else (2, 4, 16, 64))
+    alpha = rng.choice((2, 2, 3, 4) if membership_profile else (2, 4, 16, 64))
     world = WorldConfig(
         nodes=nodes,
         voters=rng.randint((nodes + 1) // 2, max(1, nodes - 1)) if changes_members else None,
-        heartbeat_s=election_timeout_s / rng.choice((4, 5) if dense else (4, 6, 10)),
+        heartbeat_s=election_timeout_s / rng.choice((4, 5) if membership_profile else (4, 6, 10)),
         election_timeout_s=election_timeout_s,
         alpha=alpha,
         inflight_slots_max=rng.randint(1, alpha),

@@ -126,9 +126,9 @@ class World:
             inflight_slots_max=config.inflight_slots_max,
             elapsed_s=lambda node_id: self.processes[self.consensus.identity.host_of(node_id)].clock.elapsed_s,
         )
-        self.changes = ChangeChecker(self.tracker, self.consensus.configurations)
-        self.trace.subscribe(self.changes.on_event)
-        self.states = StateChecker(
+        self.change_checker = ChangeChecker(self.tracker, self.consensus.configurations)
+        self.trace.subscribe(self.change_checker.on_event)
+        self.state_checker = StateChecker(
             self.tracker, self.node_ids, self.consensus, config.limits, read_clocks=self._read_clocks
         )
         self.network = Network(
@@ -163,7 +163,7 @@ class World:
                 ),
                 state_file=StateFile(self.rng(f"state file {node_id}"), checkpoint_chance=config.checkpoint_chance),
                 consensus=self.consensus,
-                state_checker=self.states,
+                state_checker=self.state_checker,
                 trace=self.trace,
                 rng=self.rng(f"process {node_id}"),
                 watch_rng=self.rng(f"watch desk {node_id}"),  # The label is part of the seed.
@@ -173,9 +173,9 @@ class World:
         }
         self.client_link = ClientLink(self.scheduler, self.rng("client link"), latency_s=config.latency_s)
         self.clients: list[Client] = []
-        self.serializable: list[SerializableRead] = []
+        self.serializable_reads: list[SerializableRead] = []
         self.watchers: list[Watcher] = []
-        self.lock = LockChecker(self.tracker, bounded_drift=bool(config.clock_drift))
+        self.lock_checker = LockChecker(self.tracker, bounded_drift=bool(config.clock_drift))
         self._snapshot_rng = self.rng("snapshots")
         self._calls = count(1)
 
@@ -299,7 +299,7 @@ class World:
             next_call=lambda: next(self._calls),
             deliver=lambda call: self.processes[call.node].call(call),
             cancel=lambda call: self.processes[call.node].cancel(call),
-            serializable=self.serializable,
+            serializable_reads=self.serializable_reads,
         )
         self.clients.append(client)
         return client
@@ -350,13 +350,13 @@ class World:
 
     def members(self) -> dict[NodeId, NodeId]:
         """Return the acceptor on each machine according to the newest configuration, except unstarted members."""
-        newest = self.consensus.newest
+        newest = self.consensus.newest_configuration
         return {host_of(newest.addresses[member]): member for member in newest.members if member in newest.storage_ids}
 
     def unfinished_changes(self) -> list[str]:
         """Describe what remains until all joins, replacements and removals are complete."""
-        newest, members = self.consensus.newest, self.members()
-        remaining = [] if self.changes.is_settled(newest) else [f"configuration {newest.epoch} is not settled"]
+        newest, members = self.consensus.newest_configuration, self.members()
+        remaining = [] if self.change_checker.is_settled(newest) else [f"configuration {newest.epoch} is not settled"]
         for host, process in self.processes.items():
             member = members.get(host)
             if process.state is ProcessState.STARTING:
@@ -387,7 +387,7 @@ class World:
         """Return whether all `nodes` are running and have applied every chosen slot."""
         end = self.consensus.chosen_end
         return end == self.consensus.decided_end and all(
-            self.processes[node_id].state is ProcessState.RUNNING and self.states.applied_end(node_id) == end
+            self.processes[node_id].state is ProcessState.RUNNING and self.state_checker.applied_end(node_id) == end
             for node_id in nodes
         )
 
@@ -400,11 +400,11 @@ class World:
     def check_histories(self) -> None:
         """Run the end-of-run checks of linearizability, watches, locks and the key indexes."""
         with self.reporting_violations():
-            checker = PostRunChecker(self.tracker, self.consensus, self.states)
+            checker = PostRunChecker(self.tracker, self.consensus, self.state_checker)
             checker.check_history(self.history())
-            checker.check_serializable(self.serializable)
+            checker.check_serializable(self.serializable_reads)
             checker.check_watchers(self.watchers)
-            checker.check_lock(self.lock)
+            checker.check_lock(self.lock_checker)
             for process in self.processes.values():
                 if process.is_up:
                     process.store.check_index()

@@ -37,25 +37,29 @@ def find_seed(mutant: Mutant, saved_seed: int | None, seeds: Iterable[int]) -> D
     """Try `saved_seed` and then `seeds`; return the first detection, or None if the mutant survives."""
     with mutant.activate():
         candidates = seeds if saved_seed is None else dict.fromkeys((saved_seed, *seeds))
-        return next(filter(None, (_run(seed, dense=mutant in membership.MUTANTS) for seed in candidates)), None)
+        return next(
+            filter(None, (_run(seed, membership_profile=mutant in membership.MUTANTS) for seed in candidates)), None
+        )
 
 
 def fails_unmutated(mutant: Mutant, seed: int) -> bool:
     """Return whether a seed fails on the real code too, in which case it proves nothing about a mutant."""
-    return _fails(seed, dense=mutant in membership.MUTANTS)
+    return _fails(seed, membership_profile=mutant in membership.MUTANTS)
 
 
 @cache
-def _fails(seed: int, *, dense: bool) -> bool:
-    return _run(seed, dense=dense) is not None
+def _fails(seed: int, *, membership_profile: bool) -> bool:
+    return _run(seed, membership_profile=membership_profile) is not None
 
 
 class _StepTimeout(BaseException):
     """Not an `Exception`, so that the code under test cannot swallow it."""
 
 
-def _run(seed: int, *, dense: bool) -> Detection | None:
-    simulation = Simulation(seed, SimulationConfig.draw(seed, nodes=(4, 5), dense=True) if dense else None)
+def _run(seed: int, *, membership_profile: bool) -> Detection | None:
+    simulation = Simulation(
+        seed, SimulationConfig.draw(seed, nodes=(4, 5), membership_profile=True) if membership_profile else None
+    )
     try:
         with _cpu_timer():
             for _ in range(_STEPS_MAX):

@@ -99,7 +99,7 @@ class Member(Process):
             ),
             state_file=self.state_file,
             consensus=cluster.consensus,
-            state_checker=cluster.states,
+            state_checker=cluster.state_checker,
             trace=trace,
             rng=rng,
             watch_rng=rng,
@@ -251,7 +251,7 @@ class Cluster:
             self.settings.limits,
             read_clocks=lambda: dict.fromkeys(nodes, self.now),
         )
-        self.states = states if check_state else Mock(spec=states)
+        self.state_checker = states if check_state else Mock(spec=states)
         self.members = {node_id: Member(node_id, self) for node_id in nodes}
         for node_id in self.members:
             self.start(node_id)

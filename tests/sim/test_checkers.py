@@ -36,7 +36,7 @@ class CheckerHarness:
         self.consensus = ConsensusChecker(
             self.tracker, NODES, first, alpha=4, inflight_slots_max=2, elapsed_s=lambda _: self.elapsed_s
         )
-        self.states = StateChecker(self.tracker, NODES, self.consensus)
+        self.state_checker = StateChecker(self.tracker, NODES, self.consensus)
         self._writes = 0
 
     def persist(self, node: NodeId, *records: Record) -> None:
@@ -181,16 +181,16 @@ def test_detects_skipped_repeated_or_undecided_slot(harness: CheckerHarness) -> 
     harness.consensus.on_decide(N1, DecidedValue(S0, Noop(), None))
     harness.consensus.on_decide(N1, DecidedValue(S1, V, None))
     with pytest.raises(CheckFailed, match="Apply order"):
-        harness.states.on_apply(N1, S1, CommandBatch(), [])
-    harness.states.on_apply(N1, S0, None, [])
+        harness.state_checker.on_apply(N1, S1, CommandBatch(), [])
+    harness.state_checker.on_apply(N1, S0, None, [])
     with pytest.raises(CheckFailed, match="Apply order"):
-        harness.states.on_apply(N1, S0, None, [])
+        harness.state_checker.on_apply(N1, S0, None, [])
     harness = CheckerHarness()
     harness.elect(B1)
     harness.choose(S0, B1, V)
     harness.consensus.on_decide(N1, DecidedValue(S0, V, None))
     with pytest.raises(CheckFailed, match="Apply order"):
-        harness.states.on_apply(N1, S0, None, [])
+        harness.state_checker.on_apply(N1, S0, None, [])
 
 
 def test_detects_read_confirmed_by_earlier_round(harness: CheckerHarness) -> None:
@@ -221,24 +221,24 @@ def test_detects_stale_read(harness: CheckerHarness) -> None:
     harness.elect(B1)
     harness.choose(S0, B1, V)
     harness.consensus.on_decide(N2, DecidedValue(S0, V, None))
-    harness.states.on_read_request(N1, 1)
+    harness.state_checker.on_read_request(N1, 1)
     with pytest.raises(CheckFailed, match="Linearizable reads"):
-        harness.states.on_read_allowed(N1, 1, applied_end=0)
+        harness.state_checker.on_read_allowed(N1, 1, applied_end=0)
 
 
 def test_detects_divergent_or_partially_committed_state(harness: CheckerHarness) -> None:
-    harness.states.on_iteration_end(N1, applied_end=0, state_hash=b"a")
+    harness.state_checker.on_iteration_end(N1, applied_end=0, state_hash=b"a")
     with pytest.raises(CheckFailed, match="Determinism"):
-        harness.states.on_iteration_end(N2, applied_end=0, state_hash=b"b")
-    harness.states.on_commit(N1, applied_end=0, state_hash=b"a")
+        harness.state_checker.on_iteration_end(N2, applied_end=0, state_hash=b"b")
+    harness.state_checker.on_commit(N1, applied_end=0, state_hash=b"a")
     with pytest.raises(CheckFailed, match="Atomic apply"):
-        harness.states.on_commit(N1, applied_end=1, state_hash=b"a")
+        harness.state_checker.on_commit(N1, applied_end=1, state_hash=b"a")
     start: dict[str, Any] = {"state_hash": b"a", "power_lost": False, "uncommitted_rows": []}
-    harness.states.on_start(N1, applied_end=0, **start)
+    harness.state_checker.on_start(N1, applied_end=0, **start)
     with pytest.raises(CheckFailed, match="Atomic apply"):
-        harness.states.on_start(N1, applied_end=3, **start)
+        harness.state_checker.on_start(N1, applied_end=3, **start)
     with pytest.raises(CheckFailed, match="Atomic apply"):
-        harness.states.on_start(N1, applied_end=0, **start | {"uncommitted_rows": ["revisions row 7"]})
+        harness.state_checker.on_start(N1, applied_end=0, **start | {"uncommitted_rows": ["revisions row 7"]})
 
 
 def test_detects_proposal_beyond_window(harness: CheckerHarness) -> None:

@@ -19,7 +19,7 @@ CORRUPTIONS: dict[str, tuple[Corruptor, str]] = {
     "lost file": (LogFiles.lose_file, "failed verification"),
     "bit flip": (LogFiles.flip_bit, "this node must not vote"),
     "truncated log": (LogFiles.lose_tail, "records were lost"),
-    "lost write": (LogFiles.lose_synced, "this node must not vote"),
+    "lost write": (LogFiles.lose_synced_records, "this node must not vote"),
     "log rollback": (LogFiles.roll_back_log, "failed verification"),
 }
 

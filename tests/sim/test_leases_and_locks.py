@@ -42,7 +42,7 @@ def start_with_lease(**settings: object) -> tuple[World, NodeId]:
 def wait_for_expiry(world: World) -> float:
     """Return the seconds until lease 7 expires."""
     start = world.scheduler.now
-    assert world.run_until(lambda: 7 not in world.states.leases.active, within_s=10.0)
+    assert world.run_until(lambda: 7 not in world.state_checker.leases.active, within_s=10.0)
     return world.scheduler.now - start
 
 

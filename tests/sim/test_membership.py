@@ -42,7 +42,7 @@ def test_data_outlives_all_founders_with_a_power_loss_after_each_removal() -> No
         for node_id in world.up:
             world.crash(node_id, power_lost=True)
             world.restart(node_id)
-    assert world.consensus.newest.voters == (4, 5, 6)
+    assert world.consensus.newest_configuration.voters == (4, 5, 6)
     assert read(world, NodeId(6), b"k") == b"before"
     world.check_histories()
 
@@ -52,7 +52,7 @@ def test_paused_lease_holder_serves_no_read_after_it_is_replaced() -> None:
     old = elect(world)
     world.pause(old)
     world.join(4, number=old, replace=True)
-    wait(world, lambda: acceptor_id(old, 1) in world.consensus.newest.voters)
+    wait(world, lambda: acceptor_id(old, 1) in world.consensus.newest_configuration.voters)
     write(world, NodeId(4), b"k", b"after")
     exits, request = record(world, ProcessExited), send(world, old, Range(b"k"))
     world.run_for(0.1)
@@ -74,7 +74,7 @@ def test_replacement_needs_a_quorum_of_the_old_voters_until_it_is_in_effect() ->
     world.restart(replaced)
     world.run_for(3 * world.config.election_timeout_s)
     assert replaced not in world.up
-    assert not world.changes.is_settled(world.consensus.newest)
+    assert not world.change_checker.is_settled(world.consensus.newest_configuration)
     world.restart(failed)
     finish_changes(world)
 
@@ -87,12 +87,15 @@ def test_wiped_node_needs_replace() -> None:
     assert "--replace" in str(exits)
     world.join(node_id, replace=True)
     finish_changes(world)
-    assert acceptor_id(node_id, 1) in world.consensus.newest.voters
+    assert acceptor_id(node_id, 1) in world.consensus.newest_configuration.voters
 
 
 @pytest.mark.slow
-def test_dense_runs_complete_several_changes() -> None:
-    reports = [Simulation(seed, SimulationConfig.draw(seed, nodes=(4, 5), dense=True)).run() for seed in range(1, 41)]
+def test_membership_profile_completes_several_changes() -> None:
+    reports = [
+        Simulation(seed, SimulationConfig.draw(seed, nodes=(4, 5), membership_profile=True)).run()
+        for seed in range(1, 41)
+    ]
     assert statistics.median(sum(report.changes.values()) for report in reports) >= 5
     for kind in CHANGE_KINDS:
         assert sum(report.changes[kind] for report in reports) >= len(reports) / 2, kind

@@ -33,12 +33,12 @@ def start_with_read_lease() -> tuple[World, NodeId]:
 
 def test_lease_read_needs_no_quorum() -> None:
     world, leader = start_with_read_lease()
-    before = world.consensus.leases.reads
+    before = world.consensus.read_leases.reads
     follower = any_follower(world)
     assert read(world, follower, b"k") == b"old"
     world.isolate(leader)
     assert read(world, leader, b"k") == b"old"
-    assert world.consensus.leases.reads == before + 2
+    assert world.consensus.read_leases.reads == before + 2
 
 
 def test_read_leases_are_off_by_default() -> None:
@@ -46,7 +46,7 @@ def test_read_leases_are_off_by_default() -> None:
     leader = elect(world)
     write(world, leader, b"k", b"1")
     assert read(world, leader, b"k") == b"1"
-    assert world.consensus.leases.reads == 0
+    assert world.consensus.read_leases.reads == 0
 
 
 def test_lease_delays_election_and_old_leader_serves_no_stale_read() -> None:
@@ -60,11 +60,11 @@ def test_lease_delays_election_and_old_leader_serves_no_stale_read() -> None:
     last_heartbeat_at = cut_at - world.config.heartbeat_s * 1.1
     assert world.scheduler.now >= last_heartbeat_at + LEASE_S / 1.05
     write(world, others[0], b"k", b"new")
-    before = world.consensus.leases.reads
+    before = world.consensus.read_leases.reads
     late = send(world, leader, Range(b"k"))
     world.run_for(0.5)
     assert not late.replies
-    assert world.consensus.leases.reads == before
+    assert world.consensus.read_leases.reads == before
     world.heal()
     wait(world, lambda: bool(late.replies))
     assert isinstance(late.reply, RangeResponse)
@@ -143,7 +143,7 @@ def promise(harness: CheckerHarness, node_id: NodeId, ballot: Ballot) -> None:
 def test_checker_detects_read_after_lease_expiry(harness: CheckerHarness) -> None:
     harness.elapsed_s = 0.9
     serve_read(harness)
-    assert harness.consensus.leases.reads == 1
+    assert harness.consensus.read_leases.reads == 1
     harness.elapsed_s = 1.1
     with pytest.raises(CheckFailed, match="Clock independence"):
         serve_read(harness)

@@ -125,8 +125,8 @@ def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
     world.crash(old)
     world.processes[old].disk.slowdowns.clear()
     other, lagging = (n for n in world.node_ids if n != old)
-    end = Slot(world.states.applied_end(old))
-    assert max(world.states.applied_end(n) for n in (other, lagging)) < end
+    end = Slot(world.state_checker.applied_end(old))
+    assert max(world.state_checker.applied_end(n) for n in (other, lagging)) < end
     world.partition((old, other), (lagging,))
     world.restart(old)
     world.run_for(world.config.liveness_bound_s)
@@ -143,13 +143,13 @@ def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
     world.isolate(lagging)
     for number in range(200):
         write(world, leader, b"k", b"%d" % number)
-    assert world.processes[leader].disk.first_slot > world.states.applied_end(lagging)
+    assert world.processes[leader].disk.first_slot > world.state_checker.applied_end(lagging)
     world.heal()
     process = world.processes[lagging]
     process.kill_at("truncate.before", 1, then=lambda: None)
     wait(world, lambda: not process.is_up)
     assert world.trace.counts["SnapshotInstalled"] == 1
-    end = world.states.applied_end(lagging)
+    end = world.state_checker.applied_end(lagging)
     assert process.disk.first_slot < end
     world.restart(lagging)
     assert process.disk.first_slot == end

@@ -100,10 +100,10 @@ def test_state_reverted_by_power_loss_is_replayed_from_log() -> None:
             write(world, leader, b"k", b"%d" % number)
         follower = any_follower(world)
         assert world.run_until(lambda: world.caught_up(world.node_ids), within_s=1.0)  # noqa: B023  called at once
-        before = world.states.applied_end(follower)
+        before = world.state_checker.applied_end(follower)
         world.crash(follower, power_lost=True)
         world.restart(follower)
-        lost += world.states.applied_end(follower) < before
+        lost += world.state_checker.applied_end(follower) < before
         catch_up(world)
         assert read(world, follower, b"k", serializable=True) == b"19"
     assert lost > 0
@@ -113,11 +113,11 @@ def test_committed_state_survives_process_crash() -> None:
     world = start_world()
     leader = elect(world)
     write(world, leader, b"k", b"1")
-    applied_end = world.states.applied_end(leader)
-    assert world.run_until(lambda: world.states.committed_end(leader) == applied_end, within_s=0.2)
+    applied_end = world.state_checker.applied_end(leader)
+    assert world.run_until(lambda: world.state_checker.committed_end(leader) == applied_end, within_s=0.2)
     world.crash(leader)
     world.restart(leader)
-    assert world.states.applied_end(leader) == applied_end
+    assert world.state_checker.applied_end(leader) == applied_end
     assert read(world, leader, b"k", serializable=True) == b"1"
 
 

@@ -130,7 +130,7 @@ class ConsensusChecker:
         """The highest decided end that any node has reached."""
         self.logs: dict[NodeId, dict[Slot, Value]] = {node_id: {} for node_id in self._nodes}
         """The values that each node has decided, across restarts."""
-        self.leases = ReadLeaseChecker(tracker, elapsed_s=elapsed_s)
+        self.read_leases = ReadLeaseChecker(tracker, elapsed_s=elapsed_s)
         self.identity = IdentityChecker(tracker)
 
     def decided_end_of(self, node_id: NodeId) -> Slot:
@@ -143,10 +143,10 @@ class ConsensusChecker:
 
     def configuration_at(self, slot: Slot) -> Configuration:
         """Return the configuration in effect for `slot`."""
-        return next(g.configuration for g in reversed(self.configurations) if g.from_slot <= slot)
+        return next(entry.configuration for entry in reversed(self.configurations) if entry.from_slot <= slot)
 
     @property
-    def newest(self) -> Configuration:
+    def newest_configuration(self) -> Configuration:
         """The configuration chosen last, which may not be in effect yet."""
         return self.configurations[-1].configuration
 
@@ -163,8 +163,10 @@ class ConsensusChecker:
         node.acked_rounds.clear()
         node.reads.clear()
         lease_ms = self.configuration_at(decided_end).lease_ms
-        if any(g.configuration.lease_ms > lease_ms for g in self.configurations if g.from_slot <= decided_end):
-            self.leases.shorten_grants(node_id, lease_s=lease_ms / 1000)
+        if any(
+            entry.configuration.lease_ms > lease_ms for entry in self.configurations if entry.from_slot <= decided_end
+        ):
+            self.read_leases.shorten_grants(node_id, lease_s=lease_ms / 1000)
 
     def on_durable(self, node_id: NodeId, write: Write) -> None:
         """Check a durable write. Its votes count from now on, even if they are never reported."""
@@ -263,7 +265,7 @@ class ConsensusChecker:
         if ready.index < required:
             self._fail("Linearizable reads", f"node {node_id} returns read index {ready.index}, below {required}")
         intermediate = (
-            g.configuration for g in self.configurations if decided_before < g.from_slot <= node.decided_end
+            entry.configuration for entry in self.configurations if decided_before < entry.from_slot <= node.decided_end
         )
         configurations = (self.configuration_at(decided_before), *intermediate)
         confirmed_by = dict.fromkeys(n for n, acked_round in node.acked_rounds.items() if acked_round > arrival_round)
@@ -276,9 +278,9 @@ class ConsensusChecker:
         if is_quorum(confirmed_by):
             return
         ballot, _ = node.newest_round
-        if not self.leases.has_grants(ballot):
+        if not self.read_leases.has_grants(ballot):
             self._fail("Linearizable reads", f"node {node_id} confirms a read with only {sorted(confirmed_by)}")
-        self.leases.on_read_ready(node_id, ballot, is_quorum=is_quorum)
+        self.read_leases.on_read_ready(node_id, ballot, is_quorum=is_quorum)
 
     def on_receive(self, node_id: NodeId, sender: NodeId, message: AnyMessage) -> None:
         """Record a promise or heartbeat acknowledgement that a node takes from its inbox."""
@@ -286,7 +288,7 @@ class ConsensusChecker:
             node = self._nodes[node_id]
             acked_round = (message.ballot, message.read_round)
             node.acked_rounds[sender] = max(acked_round, node.acked_rounds.get(sender, acked_round))
-            self.leases.on_receive(sender, message)
+            self.read_leases.on_receive(sender, message)
             return
         if not isinstance(message, Promise) or message.ballot.node_id != node_id:
             return
@@ -297,7 +299,7 @@ class ConsensusChecker:
     def on_send(self, node_id: NodeId, message: AnyMessage) -> None:
         """Check a message as it leaves a node."""
         node = self._nodes[node_id]
-        self.leases.on_send(node_id, message)
+        self.read_leases.on_send(node_id, message)
         self.identity.on_send(node_id, message)
         match message:
             case Accept():
@@ -460,7 +462,8 @@ class ConsensusChecker:
             self._fail("Agreement", f"slot {slot}: both {_describe(known)} and {_describe(value)} are chosen")
         while self.chosen_end in self.chosen:
             chosen = self.chosen[self.chosen_end]
-            if isinstance(chosen, Configuration) and chosen.epoch > self.newest.epoch:  # An outdated one is a no-op.
-                self.identity.on_configuration(self.newest, chosen)
+            # A configuration whose epoch (sequence number) is outdated acts as a no-op.
+            if isinstance(chosen, Configuration) and chosen.epoch > self.newest_configuration.epoch:
+                self.identity.on_configuration(self.newest_configuration, chosen)
                 self.configurations.append(EffectiveConfiguration(Slot(self.chosen_end + self._alpha), chosen))
             self.chosen_end = Slot(self.chosen_end + 1)

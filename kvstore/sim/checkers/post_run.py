@@ -22,9 +22,9 @@ from kvstore.sim.workloads.watchers import Watcher, WatchEvent
 class PostRunChecker:
     """Checks client observations against the slots decided before its construction."""
 
-    def __init__(self, tracker: InvariantTracker, consensus: ConsensusChecker, states: StateChecker) -> None:
+    def __init__(self, tracker: InvariantTracker, consensus: ConsensusChecker, state_checker: StateChecker) -> None:
         self._tracker = tracker
-        self._states = states
+        self._state_checker = state_checker
         self._logs = self._decided_logs(consensus)
 
     def check_history(self, history: History) -> None:
@@ -64,17 +64,17 @@ class PostRunChecker:
         """Check that the lock was always granted to the head of its wait queue."""
         for model, _ in self._replay():
             lock.check(model)
-        if not self._states.leases.active:
+        if not self._state_checker.leases.active:
             lock.check_end(model)
 
     def _decided_logs(self, consensus: ConsensusChecker) -> dict[Hashable, list[LoggedSlot]]:
         logged: dict[Slot, list[tuple[Value, LoggedSlot]]] = {}
-        applied_end = self._states.highest_applied_end
+        applied_end = self._state_checker.highest_applied_end
         logs: dict[Hashable, list[LoggedSlot]] = {}
         for node_id, decided in consensus.logs.items():
             logs[node_id] = log = []
             for slot in sorted(decided):
-                if slot >= applied_end and slot not in self._states.results:
+                if slot >= applied_end and slot not in self._state_checker.results:
                     continue  # Decided but not yet applied anywhere.
                 same_slot = logged.setdefault(slot, [])
                 found = next((cached for value, cached in same_slot if value == decided[slot]), None)
@@ -87,9 +87,9 @@ class PostRunChecker:
     def _commands_of(self, slot: Slot, value: Value) -> tuple[Command, ...]:
         return commands_of(
             value,
-            self._states.results.get(slot, []),
-            is_duplicate=lambda index, entry: self._states.is_duplicate(slot, index, entry),
-            is_node_session=self._states.is_node_session,
+            self._state_checker.results.get(slot, []),
+            is_duplicate=lambda index, entry: self._state_checker.is_duplicate(slot, index, entry),
+            is_node_session=self._state_checker.is_node_session,
         )
 
     def _replay(self) -> Iterator[tuple[Model, tuple[tuple[bytes, KeyValue | None], ...]]]:

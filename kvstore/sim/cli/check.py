@@ -34,10 +34,12 @@ class _Job:
     nodes: tuple[int, ...]
     faults: tuple[FaultKind, ...]
     plan: tuple[int, ...] | None
-    dense: bool
+    membership_profile: bool
 
     def draw_config(self) -> SimulationConfig:
-        config = SimulationConfig.draw(self.seed, nodes=self.nodes, kinds=self.faults, dense=self.dense)
+        config = SimulationConfig.draw(
+            self.seed, nodes=self.nodes, kinds=self.faults, membership_profile=self.membership_profile
+        )
         if self.plan is None:
             return config
         return replace(config, plan=tuple(fault for fault in config.plan if fault.number in self.plan))
@@ -45,7 +47,7 @@ class _Job:
     def format_command(self) -> str:
         nodes, faults = ",".join(map(str, self.nodes)), common.format_faults(self.faults)
         plan = "" if self.plan is None else f" --plan {','.join(map(str, self.plan)) or repr('')}"
-        profile = " --profile membership" if self.dense else ""
+        profile = " --profile membership" if self.membership_profile else ""
         return f"kv-sim check{profile} --nodes {nodes} --faults {faults} --from {self.seed} --seeds 1{plan}"
 
 
@@ -147,7 +149,7 @@ def check(
     the last events and gives a command that reproduces the failure.
     """
     started_at = time.monotonic()
-    first = _Job(first_seed, nodes, faults, plan, dense=profile == "membership")
+    first = _Job(first_seed, nodes, faults, plan, membership_profile=profile == "membership")
     reports, failure, cpu_s = _run_seeds(first, seeds, processes=min(jobs, seeds))
     coverage = _summarize(reports, faults)
     gaps = _find_coverage_gaps(coverage, fired_min) if fired_min and not failure else []

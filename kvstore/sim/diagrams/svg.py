@@ -69,7 +69,7 @@ text { font: 11px ui-monospace, Menlo, Consolas, "DejaVu Sans Mono", monospace; 
 svg { color: #1f2937; text-rendering: geometricPrecision; }
 .backing { fill: #fff; fill-opacity: .82; }
 .lifeline { stroke: #9ca3af; stroke-width: 1.5; }
-.head { font-weight: 700; font-size: 14px; text-anchor: middle; }
+.participant { font-weight: 700; font-size: 14px; text-anchor: middle; }
 .time { fill: #6b7280; font-size: 10.5px; text-anchor: end; }
 .note text, .fault text, .heading { font-weight: 700; }
 .note .backing { fill: #e0e7ff; fill-opacity: 1; }
@@ -148,8 +148,8 @@ def _encode_steps(layout: Layout) -> str:
 def _describe(placement: Placement) -> str:
     item = placement.point.item
     if isinstance(item, Arrow):
-        fate = f" (dropped: {item.drop_reason})" if item.drop_reason else ""
-        text = f"{_format_name(item.sender)} → {_format_name(item.to)}{fate}\n{item.text}"
+        drop_note = f" (dropped: {item.drop_reason})" if item.drop_reason else ""
+        text = f"{_format_name(item.sender)} → {_format_name(item.to)}{drop_note}\n{item.text}"
     elif isinstance(item, Mark) and item.node:
         text = f"node {item.node} {item.text}"
     else:
@@ -164,7 +164,7 @@ def _draw_diagram(layout: Layout) -> str:
     bottom = layout.height - 16
     for participant in layout.participants:
         x = layout.x(participant)
-        parts.append(f'<text class="head" x="{x:.1f}" y="{TOP_PX - 24}">{_format_name(participant)}</text>')
+        parts.append(f'<text class="participant" x="{x:.1f}" y="{TOP_PX - 24}">{_format_name(participant)}</text>')
         dash = "" if participant in recorder.nodes else ' stroke-dasharray="2 4"'
         parts.append(f'<line class="lifeline" x1="{x:.1f}" x2="{x:.1f}" y1="{TOP_PX - 14}" y2="{bottom:.1f}"{dash}/>')
     parts += [_draw_state_span(layout, span) for span in find_state_spans(recorder)]

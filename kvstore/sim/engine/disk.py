@@ -173,7 +173,7 @@ class LogFiles:
         self._lose_from(rng.choice(sequences))
         return True
 
-    def lose_synced(self, rng: Random) -> bool:
+    def lose_synced_records(self, rng: Random) -> bool:
         """Drop records that the drive reported as synced, possibly keeping later ones."""
         if not (sequences := self._marked_sequences()):
             return False

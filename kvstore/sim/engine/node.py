@@ -124,7 +124,7 @@ class Incarnation:
         self._network = network
         self._disk = disk
         self._consensus = consensus
-        self._states = state_checker
+        self._state_checker = state_checker
         self._trace = trace
         self._kill = kill
         self._fetch_snapshot = fetch_snapshot
@@ -214,7 +214,7 @@ class Incarnation:
         store.install(content)
         end = self._applied_from = Slot(store.applied_end)
         self._consensus.on_snapshot_installed(self._acceptor_id, end)
-        self._states.on_snapshot_installed(self._node_id, applied_end=end, state_hash=store.state_hash)
+        self._state_checker.on_snapshot_installed(self._node_id, applied_end=end, state_hash=store.state_hash)
         self._trace.emit(SnapshotInstalled(self._scheduler.now, self._node_id, source, end))
         self.replica.on_snapshot_installed(load_configurations(store), now)
 
@@ -403,14 +403,14 @@ class Incarnation:
             self._trace.emit(Decided(self._scheduler.now, self._node_id, decided.slot, decided.value))
         for ready in effects.reads_ready:
             self._consensus.on_read_ready(self._acceptor_id, ready, decided_before=decided_before)
-            self._states.on_confirmed(self._node_id, ready.read_id)
+            self._state_checker.on_confirmed(self._node_id, ready.read_id)
 
     def _on_confirm(self, read_id: ReadId) -> None:
         self._consensus.on_confirm_requested(self._acceptor_id, read_id)
-        self._states.on_confirm_requested(self._node_id, read_id)
+        self._state_checker.on_confirm_requested(self._node_id, read_id)
 
     def _on_applied(self, applied_end: int, state_hash: bytes) -> None:
-        self._states.on_iteration_end(self._node_id, applied_end=applied_end, state_hash=state_hash)
+        self._state_checker.on_iteration_end(self._node_id, applied_end=applied_end, state_hash=state_hash)
         start, self._applied_from = self._applied_from, Slot(applied_end)
         if start < applied_end:
             self._trace.emit(SlotsApplied(self._scheduler.now, self._node_id, start, Slot(applied_end), state_hash))

@@ -103,7 +103,7 @@ class Process:
         self._network = network
         self._state_file = state_file
         self._consensus = consensus
-        self._states = state_checker
+        self._state_checker = state_checker
         self._trace = trace
         self._rng = rng
         self._watch_rng = watch_rng
@@ -118,7 +118,7 @@ class Process:
         assert self.state is ProcessState.DOWN, f"node {self.node_id} is {self.state.value}"
         self.clock.reset(self._rng.uniform(0.0, 1000.0))
         applied_end, state_hash = self._state_file.read_progress(self._settings.limits)
-        self._states.on_start(
+        self._state_checker.on_start(
             self.node_id,
             applied_end=applied_end,
             state_hash=state_hash,
@@ -136,7 +136,7 @@ class Process:
         self.kill("disk destroyed", power_lost=True)
         self.disk.erase(number)
         self._state_file.erase()
-        self._states.on_disk_destroyed(self.node_id)
+        self._state_checker.on_disk_destroyed(self.node_id)
         self._options = options
         self.is_in_service = True
 
@@ -152,8 +152,8 @@ class Process:
         assert log.cluster_info is not None
         while not (reason := exit_reason(log.cluster_info.configuration, log.acceptor_id)):
             # No fault destroys only the state, so a snapshot must never be needed to fill a gap before the log.
-            applied_end = self._states.applied_end(self.node_id)
-            self._states.check_log_start(self.node_id, self.disk.first_slot, applied_end=applied_end)
+            applied_end = self._state_checker.applied_end(self.node_id)
+            self._state_checker.check_log_start(self.node_id, self.disk.first_slot, applied_end=applied_end)
             with contextlib.suppress(SnapshotNeeded):
                 self._run(log)
                 return
@@ -198,7 +198,7 @@ class Process:
             return False
         self._state_file.replace(content)
         end, state_hash = self._state_file.read_progress(self._settings.limits)
-        self._states.on_snapshot_installed(self.node_id, applied_end=end, state_hash=state_hash)
+        self._state_checker.on_snapshot_installed(self.node_id, applied_end=end, state_hash=state_hash)
         self._trace.emit(SnapshotInstalled(self._scheduler.now, self.node_id, source, Slot(end)))
         return True
 
@@ -213,7 +213,7 @@ class Process:
             disk=self.disk,
             state_file=self._state_file,
             consensus=self._consensus,
-            state_checker=self._states,
+            state_checker=self._state_checker,
             trace=self._trace,
             rng=Random(self._rng.getrandbits(64)),  # noqa: S311
             watch_rng=self._watch_rng,
@@ -223,7 +223,7 @@ class Process:
             intercept=self.intercept,
         )
         recovered = incarnation.recovered
-        self._states.check_log_start(self.node_id, recovered.first_slot, applied_end=recovered.decided_end)
+        self._state_checker.check_log_start(self.node_id, recovered.first_slot, applied_end=recovered.decided_end)
         self.disk.on_acceptor_started(log.acceptor_id)
         self._consensus.on_start(log.acceptor_id, promised=recovered.promised, decided_end=recovered.decided_end)
         self._trace.emit(

@@ -35,7 +35,7 @@ from kvstore.state.results import Rejection, SessionOpened
 
 PREFIX: Final = b"k/"
 _TRIES_MAX: Final = 6
-_NO_OUTCOME: Final = (
+_UNMODELED_REPLIES: Final = (
     SessionOpened,
     Rejection,
     LeaseGrantResponse,
@@ -110,7 +110,7 @@ class Client:
     next_call: Callable[[], int]
     deliver: Callable[[Call], None]
     cancel: Callable[[Call], None]
-    serializable: list[SerializableRead]
+    serializable_reads: list[SerializableRead]
     stopping: bool = False
     done: bool = False
     completed: int = 0
@@ -174,7 +174,7 @@ class Client:
         if self._call is not call:
             return
         self._call = None
-        outcome = reply if isinstance(reply, _NO_OUTCOME) else outcome_of(reply, prev_kv=attempt.prev_kv)
+        outcome = reply if isinstance(reply, _UNMODELED_REPLIES) else outcome_of(reply, prev_kv=attempt.prev_kv)
         self.trace.emit(ClientReturned(self.scheduler.now, self.name, call.number, attempt.node, outcome))
         self._advance(reply)
 
@@ -205,17 +205,17 @@ def probe(client: Client, node: NodeId, *, timeout_s: float) -> Script:
 class Worker:
     """Reads and writes random keys through `client`, pausing `think_s` on average between operations."""
 
-    def __init__(self, client: Client, *, sessions: bool, keys: int, think_s: float, timeout_s: float) -> None:
+    def __init__(self, client: Client, *, uses_session: bool, keys: int, think_s: float, timeout_s: float) -> None:
         self._client = client
         self._rng = client.rng
-        self._sessions = sessions
+        self._uses_session = uses_session
         self._keys = keys
         self._think_s = think_s
         self._timeout_s = timeout_s
         self._node = self._rng.choice(client.nodes)
         self._session = 0
         self._sequence = 0
-        self._values = 0
+        self._values_written = 0
         self._last_reads: dict[bytes, Response] = {}
 
     def script(self) -> Script:
@@ -224,7 +224,7 @@ class Worker:
             yield Pause(self._rng.expovariate(1.0 / self._think_s))
             if self._client.stopping:
                 return
-            if self._sessions and not self._session:
+            if self._uses_session and not self._session:
                 reply = yield Attempt(self._node, None, self._timeout_s)
                 if isinstance(reply, SessionOpened):
                     self._session, self._sequence = reply.session, 0
@@ -268,8 +268,8 @@ class Worker:
         return CompareAndSwap(key, compare, getattr(entry, compare), value)  # type: ignore[arg-type]
 
     def _value(self) -> bytes:
-        self._values += 1
-        return f"{self._client.name}.{self._values}".encode()
+        self._values_written += 1
+        return f"{self._client.name}.{self._values_written}".encode()
 
     def _switch_node(self) -> None:
         self._node = self._rng.choice(self._client.nodes)
@@ -283,7 +283,7 @@ class Worker:
             if isinstance(reply, RangeResponse):
                 response = range_response(reply)
                 if operation is None:
-                    self._client.serializable.append(SerializableRead(self._node, action, response))
+                    self._client.serializable_reads.append(SerializableRead(self._node, action, response))
                 else:
                     self._client.end(operation, response)
                 if not action.range_end:

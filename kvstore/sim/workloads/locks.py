@@ -58,7 +58,7 @@ class LeaseHolder:
         """The current lease id, or 0."""
         self._renewed_at = 0.0
         """The send time of the latest successful grant or renewal."""
-        self._values = 0
+        self._values_written = 0
 
     def run(self) -> None:
         """Start both clients."""
@@ -112,8 +112,8 @@ class LeaseHolder:
         key = b"%d" % self._rng.randrange(self._keys)
         if self._rng.random() < 0.7:
             key += b"/of%d" % self._number
-        self._values += 1
-        action = Put(PREFIX + key, f"{self._owner.name}.{self._values}".encode(), self._lease)
+        self._values_written += 1
+        action = Put(PREFIX + key, f"{self._owner.name}.{self._values_written}".encode(), self._lease)
         operation = self._owner.begin(action)
         reply = yield Attempt(self._any_node(self._owner), action, self._timeout_s)
         assert reply is not None, "an attempt has a reply"

@@ -40,7 +40,8 @@ def run(name: str):
 @pytest.mark.parametrize("name", [*SCENARIOS, "all-faults"])
 def test_no_label_overlaps_or_is_clipped(page, name):
     recorder = run(name)[1].recorder if name in SCENARIOS else record(name)
-    for render, texts in ((render_svg, "text"), (render_html, "text:not(.head)")):  # the page has its own heads
+    # The HTML page crops the participants' names from the drawing and shows them in a fixed header.
+    for render, texts in ((render_svg, "text"), (render_html, "text:not(.participant)")):
         load(page, render(recorder, name))
         assert page.locator(texts).evaluate_all(FIND_ILLEGIBLE) == []
 

@@ -1,6 +1,6 @@
 """A deterministic simulator that runs production code under faults and checks invariants after every step.
 
-Consensus, the replica, the state machine (on in-memory SQLite), watches, locks, log verification and the peer handshake
+Paxos, request routing, the state machine (on in-memory SQLite), watches, locks, log verification and the peer handshake
 are production code. Time, the network, disks and processes are simulated. gRPC, the wire encoding and real files are
 not covered: messages travel as objects and snapshots arrive in one piece.
 

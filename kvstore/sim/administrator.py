@@ -2,7 +2,10 @@
 
 The administrator is careless: requests overlap, go to any node and ignore the cluster's health, so the production code
 has to refuse those that would lose the quorum. A removed node's disk may be destroyed as soon as the removal is
-acknowledged. Only the loss of a member's disk is rationed, because no protocol survives the loss of a majority.
+acknowledged. Only the loss of members' disks is limited, because no protocol survives the loss of a majority.
+
+A *host* is a simulated machine. Operators know a member by its *node number*, which a replacement inherits. Paxos knows
+it by its *acceptor id*, which is never reused.
 """
 
 from itertools import count
@@ -23,7 +26,7 @@ class Administrator:
         self._removing: set[NodeId] = set()
         """Node numbers whose removal was requested. Even a request that timed out may still succeed."""
         self._replacing: set[NodeId] = set()
-        """Acceptors that were declared dead. They count as lost: they are shut out before the change is in effect."""
+        """Acceptors being replaced. They count as lost, because peers reject them before the change takes effect."""
 
     def change_membership(self, target: Process, rng: Random) -> bool:
         """Start a random change, and return False if none is possible. A removal prefers `target`."""
@@ -34,7 +37,9 @@ class Administrator:
         if member is None or member not in configuration.members or rng.random() < 0.2:
             member = rng.choice(configuration.members)
         spares = self._spare_hosts()
+        # Permanent learners, as opposed to those that the leader promotes once they have caught up.
         read_replicas = [learner for learner in configuration.learners if learner not in configuration.promoting]
+        # "join" starts a node; "add" only registers its address. Removals get likelier above three members.
         weights = {
             "join": 6 * len(spares),
             "add": len(spares),
@@ -69,17 +74,19 @@ class Administrator:
         if not process.is_up or self._has_undetected_rollback():
             return False
         lost = consensus.identity.lost | self._replacing | {process.acceptor_id}
-        needed = consensus.configurations[
-            -1 if self._world.change_checker.is_settled(consensus.newest_configuration) else -2 :
-        ]
-        for entry in needed:
+        # Until the newest configuration is durably in effect, the previous one needs a quorum too.
+        is_settled = self._world.change_checker.is_settled(consensus.newest_configuration)
+        for entry in consensus.configurations[-1 if is_settled else -2 :]:
             staying = {voter for voter in entry.configuration.voters if node_number(voter) not in self._removing}
             if len(staying - lost) <= len(lost.intersection(entry.configuration.members)):
                 return False
         return True
 
     def _has_undetected_rollback(self) -> bool:
-        """Return whether no node may join, because it would have no record by which to detect the rollback."""
+        """Return whether a node's data directory was restored from an old copy that no peer has noticed yet.
+
+        No node may join meanwhile: it has never seen the newer log, so it would accept the old copy.
+        """
         return any(process.disk.is_rolled_back for process in self._world.processes.values() if process.is_in_service)
 
     def _spare_hosts(self) -> list[NodeId]:

@@ -41,13 +41,13 @@ class FaultKind(enum.Enum):
     # Partitions
     ISOLATION = "isolation"
     PARTITION = "partition"
-    PARTIAL_PARTITION = "partial partition"
-    QUORUM_LOSS = "quorum loss"  # each node reaches only one hub node
-    CHAIN_PARTITION = "chain partition"
+    PARTIAL_PARTITION = "partial partition"  # random pairs of nodes are disconnected
+    QUORUM_LOSS = "quorum loss"  # a star: only the links of one central node work
+    CHAIN_PARTITION = "chain partition"  # the nodes form a line, and each reaches only its neighbors
     FLAPPING = "flapping"
     # Connections
     RESET = "reset"  # all connections between two nodes break
-    STREAM_RESET = "stream reset"
+    STREAM_RESET = "stream reset"  # only some of them break
     HALF_CLOSE = "half-close"
     STREAM_STALL = "stream stall"
     BLACK_HOLE = "black hole"  # a connection stays open but never delivers again
@@ -61,7 +61,7 @@ class FaultKind(enum.Enum):
     CLUSTER_POWER_LOSS = "cluster power loss"
     LEADERSHIP_TRANSFER = "leadership transfer"
     # The administrator
-    MEMBERSHIP = "membership"
+    MEMBERSHIP = "membership"  # a node is added, promoted or removed
     REPLACEMENT = "replacement"
     # Disks and clocks
     SLOW_DISK = "slow disk"
@@ -74,9 +74,9 @@ class FaultKind(enum.Enum):
     LOST_FILE = "lost file"
     BIT_FLIP = "bit flip"
     TRUNCATED_LOG = "truncated log"
-    LOST_WRITE = "lost write"
-    LOG_ROLLBACK = "log rollback"
-    DIRECTORY_ROLLBACK = "directory rollback"
+    LOST_WRITE = "lost write"  # the drive loses records that it reported as synced
+    LOG_ROLLBACK = "log rollback"  # the log file is restored from an old copy
+    DIRECTORY_ROLLBACK = "directory rollback"  # the log and the file that records its length are both restored
 
 
 CHANGES: Final = (FaultKind.MEMBERSHIP, FaultKind.REPLACEMENT)
@@ -286,7 +286,7 @@ def _draw_links(rng: Random, kind: FaultKind, nodes: tuple[NodeId, ...]) -> Link
     if kind in _LINK_FAULTS:
         scope = rng.random()
         if scope < 0.3:
-            return ()
+            return ()  # all links of the target node
         if scope < 0.6 and kind is not FaultKind.ONE_WAY_PARTITION:
             return tuple(pairs)
         return tuple(sorted(rng.sample(pairs, rng.randint(1, max(1, len(pairs) // 3)))))
@@ -296,7 +296,7 @@ def _draw_links(rng: Random, kind: FaultKind, nodes: tuple[NodeId, ...]) -> Link
             return tuple((a, b) for a, b in pairs if (a in left) != (b in left))
         case FaultKind.PARTIAL_PARTITION:
             return _both_ways(rng.sample(links, rng.randint(1, len(links))))
-        case FaultKind.QUORUM_LOSS:  # A star: each node reaches only the hub.
+        case FaultKind.QUORUM_LOSS:  # order[0] is the center of the star.
             return _both_ways([link for link in links if order[0] not in link])
         case FaultKind.CHAIN_PARTITION:
             neighbours = {frozenset(pair) for pair in itertools.pairwise(order)}

@@ -25,7 +25,7 @@ _CORRUPTORS: Final[Mapping[FaultKind, Callable[[LogFiles, Random], bool]]] = {
     FaultKind.LOST_WRITE: LogFiles.lose_synced_records,
     FaultKind.LOG_ROLLBACK: LogFiles.roll_back_log,
 }
-"""Directory rollback is missing because it needs a further argument; see `Nemesis._corrupt`."""
+"""The method that injects each kind of log corruption. `Nemesis._corrupt` handles directory rollback itself."""
 
 
 class Nemesis:
@@ -208,7 +208,7 @@ class Nemesis:
         return _no_undo if connected else None
 
     def _fail_connections(self, fault: Fault, node: NodeId) -> _Undo | None:
-        """Fail some of the four connections between `node` and one peer. The nodes must recover unaided."""
+        """Fail some of the connections (two each way) between `node` and one peer. The nodes must recover unaided."""
         network, rng, links = self._world.network, self._rng(fault), self._links(fault, node)
         if not links:
             return None
@@ -233,7 +233,7 @@ class Nemesis:
         return lambda: _ensure_started(process)
 
     def _corrupt(self, fault: Fault, process: Process) -> _Undo | None:
-        """Corrupt a log, unless the other nodes would be no quorum to admit its replacement."""
+        """Corrupt a log, unless the remaining nodes could not form the quorum needed to replace the node."""
         if process.acceptor_id is None or not self._administrator.can_lose_log(process):
             return None
         others = [other for other in self._world.processes.values() if other is not process and other.is_in_service]

@@ -9,8 +9,8 @@ all earlier requests. Half of the runs then wait for all leases to expire. Final
 Runs that change the membership or corrupt logs heal all nodes. Every join, replacement and removal that has begun must
 then finish without the administrator's help.
 
-A quarter of the runs use read leases. Their safety depends on clocks, so in these runs clocks never jump, and drift as
-far as the configured bound allows.
+A quarter of the runs use read leases, which let the leader read without asking a quorum. Their safety depends on
+clocks, so in these runs clocks never jump, and drift as far as the configured bound allows.
 """
 
 from collections.abc import Iterable, Sequence
@@ -75,9 +75,13 @@ class SimulationConfig:
         kinds: Iterable[FaultKind] = FaultKind,
         membership_profile: bool = False,
     ) -> "SimulationConfig":
-        """Draw a configuration with one of the cluster sizes in `nodes` and only faults of the given `kinds`.
+        """Draw a configuration at random.
 
-        A `membership_profile` run is short and has few client operations, but always changes the membership.
+        Args:
+            seed: Determines every choice.
+            nodes: The cluster sizes to choose from.
+            kinds: The faults that may occur.
+            membership_profile: Whether to draw a short run with few client operations and many membership changes.
         """
         rng = Random(f"{seed} configuration")  # noqa: S311
         allowed = tuple(kinds)
@@ -89,6 +93,7 @@ class SimulationConfig:
         world = _draw_world(
             rng, rng.choice(list(nodes)), changes_members=changes_members, membership_profile=membership_profile
         )
+        # Read leases rule out clock jumps, which would leave a run of only clock jumps without faults.
         if kinds != (FaultKind.CLOCK_JUMP,) and Random(f"{seed} leases").random() < _READ_LEASE_CHANCE:  # noqa: S311
             kinds = tuple(kind for kind in kinds if kind is not FaultKind.CLOCK_JUMP)
             world = replace(world, lease_ms=_lease_ms(world), clock_drift=_CLOCK_DRIFT)
@@ -117,6 +122,7 @@ class SimulationConfig:
             safety_s=safety_s,
             clients=clients,
             keys=rng.choice((2, 5, 12)),
+            # The divisor is roughly the number of operations in the run.
             think_s=(clients - _LEASE_HOLDERS) * safety_s / rng.choice((350.0, 500.0, 750.0)),
             heal_majority_only=world.inline_commits and not changes_members and rng.random() < 0.3,
             await_lease_expiry=Random(f"{seed} end").random() < _LEASE_EXPIRY_CHANCE,  # noqa: S311
@@ -181,7 +187,7 @@ class _LeaderHistory:
 
     @property
     def changes(self) -> int:
-        return max(0, len(self.ballots) - 2)
+        return max(0, len(self.ballots) - 2)  # Neither ZERO_BALLOT nor the first leader is a change.
 
 
 class Simulation:
@@ -197,7 +203,7 @@ class Simulation:
         """Empty during the safety phase."""
         self._rng = self.world.rng("simulation")
         self._workers: list[Client] = []
-        self._probes: list[Client] = []
+        self._probes: list[Client] = []  # one for each healed node, to show that it accepts a write
         self._leaders = _LeaderHistory()
         self.trace.subscribe(self._leaders.on_event)
         self._liveness_bound_s = self.config.world.liveness_bound_s
@@ -419,6 +425,7 @@ def _lease_ms(world: WorldConfig) -> int:
 
 def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_profile: bool) -> WorldConfig:
     election_timeout_s = rng.choice((0.3, 0.5, 1.0))
+    # The number of slots after which a decided membership change takes effect.
     alpha = rng.choice((2, 2, 3, 4) if membership_profile else (2, 4, 16, 64))
     world = WorldConfig(
         nodes=nodes,
@@ -435,7 +442,7 @@ def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_pr
         commit_s=rng.choice((0.0005, 0.002, 0.005)),
         inline_commits=rng.random() < 0.6,
         checkpoint_chance=rng.choice((0.01, 0.1)),
-        # Either far longer than a run, or short enough for idle sessions to expire.
+        # Either far longer than a run, or short enough for idle clients' deduplication sessions to expire.
         session_ttl_s=rng.choice((600.0, 600.0, 4 * election_timeout_s)),
         limits=Limits(
             # The smallest limit may not cover all nodes and clients, which forces evictions.
@@ -445,7 +452,7 @@ def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_pr
         ),
     )
     if 1 in (world.page_entries_max, world.inflight_slots_max):
-        # If every state is lost, some 200 slots are recovered and proposed again at two round trips each.
+        # If all nodes lose their databases, some 200 slots are recovered and proposed again at two round trips each.
         # On a slower network that cannot finish within the liveness bound.
         return replace(world, latency_s=min(world.latency_s, election_timeout_s / 300))
     return world

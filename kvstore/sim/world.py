@@ -47,13 +47,16 @@ class WorldConfig:
     Attributes:
         nodes: Number of machines.
         voters: Number of founding members; None for all. The other machines are empty until a node joins on them.
+        alpha: Number of slots after which a decided membership change takes effect.
         latency_s: Mean one-way network latency.
         commit_s: Mean latency of a log write.
         inline_commits: Whether nodes block on log writes.
         thrifty_heartbeats: Whether a busy leader delays heartbeats to members outside its fastest majority.
-        lease_ms: Duration of the read lease; 0 disables it.
+        lease_ms: Duration of the lease under which a leader reads without asking a quorum; 0 disables it.
         clock_drift: Largest relative difference between two clocks' rates; 0 for exact clocks.
         clock_drift_max: The drift that the nodes are configured to tolerate.
+        checkpoint_chance: Probability that a commit of the key-value database is followed by a sync.
+        session_ttl_s: How long the store remembers an idle client, to deduplicate its retries.
         history_s: MVCC compaction retention; None keeps all history.
     """
 
@@ -88,6 +91,7 @@ class WorldConfig:
 
         A lease delays only the first election, because the election timeout is longer than a lease.
         """
+        # Election timeouts are randomized, up to twice the configured value.
         return (4 * 2 * self.election_timeout_s + self.lease_ms / 1000) / (1 - self.clock_drift / 2)
 
     def lease_lifetime_s(self, ttl_s: int) -> float:
@@ -166,7 +170,7 @@ class World:
                 state_checker=self.state_checker,
                 trace=self.trace,
                 rng=self.rng(f"process {node_id}"),
-                watch_rng=self.rng(f"watch desk {node_id}"),  # The label is part of the seed.
+                watch_rng=self.rng(f"watch desk {node_id}"),  # An arbitrary label, which saved seeds depend on.
                 fetch_snapshot=self._fetch_snapshot,
             )
             for node_id in self.node_ids
@@ -186,7 +190,7 @@ class World:
     # Control
 
     def start(self) -> None:
-        """Start the founders."""
+        """Start the founding members."""
         drift, period_s = self.config.clock_drift / 2, self.config.election_timeout_s
         with self.reporting_violations():
             for node_id, process in self.processes.items():
@@ -351,12 +355,15 @@ class World:
     def members(self) -> dict[NodeId, NodeId]:
         """Return the acceptor on each machine according to the newest configuration, except unstarted members."""
         newest = self.consensus.newest_configuration
+        # A member is listed in `storage_ids`, with the id of its disk, once it has started.
         return {host_of(newest.addresses[member]): member for member in newest.members if member in newest.storage_ids}
 
     def unfinished_changes(self) -> list[str]:
         """Describe what remains until all joins, replacements and removals are complete."""
         newest, members = self.consensus.newest_configuration, self.members()
-        remaining = [] if self.change_checker.is_settled(newest) else [f"configuration {newest.epoch} is not settled"]
+        remaining = (
+            [] if self.change_checker.is_settled(newest) else [f"configuration {newest.epoch} is not durably in effect"]
+        )
         for host, process in self.processes.items():
             member = members.get(host)
             if process.state is ProcessState.STARTING:
@@ -385,7 +392,7 @@ class World:
 
     def caught_up(self, nodes: Iterable[NodeId]) -> bool:
         """Return whether all `nodes` are running and have applied every chosen slot."""
-        end = self.consensus.chosen_end
+        end = self.consensus.chosen_end  # the first slot that is not chosen
         return end == self.consensus.decided_end and all(
             self.processes[node_id].state is ProcessState.RUNNING and self.state_checker.applied_end(node_id) == end
             for node_id in nodes
@@ -447,7 +454,7 @@ def _settings(config: WorldConfig) -> ProcessSettings:
         ),
         replica=ReplicaConfig(
             node_id=placeholder_id,
-            incarnation=1,
+            incarnation=1,  # The node's number of starts; also replaced at start-up.
             retry_s=3 * config.heartbeat_s,
             session_ttl_s=config.session_ttl_s,
             pending_max=config.pending_max,

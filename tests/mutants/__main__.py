@@ -1,7 +1,9 @@
-"""Check that every mutant is caught, by the test that it names or by a simulation seed.
+"""Check that every mutant (deliberate bug) is caught, by the test that it names or by a simulation seed.
 
-The saved seed is tried first, and others only if it is stale. Each new seed is saved to caught.json at once, so an
-interrupted run loses nothing. A test or seed that also fails without the mutant does not count.
+The saved seed is tried first, and others only if it is stale: it no longer catches the mutant. Each new seed is saved
+to caught.json at once, so an interrupted run loses nothing.
+
+A test or seed that also fails without the mutant does not count.
 """
 
 import argparse
@@ -28,7 +30,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
     parser.add_argument("words", nargs="*", help="select mutants whose description contains one of these")
     parser.add_argument("--applies", action="store_true", help="only check that edits apply and named tests exist")
-    parser.add_argument("--only", choices=("scripted", "seeded"), help="select mutants with or without a named test")
+    parser.add_argument(
+        "--only", choices=("scripted", "seeded"), help="mutants with a named test (scripted) or without"
+    )
     parser.add_argument("--seeds", type=int, default=30, help="seeds to try per stale mutant (default: %(default)s)")
     parser.add_argument("--first-seed", type=int, default=1, help="where that search begins (default: %(default)s)")
     parser.add_argument("--find-test", nargs="+", metavar="PATH", help="look here for a test that catches each mutant")

@@ -1,4 +1,9 @@
-"""Mutants of access control."""
+"""Deliberate bugs in access control.
+
+Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
+
+A log entry's *credential* names the user or login that sent it. A *session* is a client's resumable stream of writes.
+"""
 
 from typing import Final
 

@@ -1,4 +1,11 @@
-"""Mutants of Multi-Paxos: acceptors, proposers, learners, reconfiguration and read index."""
+"""Deliberate bugs in Multi-Paxos: acceptors, proposers, learners, reconfiguration and read index.
+
+Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
+
+A *vote* is an acceptance in phase 2; a *learned* value was copied from a peer that knew it to be decided. The *decided
+end* is the first slot that a node has not decided. A configuration (member list) takes effect *alpha* slots after it is
+decided. The *window* limits a leader's undecided proposals.
+"""
 
 from typing import Final
 

@@ -1,4 +1,10 @@
-"""Mutants of the detection of acceptor log corruption."""
+"""Deliberate bugs in the detection of acceptor log corruption.
+
+Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
+
+Log records are numbered by a *sequence*. The *high-water mark* is a separate file with the latest one, which reveals a
+lost end of the log. The *incarnation* counts a node's starts.
+"""
 
 from typing import Final
 
@@ -7,7 +13,7 @@ from kvstore.storage.recovery import verify_files_present, verify_log
 from kvstore.transport.handshake import verify_handshake
 from tests.mutants.mutant import Edit, Mutant
 
-_NO_CHAIN: Final = Edit(verify_row, "if computed != row.chain:", "if False:")
+_SKIP_HASH_CHAIN: Final = Edit(verify_row, "if computed != row.chain:", "if False:")
 
 MUTANTS: Final = (
     Mutant(
@@ -17,13 +23,13 @@ MUTANTS: Final = (
     ),
     Mutant(
         "skips the hash chain",
-        _NO_CHAIN,
+        _SKIP_HASH_CHAIN,
         test="tests/storage/test_sqlite_log.py::test_changed_chain_hash_is_detected",
     ),
     Mutant(
         "ignores a gap in the record sequence",
         Edit(verify_row, "if row.sequence != sequence + 1:", "if False:"),
-        _NO_CHAIN,
+        _SKIP_HASH_CHAIN,
         test="tests/storage/test_sqlite_log.py::test_missing_record_is_detected",
     ),
     Mutant(

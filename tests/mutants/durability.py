@@ -1,4 +1,11 @@
-"""Mutants of the durability barrier, crash recovery and log truncation."""
+"""Deliberate bugs in the durability barrier, crash recovery and log truncation.
+
+Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
+
+The *durability barrier* holds back messages until the log writes that they report are synced. A *vote* is an acceptance
+in phase 2; a *learned* value was copied from a peer that knew it to be decided. *Sessions* hold the responses that are
+cached for retried writes. Names in `_end` are exclusive slot bounds.
+"""
 
 from typing import Final
 

@@ -1,4 +1,9 @@
-"""Mutants of client leases (expiry, renewal, revocation) and locks."""
+"""Deliberate bugs in client leases (expiry, renewal, revocation) and locks.
+
+Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
+
+A waiter's *predecessor* is the key just ahead of it in the lock's queue.
+"""
 
 from typing import Final
 
@@ -64,6 +69,7 @@ MUTANTS: Final = (
         "keeps the keys of a revoked lease", Edit(Executor._revoke, "in revisions.lease_pages(lease_id):", "in ():")
     ),
     Mutant(
+        # `_ZERO` is the encoded lease id of a key that has no lease.
         "leaves an overwritten key attached to its old lease",
         Edit(KeyIndex._change_lease, "if old != _ZERO:", "if False:"),
     ),

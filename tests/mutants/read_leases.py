@@ -1,4 +1,9 @@
-"""Mutants of read leases, which let a leader serve reads without a quorum round trip."""
+"""Deliberate bugs in read leases, which let a leader serve reads without a quorum round trip.
+
+Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
+
+A *grant* is an acceptor's commitment to the leader not to help elect another one for some time.
+"""
 
 from typing import Final
 

@@ -1,4 +1,12 @@
-"""Mutants of the replica and the state machine: applying, sessions, writes, reads and MVCC."""
+"""Deliberate bugs in the replica and the state machine: applying, sessions, writes, reads and MVCC.
+
+Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
+
+A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
+their responses, so that a retry is not applied twice. Responses at or below the session's *floor* are evicted. A slot
+that takes long to apply is *suspended* between iterations of the node's main loop. An *incarnation* is one run of a
+node's process. Names in `_end` are exclusive bounds.
+"""
 
 from typing import Final
 
@@ -275,16 +283,19 @@ MUTANTS: Final = (
     ),
     Mutant(
         "loads an index that lacks rows",
+        # Skips the check that every row's key and revisions were read.
         Edit(RowTable.all_headers, "(count, last) != (expected, self.end - 1)", "False"),
         test="tests/state/test_index.py::test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key",
     ),
     Mutant(
         "enforces limits on a batch from before they existed",
+        # Version 0 marks a batch logged by a release that had no limits on the work of a command.
         Edit(Store._select_limits, "enforced=version > 0", "enforced=True"),
         test="tests/state/test_budget.py::test_batch_from_before_the_limits_keeps_its_writes",
     ),
     Mutant(
         "charges for tombstones that await garbage collection",
+        # A tombstone has version 0. Counting compacted ones as work would make replicas differ.
         Edit(Budget._charge_index, "version or revision >= compacted", "True"),
         test="tests/state/test_budget.py::test_compacted_tombstones_are_neither_charged_nor_rescanned",
     ),

@@ -1,4 +1,10 @@
-"""Mutants of session ownership and backup restore."""
+"""Deliberate bugs in session ownership and backup restore.
+
+Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
+
+A *session* is a client's stream of writes, which it resumes after a reconnect by showing the cluster id and a secret
+token. It is unrelated to etcd's lease-based sessions.
+"""
 
 from typing import Final
 

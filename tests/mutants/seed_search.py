@@ -1,4 +1,4 @@
-"""Search for a simulation seed that catches a mutant.
+"""Search for a simulation seed that catches a mutant (a deliberate bug).
 
 Membership mutants get the runs of `kv-sim check --profile membership --nodes 4,5`, and all others the default runs.
 """

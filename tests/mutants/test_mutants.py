@@ -1,4 +1,4 @@
-"""Every mutant is caught by a simulation seed or by the test that it names."""
+"""Every mutant (deliberate bug) is caught by a simulation seed or by the test that it names."""
 
 import subprocess
 import sys
@@ -24,7 +24,7 @@ def test_every_mutant_applies() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", [mutant for mutant in MUTANTS if not mutant.test], ids=_id)
 def test_a_seed_catches_the_mutant(mutant: Mutant) -> None:
-    """A stale seed only makes this slower; `python -m tests.mutants` refreshes it."""
+    """A saved seed that no longer works only makes this slower; `python -m tests.mutants` refreshes it."""
     assert find_seed(mutant, load_seeds().get(mutant.description), range(1, SEEDS_MAX + 1)), (
         f"survives: {mutant.description}"
     )

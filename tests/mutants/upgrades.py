@@ -1,4 +1,7 @@
-"""Mutants that make replicas with different releases or flags apply a log entry differently."""
+"""Deliberate bugs that make replicas with different releases or flags apply a log entry differently.
+
+Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
+"""
 
 from typing import Final
 

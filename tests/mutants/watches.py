@@ -1,4 +1,10 @@
-"""Mutants of watch delivery: response boundaries, progress notifications and the event cache."""
+"""Deliberate bugs in watch delivery: response boundaries, progress notifications and the event cache.
+
+Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
+
+A node's `Hub` reads new events from the store and distributes them. A `Feed` caches the events for identical watches,
+and a `Stream` serves one client's gRPC stream.
+"""
 
 from typing import Final
 

@@ -1,4 +1,4 @@
-"""Helpers for scripted scenarios in a simulated `World`."""
+"""Helpers for scripted scenarios in a simulated cluster (`World`). All waits are in simulated time."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field

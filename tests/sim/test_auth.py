@@ -1,4 +1,8 @@
-"""Authorization in a simulated cluster, whose checkers compare the results and state hashes of all replicas."""
+"""Authorization in a simulated cluster, whose checkers compare the results and state hashes of all replicas.
+
+A log entry's `credential` is its sender's user id or, after a password login, the id of that password. `enable_auth`
+lets alice write under a/ and bob under b/.
+"""
 
 import re
 
@@ -36,7 +40,8 @@ def test_partitioned_node_cannot_write_for_a_revoked_user(kind: str) -> None:
     submit(world, stale, Entry(put=put(b"a/1", b"before"), credential=alice))
     wait(world, lambda: world.processes[stale].store.revision == 2)
     world.isolate(stale)
-    submit(world, leader, REVOCATIONS[kind][0])
+    revocation, _error = REVOCATIONS[kind]
+    submit(world, leader, revocation)
     for _ in range(100):  # the log moves on, so the node learns of the revocation from a snapshot
         submit(world, leader, Entry(put=put(b"b/1"), credential=bob))
         world.run_for(0.1)
@@ -50,7 +55,7 @@ def test_partitioned_node_cannot_write_for_a_revoked_user(kind: str) -> None:
 
     world.heal()
     wait(world, lambda: world.processes[stale].store.get(b"b/2")[0] == b"done")
-    assert world.processes[stale].store.installed_end
+    assert world.processes[stale].store.installed_end, "expected a snapshot install"
     world.crash(leader, power_lost=True)
     world.restart(leader)
     elect(world)
@@ -60,13 +65,14 @@ def test_partitioned_node_cannot_write_for_a_revoked_user(kind: str) -> None:
 
 
 def test_leader_still_expires_leases_and_compacts() -> None:
+    """The leader's own commands need no user. The put creates revision 2, and the lease's expiry revision 3."""
     world, leader = start_secured(history_s=1.0)
     store = world.processes[leader].store
     alice = store.auth.users["alice"].id
     submit(
         world,
         leader,
-        Entry(lease_grant=grant(7, 2), credential=alice),
+        Entry(lease_grant=grant(lease_id=7, ttl_s=2), credential=alice),
         Entry(put=put(b"a/1", lease=7), credential=alice),
     )
     wait(world, lambda: store.revision == 3 and store.compacted_revision >= 2)
@@ -74,6 +80,7 @@ def test_leader_still_expires_leases_and_compacts() -> None:
 
 def submit_write(world: World, node_id: int, request: Request) -> None:
     """Submit a request if it is a write, under the identity that the node's possibly stale state gives its user."""
+    # The RPC AuthUserAdd, for example, is the field user_add.
     name = "_".join(re.findall("[A-Z][a-z]+", request.method.removeprefix("Auth"))).lower()
     user = world.processes[node_id].store.auth.users.get(request.user)
     credential = ANONYMOUS if user is None else user.password_id
@@ -105,4 +112,4 @@ def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int
     catch_up(world)
     stores = [process.store for process in world.processes.values()]
     assert len({store.state_hash for store in stores}) == 1
-    assert min(stores[0].revision, stores[0].auth.revision) > 30
+    assert min(stores[0].revision, stores[0].auth.revision) > 30, "too few requests were permitted"

@@ -1,4 +1,8 @@
-"""The consensus and state checkers detect violations, both in scripted events and from bugs injected into a run."""
+"""The consensus and state checkers detect violations, both in scripted events and from bugs injected into a run.
+
+`decided_end` and `applied_end` are the first slots that a node has not decided and not applied. `read_round` numbers a
+leader's heartbeats. A failure message starts with the name of the violated invariant.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -20,14 +24,20 @@ from kvstore.state import apply as commands
 from kvstore.state.state_hash import StateHash
 from kvstore.state.store import Store
 
-N1, N2, N3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
-B1, B2 = Ballot(1, N1), Ballot(2, N2)
-S0, S1 = Slot(0), Slot(1)
-V, W = Payload(b""), Payload(b"\x12\x02\x08\x01")
+NODE_1, NODE_2, NODE_3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
+LOW_BALLOT, HIGH_BALLOT = Ballot(round=1, node_id=NODE_1), Ballot(round=2, node_id=NODE_2)
+SLOT_0, SLOT_1 = Slot(0), Slot(1)
+VALUE = Payload(CommandBatch().SerializeToString())
+OTHER_VALUE = Payload(CommandBatch(origin={"node_id": 1}).SerializeToString())
+
+
+def make_promise(ballot: Ballot, *accepted: AcceptedEntry, continues_at: Slot | None = None) -> Promise:
+    """Return the promise of an acceptor that has decided nothing. With `continues_at`, it is only the first part."""
+    return Promise(ballot, SLOT_0, accepted, next_slot=continues_at, decided_end=SLOT_0, first_slot=SLOT_0)
 
 
 class CheckerHarness:
-    """Feeds scripted events to the checkers of a three-node cluster with a window of two slots."""
+    """Feeds scripted events to the checkers of a three-node cluster whose leader may have two undecided slots."""
 
     def __init__(self) -> None:
         self.tracker = InvariantTracker()
@@ -46,17 +56,17 @@ class CheckerHarness:
     def elect(self, ballot: Ballot, *promises: Promise) -> None:
         """Run phase 1 of `ballot` with one other acceptor, which sends `promises` or an empty promise."""
         self.persist(ballot.node_id, PromiseRecord(ballot))
-        self.consensus.on_send(ballot.node_id, Prepare(ballot, S0))
+        self.consensus.on_send(ballot.node_id, Prepare(ballot, SLOT_0))
         other = next(n for n in NODES if n != ballot.node_id)
         self.persist(other, PromiseRecord(ballot))
-        for promise in promises or (Promise(ballot, S0, (), None, S0, S0),):
+        for promise in promises or (make_promise(ballot),):
             self.consensus.on_send(other, promise)
             self.consensus.on_receive(ballot.node_id, other, promise)
 
     def choose(self, slot: Slot, ballot: Ballot, value: Value) -> None:
         """Run phase 2 with the votes of nodes 1 and 2."""
-        self.consensus.on_send(ballot.node_id, Accept(ballot, slot, value, S0))
-        for node in (N1, N2):
+        self.consensus.on_send(ballot.node_id, Accept(ballot, slot, value, decided_end=SLOT_0))
+        for node in (NODE_1, NODE_2):
             self.persist(node, AcceptRecord(slot, ballot, value))
 
 
@@ -66,196 +76,206 @@ def harness() -> CheckerHarness:
 
 
 def test_detects_promise_or_vote_below_promised_ballot(harness: CheckerHarness) -> None:
-    harness.persist(N3, PromiseRecord(B2))
+    harness.persist(NODE_3, PromiseRecord(HIGH_BALLOT))
     with pytest.raises(CheckFailed, match="Promise:"):
-        harness.persist(N3, PromiseRecord(B1))
+        harness.persist(NODE_3, PromiseRecord(LOW_BALLOT))
     with pytest.raises(CheckFailed, match="Promise:"):
-        harness.persist(N3, AcceptRecord(S0, B1, V))
+        harness.persist(NODE_3, AcceptRecord(SLOT_0, LOW_BALLOT, VALUE))
 
 
 def test_detects_send_before_persist(harness: CheckerHarness) -> None:
-    for message in (Promise(B2, S0, (), None, S0, S0), Accepted(B2, S0, S1)):
+    for message in (make_promise(HIGH_BALLOT), Accepted(HIGH_BALLOT, start=SLOT_0, end=SLOT_1)):
         with pytest.raises(CheckFailed, match="Persist before send"):
-            harness.consensus.on_send(N3, message)
-    for message in (Prepare(B2, S0), Heartbeat(B2, S0, 1, 0.0)):
+            harness.consensus.on_send(NODE_3, message)
+    for message in (
+        Prepare(HIGH_BALLOT, SLOT_0),
+        Heartbeat(HIGH_BALLOT, decided_end=SLOT_0, read_round=1, sent_at=0.0),
+    ):
         with pytest.raises(CheckFailed, match="Persist before send"):
-            harness.consensus.on_send(N2, message)
-    harness.persist(N3, PromiseRecord(B2))
+            harness.consensus.on_send(NODE_2, message)
+    harness.persist(NODE_3, PromiseRecord(HIGH_BALLOT))
     with pytest.raises(CheckFailed, match="Persist before send"):
-        harness.consensus.on_send(N3, Promise(B2, S0, (AcceptedEntry(S0, B1, V),), None, S0, S0))
+        harness.consensus.on_send(NODE_3, make_promise(HIGH_BALLOT, AcceptedEntry(SLOT_0, LOW_BALLOT, VALUE)))
 
 
 def test_detects_promise_lost_in_restart(harness: CheckerHarness) -> None:
-    harness.persist(N3, PromiseRecord(B2))
+    harness.persist(NODE_3, PromiseRecord(HIGH_BALLOT))
     with pytest.raises(CheckFailed, match="Persist before send"):
-        harness.consensus.on_start(N3, promised=B1, decided_end=S0)
+        harness.consensus.on_start(NODE_3, promised=LOW_BALLOT, decided_end=SLOT_0)
 
 
 def test_detects_needless_reset_and_votes_with_corrupt_log(harness: CheckerHarness) -> None:
     with pytest.raises(CheckFailed, match="Persist before send"):
-        harness.consensus.identity.on_log_reset(N3)
-    harness.persist(N3, PromiseRecord(B2))
-    harness.consensus.identity.lost.add(N3)
-    harness.consensus.on_start(N3, promised=B1, decided_end=S0)
+        harness.consensus.identity.on_log_reset(NODE_3)
+    harness.persist(NODE_3, PromiseRecord(HIGH_BALLOT))
+    harness.consensus.identity.lost.add(NODE_3)
+    harness.consensus.on_start(NODE_3, promised=LOW_BALLOT, decided_end=SLOT_0)
     with pytest.raises(CheckFailed, match="Log integrity"):
-        harness.consensus.on_send(N3, HeartbeatReply(B2, 1, 0.0, S0))
-    harness.consensus.identity.on_log_reset(N3)
+        harness.consensus.on_send(NODE_3, HeartbeatReply(HIGH_BALLOT, read_round=1, sent_at=0.0, decided_end=SLOT_0))
+    harness.consensus.identity.on_log_reset(NODE_3)
 
 
 def test_detects_a_second_disk_for_one_acceptor(harness: CheckerHarness) -> None:
     identity = harness.consensus.identity
-    identity.on_start(N3, host=N3, log_number=1)
-    identity.on_start(N3, host=N3, log_number=1)
+    identity.on_start(NODE_3, host=NODE_3, log_number=1)
+    identity.on_start(NODE_3, host=NODE_3, log_number=1)
     with pytest.raises(CheckFailed, match="Stable identity"):
-        identity.on_start(N3, host=N3, log_number=2)
+        identity.on_start(NODE_3, host=NODE_3, log_number=2)
 
 
 def test_detects_reused_or_foreign_ballot(harness: CheckerHarness) -> None:
-    harness.elect(B1)
-    harness.consensus.on_start(N1, promised=B1, decided_end=S0)
+    harness.elect(LOW_BALLOT)
+    harness.consensus.on_start(NODE_1, promised=LOW_BALLOT, decided_end=SLOT_0)
     with pytest.raises(CheckFailed, match="Unique ballots"):
-        harness.consensus.on_send(N1, Prepare(B1, S0))
+        harness.consensus.on_send(NODE_1, Prepare(LOW_BALLOT, SLOT_0))
     with pytest.raises(CheckFailed, match="Unique ballots"):
-        harness.consensus.on_send(N1, Prepare(B2, S0))
+        harness.consensus.on_send(NODE_1, Prepare(HIGH_BALLOT, SLOT_0))
 
 
 def test_detects_two_values_for_one_ballot_and_slot(harness: CheckerHarness) -> None:
-    harness.elect(B1)
-    harness.consensus.on_send(N1, Accept(B1, S0, V, S0))
+    harness.elect(LOW_BALLOT)
+    harness.consensus.on_send(NODE_1, Accept(LOW_BALLOT, SLOT_0, VALUE, decided_end=SLOT_0))
     with pytest.raises(CheckFailed, match=r"Unique ballots: .* batch .* and batch "):
-        harness.consensus.on_send(N1, Accept(B1, S0, W, S0))
+        harness.consensus.on_send(NODE_1, Accept(LOW_BALLOT, SLOT_0, OTHER_VALUE, decided_end=SLOT_0))
     with pytest.raises(CheckFailed, match="Unique ballots"):
-        harness.persist(N2, AcceptRecord(S0, B1, W))
+        harness.persist(NODE_2, AcceptRecord(SLOT_0, LOW_BALLOT, OTHER_VALUE))
 
 
 def test_detects_proposal_without_complete_promises(harness: CheckerHarness) -> None:
-    harness.persist(N1, PromiseRecord(B1))
+    harness.persist(NODE_1, PromiseRecord(LOW_BALLOT))
     with pytest.raises(CheckFailed, match="Value selection"):
-        harness.consensus.on_send(N1, Accept(B1, S0, V, S0))
-    harness.elect(B2, Promise(B2, S0, (), S1, S0, S0))
+        harness.consensus.on_send(NODE_1, Accept(LOW_BALLOT, SLOT_0, VALUE, decided_end=SLOT_0))
+    harness.elect(HIGH_BALLOT, make_promise(HIGH_BALLOT, continues_at=SLOT_1))
     with pytest.raises(CheckFailed, match="Value selection"):
-        harness.consensus.on_send(N2, Accept(B2, S0, V, S0))
+        harness.consensus.on_send(NODE_2, Accept(HIGH_BALLOT, SLOT_0, VALUE, decided_end=SLOT_0))
 
 
 def test_detects_ignored_promise_value(harness: CheckerHarness) -> None:
-    harness.elect(B1)
-    harness.consensus.on_send(N1, Accept(B1, S0, V, S0))
-    harness.persist(N1, AcceptRecord(S0, B1, V))
-    harness.elect(B2, Promise(B2, S0, (AcceptedEntry(S0, B1, V),), None, S0, S1))
-    with pytest.raises(CheckFailed, match="Value selection"):
-        harness.consensus.on_send(N2, Accept(B2, S0, W, S0))
+    harness.elect(LOW_BALLOT)
+    harness.consensus.on_send(NODE_1, Accept(LOW_BALLOT, SLOT_0, VALUE, decided_end=SLOT_0))
+    harness.persist(NODE_1, AcceptRecord(SLOT_0, LOW_BALLOT, VALUE))
+    harness.elect(HIGH_BALLOT, make_promise(HIGH_BALLOT, AcceptedEntry(SLOT_0, LOW_BALLOT, VALUE)))
+    with pytest.raises(CheckFailed, match=r"Value selection: .* from 0 and report batch"):
+        harness.consensus.on_send(NODE_2, Accept(HIGH_BALLOT, SLOT_0, OTHER_VALUE, decided_end=SLOT_0))
+    harness.consensus.on_send(NODE_2, Accept(HIGH_BALLOT, SLOT_0, VALUE, decided_end=SLOT_0))
 
 
 def test_detects_conflict_with_lower_ballot(harness: CheckerHarness) -> None:
     """The promise omits the first leader's value, which a quorum can still accept."""
-    harness.elect(B1)
-    harness.consensus.on_send(N1, Accept(B1, S0, V, S0))
-    harness.persist(N1, AcceptRecord(S0, B1, V))
-    incomplete = Promise(B2, S0, (), None, S0, S0)
-    harness.consensus.on_receive(N2, N1, incomplete)
-    harness.persist(N2, PromiseRecord(B2))
+    harness.elect(LOW_BALLOT)
+    harness.consensus.on_send(NODE_1, Accept(LOW_BALLOT, SLOT_0, VALUE, decided_end=SLOT_0))
+    harness.persist(NODE_1, AcceptRecord(SLOT_0, LOW_BALLOT, VALUE))
+    incomplete = make_promise(HIGH_BALLOT)
+    harness.consensus.on_receive(NODE_2, NODE_1, incomplete)
+    harness.persist(NODE_2, PromiseRecord(HIGH_BALLOT))
     with pytest.raises(CheckFailed, match="may yet be chosen"):
-        harness.consensus.on_send(N2, Accept(B2, S0, W, S0))
+        harness.consensus.on_send(NODE_2, Accept(HIGH_BALLOT, SLOT_0, OTHER_VALUE, decided_end=SLOT_0))
 
 
 def test_detects_decision_of_unchosen_value(harness: CheckerHarness) -> None:
     with pytest.raises(CheckFailed, match="Agreement"):
-        harness.consensus.on_decide(N1, DecidedValue(S0, V, None))
+        harness.consensus.on_decide(NODE_1, DecidedValue(SLOT_0, VALUE, proposal_id=None))
     with pytest.raises(CheckFailed, match="Agreement"):
-        harness.consensus.on_send(N3, HeartbeatReply(B1, 1, 0.0, S1))
-    harness.elect(B1)
-    harness.choose(S0, B1, V)
+        harness.consensus.on_send(NODE_3, HeartbeatReply(LOW_BALLOT, read_round=1, sent_at=0.0, decided_end=SLOT_1))
+    harness.elect(LOW_BALLOT)
+    harness.choose(SLOT_0, LOW_BALLOT, VALUE)
     with pytest.raises(CheckFailed, match=r"Agreement: .* not batch "):
-        harness.consensus.on_decide(N1, DecidedValue(S0, W, None))
+        harness.consensus.on_decide(NODE_1, DecidedValue(SLOT_0, OTHER_VALUE, proposal_id=None))
     with pytest.raises(CheckFailed, match="Agreement"):
-        harness.persist(N3, LearnRecord(S0, B1, W))
-    harness.consensus.on_decide(N1, DecidedValue(S0, V, None))
+        harness.persist(NODE_3, LearnRecord(SLOT_0, LOW_BALLOT, OTHER_VALUE))
+    harness.consensus.on_decide(NODE_1, DecidedValue(SLOT_0, VALUE, proposal_id=None))
 
 
 def test_detects_skipped_repeated_or_undecided_slot(harness: CheckerHarness) -> None:
-    harness.elect(B1)
-    harness.choose(S0, B1, Noop())
-    harness.choose(S1, B1, V)
+    harness.elect(LOW_BALLOT)
+    harness.choose(SLOT_0, LOW_BALLOT, Noop())
+    harness.choose(SLOT_1, LOW_BALLOT, VALUE)
     with pytest.raises(CheckFailed, match="Apply order"):
-        harness.consensus.on_decide(N1, DecidedValue(S1, V, None))
-    harness.consensus.on_decide(N1, DecidedValue(S0, Noop(), None))
-    harness.consensus.on_decide(N1, DecidedValue(S1, V, None))
+        harness.consensus.on_decide(NODE_1, DecidedValue(SLOT_1, VALUE, proposal_id=None))
+    harness.consensus.on_decide(NODE_1, DecidedValue(SLOT_0, Noop(), proposal_id=None))
+    harness.consensus.on_decide(NODE_1, DecidedValue(SLOT_1, VALUE, proposal_id=None))
     with pytest.raises(CheckFailed, match="Apply order"):
-        harness.state_checker.on_apply(N1, S1, CommandBatch(), [])
-    harness.state_checker.on_apply(N1, S0, None, [])
+        harness.state_checker.on_apply(NODE_1, SLOT_1, batch=CommandBatch(), results=[])
+    harness.state_checker.on_apply(NODE_1, SLOT_0, batch=None, results=[])
     with pytest.raises(CheckFailed, match="Apply order"):
-        harness.state_checker.on_apply(N1, S0, None, [])
+        harness.state_checker.on_apply(NODE_1, SLOT_0, batch=None, results=[])
     harness = CheckerHarness()
-    harness.elect(B1)
-    harness.choose(S0, B1, V)
-    harness.consensus.on_decide(N1, DecidedValue(S0, V, None))
+    harness.elect(LOW_BALLOT)
+    harness.choose(SLOT_0, LOW_BALLOT, VALUE)
+    harness.consensus.on_decide(NODE_1, DecidedValue(SLOT_0, VALUE, proposal_id=None))
     with pytest.raises(CheckFailed, match="Apply order"):
-        harness.state_checker.on_apply(N1, S0, None, [])
+        harness.state_checker.on_apply(NODE_1, SLOT_0, batch=None, results=[])
 
 
 def test_detects_read_confirmed_by_earlier_round(harness: CheckerHarness) -> None:
-    harness.elect(B1)
-    harness.consensus.on_send(N1, Heartbeat(B1, S0, 1, 0.0))
-    harness.consensus.on_confirm_requested(N1, ReadId(1))
-    harness.consensus.on_confirm_requested(N1, ReadId(2))
-    harness.consensus.on_receive(N1, N2, HeartbeatReply(B1, 1, 0.0, S0))
+    harness.elect(LOW_BALLOT)
+    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=1, sent_at=0.0))
+    harness.consensus.on_confirm_requested(NODE_1, ReadId(1))
+    harness.consensus.on_confirm_requested(NODE_1, ReadId(2))
+    harness.consensus.on_receive(
+        NODE_1, NODE_2, HeartbeatReply(LOW_BALLOT, read_round=1, sent_at=0.0, decided_end=SLOT_0)
+    )
     with pytest.raises(CheckFailed, match="Linearizable reads"):
-        harness.consensus.on_read_ready(N1, ReadReady(ReadId(1), S0), decided_before=S0)
-    harness.consensus.on_send(N1, Heartbeat(B1, S0, 2, 0.0))
-    harness.consensus.on_receive(N1, N2, HeartbeatReply(B1, 2, 0.0, S0))
-    harness.consensus.on_read_ready(N1, ReadReady(ReadId(2), S0), decided_before=S0)
+        harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), decided_before=SLOT_0)
+    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=2, sent_at=0.0))
+    harness.consensus.on_receive(
+        NODE_1, NODE_2, HeartbeatReply(LOW_BALLOT, read_round=2, sent_at=0.0, decided_end=SLOT_0)
+    )
+    harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(2), index=SLOT_0), decided_before=SLOT_0)
 
 
 def test_detects_read_confirmed_after_promising_higher_ballot(harness: CheckerHarness) -> None:
-    harness.elect(B1)
-    harness.consensus.on_send(N1, Heartbeat(B1, S0, 1, 0.0))
-    harness.consensus.on_confirm_requested(N1, ReadId(1))
-    harness.consensus.on_send(N1, Heartbeat(B1, S0, 2, 0.0))
-    harness.consensus.on_receive(N1, N3, HeartbeatReply(B1, 2, 0.0, S0))
-    harness.persist(N1, PromiseRecord(B2))
+    harness.elect(LOW_BALLOT)
+    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=1, sent_at=0.0))
+    harness.consensus.on_confirm_requested(NODE_1, ReadId(1))
+    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=2, sent_at=0.0))
+    harness.consensus.on_receive(
+        NODE_1, NODE_3, HeartbeatReply(LOW_BALLOT, read_round=2, sent_at=0.0, decided_end=SLOT_0)
+    )
+    harness.persist(NODE_1, PromiseRecord(HIGH_BALLOT))
     with pytest.raises(CheckFailed, match="Linearizable reads"):
-        harness.consensus.on_read_ready(N1, ReadReady(ReadId(1), S0), decided_before=S0)
+        harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), decided_before=SLOT_0)
 
 
 def test_detects_stale_read(harness: CheckerHarness) -> None:
-    harness.elect(B1)
-    harness.choose(S0, B1, V)
-    harness.consensus.on_decide(N2, DecidedValue(S0, V, None))
-    harness.state_checker.on_read_request(N1, 1)
+    harness.elect(LOW_BALLOT)
+    harness.choose(SLOT_0, LOW_BALLOT, VALUE)
+    harness.consensus.on_decide(NODE_2, DecidedValue(SLOT_0, VALUE, proposal_id=None))
+    harness.state_checker.on_read_request(NODE_1, request_id=1)
     with pytest.raises(CheckFailed, match="Linearizable reads"):
-        harness.state_checker.on_read_allowed(N1, 1, applied_end=0)
+        harness.state_checker.on_read_allowed(NODE_1, request_id=1, applied_end=0)
 
 
 def test_detects_divergent_or_partially_committed_state(harness: CheckerHarness) -> None:
-    harness.state_checker.on_iteration_end(N1, applied_end=0, state_hash=b"a")
+    harness.state_checker.on_iteration_end(NODE_1, applied_end=0, state_hash=b"a")
     with pytest.raises(CheckFailed, match="Determinism"):
-        harness.state_checker.on_iteration_end(N2, applied_end=0, state_hash=b"b")
-    harness.state_checker.on_commit(N1, applied_end=0, state_hash=b"a")
+        harness.state_checker.on_iteration_end(NODE_2, applied_end=0, state_hash=b"b")
+    harness.state_checker.on_commit(NODE_1, applied_end=0, state_hash=b"a")
     with pytest.raises(CheckFailed, match="Atomic apply"):
-        harness.state_checker.on_commit(N1, applied_end=1, state_hash=b"a")
+        harness.state_checker.on_commit(NODE_1, applied_end=1, state_hash=b"a")
     start: dict[str, Any] = {"state_hash": b"a", "power_lost": False, "uncommitted_rows": []}
-    harness.state_checker.on_start(N1, applied_end=0, **start)
+    harness.state_checker.on_start(NODE_1, applied_end=0, **start)
     with pytest.raises(CheckFailed, match="Atomic apply"):
-        harness.state_checker.on_start(N1, applied_end=3, **start)
+        harness.state_checker.on_start(NODE_1, applied_end=3, **start)
     with pytest.raises(CheckFailed, match="Atomic apply"):
-        harness.state_checker.on_start(N1, applied_end=0, **start | {"uncommitted_rows": ["revisions row 7"]})
+        harness.state_checker.on_start(NODE_1, applied_end=0, **start | {"uncommitted_rows": ["revisions row 7"]})
 
 
 def test_detects_proposal_beyond_window(harness: CheckerHarness) -> None:
-    harness.elect(B1)
-    for slot in (S0, S1):
-        harness.consensus.on_send(N1, Accept(B1, slot, V, S0))
+    harness.elect(LOW_BALLOT)
+    for slot in (SLOT_0, SLOT_1):
+        harness.consensus.on_send(NODE_1, Accept(LOW_BALLOT, slot, VALUE, decided_end=SLOT_0))
     with pytest.raises(CheckFailed, match="Bounded resources"):
-        harness.consensus.on_send(N1, Accept(B1, Slot(2), V, S0))
+        harness.consensus.on_send(NODE_1, Accept(LOW_BALLOT, Slot(2), VALUE, decided_end=SLOT_0))
 
 
 def test_detects_read_index_below_decided_end(harness: CheckerHarness) -> None:
-    harness.elect(B1)
-    harness.choose(S0, B1, V)
-    harness.consensus.on_decide(N2, DecidedValue(S0, V, None))
-    harness.consensus.on_confirm_requested(N1, ReadId(1))
+    harness.elect(LOW_BALLOT)
+    harness.choose(SLOT_0, LOW_BALLOT, VALUE)
+    harness.consensus.on_decide(NODE_2, DecidedValue(SLOT_0, VALUE, proposal_id=None))
+    harness.consensus.on_confirm_requested(NODE_1, ReadId(1))
     with pytest.raises(CheckFailed, match="read index 0"):
-        harness.consensus.on_read_ready(N1, ReadReady(ReadId(1), S0), decided_before=S0)
+        harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), decided_before=SLOT_0)
 
 
 # Bugs injected into production code
@@ -272,6 +292,7 @@ def _nondeterministic_hash(patch: pytest.MonkeyPatch) -> None:
 
 
 def _commit_without_progress(patch: pytest.MonkeyPatch) -> None:
+    """Commit a slot's changes without the applied index."""
     original = Store.apply_in_steps
 
     def apply(self: Store, slot: int, batch: CommandBatch | None, **options: Any) -> Any:

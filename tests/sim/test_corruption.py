@@ -1,4 +1,7 @@
-"""Detection of and recovery from acceptor log corruption on the simulated disk."""
+"""Detection of and recovery from acceptor log corruption on the simulated disk.
+
+A node that finds its log corrupt *resets* (discards) it, and rejoins the cluster as its own replacement.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -15,6 +18,7 @@ from tests.sim.helpers import any_follower, catch_up, elect, read, record, send,
 
 Corruptor = Callable[[LogFiles, Random], bool]
 
+# Each way to corrupt a log, and a part of the reason that the node must report.
 CORRUPTIONS: dict[str, tuple[Corruptor, str]] = {
     "lost file": (LogFiles.lose_file, "failed verification"),
     "bit flip": (LogFiles.flip_bit, "this node must not vote"),
@@ -25,11 +29,11 @@ CORRUPTIONS: dict[str, tuple[Corruptor, str]] = {
 
 
 def follower_with_history(world: World) -> NodeId:
-    """Return a follower that has voted in three incarnations, so that older backups of its log exist."""
+    """Return a follower that has voted between restarts. The simulated disk backs up its log at each start."""
     leader = elect(world)
     follower = any_follower(world)
-    for incarnation in range(3):
-        if incarnation:
+    for restarts in range(3):
+        if restarts:
             world.crash(follower)
             world.restart(follower)
         for number in range(80):
@@ -88,7 +92,7 @@ def test_writes_after_a_torn_write_are_lost() -> None:
         world = start_world(seed=seed, inline_commits=False)
         leader = elect(world)
         follower = any_follower(world)
-        world.processes[follower].disk.slowdowns[1] = 1e6
+        world.processes[follower].disk.slowdowns[1] = 1e6  # fault 1: a disk so slow that all writes stay pending
         for number in range(8):
             write(world, leader, b"k", b"%d" % number)
         events = record(world, CommitLost, CommitPersisted)
@@ -104,6 +108,7 @@ def test_writes_after_a_torn_write_are_lost() -> None:
 
 
 def test_peers_detect_directory_rollback() -> None:
+    """An old copy of the whole directory looks intact, but peers remember a higher log record number (`sequence`)."""
     world = start_world()
     follower = follower_with_history(world)
     resets = record(world, LogReset)

@@ -7,9 +7,10 @@ import sys
 
 import pytest
 
+from kvstore.paxos.types import Slot
 from kvstore.sim import InvariantViolation, Simulation, format_event
 
-_DIGEST = """
+_PRINT_TRACE_DIGEST = """
 import hashlib, sys
 from kvstore.sim import Simulation, format_event
 simulation, digest = Simulation(int(sys.argv[1])), hashlib.sha256()
@@ -33,7 +34,7 @@ def test_trace_is_independent_of_process_and_hash_seed(seed: int) -> None:
     expected = hashlib.sha256("".join(f"{line}\n" for line in _trace(seed)).encode()).hexdigest()
     for hash_seed in ("0", "4711"):
         child = subprocess.run(
-            [sys.executable, "-c", _DIGEST, str(seed)],
+            [sys.executable, "-c", _PRINT_TRACE_DIGEST, str(seed)],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
             text=True,
@@ -59,7 +60,7 @@ def test_violation_reports_seed_and_recent_events() -> None:
     simulation = Simulation(7)
     for _ in range(3000):
         simulation.step()
-    simulation.world.consensus.chosen_end = type(simulation.world.consensus.chosen_end)(0)
+    simulation.world.consensus.chosen_end = Slot(0)  # Provoke a violation: the checker forgets what is chosen.
     with pytest.raises(InvariantViolation) as caught:
         simulation.run()
     violation = caught.value

@@ -1,4 +1,4 @@
-"""Client leases and locks: cluster scenarios, and unit tests of their checkers."""
+"""Client leases and locks: scenarios in a simulated cluster (`World`), and unit tests of their checkers."""
 
 import pytest
 from kvproto.command_pb2 import Entry, ExpireLeases
@@ -23,26 +23,27 @@ from kvstore.state.results import LeasesExpired
 from tests.sim.helpers import any_follower, call, elect, read, send, start_world
 
 TTL_S = 2
-N1, N2 = NodeId(1), NodeId(2)
+SHORT_LEASE, LONG_LEASE = 7, 8  # lease ids; the short one has `TTL_S`
+NODE_1, NODE_2 = NodeId(1), NodeId(2)
 
 
 # Cluster scenarios
 
 
 def start_with_lease(**settings: object) -> tuple[World, NodeId]:
-    """Return a world and its leader, with two keys attached to the newly granted lease 7."""
+    """Return a world and its leader, with two keys attached to the newly granted `SHORT_LEASE`."""
     world = start_world(**settings)
     leader = elect(world)
-    assert isinstance(call(world, leader, LeaseGrantRequest(ID=7, TTL=TTL_S)), LeaseGrantResponse)
+    assert isinstance(call(world, leader, LeaseGrantRequest(ID=SHORT_LEASE, TTL=TTL_S)), LeaseGrantResponse)
     for key in (b"a", b"b"):
-        call(world, leader, Put(key, b"1", lease=7))
+        call(world, leader, Put(key, b"1", lease=SHORT_LEASE))
     return world, leader
 
 
 def wait_for_expiry(world: World) -> float:
-    """Return the seconds until lease 7 expires."""
+    """Return the seconds until `SHORT_LEASE` expires."""
     start = world.scheduler.now
-    assert world.run_until(lambda: 7 not in world.state_checker.leases.active, within_s=10.0)
+    assert world.run_until(lambda: SHORT_LEASE not in world.state_checker.leases.active, within_s=10.0)
     return world.scheduler.now - start
 
 
@@ -59,7 +60,9 @@ def test_expiry_deletes_all_keys_in_one_revision() -> None:
 def test_fast_leader_clock_does_not_expire_lease_early() -> None:
     world, leader = start_with_lease(clock_drift=0.1)
     world.processes[leader].set_clock_rate(1.05)
-    assert call(world, leader, LeaseKeepAliveRequest(ID=7)) == LeaseKeepAliveResponse(ID=7, TTL=TTL_S)
+    assert call(world, leader, LeaseKeepAliveRequest(ID=SHORT_LEASE)) == LeaseKeepAliveResponse(
+        ID=SHORT_LEASE, TTL=TTL_S
+    )
     assert wait_for_expiry(world) >= TTL_S
 
 
@@ -76,7 +79,9 @@ def test_renewal_at_follower_waits_for_election() -> None:
     follower = any_follower(world)
     world.run_for(0.9 * TTL_S)
     world.crash(leader)
-    assert call(world, follower, LeaseKeepAliveRequest(ID=7)) == LeaseKeepAliveResponse(ID=7, TTL=TTL_S)
+    assert call(world, follower, LeaseKeepAliveRequest(ID=SHORT_LEASE)) == LeaseKeepAliveResponse(
+        ID=SHORT_LEASE, TTL=TTL_S
+    )
     assert wait_for_expiry(world) >= 0.9 * TTL_S
 
 
@@ -88,20 +93,20 @@ class LeaseHarness:
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.checker = LeaseChecker(InvariantTracker(), lambda: {N1: self.now, N2: 2 * self.now})
+        self.checker = LeaseChecker(InvariantTracker(), lambda: {NODE_1: self.now, NODE_2: 2 * self.now})
         self._calls = 0
 
-    def grant(self, lease_id: int = 7) -> None:
+    def grant(self, lease_id: int = SHORT_LEASE) -> None:
         self.request(lease_id)
-        self.checker.on_apply(N1, Entry(), LeaseGrantResponse(ID=lease_id, TTL=TTL_S))
+        self.checker.on_apply(NODE_1, Entry(), LeaseGrantResponse(ID=lease_id, TTL=TTL_S))
         self.checker.on_success(self._calls)
 
-    def request(self, lease_id: int = 7) -> int:
+    def request(self, lease_id: int = SHORT_LEASE) -> int:
         self._calls += 1
         self.checker.on_request(self._calls, lease_id)
         return self._calls
 
-    def expire(self, lease_id: int = 7, *, by: NodeId = N1) -> None:
+    def expire(self, lease_id: int = SHORT_LEASE, *, by: NodeId = NODE_1) -> None:
         self.checker.on_apply(by, Entry(expire_leases=ExpireLeases()), LeasesExpired((lease_id,)))
 
 
@@ -120,13 +125,13 @@ def test_checker_detects_early_expiry(harness: LeaseHarness) -> None:
 
 def test_checker_uses_clock_of_expiring_leader(harness: LeaseHarness) -> None:
     harness.now = 1.0
-    harness.expire(by=N2)
+    harness.expire(by=NODE_2)
     assert not harness.checker.active
 
 
 def test_checker_measures_ttl_from_renewal_request(harness: LeaseHarness) -> None:
     harness.now = 1.5
-    harness.request()
+    harness.request()  # never answered, so it guarantees nothing
     renewal = harness.request()
     harness.now = 1.9
     harness.checker.on_success(renewal)
@@ -151,7 +156,7 @@ def test_checker_detects_active_lease_reported_missing(harness: LeaseHarness) ->
 
 def test_checker_treats_regranted_id_as_new_lease(harness: LeaseHarness) -> None:
     renewal = harness.request()
-    harness.checker.on_apply(N1, Entry(lease_revoke=LeaseRevokeRequest(ID=7)), LeaseRevokeResponse())
+    harness.checker.on_apply(NODE_1, Entry(lease_revoke=LeaseRevokeRequest(ID=SHORT_LEASE)), LeaseRevokeResponse())
     harness.grant()
     harness.checker.on_not_found(renewal)
     harness.now = 2.0
@@ -164,10 +169,10 @@ def test_checker_treats_regranted_id_as_new_lease(harness: LeaseHarness) -> None
 def test_next_waiter_acquires_lock_on_lease_expiry() -> None:
     world, leader = start_with_lease()
     follower = any_follower(world)
-    assert isinstance(call(world, leader, LeaseGrantRequest(ID=8, TTL=60)), LeaseGrantResponse)
-    first = call(world, leader, LockRequest(name=LOCK_NAME, lease=7))
+    assert isinstance(call(world, leader, LeaseGrantRequest(ID=LONG_LEASE, TTL=60)), LeaseGrantResponse)
+    first = call(world, leader, LockRequest(name=LOCK_NAME, lease=SHORT_LEASE))
     assert isinstance(first, LockResponse)
-    waiting = send(world, follower, LockRequest(name=LOCK_NAME, lease=8)).replies
+    waiting = send(world, follower, LockRequest(name=LOCK_NAME, lease=LONG_LEASE)).replies
     world.run_for(0.5)
     assert not waiting
     wait_for_expiry(world)
@@ -179,24 +184,24 @@ def test_next_waiter_acquires_lock_on_lease_expiry() -> None:
 
 def test_waiter_key_survives_node_crash_until_lease_expires() -> None:
     world, leader = start_with_lease()
-    assert isinstance(call(world, leader, LeaseGrantRequest(ID=8, TTL=60)), LeaseGrantResponse)
-    assert isinstance(call(world, leader, LockRequest(name=LOCK_NAME, lease=8)), LockResponse)
+    assert isinstance(call(world, leader, LeaseGrantRequest(ID=LONG_LEASE, TTL=60)), LeaseGrantResponse)
+    assert isinstance(call(world, leader, LockRequest(name=LOCK_NAME, lease=LONG_LEASE)), LockResponse)
     follower = any_follower(world)
-    waiting = send(world, follower, LockRequest(name=LOCK_NAME, lease=7)).replies
+    waiting = send(world, follower, LockRequest(name=LOCK_NAME, lease=SHORT_LEASE)).replies
     world.run_for(0.1)
     world.crash(follower)
     assert world.run_until(lambda: bool(waiting), within_s=0.1)
     assert isinstance(waiting[0], Unknown)
-    assert read(world, leader, LOCK_NAME + b"/7") == b""
+    assert read(world, leader, LOCK_NAME + b"/%x" % SHORT_LEASE) == b""
     wait_for_expiry(world)
-    assert read(world, leader, LOCK_NAME + b"/7") is None
+    assert read(world, leader, LOCK_NAME + b"/%x" % SHORT_LEASE) is None
 
 
 @pytest.fixture
 def checker() -> LockChecker:
     """Alice holds the lock until time 2, with fencing token 5."""
     checker = LockChecker(InvariantTracker(), bounded_drift=True)
-    checker.on_acquire("alice", lock_response(b"lock/1", 5), now=0.1, until=2.0)
+    checker.on_acquire("alice", lock_response(b"lock/1", revision=5), now=0.1, until=2.0)
     return checker
 
 
@@ -206,20 +211,20 @@ def lock_response(key: bytes, revision: int) -> LockResponse:
 
 def test_checker_detects_two_lock_holders(checker: LockChecker) -> None:
     with pytest.raises(CheckFailed, match="alice and bob"):
-        checker.on_acquire("bob", lock_response(b"lock/2", 6), now=1.9, until=4.0)
+        checker.on_acquire("bob", lock_response(b"lock/2", revision=6), now=1.9, until=4.0)
 
 
 def test_checker_tracks_lock_renewal_and_release(checker: LockChecker) -> None:
     checker.on_renew("alice", now=1.0, until=3.0)
     checker.on_release("alice")
-    checker.on_acquire("bob", lock_response(b"lock/2", 6), now=2.0, until=4.0)
+    checker.on_acquire("bob", lock_response(b"lock/2", revision=6), now=2.0, until=4.0)
     with pytest.raises(CheckFailed, match="alice"):
-        checker.on_acquire("alice", lock_response(b"lock/1", 7), now=2.5, until=4.5)
+        checker.on_acquire("alice", lock_response(b"lock/1", revision=7), now=2.5, until=4.5)
 
 
 def test_checker_detects_repeated_fencing_token(checker: LockChecker) -> None:
     with pytest.raises(CheckFailed, match="fencing token 5, after 5"):
-        checker.on_acquire("bob", lock_response(b"lock/2", 5), now=2.0, until=4.0)
+        checker.on_acquire("bob", lock_response(b"lock/2", revision=5), now=2.0, until=4.0)
 
 
 def test_checker_detects_lock_granted_out_of_order(checker: LockChecker) -> None:

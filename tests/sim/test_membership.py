@@ -1,4 +1,9 @@
-"""Joins, replacements and removals of simulated nodes: scripted scenarios and short random runs."""
+"""Joins, replacements and removals of simulated nodes: scripted scenarios and short random runs.
+
+*Founders* are the initial members, and *spares* are empty machines. A replacement keeps the old node's number, but its
+acceptor id has the next *generation*. A configuration (member list) is numbered by its *epoch*, takes effect `alpha`
+slots after it is decided, and is *settled* once a majority has applied that many durably.
+"""
 
 import statistics
 
@@ -47,12 +52,12 @@ def test_data_outlives_all_founders_with_a_power_loss_after_each_removal() -> No
     world.check_histories()
 
 
-def test_paused_lease_holder_serves_no_read_after_it_is_replaced() -> None:
+def test_paused_leader_with_a_read_lease_serves_no_read_after_it_is_replaced() -> None:
     world = start_with_spares(lease_ms=500)
     old = elect(world)
     world.pause(old)
     world.join(4, number=old, replace=True)
-    wait(world, lambda: acceptor_id(old, 1) in world.consensus.newest_configuration.voters)
+    wait(world, lambda: acceptor_id(old, generation=1) in world.consensus.newest_configuration.voters)
     write(world, NodeId(4), b"k", b"after")
     exits, request = record(world, ProcessExited), send(world, old, Range(b"k"))
     world.run_for(0.1)
@@ -63,7 +68,7 @@ def test_paused_lease_holder_serves_no_read_after_it_is_replaced() -> None:
 
 
 def test_replacement_needs_a_quorum_of_the_old_voters_until_it_is_in_effect() -> None:
-    """The replaced node is shut out at once, so one more failure among four voters stops the cluster."""
+    """Peers reject the replaced node at once, so one more failure among four voters stops the cluster."""
     world = start_world(nodes=5, voters=4, alpha=4, inflight_slots_max=1)
     leader = elect(world)
     replaced, failed, _ = (node_id for node_id in world.founders if node_id != leader)
@@ -79,7 +84,7 @@ def test_replacement_needs_a_quorum_of_the_old_voters_until_it_is_in_effect() ->
     finish_changes(world)
 
 
-def test_wiped_node_needs_replace() -> None:
+def test_wiped_node_rejoins_only_with_the_replace_flag() -> None:
     world = start_with_spares()
     node_id, exits = any_follower(world), record(world, ProcessExited)
     world.join(node_id)
@@ -87,7 +92,7 @@ def test_wiped_node_needs_replace() -> None:
     assert "--replace" in str(exits)
     world.join(node_id, replace=True)
     finish_changes(world)
-    assert acceptor_id(node_id, 1) in world.consensus.newest_configuration.voters
+    assert acceptor_id(node_id, generation=1) in world.consensus.newest_configuration.voters
 
 
 @pytest.mark.slow

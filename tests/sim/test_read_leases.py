@@ -1,4 +1,9 @@
-"""Read leases: cluster scenarios, and unit tests of `ReadLeaseChecker`."""
+"""Read leases: cluster scenarios, and unit tests of `ReadLeaseChecker`.
+
+In each heartbeat reply, an acceptor *grants* the leader a period in which it will not help elect another one. With
+grants from a quorum, the leader reads without a round trip. The checker reports violations as "Clock independence".
+`LOW_BALLOT` is node 1's and `HIGH_BALLOT` node 2's; `decided_end` is the first undecided slot.
+"""
 
 from random import Random
 
@@ -7,16 +12,27 @@ from kvproto.etcd.rpc_pb2 import RangeResponse
 
 from kvstore.paxos.durability import PromiseRecord
 from kvstore.paxos.effects import ReadReady
-from kvstore.paxos.messages import Heartbeat, HeartbeatReply, Prepare, Promise, Transfer
-from kvstore.paxos.types import Ballot, NodeId, ReadId, Slot
+from kvstore.paxos.messages import Heartbeat, HeartbeatReply, Prepare, Transfer
+from kvstore.paxos.types import Ballot, NodeId, ReadId
 from kvstore.sim.checkers.invariants import CheckFailed
 from kvstore.sim.engine.scheduler import Clock, Scheduler, vary_clock_rate
 from kvstore.sim.linearizability.model import Range
 from kvstore.sim.world import World
 from tests.sim.helpers import any_follower, elect, read, send, start_world, wait, write
-from tests.sim.test_checkers import B1, B2, N1, N2, N3, S0, CheckerHarness
+from tests.sim.test_checkers import (
+    HIGH_BALLOT,
+    LOW_BALLOT,
+    NODE_1,
+    NODE_2,
+    NODE_3,
+    SLOT_0,
+    CheckerHarness,
+    make_promise,
+)
 
 LEASE_S = 0.5
+CLOCK_DRIFT = 0.1
+FASTEST_CLOCK_RATE = 1 + CLOCK_DRIFT / 2
 
 
 # Cluster scenarios
@@ -24,10 +40,10 @@ LEASE_S = 0.5
 
 def start_with_read_lease() -> tuple[World, NodeId]:
     """Return a world and its leader, which holds a read lease."""
-    world = start_world(lease_ms=round(LEASE_S * 1000), clock_drift=0.1)
+    world = start_world(lease_ms=round(LEASE_S * 1000), clock_drift=CLOCK_DRIFT)
     leader = elect(world)
     write(world, leader, b"k", b"old")
-    world.run_for(0.3)
+    world.run_for(0.3)  # a few heartbeats, whose replies carry the grants
     return world, leader
 
 
@@ -58,7 +74,7 @@ def test_lease_delays_election_and_old_leader_serves_no_stale_read() -> None:
         world.network.break_connection(leader, other, detected_after_s=0.0)
     wait(world, lambda: any(n in others for n in world.leaders()))
     last_heartbeat_at = cut_at - world.config.heartbeat_s * 1.1
-    assert world.scheduler.now >= last_heartbeat_at + LEASE_S / 1.05
+    assert world.scheduler.now >= last_heartbeat_at + LEASE_S / FASTEST_CLOCK_RATE
     write(world, others[0], b"k", b"new")
     before = world.consensus.read_leases.reads
     late = send(world, leader, Range(b"k"))
@@ -79,7 +95,7 @@ def test_restart_delays_election_by_one_lease() -> None:
         world.restart(node_id)
     start = world.scheduler.now
     wait(world, lambda: world.leader() is not None)
-    assert world.scheduler.now - start >= LEASE_S / 1.05
+    assert world.scheduler.now - start >= LEASE_S / FASTEST_CLOCK_RATE
 
 
 def test_leadership_transfer_does_not_wait_for_lease() -> None:
@@ -102,7 +118,7 @@ def test_clock_rate_varies_within_drift_bound() -> None:
     vary_clock_rate(scheduler, Random(1), set_rate, drift=0.05, period_s=1.0)
     while scheduler.now < 50.0:
         scheduler.step()
-        clock.reset(float(len(rates)))
+        clock.reset(float(len(rates)))  # as in a restart, which must not affect `elapsed_s`
     assert len(set(rates)) > 10
     assert {0.95, 1.05} < set(rates)
     assert 0.95 * scheduler.now < clock.elapsed_s < 1.05 * scheduler.now
@@ -115,29 +131,29 @@ def test_clock_rate_varies_within_drift_bound() -> None:
 def harness() -> CheckerHarness:
     """Node 1 is the leader and holds a one-second grant from node 2."""
     harness = CheckerHarness()
-    harness.elect(B1)
-    grant(harness, N2)
+    harness.elect(LOW_BALLOT)
+    grant(harness, NODE_2)
     return harness
 
 
-def grant(harness: CheckerHarness, grantor: NodeId, *, ballot: Ballot = B1, read_round: int = 1) -> None:
+def grant(harness: CheckerHarness, grantor: NodeId, *, ballot: Ballot = LOW_BALLOT, read_round: int = 1) -> None:
     """Exchange a heartbeat and a one-second grant with no delay."""
     leader = ballot.node_id
-    harness.consensus.on_send(leader, Heartbeat(ballot, S0, read_round, 0.0))
-    reply = HeartbeatReply(ballot, read_round, 0.0, S0, 1.0)
+    harness.consensus.on_send(leader, Heartbeat(ballot, decided_end=SLOT_0, read_round=read_round, sent_at=0.0))
+    reply = HeartbeatReply(ballot, read_round=read_round, sent_at=0.0, decided_end=SLOT_0, lease_s=1.0)
     harness.consensus.on_send(grantor, reply)
     harness.consensus.on_receive(leader, grantor, reply)
 
 
-def serve_read(harness: CheckerHarness, leader: NodeId = N1) -> None:
+def serve_read(harness: CheckerHarness, leader: NodeId = NODE_1) -> None:
     """Serve a read immediately, without a heartbeat round."""
     harness.consensus.on_confirm_requested(leader, ReadId(1))
-    harness.consensus.on_read_ready(leader, ReadReady(ReadId(1), S0), decided_before=S0)
+    harness.consensus.on_read_ready(leader, ReadReady(ReadId(1), index=SLOT_0), decided_before=SLOT_0)
 
 
 def promise(harness: CheckerHarness, node_id: NodeId, ballot: Ballot) -> None:
     harness.persist(node_id, PromiseRecord(ballot))
-    harness.consensus.on_send(node_id, Promise(ballot, S0, (), None, S0, S0))
+    harness.consensus.on_send(node_id, make_promise(ballot))
 
 
 def test_checker_detects_read_after_lease_expiry(harness: CheckerHarness) -> None:
@@ -151,55 +167,57 @@ def test_checker_detects_read_after_lease_expiry(harness: CheckerHarness) -> Non
 
 def test_checker_ignores_delayed_and_lost_grants(harness: CheckerHarness) -> None:
     harness.elapsed_s = 1.1
-    late = HeartbeatReply(B1, 1, 0.0, S0, 1.0)
-    harness.consensus.on_receive(N1, N2, late)
+    late = HeartbeatReply(LOW_BALLOT, read_round=1, sent_at=0.0, decided_end=SLOT_0, lease_s=1.0)
+    harness.consensus.on_receive(NODE_1, NODE_2, late)
     with pytest.raises(CheckFailed, match="Clock independence"):
         serve_read(harness)
-    harness.consensus.on_send(N1, Heartbeat(B1, S0, 2, 0.0))
-    harness.consensus.on_send(N2, HeartbeatReply(B1, 2, 0.0, S0, 1.0))  # Never delivered.
+    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=2, sent_at=0.0))
+    harness.consensus.on_send(
+        NODE_2, HeartbeatReply(LOW_BALLOT, read_round=2, sent_at=0.0, decided_end=SLOT_0, lease_s=1.0)
+    )  # Never delivered.
     with pytest.raises(CheckFailed, match="Clock independence"):
         serve_read(harness)
 
 
 def test_checker_detects_lease_read_during_transfer(harness: CheckerHarness) -> None:
-    harness.consensus.on_send(N1, Transfer(B1))
+    harness.consensus.on_send(NODE_1, Transfer(LOW_BALLOT))
     with pytest.raises(CheckFailed, match="Clock independence"):
         serve_read(harness)
 
 
 def test_checker_detects_promise_or_campaign_during_grant(harness: CheckerHarness) -> None:
-    higher = Ballot(2, N3)
-    harness.consensus.on_start(N2, promised=B1, decided_end=S0)
+    higher = Ballot(round=2, node_id=NODE_3)
+    harness.consensus.on_start(NODE_2, promised=LOW_BALLOT, decided_end=SLOT_0)
     harness.elapsed_s = 0.9
     with pytest.raises(CheckFailed, match="Clock independence"):
-        promise(harness, N2, higher)
-    harness.persist(N2, PromiseRecord(Ballot(3, N2)))
+        promise(harness, NODE_2, higher)
+    harness.persist(NODE_2, PromiseRecord(Ballot(round=3, node_id=NODE_2)))
     with pytest.raises(CheckFailed, match="Clock independence"):
-        harness.consensus.on_send(N2, Prepare(Ballot(3, N2), S0))
+        harness.consensus.on_send(NODE_2, Prepare(Ballot(round=3, node_id=NODE_2), SLOT_0))
     harness.elapsed_s = 1.0
-    promise(harness, N2, Ballot(4, N3))
+    promise(harness, NODE_2, Ballot(round=4, node_id=NODE_3))
 
 
 def test_checker_allows_promise_after_transfer(harness: CheckerHarness) -> None:
-    harness.consensus.on_send(N1, Transfer(B1))
-    promise(harness, N2, B2)
+    harness.consensus.on_send(NODE_1, Transfer(LOW_BALLOT))
+    promise(harness, NODE_2, HIGH_BALLOT)
 
 
 def test_checker_enforces_older_grant_after_newer_one(harness: CheckerHarness) -> None:
     """The newer leader may have been elected by a configuration in which node 2 has no vote."""
-    newer = Ballot(2, N3)
-    harness.persist(N3, PromiseRecord(newer))
+    newer = Ballot(round=2, node_id=NODE_3)
+    harness.persist(NODE_3, PromiseRecord(newer))
     harness.elapsed_s = 0.5
-    grant(harness, N2, ballot=newer)
+    grant(harness, NODE_2, ballot=newer)
     with pytest.raises(CheckFailed, match="Clock independence"):
-        promise(harness, N2, newer)
+        promise(harness, NODE_2, newer)
     harness.elapsed_s = 1.0
-    harness.consensus.on_send(N2, Promise(newer, S0, (), None, S0, S0))
+    harness.consensus.on_send(NODE_2, make_promise(newer))
 
 
 def test_checker_detects_unconfirmed_read_without_grants() -> None:
     harness = CheckerHarness()
-    harness.elect(B1)
-    harness.consensus.on_send(N1, Heartbeat(B1, Slot(0), 1, 0.0))
+    harness.elect(LOW_BALLOT)
+    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=1, sent_at=0.0))
     with pytest.raises(CheckFailed, match="Linearizable reads"):
         serve_read(harness)

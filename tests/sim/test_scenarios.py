@@ -1,4 +1,8 @@
-"""Scripted cluster scenarios: regressions, connection failures, high latency and snapshot recovery."""
+"""Scenarios in a simulated cluster: regressions, connection failures, high latency and snapshot recovery.
+
+Two nodes share four connections: in each direction, a *bulk* stream for large messages and a *protocol* stream for the
+rest. `applied_end` is the first slot that a node has not applied, and `first_slot` the start of its log.
+"""
 
 from itertools import combinations
 
@@ -25,7 +29,7 @@ def test_leader_accepts_own_proposals_beyond_cache_size() -> None:
 
 
 def test_follower_with_small_cache_needs_no_retransmission() -> None:
-    """Regression: a follower checked its cache limit before applying the decided end carried by the Accept."""
+    """Regression: a follower checked its cache limit before advancing to the commit index carried by the Accept."""
     world = start_world(nodes=3, cached_slots_max=1, inflight_slots_max=1, batch_entries_max=1)
     leader = elect(world)
     requests = [send(world, leader, Put(b"k", b"%d" % number)) for number in range(8)]
@@ -40,7 +44,7 @@ def _assert_every_node_serves(world: World, *, within_s: float) -> None:
 
 
 def test_follower_serves_after_only_the_leaders_protocol_stream_is_reset() -> None:
-    """The loss of the inbound stream marked the leader unusable, and only an outbound redial cleared the mark."""
+    """Regression: losing the inbound stream marked the leader unusable until the outbound one reconnected."""
     world = start_world()
     leader = elect(world)
     follower = any_follower(world)
@@ -118,7 +122,7 @@ def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
     old = elect(world)
     write(world, old, b"k", b"before")
     assert world.run_until(lambda: world.caught_up(world.node_ids), within_s=1.0)
-    world.processes[old].disk.slowdowns[1] = 1e6
+    world.processes[old].disk.slowdowns[1] = 1e6  # fault 1: a disk so slow that all writes stay pending
     for number in range(10):
         assert isinstance(write(world, old, b"k", b"%d" % number), PutResponse)
     world.processes[old].commit_state()
@@ -146,7 +150,7 @@ def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
     assert world.processes[leader].disk.first_slot > world.state_checker.applied_end(lagging)
     world.heal()
     process = world.processes[lagging]
-    process.kill_at("truncate.before", 1, then=lambda: None)
+    process.kill_at("truncate.before", hits=1, then=lambda: None)
     wait(world, lambda: not process.is_up)
     assert world.trace.counts["SnapshotInstalled"] == 1
     end = world.state_checker.applied_end(lagging)
@@ -162,8 +166,10 @@ def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
     world = start_world()
     elect(world)
     node, replies = any_follower(world), []
+    # By default, both are rejected: 200 operations exceed the limit, and the alarm names no member (id 0).
     txn = {"success": [{"request_put": {"key": b"k"}}, *[{"request_range": {"key": b"k"}}] * 199]}
     alarm = {"action": "ACTIVATE", "alarm": "NOSPACE"}
+    # Each entry, with the revision and alarms expected after it.
     steps = (
         (Entry(txn=txn), 1, []),
         (Entry(txn=txn, txn_operations_max=200), 2, []),

@@ -1,4 +1,8 @@
-"""Randomized runs: the invariants hold, and the runs exercise every fault and check."""
+"""Randomized runs: the invariants hold, and the runs exercise every fault and check.
+
+A *plan* is a run's list of faults. After them, either all nodes or only a majority are *healed*. A *read lease* lets
+the leader read without asking a quorum; the invariant "Clock independence" covers it.
+"""
 
 import statistics
 from dataclasses import replace
@@ -112,7 +116,7 @@ def test_single_node_and_even_sized_clusters(seed: int, nodes: int) -> None:
 
 @_TEN_SEEDS
 def test_lease_reads_while_leaders_and_configurations_change(seed: int) -> None:
-    """Leaders are cut off while they hold a lease, grantors restart, and the members change."""
+    """Leaders are cut off while they hold a lease, followers restart, and the members change."""
     kinds = (FaultKind.MEMBERSHIP, FaultKind.LEADERSHIP_TRANSFER, FaultKind.ISOLATION, FaultKind.RESTART_LOOP)
     config = SimulationConfig.draw(seed, nodes=(3, 4, 5), kinds=kinds[:1])
     plan = tuple(
@@ -121,9 +125,9 @@ def test_lease_reads_while_leaders_and_configurations_change(seed: int) -> None:
     )
     world = replace(
         config.world,
-        lease_ms=round(900 * config.world.election_timeout_s),
+        lease_ms=round(900 * config.world.election_timeout_s),  # 90% of the election timeout
         clock_drift=0.1,
-        alpha=2,
+        alpha=2,  # slots until a membership change takes effect
         inflight_slots_max=2,
     )
     assert Simulation(seed, replace(config, world=world, plan=plan)).run().checks["Clock independence"] > 0
@@ -131,12 +135,14 @@ def test_lease_reads_while_leaders_and_configurations_change(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))])
 def test_invariants_hold_with_a_tiny_apply_budget_and_backlog(seed: int) -> None:
+    """Nodes pause in the middle of applying a slot, and can queue only a few decided slots."""
     config = SimulationConfig.draw(seed, nodes=(3,))
     world = replace(config.world, apply_work_max=1 + seed % 3, backlog_bytes_max=4096)
     assert Simulation(seed, replace(config, world=world)).run().completed > 0
 
 
 def hash_of(store: Store) -> int:
+    """Return the HashKV of the current revision, after deleting all compacted history."""
     while store.collect_garbage(rows_max=1000):
         pass
     return finish(store.hash_in_steps(store.begin_hash(0)))
@@ -155,7 +161,7 @@ def test_replicas_agree_after_compaction_under_faults(seed: int) -> None:
         if node_id in simulation.world.up
     ]
     ends = {store.applied_end for store in stores}
-    same = [store for store in stores if store.applied_end == max(ends)]
-    assert len(same) >= 2
-    assert same[0].compacted_revision > 1
-    assert len({hash_of(store) for store in same}) == 1
+    most_advanced = [store for store in stores if store.applied_end == max(ends)]
+    assert len(most_advanced) >= 2
+    assert most_advanced[0].compacted_revision > 1
+    assert len({hash_of(store) for store in most_advanced}) == 1

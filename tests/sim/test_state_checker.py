@@ -1,4 +1,11 @@
-"""The session model and the request checks of `StateChecker`. `SessionModel.apply` returns an error or None."""
+"""The simulator's checks of sessions and reads.
+
+A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
+their responses, so that a retry is not applied twice.
+
+`SessionModel.apply(slot, entry, result)` returns an error message if a replica should not have produced `result`, and
+None otherwise.
+"""
 
 from random import Random
 from typing import Any
@@ -19,17 +26,18 @@ from kvstore.state.results import Rejection, Result, SessionOpened, SessionsExpi
 from kvstore.state.validation import Limits
 from tests.sim.helpers import elect, send, start_world, wait
 
-N1, N2, N3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
+NODE_1, NODE_2, NODE_3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
 LIMITS = Limits(sessions_max=2, responses_per_session_max=2, response_bytes_per_session_max=100)
-OPEN = Entry(open_session=OpenSession())
+OPEN_SESSION = Entry(open_session=OpenSession())
 RESPONSE = PutResponse()
 EXPIRED = Rejection.from_error(SessionExpired(1))
 EVICTED = Rejection.from_error(ResponseEvicted(session=1, sequence=1, floor=1))
-LARGE = DeleteRangeResponse()
-LARGE.prev_kvs.add(value=bytes(60))
+LARGE_RESPONSE = DeleteRangeResponse()
+LARGE_RESPONSE.prev_kvs.add(value=bytes(60))  # Two of these exceed the size limit.
 
 
 def request(session: int, sequence: int, *, acknowledged_below: int = 0) -> Entry:
+    """Return a put. The keyword argument acknowledges the responses to all lower sequences."""
     return Entry(session=session, sequence=sequence, acknowledged_below=acknowledged_below, put=PutRequest(key=b"k"))
 
 
@@ -37,7 +45,7 @@ def request(session: int, sequence: int, *, acknowledged_below: int = 0) -> Entr
 def model() -> SessionModel:
     """A model in which session 1 is open."""
     model = SessionModel(LIMITS)
-    assert model.apply(0, OPEN, SessionOpened(1)) is None
+    assert model.apply(0, OPEN_SESSION, SessionOpened(session=1)) is None
     return model
 
 
@@ -51,90 +59,104 @@ def checker() -> StateChecker:
 
 def test_new_and_retried_requests_must_complete(model: SessionModel) -> None:
     for sequence in (2, 1, 2, 1):
-        assert model.apply(1, request(1, sequence), RESPONSE) is None
+        assert model.apply(1, request(session=1, sequence=sequence), RESPONSE) is None
     for rejection in (EXPIRED, EVICTED):
-        assert model.apply(1, request(1, 2), rejection)
-        assert model.apply(1, request(1, 3), rejection)
+        assert model.apply(1, request(session=1, sequence=2), rejection) is not None
+        assert model.apply(1, request(session=1, sequence=3), rejection) is not None
 
 
 def test_responses_are_evicted_at_count_limit(model: SessionModel) -> None:
     for sequence in (1, 2):
-        assert model.apply(1, request(1, sequence), RESPONSE) is None
-    assert model.apply(1, request(1, 1), EVICTED)
-    assert model.apply(1, request(1, 3), RESPONSE) is None
-    assert model.apply(1, request(1, 1), EVICTED) is None
-    assert model.apply(1, request(1, 1), RESPONSE)
+        assert model.apply(1, request(session=1, sequence=sequence), RESPONSE) is None
+    assert model.apply(1, request(session=1, sequence=1), EVICTED) is not None
+    assert model.apply(1, request(session=1, sequence=3), RESPONSE) is None
+    assert model.apply(1, request(session=1, sequence=1), EVICTED) is None
+    assert model.apply(1, request(session=1, sequence=1), RESPONSE) is not None
 
 
 def test_acknowledged_responses_are_evicted(model: SessionModel) -> None:
-    assert model.apply(1, request(1, 1), RESPONSE) is None
-    assert model.apply(1, request(1, 2, acknowledged_below=2), RESPONSE) is None
-    assert model.apply(1, request(1, 1), EVICTED) is None
-    assert model.must_respond(1, 1), "a node must not acknowledge a request that is still pending"
+    assert model.apply(1, request(session=1, sequence=1), RESPONSE) is None
+    assert model.apply(1, request(session=1, sequence=2, acknowledged_below=2), RESPONSE) is None
+    assert model.apply(1, request(session=1, sequence=1), EVICTED) is None
+    assert model.must_respond(session=1, sequence=1), "a node must not acknowledge a request that is still pending"
 
 
 def test_responses_are_evicted_at_size_limit(model: SessionModel) -> None:
-    assert model.apply(1, request(1, 1), LARGE) is None
-    assert model.apply(1, request(1, 1), LARGE) is None
-    assert model.apply(1, request(1, 2), LARGE) is None
-    assert model.apply(1, request(1, 1), EVICTED) is None
-    assert model.apply(1, request(1, 2), LARGE) is None
-    assert not model.must_respond(1, 1)
-    assert model.must_respond(1, 2)
+    assert model.apply(1, request(session=1, sequence=1), LARGE_RESPONSE) is None
+    assert model.apply(1, request(session=1, sequence=1), LARGE_RESPONSE) is None
+    assert model.apply(1, request(session=1, sequence=2), LARGE_RESPONSE) is None
+    assert model.apply(1, request(session=1, sequence=1), EVICTED) is None
+    assert model.apply(1, request(session=1, sequence=2), LARGE_RESPONSE) is None
+    assert not model.must_respond(session=1, sequence=1)
+    assert model.must_respond(session=1, sequence=2)
 
 
 def test_least_recently_used_session_is_evicted(model: SessionModel) -> None:
-    assert model.apply(1, OPEN, SessionOpened(2)) is None
-    assert model.apply(2, request(1, 1), RESPONSE) is None
-    assert model.apply(3, OPEN, SessionOpened(3)) is None
-    assert model.apply(4, request(2, 1), EXPIRED) is None
-    assert model.apply(4, request(1, 2), RESPONSE) is None
-    assert model.apply(4, request(2, 1), RESPONSE), "an evicted session must reject requests"
+    assert model.apply(1, OPEN_SESSION, SessionOpened(session=2)) is None
+    assert model.apply(2, request(session=1, sequence=1), RESPONSE) is None
+    assert model.apply(3, OPEN_SESSION, SessionOpened(session=3)) is None
+    assert model.apply(4, request(session=2, sequence=1), EXPIRED) is None
+    assert model.apply(4, request(session=1, sequence=2), RESPONSE) is None
+    assert model.apply(4, request(session=2, sequence=1), RESPONSE) is not None, (
+        "an evicted session must reject requests"
+    )
 
 
 def test_only_idle_sessions_expire(model: SessionModel) -> None:
-    assert model.apply(1, OPEN, SessionOpened(2)) is None
+    assert model.apply(1, OPEN_SESSION, SessionOpened(session=2)) is None
     expire = Entry(expire_sessions=ExpireSessions(unused_since_slot=1))
     assert model.apply(2, expire, SessionsExpired(1)) is None
-    assert model.apply(3, request(1, 1), EXPIRED) is None
-    assert model.apply(3, request(2, 1), RESPONSE) is None
-    assert model.apply(4, expire, SessionsExpired(1)), "no idle session is left"
+    assert model.apply(3, request(session=1, sequence=1), EXPIRED) is None
+    assert model.apply(3, request(session=2, sequence=1), RESPONSE) is None
+    assert model.apply(4, expire, SessionsExpired(1)) is not None, "no idle session is left"
 
 
-@pytest.mark.parametrize("result", [SessionOpened(1), EXPIRED])
+@pytest.mark.parametrize("result", [SessionOpened(session=1), EXPIRED])
 def test_new_session_needs_unused_id(model: SessionModel, result: Result) -> None:
-    assert model.apply(1, OPEN, result)
+    assert model.apply(1, OPEN_SESSION, result) is not None
 
 
 def test_checker_detects_premature_eviction(checker: StateChecker) -> None:
-    checker._check_responses(N1, Slot(0), CommandBatch(entries=[OPEN, request(1, 1)]), [SessionOpened(1), RESPONSE])
+    checker._check_responses(
+        NODE_1,
+        Slot(0),
+        CommandBatch(entries=[OPEN_SESSION, request(session=1, sequence=1)]),
+        [SessionOpened(session=1), RESPONSE],
+    )
     with pytest.raises(CheckFailed, match="Exactly once: slot 1: request"):
-        checker._check_responses(N1, Slot(1), CommandBatch(entries=[request(1, 1)]), [EVICTED])
+        checker._check_responses(NODE_1, Slot(1), CommandBatch(entries=[request(session=1, sequence=1)]), [EVICTED])
 
 
 def test_checker_detects_needless_unknown_outcome(checker: StateChecker) -> None:
-    checker._check_responses(N1, Slot(0), CommandBatch(entries=[OPEN, request(1, 1)]), [SessionOpened(1), RESPONSE])
-    checker.on_unknown_outcome(N1, request(2, 1))
+    checker._check_responses(
+        NODE_1,
+        Slot(0),
+        CommandBatch(entries=[OPEN_SESSION, request(session=1, sequence=1)]),
+        [SessionOpened(session=1), RESPONSE],
+    )
+    checker.on_unknown_outcome(NODE_1, request(session=2, sequence=1))
     with pytest.raises(CheckFailed, match="Exactly once"):
-        checker.on_unknown_outcome(N1, request(1, 1))
+        checker.on_unknown_outcome(NODE_1, request(session=1, sequence=1))
 
 
 def test_checker_detects_read_joining_earlier_confirmation(checker: StateChecker) -> None:
-    checker.on_confirm_requested(N1, ReadId(1))
-    checker.on_read_request(N2, 1)
-    checker.on_read_request(N2, 2)
-    checker.on_confirm_requested(N1, ReadId(2))
-    checker.on_confirmed(N1, ReadId(1))
+    """A read needs a confirmation of leadership (a read index round) that began after the read arrived."""
+    checker.on_confirm_requested(NODE_1, ReadId(1))
+    checker.on_read_request(NODE_2, request_id=1)
+    checker.on_read_request(NODE_2, request_id=2)
+    checker.on_confirm_requested(NODE_1, ReadId(2))
+    checker.on_confirmed(NODE_1, ReadId(1))
     with pytest.raises(CheckFailed, match="Linearizable reads"):
-        checker.on_read_allowed(N2, 1, applied_end=0)
-    checker.on_confirmed(N1, ReadId(2))
-    checker.on_read_allowed(N2, 2, applied_end=0)
+        checker.on_read_allowed(NODE_2, request_id=1, applied_end=0)
+    checker.on_confirmed(NODE_1, ReadId(2))
+    checker.on_read_allowed(NODE_2, request_id=2, applied_end=0)
 
 
 def test_checker_detects_session_tables_over_limit(checker: StateChecker) -> None:
     file = StateFile(Random(1), checkpoint_chance=0.0)
-    file.read_progress(Limits())
+    file.read_progress(Limits())  # creates the tables
     assert not file.exceeded_limits(LIMITS)
+    # Only the leading key columns matter: the id of a session, and the (session, sequence) of a response.
     SESSIONS.write(file.connection, [(id_, 0, 3, 0, b"") for id_ in (1, 2)])
     RESPONSES.write(file.connection, [(*key, "put", 1, 0, b"") for key in ((1, 1), (1, 2), (2, 1))])
     assert not file.exceeded_limits(LIMITS)
@@ -144,7 +166,7 @@ def test_checker_detects_session_tables_over_limit(checker: StateChecker) -> Non
     assert found == ["sessions: 3", "responses per session: 3", "orphaned responses: 1"]
     start: dict[str, Any] = {"applied_end": 0, "state_hash": b"", "power_lost": False, "uncommitted_rows": []}
     with pytest.raises(CheckFailed, match="Bounded resources"):
-        checker.on_start(N1, **start, exceeded_limits=found)
+        checker.on_start(NODE_1, **start, exceeded_limits=found)
 
 
 def test_abandoned_requests_stay_pending_until_resolved() -> None:

@@ -1,4 +1,8 @@
-"""The simulated network, disks, clocks and processes behave like their real counterparts."""
+"""The simulated network, disks, clocks and processes behave like their real counterparts.
+
+A `World` is a simulated cluster. `applied_end` and `committed_end` are the first slots that a node has not applied and
+not committed to its database. With `inline_commits`, a node blocks on each log write.
+"""
 
 import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse
@@ -146,7 +150,7 @@ def test_recovery_from_crash_at_failpoint(point: str) -> None:
     world = start_world()
     leader = elect(world)
     crashes: list[bool] = []
-    world.processes[leader].kill_at(point, 2, then=lambda: crashes.append(True))
+    world.processes[leader].kill_at(point, hits=2, then=lambda: crashes.append(True))
     for number in range(5):
         send(world, leader, Put(b"k", b"%d" % number), timeout_s=1.0)
         world.run_for(0.05)
@@ -187,6 +191,7 @@ def test_link_faults_apply_in_one_direction_until_cleared() -> None:
 
 
 def test_duplicated_forward_is_applied_once() -> None:
+    """A `Forward` message carries a follower's writes to the leader."""
     world = start_world()
     leader = elect(world)
     follower, other = (n for n in world.node_ids if n != leader)
@@ -231,6 +236,7 @@ def test_clock_drift_and_jumps_do_not_affect_safety() -> None:
         process.set_clock_rate(1.0)
     elect(world)
     catch_up(world)
+    world.check_histories()
 
 
 def test_disk_error_crashes_process() -> None:
@@ -244,7 +250,7 @@ def test_disk_error_crashes_process() -> None:
     assert world.run_until(lambda: bool(request.replies), within_s=5.0)
     assert isinstance(request.reply, Unknown)
     world.restart(leader)
-    assert [e.incarnation for e in events if isinstance(e, ProcessStarted)] == [2]
+    assert [e.incarnation for e in events if isinstance(e, ProcessStarted)] == [2], "this is the node's second start"
     catch_up(world)
 
 

@@ -5,6 +5,9 @@ internal state, it computes which values are chosen, and validates each message,
 
 A value is *chosen* once a quorum has durably accepted it in one ballot (Raft: term). A node's *decided end* is the
 first slot (log position) whose chosen value it has not learned.
+
+A *vote* is an acceptance in phase 2. A node that catches up instead stores values as *learned*, which is not a vote. A
+long promise is sent in several *pages*.
 """
 
 from collections import defaultdict
@@ -96,7 +99,7 @@ class ConsensusChecker:
         nodes: The acceptors that exist from the start. Others are added by `on_start`.
         initial: The configuration at slot 0.
         alpha: Number of slots after which a chosen configuration takes effect.
-        inflight_slots_max: The leader's proposal window.
+        inflight_slots_max: The most undecided slots that a leader may have proposed.
         elapsed_s: Returns the seconds that a node's clock has counted since the run began.
     """
 
@@ -162,6 +165,7 @@ class ConsensusChecker:
         node.decided_end = decided_end
         node.acked_rounds.clear()
         node.reads.clear()
+        # A restarted node has forgotten the read leases that it granted, and waits only for the current duration.
         lease_ms = self.configuration_at(decided_end).lease_ms
         if any(
             entry.configuration.lease_ms > lease_ms for entry in self.configurations if entry.from_slot <= decided_end
@@ -256,8 +260,10 @@ class ConsensusChecker:
     def on_read_ready(self, node_id: NodeId, ready: ReadReady, *, decided_before: Slot) -> None:
         """Check a read index, and that a heartbeat round begun after the read or a read lease confirms it.
 
-        A quorum of any configuration in effect between `decided_before` and the node's decided end suffices. The
-        leader's own acceptor counts unless it has promised another node's ballot.
+        `decided_before` is the node's decided end before the decisions reported together with this read. A quorum of
+        any configuration in effect from there to the node's current decided end suffices.
+
+        The leader's own acceptor counts unless it has promised another node's ballot.
         """
         node = self._nodes[node_id]
         arrival_round, required = node.reads.pop(ready.read_id)

@@ -17,11 +17,17 @@ from kvstore.state.results import CommandResult, LeasesExpired
 _ROUNDING_S = 1e-6
 
 ClockReadings = Mapping[NodeId, float]
+"""One instant, in seconds on each node's clock."""
 
 
 @dataclass(slots=True)
 class _Lease:
-    """`renewals` holds the request time of each successful grant or renewal; `expiry` the leader and time of expiry."""
+    """One lease from grant to expiry.
+
+    Attributes:
+        renewals: The arrival time of each successful grant or renewal.
+        expiry: The leader that expired the lease, and when.
+    """
 
     ttl_s: int
     renewals: list[ClockReadings] = field(default_factory=list)
@@ -46,6 +52,7 @@ class LeaseChecker:
         """The latest lease with each id, including expired ones."""
         self.active: dict[int, None] = {}
         self._requests: dict[int, tuple[int, ClockReadings, _Lease | None]] = {}
+        """By call number: the lease id, the arrival time, and the lease if it was active then."""
 
     def on_apply(self, node_id: NodeId, entry: Entry, result: CommandResult) -> None:
         """Record the first application of an entry proposed by `node_id`."""
@@ -143,7 +150,7 @@ class LockChecker:
         self._held_until.pop(holder, None)
 
     def check(self, model: Model) -> None:
-        """Check the acquisitions made at the model's revision."""
+        """Check the acquisitions made at the current revision of `model`, a reference copy of the key space."""
         for holder, key in self._acquisitions.pop(model.revision, ()):
             self._tracker.checks["Mutual exclusion"] += 1
             oldest = min(_wait_queue(model), key=lambda entry: entry.create_revision, default=None)

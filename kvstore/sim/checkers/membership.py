@@ -1,7 +1,8 @@
-"""Checks of the Stable identity, Log integrity and Reconfiguration invariants.
+"""Checks of the Stable identity, Log integrity and Reconfiguration invariants (see `invariants`).
 
-The simulated disk reports every loss when it is injected, and numbers each log that it creates. The checks therefore
-rely neither on a node detecting the loss nor on the storage ids that the production code generates.
+A *configuration* is a member list, numbered by its *epoch*. It binds each acceptor to a *storage id*, the random id of
+that acceptor's log. The simulated disk reports every loss when it is injected, and numbers each log that it creates, so
+the checks rely neither on a node detecting the loss nor on storage ids being unique.
 """
 
 from collections.abc import Sequence
@@ -82,8 +83,9 @@ class ChangeChecker:
         self._fail = tracker.fail
         self._checks = tracker.checks
         self._configurations = configurations
-        self._checked = 1
+        self._checked = 1  # The initial configuration is not a change.
         self._durable_ends: dict[NodeId, int] = {}
+        """By acceptor: the first slot whose effects a power loss could remove from its database."""
         self.completed = dict.fromkeys(CHANGE_KINDS, 0)
 
     def is_settled(self, configuration: Configuration) -> bool:
@@ -97,7 +99,7 @@ class ChangeChecker:
         while self._checked < len(self._configurations):
             previous, chosen = self._configurations[self._checked - 1 : self._checked + 1]
             self._checked += 1
-            self._check_step(previous.configuration, chosen.configuration)
+            self._check_transition(previous.configuration, chosen.configuration)
         if type(event) is StateCheckpointed:
             self._durable_ends[event.acceptor] = event.end
         elif type(event) is ChangeAnswered and not (event.outcome.refusal or isinstance(event.change, ListMembers)):
@@ -106,17 +108,19 @@ class ChangeChecker:
     def _is_durable(self, configuration: Configuration, node_id: NodeId) -> bool:
         return self._durable_ends.get(node_id, 0) >= self._configurations[configuration.epoch - 1].from_slot
 
-    def _check_step(self, previous: Configuration, chosen: Configuration) -> None:
+    def _check_transition(self, previous: Configuration, chosen: Configuration) -> None:
         self._checks["Reconfiguration"] += 1
         name = f"configuration {chosen.epoch}"
         if chosen.epoch != previous.epoch + 1 or not self.is_settled(previous):
             self._fail("Reconfiguration", f"{name} is chosen before its predecessor is durably in effect")
+        # The last id names the request behind this change. It is empty if the leader acted on its own.
         if chosen.change_ids[-1] and chosen.change_ids[-1] in previous.change_ids:
             self._fail("Reconfiguration", f"{name} carries out request {chosen.change_ids[-1]} again")
         for voter in set(chosen.voters) - set(previous.voters):
             self.completed["promotions"] += 1
             if voter not in previous.learners or not self._is_durable(previous, voter):
                 self._fail("Reconfiguration", f"{name} makes acceptor {voter} a voter before it has caught up")
+        # A removal demotes a voter first. Only a replacement, which keeps the node number, drops one at once.
         for voter in set(previous.voters) - set(chosen.members):
             if chosen.find(node_number(voter)) not in chosen.promoting:
                 self._fail("Reconfiguration", f"{name} drops the voter {voter} without a successor")

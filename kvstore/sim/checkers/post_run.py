@@ -61,14 +61,16 @@ class PostRunChecker:
             watcher.check(events)
 
     def check_lock(self, lock: LockChecker) -> None:
-        """Check that the lock was always granted to the head of its wait queue."""
+        """Check that the lock was always granted to its oldest waiter."""
         for model, _ in self._replay():
             lock.check(model)
         if not self._state_checker.leases.active:
             lock.check_end(model)
 
     def _decided_logs(self, consensus: ConsensusChecker) -> dict[Hashable, list[LoggedSlot]]:
+        """Convert each node's decided values to model commands. Equal values are converted only once."""
         logged: dict[Slot, list[tuple[Value, LoggedSlot]]] = {}
+        # The first slot that no node has applied.
         applied_end = self._state_checker.highest_applied_end
         logs: dict[Hashable, list[LoggedSlot]] = {}
         for node_id, decided in consensus.logs.items():
@@ -100,6 +102,7 @@ class PostRunChecker:
         applied: dict[tuple[int, int], None] = {}
         for slot in sorted(slots):
             for command in slots[slot]:
+                # Retries of a write share this pair and take effect once. Session 0 means no deduplication.
                 identity = (command.session, command.sequence)
                 if command.rejected or isinstance(command.action, Opaque) or (command.session and identity in applied):
                     continue

@@ -1,6 +1,7 @@
 """Checks of read leases, which let a leader read without a quorum round trip and make safety depend on clocks.
 
-A grant starts when its HeartbeatReply leaves the acceptor, runs on that acceptor's clock, and survives restarts.
+A *grant* is an acceptor's commitment to the leader (the *holder*) not to help elect another one for some time. It
+starts when its HeartbeatReply leaves the acceptor, runs on that acceptor's clock, and survives restarts.
 
 - During a grant, the grantor neither promises nor campaigns in a higher ballot, unless the holder has begun a
   leadership transfer. It may accept in a higher ballot, because that leader was elected by other nodes' promises.
@@ -56,7 +57,7 @@ class ReadLeaseChecker:
             grants[sender] = max(until, grants.get(sender, until))
 
     def shorten_grants(self, node_id: NodeId, *, lease_s: float) -> None:
-        """Bind a restarted node for at most `lease_s`, because a configuration with that shorter lease took effect."""
+        """End a restarted node's grants within `lease_s`, because the cluster has switched to that shorter duration."""
         limit = self._elapsed_s(node_id) + lease_s
         self._grants[node_id] = {holder: min(until, limit) for holder, until in self._grants.get(node_id, {}).items()}
 

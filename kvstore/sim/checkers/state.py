@@ -4,6 +4,10 @@ The checker observes every applied slot, every commit and the state that each st
 across replicas and with the decided values.
 
 A node's *applied end* and *decided end* are the first slots (log positions) that it has not applied and not decided.
+
+A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
+their responses, so that a retry is not applied twice. A *leadership confirmation* is the heartbeat round behind a read
+index.
 """
 
 import enum
@@ -33,7 +37,7 @@ class _Outcome(enum.Enum):
 @dataclass(slots=True)
 class _Session:
     last_slot: int
-    highest: int = 0
+    highest_sequence: int = 0
     floor: int = 0
     """Responses at or below this sequence may be evicted."""
     size_floor: int = 0
@@ -52,7 +56,7 @@ class SessionModel:
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self._sessions: dict[int, _Session] = {}
-        self._newest = 0
+        self._newest_id = 0
 
     def apply(self, slot: int, entry: Entry, result: CommandResult) -> str | None:
         """Apply the next decided request. Return an error message if the replica's `result` is wrong."""
@@ -67,8 +71,8 @@ class SessionModel:
     def must_respond(self, session: int, sequence: int) -> bool:
         """Return whether a node that still waits for this request must be able to learn its outcome.
 
-        Only the size limit can evict such a response: a node stays within the session's window and never acknowledges a
-        request that is still pending.
+        Only the size limit can evict such a response: a node never has more requests pending than a session caches,
+        and never acknowledges a request that is still pending.
         """
         known = self._sessions.get(session)
         return known is not None and sequence > known.size_floor
@@ -76,9 +80,9 @@ class SessionModel:
     def _open(self, slot: int, result: CommandResult) -> str | None:
         if len(self._sessions) >= self._limits.sessions_max:
             del self._sessions[min(self._sessions, key=lambda id_: (self._sessions[id_].last_slot, id_))]
-        if not isinstance(result, SessionOpened) or result.session <= self._newest:
-            return f"expected a new session id above {self._newest}"
-        self._newest = result.session
+        if not isinstance(result, SessionOpened) or result.session <= self._newest_id:
+            return f"expected a new session id above {self._newest_id}"
+        self._newest_id = result.session
         self._sessions[result.session] = _Session(slot)
         return None
 
@@ -102,25 +106,26 @@ class SessionModel:
             return _Outcome.EXPIRED
         sequence = entry.sequence
         session.last_slot = slot
+        # The entry also acknowledges the responses that the client has received, which may then be evicted.
         session.floor = max(session.floor, min(entry.acknowledged_below, sequence) - 1)
         if sequence <= session.floor:
             return _Outcome.EVICTED
         if sequence not in session.sizes:
             session.sizes[sequence] = logical_size(result)
-            session.highest = max(session.highest, sequence)
-            session.floor = max(session.floor, session.highest - self._limits.responses_per_session_max)
+            session.highest_sequence = max(session.highest_sequence, sequence)
+            session.floor = max(session.floor, session.highest_sequence - self._limits.responses_per_session_max)
             self._evict_by_size(session)
         return _Outcome.COMPLETED
 
     def _evict_by_size(self, session: _Session) -> None:
         """Evict nonempty responses, lowest sequence first, but never the newest."""
         for sequence in sorted(session.sizes):
-            total_bytes = sum(w for s, w in session.sizes.items() if s > session.floor)
-            if total_bytes <= self._limits.response_bytes_per_session_max or sequence == session.highest:
+            total_bytes = sum(size for s, size in session.sizes.items() if s > session.floor)
+            if total_bytes <= self._limits.response_bytes_per_session_max or sequence == session.highest_sequence:
                 break
             if sequence > session.floor and session.sizes[sequence]:
                 session.floor = session.size_floor = sequence
-        session.sizes = {s: w for s, w in session.sizes.items() if s > session.floor}
+        session.sizes = {s: size for s, size in session.sizes.items() if s > session.floor}
 
 
 def _actual_outcome(result: CommandResult) -> _Outcome:
@@ -377,7 +382,7 @@ class StateChecker:
             self.leases.on_not_found(call)
 
     def on_unknown_outcome(self, node_id: NodeId, entry: Entry) -> None:
-        """Check that a write reported as having an unknown outcome is indeed unknown to its session."""
+        """Check that a node reports an unknown outcome only if the write's session or cached response is gone."""
         self._checks["Exactly once"] += 1
         if self._sessions.must_respond(entry.session, entry.sequence):
             self._fail("Exactly once", f"node {node_id} lost the outcome of request {entry.session, entry.sequence}")

@@ -28,7 +28,7 @@ _UNCOUNTED_INVARIANT: Final = "Assertions"
 
 @dataclass(frozen=True, slots=True)
 class _Job:
-    """The inputs of one simulation. `plan` lists the numbers of the faults to keep; None keeps all."""
+    """The options of one simulation. `plan` lists the numbers of the faults to keep; None keeps all."""
 
     seed: int
     nodes: tuple[int, ...]

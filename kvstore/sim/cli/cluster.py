@@ -33,7 +33,7 @@ def make_trace_config(nodes: int) -> WorldConfig:
 
 
 class ScriptedCluster:
-    """A `World` that a script drives step by step. `echo` and `heartbeats` are passed to its `TextTrace`."""
+    """A simulated cluster (`World`) under a script's control. `echo` and `heartbeats` go to its `TextTrace`."""
 
     def __init__(self, seed: int, config: WorldConfig, *, echo: bool = False, heartbeats: bool = False) -> None:
         self.seed = seed
@@ -46,7 +46,11 @@ class ScriptedCluster:
         self.world.trace.subscribe(self._on_event)
 
     def start_with_leader(self, leader: int) -> None:
-        """Start the founders, elect `leader` and open each node's session. Tracing is off until `start_trace`."""
+        """Start the initial members and elect `leader`. Tracing is off until `start_trace`.
+
+        Each node also opens its session, the log entry that lets it retry writes without applying them twice, so that
+        this does not clutter the trace.
+        """
         self._in_setup = True
         self.world.start()
         links = len(self.world.founders) * (len(self.world.founders) - 1)
@@ -69,7 +73,7 @@ class ScriptedCluster:
         """Run the simulation until `condition` holds.
 
         Raises:
-            InvariantViolation: After `timeout_s` of simulated time, by default the world's liveness bound.
+            InvariantViolation: After `timeout_s` of simulated time, by default the time allowed for recovery.
         """
         world = self.world
         timeout_s = timeout_s or world.config.liveness_bound_s

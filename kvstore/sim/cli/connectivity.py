@@ -217,6 +217,7 @@ def _print_table(results: list[GraphResult]) -> None:
     columns = ("graph", "quorum-connected nodes", "graphs", "writable", "median wait", "max wait", "max elections")
     table = Table(*columns, title="Wait for the first write, in maximum election timeouts", title_justify="left")
     for (_, name, quorum_nodes), group in sorted(groups.items()):
+        # The liveness bound is four maximum election timeouts.
         waits = [4 * r.first_write_s / r.liveness_bound_s for r in group if r.first_write_s is not None]
         table.add_row(
             name,

@@ -98,6 +98,7 @@ class Rounds:
 
 
 def _run_clean(cluster: ScriptedCluster) -> None:
+    """Show one election and two writes, without faults."""
     cluster.world.start()
     cluster.settle("a leader")
     leader = cluster.world.leader()
@@ -111,6 +112,8 @@ def _run_clean(cluster: ScriptedCluster) -> None:
 
 
 def _run_duel(cluster: ScriptedCluster) -> None:
+    """Show two proposers that preempt each other."""
+
     def preempt(node: int, client: str | None = None) -> None:
         cluster.wait_for(f"node {node} to be a follower", lambda: cluster.role(node) is Role.FOLLOWER)
         cluster.campaign(node)
@@ -128,6 +131,7 @@ def _run_duel(cluster: ScriptedCluster) -> None:
 
 
 def _run_leader_crash(cluster: ScriptedCluster) -> None:
+    """Show a new leader completing a write that the crashed leader left undecided."""
     cluster.start_with_leader(1)
     cluster.start_trace("Node 1 is the leader. It will crash in the middle of phase 2.")
     cluster.put("alice", 1, "x", "1")
@@ -139,6 +143,7 @@ def _run_leader_crash(cluster: ScriptedCluster) -> None:
 
 
 def _run_adoption(cluster: ScriptedCluster) -> None:
+    """Show phase 1 finding two values for one slot and adopting the one with the higher ballot."""
     world = cluster.world
     cluster.start_with_leader(1)
     cluster.start_trace("Node 1 accepts alice's value, but its Accept messages are lost and it crashes.")
@@ -167,6 +172,7 @@ def _run_adoption(cluster: ScriptedCluster) -> None:
 
 
 def _run_gap(cluster: ScriptedCluster) -> None:
+    """Show a new leader filling an empty slot with a no-op."""
     cluster.start_with_leader(1)
     cluster.start_trace("Node 1 proposes in two slots. The Accept messages for the first are lost.")
     cluster.partition("node 1 cannot send to nodes 2 and 3", [(1, 2), (1, 3)])
@@ -184,6 +190,7 @@ def _run_gap(cluster: ScriptedCluster) -> None:
 
 
 def _run_partition(cluster: ScriptedCluster) -> None:
+    """Show that only the majority side of a partition can decide."""
     cluster.start_with_leader(1)
     cluster.start_trace("Node 1, the leader, is isolated and receives a write before it notices.")
     cluster.partition("node 1 is isolated", [(1, 2), (1, 3), (2, 1), (3, 1)])
@@ -200,6 +207,7 @@ def _run_partition(cluster: ScriptedCluster) -> None:
 
 
 def _run_reconfiguration(cluster: ScriptedCluster) -> None:
+    """Show a node joining and the leader removing itself."""
     world = cluster.world
     cluster.start_with_leader(1)
     cluster.start_trace("Node 4 starts with an empty disk and asks to join.")
@@ -242,6 +250,7 @@ SCENARIOS: Final = {
     "adoption": Scenario(_run_adoption),
     "gap": Scenario(_run_gap, seed=40),
     "partition": Scenario(_run_partition),
+    # A membership change takes effect `alpha` slots after it is decided. A small value keeps the trace short.
     "reconfiguration": Scenario(
         _run_reconfiguration, config=replace(make_trace_config(4), voters=3, alpha=2, inflight_slots_max=2)
     ),

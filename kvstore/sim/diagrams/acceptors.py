@@ -18,7 +18,7 @@ class StateChange(TypedDict, total=False):
     role: str
     is_paused: bool
     promised: str
-    applied_end: int
+    applied_end: int  # the first slot that the node has not applied
     entry: tuple[int, str, str]  # the slot, ballot and value to store
     decided: tuple[int, str]  # a slot and its value, which a node may apply before its own log has it
     snapshot_end: int  # a snapshot supersedes the entries below this slot
@@ -40,7 +40,7 @@ def state_changes(event: events.Event) -> list[StateChange]:
                 for record in event.write.records
             ]
         case events.LogReset():
-            return [StateChange(node=event.node, acceptor=0, promised="nothing")]
+            return [StateChange(node=event.node, acceptor=0, promised="nothing")]  # no id until it rejoins
         case events.Decided():
             return [StateChange(node=event.node, decided=(event.slot, format_value(event.value)))]
         case events.SlotsApplied():

@@ -120,7 +120,7 @@ def format_message(message: AnyMessage) -> str:
 
 
 def format_value(value: Value) -> str:
-    """Return a label for the value of a slot."""
+    """Return a label for the value of a slot. In a member list, + marks a learner."""
     match value:
         case Noop():
             return "no-op"

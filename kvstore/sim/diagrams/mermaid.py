@@ -1,6 +1,8 @@
 """Renders a recording as a Mermaid sequence diagram, for use in Markdown.
 
 Mermaid has no time axis, so messages appear in order of delivery, each followed by a note with its effects.
+
+In the recording of a simulation, an arrow is a message and a mark is a state change at one node.
 """
 
 import itertools

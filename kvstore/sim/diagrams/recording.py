@@ -234,7 +234,7 @@ class Recorder:
         match event:
             case events.ProcessStarted():
                 self._acceptors[event.node] = event.acceptor
-                if event.incarnation == 1:
+                if event.incarnation == 1:  # the node's first start
                     return
                 text = f"restarts: promised {event.promised}, applied below {event.decided_end}"
                 self._add_mark(event.node, MarkKind.STARTED, text)

@@ -3,6 +3,8 @@
 Messages are arrows between lifelines, and dropped ones end in a cross. Bars show when a node is leader or candidate,
 and symbols show its state changes. The HTML page (`page.html`, `page.css` and `page.js`) adds message filters, and lets
 the reader step through the events with each acceptor's state beside them.
+
+A *mark* is a state change at one node, and an *idle* heartbeat one that had no effect. Coordinates are in pixels.
 """
 
 import json

@@ -1,4 +1,7 @@
-"""Renders a recording as a text trace, with one line per message and its effects."""
+"""Renders a recording as a text trace, with one line per message and its effects.
+
+A recording of a simulation consists of arrows (messages), marks (state changes at one node) and faults.
+"""
 
 from typing import Final
 

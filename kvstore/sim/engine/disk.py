@@ -1,8 +1,11 @@
 """The simulated disk under a node's acceptor log: write latency, crashes and corruption.
 
 The model follows SQLite. Recent commits stay in the WAL until a checkpoint. Corruption in the WAL silently loses all
-later commits, while corruption in the database affects only the record itself. The high-water mark is a separate file.
+later commits, while corruption in the database affects only the record itself.
 Detecting corruption is left to the production code that opens the log.
+
+Records are numbered by a *sequence* and linked by a hash chain, which starts at the *anchor*. The *high-water mark* is
+a separate file with the latest sequence and the number of starts (the *incarnation*). It reveals a lost end of the log.
 
 Losses beyond the high-water mark are not injected, because the node cannot detect them. The mark is synced a few
 milliseconds late, so a real drive that lost both the latest synced commits and their marks would go unnoticed.
@@ -87,7 +90,7 @@ class LogFiles:
         self._wal: list[int] = []
         """The first sequence of each commit since the last checkpoint."""
         self._backups: deque[_Backup] = deque(maxlen=_BACKUPS_MAX)
-        """Taken at each start as a member, for rollback faults."""
+        """Copies that a rollback fault can restore. One is taken whenever a member opens the log."""
 
     @property
     def first_slot(self) -> Slot:
@@ -95,7 +98,7 @@ class LogFiles:
         return self._meta.anchor.first_slot
 
     def peer_log_sequence(self, node_id: NodeId) -> int:
-        """Return the highest log sequence durably recorded for a peer."""
+        """Return how far the log of peer `node_id` is known to have reached, according to this node's disk."""
         return 0 if self._disk.meta is None else self._meta.peer_log_sequences.get(node_id, 0)
 
     def bootstrap(self, cluster: ClusterInfo) -> None:
@@ -117,7 +120,7 @@ class LogFiles:
         return log
 
     def reset(self, rng: Random) -> None:
-        """Replace the log with an empty one that has a new storage id."""
+        """Replace the log with an empty one that has a new storage id (the random id by which peers know a log)."""
         self._disk.reset_log(self._node_id, rng=rng)
         self._backups.clear()
 
@@ -246,7 +249,7 @@ class SimulatedDisk:
     """Makes log writes durable in order, each after `commit_s` seconds on average.
 
     `checker` is notified of every durable write, even if the process crashes before the write returns. The disk is
-    empty unless the machine `node_id` is a founder of `cluster`.
+    empty unless the machine `node_id` is an initial member of `cluster`.
 
     Attributes:
         acceptor_id: The acceptor that has run on the current log, if any.
@@ -286,7 +289,7 @@ class SimulatedDisk:
         self._stale_reason = ""
 
     def open(self) -> MemoryAcceptorLog:
-        """Open the log for a starting process. Reset it if it is corrupt or stale, as `kvstore.bootstrap` does."""
+        """Open the log for a starting process. Reset it if it is corrupt or rolled back, as the server does."""
         assert self._log is None, "the log is already open"
         stale_reason, self._stale_reason = self._stale_reason, ""
         try:
@@ -392,7 +395,7 @@ class SimulatedDisk:
         self._stale_reason = reason
 
     def peer_log_sequence(self, node_id: NodeId) -> int:
-        """Return the highest log sequence durably recorded for a peer."""
+        """Return how far the log of peer `node_id` is known to have reached, according to this node's disk."""
         return self._files.peer_log_sequence(node_id)
 
     def _finish(self, log: MemoryAcceptorLog | None, write: Write) -> None:

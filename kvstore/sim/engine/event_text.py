@@ -1,4 +1,8 @@
-"""Formats trace events as single lines of text that are identical on every machine."""
+"""Formats trace events as single lines of text that are identical on every machine.
+
+A ballot is written ROUND.NODE and a batch NODE.INCARNATION.NUMBER, where the incarnation counts the node's starts. The
+pair (session, sequence) identifies a write across its retries.
+"""
 
 from collections.abc import Sequence
 from typing import assert_never
@@ -173,7 +177,7 @@ def describe_value(value: Value) -> str:
         case Payload(data):
             try:
                 batch = CommandBatch.FromString(data)
-            except DecodeError:  # tests of the Paxos core alone propose arbitrary bytes
+            except DecodeError:  # tests of Paxos without the store propose arbitrary bytes
                 return repr(data)
             origin = batch.origin
             entries = ", ".join(map(_entry, batch.entries))

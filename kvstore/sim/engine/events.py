@@ -2,6 +2,9 @@
 
 In every event, `at` is the simulated time in seconds. A message keeps its `number` from sending to delivery. Events are
 formatted only on demand, by `event_text`. Nodes are named by the number of their machine.
+
+An *iteration* is one pass of a node's main loop, which handles everything in its inbox. `acceptor` is a node's id in
+Paxos, which changes when the node is replaced.
 """
 
 import enum
@@ -211,7 +214,13 @@ class LeadershipChanged:
 
 @dataclass(frozen=True, slots=True)
 class ProcessStarted:
-    """A process started and recovered `promised` and `decided_end` from disk."""
+    """A process started.
+
+    Attributes:
+        incarnation: How often the node has started, including this time.
+        promised: The promise recovered from disk.
+        decided_end: The first slot that the node does not know to be decided.
+    """
 
     at: float
     node: NodeId
@@ -223,7 +232,7 @@ class ProcessStarted:
 
 @dataclass(frozen=True, slots=True)
 class ProcessCrashed:
-    """A process crashed. `applied_end` describes the state that survived on disk."""
+    """A process crashed. The database that survived on disk contains the slots below `applied_end`."""
 
     at: float
     node: NodeId
@@ -325,7 +334,11 @@ class FaultEnded:
 
 @dataclass(frozen=True, slots=True)
 class ClientCalled:
-    """A client sent a request. An `action` of None opens a session."""
+    """A client sent a request.
+
+    `session` and `sequence` identify a write across its retries, or are 0. An `action` of None asks for a new session
+    id.
+    """
 
     at: float
     client: str
@@ -350,7 +363,7 @@ class ClientReturned:
 
 @dataclass(frozen=True, slots=True)
 class PhaseBegan:
-    """The "safety" or "liveness" phase of a simulation began."""
+    """The "safety" phase (with faults) or the "liveness" phase (without) of a simulation began."""
 
     at: float
     phase: str

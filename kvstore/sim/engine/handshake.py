@@ -1,9 +1,8 @@
 """The production peer handshake, without the wire encoding, and the addresses of simulated machines.
 
-A log that was rolled back together with its high-water mark passes local verification. Only peers can detect the
-rollback: each remembers the node's highest log sequence and rejects a lower one (the Log integrity invariant).
-
-The *high-water mark* records the log's end in a separate file, to detect lost commits.
+A node cannot tell that its whole data directory was restored from an old copy, but its peers can. A handshake carries
+the random id of the sender's log (*storage id*), its number of starts (*incarnation*) and the number of its last log
+record (*log sequence*). Peers remember the highest numbers that they have seen, and reject lower ones.
 """
 
 from collections.abc import Mapping
@@ -33,7 +32,13 @@ def host_of(address: str) -> NodeId:
 
 
 def bootstrapped_cluster(founders: Mapping[NodeId, Random], *, alpha: int, lease_ms: int = 0) -> ClusterInfo:
-    """Return the outcome of a cluster bootstrap, given the source of each founder's storage id."""
+    """Return what the initial members agree on when they form a cluster.
+
+    Args:
+        founders: The initial members, each with the generator from which its storage id is drawn.
+        alpha: Number of slots after which a decided membership change takes effect.
+        lease_ms: Duration of the leader's read lease; 0 disables it.
+    """
     return ClusterInfo(
         cluster_id=b"simulate",
         storage_ids={node_id: rng.randbytes(STORAGE_ID_BYTES) for node_id, rng in founders.items()},
@@ -60,7 +65,7 @@ class Handshaker:
         return self._log.cluster_info
 
     def routes(self) -> dict[NodeId, NodeId]:
-        """Return the machine of each acceptor that this node dials."""
+        """Return the machine of each acceptor that this node dials: the other members that have ever started."""
         configuration = self.cluster.configuration
         return {
             member: host_of(configuration.addresses[member])

@@ -1,4 +1,4 @@
-"""Subclasses of the production consensus core and store that report their activity to the checkers."""
+"""Subclasses of the production `Paxos` and `Store` classes that report their activity to the checkers."""
 
 from collections.abc import Callable
 from random import Random
@@ -18,7 +18,7 @@ from kvstore.state.work import Work
 
 
 class InstrumentedPaxos(Paxos):
-    """The consensus core, reporting leadership confirmations and effects to callbacks."""
+    """Paxos, reporting to callbacks each read index request and all effects (messages, log writes and decisions)."""
 
     def __init__(
         self,
@@ -42,7 +42,7 @@ class InstrumentedPaxos(Paxos):
         return proposal_id
 
     def confirm_leadership(self, now: float) -> ReadId:
-        """Start a confirmation and report it."""
+        """Start the heartbeat round for a read index, and report it."""
         read_id = super().confirm_leadership(now)
         self._on_confirm(read_id)
         return read_id
@@ -92,7 +92,7 @@ class InstrumentedStore(Store):
         configuration: bytes | None = None,
         members: MemberSet | None = None,
     ) -> Work[list[Result]]:
-        """Apply a slot and report its results."""
+        """Apply a slot, yielding wherever the node may pause the work, and report its results."""
         results = yield from super().apply_in_steps(slot, batch, configuration=configuration, members=members)
         self._on_apply(slot, batch, results)
         self._after_slot()
@@ -110,7 +110,7 @@ class InstrumentedStore(Store):
         self.attach(self._file.connection)
 
     def end_iteration(self) -> None:
-        """Report the applied end and state hash."""
+        """Report the first unapplied slot and the state hash at the end of a pass of the node's main loop."""
         super().end_iteration()
         self._on_iteration_end(self.applied_end, self.state_hash)
 

@@ -1,7 +1,8 @@
 """The simulated network between nodes.
 
-Each ordered pair of nodes has a link. As in `kvstore.transport`, a link carries two connections, for protocol and for
-bulk messages, both dialed by the sender. They are ordered and lossless until a fault applies. Link faults may overlap.
+Each ordered pair of nodes has a link. As in `kvstore.transport`, a link carries two connections, both dialed by the
+sender: *bulk* for messages that can be large, and *protocol* for the rest. They are ordered and lossless until a fault
+applies. Link faults may overlap.
 
 A connection can be reset, half-closed or stalled on its own. A broken connection loses the messages in flight, and is
 redialed once both processes run and neither link between them is cut. The production `LinkState` decides which
@@ -68,7 +69,7 @@ class Link:
     faults: dict[int, LinkFault] = field(default_factory=dict)
     effect: LinkFault = field(default_factory=LinkFault)
     last_arrival: dict[bool, float] = field(default_factory=dict)
-    """Keyed by whether the connection is the bulk one."""
+    """The latest scheduled arrival, which keeps messages in order. The key is True for the bulk connection."""
     held: list[Packet] = field(default_factory=list)
     """Messages delayed by a stall, in order."""
 
@@ -168,7 +169,7 @@ class Network:
                 self._scheduler.after(self._latency() * 10 * self._rng.random(), lambda: self._arrive(link, copy))
 
     def carry(self, sender: NodeId, to: NodeId, *, deliver: Callable[[], None], fail: Callable[[], None]) -> None:
-        """Carry a request or reply of a call that has its own connection. A cut or a loss fails the call."""
+        """Carry the request or reply of a join or snapshot RPC. Call `fail` instead of `deliver` if it is lost."""
         effect = self.links[sender, to].effect
         if effect.stalled:
             self._scheduler.after(_STALL_POLL_S, partial(self.carry, sender, to, deliver=deliver, fail=fail))

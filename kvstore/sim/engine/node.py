@@ -1,7 +1,11 @@
 """A simulated node from start to crash: the production replica in a loop that mirrors `kvstore.server.node`.
 
-An iteration drains the inbox and performs the replica's steps in order. It starts shortly after an input arrives, or at
-the replica's next deadline on the node's clock. State that survives a crash belongs to `process.Process`.
+The replica (Paxos plus the state machine) does no network or log I/O. It yields *steps*, such as "send these messages",
+for the loop to perform. An iteration of the loop drains the inbox and performs the steps in order. It starts shortly
+after an input arrives, or at the replica's next deadline on the node's clock.
+
+State that survives a crash belongs to `process.Process`. Names in `_end` are exclusive bounds: `applied_end` is the
+first slot that has not been applied.
 """
 
 from collections import deque
@@ -56,16 +60,16 @@ from kvstore.transport.handshake import Handshake, HandshakeRejection
 from kvstore.transport.thrifty import ThriftyHeartbeats
 
 _LOG_PAGE_BYTES_MAX: Final = 1 << 20
-_WAKE_S: Final = 1e-4
-_DEADLINE_SLACK_S: Final = 1e-6
+_WAKE_DELAY_S: Final = 1e-4
+_DEADLINE_SLACK_S: Final = 1e-6  # so that rounding never fires a timer before its deadline
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProcessSettings:
-    """Settings shared by all nodes. Node ids are replaced at start-up.
+    """Settings shared by all nodes. Each node substitutes its own id in `paxos` and `replica` when it starts.
 
     With `inline_commits` a node blocks on each log write, as the server does. Without it, iterations continue and
-    several writes may be pending at a crash, which the consensus core also supports.
+    several writes may be pending at a crash, which `Paxos` also supports.
 
     With `thrifty_heartbeats` a busy leader delays heartbeats to members outside its fastest majority, like the server.
     """
@@ -85,7 +89,7 @@ class Incarnation:
     """A node's process from start to crash. It recovers from disk on construction and is idle until `wake`.
 
     Args:
-        node_id: The machine. The consensus core and its checker use the acceptor id of `log` instead.
+        node_id: The machine. Paxos and its checker use `log.acceptor_id`, which differs after a replacement.
         kill: Crashes this process, given a reason.
         shut_down: Stops this node for good, given a reason.
         fetch_snapshot: Requests a snapshot from the given machine.
@@ -171,7 +175,7 @@ class Incarnation:
         self._blocked = False
         self._iteration_scheduled = False
         self._timer_id = 0
-        self._causes: tuple[int, ...] = ()
+        self._causes: tuple[int, ...] = ()  # numbers of the messages received in this iteration, for the trace
 
     def _make_paxos(self, config: PaxosConfig, durable: DurableState, *, rng: Random, now: float) -> InstrumentedPaxos:
         self.recovered = durable
@@ -256,7 +260,7 @@ class Incarnation:
         if self._iteration_scheduled or not self._can_run:
             return
         self._iteration_scheduled = True
-        self._scheduler.after(_WAKE_S, self._iterate)
+        self._scheduler.after(_WAKE_DELAY_S, self._iterate)
 
     @property
     def _can_run(self) -> bool:
@@ -350,7 +354,7 @@ class Incarnation:
             case MembershipChanged(configuration):
                 self._adopt(configuration)
             case StateQuarantined(reason):
-                raise AssertionError(f"state quarantined although no fault corrupts it: {reason}")
+                raise AssertionError(f"the node reports a corrupt database, which no fault causes: {reason}")
             case _:
                 assert_never(step)
 

@@ -1,7 +1,11 @@
 """A simulated machine: its disk, its clock and the node that runs on it, across restarts and replacements.
 
-The network, clients and the trace address machines. A founder's machine, node number and acceptor id are all equal, but
-a node that joins later can have any number, so an old node and its replacement can run at the same time.
+The network, clients and the trace address machines. Operators know a member by its *node number*, which a replacement
+inherits, and Paxos by its *acceptor id*, which is never reused. For an initial member all three are equal. A node that
+joins later can have any number, so an old node and its replacement can run at the same time.
+
+An *incarnation* is one run of the node, from start to crash. Its *state* is the key-value database, which contains the
+log slots below `applied_end`.
 """
 
 import contextlib
@@ -271,7 +275,7 @@ class Process:
                 call.respond(Unknown("the node's process ended"))
 
     def intercept(self, _step: Step, /) -> bool:
-        """Let a subclass observe a step before it is performed; returning True marks the step as handled."""
+        """Let a subclass see an I/O request of the replica before it is performed. Returning True skips it."""
         return False
 
     def cancel_tasks(self) -> None:
@@ -340,7 +344,7 @@ class Process:
 
     @property
     def paxos(self) -> Paxos:
-        """The current incarnation's consensus core."""
+        """The current incarnation's Paxos instance."""
         return self.current.paxos
 
     @property
@@ -355,7 +359,7 @@ class Process:
         return self._incarnation
 
     def status(self) -> Status:
-        """Return the status of the consensus core."""
+        """Return the node's Paxos role, ballot and progress."""
         return self.paxos.status()
 
     @property
@@ -393,6 +397,7 @@ class Process:
         if rejection is None:
             return True
         self.current.learn(rejection.configuration)
+        # The peer has seen a longer log or a later start of this node, so its disk was restored from an old copy.
         if rejection.log_sequence_seen or rejection.incarnation_seen:
             self.kill(f"handshake rejected by node {listener.node_id}")
             self.disk.mark_stale(rejection.reason)
@@ -400,7 +405,7 @@ class Process:
         return False
 
     def serve_peer(self, request: pb.JoinRequest | Handshake, respond: Callable[[object], None]) -> None:
-        """Answer a starting node's `PeerCall`."""
+        """Answer a starting node's request to join or, given a handshake, for a snapshot. None means unavailable."""
         if self.state is not ProcessState.RUNNING:
             respond(None)
         elif isinstance(request, Handshake):
@@ -408,11 +413,11 @@ class Process:
             respond(self.committed_state() if is_available else None)
         else:
             cluster = self.current.handshaker.cluster
-            step = parse_join(request, cluster)
-            if isinstance(step, pb.JoinReply):
-                respond(step)
+            parsed = parse_join(request, cluster)
+            if isinstance(parsed, pb.JoinReply):
+                respond(parsed)
             else:
-                self.change_membership(step, lambda outcome: respond(outcome and join_reply(cluster, outcome)))
+                self.change_membership(parsed, lambda outcome: respond(outcome and join_reply(cluster, outcome)))
 
     def link_up(self, peer: NodeId) -> None:
         """Notify the replica that `peer` is connected."""

@@ -1,4 +1,7 @@
-"""Simulated time: the discrete-event scheduler, per-node clocks, and an asyncio loop that runs on them."""
+"""Simulated time: the discrete-event scheduler, per-node clocks, and an asyncio loop that runs on them.
+
+*True* time is the scheduler's, as opposed to what a node's drifting clock shows.
+"""
 
 import asyncio
 import heapq
@@ -9,7 +12,7 @@ from random import Random
 from typing import Any, cast
 
 Post = Callable[[Callable[[float], None]], None]
-"""Queues a callback, which takes the node's time, for the node's next iteration."""
+"""Queues a callback, which takes the node's time, for the next iteration of the node's main loop."""
 
 
 class Scheduler:

@@ -1,4 +1,8 @@
-"""Client request handling in a simulated node, in place of the server's gRPC services."""
+"""Client request handling in a simulated node, in place of the server's gRPC services.
+
+A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
+their responses, so that a retry is not applied twice.
+"""
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
@@ -145,6 +149,7 @@ class RequestHandler:
             case LeaseTtlResult(request_id, left_s):
                 call = self._renewals.pop(request_id)
                 ((lease_id, ttl_s),) = left_s.items()
+                # As in etcd, a TTL of -1 means that the lease does not exist.
                 self._checker.on_renewal_response(self._node_id, call.number, found=ttl_s >= 0)
                 if call in self._waiting:
                     self._respond(call, LeaseKeepAliveResponse(ID=lease_id, TTL=max(ttl_s, 0)))
@@ -214,7 +219,7 @@ class LockHandler:
         queues = WaitQueues(backend, kv, LeaseService(backend), WatchService(backend, cpu_clock=lambda: 0.0))
         self._locks = LockService(kv, queues)
         self._calls: dict[Call, asyncio.Task[Any]] = {}
-        self._applied_end = store.applied_end
+        self._applied_end = store.applied_end  # the first slot that watchers have not been notified of
 
     def start(self, call: Call, request: LockRequest | UnlockRequest) -> None:
         """Start a task that serves a Lock or Unlock call."""

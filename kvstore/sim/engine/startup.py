@@ -24,9 +24,9 @@ CALL_ELECTION_TIMEOUTS: Final = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinOptions:
-    """A node's `--join`, `--learner` and `--replace` flags, which it keeps across restarts. `seeds` are machines."""
+    """A node's `--join`, `--learner` and `--replace` flags, which it keeps across restarts."""
 
-    seeds: tuple[NodeId, ...] = ()
+    seeds: tuple[NodeId, ...] = ()  # the machines named by --join
     is_learner: bool = False
     replace: bool = False
 
@@ -67,6 +67,7 @@ def fetch_state(log: MemoryAcceptorLog, install: Callable[[NodeId, bytes], bool]
         if content is not None and install(host, content):
             return
     for host in routes.values():
+        # An empty join request only asks for the member list.
         if (reply := (yield PeerCall(host, pb.JoinRequest()))) is not None:
             refresh_membership(log, reply)
     yield None

@@ -1,8 +1,10 @@
-"""The simulated `state.db` of a node.
+"""The simulated `state.db` of a node: its key-value database, which contains the log slots below `applied_end`.
 
 Production does not sync this database on every commit, because the acceptor log is the durable copy. A process crash
 keeps the last commit, but a power loss may revert to any commit since the last complete checkpoint. The simulation
 takes checkpoints at random and may revert to one of the latest two.
+
+The tables `sessions` and `answers` hold the clients and cached responses by which retried writes are deduplicated.
 """
 
 import sqlite3
@@ -24,7 +26,7 @@ class StateFile:
         self.connection = _open(None)
         self._checkpoints: list[bytes] = []
         self.durable_end = 0
-        """The applied end at the last checkpoint that the node asked for."""
+        """`applied_end` at the last checkpoint that the node asked for."""
 
     def erase(self) -> None:
         """Start again with an empty database."""
@@ -60,6 +62,7 @@ class StateFile:
         if self._rng.random() < 0.3:
             self.crash()
         else:
+            # Until there are enough checkpoints, the empty database (None) counts as one.
             survivors = (
                 [None, *self._checkpoints] if len(self._checkpoints) < _CHECKPOINTS_MAX else [*self._checkpoints]
             )
@@ -70,7 +73,7 @@ class StateFile:
         self._reopen(content)
 
     def uncommitted_rows(self) -> list[str]:
-        """Describe the rows that are newer than the stored progress, which violate the Atomic apply invariant."""
+        """Describe the rows that are newer than the `progress` row, although both must be committed together."""
         applied_end, rows_end, opened = self.connection.execute(
             "SELECT applied_end, rows_end, sessions_opened FROM progress"
         ).fetchone()

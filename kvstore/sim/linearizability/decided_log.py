@@ -4,6 +4,9 @@ The logs are compared slot by slot and replayed on the reference model. Each com
 request: by (session, sequence) if it has a session, otherwise by revision if the request was acknowledged, otherwise by
 its action. Identical writes with unknown outcomes are matched in invocation order, which respects real time whenever
 any matching does.
+
+The pair (session, sequence) identifies a write across its retries, which the store applies once. Session 0 means that
+the write has no such id.
 """
 
 from collections import defaultdict

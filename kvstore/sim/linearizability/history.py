@@ -6,6 +6,7 @@ An operation has one of three outcomes:
 - `Failed`: it did not take effect and never will.
 - `Unknown`: it may take effect at most once, at any time after its invocation.
 
+A client may give each write an id: its *session* (a client id, not etcd's lease-based session) and a *sequence* number.
 Operations with the same (session, sequence) are attempts of one `Request`, which takes effect once and has one response
 (the Exactly once invariant). A retry without a session is a separate request; record the first attempt as `Unknown`.
 

@@ -3,6 +3,8 @@
 A history is linearizable if its requests have a total order that respects real time and in which the reference model
 returns every recorded response. Every response carries a revision, so only the writes with an unknown outcome still
 need a position. `decided_log` takes it from the replicas' logs; without logs, `unknown_writes` searches for it.
+
+The write that created revision r has position 2r, and the requests that read that revision have position 2r + 1.
 """
 
 import itertools

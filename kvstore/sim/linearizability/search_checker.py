@@ -3,6 +3,9 @@
 This is Wing and Gong's backtracking algorithm with memoization (Lowe, "Testing for linearizability", 2017). The search
 state includes the first response for each (session, sequence), so a retry has no effect and returns that response. A
 write with an unknown outcome may be linearized at any point after its invocation, or left out.
+
+The pair (session, sequence) identifies a write across its retries, which the store applies once. Session 0 means that
+the write has no such id.
 """
 
 from kvstore.sim.linearizability.history import History, Operation, Unknown

@@ -156,6 +156,7 @@ class _Observations:
         for entry in response.entries:
             self._check_entry(entry, read_revision, request)
             self._reads[entry.key].append((read_revision, entry))
+        # A response cut short by its limit does not show which keys are missing.
         if isinstance(action, Range) and action.limit and response.count != len(response.entries):
             return
         keys = _select_covered_keys(deletable_keys, action)

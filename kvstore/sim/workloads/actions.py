@@ -1,6 +1,9 @@
 """Conversions between the linearizability checker's model and the replica's protobuf messages.
 
 Put batches are expanded into single puts, so the checkers also verify that a batch behaves like its puts.
+
+A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
+their responses, so that a retry is not applied twice. A node owns one session for the writes of clients that have none.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -56,6 +59,7 @@ def expand_entries(entries: Iterable[Entry]) -> Iterator[Entry]:
             yield Entry(
                 session=entry.session,
                 sequence=entry.sequence + offset,
+                # Only the first put carries the acknowledgement of earlier responses.
                 acknowledged_below=0 if offset else entry.acknowledged_below,
                 credential=entry.credential,
                 put=PutRequest(key=key, value=value),
@@ -124,8 +128,8 @@ def commands_of(
     """Convert a decided value and its results to model commands.
 
     Node-owned sessions do not appear in client histories. The first occurrence of such a request therefore becomes a
-    command without a session, and duplicates become opaque. Lease expiries, revocations and the lock service's writes
-    are marked as having no matching client operation.
+    command without a session, and duplicates become `Opaque`, which the model skips. Lease expiries, revocations and
+    the lock service's writes are marked as having no matching client operation.
     """
     if not isinstance(value, Payload):
         return (Command(Opaque(repr(value).encode())),)

@@ -3,6 +3,9 @@
 A client runs a script: a generator that yields a `Pause` or an `Attempt` and is sent the reply. Operations are recorded
 in a history for the linearizability checker.
 
+A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
+their responses, so that a retry is not applied twice.
+
 A worker without a session retries only writes that definitely failed. A worker with a session retries the same sequence
 number at any node, and sometimes resends a completed write to test the Exactly once invariant.
 """
@@ -344,7 +347,7 @@ class Worker:
         self._client.end(operation, _response(reply, attempt) or Unknown(str(reply)))
 
     def _write_attempt(self, action: Write, session: int = 0, sequence: int = 0) -> Attempt:
-        """Omit `prev_kv` from every second put, because sessions cache those responses separately."""
+        """Omit `prev_kv` from every second put, because the store caches such responses in another format."""
         prev_kv = not (isinstance(action, Put) and action.value.endswith((b"0", b"2", b"4", b"6", b"8")))
         return Attempt(self._node, action, self._timeout_s, session, sequence, prev_kv=prev_kv)
 

@@ -27,12 +27,22 @@ from kvstore.sim.workloads.clients import PREFIX, Attempt, Client, Pause, Script
 
 TTL_S: Final = 2
 """The minimum lease TTL."""
+_MEAN_PAUSE_S: Final = TTL_S / 4
 _LEASE_IDS: Final = 3
 """The number of lease ids that a holder keeps reusing."""
 
 
 class LeaseHolder:
-    """One user of leases. `client` creates a named client; a leader expires a lease `lifetime_s` after a renewal."""
+    """One user of leases and of the lock.
+
+    Args:
+        number: Distinguishes this holder's client names, keys and lease ids.
+        client: Creates a client, given its name.
+        lock: Is told when the holder acquires and releases the lock.
+        keys: Number of keys to choose from.
+        lifetime_s: How long a leader keeps an unrenewed lease: the TTL plus a margin for clock drift.
+        timeout_s: Time limit of a request.
+    """
 
     def __init__(
         self,
@@ -67,7 +77,7 @@ class LeaseHolder:
 
     def _use_leases(self) -> Script:
         while True:
-            yield Pause(self._rng.expovariate(4.0 / TTL_S))
+            yield Pause(self._rng.expovariate(1 / _MEAN_PAUSE_S))
             if self._owner.stopping:
                 return
             request = LeaseGrantRequest(ID=self._first_id + self._rng.randrange(_LEASE_IDS), TTL=TTL_S)
@@ -79,7 +89,7 @@ class LeaseHolder:
             for _ in range(self._rng.randint(1, 5)):
                 if self._lease:
                     yield from self._hold_lock() if self._rng.random() < 0.5 else self._put()
-                yield Pause(self._rng.expovariate(4.0 / TTL_S))
+                yield Pause(self._rng.expovariate(1 / _MEAN_PAUSE_S))
                 if self._owner.stopping:
                     return
             lease, self._lease = self._lease, 0
@@ -96,7 +106,7 @@ class LeaseHolder:
         if not isinstance(response, LockResponse):
             return
         self._lock.on_acquire(self._owner.name, response, now=self._owner.scheduler.now, until=self._renewed_at + TTL_S)
-        yield Pause(self._rng.expovariate(4.0 / TTL_S))
+        yield Pause(self._rng.expovariate(1 / _MEAN_PAUSE_S))
         if self._rng.random() < 0.7:
             self._lock.on_release(self._owner.name)
             reply = yield Attempt(self._any_node(self._owner), UnlockRequest(key=response.key), self._timeout_s)

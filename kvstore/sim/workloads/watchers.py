@@ -1,4 +1,4 @@
-"""The watch workload: clients that watch a key range through each node's production watch hub.
+"""The watch workload: clients that watch a key range through each node's production watch code.
 
 A watcher reconnects to a random node at random times, resumes after its last revision, and sometimes reads slowly. It
 must receive every event exactly once and in order, except for revisions that the server reports as compacted.
@@ -18,7 +18,7 @@ from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.state.store import Store
 
-_SLOW_CHANCE: Final = 0.1
+_SLOW_READ_CHANCE: Final = 0.1
 
 
 class WatchEvent(NamedTuple):
@@ -31,11 +31,12 @@ class WatchEvent(NamedTuple):
 
 
 class WatchServer:
-    """One process's watch hub, with randomly small limits so that runs reach them."""
+    """Runs one process's `Hub`, which sends the store's events to all watch streams."""
 
     def __init__(self, node_id: NodeId, store: Store, rng: Random) -> None:
         self.store = store
         self._node_id = node_id
+        # Buffer sizes and work per call are often tiny, so that short runs reach these limits.
         limits = WatchLimits(
             response_bytes_max=rng.choice((1, 100, 64 << 10)),
             fragment_bytes_max=rng.choice((1, 100, 2 << 20)),
@@ -107,7 +108,7 @@ class Watcher:
         self._rng = rng
         self._latency_s = latency_s
         self._compacts = compacts
-        self._connection = 0
+        self._connection = 0  # counts reconnects, so that responses to an earlier stream are ignored
         self._node = NodeId(0)
         self._stream: Stream | None = None
         self._fragments: list[WatchEvent] = []
@@ -162,7 +163,7 @@ class Watcher:
             return
         for encoded in responses:
             self._on_response(WatchResponse.FromString(encoded))
-        pause_s = self._rng.random() * self.reconnect_s / 2 if self._rng.random() < _SLOW_CHANCE else 0.0
+        pause_s = self._rng.random() * self.reconnect_s / 2 if self._rng.random() < _SLOW_READ_CHANCE else 0.0
         self._scheduler.after(pause_s, lambda: self._send(lambda _server: stream.mark_ready()))
 
     def _on_response(self, response: WatchResponse) -> None:

@@ -47,25 +47,27 @@ def test_no_label_overlaps_or_is_clipped(page, name):
 
 
 def test_stepping_shows_promises_and_logs(page):
+    """Nodes 1 and 2 accept different values for one slot, all nodes crash, and a third election picks one value."""
     result, cluster = run("adoption")
     cluster.recorder.add_note("</script> is only text")
     load(page, render_html(cluster.recorder, "adoption"))
-    first, second, third = result.leader_ballots
+    first_ballot, second_ballot, third_ballot = result.leader_ballots
     promises, logs = page.locator("section b"), page.locator(".log")
-    expect(promises).to_have_text([first] * 3)
+    expect(promises).to_have_text([first_ballot] * 3)
 
     page.locator("text", has_text="Nodes 1 and 2 restart").click()
     expect(page.locator("section.down")).to_have_count(3)
-    expect(promises).to_have_text([first, second, second])
-    expect(logs).to_contain_text([f"{first}put x=alice", f"{second}put x=bob"])
+    expect(promises).to_have_text([first_ballot, second_ballot, second_ballot])
+    expect(logs).to_contain_text([f"{first_ballot}put x=alice", f"{second_ballot}put x=bob"])
     expect(logs.last).not_to_contain_text("put")
 
-    page.locator("text", has_text=f"promises {third}").first.click()
-    expect(page.locator(".changed")).to_have_text(f"Promised {third}")
+    page.locator("text", has_text=f"promises {third_ballot}").first.click()
+    expect(page.locator(".changed")).to_have_text(f"Promised {third_ballot}")
     page.keyboard.press("ArrowLeft")
-    expect(promises).to_have_text(["2.1", second, second])  # node 1 first campaigned with too low a ballot
+    # Node 1 first campaigned in ballot 2.1 (round 2 of node 1), which was too low.
+    expect(promises).to_have_text(["2.1", second_ballot, second_ballot])
     page.get_by_role("button", name="Next").click()
-    expect(page.locator("#event")).to_contain_text(f"promises {third}")
+    expect(page.locator("#event")).to_contain_text(f"promises {third_ballot}")
 
     page.keyboard.press("End")
     expect(page.locator(".current")).to_be_in_viewport()

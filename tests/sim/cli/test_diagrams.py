@@ -1,4 +1,7 @@
-"""The text, Mermaid, SVG and HTML renderings of a `kv-sim` run are complete and legible."""
+"""The text, Mermaid, SVG and HTML renderings of a `kv-sim` run are complete and legible.
+
+A `Recorder` holds the run as arrows (messages) and marks (state changes). An idle arrow is a heartbeat without effect.
+"""
 
 import re
 from xml.etree import ElementTree as ET
@@ -87,6 +90,7 @@ def test_trace_prints_or_counts_every_message() -> None:
 
 
 def test_trace_attributes_effects_to_messages() -> None:
+    """Two followers each promise once and accept two slots: the leader's setup entry and the write."""
     trace = "\n".join(simulate(Rounds(rounds=1), seed=1)[0].trace)
     assert len(re.findall(r"Prepare (\S+) .*promises \1", trace)) == 2
     assert len(re.findall(r"Accept \S+ slot (\d).*accepts slot \1", trace)) == 4

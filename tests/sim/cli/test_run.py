@@ -36,8 +36,9 @@ def test_quiet_omits_trace() -> None:
 def test_json_output() -> None:
     result = json.loads(invoke("--rounds 2 -o json"))
     assert result["ok"] is True
+    # Before its first write, a node logs the session by which its retries are deduplicated.
     assert [row["value"] for row in result["log"]] == ["open session", "put round1=alice", "put round2=alice"]
-    assert result["messages"]["Accept"] == 6
+    assert result["messages"]["Accept"] == 3 * 2, "three slots, two followers"
     assert "\n".join(result["trace"]) in invoke("--rounds 2")
     assert "trace" not in json.loads(invoke("--rounds 2 -o json -q"))
 

@@ -19,6 +19,7 @@ def run_scenario(name: str, seed: int) -> RunResult:
 
 
 def list_commands(result: RunResult) -> list[str]:
+    """Return the decided commands, except the "open session" that each node logs before its first write."""
     return [command for row in result.log for command in row.value.split(", ") if command != "open session"]
 
 
@@ -27,13 +28,14 @@ def test_clean_run_needs_one_phase_one(seed: int) -> None:
     result = run_scenario("clean", seed)
     assert list_commands(result) == ["put x=1", "put x=2"]
     assert len(result.leader_ballots) == 1
-    assert (result.messages["Prepare"], result.messages["Accept"]) == (2, 6)
+    assert (result.messages["Prepare"], result.messages["Accept"]) == (2, 2 * 3), "two followers, three slots"
 
 
 @each_seed
 def test_reconfiguration_replaces_the_leader_step_by_step(seed: int) -> None:
     result, cluster = simulate(SCENARIOS["reconfiguration"].script, seed)
     steps = [command for command in list_commands(result) if command != "no-op"]
+    # + marks a learner.
     assert steps == ["voters 1 2 3 +4", "voters 1 2 3 4", "voters 2 3 4 +1", "voters 2 3 4", "put x=1"]
     assert cluster.world.up == [2, 3, 4]
 
@@ -56,6 +58,7 @@ def test_new_leader_recovers_accepted_value(seed: int) -> None:
 @each_seed
 def test_highest_ballot_value_is_adopted(seed: int) -> None:
     result = run_scenario("adoption", seed)
+    # Alice's value was accepted first, in ballot 1.1 (round 1 of node 1).
     assert any("accepts slot 3 at 1.1" in line for line in result.trace)
     assert list_commands(result) == ["put x=bob"]
 
@@ -79,7 +82,7 @@ def test_single_proposer_uses_one_slot_per_round() -> None:
     result, _ = simulate(Rounds(rounds=6), seed=1, nodes=5)
     assert list_commands(result) == [f"put round{n}=alice" for n in range(1, 7)]
     assert {row.ballot for row in result.log} == set(result.leader_ballots)
-    assert result.messages["Accept"] == 28
+    assert result.messages["Accept"] == 4 * 7, "four followers; six writes and one open session"
     assert result.messages["Prepare"] <= 8, "at most two nodes campaign at startup"
     assert result.acknowledged_writes == 6
 

@@ -1,4 +1,8 @@
-"""Builders for hand-written operations, and a generator of random linearizable histories."""
+"""Builders for hand-written operations, and a generator of random linearizable histories.
+
+`start` and `end` are the times of a call and its return. The pair (session, sequence) identifies a write across its
+retries, which the store applies once. Session 0 means that the write has no such id.
+"""
 
 from dataclasses import dataclass, replace
 from random import Random
@@ -19,25 +23,29 @@ from kvstore.sim.linearizability import (
     Unknown,
 )
 
-K, V, W = b"k", b"v", b"w"  # The default key and two values.
+KEY, VALUE, OTHER_VALUE = b"k", b"v", b"w"
 
 
-def put(client, start, end, value, revision, *, key=K, **fields):
+def stored(value, *, created, modified, version, key=KEY, lease=0):
+    return KeyValue(key, value, create_revision=created, mod_revision=modified, version=version, lease=lease)
+
+
+def put(client, start, end, value, revision, *, key=KEY, **fields):
     return Operation(client, start, end, Put(key, value), Response(revision), **fields)
 
 
-def get(client, start, end, revision, *entries, key=K, range_end=b"", count=None, limit=0):
-    kvs = tuple(KeyValue(*entry) for entry in entries)
-    response = Response(revision, kvs, len(kvs) if count is None else count)
+def get(client, start, end, revision, *, entries=(), key=KEY, range_end=b"", count=None, limit=0):
+    response = Response(revision, tuple(entries), len(entries) if count is None else count)
     return Operation(client, start, end, Range(key, range_end, limit), response)
 
 
-def delete(client, start, end, revision, count, *, key=K, range_end=b"", entries=None):
+def delete(client, start, end, revision, count, *, key=KEY, range_end=b"", entries=None):
     return Operation(client, start, end, Delete(key, range_end), Response(revision, entries, count))
 
 
-def cas(client, start, end, revision, succeeded, *, compare="version", expected=0, value=W, entries=None):
-    action = CompareAndSwap(K, compare, expected, value)
+def cas(client, start, end, revision, succeeded, *, compare="version", expected=0, value=OTHER_VALUE, entries=None):
+    """Build a compare-and-swap, which by default succeeds only if the key does not exist."""
+    action = CompareAndSwap(KEY, compare, expected, value)
     return Operation(client, start, end, action, Response(revision, entries, succeeded=succeeded))
 
 

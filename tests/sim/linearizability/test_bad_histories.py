@@ -1,6 +1,8 @@
-"""Hand-written non-linearizable histories, which both checkers must reject.
+"""Hand-written non-linearizable histories, which both the fast checker and the exhaustive search must reject.
 
-The builders take (client, start time, end time, ...). Entries are (key, value, create_revision, mod_revision, version).
+Operations are written as (client, start time, end time, ...). An `unknown` one never returned, so it has no end time.
+`revision` is the one in the response header; an empty store is at revision 1. By default a `cas` (compare-and-swap)
+expects the key to be missing. Writes with the same `session` and `sequence` are retries of one request.
 """
 
 import math
@@ -13,7 +15,6 @@ from kvstore.sim.linearizability import (
     Delete,
     Failed,
     History,
-    KeyValue,
     Operation,
     Put,
     Range,
@@ -22,194 +23,353 @@ from kvstore.sim.linearizability import (
     check,
     search,
 )
-from tests.sim.linearizability.histories import K, V, W, cas, delete, failed, get, put, unknown
+from tests.sim.linearizability.histories import KEY, OTHER_VALUE, VALUE, cas, delete, failed, get, put, stored, unknown
 
 BAD_HISTORIES = {
     "stale read": (
         Anomaly.REAL_TIME_ORDER,
-        [put("a", 0, 1, V, 2), put("a", 2, 3, W, 3), get("b", 4, 5, 2, (K, V, 2, 2, 1))],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            put("a", 2, 3, OTHER_VALUE, revision=3),
+            get("b", 4, 5, revision=2, entries=[stored(VALUE, created=2, modified=2, version=1)]),
+        ],
     ),
     "stale value at current revision": (
         Anomaly.WRONG_RESPONSE,
-        [put("a", 0, 1, V, 2), put("a", 2, 3, W, 3), get("b", 4, 5, 3, (K, V, 2, 2, 1))],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            put("a", 2, 3, OTHER_VALUE, revision=3),
+            get("b", 4, 5, revision=3, entries=[stored(VALUE, created=2, modified=2, version=1)]),
+        ],
     ),
-    "lost write": (Anomaly.WRONG_RESPONSE, [put("a", 0, 1, V, 2), get("a", 2, 3, 2)]),
-    "lost write and revision": (Anomaly.REAL_TIME_ORDER, [put("a", 0, 1, V, 2), get("b", 2, 3, 1)]),
+    "lost write": (Anomaly.WRONG_RESPONSE, [put("a", 0, 1, VALUE, revision=2), get("a", 2, 3, revision=2)]),
+    "lost write and revision": (
+        Anomaly.REAL_TIME_ORDER,
+        [put("a", 0, 1, VALUE, revision=2), get("b", 2, 3, revision=1)],
+    ),
     "revision of lost write reused": (
         Anomaly.DUPLICATE_REVISION,
-        [put("a", 0, 1, V, 2), put("b", 2, 3, W, 2), get("b", 4, 5, 2, (K, W, 2, 2, 1))],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            put("b", 2, 3, OTHER_VALUE, revision=2),
+            get("b", 4, 5, revision=2, entries=[stored(OTHER_VALUE, created=2, modified=2, version=1)]),
+        ],
     ),
-    "concurrent writes share revision": (Anomaly.DUPLICATE_REVISION, [put("a", 0, 3, V, 2), put("b", 1, 2, W, 2)]),
+    "concurrent writes share revision": (
+        Anomaly.DUPLICATE_REVISION,
+        [put("a", 0, 3, VALUE, revision=2), put("b", 1, 2, OTHER_VALUE, revision=2)],
+    ),
     "acknowledged write applied twice": (
         Anomaly.PHANTOM_WRITE,
-        [put("a", 0, 1, V, 2), get("a", 2, 3, 3, (K, V, 2, 3, 2))],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            get("a", 2, 3, revision=3, entries=[stored(VALUE, created=2, modified=3, version=2)]),
+        ],
     ),
     "acknowledged write applied twice, with unrelated unknown write": (
         Anomaly.DUPLICATE_WRITE,
-        [put("a", 0, 1, V, 2), unknown("b", 0, Put(b"x", W)), get("a", 2, 3, 3, (K, V, 2, 3, 2))],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            unknown("b", 0, Put(b"x", OTHER_VALUE)),
+            get("a", 2, 3, revision=3, entries=[stored(VALUE, created=2, modified=3, version=2)]),
+        ],
     ),
     "unknown write applied twice": (
         Anomaly.DUPLICATE_WRITE,
         [
-            unknown("a", 0, Put(K, V)),
-            unknown("b", 0, Put(b"x", W)),
-            get("c", 2, 3, 2, (K, V, 2, 2, 1)),
-            get("c", 4, 5, 3, (K, V, 2, 3, 2)),
+            unknown("a", 0, Put(KEY, VALUE)),
+            unknown("b", 0, Put(b"x", OTHER_VALUE)),
+            get("c", 2, 3, revision=2, entries=[stored(VALUE, created=2, modified=2, version=1)]),
+            get("c", 4, 5, revision=3, entries=[stored(VALUE, created=2, modified=3, version=2)]),
         ],
     ),
     "unknown write reapplied after overwrite": (
         Anomaly.PHANTOM_WRITE,
         [
-            unknown("a", 0, Put(K, V)),
-            get("b", 1, 2, 2, (K, V, 2, 2, 1)),
-            put("b", 3, 4, W, 3),
-            get("b", 5, 6, 4, (K, V, 2, 4, 3)),
+            unknown("a", 0, Put(KEY, VALUE)),
+            get("b", 1, 2, revision=2, entries=[stored(VALUE, created=2, modified=2, version=1)]),
+            put("b", 3, 4, OTHER_VALUE, revision=3),
+            get("b", 5, 6, revision=4, entries=[stored(VALUE, created=2, modified=4, version=3)]),
         ],
     ),
-    "phantom value": (Anomaly.PHANTOM_WRITE, [get("a", 0, 1, 2, (K, b"?", 2, 2, 1))]),
+    "phantom value": (
+        Anomaly.PHANTOM_WRITE,
+        [get("a", 0, 1, revision=2, entries=[stored(b"?", created=2, modified=2, version=1)])],
+    ),
     "phantom value, with unknown write": (
         Anomaly.PHANTOM_WRITE,
-        [unknown("b", 0, Put(K, V)), get("a", 0, 1, 2, (K, b"?", 2, 2, 1))],
+        [
+            unknown("b", 0, Put(KEY, VALUE)),
+            get("a", 0, 1, revision=2, entries=[stored(b"?", created=2, modified=2, version=1)]),
+        ],
     ),
     "wrong value at acknowledged revision": (
         Anomaly.WRONG_RESPONSE,
-        [put("a", 0, 1, V, 2), get("a", 2, 3, 2, (K, W, 2, 2, 1))],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            get("a", 2, 3, revision=2, entries=[stored(OTHER_VALUE, created=2, modified=2, version=1)]),
+        ],
     ),
-    "skipped revision": (Anomaly.PHANTOM_WRITE, [put("a", 0, 1, V, 3)]),
-    "non-monotonic reads of op client": (
+    "skipped revision": (Anomaly.PHANTOM_WRITE, [put("a", 0, 1, VALUE, revision=3)]),
+    "non-monotonic reads of one client": (
         Anomaly.REAL_TIME_ORDER,
-        [put("a", 0, 9, V, 2), get("b", 1, 2, 2, (K, V, 2, 2, 1)), get("b", 3, 4, 1)],
+        [
+            put("a", 0, 9, VALUE, revision=2),
+            get("b", 1, 2, revision=2, entries=[stored(VALUE, created=2, modified=2, version=1)]),
+            get("b", 3, 4, revision=1),
+        ],
     ),
     "non-monotonic reads across clients": (
         Anomaly.REAL_TIME_ORDER,
-        [put("a", 0, 9, V, 2), get("b", 1, 2, 2, (K, V, 2, 2, 1)), get("c", 3, 4, 1)],
+        [
+            put("a", 0, 9, VALUE, revision=2),
+            get("b", 1, 2, revision=2, entries=[stored(VALUE, created=2, modified=2, version=1)]),
+            get("c", 3, 4, revision=1),
+        ],
     ),
-    "later write has lower revision": (Anomaly.REAL_TIME_ORDER, [put("a", 0, 1, V, 3), put("b", 2, 3, W, 2)]),
-    "read of future write": (Anomaly.REAL_TIME_ORDER, [get("a", 0, 1, 2, (K, V, 2, 2, 1)), put("b", 2, 3, V, 2)]),
+    "later write has lower revision": (
+        Anomaly.REAL_TIME_ORDER,
+        [put("a", 0, 1, VALUE, revision=3), put("b", 2, 3, OTHER_VALUE, revision=2)],
+    ),
+    "read of future write": (
+        Anomaly.REAL_TIME_ORDER,
+        [
+            get("a", 0, 1, revision=2, entries=[stored(VALUE, created=2, modified=2, version=1)]),
+            put("b", 2, 3, VALUE, revision=2),
+        ],
+    ),
     "read of future unknown write": (
         Anomaly.REAL_TIME_ORDER,
-        [get("a", 0, 1, 2, (K, V, 2, 2, 1)), unknown("b", 2, Put(K, V))],
+        [
+            get("a", 0, 1, revision=2, entries=[stored(VALUE, created=2, modified=2, version=1)]),
+            unknown("b", 2, Put(KEY, VALUE)),
+        ],
     ),
     "revision created before unknown write was invoked": (
         Anomaly.PHANTOM_WRITE,
-        [put("a", 0, 1, V, 3), unknown("b", 2, Put(b"x", V))],
+        [put("a", 0, 1, VALUE, revision=3), unknown("b", 2, Put(b"x", VALUE))],
     ),
     "two conflicting cas succeed": (
         Anomaly.WRONG_RESPONSE,
-        [cas("a", 0, 3, 2, True, value=V), cas("b", 1, 4, 3, True, value=W)],
+        [
+            cas("a", 0, 3, revision=2, succeeded=True, value=VALUE),
+            cas("b", 1, 4, revision=3, succeeded=True, value=OTHER_VALUE),
+        ],
     ),
     "cas succeeds on stale revision": (
         Anomaly.WRONG_RESPONSE,
-        [put("a", 0, 1, V, 2), put("a", 2, 3, W, 3), cas("b", 4, 5, 4, True, compare="mod_revision", expected=2)],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            put("a", 2, 3, OTHER_VALUE, revision=3),
+            cas("b", 4, 5, revision=4, succeeded=True, compare="mod_revision", expected=2),
+        ],
     ),
     "cas fails on matching value": (
         Anomaly.WRONG_RESPONSE,
-        [put("a", 0, 1, V, 2), cas("b", 2, 3, 2, False, compare="value", expected=V)],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            cas("b", 2, 3, revision=2, succeeded=False, compare="value", expected=VALUE),
+        ],
     ),
     "failed cas applied": (
         Anomaly.PHANTOM_WRITE,
-        [put("a", 0, 1, V, 2), cas("b", 2, 3, 2, False), get("b", 4, 5, 3, (K, W, 2, 3, 2))],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            cas("b", 2, 3, revision=2, succeeded=False),
+            get("b", 4, 5, revision=3, entries=[stored(OTHER_VALUE, created=2, modified=3, version=2)]),
+        ],
     ),
     "deleted key reappears": (
         Anomaly.WRONG_RESPONSE,
-        [put("a", 0, 1, V, 2), delete("a", 2, 3, 3, 1), get("b", 4, 5, 3, (K, V, 2, 2, 1))],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            delete("a", 2, 3, revision=3, count=1),
+            get("b", 4, 5, revision=3, entries=[stored(VALUE, created=2, modified=2, version=1)]),
+        ],
     ),
     "deleted key reappears in range": (
         Anomaly.WRONG_RESPONSE,
         [
-            put("a", 0, 1, V, 2),
-            put("a", 2, 3, V, 3, key=b"l"),
-            delete("a", 4, 5, 4, 1),
-            get("b", 6, 7, 4, (K, V, 2, 2, 1), (b"l", V, 3, 3, 1), range_end=b"\0"),
+            put("a", 0, 1, VALUE, revision=2),
+            put("a", 2, 3, VALUE, revision=3, key=b"l"),
+            delete("a", 4, 5, revision=4, count=1),
+            get(
+                "b",
+                6,
+                7,
+                revision=4,
+                entries=[
+                    stored(VALUE, created=2, modified=2, version=1),
+                    stored(VALUE, created=3, modified=3, version=1, key=b"l"),
+                ],
+                range_end=b"\0",
+            ),
         ],
     ),
     "delete count too low": (
         Anomaly.WRONG_RESPONSE,
-        [put("a", 0, 1, V, 2), put("a", 2, 3, V, 3, key=b"l"), delete("a", 4, 5, 4, 1, range_end=b"z")],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            put("a", 2, 3, VALUE, revision=3, key=b"l"),
+            delete("a", 4, 5, revision=4, count=1, range_end=b"z"),
+        ],
     ),
-    "delete count too high": (Anomaly.WRONG_RESPONSE, [delete("a", 0, 1, 2, 1)]),
+    "delete count too high": (Anomaly.WRONG_RESPONSE, [delete("a", 0, 1, revision=2, count=1)]),
     "key deleted twice": (
         Anomaly.WRONG_RESPONSE,
-        [put("a", 0, 1, V, 2), delete("a", 2, 5, 3, 1), delete("b", 3, 6, 4, 1)],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            delete("a", 2, 5, revision=3, count=1),
+            delete("b", 3, 6, revision=4, count=1),
+        ],
     ),
     "unknown delete applied twice": (
         Anomaly.PHANTOM_WRITE,
-        [put("a", 0, 1, V, 2), unknown("b", 0, Delete(K)), get("a", 2, 3, 3), put("a", 4, 5, W, 4), get("a", 6, 7, 5)],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            unknown("b", 0, Delete(KEY)),
+            get("a", 2, 3, revision=3),
+            put("a", 4, 5, OTHER_VALUE, revision=4),
+            get("a", 6, 7, revision=5),
+        ],
     ),
     "failed put applied": (
         Anomaly.FAILED_WRITE_APPLIED,
-        [failed("a", 0, 1, Put(K, V)), get("b", 2, 3, 2, (K, V, 2, 2, 1))],
+        [
+            failed("a", 0, 1, Put(KEY, VALUE)),
+            get("b", 2, 3, revision=2, entries=[stored(VALUE, created=2, modified=2, version=1)]),
+        ],
     ),
     "failed put applied, with unrelated unknown write": (
         Anomaly.FAILED_WRITE_APPLIED,
-        [failed("a", 0, 1, Put(K, V)), unknown("c", 0, Put(b"x", V)), get("b", 2, 3, 2, (K, V, 2, 2, 1))],
+        [
+            failed("a", 0, 1, Put(KEY, VALUE)),
+            unknown("c", 0, Put(b"x", VALUE)),
+            get("b", 2, 3, revision=2, entries=[stored(VALUE, created=2, modified=2, version=1)]),
+        ],
     ),
     "failed delete applied": (
         Anomaly.FAILED_WRITE_APPLIED,
-        [put("a", 0, 1, V, 2), failed("a", 2, 3, Delete(K)), get("b", 4, 5, 3)],
+        [put("a", 0, 1, VALUE, revision=2), failed("a", 2, 3, Delete(KEY)), get("b", 4, 5, revision=3)],
     ),
-    "version too high": (Anomaly.WRONG_RESPONSE, [put("a", 0, 1, V, 2), get("b", 2, 3, 2, (K, V, 2, 2, 2))]),
+    "version too high": (
+        Anomaly.WRONG_RESPONSE,
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            get("b", 2, 3, revision=2, entries=[stored(VALUE, created=2, modified=2, version=2)]),
+        ],
+    ),
     "recreated key keeps create_revision": (
         Anomaly.WRONG_RESPONSE,
-        [put("a", 0, 1, V, 2), delete("a", 2, 3, 3, 1), put("a", 4, 5, W, 4), get("b", 6, 7, 4, (K, W, 2, 4, 1))],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            delete("a", 2, 3, revision=3, count=1),
+            put("a", 4, 5, OTHER_VALUE, revision=4),
+            get("b", 6, 7, revision=4, entries=[stored(OTHER_VALUE, created=2, modified=4, version=1)]),
+        ],
     ),
     "entry newer than header revision": (
         Anomaly.WRONG_RESPONSE,
-        [put("a", 0, 9, V, 2), get("b", 1, 2, 1, (K, V, 2, 2, 1))],
+        [
+            put("a", 0, 9, VALUE, revision=2),
+            get("b", 1, 2, revision=1, entries=[stored(VALUE, created=2, modified=2, version=1)]),
+        ],
     ),
-    "two values at op revision": (
+    "two values at one revision": (
         Anomaly.WRONG_RESPONSE,
         [
-            unknown("a", 0, Put(K, V)),
-            unknown("b", 0, Put(K, W)),
-            get("c", 1, 2, 2, (K, V, 2, 2, 1)),
-            get("c", 3, 4, 2, (K, W, 2, 2, 1)),
+            unknown("a", 0, Put(KEY, VALUE)),
+            unknown("b", 0, Put(KEY, OTHER_VALUE)),
+            get("c", 1, 2, revision=2, entries=[stored(VALUE, created=2, modified=2, version=1)]),
+            get("c", 3, 4, revision=2, entries=[stored(OTHER_VALUE, created=2, modified=2, version=1)]),
         ],
     ),
     "range misses earlier write": (
         Anomaly.WRONG_RESPONSE,
-        [put("a", 0, 1, V, 2), put("a", 2, 3, V, 3, key=b"l"), get("b", 2, 5, 3, (b"l", V, 3, 3, 1), range_end=b"z")],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            put("a", 2, 3, VALUE, revision=3, key=b"l"),
+            get(
+                "b",
+                2,
+                5,
+                revision=3,
+                entries=[stored(VALUE, created=3, modified=3, version=1, key=b"l")],
+                range_end=b"z",
+            ),
+        ],
     ),
     "range count too high": (
         Anomaly.WRONG_RESPONSE,
-        [put("a", 0, 1, V, 2), get("b", 2, 3, 2, (K, V, 2, 2, 1), range_end=b"z", count=2)],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            get(
+                "b",
+                2,
+                3,
+                revision=2,
+                entries=[stored(VALUE, created=2, modified=2, version=1)],
+                range_end=b"z",
+                count=2,
+            ),
+        ],
     ),
     "range exceeds limit": (
         Anomaly.WRONG_RESPONSE,
         [
-            put("a", 0, 1, V, 2),
-            put("a", 2, 3, V, 3, key=b"l"),
-            get("b", 4, 5, 3, (K, V, 2, 2, 1), (b"l", V, 3, 3, 1), range_end=b"z", limit=1),
+            put("a", 0, 1, VALUE, revision=2),
+            put("a", 2, 3, VALUE, revision=3, key=b"l"),
+            get(
+                "b",
+                4,
+                5,
+                revision=3,
+                entries=[
+                    stored(VALUE, created=2, modified=2, version=1),
+                    stored(VALUE, created=3, modified=3, version=1, key=b"l"),
+                ],
+                range_end=b"z",
+                limit=1,
+            ),
         ],
     ),
     "wrong previous entry": (
         Anomaly.WRONG_RESPONSE,
-        [put("a", 0, 1, V, 2), delete("b", 2, 3, 3, 1, entries=(KeyValue(K, W, 2, 2, 1),))],
+        [
+            put("a", 0, 1, VALUE, revision=2),
+            delete("b", 2, 3, revision=3, count=1, entries=(stored(OTHER_VALUE, created=2, modified=2, version=1),)),
+        ],
     ),
     "retry applied twice": (
         Anomaly.INCONSISTENT_RETRY,
-        [put("a", 0, 1, V, 2, session=1, sequence=1), put("a", 2, 3, V, 3, session=1, sequence=1)],
+        [
+            put("a", 0, 1, VALUE, revision=2, session=1, sequence=1),
+            put("a", 2, 3, VALUE, revision=3, session=1, sequence=1),
+        ],
     ),
     "retry of unknown write applied twice": (
         Anomaly.PHANTOM_WRITE,
         [
-            unknown("a", 0, Put(K, V), end=1, session=1, sequence=1),
-            put("a", 2, 3, V, 3, session=1, sequence=1),
-            get("b", 4, 5, 3, (K, V, 2, 3, 2)),
+            unknown("a", 0, Put(KEY, VALUE), end=1, session=1, sequence=1),
+            put("a", 2, 3, VALUE, revision=3, session=1, sequence=1),
+            get("b", 4, 5, revision=3, entries=[stored(VALUE, created=2, modified=3, version=2)]),
         ],
     ),
     "sequence reused for different write": (
         Anomaly.INCONSISTENT_RETRY,
-        [put("a", 0, 1, V, 2, session=1, sequence=1), put("a", 2, 3, W, 2, session=1, sequence=1)],
+        [
+            put("a", 0, 1, VALUE, revision=2, session=1, sequence=1),
+            put("a", 2, 3, OTHER_VALUE, revision=2, session=1, sequence=1),
+        ],
     ),
     "cas ignores intervening unknown write": (
         Anomaly.WRONG_RESPONSE,
         [
-            unknown("a", 0, Put(K, V)),
-            put("b", 1, 2, W, 2),
-            unknown("c", 0, Put(b"x", V)),
-            cas("b", 3, 4, 4, True, compare="mod_revision", expected=2, value=b"z"),
-            get("b", 5, 6, 4, (K, b"z", 2, 4, 3)),
+            unknown("a", 0, Put(KEY, VALUE)),
+            put("b", 1, 2, OTHER_VALUE, revision=2),
+            unknown("c", 0, Put(b"x", VALUE)),
+            cas("b", 3, 4, revision=4, succeeded=True, compare="mod_revision", expected=2, value=b"z"),
+            get("b", 5, 6, revision=4, entries=[stored(b"z", created=2, modified=4, version=3)]),
         ],
     ),
 }
@@ -247,12 +407,16 @@ def test_same_writes_with_unknown_outcomes_are_accepted(name):
 
 
 def test_initial_state_is_checked():
-    entries = (KeyValue(K, V, 3, 5, 2),)
-    good = History([get("a", 0, 1, 7, *entries)], revision=7, entries=entries)
-    missing_key = History([get("a", 0, 1, 7)], revision=7, entries=entries)
-    wrong_value = History([get("a", 0, 1, 7, (K, W, 3, 5, 2))], revision=7, entries=entries)
-    old_revision = History([get("a", 0, 1, 6)], revision=7, entries=entries)
-    reused_revision = History([put("a", 0, 1, W, 7)], revision=7, entries=entries)
+    entries = (stored(VALUE, created=3, modified=5, version=2),)
+    good = History([get("a", 0, 1, revision=7, entries=entries)], revision=7, entries=entries)
+    missing_key = History([get("a", 0, 1, revision=7)], revision=7, entries=entries)
+    wrong_value = History(
+        [get("a", 0, 1, revision=7, entries=[stored(OTHER_VALUE, created=3, modified=5, version=2)])],
+        revision=7,
+        entries=entries,
+    )
+    old_revision = History([get("a", 0, 1, revision=6)], revision=7, entries=entries)
+    reused_revision = History([put("a", 0, 1, OTHER_VALUE, revision=7)], revision=7, entries=entries)
 
     assert check(good).ok
     assert search(good)
@@ -268,4 +432,4 @@ def test_rejected_even_with_matching_log(name):
     writes.sort(key=lambda op: op.outcome.revision if isinstance(op.outcome, Response) else math.inf)
     log = [(slot, (Command(op.action, op.session, op.sequence),)) for slot, op in enumerate(writes)]
 
-    assert not check(History(operations), {1: log}).ok
+    assert not check(History(operations), {"replica": log}).ok

@@ -1,4 +1,11 @@
-"""Generated histories: the two independent checkers agree on short ones, and `check` scales to long ones."""
+"""Generated histories: the two independent checkers agree on short ones, and `check` scales to long ones.
+
+`check` orders operations by revision, and `search` tries every order. With `sessions`, clients retry writes under an id
+that lets the store deduplicate them.
+
+Operations are written as (client, start time, end time, ...). An `unknown` one never returned, so it has no end time.
+`revision` is the one in the response header; an empty store is at revision 1.
+"""
 
 import time
 from dataclasses import replace
@@ -114,6 +121,7 @@ def test_single_stale_read_is_found():
 
 
 def test_overwritten_unknown_writes_are_placed():
+    """Every second revision must be attributed to an unknown write whose value nobody ever read."""
     operations = []
     for number in range(300):
         at = 10.0 * number
@@ -121,34 +129,42 @@ def test_overwritten_unknown_writes_are_placed():
         operations += [
             unknown("a", at, Put(key, b"overwritten %d" % number)),
             unknown("b", at, Put(key, b"dropped %d" % number)),
-            put("c", at + 2, at + 3, b"final %d" % number, 2 * number + 3, key=key),
+            put("c", at + 2, at + 3, b"final %d" % number, revision=2 * number + 3, key=key),
         ]
 
     assert check(History(operations)).ok
 
 
 def test_unknown_delete_is_inferred_from_missing_key():
-    entries = tuple(KeyValue(b"k%d" % number, b"v", 1, 1, 1) for number in range(8))
+    """Two of eight unknown deletes created revisions 2 and 4. Only the later reads show which."""
+    entries = tuple(
+        KeyValue(b"k%d" % number, b"v", create_revision=1, mod_revision=1, version=1) for number in range(8)
+    )
     operations = [unknown("a", 0, Delete(entry.key)) for entry in entries]
     operations += [
-        put("b", 1, 2, b"1", 3, key=b"x"),
-        put("b", 3, 4, b"2", 5, key=b"x"),
-        get("c", 5, 6, 5, key=b"k3"),
+        put("b", 1, 2, b"1", revision=3, key=b"x"),
+        put("b", 3, 4, b"2", revision=5, key=b"x"),
+        get("c", 5, 6, revision=5, key=b"k3"),
         Operation(
-            "c", 7, 8, Range(b"k", b"l"), Response(5, tuple(e for e in entries if e.key not in (b"k3", b"k6")), 6)
+            "c",
+            7,
+            8,
+            Range(b"k", b"l"),
+            Response(revision=5, entries=tuple(e for e in entries if e.key not in (b"k3", b"k6")), count=6),
         ),
     ]
 
-    assert check(History(operations, 1, entries)).ok
+    assert check(History(operations, revision=1, entries=entries)).ok
 
 
 @pytest.mark.slow
 def test_step_limit_gives_inconclusive_verdict():
+    """The revisions allow 15 of 30 unknown puts, but a read counts 16 keys. Too many subsets exist to refute all."""
     count = 30
     operations = [unknown("a", 0, Put(b"k%02d" % number, b"v")) for number in range(count)]
     operations += [
-        put("b", 1, 2, b"1", count // 2 + 2, key=b"x"),
-        Operation("c", 3, 4, Range(b"k", b"l"), Response(count // 2 + 2, None, count // 2 + 1)),
+        put("b", 1, 2, b"1", revision=count // 2 + 2, key=b"x"),
+        Operation("c", 3, 4, Range(b"k", b"l"), Response(revision=count // 2 + 2, entries=None, count=count // 2 + 1)),
     ]
 
     verdict = check(History(operations))

@@ -1,4 +1,8 @@
-"""Recording histories and storing them as JSON Lines."""
+"""Recording histories and storing them as JSON Lines.
+
+An `Operation` is (client, start time, end time, request, outcome). Its `session` and `sequence` identify a write across
+retries.
+"""
 
 import io
 import json
@@ -45,24 +49,38 @@ def test_round_trip(seed, sessions):
 
 @given(key=st.binary(min_size=1), value=st.binary(), expected=st.binary())
 def test_arbitrary_bytes_round_trip(key, value, expected):
-    entry = KeyValue(key, value, 2, 3, 2, lease=7)
+    entry = KeyValue(key, value, create_revision=2, mod_revision=3, version=2, lease=7)
     operations = [
-        Operation("a", 0.1, 0.2, Put(key, value, lease=7), Response(2, ())),
-        Operation("a", 0.3, 1 / 3, CompareAndSwap(key, "value", expected, None), Response(3, (entry,), None, True)),
-        Operation("é", 0.5, None, Range(key, value, 3), Unknown("\n")),
+        Operation("a", 0.1, 0.2, Put(key, value, lease=7), Response(revision=2, entries=())),
+        Operation(
+            "a",
+            0.3,
+            1 / 3,
+            CompareAndSwap(key, "value", expected=expected, value=None),
+            Response(revision=3, entries=(entry,), count=None, succeeded=True),
+        ),
+        Operation("é", 0.5, None, Range(key, range_end=value, limit=3), Unknown("\n")),
     ]
-    text = serialize(History(operations, 7, (entry,)))
+    text = serialize(History(operations, revision=7, entries=(entry,)))
 
     assert text.isascii()
     assert text.count("\n") == 4
-    assert read_history(io.StringIO(text)) == History(operations, 7, (entry,))
+    assert read_history(io.StringIO(text)) == History(operations, revision=7, entries=(entry,))
 
 
 def test_file_format():
-    action = CompareAndSwap(b"k\xff", "mod_revision", 4, None)
+    action = CompareAndSwap(b"k\xff", "mod_revision", expected=4, value=None)
     operations = [
-        Operation("a", 0.5, 0.75, action, Response(5, None, None, True), session=3, sequence=9),
-        Operation("b", 0.5, None, Range(b"k", b"l"), Unknown("killed")),
+        Operation(
+            "a",
+            0.5,
+            0.75,
+            action,
+            Response(revision=5, entries=None, count=None, succeeded=True),
+            session=3,
+            sequence=9,
+        ),
+        Operation("b", 0.5, None, Range(b"k", range_end=b"l"), Unknown("killed")),
         Operation("c", 1, 2, Put(b"k", b"v"), Failed("not the leader")),
     ]
     header, *lines = serialize(History(operations)).splitlines()
@@ -89,7 +107,7 @@ def test_optional_fields_and_empty_lines():
 
     first, second = read_history(lines).operations
 
-    assert first == Operation("a", 0, 1, Range(b"k"), Response(1))
+    assert first == Operation("a", 0, 1, Range(b"k"), Response(revision=1))
     assert second.outcome == Unknown()
 
 
@@ -129,13 +147,13 @@ def test_recorder_reports_pending_operations_as_unknown():
     recorder = Recorder()
     first = recorder.record_invocation("a", Put(b"k", b"v"), at=0)
     recorder.record_invocation("b", Put(b"k", b"w"), at=0.5, session=1, sequence=1)
-    recorder.record_return(first, Response(3), at=1)
+    recorder.record_return(first, Response(revision=3), at=1)
     history = recorder.history()
 
     assert history.operations == [
-        Operation("a", 0, 1, Put(b"k", b"v"), Response(3)),
-        Operation("b", 0.5, None, Put(b"k", b"w"), Unknown("pending"), 1, 1),
+        Operation("a", 0, 1, Put(b"k", b"v"), Response(revision=3)),
+        Operation("b", 0.5, None, Put(b"k", b"w"), Unknown("pending"), session=1, sequence=1),
     ]
     assert check(history).ok, "the pending write accounts for revision 2"
     with pytest.raises(KeyError):
-        recorder.record_return(first, Response(3), at=2)
+        recorder.record_return(first, Response(revision=3), at=2)

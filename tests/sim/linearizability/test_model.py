@@ -1,4 +1,4 @@
-"""The reference model agrees with the real store."""
+"""The linearizability checker's reference model agrees with the real store."""
 
 from random import Random
 
@@ -30,6 +30,7 @@ from kvstore.sim.linearizability import (
 from tests.sim.linearizability.histories import make_action
 from tests.state.helpers import new_store, run
 
+LEASE_ID, NO_LEASE = 7, 0
 TARGETS = {
     "value": Compare.VALUE,
     "version": Compare.VERSION,
@@ -78,13 +79,20 @@ def test_model_matches_store(seed, keys):
 
 def test_lease_end_deletes_currently_attached_keys():
     model, store = Model(), new_store()
-    run(store, LeaseGrantRequest(ID=7, TTL=60))
-    for key, lease in ((b"a", 7), (b"b", 7), (b"c", 0), (b"b", 0), (b"d", 7), (b"c", 7)):
+    run(store, LeaseGrantRequest(ID=LEASE_ID, TTL=60))
+    for key, lease in (
+        (b"a", LEASE_ID),
+        (b"b", LEASE_ID),
+        (b"c", NO_LEASE),
+        (b"b", NO_LEASE),
+        (b"d", LEASE_ID),
+        (b"c", LEASE_ID),
+    ):
         model.apply(Put(key, b"v", lease))
         run(store, PutRequest(key=key, value=b"v", lease=lease))
 
-    run(store, LeaseRevokeRequest(ID=7))
-    result = model.apply(EndLease(7))
+    run(store, LeaseRevokeRequest(ID=LEASE_ID))
+    result = model.apply(EndLease(LEASE_ID))
 
     assert [key for key, _ in result.changes] == [b"a", b"c", b"d"]
     assert result.response.revision == model.revision == store.revision

@@ -238,6 +238,7 @@ class Nemesis:
             return None
         others = [other for other in self._world.processes.values() if other is not process and other.is_in_service]
         lost = self._world.consensus.identity.lost
+        # How far every peer knows this node's log to have reached. Only a rollback below that is detectable.
         peer_log_sequence = min(
             0 if o.acceptor_id in lost else o.disk.peer_log_sequence(process.acceptor_id) for o in others
         )

@@ -34,7 +34,7 @@ from kvstore.state.validation import Limits
 
 _READ_LEASE_CHANCE: Final = 0.25
 _SHORT_LOG_CHANCE: Final = 0.5
-_THRIFTY_HEARTBEATS_CHANCE: Final = 0.5
+_THRIFTY_HEARTBEATS_CHANCE: Final = 0.5  # that a busy leader delays heartbeats to its slower followers
 _COMPACTIONS_CHANCE: Final = 0.5
 _LEASE_EXPIRY_CHANCE: Final = 0.5
 _CHANGES_CHANCE: Final = 0.3

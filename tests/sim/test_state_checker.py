@@ -37,7 +37,7 @@ LARGE_RESPONSE.prev_kvs.add(value=bytes(60))  # Two of these exceed the size lim
 
 
 def request(session: int, sequence: int, *, acknowledged_below: int = 0) -> Entry:
-    """Return a put. The keyword argument acknowledges the responses to all lower sequences."""
+    """Return a put from a client that has received the responses to all sequences below `acknowledged_below`."""
     return Entry(session=session, sequence=sequence, acknowledged_below=acknowledged_below, put=PutRequest(key=b"k"))
 
 

@@ -197,7 +197,7 @@ class LogFiles:
         return True
 
     def roll_back_directory(self, rng: Random, *, peer_log_sequence: int) -> bool:
-        """Restore both files from a backup older than `peer_log_sequence`, so that every peer can detect it."""
+        """Restore both files from a backup that ends below `peer_log_sequence`, a sequence that all peers have seen."""
         if not (older := [backup for backup in self._backups if backup.mark.sequence < peer_log_sequence]):
             return False
         backup = rng.choice(older)

@@ -148,6 +148,8 @@ def check(
     Runs one simulation per seed and stops at the first violation. The report names the seed and the invariant, lists
     the last events and gives a command that reproduces the failure.
     """
+    if not nodes:
+        raise click.BadParameter("give at least one cluster size", param_hint="--nodes")
     started_at = time.monotonic()
     first = _Job(first_seed, nodes, faults, plan, membership_profile=profile == "membership")
     reports, failure, cpu_s = _run_seeds(first, seeds, processes=min(jobs, seeds))

@@ -54,6 +54,8 @@ def parse_graph(text: str) -> Graph:
     """
     size, _, parts = text.partition(":")
     nodes = int(size)
+    if not 1 <= nodes <= common.NODES_MAX:
+        raise ValueError(f"cluster size {nodes} must be from 1 to {common.NODES_MAX}")
     links = set()
     for part in filter(None, parts.split(",")):
         sender, separator, receiver = part.partition("-" if "-" in part else ">")

@@ -159,6 +159,8 @@ def run(
         raise click.BadParameter(f"{proposers} proposers exceed the cluster size of {nodes}", param_hint="--proposers")
     if diagram is not None and diagram.suffix not in _RENDERERS:
         raise click.BadParameter(f"{diagram.name} must end in one of {', '.join(_RENDERERS)}", param_hint="--diagram")
+    if diagram is not None and not diagram.parent.is_dir():
+        raise click.BadParameter(f"directory {diagram.parent} does not exist", param_hint="--diagram")
     config = make_trace_config(nodes)
     if scenario is not None:
         for name in ("nodes", "rounds", "proposers", "faults"):

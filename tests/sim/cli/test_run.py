@@ -55,6 +55,9 @@ def test_json_output() -> None:
         ("check --nodes 3,x", "3,x"),
         ("check --seeds 0", "--seeds"),
         ("connectivity --graph 5:1-9", "1-9"),
+        ("connectivity --graph 0:", "cluster size 0"),
+        ("check --nodes ''", "at least one"),
+        ("--diagram missing/diagram.svg", "does not exist"),
         ("bogus", "bogus"),
     ],
 )

@@ -292,12 +292,11 @@ def _nondeterministic_hash(patch: pytest.MonkeyPatch) -> None:
 
 
 def _commit_without_progress(patch: pytest.MonkeyPatch) -> None:
-    """Commit a slot's changes without the applied index."""
+    """Commit the responses cached for retries without the applied index. The store itself would detect extra keys."""
     original = Store.apply_in_steps
 
     def apply(self: Store, slot: int, batch: CommandBatch | None, **options: Any) -> Any:
         results = yield from original(self, slot, batch, **options)
-        self._revisions.flush()
         self._sessions.flush()
         self._connection.execute("COMMIT")
         self._connection.execute("BEGIN IMMEDIATE")

@@ -5,7 +5,10 @@
 server, the simulator and the tests all run the same recovery.
 
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *state* is the key-value database built
-from it. A slot is a position in the replicated log.
+from it. A slot is a position in the replicated log. The state's `applied_end`, `durable_end` and `installed_end` are
+the first slot that it has not applied, not synced to disk and not received in a snapshot. To *reset* a log is to
+replace it with an empty one under a new *storage id*; a member list has such an id for each member that has ever
+started.
 """
 
 import logging
@@ -54,6 +57,7 @@ class SnapshotNeeded(Exception):
 
     def __init__(self, *, applied_end: Slot, first_slot: Slot) -> None:
         gap = f"state.db ends at slot {applied_end}, but the log starts at slot {first_slot}"
+        # A node that has just joined asks for a snapshot with at least one slot, although its log starts at 0.
         super().__init__(gap if first_slot > 1 else "state.db is empty")
         self.first_slot = first_slot
 
@@ -112,7 +116,7 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
     if meta is not None and meta.cluster_info is not None:
         configuration = meta.cluster_info.configuration
         has_peers = len(configuration.storage_ids) > 1
-        # Promotions may have been decided without this node.
+        # Count learners that await promotion as voters: it may have happened without this node's knowledge.
         voters = len(configuration.voters + configuration.promoting)
         is_needed = configuration.find(meta.identity.node_id) in configuration.voters and voters - 1 <= voters // 2
         if has_peers and is_needed:
@@ -120,7 +124,7 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
     elif not has_peers:  # a cluster that grew from one node keeps that node's flags
         has_peers = _state_has_peers(data.state)
-    if not has_peers and not isinstance(error, UnfinishedReset):
+    if not has_peers and not isinstance(error, UnfinishedReset):  # a reset that has begun cannot be taken back
         reason, remedy = "there is no peer to recover from", "restore a backup: kv-admin restore"
         raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
 
@@ -230,7 +234,7 @@ def recover_replica(
     assert cluster is not None, "the cluster is not bootstrapped"
     recovered = _reconcile(log, store)
     if not store.configurations():
-        if not cluster.is_founder(identity):
+        if not cluster.is_founder(identity):  # only the initial members may start from an empty state
             raise SnapshotNeeded(applied_end=Slot(store.applied_end), first_slot=Slot(store.applied_end + 1))
         first = EffectiveConfiguration(Slot(0), cluster.initial_configuration)
         store.begin()
@@ -294,9 +298,10 @@ def _has_gap(log: AcceptorLog, start: Slot, end: Slot) -> bool:
 def _mark_decided(
     accepted: dict[Slot, AcceptedValue], latest: Configuration, node_id: NodeId
 ) -> dict[Slot, AcceptedValue]:
-    """Let the only remaining voter rebuild its state from slots whose other voters have left.
+    """Mark the slots before the member list `latest` as chosen, if it makes this node the only voter.
 
-    It proposed `latest` itself, after it had durably decided every slot that had other voters.
+    To rebuild its state, the node could not decide those slots again, because their other voters have left. Its log is
+    known to hold the chosen values: it proposed `latest` itself, after it had durably decided all of them.
     """
     if latest.voters != (node_id,) or latest.leaving:
         return accepted

@@ -1,7 +1,7 @@
 """Detection of on-disk corruption: verification after an unclean shutdown, and a periodic background scrub.
 
 A corrupt SQLite page can hide rows without any read failing. Loading the key index accounts for every row of keys, and
-the server verifies the other tables before serving from them. It skips this step if a clean shutdown left a marker with
+the server verifies the other tables before serving from them. It skips that if a clean shutdown left a marker with
 the file's current size and mtime.
 
 The marker does not rule out bit rot. The scrub finds that by re-reading both databases, at about 2% of one core.
@@ -9,6 +9,8 @@ Nothing is repaired here: a corrupt state quarantines the node until it is rebui
 from voting (the Log integrity invariant).
 
 A *quarantined* node has found its state corrupt: it still votes, but serves no clients.
+
+The *state* is the key-value database, and the *log* holds the node's Paxos promises and votes by slot (log position).
 """
 
 import asyncio

@@ -65,7 +65,7 @@ class StageTimers:
 
     Args:
         clock: Monotonic time in seconds. By default time stands still.
-        slow_apply_s: An uninterrupted apply that takes longer than this is logged.
+        slow_apply_s: Log a warning if executing commands blocks the event loop for longer than this.
 
     Attributes:
         log_sync: Appending to the replicated log and syncing it to disk.

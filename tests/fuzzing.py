@@ -32,7 +32,7 @@ def randomize(message: Message, rng: Random, depth: int = 4) -> None:
                 setattr(message, field.name, bool(value) if isinstance(current, bool) else value)
     if rng.random() < 0.03:
         groups = rng.randrange(94, 100)  # protobuf stops parsing at 100 levels
-        message.MergeFromString(b"\xa3\x06" * groups + b"\xa4\x06" * groups)
+        message.MergeFromString(b"\xa3\x06" * groups + b"\xa4\x06" * groups)  # start and end tags of group 100
 
 
 def mutate(data: bytes, rng: Random) -> bytes:

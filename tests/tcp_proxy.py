@@ -29,7 +29,7 @@ class ProxiedConnection:
         data = self.first_bytes[_PREFACE_BYTES:]
         while len(data) >= _FRAME_HEADER_BYTES:
             end = _FRAME_HEADER_BYTES + int.from_bytes(data[:3])
-            if data[3] == 0:
+            if data[3] == 0:  # the frame type DATA
                 with contextlib.suppress(DecodeError):
                     return pb.Frame.FromString(data[_FRAME_HEADER_BYTES + _GRPC_HEADER_BYTES : end]).handshake
             data = data[end:]

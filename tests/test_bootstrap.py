@@ -1,4 +1,9 @@
-"""Start-up recovery: replacing corrupt databases, and reconciling the acceptor log with the state."""
+"""Start-up recovery: replacing corrupt databases, and reconciling the acceptor log with the state.
+
+The acceptor log holds a node's Paxos votes by slot (log position), from `first_slot` on. The *state* is the key-value
+database, which has applied the slots below `applied_end`. A *reset* replaces a corrupt log with an empty one under a
+new *storage id*. Deleting the `high-water` file, which records the log's end, makes the log count as corrupt.
+"""
 
 from contextlib import closing
 from pathlib import Path
@@ -29,7 +34,7 @@ from tests.storage.helpers import accept, open_sqlite, write
 GARBAGE = b"this is no database" * 100
 
 
-def found_cluster(log: SqliteAcceptorLog, size: int) -> None:
+def store_initial_members(log: SqliteAcceptorLog, size: int) -> None:
     peers = {NodeId(number): f"127.0.0.1:{number}" for number in range(1, size + 1)}
     storage_ids = dict.fromkeys(peers, log.identity.storage_id)
     log.store_cluster_info(ClusterInfo(cluster_id=b"cluster1", storage_ids=storage_ids, peers=peers, alpha=64))
@@ -37,7 +42,7 @@ def found_cluster(log: SqliteAcceptorLog, size: int) -> None:
 
 def recover(log: SqliteAcceptorLog, store: Store) -> Replica:
     node_id = log.identity.node_id
-    found_cluster(log, 2)
+    store_initial_members(log, 2)
     return recover_replica(
         log,
         store,
@@ -79,7 +84,7 @@ def test_corrupt_page_header_is_found_after_a_crash(tmp_path: Path) -> None:
             assert store.applied_end == 0
 
 
-def test_quarantined_state_is_not_reused(tmp_path: Path) -> None:
+def test_state_marked_corrupt_is_not_reused(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
     connection, store = open_store(log)
     apply_no_ops(store, 1)
@@ -107,15 +112,15 @@ def test_rolled_back_log_is_reset_once(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("size", "remedy"), [(1, "restore a backup"), (2, "force-new-cluster")])
 def test_log_is_kept_if_the_others_cannot_admit_a_replacement(tmp_path: Path, size: int, remedy: str) -> None:
     with closing(open_sqlite(tmp_path / "data")) as log:
-        found_cluster(log, size)
+        store_initial_members(log, size)
     (tmp_path / "data" / "high-water").unlink()
     with pytest.raises(UnrecoverableLog, match=remedy):
         open_log(tmp_path / "data", node_id=NodeId(1), has_peers=True, lease_ms=0)
 
 
-def test_founder_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Path) -> None:
+def test_initial_member_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Path) -> None:
     with closing(open_sqlite(tmp_path / "data")) as log:
-        found_cluster(log, 1)
+        store_initial_members(log, 1)
         grown = log.cluster_info.configuration
         for number in (2, 3):
             grown = next_configuration(grown, Join(number, f"node{number}:1", bytes([number]) * 16))
@@ -133,8 +138,8 @@ def test_founder_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Path) -> N
 
 def test_only_copy_of_state_is_preserved(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
-    found_cluster(log, 1)
-    log.append(write(accept(0, 1, b"zero"), accept(1, 1, b"one")))
+    store_initial_members(log, 1)
+    log.append(write(accept(slot=0, round_=1, data=b"zero"), accept(slot=1, round_=1, data=b"one")))
     log.truncate(first_slot=Slot(1))
     log.directory.state.write_bytes(GARBAGE)
     with pytest.raises(StateFailed, match="restore a backup"):
@@ -148,10 +153,10 @@ def test_log_is_truncated_after_crash_during_snapshot_install(
 ) -> None:
     """The Agreement invariant: the value accepted in slot 1 was never chosen, and must not be served as decided."""
     log = open_sqlite(tmp_path / "data")
-    log.append(write(accept(1, 1, b"never chosen"), accept(4, 2, b"accepted later")))
+    log.append(write(accept(slot=1, round_=1, data=b"never chosen"), accept(slot=4, round_=2, data=b"accepted later")))
     connection, store = open_store(log)
     apply_no_ops(store, 3)
-    mark_installed(connection)
+    mark_installed(connection)  # as if these slots had come from a peer's snapshot
     recover(log, store)
     assert log.slot_range == (3, 5)
     assert log.read_decided(Slot(1), Slot(3), bytes_max=1000) == ()
@@ -163,7 +168,7 @@ def test_log_is_truncated_after_crash_during_snapshot_install(
 @pytest.mark.parametrize(("slots", "first_slot"), [((0,), 3), ((0, 2, 3), 3), ((0, 1, 2), 0)])
 def test_log_is_truncated_if_it_lacks_an_applied_slot(tmp_path: Path, slots: tuple[int, ...], first_slot: int) -> None:
     with closing(open_sqlite(tmp_path / "data")) as log, closing(open_store(log)[1]) as store:
-        log.append(write(*(accept(slot, 1, b"value") for slot in slots)))
+        log.append(write(*(accept(slot=slot, round_=1, data=b"value") for slot in slots)))
         apply_no_ops(store, 3)
         status = recover(log, store).status()
         assert (status.first_slot, status.decided_end) == (first_slot, 3)
@@ -171,14 +176,20 @@ def test_log_is_truncated_if_it_lacks_an_applied_slot(tmp_path: Path, slots: tup
 
 def test_state_behind_the_log_needs_a_snapshot_which_then_truncates_the_log(tmp_path: Path) -> None:
     with closing(open_sqlite(tmp_path / "data")) as log:
-        log.append(write(accept(0, 1, b"zero"), accept(1, 1, b"never chosen"), accept(4, 2, b"accepted later")))
+        log.append(
+            write(
+                accept(slot=0, round_=1, data=b"zero"),
+                accept(slot=1, round_=1, data=b"never chosen"),
+                accept(slot=4, round_=2, data=b"accepted later"),
+            )
+        )
         log.truncate(first_slot=Slot(1))
         connection, store = open_store(log)
         with closing(store):
             with pytest.raises(SnapshotNeeded):
                 recover(log, store)
             apply_no_ops(store, 3)
-            mark_installed(connection)
+            mark_installed(connection)  # as if these slots had come from a peer's snapshot
             assert recover(log, store).status().first_slot == 3
 
 

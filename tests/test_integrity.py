@@ -1,4 +1,4 @@
-"""State verification and the clean-shutdown marker."""
+"""Corruption checks of the key-value database (the *state*), and the marker that skips them after a clean shutdown."""
 
 import asyncio
 import os
@@ -28,7 +28,7 @@ def test_descriptor_exhaustion_is_not_corruption(
 
     async def scenario() -> None:
         await asyncio.to_thread(int)  # triggers lazy imports while files can still be opened
-        resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))  # only stdin, stdout and stderr
         try:
             task = asyncio.create_task(verify_state(state))
             await until(lambda: "cannot open state.db" in caplog.text)
@@ -42,7 +42,7 @@ def test_descriptor_exhaustion_is_not_corruption(
 
 
 def test_failed_attempts_do_not_count_as_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The scrub sleeps for a multiple of the reported time."""
+    """The background check (scrub) limits its CPU share by sleeping for a multiple of the reported time."""
     now = 0.0
     durations = iter((5.0, 2.0))
 

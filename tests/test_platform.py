@@ -78,7 +78,7 @@ def test_open_file_limit_is_raised_despite_a_hidden_maximum(monkeypatch) -> None
     limits = [256, resource.RLIM_INFINITY]
 
     def set_limits(_: int, new: tuple[int, int]) -> None:
-        if not 0 < new[0] <= 24_576:
+        if not 0 < new[0] <= 24_576:  # a typical kern.maxfilesperproc
             raise ValueError("current limit exceeds maximum limit")
         limits[:] = new
 

@@ -4,9 +4,10 @@ Each node polls the others in `--peers` with `Hello`, and learns a peer's storag
 when its set of ids is complete and every peer has replied with the same set.
 
 Two nodes cannot finish with different sets. Suppose A finishes with S and B with T. A counts only replies to queries
-sent after its set last became S (`generation`), so B held S at a time t after A's last change. Likewise, A held T at a
-time u after B's last change. But t precedes B's last change, and thus u; and u precedes A's last change, and thus t: a
-contradiction. A node announces the cluster id only after persisting it, so a crash before that is harmless.
+sent after its set last became S (`ids_version` counts the changes), so B held S at a time t after A's last change.
+Likewise, A held T at a time u after B's last change. But t precedes B's last change, and thus u; and u precedes A's
+last change, and thus t: a contradiction. A node announces the cluster id only after persisting it, so a crash before
+that is harmless.
 
 A node that reaches an already bootstrapped peer adopts its set if the set contains the node's own storage id. A
 different id means that its data directory was replaced, and it must not vote (the Stable identity invariant).
@@ -24,10 +25,10 @@ from typing import Final
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.types import NodeId
+from kvstore.storage.interface import STORAGE_ID_BYTES
 from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import PROTOCOL_VERSION
 
-STORAGE_ID_BYTES: Final = 16
 _POLL_INTERVAL_S: Final = 0.1
 
 
@@ -50,10 +51,10 @@ class BootstrapFailure:
 
 @dataclass(frozen=True, slots=True)
 class HelloQuery:
-    """A `Hello` request, with the generation of the set of storage ids that it carries."""
+    """A `Hello` request, with the version of the set of storage ids that it carries."""
 
     request: pb.HelloRequest
-    generation: int
+    ids_version: int
 
 
 def derive_cluster_id(storage_ids: Mapping[NodeId, bytes]) -> bytes:
@@ -97,7 +98,7 @@ class ClusterBootstrap:
         self._storage_id = storage_id
         self._peers_text = normalize_peers(peers) + (f" with {settings}" if settings else "")
         self._storage_ids: dict[NodeId, bytes] = {node_id: storage_id}
-        self._generation = 0
+        self._ids_version = 0
         self._confirmed: set[NodeId] = set()
         self._persisted = identity
         self._finish_if_confirmed()
@@ -118,7 +119,7 @@ class ClusterBootstrap:
             known=_encode_storage_ids(self._storage_ids),
             peers=self._peers_text,
         )
-        return HelloQuery(request, self._generation)
+        return HelloQuery(request, self._ids_version)
 
     def on_reply(self, node_id: NodeId, query: HelloQuery, reply: pb.HelloReply) -> None:
         """Process the reply to `query` that came from the address of `node_id`. This may set `outcome`."""
@@ -138,7 +139,7 @@ class ClusterBootstrap:
         elif reply.peers != self._peers_text:
             self._fail(_describe_peers_mismatch(self.node_id, self._peers_text, node_id, reply.peers))
         elif len(reply.storage_id) == STORAGE_ID_BYTES:
-            self._record_peer(node_id, query.generation, reply)
+            self._record_peer(node_id, query.ids_version, reply)
 
     def handle_hello(self, request: pb.HelloRequest) -> pb.HelloReply:
         """Return this node's identity and known storage ids, with an error if the caller can never join it."""
@@ -157,7 +158,7 @@ class ClusterBootstrap:
         assert identity == self.outcome, "the persisted identity differs from the outcome"
         self._persisted = identity
 
-    def _record_peer(self, node_id: NodeId, generation: int, reply: pb.HelloReply) -> None:
+    def _record_peer(self, node_id: NodeId, ids_version: int, reply: pb.HelloReply) -> None:
         if self._storage_ids.get(node_id) != reply.storage_id:
             duplicates = [other for other, storage_id in self._storage_ids.items() if storage_id == reply.storage_id]
             if duplicates:
@@ -167,10 +168,10 @@ class ClusterBootstrap:
                 )
                 return
             self._storage_ids[node_id] = reply.storage_id
-            self._generation += 1
+            self._ids_version += 1
             self._confirmed.clear()
         complete = len(self._storage_ids) == len(self.peers)
-        if complete and generation == self._generation and _decode_storage_ids(reply) == self._storage_ids:
+        if complete and ids_version == self._ids_version and _decode_storage_ids(reply) == self._storage_ids:
             self._confirmed.add(node_id)
         self._finish_if_confirmed()
 
@@ -282,7 +283,7 @@ async def bootstrap_cluster(
             if bootstrap.outcome is not None:
                 return
             await asyncio.sleep(_POLL_INTERVAL_S * (0.5 + rng.random()))
-            # No peer can confirm while another is silent, so the unconfirmed ones are to blame only if all answer.
+            # No peer can confirm while another is silent, so name the unconfirmed ones only if none is silent.
             if missing := {peer: bootstrap.peers[peer] for peer in silent or bootstrap.waiting_for}:
                 report(f"waiting for initial members {normalize_peers(missing)}")
 

@@ -4,8 +4,8 @@ The node creates its log first, and then asks any member to bind the log's stora
 idempotent, so the node can be interrupted anywhere. It stores the reply, fetches a snapshot and runs as a learner until
 the leader promotes it.
 
-A node that has reset its corrupt log joins in the same way. It is a new acceptor, so the promises that it has lost
-belong to an id that never votes again (the Stable identity invariant).
+A node that has *reset* its corrupt log, that is, replaced it with an empty one, joins in the same way. It is a new
+acceptor, so the promises that it has lost belong to an id that never votes again (the Stable identity invariant).
 
 A *storage id* identifies one acceptor log (a node's WAL) and changes if that log is recreated. An *acceptor id* is the
 id under which that log votes: the node number plus a count of its earlier logs.
@@ -48,14 +48,14 @@ def must_rejoin(log: AcceptorLog) -> bool:
 
 
 class Joiner:
-    """The joining node's side. The driver sends `request` to `next_address` until `on_reply` returns True.
+    """The joining node's side. The caller sends `request` to `next_address` until `on_reply` returns True.
 
     Args:
         log: The node's log, which belongs to no cluster yet.
         address: The node's advertised peer address.
         seeds: Peer addresses of members. Those that the data directory remembers are tried too.
-        state: The configurations in the node's state database.
-        has_data: Whether the state database has applied any slot.
+        state: The member lists in the node's state database, as a further source of addresses.
+        has_data: Whether the state database has applied any log entry.
         is_learner: Stay a learner.
         replace: Take over from the member with the same node number.
         auto_join: Replace that member if there is one, and otherwise be added, even after a removal.
@@ -95,7 +95,7 @@ class Joiner:
             address=address,
             storage_id=log.identity.storage_id,
             is_learner=is_learner,
-            # A reset node may still have --replace among its flags, but must not evict its own successor.
+            # A reset node may still have --replace among its flags, but must not evict a node that has replaced it.
             replace=replace and not must_rejoin(log),
             replaced_storage_ids=replaced_log.storage_ids if replaced_log else (),
             was_member=must_rejoin(log) and not auto_join,
@@ -145,10 +145,10 @@ class Joiner:
                 cluster_id=reply.cluster_id,
                 storage_ids=initial.storage_ids,
                 peers=initial.addresses,
-                alpha=reply.alpha,
+                alpha=reply.alpha,  # log positions after which a membership change takes effect
                 lease_ms=initial.lease_ms,
                 version=initial.version,
-                generation=generation_of(member),
+                generation=generation_of(member),  # the count of this node's earlier logs
                 latest=configuration,
             )
         )

@@ -18,7 +18,9 @@ def size_of(value: Value) -> int:
 
 
 class Acceptor:
-    """In-memory acceptor state. Every promise and vote is also queued for the log through `barrier`.
+    """In-memory acceptor state. Every promise and vote is also queued for the log on disk.
+
+    `barrier` collects those log records, and holds back replies until they are durable.
 
     Attributes:
         promised: Highest ballot promised, possibly not yet durable.

@@ -5,7 +5,8 @@ once it is on disk.
 
 A slot is a log position; *decided* is Raft's *committed*. A ballot is the Paxos counterpart of a Raft term. The
 *window* limits the proposed but undecided slots. α (`alpha`) is the fixed number of slots after which a decided
-membership change takes effect. Each member list, or *configuration*, is numbered by its *epoch*.
+membership change takes effect. Each member list, or *configuration*, is numbered by its *epoch*. `decided_end` is the
+first slot that is not decided. The *cluster version* says which protocol features all members support.
 """
 
 from random import Random
@@ -345,7 +346,7 @@ class Paxos:
         self._proposer.check_invariants(promised=acceptor.promised)
         assert not self._outbox.to_self
 
-    # Internal steps
+    # Input handling
 
     def _advance_clock(self, now: float) -> None:
         self._now = max(self._now, now)
@@ -391,7 +392,7 @@ class Paxos:
                 assert_never(message)
 
     def _make_progress(self) -> None:
-        """Take every step that the last input enabled.
+        """Send and decide everything that the last input made possible.
 
         This needs a loop: deciding a slot opens the window for another recovered value, whose Accept also goes to self.
         """

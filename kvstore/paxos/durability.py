@@ -1,10 +1,11 @@
 """Stable storage: log records and the durability barrier ("Paxos Made Simple", §2.5).
 
 The Persist before send invariant requires that a Promise, an Accepted or a new ballot leaves a node only after it is on
-disk. The core enforces this itself: the driver does not see such a message until it has reported the write as durable.
+disk. The `Paxos` class enforces this itself: its caller, which does all I/O, does not see such a message until it has
+reported the write as durable.
 
-A slot is a position in the replicated log. A ballot is the Paxos counterpart of a Raft term. The *driver* is the caller
-that does the core's I/O.
+A slot is a position in the replicated log. A ballot is the Paxos counterpart of a Raft term. A *configuration* is a
+member list.
 """
 
 from collections import deque
@@ -120,7 +121,7 @@ class DurabilityBarrier:
         return self._next_write_id if self._records else WriteId(self._next_write_id - 1)
 
     def is_durable(self, write_id: WriteId) -> bool:
-        """Return whether the driver has reported this write as durable."""
+        """Return whether the caller has reported this write as durable."""
         return write_id <= self._durable_write_id
 
     def send_when_durable(self, envelope: Envelope[Message]) -> Envelope[Message] | None:
@@ -171,7 +172,7 @@ class DurabilityBarrier:
 
 
 class Outbox:
-    """Outgoing messages. Those addressed to this node go to `to_self`, which the core handles as input."""
+    """Outgoing messages. Those addressed to this node go to `to_self`, which `Paxos` handles as input."""
 
     def __init__(self, node_id: NodeId, barrier: DurabilityBarrier) -> None:
         self._node_id = node_id

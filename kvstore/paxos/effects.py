@@ -1,4 +1,8 @@
-"""Outputs of the consensus core: the work that `Paxos.take_effects` returns to its driver, and the node's status."""
+"""Outputs of the `Paxos` class: the node's status, and work for its *driver*, the caller that does all I/O.
+
+A slot is a log position; *decided* is Raft's *committed*. Each member list, or *configuration*, is numbered by its
+*epoch*.
+"""
 
 import enum
 from collections.abc import Mapping
@@ -107,11 +111,11 @@ class Status:
 class MemberReport(NamedTuple):
     """A member's latest `HeartbeatReply`, and how far it was behind the leader when the reply arrived."""
 
-    sent_at: float
-    decided_end: Slot
+    sent_at: float  # when the leader sent the heartbeat
+    decided_end: Slot  # the member's first undecided slot
     lag_slots: int
-    durable_epoch: int  # number of the oldest configuration in which the member could restart
-    version: int
+    durable_epoch: int  # the newest configuration that is in effect in the member's state on disk
+    version: int  # the highest cluster version that the member supports
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +124,7 @@ class ClusterProgress:
 
     reports: Mapping[NodeId, MemberReport]
     leader_since: float
-    timeout_s: float
+    timeout_s: float  # the election timeout
 
     def replied_since(self, since: float) -> list[NodeId]:
         """Return the members that replied to a heartbeat sent after `since`. The leader is always among them."""

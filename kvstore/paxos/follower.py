@@ -3,7 +3,8 @@
 Every node runs this code. A leader's own Prepare and Accept messages are handled here like any peer's.
 
 A ballot is the Paxos counterpart of a Raft term. `decided_end` is the first log position (slot) not known to be
-decided.
+decided. A *read lease* is a follower's undertaking to ignore other candidates for a while. A *joint quorum* is a
+majority of each member list (*configuration*) that applies to an undecided slot.
 """
 
 from kvstore.paxos.acceptor import Acceptor
@@ -103,8 +104,8 @@ class Follower:
             self._follow(message.ballot, now)
         if message.slot < self._acceptor.first_slot:
             return  # The slot is decided and truncated, which the leader learns from this node's Promise.
-        # Undecided slots stay in memory, so bound them. Allow at least two windows, because a follower learns that one
-        # window is decided only from the Accepts of the next.
+        # Undecided slots stay in memory, so bound them. Allow twice the leader's limit on slots in flight, because a
+        # follower learns that slots are decided only from the Accepts of later ones.
         lookahead_slots = max(self._config.cached_slots_max, 2 * self._config.inflight_slots_max)
         in_window = message.slot < self._learner.decided_end + lookahead_slots
         if (
@@ -132,7 +133,9 @@ class Follower:
             lease_s = 0.0
         epoch, version = self._learner.durable_epoch, self._config.version
         if self._lease_grants.blocks_candidate(transferred_from=None, now=now, ballot=message.ballot):
-            epoch = 0  # Not ready for promotion: writes would stall while this node ignores the leader's Prepare.
+            # The leader promotes only a learner that reports the current configuration's number (epoch). Report none:
+            # writes would stall if this node became a voter while it ignores the leader's Prepare.
+            epoch = 0
         reply = HeartbeatReply(
             message.ballot, message.read_round, message.sent_at, decided_end, lease_s, epoch, version
         )

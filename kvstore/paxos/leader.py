@@ -3,7 +3,8 @@
 These classes count promises, votes and heartbeat replies. `Proposer` owns them and sends the messages.
 
 A ballot is the Paxos counterpart of a Raft term. `decided_end` is the first log position (slot) not known to be
-decided.
+decided. A *configuration* is a member list; it is *active* while it applies to an undecided slot, and *retired*
+afterwards. A *read lease* is a follower's undertaking to ignore other candidates for a while.
 """
 
 from collections.abc import Iterator
@@ -94,8 +95,8 @@ class Proposal:
 @dataclass(slots=True)
 class _WaitingRead:
     read_id: ReadId
-    round: int
-    index: Slot
+    round: int  # number of the first heartbeat that can confirm the read
+    index: Slot  # the read must see all slots below this one
 
 
 @dataclass(slots=True)

@@ -42,9 +42,9 @@ class Learner:
         self.configurations.prune(recovered.decided_end)
         self.decided_end = recovered.decided_end
         self.cache_start = recovered.decided_end  # first decided slot still in memory
-        self.durable_epoch = 0  # number of the oldest configuration in which this node could restart
+        self.durable_epoch = 0  # number of the newest member list that is in effect in the state machine on disk
         self._cached_bytes = 0
-        self._snapshot_end = Slot(0)  # end of the last installed snapshot
+        self._snapshot_end = Slot(0)  # first slot after the last installed snapshot
         self._proposals: dict[Slot, list[tuple[ProposalId, Value]]] = {}
         self._decided: list[DecidedValue] = []
         self._lost: list[ProposalId] = []

@@ -52,8 +52,8 @@ class Join:
     Attributes:
         is_learner: Do not promote the node. A member that already exists keeps its role.
         replace: Take over from whichever disk the node had.
-        replaced_storage_ids: Take over only from one of these disks, which the node has reset itself.
-        was_member: Do not add the node, because it must have been removed if it is unknown.
+        replaced_storage_ids: Take over only from one of these logs, which the node found corrupt and discarded.
+        was_member: The node belonged to the cluster before. If it is unknown now, it was removed and is not added.
         version: Highest cluster version that the node supports.
     """
 
@@ -181,7 +181,7 @@ def check_version(configuration: Configuration, number: int, version: int) -> st
     """Return an error message if a node that supports cluster versions up to `version` is too old."""
     if version >= configuration.version:
         return None
-    if version < VERSION_MIN:  # Such nodes may be the majority, which knows no cluster version.
+    if version < VERSION_MIN:  # Those releases have no cluster version, so a rolling upgrade is impossible.
         return (
             f"node {number} runs an earlier release with peer protocol {version}, which cannot share a cluster "
             f"with protocol {VERSION_MIN} or later; stop and upgrade all nodes"
@@ -246,7 +246,7 @@ def _join(current: Configuration, join: Join) -> Configuration | Refusal:
 
 
 def _replace_member(current: Configuration, member: NodeId, join: Join) -> Configuration | Refusal:
-    if current.storage_ids.get(member) == join.storage_id:  # Not a retry: a voter has run since it joined.
+    if current.storage_ids.get(member) == join.storage_id:  # A voter knows that it has joined, and would not ask.
         return Refusal(
             Reason.ID_EXISTS,
             f"the data directory of node {join.number} is a copy from before it joined; empty it and use --replace",

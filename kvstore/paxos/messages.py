@@ -108,7 +108,8 @@ class HeartbeatReply:
     """Confirms that the sender has promised no ballot above the leader's.
 
     The sender will also ignore other candidates for `lease_s` seconds after receiving the heartbeat (see `read_lease`).
-    It would restart in the configuration `durable_epoch` or a later one, and supports cluster versions up to `version`.
+    `durable_epoch` is the number of the newest member list that is in effect in the sender's state machine on disk.
+    `version` is the highest cluster version that it supports.
     """
 
     ballot: Ballot

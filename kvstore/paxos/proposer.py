@@ -1,9 +1,11 @@
 """The proposer: phase 1 once for all slots, then phase 2 per slot ("Paxos Made Simple", §2.2 and §3).
 
 `Follower` decides when to campaign. The candidate becomes leader once a quorum has promised, re-proposes the values
-recovered in phase 1, and then takes new proposals. It steps down when it sees a higher ballot or loses its quorum.
-The proposer reaches the local acceptor only through messages, like any other acceptor. `decided_end` is the first
-undecided slot, and the *window* is the range of slots from there that may be in flight. Times are in seconds.
+recovered in phase 1, and then takes new proposals. It steps down when it sees a higher ballot or loses its quorum. The
+proposer reaches the local acceptor only through messages, like any other acceptor. `decided_end` is the first undecided
+slot, and the *window* is the range of slots from there that may be in flight. Times are in seconds. A *configuration*
+is a member list. It takes effect `alpha` slots after the one that decides it, and the leader *pads* the slots in
+between with no-ops. A *joint quorum* is a majority of each configuration that applies to an undecided slot.
 """
 
 from kvstore.paxos.configurations import ConfigurationSchedule
@@ -208,14 +210,14 @@ class Proposer:
 
     @property
     def may_reconfigure(self) -> bool:
-        """Whether the window has room, the slots found in phase 1 are decided and no configuration is pending."""
+        """Whether the window is not full, the slots found in phase 1 are decided and no configuration is pending."""
         if self._leader_state is None or self._learner.decided_end < self._leader_state.phase_one.end_slot:
             return False
         return self.window_free > 0 and self.pending_configuration is None
 
     @property
     def needs_padding(self) -> bool:
-        """Whether a slot that delays a decided configuration can be proposed now."""
+        """Whether unused slots remain before a decided configuration takes effect, and the window is not full."""
         if self._leader_state is None:
             return False
         return self._leader_state.next_slot < self._configurations.newest.from_slot and self.window_free > 0

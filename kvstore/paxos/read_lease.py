@@ -33,7 +33,7 @@ class LeaseGrants:
         self._holder = ZERO_BALLOT
 
     def on_duration_changed(self) -> None:
-        """Suspend grants until the new configuration is durable, so that a restart waits for the right duration."""
+        """Suspend grants until the log entry with the new lease duration is durable, since a restart must honour it."""
         self._duration_write_id = self._barrier.latest_write_id
 
     def grant(self, ballot: Ballot, *, now: float, until: float) -> bool:

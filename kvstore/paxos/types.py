@@ -1,4 +1,4 @@
-"""Identifiers, log values, errors and settings of the consensus core.
+"""Identifiers, log values, errors and settings of the Paxos implementation.
 
 Slot ranges are half-open throughout: `decided_end` is the first slot that is not known to be decided.
 """
@@ -35,7 +35,7 @@ VERSION_MIN: Final = 3
 VERSION_AUTH: Final = 4
 """The version that introduced users, roles and tokens."""
 VERSION_ENTRY_OPTIONS: Final = 4
-"""The version from which a log entry may set `txn_operations_max` and `allows_member_zero`."""
+"""The version from which a log entry may carry its own --max-txn-ops, or raise an alarm for member 0."""
 
 
 def acceptor_id(number: int, generation: int) -> NodeId:
@@ -89,12 +89,13 @@ class Configuration:
         learners: Members that replicate the log without voting.
         addresses: Peer address (`host:port`) of each member.
         lease_ms: Read lease duration; 0 disables lease reads.
-        storage_ids: The disk of each member that has started.
+        storage_ids: For each member that has started, the id generated when its log was created.
         promoting: Learners that become voters once they have caught up.
         leaving: Learners that were voters and are being removed.
-        removed: The last acceptor of each node number that is no longer in use.
+        removed: The last acceptor id of each node number that is no longer in use.
         version: The cluster version, which every member supports.
-        change_ids: The requests that led to the latest epochs, oldest first; empty strings for the leader's own steps.
+        change_ids: Ids of the requests that led to the latest epochs, oldest first. The id is empty for a change that
+            the leader made by itself, such as an automatic promotion.
     """
 
     epoch: int
@@ -137,7 +138,7 @@ Value = Noop | Payload | Configuration
 
 
 class PaxosError(Exception):
-    """The core rejected a call, which had no effect."""
+    """`Paxos` rejected a call, which had no effect."""
 
 
 class NotLeader(PaxosError):

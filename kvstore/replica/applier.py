@@ -2,6 +2,10 @@
 
 Slots that do not fit into an iteration's budget wait in a backlog, and the first of them may be suspended in the middle
 of a command. Consensus does not depend on the state machine, so heartbeats and votes continue meanwhile.
+
+The budget is in work units of about one small row write each; `Work` is a generator that yields the units it spends.
+The store's `applied_end` and `durable_end` are its first slot that is not applied, and not synced to disk,
+respectively. A *configuration* is a member list, which takes effect `alpha` slots after the one that decides it.
 """
 
 from collections import Counter, deque
@@ -37,7 +41,7 @@ class _QueuedSlot(NamedTuple):
 
 
 def member_set(configuration: Configuration) -> MemberSet:
-    """Return what the state machine needs to know about a configuration."""
+    """Return the voters' member ids, and each member's generation: how often its disk has been replaced."""
     return MemberSet(
         voters=sorted(map(node_number, configuration.voters)),
         generations={node_number(member): generation_of(member) for member in configuration.members},
@@ -71,20 +75,23 @@ class Applier:
         self._backlog: deque[_QueuedSlot] = deque()
         self._backlog_bytes = 0
         self._suspended: Work[None] | None = None
-        self._indexed: deque[list[int]] = deque()  # for the first slots of the backlog, the leases that each may end
+        self._ending_leases_by_slot: deque[list[int]] = deque()  # the leases that each waiting slot may end
         self._ending_leases: Counter[int] = Counter()
         self.newest_ballot = (0, 0)
-        """The highest (round, node) of any batch that had to wait in the backlog."""
+        """The highest ballot, as (round, node), of any batch that had to wait in the backlog."""
         self.load_configurations(configurations)
 
     def load_configurations(self, configurations: tuple[EffectiveConfiguration, ...]) -> None:
-        """Start from the store's configurations. The core's cannot be used, because it may be many slots ahead."""
+        """Start from the store's configurations. Those of `Paxos` may come from slots that are not applied yet."""
         self._schedule = ConfigurationSchedule(configurations, alpha=self._paxos.alpha)
         self.checkpoint_slot: float = self._schedule.newest.from_slot
         """Call `checkpoint_configuration` once the slots below this one are applied."""
 
     def checkpoint_configuration(self) -> None:
-        """Make durable that the newest configuration is in effect, and tell the core unless a reader prevents it."""
+        """Sync the state in which the newest configuration is in effect to disk, and report that to `Paxos`.
+
+        An open read transaction, such as a backup's, can block SQLite's checkpoint. A later call then tries again.
+        """
         if self._store.durable_end < self.checkpoint_slot:
             self._store.checkpoint()
         if self._store.durable_end >= self.checkpoint_slot:
@@ -179,8 +186,8 @@ class Applier:
     def _dequeue(self) -> int:
         size_bytes = self._backlog.popleft().size_bytes
         self._backlog_bytes -= size_bytes + _SLOT_OVERHEAD_BYTES
-        if self._indexed:
-            for lease_id in self._indexed.popleft():
+        if self._ending_leases_by_slot:
+            for lease_id in self._ending_leases_by_slot.popleft():
                 self._ending_leases[lease_id] -= 1
                 if not self._ending_leases[lease_id]:
                     del self._ending_leases[lease_id]
@@ -188,8 +195,8 @@ class Applier:
 
     def _index_backlog(self) -> None:
         """Record what lease renewals need to know about slots that have to wait. Most slots never get here."""
-        while len(self._indexed) < len(self._backlog):
-            batch = self._backlog[len(self._indexed)].batch
+        while len(self._ending_leases_by_slot) < len(self._backlog):
+            batch = self._backlog[len(self._ending_leases_by_slot)].batch
             lease_ids: list[int] = []
             if batch is not None:
                 self.newest_ballot = max(self.newest_ballot, (batch.origin.round, batch.origin.node_id))
@@ -199,5 +206,5 @@ class Applier:
                             lease_ids.append(entry.lease_revoke.ID)
                         case "expire_leases":
                             lease_ids += entry.expire_leases.ids
-            self._indexed.append(lease_ids)
+            self._ending_leases_by_slot.append(lease_ids)
             self._ending_leases.update(lease_ids)

@@ -1,4 +1,7 @@
-"""Limits and timeouts of a replica."""
+"""Limits and timeouts of a replica.
+
+A *session* numbers a client's writes so that retries are applied once; it is unrelated to etcd's lease sessions.
+"""
 
 from dataclasses import dataclass
 
@@ -8,7 +11,7 @@ from kvstore.replica.maintenance import RETAIN_ALL, HistoryRetention
 from kvstore.state.work import WORK_PER_ITERATION
 
 APPLY_WORK_MAX = 4 * WORK_PER_ITERATION
-"""Large enough that a full batch of ordinary writes is not suspended."""
+"""Large enough that a full batch of ordinary writes is applied in one loop iteration."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,7 +30,7 @@ class ReplicaConfig:
         quota_bytes: Database size above which the NOSPACE alarm is raised, or None for no quota.
         index_quota_bytes: The same for the memory of the key index.
         apply_work_max: Work units (about one small row write each) spent on applying per loop iteration.
-        backlog_bytes_max: Size of decided but unapplied slots at which the replica stops accepting new ones.
+        backlog_bytes_max: Size of committed but unapplied log entries at which the replica stops accepting new ones.
     """
 
     node_id: NodeId

@@ -7,7 +7,8 @@ A check runs every `CHECK_INTERVAL_SLOTS` slots and at every slot that activates
 alarm can therefore trigger a check by activating it again, and clears it if its hash matches the majority's. This
 removes alarms that were decided late or whose cause an operator has repaired.
 
-Hashes of different versions or start slots, as after a rolling upgrade, are not compared (`kvstore.state.state_hash`).
+A hash covers the slots from its `start_slot` up to, but excluding, its `end`. Hashes with different algorithm versions
+or start slots, as after a rolling upgrade, are not compared (`kvstore.state.state_hash`).
 """
 
 from collections.abc import Callable, Collection

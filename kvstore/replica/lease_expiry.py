@@ -18,7 +18,7 @@ An expiry is proposed as soon as it is computed, and is never queued, retried or
 regains leadership within one iteration has a new ballot, so it also restarts every lease.
 
 A ballot is the Paxos counterpart of a Raft term. The *apply backlog* holds log entries that are committed but not
-applied.
+applied. A *batch* is the commands in one slot (log position), and `applied_end` is the first slot that is not applied.
 """
 
 import heapq

@@ -30,7 +30,9 @@ from kvstore.state import Store
 
 _NO_LEASE = -1
 _RETRIED_MAX = 64  # retried messages whose late replies still count
-_STALL_S = 1.2  # a shorter gap between iterations cannot end the shortest lease, if it is renewed at a third of its TTL
+# A longer gap between loop iterations is a stall. A lease with the minimum TTL of 2 s that is renewed after a third of
+# it survives any shorter gap.
+_STALL_S = 1.2
 _STALL_GRACE_S = 1.0
 _STALL_GRACE_MAX_S = 10.0
 
@@ -170,7 +172,7 @@ class LeaseManager:
         clock_drift_max: float,
     ) -> None:
         self.requests = LeaseRequests(config.incarnation, pending_max=config.pending_max)
-        self.is_leader = False  # follows the Paxos core, but only after each loop iteration's apply step
+        self.is_leader = False  # updated only after a loop iteration has applied its slots, so it can lag behind Paxos
         self._node_id = config.node_id
         self._store = store
         self._reads = reads
@@ -252,7 +254,7 @@ class LeaseManager:
         self._timers.on_applied(self._store.take_lease_changes(), newest=Ballot(round_, NodeId(node_id)), now=now)
 
     def take_due(self, now: float) -> ExpireLeases | None:
-        """Return the expiry to propose immediately, if any. The proposal window must have a free slot."""
+        """Return the expiry to propose immediately, if any. Call only if Paxos can take another proposal."""
         return self._timers.take_due(now, applied_end=self._store.applied_end)
 
     def next_due(self) -> float:

@@ -1,8 +1,9 @@
 """Linearizable reads by read index (Ongaro, "Consensus: Bridging Theory and Practice", section 6.4).
 
-Reads that arrive in one iteration share one confirmation of leadership, which yields their read index. The leader gets
-it from the Paxos core; a follower sends `ReadIndex` to the leader. A read may be served once the local state has
-reached its index. Every retry is a fresh confirmation (the Linearizable reads invariant).
+Reads that arrive in one iteration of the node's loop share one confirmation of leadership, which yields their read
+index. The leader gets it from its `Paxos` instance; a follower sends `ReadIndex` to the leader. A read may be served
+once the local state has applied every slot (log position) below its index. Every retry is a fresh confirmation (the
+Linearizable reads invariant).
 """
 
 from dataclasses import dataclass
@@ -33,6 +34,7 @@ class LinearizableReads:
 
     def __init__(self, incarnation: int, *, pending_max: int) -> None:
         self._pending_max = pending_max
+        # `incarnation` counts this node's starts, so a reply from before a restart matches no new id.
         self._next_request_id = (incarnation << 32) + 1
         self._next_message_id = (incarnation << 32) + 1
         self._pending: dict[int, None] = {}  # all reads that are neither served nor cancelled, at any stage

@@ -12,13 +12,14 @@ LOG_SLOTS_MAX = 10_000
 LOG_BYTES_MAX = 32 << 20
 
 _SEGMENTS = 32  # approximate number of segments in a full log
-_PINNED_FACTOR = 16  # a pinned log may exceed its limits by this factor
+_PINNED_FACTOR = 16  # the log may exceed its limits by this factor for a peer that is fetching a snapshot
 
 
 class LogRetention:
     """Computes `first_slot`, the oldest slot that the log must retain. It never decreases.
 
-    At start-up the log holds the applied slots in [`first_slot`, `end`). Their `log_bytes` count as evenly spread.
+    At start-up the log holds the applied slots in [`first_slot`, `end`). Only their total size, `log_bytes`, is known,
+    so they are assumed to be equally large.
     """
 
     def __init__(self, *, slots_max: int, bytes_max: int, first_slot: Slot, end: Slot, log_bytes: int) -> None:

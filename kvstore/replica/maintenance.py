@@ -3,6 +3,9 @@
 Every replica commits its state machine, collects garbage, checks its quota and truncates its log. The leader also
 expires unused sessions and compacts MVCC history. Its clock decides when, but both take effect through the log, so that
 all replicas agree (the Determinism and Clock independence invariants).
+
+A *session* numbers a client's writes so that retries are applied once. A *slot* is a log position. The store's
+`applied_end` and `durable_end` are its first slot that is not applied, and not synced to disk, respectively.
 """
 
 from collections import deque
@@ -138,7 +141,7 @@ class QuotaMonitor:
 
 
 class BatchCommitter:
-    """Commits several iterations of the state machine in one transaction.
+    """Commits what several iterations of the node's loop have applied in one SQLite transaction.
 
     The log is the durable copy, and slots lost in a crash are applied again. Committing every iteration would only add
     latency and rewrite the rows of frequently changed keys.
@@ -170,7 +173,7 @@ class GarbageCollector:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._compacted_revision = store.compacted_revision
-        self._rows_end = store.rows_end
+        self._rows_end = store.rows_end  # the next row id, whose growth measures the write rate
         self.next_deadline = -inf  # resumes a collection that a restart interrupted
 
     def run_due(self, now: float) -> None:

@@ -65,7 +65,10 @@ class LeaseTtlReply:
 
 @dataclass(frozen=True, slots=True)
 class StateDigest:
-    """The sender's state hash at applied index `end`. Comparable only if `version` and `start_slot` are equal."""
+    """The sender's hash of its state changes in the log positions [start_slot, end).
+
+    Two hashes are comparable only if these positions and the `version` of the algorithm are equal.
+    """
 
     end: Slot
     digest: bytes
@@ -75,7 +78,10 @@ class StateDigest:
 
 @dataclass(frozen=True, slots=True)
 class ChangeRequest:
-    """A membership change for the leader to make once. `epoch` numbers the sender's configuration at the first try."""
+    """A membership change for the leader to make once, however often it is sent.
+
+    `epoch` is the sequence number of the member list that the sender knew when it first sent the request.
+    """
 
     change_id: str
     epoch: int

@@ -1,7 +1,8 @@
 """The node's own deduplication session, for writes from clients that have none, such as etcd clients.
 
-The session lets the node resend a write after a leader change without applying it twice (the Exactly once invariant).
-It is opened through the log on first use. If it expires, writes that were certainly not applied move to a new one.
+A session numbers its writes, and the state machine remembers the result of each number. This lets the node resend a
+write after a leader change without applying it twice (the Exactly once invariant). It is opened through the log on
+first use. If it expires, writes that were certainly not applied move to a new one.
 """
 
 from collections import deque
@@ -29,7 +30,7 @@ class NodeSession:
     Args:
         writes: The pipeline to submit to.
         window: How far sequence numbers may run ahead of the lowest one without a result.
-        pending_max: Limit on pending requests. Each put of a put batch counts.
+        pending_max: Limit on pending requests. Each put counts, even if several share one entry (a *put batch*).
     """
 
     def __init__(self, writes: WritePipeline, *, window: int, pending_max: int) -> None:
@@ -38,7 +39,7 @@ class NodeSession:
         self._pending_max = pending_max
         self._session = 0  # 0 while none is open
         self._sessions: set[int] = set()  # includes expired ones, whose writes still get results
-        self._open_request = 0
+        self._open_request = 0  # number of the pending request to open a session, or 0
         self._next_request_id = 1
         self._next_sequence = 1
         self._pending: dict[int, _PendingWrite] = {}

@@ -1,7 +1,7 @@
 """Carries out membership changes: any node takes requests, and the leader makes one change at a time.
 
 The leader proposes a configuration only if the members that answer its heartbeats form a quorum of it. It then fills
-the next α slots with no-ops and waits until the configuration is *settled*: a quorum of its voters has checkpointed a
+the next α slots with no-ops and waits until the configuration is *settled*: a quorum of its voters has synced to disk a
 state in which it is in effect. Before that, a power failure could send them back to the old configuration, whose
 members would be needed again. Only a settled change is acknowledged or followed by another.
 
@@ -9,7 +9,9 @@ Everything that remains to be done is recorded in the configuration, so any lead
 members, promotes learners that have caught up, and raises the cluster version once every member supports a newer one.
 
 A slot is a position in the replicated log. α (`alpha`) is the fixed number of slots after which a decided membership
-change takes effect. An *epoch* is the sequence number of a membership configuration.
+change takes effect. An *epoch* is the sequence number of a membership configuration. Its `storage_ids` name the members
+that have started at least once, `promoting` the learners that are to become voters, and `leaving` the former voters
+being removed.
 """
 
 from collections.abc import Callable
@@ -113,7 +115,7 @@ class Membership:
                 self._complete(change_id, ChangeOutcome(configuration))
 
     def on_decided(self) -> None:
-        """Follow the core after it has decided a configuration or installed a snapshot."""
+        """Adopt the newest member list of `Paxos`, which has decided a configuration or installed a snapshot."""
         self.learn(self._paxos.configurations()[-1].configuration)
         self.is_active = True
 
@@ -289,7 +291,7 @@ class Coordinator:
         return (refusal or target) if refusal is None or is_overdue else None
 
     def _check_in_progress(self, change_id: str) -> Refusal | None:
-        """Refuse a request that overlaps with another. It just waits for the steps that the leader takes by itself."""
+        """Refuse a request while another is in progress. The leader's own changes, whose id is empty, only delay it."""
         pending = self._paxos.pending_configuration
         if pending is None or not pending.change_ids or not pending.change_ids[-1] or change_id in pending.change_ids:
             return None
@@ -306,7 +308,7 @@ class Coordinator:
 def _check_health(
     current: Configuration, target: Configuration, progress: ClusterProgress, *, since: float
 ) -> Refusal | None:
-    """Refuse `target` unless its new voters have caught up and the members heard from `since` then are a quorum."""
+    """Refuse `target` unless its new voters have caught up and a quorum has replied after the time `since`."""
     live = progress.replied_since(since)
     for voter in target.voters:
         if voter in current.voters:

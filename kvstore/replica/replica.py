@@ -1,12 +1,15 @@
 """The replica's main loop, which the server and the simulator both drive.
 
 Each iteration, like raft's Ready cycle, proposes queued writes, sends messages, commits to the log, applies decided
-slots and responds to clients. It yields `steps` for the driver to perform. Sending precedes the commit so that the
-followers' disks work in parallel with ours; the core releases only messages that are safe to send (the Persist before
-send invariant). Messages that the commit releases are sent before applying, because the leader is waiting for them.
+slots and responds to clients. It does no network or log I/O itself, but yields each such action as a *step* for its
+caller, the *driver*, to perform. Sending precedes the commit so that the followers' disks work in parallel with ours;
+the core releases only messages that are safe to send (the Persist before send invariant). Messages that the commit
+releases are sent before applying, because the leader is waiting for them.
 
 The *core* is `Paxos`. A slot is a log position; *decided* is Raft's *committed*. Here, to *commit* means to write to
-the local disk.
+the local disk. `applied_end` and `decided_end` are the first slot that is not applied or decided. A *session* numbers a
+client's writes so that retries are applied once; *sessionless* writes, such as those of etcd clients, share the node's
+session. A replica is *quarantined* once it has found its state machine corrupt.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -315,7 +318,7 @@ class Replica:
             self.quarantine(error)
 
     def _dispatch(self, now: float) -> None:
-        """Share the proposal window: a configuration goes before client writes, and no-ops after them."""
+        """Propose in order of priority: a membership change, client writes, then no-ops that put a change in effect."""
         if self.membership.is_active:
             self.membership.run(now)
         self._node_session.submit()

@@ -1,6 +1,8 @@
 """Request routing: the leader proposes writes and confirms reads itself, and a follower forwards them to it.
 
 A follower sends only while its link to the leader is up, backs off after a rejection, and retries on timeout.
+
+Paxos limits the number of uncommitted log entries (slots); `window_free` is how many more the leader may propose.
 """
 
 from collections.abc import Callable
@@ -91,7 +93,7 @@ class Router:
         if self._awaits_reply:
             self._reads.retry(now, self._retry_timeout_s)
             self._leases.requests.retry(now, self._retry_timeout_s)
-        if not self._applier.is_behind:  # otherwise overdue writes are probably in the backlog
+        if not self._applier.is_behind:  # otherwise overdue writes are probably committed, and wait to be applied
             self._writes.resend_overdue(now)
         if self._leases.requests.has_queued:
             is_leader = self._paxos.is_leader and self._leases.is_leader
@@ -100,11 +102,12 @@ class Router:
                 self._leases.dispatch(leader, now)
         if self._reads.has_queued:
             self._dispatch_reads(now)
-        if not self._paxos.leadership_changed:  # otherwise wait until this iteration has completed decided writes
+        # A leader change requeues all writes in flight later in this loop iteration. Any sent now would go out twice.
+        if not self._paxos.leadership_changed:
             self._dispatch_writes(now)
 
     def flush_writes(self, now: float) -> None:
-        """Propose or forward all queued writes at once. Used while the node is quarantined for a corrupt state."""
+        """Propose or forward all queued writes at once. Replaces `dispatch` once the state is found corrupt."""
         self._expire_backoff(now)
         self._writes.resend_overdue(now)
         if self._paxos.is_leader:
@@ -114,7 +117,7 @@ class Router:
             self._forward(leader, now)
 
     def resolve_reads(self, effects: Effects) -> None:
-        """Process the core's leadership confirmations and reply to the followers that requested them."""
+        """Process Paxos's leadership confirmations and reply to the followers that requested them."""
         for ready in effects.reads_ready:
             for reader in self._reads.on_confirmed(ready.read_id, ready.index):
                 self._send(reader.node_id, ReadIndexReply(reader.request, confirmed=True, index=ready.index))
@@ -168,7 +171,7 @@ class Router:
 
     @property
     def _forward_is_due(self) -> bool:
-        """Whether to forward now, by the same batching rule as `Proposals.next_is_due`."""
+        """Whether to forward now: as many writes are queued as are in flight, or a full batch."""
         queued = self._writes.queued_count
         return queued > 0 and queued >= min(self._writes.sent_count, self._config.batch_entries_max)
 

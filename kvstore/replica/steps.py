@@ -1,4 +1,4 @@
-"""The steps that `Replica.run_iteration` yields for its I/O driver to perform, and the responses to clients.
+"""The I/O actions (*steps*) that `Replica.run_iteration` yields for its caller to perform, and client responses.
 
 A slot is a log position; *decided* is Raft's *committed*. The `Commit` step is a local disk write.
 
@@ -153,7 +153,7 @@ class LeadershipStep:
 
 @dataclass(frozen=True, slots=True)
 class MembershipChanged:
-    """Store `configuration` with the log and connect to its members. Stop if it gives this node an `exit_reason`."""
+    """Store `configuration` with the log and connect to its members. Exit if this node can no longer be one."""
 
     configuration: Configuration
 

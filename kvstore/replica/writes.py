@@ -1,13 +1,14 @@
 """The write path: queuing, batching, proposing or forwarding, resending, and collecting results.
 
-Every client write has a session and a sequence number, so the state machine applies it once however often it is
-proposed (the Exactly once invariant). Writes without a result are therefore simply resent when the leader changes, the
-link to it is restored, or a forward is rejected or times out.
+Every client write has a *session* id (unrelated to etcd's lease sessions) and a sequence number within that session, so
+the state machine applies it once however often it is proposed (the Exactly once invariant). Writes without a result are
+therefore simply resent when the leader changes, the link to it is restored, or a forward is rejected or times out.
 
 A node responds when it applies a write itself, regardless of which node proposed it. Responses thus survive leader
 changes, and clients read their own writes on that node.
 
-An entry holds one request or a put batch. A put batch is never split, and limits count each put in it.
+A *slot* (log position) holds a batch of entries. An entry holds one request or a *put batch*: several *plain* puts,
+that is, puts without a lease or options. A put batch is never split, and limits count each put in it.
 """
 
 from collections import deque
@@ -67,6 +68,7 @@ def coalesce_puts(submissions: Iterable[Submission]) -> Iterator[Entry]:
         entry, session, sequence = submission.entry, submission.session, submission.sequence
         is_small_put = entry.HasField("put") and submission.size_bytes <= _COALESCED_BYTES_MAX
         can_merge = session and is_small_put and is_plain_put(entry.put)
+        # A merged entry keeps only its first put's acknowledgement of responses, so a put that has one must go first.
         if puts and (not can_merge or entry.acknowledged_below or (session, sequence, entry.credential) != expected):
             yield _merge_puts(puts)
             puts = []
@@ -215,6 +217,7 @@ class WritePipeline:
     """Tracks writes from submission until they are applied on this node.
 
     `pending_max` limits local and forwarded requests separately. `entries_max` and `bytes_max` limit one batch.
+    `incarnation` counts this node's starts, and keeps the numbers of its messages and batches unique across restarts.
     """
 
     def __init__(
@@ -412,6 +415,7 @@ class WritePipeline:
                     self._complete_open(entry.open_session, result)
                 continue
             submission = attached.pending.get(entry.sequence)
+            # An entry completes one submission, unless it is a put batch that was not submitted here in this form.
             if type(result) is not PutBatchResult or (submission and 1 < submission.requests == len(result.revisions)):
                 self._complete(attached, submission, result)
                 continue
@@ -521,7 +525,7 @@ class Proposals:
             self.propose(proposal, now)
 
     def propose(self, proposal: Proposal, now: float) -> None:
-        """Propose a batch in the next slot. The proposal window must not be full."""
+        """Propose a batch in the next slot. Paxos must be below its limit of slots in flight (`window_free`)."""
         proposal.batch.origin.round = self._paxos.ballot.round
         self.in_flight[self._paxos.propose(proposal.batch.SerializeToString(), now)] = proposal
 

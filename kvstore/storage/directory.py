@@ -4,7 +4,7 @@ The directory contains:
 
     lock         holds the pid; locked with flock until the process exits
     acceptor.db  the acceptor log: Paxos promises and votes, like etcd's WAL
-    high-water   the last known end of the acceptor log
+    high-water   the last known end of the acceptor log, to detect lost commits
     state.db     the state machine database
 
 An existing directory keeps its mode, because it may be the root of a volume that belongs to an orchestrator. The files
@@ -26,15 +26,16 @@ from kvstore.storage.errors import DirectoryLocked, DirectoryUnusable
 
 logger = logging.getLogger(__name__)
 
+# How the names of all files that kvstore creates in a data directory begin.
 _OWN_PREFIXES = (
     "acceptor.db",
     "audit.log",
     "high-water",
     "lock",
-    "log-put-back",
+    "log-put-back",  # marks the acceptor log as an outdated copy
     "new-cluster",
     "old-cluster",
-    "reserve",
+    "reserve",  # disk space that is released when the disk is full
     "state.db",
     "state-",
 )
@@ -127,7 +128,7 @@ def sync_directory(path: Path) -> None:
 
 
 def open_state_read_only(state: Path) -> sqlite3.Connection:
-    """Open the state database read-only, safely against a concurrent swap. May raise `sqlite3.Error`."""
+    """Open the state database read-only, even while a snapshot replaces it. May raise `sqlite3.Error`."""
     with _STATE_SWAP_LOCK:
         connection = sqlite3.connect(f"{state.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None)
         try:

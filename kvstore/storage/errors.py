@@ -3,7 +3,8 @@
 The acceptor log converts every `sqlite3.Error` and `OSError` into one of these.
 
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
-in a separate file, to detect lost commits.
+in a separate file, to detect lost commits. A *reset* replaces a corrupt log with an empty one, with which the node
+joins the cluster again.
 """
 
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The high-water file: an independent record of where the acceptor log ends, used to detect lost commits.
+"""The high-water file: an independent record of where the node's Paxos log ends, used to detect lost commits.
 
 SQLite silently discards the tail of a WAL after a flipped bit, and silently opens a database whose WAL is missing. The
 end of the log is therefore written here after every commit, before any message that depends on the commit is sent. A
@@ -7,7 +7,7 @@ database behind this mark has lost data; one ahead of it is normal.
 Each mark goes to the page cache immediately, which survives SIGKILL. A background thread syncs it within about 10 ms,
 so that several commits share one flush. Losing the latest marks in a power failure only makes the check less strict.
 
-The file has three checksummed blocks, and the intact one with the highest generation is current. Two would not be
+The file has three checksummed blocks, and the intact one with the highest write number is current. Two would not be
 enough, because writes continue during a sync: one block is durable and left alone, one is being synced, and one takes
 new writes. A torn write can never affect the durable block.
 """
@@ -54,7 +54,7 @@ class HighWaterMark:
     chain: bytes  # hash over all records up to `sequence`
     promised: Ballot
     highest_accepted: int
-    first_slot: Slot
+    first_slot: Slot  # the oldest log position that has not been truncated
 
 
 class HighWaterFile:
@@ -70,8 +70,8 @@ class HighWaterFile:
         self._fdatasync = fdatasync
         self._fd = os.open(path, os.O_RDWR)
         blocks = _decode_blocks(path.read_bytes())
-        self._generation, newest = max(
-            ((generation, block) for block, (generation, _) in blocks.items()), default=(0, 0)
+        self._write_number, newest = max(
+            ((write_number, block) for block, (write_number, _) in blocks.items()), default=(0, 0)
         )
         self._active = newest  # block that takes writes
         self._synced = newest  # block known to be durable; differs from _active after write_durably
@@ -91,7 +91,7 @@ class HighWaterFile:
             fd = os.open(new, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
             try:
                 for block in range(BLOCKS):
-                    os.pwrite(fd, _encode(mark, generation=block + 1).ljust(BLOCK_BYTES, b"\0"), block * BLOCK_BYTES)
+                    os.pwrite(fd, _encode(mark, write_number=block + 1).ljust(BLOCK_BYTES, b"\0"), block * BLOCK_BYTES)
                 platform.fsync(fd)
             finally:
                 os.close(fd)
@@ -167,8 +167,8 @@ class HighWaterFile:
             self._thread.join()
 
     def _write_block(self, mark: HighWaterMark) -> None:
-        self._generation += 1
-        encoded = _encode(mark, generation=self._generation)
+        self._write_number += 1
+        encoded = _encode(mark, write_number=self._write_number)
         written = os.pwrite(self._fd, encoded, self._active * BLOCK_BYTES)
         if written != len(encoded):
             raise OSError(errno.EIO, f"{written} of {len(encoded)} bytes of a mark were written")
@@ -215,7 +215,7 @@ def read_mark(path: Path) -> HighWaterMark | None:
 
 
 def _decode_blocks(content: bytes) -> dict[int, tuple[int, HighWaterMark]]:
-    """Map the number of each intact block to its generation and mark."""
+    """Map the number of each intact block to its write number and mark."""
     blocks = ((block, content[block * BLOCK_BYTES :][:_MARK_BYTES]) for block in range(BLOCKS))
     return {block: decoded for block, data in blocks if (decoded := _decode(data)) is not None}
 
@@ -225,13 +225,13 @@ def _spare_block(active: int, synced: int) -> int:
     return BLOCKS - active - synced  # The block numbers 0, 1 and 2 add up to 3.
 
 
-def _encode(mark: HighWaterMark, *, generation: int) -> bytes:
+def _encode(mark: HighWaterMark, *, write_number: int) -> bytes:
     cluster_id = mark.cluster_id or b""
     assert len(mark.storage_id) == STORAGE_ID_BYTES, f"a storage id of {len(mark.storage_id)} bytes"
     assert len(mark.chain) == CHAIN_BYTES, f"a chain hash of {len(mark.chain)} bytes"
     assert len(cluster_id) <= CLUSTER_ID_BYTES_MAX, f"a cluster id of {len(cluster_id)} bytes"
     content = _PREFIX_BYTES + _BODY.pack(
-        generation,
+        write_number,
         mark.node_id,
         mark.storage_id,
         mark.incarnation,
@@ -253,7 +253,7 @@ def _decode(data: bytes) -> tuple[int, HighWaterMark] | None:
         return None
     if hashlib.blake2b(content, digest_size=_CHECKSUM_BYTES).digest() != checksum:
         return None
-    generation, node, storage_id, incarnation, length, cluster, *position = _BODY.unpack_from(content, _PREFIX.size)
+    write_number, node, storage_id, incarnation, length, cluster, *position = _BODY.unpack_from(content, _PREFIX.size)
     sequence, chain, ballot_round, ballot_node, highest, first = position
     mark = HighWaterMark(
         node_id=NodeId(node),
@@ -266,4 +266,4 @@ def _decode(data: bytes) -> tuple[int, HighWaterMark] | None:
         highest_accepted=highest,
         first_slot=Slot(first),
     )
-    return generation, mark
+    return write_number, mark

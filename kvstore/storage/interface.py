@@ -41,6 +41,7 @@ class ClusterInfo:
 
     Attributes:
         peers: Peer address (`host:port`) of each initial member.
+        storage_ids: The `Identity.storage_id` of each initial member.
         alpha: Number of slots after which a decided configuration takes effect.
         lease_ms: Read lease duration; 0 disables lease reads.
         version: The initial cluster version.
@@ -90,10 +91,10 @@ class ClusterInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplacedLog:
-    """What a reset could salvage from the corrupt log, so that the new one can take its place in the cluster.
+    """What is known of a corrupt log that was replaced by an empty one, which must now rejoin the cluster.
 
     Attributes:
-        storage_ids: The cluster knows the node by one of these. There are several after repeated resets.
+        storage_ids: The cluster knows the node by one of these. There are several after repeated corruption.
         cluster_id: Empty if unknown.
         addresses: Peer addresses of the members.
         was_member: Whether the node had finished bootstrapping or joining.
@@ -112,6 +113,7 @@ class RecoveredLog:
     Attributes:
         promised: Highest ballot promised or accepted. Ballots of learned values do not count.
         accepted: Latest record of each requested slot.
+        first_slot: The oldest slot that has not been truncated.
         log_end: One past the highest recorded slot.
     """
 
@@ -183,7 +185,7 @@ class AcceptorLog(Protocol):
         """Durably store a decided configuration in `cluster_info`, if it is newer. Raises like `append`."""
 
     def record_peer_log_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
-        """Remember how far a peer's log is durable. This is persisted with a later commit or on `close`."""
+        """Remember the number of a peer's last durable record. It is persisted with a later commit or on `close`."""
 
     def peer_log_sequence(self, node_id: NodeId) -> int:
         """Return the highest sequence recorded for a peer, or 0. A peer that reports less has lost data."""

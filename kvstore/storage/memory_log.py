@@ -4,7 +4,8 @@
 ways and is verified by the same code. To simulate a crash, drop the log and open its disk again.
 
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
-in a separate file, to detect lost commits.
+in a separate file, to detect lost commits. A *sequence* numbers a record in append order, and the *anchor* summarizes
+the truncated records. The *storage id* identifies a log, and the *incarnation* counts how often it was opened.
 """
 
 from dataclasses import dataclass, field, replace
@@ -120,7 +121,7 @@ class MemoryAcceptorLog:
 
     @property
     def acceptor_id(self) -> NodeId:
-        """The id under which this log votes. It is final once `cluster_info` is stored."""
+        """The id under which this log votes: the node id and the count of its earlier logs. Final after joining."""
         return acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
 
     @property
@@ -183,7 +184,7 @@ class MemoryAcceptorLog:
             self._end_commit()
 
     def record_peer_log_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
-        """Remember a peer's log sequence, to be stored with the next commit."""
+        """Remember the number of a peer's last record, to detect if it loses some. Stored with the next commit."""
         self._peer_log_sequences[node_id] = max(log_sequence, self.peer_log_sequence(node_id))
 
     def peer_log_sequence(self, node_id: NodeId) -> int:

@@ -26,7 +26,16 @@ _STORAGE_ID, _STORAGE_IDS, _WAS_RESET_IN_PLACE = "birth_id", "births", "is_amnes
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Meta:
-    """All metadata of a log. The incarnation counts the node's starts, and is 0 until initialization finishes."""
+    """All metadata of a log.
+
+    Attributes:
+        identity: The log's owner. Its incarnation is 0 until initialization finishes.
+        anchor: Summary of the truncated records: the last one's number, their hash (`chain`) and the promised ballot.
+        cluster_info: The cluster's settings and members, or None until the node belongs to a cluster.
+        peer_log_sequences: The highest record number that each peer has reported for its own log. A peer that later
+            reports a lower one has lost data.
+        replaced_log: What is known of the corrupt log that this one replaces, if any.
+    """
 
     identity: Identity
     anchor: Anchor
@@ -61,7 +70,7 @@ def read_meta(connection: sqlite3.Connection) -> Meta | None:
             chain=bytes.fromhex(anchor["chain"]),
             promised=Ballot(anchor["promised"][0], NodeId(anchor["promised"][1])),
             first_slot=Slot(anchor["first_slot"]),
-            was_reset_in_place=anchor.get(_WAS_RESET_IN_PLACE, False),
+            was_reset_in_place=anchor.get(_WAS_RESET_IN_PLACE, False),  # an earlier release emptied a corrupt log
         ),
         cluster_info=cluster_info,
         peer_log_sequences={NodeId(int(node)): sequence for node, sequence in rows.get(_PEERS, {}).items()},
@@ -93,11 +102,11 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
         "cluster_id": cluster_info.cluster_id.hex(),
         _STORAGE_IDS: {str(node): storage_id.hex() for node, storage_id in cluster_info.storage_ids.items()},
         "peers": {str(node): address for node, address in cluster_info.peers.items()},
-        "alpha": cluster_info.alpha,
+        "alpha": cluster_info.alpha,  # log positions after which a membership change takes effect
         "lease_ms": cluster_info.lease_ms,
         "version": cluster_info.version,
-        "generation": cluster_info.generation,
-        "latest": cluster_info.latest and configuration_to_json(cluster_info.latest),
+        "generation": cluster_info.generation,  # how many logs this node had before
+        "latest": cluster_info.latest and configuration_to_json(cluster_info.latest),  # the newest member list
     }
     _write(connection, _CLUSTER_INFO, fields)
 

@@ -4,8 +4,9 @@ Each row has a CRC-32 over its content and sequence number, which detects corrup
 faulty disks, not attackers, and is about four times faster than BLAKE2b on large values.
 
 A checksum cannot detect missing rows, so each row also has a chain hash keyed by the previous row's. Two logs with the
-same hash at a sequence are equal up to there. The single hash in the high-water file therefore exposes a lost tail, a
-restored copy or another node's rows. Values enter the chain through their checksum, so each byte is read only once.
+same hash at a sequence are equal up to there. The last hash is also kept in a separate file, and thus exposes a lost
+tail, a restored copy or another node's rows. Values enter the chain through their checksum, so each byte is read only
+once.
 """
 
 import hashlib
@@ -20,7 +21,8 @@ from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, R
 from kvstore.paxos.types import VERSION_MIN, ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
 from kvstore.storage.errors import BrokenChain, CorruptRecord, MissingRecord, UnknownFormat
 
-PROMISE, ACCEPT, LEARN, RECOVERY_DONE = 1, 2, 3, 4  # values of Row.kind; the last occurs only in logs of format 1
+# Values of Row.kind. LEARN stores a chosen value without voting for it. RECOVERY_DONE is explained under `Anchor`.
+PROMISE, ACCEPT, LEARN, RECOVERY_DONE = 1, 2, 3, 4
 CHAIN_BYTES = 16
 
 _CHECKSUM_INPUT = struct.Struct("<QBqQQq")  # sequence, kind, slot or -1, round, node, value length or -1
@@ -168,7 +170,7 @@ class Anchor:
 
 
 def initial_anchor(*, node_id: NodeId, storage_id: bytes) -> Anchor:
-    """Return the anchor of an empty log."""
+    """Return the anchor of an empty log. `storage_id` is unique to the log, so no two logs share a chain hash."""
     chain = hashlib.blake2b(
         storage_id + node_id.to_bytes(8, "little"), digest_size=CHAIN_BYTES, person=b"kv-acceptor-log"
     )

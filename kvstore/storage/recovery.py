@@ -4,7 +4,8 @@ A node that cannot verify its log must not vote (the Log integrity invariant). A
 new storage id, with which it joins the cluster again as a new acceptor (`kvstore.membership.join`).
 
 The *high-water mark* records the log's end in a separate file, to detect lost commits. The *anchor* summarizes the
-log's truncated prefix. The *incarnation* counts a node's starts.
+log's truncated prefix. The *incarnation* counts a node's starts. The *storage id* is generated with a log and
+identifies it. A *sequence* numbers a record in append order, and its *chain* hash covers all records up to it.
 """
 
 import secrets
@@ -149,15 +150,16 @@ def verify_log(rows: Iterable[Row], *, anchor: Anchor, mark: HighWaterMark) -> L
         StorageError: If a row fails `verify_row`.
     """
     index = LogIndex(anchor)
-    was_reset_in_place = anchor.was_reset_in_place
+    # Earlier releases emptied a corrupt log in place, and wrote RECOVERY_DONE once peers had supplied the lost votes.
+    has_lost_votes = anchor.was_reset_in_place
     chain_at_mark = anchor.chain if mark.sequence == anchor.sequence else None
     for row in rows:
         verify_row(row, sequence=index.sequence, chain=index.chain)
         index.add(row)
-        was_reset_in_place = was_reset_in_place and row.kind != RECOVERY_DONE
+        has_lost_votes = has_lost_votes and row.kind != RECOVERY_DONE
         if row.sequence == mark.sequence:
             chain_at_mark = row.chain
-    if was_reset_in_place:
+    if has_lost_votes:
         raise UnfinishedReset
     if index.sequence < mark.sequence:
         raise LogIntegrityError(
@@ -244,6 +246,7 @@ def build_reset_meta(
         return None
     cluster = None if meta is None else meta.cluster_info
     if meta is not None and meta.replaced_log is not None and meta.replaced_log.was_member and cluster is None:
+        # A second reset before the node has finished rejoining: the cluster may know it by either storage id.
         replaced_log = replace(meta.replaced_log, storage_ids=(*meta.replaced_log.storage_ids, sources[0].storage_id))
     else:
         cluster_id = max(source.cluster_id or b"" for source in sources)

@@ -1,4 +1,4 @@
-"""SQLite specifics of the acceptor log: schema, durability settings and error translation.
+"""SQLite specifics of the acceptor log (Paxos promises and votes): schema, durability settings and error translation.
 
 A single connection holds an exclusive lock on the file, because SQLite 3.7.0 to 3.51.2 can corrupt a WAL database that
 two connections write and checkpoint. The log can therefore be inspected only while the node is stopped, for example
@@ -17,8 +17,8 @@ from kvstore import platform
 from kvstore.storage.directory import translate_os_errors
 from kvstore.storage.errors import DiskFull, PragmaRejected, UnknownFormat, UnreadableLog
 
-FORMAT_VERSION = 2  # has the tables of version 1, whose readers would overlook membership changes
-# Page size of a new log. Against 4 KiB, appending 400 kB takes a third less CPU time, and 300 bytes about the same.
+FORMAT_VERSION = 2  # same tables as version 1; keeps out older releases, which would ignore membership changes
+# Page size of a new log. Compared with 4 KiB pages, large appends take a third less CPU time, and small ones the same.
 PAGE_BYTES = 16384
 # WAL size that triggers a checkpoint. Each takes three syncs, but a larger one makes the worst append slower.
 CHECKPOINT_BYTES = 4 << 20
@@ -29,7 +29,7 @@ SQLITE_READ_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
 # A flipped bit in the schema shows up as SQLITE_ERROR ("no such column").
 _CORRUPTION_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 _VACUUM_PAGES = 256
-_WAL_INITIAL_BYTES = 5 << 18  # the first commits allocate the rest, which is then reused too
+_WAL_INITIAL_BYTES = 1280 << 10  # preallocated at startup; commits then grow the file to about CHECKPOINT_BYTES
 _BUSY_TIMEOUT_S = 1.0
 
 

@@ -2,6 +2,10 @@
 
 Each `append` is one transaction with one fsync, followed by an update of the high-water file. That file records
 how far the log has been written, so that the next start can detect lost records.
+
+The log holds a node's Paxos promises and votes, like etcd's WAL. A *sequence* numbers a record in append order, and a
+*slot* is a position in the replicated log. Each record's *chain* hash covers all earlier ones, and the *anchor*
+summarizes those that were truncated.
 """
 
 import sqlite3
@@ -55,12 +59,13 @@ class SqliteAcceptorLog:
 
     @classmethod
     def open(cls, directory: Path, *, node_id: NodeId, lease_ms: int | None = None) -> Self:
-        """Lock the directory, initialize or verify its log, and start a new incarnation.
+        """Lock the directory, initialize or verify its log, and increment its count of starts (incarnation).
 
         Args:
             directory: The data directory, which is created if missing.
             node_id: The node that must own the log.
-            lease_ms: If given, an initial member's read lease duration. A node that joined uses the cluster's.
+            lease_ms: The configured read lease duration. If given, it must equal the stored one, except on a node that
+                joined later, which takes the duration from the cluster.
 
         Raises:
             StorageError: If the log is in use, corrupt or does not match the arguments. It is left unchanged.
@@ -138,7 +143,7 @@ class SqliteAcceptorLog:
 
     @property
     def acceptor_id(self) -> NodeId:
-        """The id under which this log votes. It is final once `cluster_info` is stored."""
+        """The id under which this log votes: the node id and the count of its earlier logs. Final after joining."""
         return acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
 
     @property
@@ -219,7 +224,7 @@ class SqliteAcceptorLog:
             self._cluster_info = cluster_info
 
     def record_peer_log_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
-        """Remember a peer's log sequence, to be stored with a later commit."""
+        """Remember the number of a peer's last record, to detect if it loses some. Stored with a later commit."""
         if log_sequence > self.peer_log_sequence(node_id):
             self._peer_log_sequences[node_id] = log_sequence
             self._peers_changed = True
@@ -267,7 +272,7 @@ class SqliteAcceptorLog:
         self._high_water.start()
 
     def _insert(self, rows: list[Row]) -> None:
-        """Commit `rows`. A single statement is atomic by itself, which saves the usual case two more statements."""
+        """Commit `rows`. A single statement is atomic by itself, so one row needs no BEGIN and COMMIT."""
         if len(rows) > 1 or self._peers_are_due or self._failure is not None:
             with self._transaction():
                 self._connection.executemany(_INSERT, map(tuple, rows))  # a fifth faster than named tuples

@@ -1,6 +1,8 @@
 """A deterministic cluster whose nodes come and go. Every message passes the real handshake check and codec.
 
-A node's *number* is its member id. Its *acceptor id* identifies it in Paxos, and changes when the node is replaced.
+A node's *number* is its member id. Its *acceptor id* identifies it in Paxos, and changes when the node is replaced. A
+*storage id* identifies a node's log, and the *incarnation* counts its starts. A replica yields its I/O as *steps*,
+which this cluster performs.
 """
 
 import sqlite3
@@ -90,7 +92,7 @@ class Cluster:
             cluster_id=CLUSTER_ID,
             storage_ids={node.number: node.log.identity.storage_id for node in self.nodes.values()},
             peers={node.number: f"node{node.number}:1" for node in self.nodes.values()},
-            alpha=8,
+            alpha=8,  # log positions after which a membership change takes effect
             lease_ms=lease_ms,
         )
         for node in self.nodes.values():
@@ -126,8 +128,8 @@ class Cluster:
         """Run the join protocol without starting the node."""
         joiner = Joiner(node.log, address=f"node{node.number}:1", seeds=["seed:1"], **options)
         cluster = self.leader().log.cluster_info
-        step = parse_join(joiner.request, cluster)
-        assert joiner.on_reply(join_reply(cluster, self.change(step)) if isinstance(step, Join) else step)
+        request = parse_join(joiner.request, cluster)
+        assert joiner.on_reply(join_reply(cluster, self.change(request)) if isinstance(request, Join) else request)
         self.nodes[node.number] = node
 
     def join(self, number: int, **options: Any) -> Node:

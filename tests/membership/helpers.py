@@ -15,6 +15,7 @@ def peers(*node_ids: int) -> dict[NodeId, str]:
 
 
 def make_storage_id(name: object) -> bytes:
+    """Derive from `name` the id that a real node generates at random when it creates its data directory."""
     return hashlib.sha256(str(name).encode()).digest()[:16]
 
 

@@ -36,6 +36,7 @@ def is_padding(_sender: int, _to: int, message: object) -> bool:
 
 
 def raise_alarm(cluster: Cluster, number: int, alarm: int) -> None:
+    """Raise an alarm for a member, which must first have published its name and URLs."""
     cluster.write(Entry(publish_member=PublishMember(node_id=number)))
     cluster.write(Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=number, alarm=alarm)))
 
@@ -143,7 +144,7 @@ def test_retry_after_a_lost_reply_succeeds_without_a_second_change() -> None:
 @pytest.mark.parametrize("later_changes", [1, CHANGE_IDS_MAX - 1, CHANGE_IDS_MAX])
 def test_delayed_duplicate_does_not_undo_later_changes(later_changes: int) -> None:
     cluster = Cluster(2)
-    request = ChangeRequest("delayed", 1, UpdateMember(2, "old:1"))
+    request = ChangeRequest("delayed", epoch=1, change=UpdateMember(2, "old:1"))
     cluster[1].replica.receive(2, request, cluster.now)
     cluster.run(0.5)
     for port in range(later_changes):
@@ -180,7 +181,7 @@ def test_recovered_proposal_of_a_deposed_leader_does_not_undo_a_change() -> None
 
 
 @pytest.mark.parametrize("via", [1, 2])
-def test_removed_leader_hands_over_without_an_election_timeout_and_exits(via: int) -> None:
+def test_removed_leader_transfers_leadership_without_an_election_timeout_and_exits(via: int) -> None:
     cluster = Cluster()
     started_at = cluster.now
     assert cluster.change(RemoveMember(1), via=via).refusal is None
@@ -260,4 +261,5 @@ def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes() 
 def test_formats_change_only_with_the_cluster_version() -> None:
     """If this fails, raise `VERSION` and use the new format only once `Configuration.version` has reached it."""
     field_counts = [len(message.DESCRIPTOR.fields) for message in (Entry, PeerMessage, WireConfiguration)]
+    # The versions of the cluster, of the limits on a command's cost and of state.db.
     assert (VERSION, LIMITS_VERSION, FORMAT_VERSION, field_counts) == (4, 1, 9, [19, 22, 11])

@@ -1,4 +1,8 @@
-"""The cluster bootstrap state machine, with scripted `Hello` exchanges."""
+"""The cluster bootstrap state machine, with scripted `Hello` exchanges.
+
+The initial members exchange their *storage ids*, which identify their data directories, until all hold the same set.
+The cluster id is a hash of that set.
+"""
 
 from collections.abc import Iterable
 
@@ -72,7 +76,7 @@ def test_bootstrap_needs_confirmation_from_every_peer() -> None:
     assert one.waiting_for == ()
 
 
-def test_reply_to_an_older_generation_does_not_confirm() -> None:
+def test_reply_to_a_query_with_outdated_ids_does_not_confirm() -> None:
     addresses = peers(1, 2)
     one, two = new_node(1, addresses), new_node(2, addresses)
     exchange(two, one)

@@ -1,4 +1,7 @@
-"""Randomized cluster bootstrap with message loss, reordering, restarts and wiped disks."""
+"""Randomized cluster bootstrap with message loss, reordering, restarts and wiped disks.
+
+The initial members must agree on one set of *storage ids*, which identify their disks. The cluster id is its hash.
+"""
 
 from dataclasses import dataclass, field
 from random import Random

@@ -1,4 +1,7 @@
-"""`bootstrap_cluster` over real sockets."""
+"""`bootstrap_cluster` over real sockets.
+
+The initial members poll each other with `Hello` until all know every *storage id*, which identifies a data directory.
+"""
 
 import asyncio
 import contextlib
@@ -117,7 +120,7 @@ async def test_cancellation_leaks_no_tasks(addresses) -> None:
     async with serve_hello(ONE, addresses) as one:
         before = asyncio.all_tasks()
         task = asyncio.create_task(bootstrap_cluster(one, Connector(None), rng=Random(1)))
-        await until(lambda: len(asyncio.all_tasks()) >= len(before) + 3)
+        await until(lambda: len(asyncio.all_tasks()) >= len(before) + 3)  # the task, and one for each peer
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task

@@ -1,4 +1,8 @@
-"""Joining a running cluster, and replacing a member's lost or corrupt disk."""
+"""Joining a running cluster, and replacing a member's lost or corrupt disk.
+
+A node's *number* is its member id. Its *acceptor id* identifies it in Paxos and changes with each new log. A *reset*
+replaces a corrupt log with an empty one. The member list's *epoch* increases with each change.
+"""
 
 from copy import deepcopy
 from dataclasses import replace
@@ -28,7 +32,7 @@ def assert_refused(cluster: Cluster, node: Node, reason: Reason, **options: obje
 
 
 @pytest.mark.parametrize("lease_ms", [0, 500])
-def test_data_and_settings_outlive_the_founder(lease_ms: int) -> None:
+def test_data_and_settings_outlive_the_initial_member(lease_ms: int) -> None:
     cluster = Cluster(1, lease_ms=lease_ms)
     cluster.put()
     cluster.join(2)
@@ -38,7 +42,8 @@ def test_data_and_settings_outlive_the_founder(lease_ms: int) -> None:
     assert cluster.voters() == [2, 3, 4]
     assert node.store.get(b"key")[0] == b"value"
     assert node.store.state_hash == cluster[2].store.state_hash
-    assert (node.configuration.lease_ms, node.log.cluster_info.alpha) == (lease_ms, 8)
+    # Both are fixed at bootstrap: the read lease, and the log positions after which a membership change takes effect.
+    assert (node.configuration.lease_ms, node.log.cluster_info.alpha) == (lease_ms, cluster[1].log.cluster_info.alpha)
 
 
 def test_promotion_does_not_stall_writes_for_a_read_lease() -> None:
@@ -70,6 +75,7 @@ def test_added_member_joins_in_the_requested_role(is_learner: bool, voters: list
 def test_join_is_repeatable_until_the_node_has_voted() -> None:
     cluster = Cluster()
     cluster.stop(3)
+    # Equal random generators make these three copies of one data directory.
     first, retry, old_copy = (Node(3, deepcopy(cluster.rng)) for _ in range(3))
     cluster.admit(first, replace=True)
     cluster.admit(retry, replace=True)

@@ -166,7 +166,7 @@ MUTANTS: Final = (
             "leader_state.next_slot >= self._learner.decided_end + self._config.inflight_slots_max",
             "False",
         ),
-        test="tests/paxos/test_election.py::test_recovered_values_respect_window",
+        test="tests/paxos/test_election.py::test_recovered_values_respect_limit_on_slots_in_flight",
     ),
     Mutant(
         "does not step down after promising a higher ballot",

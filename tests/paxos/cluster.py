@@ -1,6 +1,10 @@
 """A scripted cluster of Paxos cores: the test decides when each message arrives and each write becomes durable.
 
 The simulator's consensus checker observes every core, so any violated safety invariant fails the test.
+
+A *core* is one node's `Paxos` object, which returns its I/O as *effects*. A name that ends in `_end` is an exclusive
+bound on slots (log positions). A *configuration* is a member list, in effect `alpha` slots after the one that decides
+it.
 """
 
 from collections import deque
@@ -79,7 +83,7 @@ class Cluster:
         **settings: float,
     ) -> None:
         self.initial_configuration = Configuration(
-            1, tuple(map(NodeId, voters)), tuple(map(NodeId, learners)), lease_ms=lease_ms
+            epoch=1, voters=tuple(map(NodeId, voters)), learners=tuple(map(NodeId, learners)), lease_ms=lease_ms
         )
         self.nodes: dict[NodeId, Node] = {}
         self.rng = Random(seed)

@@ -1,4 +1,8 @@
-"""A harness for one Paxos core: the test plays the peers, disk and clock, and inspects the effects."""
+"""A harness for one Paxos core: the test plays the peers, disk and clock, and inspects the effects.
+
+The *core* is a node's `Paxos` object, and *effects* are the messages, log writes and decisions that it outputs.
+`decided_end` is the first slot (log position) not known to be decided. An *epoch* numbers a member list.
+"""
 
 from random import Random
 from typing import TypeVar
@@ -46,6 +50,11 @@ def accepted(number: int, in_ballot: tuple[int, int], text: str) -> AcceptedEntr
 
 def decided(number: int, in_ballot: tuple[int, int], text: str) -> DecidedEntry:
     return DecidedEntry(slot(number), ballot(*in_ballot), payload(text))
+
+
+def empty_promise(in_ballot: Ballot) -> Promise:
+    """Return the promise of a node with an empty log."""
+    return Promise(in_ballot, from_slot=Slot(0), accepted=(), next_slot=None, decided_end=Slot(0), first_slot=Slot(0))
 
 
 def config_of(*voters: int, epoch: int = 1, learners: tuple[int, ...] = ()) -> Configuration:
@@ -116,7 +125,15 @@ class Harness:
         pre_votes = messages_of(effects, PreVote)
         assert len(pre_votes) == len(self.peers)
         for peer in self.peers:
-            self.receive(peer, PreVoteReply(pre_votes[0].pre_vote_id, False, ZERO_BALLOT, Slot(0)))
+            self.receive(
+                peer,
+                PreVoteReply(
+                    pre_vote_id=pre_votes[0].pre_vote_id,
+                    has_live_leader=False,
+                    promised=ZERO_BALLOT,
+                    decided_end=Slot(0),
+                ),
+            )
         prepares = messages_of(self.sync(), Prepare)
         assert len(prepares) == len(self.peers)
         return prepares[0].ballot
@@ -126,7 +143,17 @@ class Harness:
         campaign_ballot = self.campaign()
         start = self.core.status().decided_end
         for peer in self.peers:
-            self.receive(peer, Promise(campaign_ballot, start, (), None, Slot(decided_end), Slot(0)))
+            self.receive(
+                peer,
+                Promise(
+                    campaign_ballot,
+                    from_slot=start,
+                    accepted=(),
+                    next_slot=None,
+                    decided_end=Slot(decided_end),
+                    first_slot=Slot(0),
+                ),
+            )
         return campaign_ballot
 
     def ack_heartbeat(self, sender: int, heartbeat: Heartbeat, *, decided_end: int = 0) -> Effects:
@@ -135,7 +162,7 @@ class Harness:
         )
 
     def receive_vote(self, sender: int, in_ballot: Ballot, start: int, end: int | None = None) -> Effects:
-        return self.receive(sender, Accepted(in_ballot, Slot(start), Slot(start + 1 if end is None else end)))
+        return self.receive(sender, Accepted(in_ballot, start=Slot(start), end=Slot(start + 1 if end is None else end)))
 
 
 def messages_of(effects: Effects, kind: type[M]) -> list[M]:

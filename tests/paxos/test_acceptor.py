@@ -1,4 +1,8 @@
-"""Unit tests of the acceptor: promises, votes, learned values and the records that they write."""
+"""Unit tests of the acceptor: promises, votes, learned values and the records that they write.
+
+A ballot is (round, node id). A *learned* value is known to be chosen, and is stored without a vote. The `barrier`
+batches records into disk writes. `first_slot` is the oldest log position that has not been truncated.
+"""
 
 import pytest
 
@@ -120,6 +124,7 @@ def test_two_chosen_values_fail_an_assertion() -> None:
 
 
 def test_overwritten_slot_is_unsafe_to_decide_until_durable() -> None:
+    """After a crash, the old value on disk would otherwise pass for the decided one."""
     harness = AcceptorHarness(ballot(1, 1), {slot(0): AcceptedValue(ballot(1, 1), payload("old"))})
     assert harness.acceptor.is_safe_to_decide(slot(0))
     harness.acceptor.accept(ballot(2, 2), slot(0), payload("new"))

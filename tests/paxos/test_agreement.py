@@ -1,4 +1,9 @@
-"""Regression tests for the Agreement invariant: a value that lost its slot must never be treated as decided."""
+"""Regression tests for the Agreement invariant: a value that lost its slot must never be treated as decided.
+
+`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
+ballot is (round, node id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
+applied. `read_round` numbers a leader's heartbeats.
+"""
 
 import pytest
 
@@ -15,7 +20,7 @@ def test_leader_steps_down_when_its_proposal_lost() -> None:
     own_ballot = leader.become_leader()
     leader.propose("mine")
     leader.sync()
-    effects = leader.receive(3, Decided((decided(0, (2, 3), "theirs"),), slot(1)))
+    effects = leader.receive(3, Decided((decided(0, in_ballot=(2, 3), text="theirs"),), decided_end=slot(1)))
     effects = leader.sync() if not effects.decided else effects
     assert [d.value for d in effects.decided] == [payload("theirs")]
     assert len(effects.proposals_lost) == 1
@@ -27,7 +32,7 @@ def test_leader_steps_down_when_its_proposal_lost() -> None:
 def test_leader_steps_down_on_slot_it_never_proposed() -> None:
     leader = Harness(1)
     leader.become_leader()
-    leader.receive(3, Decided((decided(0, (2, 3), "theirs"),), slot(1)))
+    leader.receive(3, Decided((decided(0, in_ballot=(2, 3), text="theirs"),), decided_end=slot(1)))
     assert leader.core.status().role is Role.FOLLOWER
     assert leader.core.status().decided_end == 1
 
@@ -36,20 +41,27 @@ def test_leader_continues_after_learning_its_own_proposal() -> None:
     leader = Harness(1)
     own_ballot = leader.become_leader()
     leader.propose("mine")
-    effects = leader.receive(3, Decided((DecidedEntry(slot(0), own_ballot, payload("mine")),), slot(1)))
+    effects = leader.receive(3, Decided((DecidedEntry(slot(0), own_ballot, payload("mine")),), decided_end=slot(1)))
     assert [d.proposal_id is not None for d in effects.decided] == [True]
     assert leader.core.status().role is Role.LEADER
     assert leader.propose("next").messages[0] == Envelope(
-        node(2), Accept(own_ballot, slot(1), payload("next"), slot(1))
+        node(2), Accept(own_ballot, slot(1), payload("next"), decided_end=slot(1))
     )
 
 
 def test_slots_learned_during_campaign_are_not_proposed() -> None:
     candidate = Harness(1, promised=ballot(1, 2))
     own_ballot = candidate.campaign()
-    reported = tuple(accepted(s, (1, 2), str(s)) for s in range(4))
-    candidate.receive(3, Decided(tuple(decided(s, (1, 2), str(s)) for s in range(3)), slot(3)))
-    effects = candidate.receive(2, Promise(own_ballot, slot(0), reported, None, slot(0), slot(0)))
+    reported = tuple(accepted(s, in_ballot=(1, 2), text=str(s)) for s in range(4))
+    candidate.receive(
+        3, Decided(tuple(decided(s, in_ballot=(1, 2), text=str(s)) for s in range(3)), decided_end=slot(3))
+    )
+    effects = candidate.receive(
+        2,
+        Promise(
+            own_ballot, from_slot=slot(0), accepted=reported, next_slot=None, decided_end=slot(0), first_slot=slot(0)
+        ),
+    )
     assert candidate.core.status().role is Role.LEADER
     assert {e.message.slot for e in effects.messages if isinstance(e.message, Accept)} == {3}
 
@@ -58,9 +70,15 @@ def test_slots_learned_during_campaign_are_not_proposed() -> None:
 def test_stale_accept_does_not_overwrite_decided_slot(cached_slots_max: int) -> None:
     """The promise allows the stale ballot, because the node learned the slot without voting in the winning one."""
     replica = Harness(3, promised=ballot(1, 1), cached_slots_max=cached_slots_max)
-    replica.receive(1, Decided((decided(0, (3, 1), "chosen"), decided(1, (3, 1), "next")), slot(2)))
+    replica.receive(
+        1,
+        Decided(
+            (decided(0, in_ballot=(3, 1), text="chosen"), decided(1, in_ballot=(3, 1), text="next")),
+            decided_end=slot(2),
+        ),
+    )
     replica.sync()
-    effects = replica.receive(2, Accept(ballot(2, 2), slot(0), payload("lost"), slot(0)))
+    effects = replica.receive(2, Accept(ballot(2, 2), slot(0), payload("lost"), decided_end=slot(0)))
     assert effects.write is None
     assert effects.messages == ()
 
@@ -69,23 +87,30 @@ def test_decision_waits_until_losing_vote_is_overwritten_on_disk() -> None:
     old = {0: AcceptedValue(ballot(1, 3), payload("old"))}
 
     via_catch_up = Harness(2, promised=ballot(1, 3), accepted=old)
-    effects = via_catch_up.receive(1, Decided((decided(0, (2, 1), "new"),), slot(1)))
+    effects = via_catch_up.receive(1, Decided((decided(0, in_ballot=(2, 1), text="new"),), decided_end=slot(1)))
     assert effects.write is not None
     assert effects.write.records == (LearnRecord(slot(0), ballot(2, 1), payload("new")),)
     assert effects.decided == ()
     assert [d.value for d in via_catch_up.sync().decided] == [payload("new")]
 
     via_heartbeat = Harness(2, promised=ballot(1, 3), accepted=old)
-    via_heartbeat.receive(1, Accept(ballot(2, 1), slot(0), payload("new"), slot(0)))
-    assert via_heartbeat.receive(1, Heartbeat(ballot(2, 1), slot(1), 1, 0.0)).decided == ()
+    via_heartbeat.receive(1, Accept(ballot(2, 1), slot(0), payload("new"), decided_end=slot(0)))
+    assert (
+        via_heartbeat.receive(1, Heartbeat(ballot(2, 1), decided_end=slot(1), read_round=1, sent_at=0.0)).decided == ()
+    )
     assert [d.value for d in via_heartbeat.sync().decided] == [payload("new")]
 
     via_quorum = Harness(1, promised=ballot(1, 3), accepted=old)
     own_ballot = via_quorum.campaign()
-    reported = (accepted(0, (2, 2), "new"),)
-    via_quorum.receive(2, Promise(own_ballot, slot(0), reported, None, slot(0), slot(0)))
-    via_quorum.receive_vote(2, own_ballot, 0)
-    assert via_quorum.receive_vote(3, own_ballot, 0).decided == ()
+    reported = (accepted(0, in_ballot=(2, 2), text="new"),)
+    via_quorum.receive(
+        2,
+        Promise(
+            own_ballot, from_slot=slot(0), accepted=reported, next_slot=None, decided_end=slot(0), first_slot=slot(0)
+        ),
+    )
+    via_quorum.receive_vote(2, own_ballot, start=0)
+    assert via_quorum.receive_vote(3, own_ballot, start=0).decided == ()
     assert [d.value for d in via_quorum.sync().decided] == [payload("new")]
 
 
@@ -118,7 +143,7 @@ def test_recovered_votes_below_decided_end_are_ignored() -> None:
     replica = Harness(2, promised=ballot(1, 3), accepted=stale, decided_end=1)
     replica.receive(1, Prepare(ballot(2, 1), slot(0)))
     (promise,) = messages_of(replica.sync(), Promise)
-    assert promise.accepted == (accepted(1, (1, 3), "b"),)
+    assert promise.accepted == (accepted(1, in_ballot=(1, 3), text="b"),)
     assert replica.receive(1, CatchUp(slot(0))).log_reads != ()
 
 

@@ -1,4 +1,8 @@
-"""Catch-up of a lagging node from a peer's cache, log or snapshot."""
+"""Catch-up of a lagging node from a peer's cache, log or snapshot.
+
+`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
+ballot is (round, node id). `decided_end` is the first undecided slot (log position).
+"""
 
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import DecidedValue, LogRead, Role
@@ -44,7 +48,7 @@ def test_catch_up_from_log() -> None:
     cluster.run(0.5)
     assert cluster.log(3) == cluster.log(1)
     reads = cluster.nodes[node(1)].log_reads
-    assert reads[0] == LogRead(node(3), slot(0), slot(40))
+    assert reads[0] == LogRead(node(3), start=slot(0), end=slot(40))
     learned = [r for r in cluster.nodes[node(3)].disk.records.values() if not r.implies_promise]
     assert [r.slot for r in learned] == list(range(40)), "learned values must be logged"
 
@@ -83,28 +87,34 @@ def test_learner_replicates_but_never_campaigns() -> None:
 
 
 def test_response_depends_on_where_slots_are_stored() -> None:
+    """Slots 0 and 1 are truncated, 2 to 4 are only on disk, and 5 and 6 are in memory."""
     source = Harness(1, cached_slots_max=2, decided_end=3)
     entries = tuple(DecidedEntry(slot(s), ballot(1, 2), payload(str(s))) for s in range(3, 7))
-    source.receive(2, Decided(entries, slot(7)))
+    source.receive(2, Decided(entries, decided_end=slot(7)))
     source.core.on_log_truncated(first_slot=slot(2))
-    assert source.receive(3, CatchUp(slot(5))).messages == (Envelope(node(3), Decided(entries[2:], slot(7))),)
-    assert source.receive(3, CatchUp(slot(2))).log_reads == (LogRead(node(3), slot(2), slot(7)),)
-    assert source.receive(3, CatchUp(slot(1))).messages == (Envelope(node(3), SnapshotOffer(slot(2), slot(7))),)
-    assert source.receive(3, CatchUp(slot(7))).messages == (Envelope(node(3), Decided((), slot(7))),)
+    assert source.receive(3, CatchUp(slot(5))).messages == (
+        Envelope(node(3), Decided(entries[2:], decided_end=slot(7))),
+    )
+    assert source.receive(3, CatchUp(slot(2))).log_reads == (LogRead(node(3), start=slot(2), end=slot(7)),)
+    assert source.receive(3, CatchUp(slot(1))).messages == (
+        Envelope(node(3), SnapshotOffer(first_slot=slot(2), decided_end=slot(7))),
+    )
+    assert source.receive(3, CatchUp(slot(7))).messages == (Envelope(node(3), Decided((), decided_end=slot(7))),)
 
 
 def test_entries_beyond_a_gap_are_ignored() -> None:
     follower = Harness(1)
     beyond = DecidedEntry(slot(1), ballot(1, 2), payload("b"))
-    assert follower.receive(2, Decided((beyond,), slot(2))).decided == ()
+    assert follower.receive(2, Decided((beyond,), decided_end=slot(2))).decided == ()
     both = (DecidedEntry(slot(0), ballot(1, 2), payload("a")), beyond)
-    assert follower.receive(2, Decided(both, slot(2))).decided == (
+    assert follower.receive(2, Decided(both, decided_end=slot(2))).decided == (
         DecidedValue(slot(0), payload("a"), None),
         DecidedValue(slot(1), payload("b"), None),
     )
 
 
 def test_unavailable_slots_cause_no_message_loop() -> None:
+    """Node 2 is told of nine decided slots that no peer can supply, and must pause between its requests."""
     cluster = Cluster((1, 2, 3))
     cluster.elect(1)
     cluster.propose(1, b"v")
@@ -114,7 +124,9 @@ def test_unavailable_slots_cause_no_message_loop() -> None:
         else:
             cluster.persist_everywhere()
     cluster.network.clear()
-    cluster.receive(3, 2, PreVoteReply(99, False, ZERO_BALLOT, slot(9)))
+    cluster.receive(
+        3, 2, PreVoteReply(pre_vote_id=99, has_live_leader=False, promised=ZERO_BALLOT, decided_end=slot(9))
+    )
     cluster.crash(node(1))
     cluster.flush(steps_max=50)  # fails unless the network becomes idle
 
@@ -125,7 +137,7 @@ def test_snapshot_reports_decided_but_unapplied_proposal_as_lost() -> None:
     proposal_id = leader.core.propose(b"v", leader.now)
     leader.drain()
     for sender in (2, 3):
-        leader.core.receive(node(sender), Accepted(own_ballot, slot(0), slot(1)), leader.now)
+        leader.core.receive(node(sender), Accepted(own_ballot, start=slot(0), end=slot(1)), leader.now)
     configurations = (EffectiveConfiguration(slot(0), config_of(1, 2, 3)),)
     leader.core.on_snapshot_installed(decided_end=slot(5), configurations=configurations, now=leader.now)
     effects = leader.drain()
@@ -135,14 +147,16 @@ def test_snapshot_reports_decided_but_unapplied_proposal_as_lost() -> None:
 
 def test_votes_below_snapshot_are_not_served_as_decided() -> None:
     follower = Harness(1)
-    follower.core.receive(node(2), Accept(Ballot(1, node(2)), slot(0), Payload(b"never chosen"), slot(0)), follower.now)
+    follower.core.receive(
+        node(2), Accept(Ballot(1, node(2)), slot(0), Payload(b"never chosen"), decided_end=slot(0)), follower.now
+    )
     follower.drain()
     configurations = (EffectiveConfiguration(slot(0), config_of(1, 2, 3)),)
     follower.core.on_snapshot_installed(decided_end=slot(5), configurations=configurations, now=follower.now)
     follower.core.receive(node(3), CatchUp(slot(0)), follower.now)
     effects = follower.drain()
     assert effects.log_reads == ()
-    assert SnapshotOffer(slot(5), slot(5)) in [envelope.message for envelope in effects.messages]
+    assert SnapshotOffer(first_slot=slot(5), decided_end=slot(5)) in [envelope.message for envelope in effects.messages]
 
 
 # CatchUpScheduler

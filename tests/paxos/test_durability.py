@@ -1,4 +1,7 @@
-"""The durability barrier: holding messages until their write is durable, and coalescing Accepted ranges."""
+"""The durability barrier: holding messages until their write is durable, and coalescing Accepted ranges.
+
+A ballot is (round, node id). `accepted(start, end)` votes for the slots [start, end), by default only for `start`.
+"""
 
 import pytest
 
@@ -20,7 +23,7 @@ def envelope(message: Message, to: int = 2) -> Envelope:
 
 
 def accepted(start: int, end: int | None = None, *, in_ballot: Ballot = BALLOT, to: int = 2) -> Envelope:
-    return envelope(Accepted(in_ballot, slot(start), slot(start + 1 if end is None else end)), to)
+    return envelope(Accepted(in_ballot, start=slot(start), end=slot(start + 1 if end is None else end)), to)
 
 
 def record(barrier: DurabilityBarrier, number: int = 0) -> None:

@@ -1,4 +1,9 @@
-"""Leader election: failover, pre-vote, campaigns, stepping down and the election timer."""
+"""Leader election: failover, pre-vote, campaigns, stepping down and the election timer.
+
+`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
+ballot is (round, node id). `decided_end` is the first undecided slot (log position). `read_round` numbers a leader's
+heartbeats.
+"""
 
 from random import Random
 
@@ -22,7 +27,7 @@ from kvstore.paxos.messages import (
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import ZERO_BALLOT, NotLeader, PaxosConfig
 from tests.paxos.cluster import ELECTION_TIMEOUT_S, Cluster, start_cluster
-from tests.paxos.harness import Harness, accepted, ballot, messages_of, node, payload, slot, to_all
+from tests.paxos.harness import Harness, accepted, ballot, empty_promise, messages_of, node, payload, slot, to_all
 
 CONFIG = PaxosConfig(node_id=node(1), heartbeat_s=0.1, election_timeout_s=1.0)
 
@@ -85,7 +90,7 @@ def test_one_lost_connection_does_not_depose_leader() -> None:
 
 def test_only_leader_disconnect_shortens_timer() -> None:
     follower = Harness(2)
-    follower.receive(1, Heartbeat(ballot(1, 1), slot(0), 1, 0.0))
+    follower.receive(1, Heartbeat(ballot(1, 1), decided_end=slot(0), read_round=1, sent_at=0.0))
     before = follower.core.next_deadline()
     follower.core.on_link_lost(node(3), 0.0)
     assert follower.core.next_deadline() == before
@@ -117,23 +122,39 @@ def test_leader_survives_loss_of_minority() -> None:
 
 def test_pre_vote_reply_needs_no_write() -> None:
     follower = Harness(2, promised=ballot(3, 1), decided_end=4)
-    effects = follower.receive(3, PreVote(7))
-    assert effects.messages == (Envelope(node(3), PreVoteReply(7, False, ballot(3, 1), slot(4))),)
+    effects = follower.receive(3, PreVote(pre_vote_id=7))
+    assert effects.messages == (
+        Envelope(
+            node(3), PreVoteReply(pre_vote_id=7, has_live_leader=False, promised=ballot(3, 1), decided_end=slot(4))
+        ),
+    )
     assert effects.write is None
-    follower.receive(1, Heartbeat(ballot(3, 1), slot(4), 1, 0.0))
-    assert follower.receive(3, PreVote(8)).messages == (
-        Envelope(node(3), PreVoteReply(8, True, ballot(3, 1), slot(4))),
+    follower.receive(1, Heartbeat(ballot(3, 1), decided_end=slot(4), read_round=1, sent_at=0.0))
+    assert follower.receive(3, PreVote(pre_vote_id=8)).messages == (
+        Envelope(
+            node(3), PreVoteReply(pre_vote_id=8, has_live_leader=True, promised=ballot(3, 1), decided_end=slot(4))
+        ),
     )
 
 
 def test_campaign_needs_quorum_of_current_pre_vote() -> None:
-    candidate = Harness(1, (1, 2, 3, 4, 5))
+    candidate = Harness(1, voters=(1, 2, 3, 4, 5))
     (first, *_) = [e.message for e in candidate.tick().messages]
-    assert first == PreVote(1)
+    assert first == PreVote(pre_vote_id=1)
     candidate.tick()
-    grant = PreVoteReply(2, False, ballot(6, 4), slot(0))
-    assert candidate.receive(2, PreVoteReply(1, False, ZERO_BALLOT, slot(0))).write is None, "stale pre-vote id"
-    assert candidate.receive(2, PreVoteReply(2, True, ZERO_BALLOT, slot(0))).write is None, "not granted"
+    grant = PreVoteReply(pre_vote_id=2, has_live_leader=False, promised=ballot(6, 4), decided_end=slot(0))
+    assert (
+        candidate.receive(
+            2, PreVoteReply(pre_vote_id=1, has_live_leader=False, promised=ZERO_BALLOT, decided_end=slot(0))
+        ).write
+        is None
+    ), "stale pre-vote id"
+    assert (
+        candidate.receive(
+            2, PreVoteReply(pre_vote_id=2, has_live_leader=True, promised=ZERO_BALLOT, decided_end=slot(0))
+        ).write
+        is None
+    ), "not granted"
     assert candidate.receive(3, grant).write is None, "two of five"
     assert candidate.receive(3, grant).write is None, "duplicate"
     assert candidate.receive(4, grant).write is not None
@@ -163,7 +184,7 @@ def test_nack_ends_campaign_and_raises_next_ballot() -> None:
     assert effects.messages == ()
     assert effects.leadership_change is not None
     assert effects.leadership_change.role is Role.FOLLOWER
-    candidate.receive(2, Promise(own_ballot, slot(0), (), None, slot(0), slot(0)))
+    candidate.receive(2, empty_promise(own_ballot))
     assert candidate.core.status().role is Role.FOLLOWER, "the promise is for an abandoned ballot"
     assert candidate.campaign() == ballot(9, 1)
 
@@ -178,19 +199,19 @@ def test_stale_nack_is_ignored() -> None:
 
 def test_failed_candidate_delays_election_by_at_most_two_adaptive_timeouts() -> None:
     voter = Harness(2)
-    voter.receive(1, Heartbeat(ballot(3, 1), slot(0), 1, 0.0, quorum_rto_s=5.0))
+    voter.receive(1, Heartbeat(ballot(3, 1), decided_end=slot(0), read_round=1, sent_at=0.0, quorum_rto_s=5.0))
     voter.receive(3, Prepare(ballot(4, 3), slot(0)))
     (promise,) = voter.sync().messages
     assert isinstance(promise.message, Promise)
-    assert voter.tick(after_s=9.9).messages == (), "the election timeout is twice the RTO"
-    assert voter.tick().messages == to_all((node(1), node(3)), PreVote(1))
+    assert voter.tick(after_s=9.9).messages == (), "the election timeout is twice the quorum's round-trip timeout"
+    assert voter.tick().messages == to_all((node(1), node(3)), PreVote(pre_vote_id=1))
     assert voter.now <= 20.0
 
 
 def test_prepare_is_retransmitted() -> None:
-    candidate = Harness(1, (1, 2, 3, 4, 5))
+    candidate = Harness(1, voters=(1, 2, 3, 4, 5))
     own_ballot = candidate.campaign()
-    candidate.receive(2, Promise(own_ballot, slot(0), (), None, slot(0), slot(0)))
+    candidate.receive(2, empty_promise(own_ballot))
     effects = candidate.tick(after_s=candidate.core._timeouts.resend_s)
     assert effects.messages == to_all((node(3), node(4), node(5)), Prepare(own_ballot, slot(0)))
 
@@ -198,18 +219,27 @@ def test_prepare_is_retransmitted() -> None:
 def test_new_leader_sends_heartbeat_immediately() -> None:
     leader = Harness(1)
     own_ballot = leader.campaign()
-    effects = leader.receive(2, Promise(own_ballot, slot(0), (), None, slot(0), slot(0)))
-    assert effects.messages == to_all(leader.peers, Heartbeat(own_ballot, slot(0), 1, leader.now))
+    effects = leader.receive(2, empty_promise(own_ballot))
+    assert effects.messages == to_all(
+        leader.peers, Heartbeat(own_ballot, decided_end=slot(0), read_round=1, sent_at=leader.now)
+    )
     assert leader.core.next_deadline() == leader.now + 0.1
-    assert leader.tick().messages == to_all(leader.peers, Heartbeat(own_ballot, slot(0), 2, leader.now))
+    assert leader.tick().messages == to_all(
+        leader.peers, Heartbeat(own_ballot, decided_end=slot(0), read_round=2, sent_at=leader.now)
+    )
 
 
 def test_leadership_change_is_reported_once() -> None:
     follower = Harness(2)
-    change = follower.receive(1, Heartbeat(ballot(1, 1), slot(0), 1, 0.0)).leadership_change
+    change = follower.receive(
+        1, Heartbeat(ballot(1, 1), decided_end=slot(0), read_round=1, sent_at=0.0)
+    ).leadership_change
     assert change is not None
     assert (change.leader, change.ballot, change.role) == (1, ballot(1, 1), Role.FOLLOWER)
-    assert follower.receive(1, Heartbeat(ballot(1, 1), slot(0), 2, 0.0)).leadership_change is None
+    assert (
+        follower.receive(1, Heartbeat(ballot(1, 1), decided_end=slot(0), read_round=2, sent_at=0.0)).leadership_change
+        is None
+    )
 
 
 def test_large_promise_is_paged() -> None:
@@ -237,10 +267,17 @@ def test_partial_promise_does_not_count() -> None:
     candidate = Harness(1)
     own_ballot = candidate.campaign()
     entry = AcceptedEntry(slot(0), ZERO_BALLOT, payload("a"))
-    effects = candidate.receive(2, Promise(own_ballot, slot(0), (entry,), slot(1), slot(0), slot(0)))
+    effects = candidate.receive(
+        2,
+        Promise(
+            own_ballot, from_slot=slot(0), accepted=(entry,), next_slot=slot(1), decided_end=slot(0), first_slot=slot(0)
+        ),
+    )
     assert candidate.core.status().role is Role.CANDIDATE
     assert effects.messages == (Envelope(node(2), Prepare(own_ballot, slot(1))),)
-    candidate.receive(2, Promise(own_ballot, slot(1), (), None, slot(0), slot(0)))
+    candidate.receive(
+        2, Promise(own_ballot, from_slot=slot(1), accepted=(), next_slot=None, decided_end=slot(0), first_slot=slot(0))
+    )
     assert candidate.core.status().role is Role.LEADER
 
 
@@ -249,14 +286,14 @@ def test_timed_out_candidate_starts_pre_vote_immediately() -> None:
     candidate.campaign()
     while candidate.core.status().role is Role.CANDIDATE:
         effects = candidate.tick()
-    assert [e.message for e in effects.messages] == [PreVote(2), PreVote(2)]
+    assert [e.message for e in effects.messages] == [PreVote(pre_vote_id=2), PreVote(pre_vote_id=2)]
 
 
 def test_pre_vote_from_former_leader_is_granted() -> None:
     follower = Harness(2)
-    follower.receive(1, Heartbeat(ballot(1, 1), slot(0), 1, 0.0))
-    (to_peer,) = messages_of(follower.receive(3, PreVote(1)), PreVoteReply)
-    (to_leader,) = messages_of(follower.receive(1, PreVote(1)), PreVoteReply)
+    follower.receive(1, Heartbeat(ballot(1, 1), decided_end=slot(0), read_round=1, sent_at=0.0))
+    (to_peer,) = messages_of(follower.receive(3, PreVote(pre_vote_id=1)), PreVoteReply)
+    (to_leader,) = messages_of(follower.receive(1, PreVote(pre_vote_id=1)), PreVoteReply)
     assert (to_peer.has_live_leader, to_leader.has_live_leader) == (True, False)
 
 
@@ -265,7 +302,12 @@ def test_promise_cancels_own_pre_vote() -> None:
     (pre_vote, _) = messages_of(follower.tick(), PreVote)
     follower.receive(1, Prepare(ballot(1, 1), slot(0)))
     follower.sync()
-    follower.receive(3, PreVoteReply(pre_vote.pre_vote_id, False, ZERO_BALLOT, slot(0)))
+    follower.receive(
+        3,
+        PreVoteReply(
+            pre_vote_id=pre_vote.pre_vote_id, has_live_leader=False, promised=ZERO_BALLOT, decided_end=slot(0)
+        ),
+    )
     assert follower.core.status().role is Role.FOLLOWER
 
 
@@ -287,6 +329,7 @@ def test_paged_phase_1_may_outlast_election_timeout() -> None:
     assert [cluster.core(n).status().decided_end for n in cluster.nodes] == [0, 0, 0]
     start = cluster.now
     while not cluster.leaders():
+        # One round trip for each of the 60 pages, plus a few election timeouts.
         assert cluster.now - start < 60 * 2 * 0.05 + 8.0, "no leader was elected"
         cluster.pass_time(0.05)  # message latency
         for _ in range(len(cluster.network)):
@@ -299,7 +342,9 @@ def test_leader_steps_down_if_decided_slots_are_unavailable() -> None:
     """Node 2 reports three slots as decided and then fails. Only a new phase 1 may propose in them again."""
     leader = Harness(1, promised=ballot(1, 2))
     own_ballot = leader.campaign()
-    leader.receive(2, Promise(own_ballot, slot(0), (), None, slot(3), slot(0)))
+    leader.receive(
+        2, Promise(own_ballot, from_slot=slot(0), accepted=(), next_slot=None, decided_end=slot(3), first_slot=slot(0))
+    )
     assert leader.core.status().role is Role.LEADER
     for _ in range(100):
         effects = leader.tick()
@@ -309,19 +354,19 @@ def test_leader_steps_down_if_decided_slots_are_unavailable() -> None:
             if e.to == 3 and isinstance(e.message, Heartbeat):
                 leader.ack_heartbeat(3, e.message)
             if e.to == 3 and isinstance(e.message, CatchUp):
-                leader.receive(3, Decided((), slot(0)))
+                leader.receive(3, Decided((), decided_end=slot(0)))
     assert leader.core.status().role is Role.FOLLOWER
     assert leader.now < 5.0
 
 
 def test_follower_returns_to_lower_ballot_when_higher_leader_fails() -> None:
     follower = Harness(2, promised=ballot(4, 1))
-    follower.receive(3, Heartbeat(ballot(5, 3), slot(0), 1, 0.0))
+    follower.receive(3, Heartbeat(ballot(5, 3), decided_end=slot(0), read_round=1, sent_at=0.0))
     assert follower.core.status().leader == 3
-    follower.receive(1, Heartbeat(ballot(4, 1), slot(0), 1, 0.0))
+    follower.receive(1, Heartbeat(ballot(4, 1), decided_end=slot(0), read_round=1, sent_at=0.0))
     assert follower.core.status().leader == 3
     follower.now = 1.5
-    follower.receive(1, Heartbeat(ballot(4, 1), slot(0), 2, 0.0))
+    follower.receive(1, Heartbeat(ballot(4, 1), decided_end=slot(0), read_round=2, sent_at=0.0))
     assert follower.core.status().leader == 1
 
 
@@ -351,10 +396,20 @@ def test_busy_leader_detects_quorum_loss() -> None:
         leader.tick(after_s=0.0)
 
 
-def test_recovered_values_respect_window() -> None:
+def test_recovered_values_respect_limit_on_slots_in_flight() -> None:
     leader = Harness(1, promised=ballot(1, 2), inflight_slots_max=2)
-    reported = tuple(accepted(number, (1, 2), "v") for number in range(5))
-    effects = leader.receive(2, Promise(leader.campaign(), slot(0), reported, None, slot(0), slot(0)))
+    reported = tuple(accepted(number, in_ballot=(1, 2), text="v") for number in range(5))
+    effects = leader.receive(
+        2,
+        Promise(
+            leader.campaign(),
+            from_slot=slot(0),
+            accepted=reported,
+            next_slot=None,
+            decided_end=slot(0),
+            first_slot=slot(0),
+        ),
+    )
     assert {e.message.slot for e in effects.messages if isinstance(e.message, Accept)} == {0, 1}
 
 

@@ -1,4 +1,8 @@
-"""Unit tests of `PhaseOne` (promises, value selection) and `LeaderState` (votes, quorum contact, read index)."""
+"""Unit tests of `PhaseOne` (promises, value selection) and `LeaderState` (votes, quorum contact, read index).
+
+A ballot is (round, node id). `decided_end` is a node's first undecided slot (log position), and `first_slot` the oldest
+in its log. A new leader must propose again in the slots [start_slot, end_slot). A long promise arrives in *pages*.
+"""
 
 import pytest
 
@@ -105,16 +109,31 @@ def make_leader(
     *reported: tuple[int, str],
     schedule: ConfigurationSchedule | None = None,
     decided_end: int = 0,
-    reported_end: int = 0,
+    peers_decided_end: int = 0,
 ) -> LeaderState:
     """Return node 1's state as leader of three voters. Node 2's promise had the `reported` (slot, value) votes."""
     phase_one = PhaseOne(BALLOT, slot(0))
     entries = tuple(AcceptedEntry(slot(s), ballot(3, 2), payload(v)) for s, v in reported)
     for sender, accepted in ((1, ()), (2, entries)):
-        phase_one.receive(node(sender), Promise(BALLOT, slot(0), accepted, None, slot(reported_end), slot(0)))
+        phase_one.receive(
+            node(sender),
+            Promise(
+                BALLOT,
+                from_slot=slot(0),
+                accepted=accepted,
+                next_slot=None,
+                decided_end=slot(peers_decided_end),
+                first_slot=slot(0),
+            ),
+        )
     if schedule is None:
         schedule = ConfigurationSchedule((EffectiveConfiguration(slot(0), config_of(1, 2, 3)),), alpha=8)
     return LeaderState(node(1), phase_one, schedule, decided_end=slot(decided_end), now=0.0)
+
+
+def report(*, sent_at: float, decided_end: int) -> MemberReport:
+    """Return a follower's reply to the heartbeat that was sent at `sent_at`."""
+    return MemberReport(sent_at, slot(decided_end), lag_slots=0, durable_epoch=0, version=0)
 
 
 def test_gaps_between_recovered_values_become_noops() -> None:
@@ -128,7 +147,7 @@ def test_gaps_between_recovered_values_become_noops() -> None:
 
 
 def test_next_slot_skips_slots_decided_elsewhere() -> None:
-    leader = make_leader(reported_end=7)
+    leader = make_leader(peers_decided_end=7)
     assert leader.next_recovered_value() is None
     assert leader.next_slot == 7
 
@@ -154,7 +173,7 @@ def test_retransmission_backs_off_exponentially() -> None:
 def test_unexpected_chosen_value_contradicts_leader() -> None:
     leader = make_leader((0, "a"), (1, "b"), (3, "d"))
     leader.propose(payload("a"), now=0.0, resend_s=0.3)
-    cases = [
+    cases = [  # slot, chosen value, and whether only a higher ballot can have chosen it
         (0, payload("a"), False),
         (0, payload("x"), True),
         (1, payload("b"), False),
@@ -165,36 +184,37 @@ def test_unexpected_chosen_value_contradicts_leader() -> None:
         (4, Noop(), True),
     ]
     assert [leader.is_contradicted(slot(s), v) for s, v, _ in cases] == [c for _, _, c in cases]
-    lagging_leader = make_leader(reported_end=7)
+    lagging_leader = make_leader(peers_decided_end=7)
     assert not lagging_leader.is_contradicted(slot(3), payload("x")), "decided before this ballot"
 
 
 def test_last_quorum_contact_is_monotonic() -> None:
     leader = make_leader()
     assert leader.last_quorum_contact(slot(0), now=5.0) == 0.0
-    leader.record_heartbeat_reply(node(3), MemberReport(4.0, slot(0), 0, 0, 0), read_round=1, lease_until=0.0)
+    leader.record_heartbeat_reply(node(3), report(sent_at=4.0, decided_end=0), read_round=1, lease_until=0.0)
     assert leader.last_quorum_contact(slot(0), now=5.0) == 4.0
-    leader.record_heartbeat_reply(node(3), MemberReport(3.0, slot(0), 0, 0, 0), read_round=1, lease_until=0.0)
+    leader.record_heartbeat_reply(node(3), report(sent_at=3.0, decided_end=0), read_round=1, lease_until=0.0)
     assert leader.last_quorum_contact(slot(0), now=5.0) == 4.0
 
 
 def test_read_index_covers_retired_configuration() -> None:
+    """The voters change at slot 8 (`alpha`). The old ones no longer confirm reads, so a read must see their slots."""
     schedule = ConfigurationSchedule((EffectiveConfiguration(slot(0), config_of(1, 2, 3)),), alpha=8)
     leader = make_leader(schedule=schedule)
     leader.add_read(ReadId(1), index=slot(0))
     leader.read_round = 1
     schedule.decide(slot(0), config_of(1, epoch=2))
     schedule.prune(slot(9))
-    assert leader.take_confirmed_reads(slot(9), now=0.0) == [ReadReady(ReadId(1), slot(8))]
+    assert leader.take_confirmed_reads(slot(9), now=0.0) == [ReadReady(ReadId(1), index=slot(8))]
 
 
 def test_best_successor_is_live_and_most_up_to_date() -> None:
     leader = make_leader()
     voters = (node(1), node(2), node(3))
     assert leader.best_successor(voters, now=0.5, timeout_s=1.0) == 2, "node 3 never replied"
-    leader.record_heartbeat_reply(node(2), MemberReport(1.0, slot(5), 0, 0, 0), read_round=1, lease_until=0.0)
-    leader.record_heartbeat_reply(node(3), MemberReport(1.0, slot(6), 0, 0, 0), read_round=1, lease_until=0.0)
+    leader.record_heartbeat_reply(node(2), report(sent_at=1.0, decided_end=5), read_round=1, lease_until=0.0)
+    leader.record_heartbeat_reply(node(3), report(sent_at=1.0, decided_end=6), read_round=1, lease_until=0.0)
     assert leader.best_successor(voters, now=1.5, timeout_s=1.0) == 3
-    leader.record_heartbeat_reply(node(2), MemberReport(3.0, slot(5), 0, 0, 0), read_round=1, lease_until=0.0)
+    leader.record_heartbeat_reply(node(2), report(sent_at=3.0, decided_end=5), read_round=1, lease_until=0.0)
     assert leader.best_successor(voters, now=3.5, timeout_s=1.0) == 2
     assert leader.best_successor(voters, now=9.0, timeout_s=1.0) is None

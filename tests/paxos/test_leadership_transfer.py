@@ -1,4 +1,8 @@
-"""Leadership transfer (Raft thesis, §3.10)."""
+"""Leadership transfer (Raft thesis, §3.10).
+
+`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
+ballot is (round, node id). `window_free` is how many more values a leader may propose.
+"""
 
 import pytest
 
@@ -18,8 +22,8 @@ def test_transfer_drains_proposals_and_rejects_new_ones() -> None:
         leader.core.propose(b"w", leader.now)
     assert caught.value.hint == 2
     assert not [e for e in leader.drain().messages if isinstance(e.message, Transfer)]
-    leader.receive_vote(3, own_ballot, 0)
-    effects = leader.receive_vote(2, own_ballot, 0)
+    leader.receive_vote(3, own_ballot, start=0)
+    effects = leader.receive_vote(2, own_ballot, start=0)
     assert Envelope(node(2), Transfer(own_ballot)) in effects.messages
 
 

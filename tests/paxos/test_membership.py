@@ -1,4 +1,13 @@
-"""Membership changes: which configuration applies to a slot, and which quorums each operation needs."""
+"""Membership changes: which configuration applies to a slot, and which quorums each operation needs.
+
+A *configuration* is a member list, numbered by its *epoch*. It takes effect `alpha` slots after the one that decides
+it, and is *active* while it applies to an undecided slot. A *joint quorum* is a majority of each active one. `spare`
+nodes run but are not members yet.
+
+`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
+ballot is (round, node id). `decided_end` is the first undecided slot (log position). `read_round` numbers a leader's
+heartbeats. `window_free` is how many more values a leader may propose.
+"""
 
 import itertools
 
@@ -21,7 +30,7 @@ from kvstore.paxos.messages import (
 )
 from kvstore.paxos.types import ZERO_BALLOT, Configuration, Payload, WindowFull
 from tests.paxos.cluster import Cluster
-from tests.paxos.harness import Harness, ballot, config_of, node, payload, slot, start_read, to_all
+from tests.paxos.harness import Harness, ballot, config_of, empty_promise, node, payload, slot, start_read, to_all
 
 ALPHA = 4
 TWO_CONFIGURATIONS = (
@@ -79,7 +88,7 @@ def test_joint_quorum_covers_all_active_configurations() -> None:
     assert schedule.members(slot(6)) == (3, 4, 5)
 
 
-def test_quorum_floor() -> None:
+def test_quorum_floor_is_the_highest_value_that_a_joint_quorum_has_reached() -> None:
     schedule = make_schedule((0, config_of(1, 2, 3)))
     assert schedule.quorum_floor(slot(0), {node(1): 9.0, node(2): 5.0, node(3): 1.0}) == 5.0
     assert schedule.quorum_floor(slot(0), {node(1): 9.0}) == float("-inf")
@@ -117,27 +126,45 @@ def test_voter_cannot_also_be_learner() -> None:
 
 
 def test_election_needs_joint_quorum() -> None:
-    candidate = Harness(1, (1, 2, 3, 4, 5), schedule=TWO_CONFIGURATIONS, decided_end=10, promised=ballot(1, 1))
+    candidate = Harness(1, voters=(1, 2, 3, 4, 5), schedule=TWO_CONFIGURATIONS, decided_end=10, promised=ballot(1, 1))
     candidate.tick()
     for voter in (2, 3):
-        assert candidate.receive(voter, PreVoteReply(1, False, ZERO_BALLOT, slot(10))).write is None
-    assert candidate.receive(4, PreVoteReply(1, False, ZERO_BALLOT, slot(10))).write is not None
+        assert (
+            candidate.receive(
+                voter, PreVoteReply(pre_vote_id=1, has_live_leader=False, promised=ZERO_BALLOT, decided_end=slot(10))
+            ).write
+            is None
+        )
+    assert (
+        candidate.receive(
+            4, PreVoteReply(pre_vote_id=1, has_live_leader=False, promised=ZERO_BALLOT, decided_end=slot(10))
+        ).write
+        is not None
+    )
     candidate.sync()
     own_ballot = candidate.core.status().ballot
     for voter in (2, 3):
-        candidate.receive(voter, Promise(own_ballot, slot(10), (), None, slot(10), slot(0)))
+        candidate.receive(
+            voter,
+            Promise(
+                own_ballot, from_slot=slot(10), accepted=(), next_slot=None, decided_end=slot(10), first_slot=slot(0)
+            ),
+        )
         assert candidate.core.status().role is Role.CANDIDATE
-    candidate.receive(4, Promise(own_ballot, slot(10), (), None, slot(10), slot(0)))
+    candidate.receive(
+        4,
+        Promise(own_ballot, from_slot=slot(10), accepted=(), next_slot=None, decided_end=slot(10), first_slot=slot(0)),
+    )
     assert candidate.core.status().role is Role.LEADER
 
 
 def test_read_needs_joint_quorum() -> None:
-    leader = Harness(1, (1, 2, 3, 4, 5), schedule=TWO_CONFIGURATIONS, decided_end=10, promised=ballot(1, 1))
-    leader.become_leader(10)
+    leader = Harness(1, voters=(1, 2, 3, 4, 5), schedule=TWO_CONFIGURATIONS, decided_end=10, promised=ballot(1, 1))
+    leader.become_leader(decided_end=10)
     read_id, heartbeat = start_read(leader)
     for sender in (2, 3):
         assert leader.ack_heartbeat(sender, heartbeat, decided_end=10).reads_ready == ()
-    assert leader.ack_heartbeat(5, heartbeat, decided_end=10).reads_ready == (ReadReady(read_id, slot(10)),)
+    assert leader.ack_heartbeat(5, heartbeat, decided_end=10).reads_ready == (ReadReady(read_id, index=slot(10)),)
 
 
 def test_slot_is_chosen_by_its_own_configuration() -> None:
@@ -147,7 +174,7 @@ def test_slot_is_chosen_by_its_own_configuration() -> None:
     leader.core.propose_configuration(config_of(1, 4, 5, epoch=2), leader.now)
     leader.drain()
     leader.sync()
-    assert len(leader.receive_vote(2, own_ballot, 0).decided) == 1
+    assert len(leader.receive_vote(2, own_ballot, start=0).decided) == 1
     for text in "abc":
         leader.propose(text)
     with pytest.raises(WindowFull):
@@ -155,13 +182,13 @@ def test_slot_is_chosen_by_its_own_configuration() -> None:
     leader.sync()
     prepares = [e for e in leader.tick().messages if isinstance(e.message, Prepare)]
     assert prepares == list(to_all((node(4), node(5)), Prepare(own_ballot, slot(0))))
-    leader.receive(4, Promise(own_ballot, slot(0), (), None, slot(0), slot(0)))
-    leader.receive_vote(2, own_ballot, 1, 4)
+    leader.receive(4, empty_promise(own_ballot))
+    leader.receive_vote(2, own_ballot, start=1, end=4)
     effects = leader.propose("d")
     assert {e.to for e in effects.messages if isinstance(e.message, Accept)} == {4, 5}
     leader.sync()
-    assert leader.receive_vote(2, own_ballot, 4).decided == (), "node 2 is no longer a voter"
-    assert len(leader.receive_vote(4, own_ballot, 4).decided) == 1
+    assert leader.receive_vote(2, own_ballot, start=4).decided == (), "node 2 is no longer a voter"
+    assert len(leader.receive_vote(4, own_ballot, start=4).decided) == 1
 
 
 def test_replace_all_voters_under_load() -> None:
@@ -196,8 +223,8 @@ def test_reconfiguration_leaves_no_expired_timer_on_follower() -> None:
     follower = Harness(2)
     own_ballot = ballot(1, 1)
     new = config_of(1, 2, 4, epoch=2)
-    follower.receive(1, Accept(own_ballot, slot(0), new, slot(0)))
-    follower.receive(1, Heartbeat(own_ballot, slot(1), 1, 0.0))
+    follower.receive(1, Accept(own_ballot, slot(0), new, decided_end=slot(0)))
+    follower.receive(1, Heartbeat(own_ballot, decided_end=slot(1), read_round=1, sent_at=0.0))
     assert follower.core.status().decided_end == 1
     follower.tick(after_s=0.0)
     assert follower.core.next_deadline() > follower.now
@@ -208,11 +235,11 @@ def test_leader_waits_one_timeout_for_new_voters() -> None:
     own_ballot = leader.become_leader()
     leader.tick(after_s=0.9)
     for sender in (2, 3):
-        leader.receive(sender, HeartbeatReply(own_ballot, 1, leader.now, slot(0)))
+        leader.receive(sender, HeartbeatReply(own_ballot, read_round=1, sent_at=leader.now, decided_end=slot(0)))
     leader.core.propose_configuration(config_of(4, 5, 6, epoch=2), leader.now)
     leader.drain()
-    leader.receive_vote(2, own_ballot, 0)
-    leader.receive_vote(3, own_ballot, 0)
+    leader.receive_vote(2, own_ballot, start=0)
+    leader.receive_vote(3, own_ballot, start=0)
     leader.tick(after_s=0.5)
     assert leader.core.status().role is Role.LEADER
     leader.tick(after_s=0.6)
@@ -225,7 +252,7 @@ def test_removed_leader_keeps_deciding_and_serving_slots() -> None:
     leader.core.propose_configuration(config_of(2, 3, epoch=2), leader.now)
     leader.drain()
     leader.sync()
-    leader.receive_vote(2, own_ballot, 0)
+    leader.receive_vote(2, own_ballot, start=0)
     for number in range(1, 20):
         leader.propose(str(number))
         leader.sync()
@@ -234,12 +261,12 @@ def test_removed_leader_keeps_deciding_and_serving_slots() -> None:
         leader.sync()
     assert leader.core.status().decided_end == 20
     (reply,) = [e.message for e in leader.receive(2, CatchUp(slot(19))).messages]
-    assert reply == Decided((DecidedEntry(slot(19), own_ballot, payload("19")),), slot(20))
+    assert reply == Decided((DecidedEntry(slot(19), own_ballot, payload("19")),), decided_end=slot(20))
 
 
 def test_new_node_catches_up_from_unknown_leader() -> None:
-    follower = Harness(4, (1, 2, 3))
-    effects = follower.receive(5, Heartbeat(ballot(3, 5), slot(9), 1, 0.0))
+    follower = Harness(4, voters=(1, 2, 3))
+    effects = follower.receive(5, Heartbeat(ballot(3, 5), decided_end=slot(9), read_round=1, sent_at=0.0))
     assert Envelope(node(5), CatchUp(slot(0))) in effects.messages
 
 

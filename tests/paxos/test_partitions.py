@@ -1,4 +1,8 @@
-"""Liveness under partial partitions: slots get decided as long as one node has two-way links to a quorum."""
+"""Liveness under partial partitions: slots get decided as long as one node has two-way links to a quorum.
+
+`cluster.core(n)` is node n's `Paxos` object. `decided_end` is the first undecided slot (log position). `window_free` is
+how many more values a leader may propose.
+"""
 
 import itertools
 from random import Random
@@ -43,7 +47,7 @@ def three_node_topologies() -> list[Links]:
 @pytest.mark.parametrize("leader", [1, 2, 3])
 def test_all_three_node_partitions(leader: int) -> None:
     topologies = three_node_topologies()
-    assert len(topologies) == 37
+    assert len(topologies) == 37  # of 4³ combinations of links, 3³ have no two-way link
     for seed, topology in enumerate(topologies):
         cluster = Cluster((1, 2, 3), seed=seed)
         cluster.elect(leader)

@@ -1,6 +1,10 @@
 """Checks the claims of Lamport's "Paxos Made Simple" (2001), section by section.
 
 The paper's proposal numbers are ballots here, and its instances are slots.
+
+`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
+ballot is (round, node id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
+applied.
 """
 
 import pytest
@@ -45,20 +49,20 @@ def test_chosen_value_survives_restart_of_all_nodes() -> None:
 
 def test_p1_first_proposal_is_accepted() -> None:
     acceptor = Harness(2)
-    effects = acceptor.receive(1, Accept(ballot(1, 1), slot(0), payload("v"), slot(0)))
+    effects = acceptor.receive(1, Accept(ballot(1, 1), slot(0), payload("v"), decided_end=slot(0)))
     assert effects.write == Write(
         WriteId(1), (PromiseRecord(ballot(1, 1)), AcceptRecord(slot(0), ballot(1, 1), payload("v")))
     )
     assert effects.messages == ()
-    assert acceptor.sync().messages == (Envelope(node(1), Accepted(ballot(1, 1), slot(0), slot(1))),)
+    assert acceptor.sync().messages == (Envelope(node(1), Accepted(ballot(1, 1), start=slot(0), end=slot(1))),)
 
 
 def test_p1a_proposal_below_promise_is_rejected() -> None:
     acceptor = Harness(2, promised=ballot(5, 3))
-    assert acceptor.receive(1, Accept(ballot(4, 1), slot(0), payload("v"), slot(0))).messages == (
+    assert acceptor.receive(1, Accept(ballot(4, 1), slot(0), payload("v"), decided_end=slot(0))).messages == (
         Envelope(node(1), Nack(ballot(5, 3))),
     )
-    assert acceptor.receive(3, Accept(ballot(5, 3), slot(0), payload("w"), slot(0))).write is not None
+    assert acceptor.receive(3, Accept(ballot(5, 3), slot(0), payload("w"), decided_end=slot(0))).write is not None
 
 
 def test_proposal_numbers_are_unique() -> None:
@@ -90,21 +94,26 @@ def test_p2_later_proposals_have_chosen_value() -> None:
 def test_p2c_highest_numbered_reported_value_is_proposed(
     reported: list[tuple[int, str] | None], proposed: str | None
 ) -> None:
-    leader = Harness(1, (1, 2, 3, 4, 5), promised=ballot(4, 5))
+    leader = Harness(1, voters=(1, 2, 3, 4, 5), promised=ballot(4, 5))
     own_ballot = leader.campaign()
     effects = None
     for sender, entry in zip((2, 3), reported, strict=True):
         entries = () if entry is None else (AcceptedEntry(slot(0), ballot(entry[0], 4), payload(entry[1])),)
-        effects = leader.receive(sender, Promise(own_ballot, slot(0), entries, None, slot(0), slot(0)))
+        effects = leader.receive(
+            sender,
+            Promise(
+                own_ballot, from_slot=slot(0), accepted=entries, next_slot=None, decided_end=slot(0), first_slot=slot(0)
+            ),
+        )
     assert effects is not None
     assert leader.core.status().role is Role.LEADER
     accepts = messages_of(effects, Accept)
     if proposed is None:
         assert accepts == []
         effects = leader.propose("mine")
-        assert Envelope(node(2), Accept(own_ballot, slot(0), payload("mine"), slot(0))) in effects.messages
+        assert Envelope(node(2), Accept(own_ballot, slot(0), payload("mine"), decided_end=slot(0))) in effects.messages
     else:
-        assert accepts == [Accept(own_ballot, slot(0), payload(proposed), slot(0))] * 4
+        assert accepts == [Accept(own_ballot, slot(0), payload(proposed), decided_end=slot(0))] * 4
 
 
 def test_promise_reports_accepted_proposal() -> None:
@@ -114,7 +123,17 @@ def test_promise_reports_accepted_proposal() -> None:
     assert effects.messages == (), "the promise is not durable yet (§2.5)"
     entry = AcceptedEntry(slot(0), ballot(1, 1), payload("v"))
     assert acceptor.sync().messages == (
-        Envelope(node(3), Promise(ballot(2, 3), slot(0), (entry,), None, slot(0), slot(0))),
+        Envelope(
+            node(3),
+            Promise(
+                ballot(2, 3),
+                from_slot=slot(0),
+                accepted=(entry,),
+                next_slot=None,
+                decided_end=slot(0),
+                first_slot=slot(0),
+            ),
+        ),
     )
 
 
@@ -144,11 +163,11 @@ def test_leader_is_distinguished_learner() -> None:
     leader = Harness(1)
     own_ballot = leader.become_leader()
     leader.propose("v")
-    assert leader.receive_vote(2, own_ballot, 0).decided == ()
-    decided = leader.receive_vote(3, own_ballot, 0).decided
+    assert leader.receive_vote(2, own_ballot, start=0).decided == ()
+    decided = leader.receive_vote(3, own_ballot, start=0).decided
     assert [(d.slot, d.value) for d in decided] == [(0, payload("v"))]
     effects = leader.propose("w")
-    assert Envelope(node(2), Accept(own_ballot, slot(1), payload("w"), slot(1))) in effects.messages
+    assert Envelope(node(2), Accept(own_ballot, slot(1), payload("w"), decided_end=slot(1))) in effects.messages
 
 
 def test_new_leader_discovers_value_chosen_but_never_learned() -> None:
@@ -176,7 +195,7 @@ def test_duelling_proposers_choose_nothing() -> None:
         acceptor.receive(proposer, Prepare(ballot(round_, proposer), slot(0)))
         acceptor.sync()
         rival = 3 - proposer
-        effects = acceptor.receive(rival, Accept(ballot(round_ - 1, rival), slot(0), payload("v"), slot(0)))
+        effects = acceptor.receive(rival, Accept(ballot(round_ - 1, rival), slot(0), payload("v"), decided_end=slot(0)))
         assert effects.messages == (Envelope(node(rival), Nack(ballot(round_, proposer))),)
     assert acceptor.core.status().decided_end == 0
 
@@ -209,9 +228,11 @@ def test_proposal_numbers_increase_across_restarts() -> None:
 
 
 def test_prepare_waits_until_ballot_is_durable() -> None:
-    candidate = Harness(1, (1, 2, 3))
+    candidate = Harness(1, voters=(1, 2, 3))
     candidate.tick()
-    effects = candidate.receive(2, PreVoteReply(1, False, ZERO_BALLOT, slot(0)))
+    effects = candidate.receive(
+        2, PreVoteReply(pre_vote_id=1, has_live_leader=False, promised=ZERO_BALLOT, decided_end=slot(0))
+    )
     assert effects.write == Write(WriteId(1), (PromiseRecord(ballot(1, 1)),))
     assert effects.messages == ()
     assert candidate.sync().messages == to_all(candidate.peers, Prepare(ballot(1, 1), slot(0)))
@@ -231,7 +252,17 @@ def test_new_leader_example() -> None:
     leader = Harness(1, promised=ballot(1, 2), accepted=learned, decided_end=135)
     own_ballot = leader.campaign()
     reported = tuple(AcceptedEntry(slot(s), ballot(1, 2), payload(str(s))) for s in (135, 140))
-    effects = leader.receive(2, Promise(own_ballot, slot(135), reported, None, slot(135), slot(0)))
+    effects = leader.receive(
+        2,
+        Promise(
+            own_ballot,
+            from_slot=slot(135),
+            accepted=reported,
+            next_slot=None,
+            decided_end=slot(135),
+            first_slot=slot(0),
+        ),
+    )
     accepts = {e.message.slot: e.message.value for e in effects.messages if isinstance(e.message, Accept)}
     assert accepts[slot(135)] == payload("135")
     assert accepts[slot(136)] == accepts[slot(137)] == Noop()
@@ -269,10 +300,12 @@ def test_pipelined_slots_are_decided_in_order() -> None:
     own_ballot = leader.become_leader()
     for text in "abc":
         leader.propose(text)
-    assert leader.receive_vote(2, own_ballot, 1, 3).decided == ()
-    assert leader.receive_vote(3, own_ballot, 1, 3).decided == (), "slots 1 and 2 are chosen, but slot 0 is not"
-    leader.receive_vote(2, own_ballot, 0)
-    decided = leader.receive_vote(3, own_ballot, 0).decided
+    assert leader.receive_vote(2, own_ballot, start=1, end=3).decided == ()
+    assert leader.receive_vote(3, own_ballot, start=1, end=3).decided == (), (
+        "slots 1 and 2 are chosen, but slot 0 is not"
+    )
+    leader.receive_vote(2, own_ballot, start=0)
+    decided = leader.receive_vote(3, own_ballot, start=0).decided
     assert [d.value for d in decided] == [payload("a"), payload("b"), payload("c")]
 
 

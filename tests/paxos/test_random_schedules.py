@@ -1,7 +1,10 @@
-"""Hypothesis searches for a schedule of events on five Paxos cores that violates a safety invariant.
+"""Hypothesis searches for a schedule of events on five Paxos nodes that violates a safety invariant.
 
 Messages may be delayed, duplicated or lost, and a node may crash between any two steps. The cluster's consensus checker
-verifies every effect; the invariants at the end add checks on the reported status.
+verifies every message, log write and decision; the invariants at the end add checks on the reported status.
+
+`cluster.core(n)` is node n's `Paxos` object, and `window_free` how many more values it may propose. A membership change
+takes effect `alpha` slots (log positions) after the one that decides it.
 """
 
 import contextlib
@@ -31,7 +34,7 @@ indexes = st.integers(0, IN_FLIGHT_MAX - 1)
 
 
 class PaxosMachine(RuleBasedStateMachine):
-    """Uses tiny limits, so that full windows, paging and cache eviction occur within a few steps."""
+    """Uses tiny limits, so that a full proposal pipeline, paged messages and cache eviction occur quickly."""
 
     @initialize(
         seed=st.integers(0, 3), terms=st.lists(st.tuples(nodes, quorums, st.integers(1, 2), groups), max_size=3)
@@ -143,6 +146,7 @@ class PaxosMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.cluster.up)
     @rule(node_id=nodes, synced=st.integers(0, 2))
     def crash(self, node_id: NodeId, synced: int) -> None:
+        """Cut the node's power after `synced` of its pending log writes have reached the disk."""
         if node_id in self.cluster.up:
             self.cluster.crash(node_id, synced=synced)
 
@@ -153,6 +157,7 @@ class PaxosMachine(RuleBasedStateMachine):
 
     @rule(node_id=nodes, fraction=st.sampled_from((0.5, 1.0)), truncate=st.booleans())
     def checkpoint(self, node_id: NodeId, fraction: float, truncate: bool) -> None:
+        """Sync `fraction` of the node's applied slots to its state machine on disk, and optionally truncate its log."""
         if node_id in self.cluster.up:
             self.cluster.checkpoint(node_id, applied_end=int(self.cluster.nodes[node_id].applied_end * fraction))
             if truncate:

@@ -1,7 +1,12 @@
 """Lease reads: the leader serves reads without a quorum round trip, yet never serves a stale one.
 
-Most tests isolate leader 1 while its lease is valid, let the others elect a leader and decide a write, and then check
-that node 1 no longer reads locally. The cluster's checker fails on any stale read.
+With each heartbeat reply, a follower *grants* the leader (the *holder*) a lease, during which it ignores other
+candidates. The duration is part of the `Configuration`, which takes effect `alpha` slots after it is decided. Most
+tests isolate leader 1 while its lease is valid, let the others elect a leader and decide a write, and then check that
+node 1 no longer reads locally. The cluster's checker fails on any stale read.
+
+`cluster.core(n)` is node n's `Paxos` object. A ballot is (round, node id). `decided_end` is the first undecided slot
+(log position). `read_round` numbers a leader's heartbeats. `window_free` is how many more values a leader may propose.
 """
 
 import pytest
@@ -288,8 +293,8 @@ def test_delayed_heartbeat_does_not_displace_newer_lease() -> None:
     cluster.isolate(5)
     old = cluster.core(1).status().ballot
     cluster.now += LEASE_S
-    late = Heartbeat(old, cluster.core(1).status().decided_end, 1_000, cluster.clock(1))
-    newer = Heartbeat(Ballot(old.round + 1, NodeId(2)), Slot(0), 1, cluster.clock(2))
+    late = Heartbeat(old, decided_end=cluster.core(1).status().decided_end, read_round=1_000, sent_at=cluster.clock(1))
+    newer = Heartbeat(Ballot(old.round + 1, NodeId(2)), decided_end=Slot(0), read_round=1, sent_at=cluster.clock(2))
     for sender, heartbeat in ((2, newer), (1, late)):
         cluster.network.clear()
         cluster.receive(sender, 4, heartbeat)
@@ -301,14 +306,14 @@ def test_delayed_heartbeat_does_not_displace_newer_lease() -> None:
 # Restarts
 
 
-@pytest.mark.parametrize("after", [0.0, 0.2])
-def test_restarted_acceptor_waits_one_lease(after: float) -> None:
+@pytest.mark.parametrize("crash_after_s", [0.0, 0.2])
+def test_restarted_acceptor_waits_one_lease(crash_after_s: float) -> None:
     """Node 2, the only grantor, forgets its grant in a crash while node 3 is trying to campaign."""
     cluster = leased_cluster()
     cluster.block(1, 3)
     cluster.run(1.5)
     renew_leases(cluster)
-    cluster.now += after
+    cluster.now += crash_after_s
     cluster.isolate(1)
     cluster.crash(NodeId(2))
     cluster.restart(NodeId(2))
@@ -317,7 +322,7 @@ def test_restarted_acceptor_waits_one_lease(after: float) -> None:
     while cluster.now - start < LEASE_S - 0.002:
         cluster.run(0.002, step_s=0.001)
         assert cluster.leaders() == [NodeId(1)]
-    run_until_failover(cluster, within_s=2.0 if not after else 0.95)
+    run_until_failover(cluster, within_s=2.0 if not crash_after_s else 0.95)
     assert not reads_locally(cluster, 1)
 
 
@@ -338,8 +343,8 @@ def test_no_wait_after_restart_when_leases_are_disabled() -> None:
 
 
 def test_restart_waits_for_longest_known_lease() -> None:
-    first = Configuration(1, (NodeId(1),), lease_ms=200)
-    second = Configuration(2, (NodeId(1),), lease_ms=700)
+    first = Configuration(epoch=1, voters=(NodeId(1),), lease_ms=200)
+    second = Configuration(epoch=2, voters=(NodeId(1),), lease_ms=700)
     in_state = (EffectiveConfiguration(Slot(0), first),)
     accepted = {
         Slot(4): AcceptedValue(Ballot(1, NodeId(1)), second),
@@ -354,7 +359,7 @@ def test_restart_waits_for_longest_known_lease() -> None:
 
 def set_lease_duration(cluster: Cluster, lease_ms: int) -> None:
     voters = cluster.initial_configuration.voters
-    cluster.propose_configuration(1, Configuration(2, voters, lease_ms=lease_ms))
+    cluster.propose_configuration(1, Configuration(epoch=2, voters=voters, lease_ms=lease_ms))
     cluster.flush()
 
 
@@ -371,7 +376,7 @@ def test_delayed_grant_is_capped_by_new_duration() -> None:
     cluster = leased_cluster()
     ballot = cluster.core(1).status().ballot
     set_lease_duration(cluster, 0)
-    delayed_reply = HeartbeatReply(ballot, 1, cluster.clock(1), Slot(0), LEASE_S)
+    delayed_reply = HeartbeatReply(ballot, read_round=1, sent_at=cluster.clock(1), decided_end=Slot(0), lease_s=LEASE_S)
     for follower in (2, 3):
         cluster.receive(follower, 1, delayed_reply)
     assert not reads_locally(cluster, 1)
@@ -395,7 +400,7 @@ def test_longer_lease_takes_effect_after_alpha_slots() -> None:
 def test_no_grant_until_new_duration_is_durable() -> None:
     cluster = leased_cluster(alpha=1, inflight_slots_max=1)
     lagging = NodeId(3)
-    cluster.propose_configuration(1, Configuration(2, cluster.initial_configuration.voters, lease_ms=2000))
+    cluster.propose_configuration(1, Configuration(epoch=2, voters=cluster.initial_configuration.voters, lease_ms=2000))
     while cluster.network or cluster.persist_everywhere(among=[NodeId(1), NodeId(2)]):
         if cluster.network:
             cluster.deliver(0)
@@ -434,19 +439,23 @@ def test_lease_does_not_block_holders_own_prepare() -> None:
 def test_newer_leader_gets_no_lease_until_old_one_expires() -> None:
     cluster = leased_cluster()
     newer = Ballot(cluster.core(1).status().ballot.round + 1, NodeId(3))
-    assert replies_to(cluster, Heartbeat(newer, Slot(0), 1, 0.0)) == [HeartbeatReply(newer, 1, 0.0, Slot(0), 0.0)]
+    assert replies_to(cluster, Heartbeat(newer, decided_end=Slot(0), read_round=1, sent_at=0.0)) == [
+        HeartbeatReply(newer, read_round=1, sent_at=0.0, decided_end=Slot(0), lease_s=0.0)
+    ]
     assert replies_to(cluster, Prepare(newer, Slot(0))) == []
     cluster.now += LEASE_S
-    assert replies_to(cluster, Heartbeat(newer, Slot(0), 2, 0.0)) == [HeartbeatReply(newer, 2, 0.0, Slot(0), LEASE_S)]
+    assert replies_to(cluster, Heartbeat(newer, decided_end=Slot(0), read_round=2, sent_at=0.0)) == [
+        HeartbeatReply(newer, read_round=2, sent_at=0.0, decided_end=Slot(0), lease_s=LEASE_S)
+    ]
     assert [type(reply) for reply in replies_to(cluster, Prepare(newer, Slot(0)))] == [Promise]
 
 
 def test_lease_blocks_prepare_even_after_accept_in_same_ballot() -> None:
     cluster = leased_cluster()
     newer = Ballot(cluster.core(1).status().ballot.round + 1, NodeId(3))
-    accept = Accept(newer, Slot(0), Payload(b"theirs"), Slot(0))
+    accept = Accept(newer, Slot(0), Payload(b"theirs"), decided_end=Slot(0))
     cluster.checker.proposals[accept.slot, newer] = accept.value  # forged: node 3 never ran phase 1
-    assert replies_to(cluster, accept) == [Accepted(newer, Slot(0), Slot(1))]
+    assert replies_to(cluster, accept) == [Accepted(newer, start=Slot(0), end=Slot(1))]
     assert cluster.core(2).status().promised == newer
     assert replies_to(cluster, Prepare(newer, Slot(0))) == []
     cluster.now += LEASE_S
@@ -458,7 +467,7 @@ def test_leader_elected_by_old_voters_waits_for_lease_of_new_voters() -> None:
     cluster = leased_cluster(spare=(4, 5), alpha=2, inflight_slots_max=2)
     cluster.isolate(3)
     cluster.propose_configuration(
-        1, Configuration(2, (NodeId(1), NodeId(4), NodeId(5)), lease_ms=round(LEASE_S * 1000))
+        1, Configuration(epoch=2, voters=(NodeId(1), NodeId(4), NodeId(5)), lease_ms=round(LEASE_S * 1000))
     )
     cluster.propose(1, b"the last that 2 accepts")
     cluster.flush()

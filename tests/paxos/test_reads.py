@@ -1,4 +1,13 @@
-"""Linearizable reads by read index: when leadership counts as confirmed, and which slots the index must cover."""
+"""Linearizable reads by read index: when leadership counts as confirmed, and which slots the index must cover.
+
+A read must see all slots below its index. *Recovered* slots are those for which a new leader finds votes in phase 1. A
+*configuration* is a member list, numbered by its *epoch*, that takes effect `alpha` slots after the one that decides
+it. `spare` nodes run but are not members yet.
+
+`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
+ballot is (round, node id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
+applied. `read_round` numbers a leader's heartbeats. `window_free` is how many more values a leader may propose.
+"""
 
 import pytest
 
@@ -11,6 +20,7 @@ from tests.paxos.harness import (
     accepted,
     ballot,
     config_of,
+    empty_promise,
     messages_of,
     next_heartbeats,
     node,
@@ -27,7 +37,7 @@ def test_read_needs_heartbeat_sent_after_it() -> None:
     read_id, heartbeat = start_read(leader)
     assert heartbeat.read_round == before.read_round + 1
     assert leader.ack_heartbeat(2, before).reads_ready == ()
-    assert leader.ack_heartbeat(2, heartbeat).reads_ready == (ReadReady(read_id, slot(0)),)
+    assert leader.ack_heartbeat(2, heartbeat).reads_ready == (ReadReady(read_id, index=slot(0)),)
     assert leader.ack_heartbeat(3, heartbeat).reads_ready == (), "reported twice"
 
 
@@ -41,19 +51,24 @@ def test_one_heartbeat_confirms_all_pending_reads() -> None:
 
 
 def test_read_needs_quorum() -> None:
-    leader = Harness(1, (1, 2, 3, 4, 5))
+    leader = Harness(1, voters=(1, 2, 3, 4, 5))
     leader.become_leader()
     read_id, heartbeat = start_read(leader)
     assert leader.ack_heartbeat(2, heartbeat).reads_ready == ()
     assert leader.ack_heartbeat(2, heartbeat).reads_ready == (), "duplicate reply"
-    assert leader.ack_heartbeat(3, heartbeat).reads_ready == (ReadReady(read_id, slot(0)),)
+    assert leader.ack_heartbeat(3, heartbeat).reads_ready == (ReadReady(read_id, index=slot(0)),)
 
 
 def test_reply_for_other_ballot_is_ignored() -> None:
     leader = Harness(1, promised=ballot(1, 1))
     leader.become_leader()
     _, heartbeat = start_read(leader)
-    assert leader.receive(2, HeartbeatReply(ballot(1, 1), heartbeat.read_round, 0.0, slot(0))).reads_ready == ()
+    assert (
+        leader.receive(
+            2, HeartbeatReply(ballot(1, 1), read_round=heartbeat.read_round, sent_at=0.0, decided_end=slot(0))
+        ).reads_ready
+        == ()
+    )
 
 
 def test_pending_reads_fail_on_step_down() -> None:
@@ -70,7 +85,7 @@ def test_follower_rejects_read_with_leader_hint() -> None:
     with pytest.raises(NotLeader) as caught:
         follower.core.confirm_leadership(0.0)
     assert caught.value.hint is None
-    follower.receive(1, Heartbeat(ballot(1, 1), slot(0), 1, 0.0))
+    follower.receive(1, Heartbeat(ballot(1, 1), decided_end=slot(0), read_round=1, sent_at=0.0))
     with pytest.raises(NotLeader) as caught:
         follower.core.confirm_leadership(0.0)
     assert caught.value.hint == 1
@@ -81,27 +96,32 @@ def test_read_waits_for_recovered_slots() -> None:
     leader = Harness(1, promised=ballot(1, 3))
     own_ballot = leader.campaign()
     reported = (AcceptedEntry(slot(0), ballot(1, 3), payload("a")), AcceptedEntry(slot(1), ballot(1, 3), payload("b")))
-    leader.receive(2, Promise(own_ballot, slot(0), reported, None, slot(0), slot(0)))
+    leader.receive(
+        2,
+        Promise(
+            own_ballot, from_slot=slot(0), accepted=reported, next_slot=None, decided_end=slot(0), first_slot=slot(0)
+        ),
+    )
     read_id, heartbeat = start_read(leader)
     assert leader.ack_heartbeat(2, heartbeat).reads_ready == ()
-    leader.receive_vote(2, own_ballot, 0, 2)
-    effects = leader.receive_vote(3, own_ballot, 0, 2)
+    leader.receive_vote(2, own_ballot, start=0, end=2)
+    effects = leader.receive_vote(3, own_ballot, start=0, end=2)
     assert [d.value for d in effects.decided] == [payload("a"), payload("b")]
-    assert effects.reads_ready == (ReadReady(read_id, slot(2)),)
+    assert effects.reads_ready == (ReadReady(read_id, index=slot(2)),)
 
 
 def test_single_node_confirms_itself() -> None:
-    leader = Harness(1, (1,))
+    leader = Harness(1, voters=(1,))
     leader.tick()
     leader.sync()
     read_id = leader.core.confirm_leadership(leader.now)
-    assert leader.drain().reads_ready == (ReadReady(read_id, slot(0)),)
+    assert leader.drain().reads_ready == (ReadReady(read_id, index=slot(0)),)
 
 
 def test_heartbeat_below_promise_is_rejected() -> None:
     """A reply would let a deposed leader confirm a stale read."""
     follower = Harness(2, promised=ballot(5, 3))
-    effects = follower.receive(1, Heartbeat(ballot(4, 1), slot(0), 1, 0.0))
+    effects = follower.receive(1, Heartbeat(ballot(4, 1), decided_end=slot(0), read_round=1, sent_at=0.0))
     assert [type(envelope.message) for envelope in effects.messages] == [Nack]
 
 
@@ -184,9 +204,19 @@ def test_read_index_covers_slots_of_retired_configuration() -> None:
 def test_read_index_covers_slots_from_late_promise() -> None:
     leader = Harness(1, promised=ballot(1, 2))
     own_ballot = leader.campaign()
-    leader.receive(2, Promise(own_ballot, slot(0), (), None, slot(0), slot(0)))
+    leader.receive(2, empty_promise(own_ballot))
     read_id, heartbeat = start_read(leader)
-    leader.receive(3, Promise(own_ballot, slot(0), (accepted(0, (1, 2), "late"),), None, slot(0), slot(0)))
+    leader.receive(
+        3,
+        Promise(
+            own_ballot,
+            from_slot=slot(0),
+            accepted=(accepted(0, in_ballot=(1, 2), text="late"),),
+            next_slot=None,
+            decided_end=slot(0),
+            first_slot=slot(0),
+        ),
+    )
     assert leader.ack_heartbeat(2, heartbeat).reads_ready == ()
-    leader.receive_vote(2, own_ballot, 0)
-    assert leader.receive_vote(3, own_ballot, 0).reads_ready == (ReadReady(read_id, slot(1)),)
+    leader.receive_vote(2, own_ballot, start=0)
+    assert leader.receive_vote(3, own_ballot, start=0).reads_ready == (ReadReady(read_id, index=slot(1)),)

@@ -1,4 +1,9 @@
-"""Phase 2: pipelining, counting votes, announcing decisions and reporting the outcome of proposals."""
+"""Phase 2: pipelining, counting votes, announcing decisions and reporting the outcome of proposals.
+
+`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
+ballot is (round, node id). `decided_end` is the first undecided slot (log position). `read_round` numbers a leader's
+heartbeats. `window_free` is how many more values a leader may propose.
+"""
 
 import pytest
 
@@ -30,10 +35,12 @@ def test_window_limits_slots_in_flight() -> None:
     with pytest.raises(WindowFull):
         leader.core.propose(b"d", leader.now)
     assert leader.drain().messages == (), "nothing was proposed"
-    leader.receive_vote(2, own_ballot, 0)
-    leader.receive_vote(3, own_ballot, 0)
+    leader.receive_vote(2, own_ballot, start=0)
+    leader.receive_vote(3, own_ballot, start=0)
     assert leader.core.window_free == 1
-    assert leader.propose("d").messages[0] == Envelope(node(2), Accept(own_ballot, slot(3), payload("d"), slot(1)))
+    assert leader.propose("d").messages[0] == Envelope(
+        node(2), Accept(own_ballot, slot(3), payload("d"), decided_end=slot(1))
+    )
 
 
 def test_leaders_own_vote_counts_only_when_durable() -> None:
@@ -42,10 +49,10 @@ def test_leaders_own_vote_counts_only_when_durable() -> None:
     effects = leader.propose("v")
     assert effects.write is not None
     assert effects.write.records == (AcceptRecord(slot(0), own_ballot, payload("v")),)
-    assert effects.messages == to_all(leader.peers, Accept(own_ballot, slot(0), payload("v"), slot(0))), (
+    assert effects.messages == to_all(leader.peers, Accept(own_ballot, slot(0), payload("v"), decided_end=slot(0))), (
         "Accept needs no fsync"
     )
-    assert leader.receive_vote(2, own_ballot, 0).decided == ()
+    assert leader.receive_vote(2, own_ballot, start=0).decided == ()
     assert [d.slot for d in leader.sync().decided] == [0]
 
 
@@ -54,7 +61,7 @@ def test_late_vote_has_no_effect() -> None:
     own_ballot = leader.become_leader()
     leader.propose("a")
     leader.propose("b")
-    vote, both = Accepted(own_ballot, slot(0), slot(1)), Accepted(own_ballot, slot(0), slot(2))
+    vote, both = Accepted(own_ballot, start=slot(0), end=slot(1)), Accepted(own_ballot, start=slot(0), end=slot(2))
     assert not leader.core.is_late(vote)
     leader.receive(2, vote)
     leader.sync()
@@ -69,8 +76,8 @@ def test_follower_votes_decide_before_leaders_write_completes() -> None:
     leader = Harness(1)
     own_ballot = leader.become_leader()
     leader.propose("v")
-    leader.receive_vote(2, own_ballot, 0)
-    (decided,) = leader.receive_vote(3, own_ballot, 0).decided
+    leader.receive_vote(2, own_ballot, start=0)
+    (decided,) = leader.receive_vote(3, own_ballot, start=0).decided
     assert decided.value == payload("v")
     assert leader.sync().decided == (), "decided twice"
 
@@ -78,41 +85,45 @@ def test_follower_votes_decide_before_leaders_write_completes() -> None:
 def test_follower_batches_accepts_into_one_write_and_reply() -> None:
     follower = Harness(2)
     for number in range(3):
-        follower.core.receive(node(1), Accept(ballot(1, 1), slot(number), payload(str(number)), slot(0)), 0.0)
+        follower.core.receive(
+            node(1), Accept(ballot(1, 1), slot(number), payload(str(number)), decided_end=slot(0)), 0.0
+        )
     effects = follower.drain()
     assert effects.write is not None
     assert len(effects.write.records) == 4, "a promise and three accepts"
     assert effects.messages == ()
-    assert follower.sync().messages == (Envelope(node(1), Accepted(ballot(1, 1), slot(0), slot(3))),)
+    assert follower.sync().messages == (Envelope(node(1), Accepted(ballot(1, 1), start=slot(0), end=slot(3))),)
 
 
 def test_accept_is_retransmitted_to_missing_voters() -> None:
-    leader = Harness(1, (1, 2, 3, 4, 5))
+    leader = Harness(1, voters=(1, 2, 3, 4, 5))
     own_ballot = leader.become_leader()
     leader.propose("v")
-    leader.receive_vote(2, own_ballot, 0)
-    effects = leader.tick(after_s=0.31)
+    leader.receive_vote(2, own_ballot, start=0)
+    effects = leader.tick(after_s=0.31)  # just over three heartbeat intervals
     resent = [e for e in effects.messages if isinstance(e.message, Accept)]
-    assert resent == list(to_all((node(3), node(4), node(5)), Accept(own_ballot, slot(0), payload("v"), slot(0))))
+    assert resent == list(
+        to_all((node(3), node(4), node(5)), Accept(own_ballot, slot(0), payload("v"), decided_end=slot(0)))
+    )
 
 
 def test_vote_for_other_ballot_is_ignored() -> None:
     leader = Harness(1, promised=ballot(1, 1))
     own_ballot = leader.become_leader()
     leader.propose("v")
-    leader.receive_vote(2, ballot(1, 1), 0)
-    assert leader.receive_vote(3, ballot(1, 1), 0).decided == ()
-    leader.receive_vote(2, own_ballot, 0)
-    assert len(leader.receive_vote(3, own_ballot, 0).decided) == 1
+    leader.receive_vote(2, ballot(1, 1), start=0)
+    assert leader.receive_vote(3, ballot(1, 1), start=0).decided == ()
+    leader.receive_vote(2, own_ballot, start=0)
+    assert len(leader.receive_vote(3, own_ballot, start=0).decided) == 1
 
 
 def test_follower_fetches_slot_accepted_in_older_ballot() -> None:
     accepted = {0: AcceptedValue(ballot(1, 3), payload("old")), 1: AcceptedValue(ballot(2, 1), payload("new"))}
     follower = Harness(2, promised=ballot(2, 1), accepted=accepted)
-    effects = follower.receive(1, Heartbeat(ballot(2, 1), slot(2), 1, 0.0))
+    effects = follower.receive(1, Heartbeat(ballot(2, 1), decided_end=slot(2), read_round=1, sent_at=0.0))
     assert effects.decided == ()
     assert effects.messages == (
-        Envelope(node(1), HeartbeatReply(ballot(2, 1), 1, 0.0, slot(0))),
+        Envelope(node(1), HeartbeatReply(ballot(2, 1), read_round=1, sent_at=0.0, decided_end=slot(0))),
         Envelope(node(1), CatchUp(slot(0))),
     )
 
@@ -122,8 +133,8 @@ def test_decision_is_announced_after_short_delay() -> None:
     own_ballot = leader.become_leader()
     next_heartbeats(leader)
     leader.propose("v")
-    leader.receive_vote(2, own_ballot, 0)
-    leader.receive_vote(3, own_ballot, 0)
+    leader.receive_vote(2, own_ballot, start=0)
+    leader.receive_vote(3, own_ballot, start=0)
     deadline = leader.core.next_deadline()
     assert deadline == leader.now + PaxosConfig(node_id=node(1)).announce_delay_s
     (heartbeat, _) = next_heartbeats(leader)
@@ -134,8 +145,8 @@ def test_announce_decided_skips_delay() -> None:
     leader = Harness(1)
     own_ballot = leader.become_leader()
     leader.propose("v")
-    leader.receive_vote(2, own_ballot, 0)
-    leader.receive_vote(3, own_ballot, 0)
+    leader.receive_vote(2, own_ballot, start=0)
+    leader.receive_vote(3, own_ballot, start=0)
     leader.core.announce_decided(leader.now)
     assert {type(e.message) for e in leader.drain().messages} == {Heartbeat}
     leader.core.announce_decided(leader.now)
@@ -152,8 +163,8 @@ def test_proposal_adopted_by_next_leader_succeeds() -> None:
     old_leader.drain()
     effects = old_leader.receive(2, Prepare(ballot(9, 2), slot(0)))
     assert effects.proposals_lost == (), "the outcome is still open"
-    old_leader.receive(2, Accept(ballot(9, 2), slot(0), payload("v"), slot(0)))
-    effects = old_leader.receive(2, Heartbeat(ballot(9, 2), slot(1), 1, 0.0))
+    old_leader.receive(2, Accept(ballot(9, 2), slot(0), payload("v"), decided_end=slot(0)))
+    effects = old_leader.receive(2, Heartbeat(ballot(9, 2), decided_end=slot(1), read_round=1, sent_at=0.0))
     assert effects.decided == (DecidedValue(slot(0), payload("v"), proposal_id),)
 
 
@@ -163,8 +174,8 @@ def test_proposal_is_lost_if_other_value_wins_slot() -> None:
     proposal_id = old_leader.core.propose(b"v", old_leader.now)
     old_leader.drain()
     old_leader.receive(2, Prepare(ballot(9, 2), slot(0)))
-    effects = old_leader.receive(2, Decided((DecidedEntry(slot(0), ballot(9, 2), Noop()),), slot(1)))
-    assert effects.proposals_lost == () or effects.decided == ()
+    effects = old_leader.receive(2, Decided((DecidedEntry(slot(0), ballot(9, 2), Noop()),), decided_end=slot(1)))
+    assert effects.proposals_lost == effects.decided == (), "its own vote is not yet overwritten on disk"
     effects = old_leader.sync()
     assert effects.decided == (DecidedValue(slot(0), Noop(), None),)
     assert effects.proposals_lost == (proposal_id,)

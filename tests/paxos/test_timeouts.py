@@ -1,4 +1,8 @@
-"""Adaptive timeouts (RFC 6298) and validation of the settings that bound them."""
+"""Adaptive timeouts (RFC 6298) and validation of the settings that bound them.
+
+The retransmission timeout (RTO) for reaching a quorum is the smoothed round-trip time (SRTT) plus four times its
+variation (RTTVAR), or three times the first sample. The election timeout is at least twice the RTO.
+"""
 
 import pytest
 
@@ -6,12 +10,12 @@ from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import PaxosConfig
 from tests.paxos.harness import node
 
-N1, N2, N3 = node(1), node(2), node(3)
+NODE_1, NODE_2, NODE_3 = node(1), node(2), node(3)
 
 
 def make_timeouts(*samples: float) -> AdaptiveTimeouts:
     timeouts = AdaptiveTimeouts(
-        PaxosConfig(node_id=N1, heartbeat_s=0.1, election_timeout_s=1.0, timeout_growth_max=10.0)
+        PaxosConfig(node_id=NODE_1, heartbeat_s=0.1, election_timeout_s=1.0, timeout_growth_max=10.0)
     )
     for round_trip_s in samples:
         timeouts.add_sample(round_trip_s)
@@ -66,24 +70,24 @@ def test_follower_adopts_leader_estimate() -> None:
 
 def test_one_pre_vote_is_timed_at_a_time() -> None:
     timeouts = make_timeouts()
-    timeouts.on_pre_vote_sent(1, N1, 0.0)
-    timeouts.on_pre_vote_sent(2, N1, 0.6)
-    assert timeouts.on_pre_vote_reply(2, N2) == ()
-    assert list(timeouts.on_pre_vote_reply(1, N2)) == [N1, N2]
-    assert list(timeouts.on_pre_vote_reply(1, N2)) == [N1, N2]
-    assert list(timeouts.on_pre_vote_reply(1, N3)) == [N1, N2, N3]
+    timeouts.on_pre_vote_sent(1, NODE_1, now=0.0)
+    timeouts.on_pre_vote_sent(2, NODE_1, now=0.6)
+    assert timeouts.on_pre_vote_reply(2, NODE_2) == ()
+    assert list(timeouts.on_pre_vote_reply(1, NODE_2)) == [NODE_1, NODE_2]
+    assert list(timeouts.on_pre_vote_reply(1, NODE_2)) == [NODE_1, NODE_2]
+    assert list(timeouts.on_pre_vote_reply(1, NODE_3)) == [NODE_1, NODE_2, NODE_3]
     timeouts.on_pre_vote_quorum(1.5)
     assert timeouts.quorum_rto_s == pytest.approx(4.5)
-    assert timeouts.on_pre_vote_reply(1, N2) == ()
+    assert timeouts.on_pre_vote_reply(1, NODE_2) == ()
 
 
 def test_timing_of_unanswered_pre_vote_expires() -> None:
     timeouts = make_timeouts()
-    timeouts.on_pre_vote_sent(1, N1, 0.0)
-    timeouts.on_pre_vote_sent(2, N1, 5.0)
-    timeouts.on_pre_vote_sent(3, N1, 5.1)
-    assert timeouts.on_pre_vote_reply(1, N2) == ()
-    assert list(timeouts.on_pre_vote_reply(3, N2)) == [N1, N2]
+    timeouts.on_pre_vote_sent(1, NODE_1, now=0.0)
+    timeouts.on_pre_vote_sent(2, NODE_1, now=5.0)
+    timeouts.on_pre_vote_sent(3, NODE_1, now=5.1)
+    assert timeouts.on_pre_vote_reply(1, NODE_2) == ()
+    assert list(timeouts.on_pre_vote_reply(3, NODE_2)) == [NODE_1, NODE_2]
 
 
 def test_invalid_settings_are_rejected() -> None:

@@ -1,7 +1,11 @@
 """A scripted facade over the simulator's nodes: the test controls iterations, message delivery and time.
 
-Start-up, the step loop, the disks and the invariant checkers are the simulator's. Its scheduler is used only as a clock
+Start-up, the main loop, the disks and the invariant checkers are the simulator's. Its scheduler is used only as a clock
 and never run, so nothing happens unless the test asks for it.
+
+An *iteration* is one pass of a node's main loop, and its *steps* are the I/O that the replica asks for. A *session*
+numbers a client's writes so that retries are applied once; *sessionless* writes share the *node session*. A node is
+*quarantined* once it has found its state corrupt.
 """
 
 import sqlite3
@@ -115,7 +119,7 @@ class Member(Process):
         """Results of sessionless writes, by request id."""
         self.failures: dict[int, WriteOutcome] = {}
         self.allowed_reads: dict[int, int] = {}
-        """The applied end at which each read was allowed, by request id."""
+        """The number of applied log entries when each read was allowed, by request id."""
         self.lease_ttls: dict[int, Mapping[int, int]] = {}
         """Remaining lease TTLs, by request id."""
         self.opened_sessions: dict[int, int] = {}
@@ -187,7 +191,7 @@ class Member(Process):
 
     @property
     def pending_writes(self) -> int:
-        return self.replica.writes._pending_max - self.replica.writes.capacity
+        return self.replica.writes.pending_count
 
     def value(self, key: str) -> str | None:
         """Return the value of `key` in the local state."""
@@ -227,11 +231,11 @@ class Cluster:
         self.sent: list[Packet] = []
         """Every message sent so far."""
         nodes = tuple(NodeId(n) for n in range(1, size + 1))
-        core = PaxosConfig(node_id=nodes[0], **{"clock_drift_max": 0.0} | (paxos or {}))  # type: ignore[arg-type]
-        self.info = bootstrapped_cluster(dict.fromkeys(nodes, Random(seed)), alpha=core.alpha)
+        paxos_config = PaxosConfig(node_id=nodes[0], **{"clock_drift_max": 0.0} | (paxos or {}))  # type: ignore[arg-type]
+        self.info = bootstrapped_cluster(dict.fromkeys(nodes, Random(seed)), alpha=paxos_config.alpha)
         self.initial_configuration = self.info.initial_configuration
         self.settings = ProcessSettings(
-            paxos=core,
+            paxos=paxos_config,
             replica=ReplicaConfig(node_id=nodes[0], incarnation=1, retry_s=RETRY_S, **limits),  # type: ignore[arg-type]
             limits=Limits(responses_per_session_max=session_window),
             inline_commits=False,
@@ -240,8 +244,8 @@ class Cluster:
             InvariantTracker(),
             nodes,
             self.initial_configuration,
-            alpha=core.alpha,
-            inflight_slots_max=core.inflight_slots_max,
+            alpha=paxos_config.alpha,
+            inflight_slots_max=paxos_config.inflight_slots_max,
             elapsed_s=lambda _: self.now,
         )
         states = StateChecker(

@@ -1,4 +1,8 @@
-"""Consensus and lease renewals while an apply lasts for many election timeouts."""
+"""Consensus and lease renewals while an apply lasts for many election timeouts.
+
+A replica spreads a large command over many *iterations* of its main loop. A slot is a log entry; *decided* is Raft's
+*committed*.
+"""
 
 from collections.abc import Callable
 
@@ -12,15 +16,15 @@ from tests.replica.cluster import Cluster, Member
 from tests.state.helpers import delete, entry, grant, put, revoke, txn
 
 KEYS = 600
-LOCK, BULK = 1, 2
+LOCK_LEASE, BULK_LEASE, NEW_LEASE = 1, 2, 3  # lease ids; all the keys are attached to BULK_LEASE
 TTL_S = 2
 ITERATION_S = 0.02
-NOT_FOUND = -1
+NOT_FOUND = -1  # the TTL of an unknown lease
 
 
 @pytest.fixture(autouse=True)
 def one_key_per_step(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make deleting a few keys take as many steps as deleting very many does."""
+    """Make deleting a few keys take as many iterations as deleting very many does."""
     monkeypatch.setattr("kvstore.state.revisions._PAGE_ROWS", 1)
 
 
@@ -28,10 +32,10 @@ def slow_cluster() -> tuple[Cluster, Member, Member]:
     """Return a cluster that applies about two keys per iteration, its leader and a follower."""
     cluster = Cluster(apply_work_max=1)
     leader, follower, _ = cluster.ready()
-    cluster.write(leader, entry(grant(BULK, 600)))
+    cluster.write(leader, entry(grant(BULK_LEASE, 600)))
     for first in range(0, KEYS, 20):
-        cluster.write(leader, entry(txn(success=[put(b"k%d" % n, lease=BULK) for n in range(first, first + 20)])))
-    cluster.write(leader, entry(grant(LOCK, TTL_S)))
+        cluster.write(leader, entry(txn(success=[put(b"k%d" % n, lease=BULK_LEASE) for n in range(first, first + 20)])))
+    cluster.write(leader, entry(grant(LOCK_LEASE, TTL_S)))
     return cluster, leader, follower
 
 
@@ -59,7 +63,7 @@ def test_long_apply_causes_no_election_and_delays_no_renewal() -> None:
     request_id = follower.replica.write(entry(delete(b"k", b"l")))
     while request_id not in follower.results:
         for member in (leader, follower):
-            assert renew(cluster, member, LOCK, within_s=0.3) == TTL_S
+            assert renew(cluster, member, LOCK_LEASE, within_s=0.3) == TTL_S
     result = follower.results[request_id]
     assert isinstance(result, DeleteRangeResponse)
     assert result.deleted == KEYS
@@ -69,34 +73,35 @@ def test_long_apply_causes_no_election_and_delays_no_renewal() -> None:
 
 def test_renewal_waits_for_a_decided_revoke() -> None:
     cluster, leader, follower = slow_cluster()
-    leader.replica.write(entry(revoke(BULK)))
+    leader.replica.write(entry(revoke(BULK_LEASE)))
     iterate_until(cluster, lambda: leader.store.is_applying)
-    assert renew(cluster, follower, BULK) == NOT_FOUND
+    assert renew(cluster, follower, BULK_LEASE) == NOT_FOUND
 
 
 def test_renewal_waits_for_a_decided_grant() -> None:
     cluster, leader, follower = slow_cluster()
     leader.replica.write(entry(delete(b"k", b"l")))
-    leader.replica.write(entry(grant(3, 30)))
+    leader.replica.write(entry(grant(NEW_LEASE, 30)))
     iterate_until(cluster, lambda: leader.store.is_applying)
-    assert renew(cluster, follower, 3) == 30
+    assert renew(cluster, follower, NEW_LEASE) == 30
 
 
 def test_lease_granted_in_a_long_slot_still_expires() -> None:
     cluster, leader, _ = slow_cluster()
-    leader.replica.write(entry(revoke(LOCK)))
-    leader.replica.write(entry(grant(3, TTL_S)))
+    leader.replica.write(entry(revoke(LOCK_LEASE)))
+    leader.replica.write(entry(grant(NEW_LEASE, TTL_S)))
     leader.replica.write(entry(delete(b"k", b"l")))
-    iterate_until(cluster, lambda: leader.store.lease(3) is not None)
-    iterate_until(cluster, lambda: leader.store.lease(3) is None)
+    iterate_until(cluster, lambda: leader.store.lease(NEW_LEASE) is not None)
+    iterate_until(cluster, lambda: leader.store.lease(NEW_LEASE) is None)
 
 
 def test_leader_elected_during_a_long_apply_renews_leases() -> None:
     cluster, leader, follower = slow_cluster()
     leader.replica.write(entry(delete(b"k", b"l")))
+    # Each put and each deletion writes one row, so this waits until every member is partway through the delete.
     iterate_until(cluster, lambda: all(member.store.rows_end > KEYS + 10 for member in cluster.up))
     cluster.crash(leader.node_id)
-    assert renew(cluster, follower, LOCK) == TTL_S
+    assert renew(cluster, follower, LOCK_LEASE) == TTL_S
     assert all(member.store.is_applying for member in cluster.up)
     cluster.start(leader.node_id)
     iterate_until(cluster, lambda: cluster[leader.node_id].store.revision > 1 and cluster.converged())
@@ -104,11 +109,11 @@ def test_leader_elected_during_a_long_apply_renews_leases() -> None:
 
 def test_reply_from_a_slow_leader_counts_after_a_retry() -> None:
     renewals = LeaseRequests(1, pending_max=10)
-    request_id = renewals.add([LOCK], renew=True)
+    request_id = renewals.add([LOCK_LEASE], renew=True)
     (first,) = renewals.take_messages(0.0)
-    renewals.retry(0.3, 0.3)
+    renewals.retry(now=0.3, timeout_s=0.3)
     (retry,) = renewals.take_messages(0.3)
-    renewals.on_reply(LeaseTtlReply(first.request, {LOCK: TTL_S}))
-    assert renewals.take_results() == [LeaseTtlResult(request_id, {LOCK: TTL_S})]
-    renewals.on_reply(LeaseTtlReply(retry.request, {LOCK: TTL_S}))
+    renewals.on_reply(LeaseTtlReply(first.request, {LOCK_LEASE: TTL_S}))
+    assert renewals.take_results() == [LeaseTtlResult(request_id, {LOCK_LEASE: TTL_S})]
+    renewals.on_reply(LeaseTtlReply(retry.request, {LOCK_LEASE: TTL_S}))
     assert renewals.take_results() == []

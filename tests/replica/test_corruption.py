@@ -1,4 +1,8 @@
-"""The state hash corruption check, quarantine and the CORRUPT alarm."""
+"""The state hash corruption check, quarantine and the CORRUPT alarm.
+
+Replicas compare hashes of their states at the same slots (log positions). One that differs from the majority is
+*quarantined*: it still votes, but applies nothing and serves no clients. A *split* means that no hash has a majority.
+"""
 
 import pytest
 from kvproto.command_pb2 import Entry, PublishMember
@@ -11,12 +15,12 @@ from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import Rejection
 from tests.replica.cluster import Cluster, Member, put
 
-END = Slot(CHECK_INTERVAL_SLOTS)
+CHECKED_SLOT = Slot(CHECK_INTERVAL_SLOTS)
 VOTERS = tuple(map(NodeId, (1, 2, 3)))
 
 
 def make_digest(digest: bytes, *, version: int = 1, start_slot: int = 0) -> StateDigest:
-    return StateDigest(END, digest, version, Slot(start_slot))
+    return StateDigest(CHECKED_SLOT, digest, version, Slot(start_slot))
 
 
 def make_table(voters: tuple[int, ...] = VOTERS, **digests: bytes) -> DigestTable:
@@ -49,10 +53,10 @@ def test_no_mismatch_without_opposing_majority(digests: dict[str, bytes]) -> Non
 
 
 def test_split_needs_hashes_from_all_voters() -> None:
-    assert make_table(one=b"\1", two=b"\2", three=b"\3").find_split() == END
+    assert make_table(one=b"\1", two=b"\2", three=b"\3").find_split() == CHECKED_SLOT
     assert make_table(one=b"\1", two=b"\2").find_split() is None
     assert make_table(one=b"\1", two=b"\1", three=b"\3").find_split() is None
-    assert make_table(VOTERS[:2], one=b"\1", two=b"\2").find_split() == END
+    assert make_table(VOTERS[:2], one=b"\1", two=b"\2").find_split() == CHECKED_SLOT
 
 
 @pytest.mark.parametrize("others", [{"version": 2}, {"start_slot": 500}], ids=["version", "start slot"])
@@ -66,14 +70,14 @@ def test_incomparable_hashes_are_ignored(others: dict[str, int]) -> None:
 
 
 def test_learner_does_not_count_its_own_hash() -> None:
-    assert make_table((2, 3, 4), one=b"a", two=b"a").find_majority_match(since=END) is None
+    assert make_table((2, 3, 4), one=b"a", two=b"a").find_majority_match(since=CHECKED_SLOT) is None
     assert make_table((2, 3, 4), one=b"a", two=b"b", three=b"c").find_split() is None
-    assert make_table((2, 3, 4), one=b"a", two=b"a", three=b"a").find_majority_match(since=END) == END
+    assert make_table((2, 3, 4), one=b"a", two=b"a", three=b"a").find_majority_match(since=CHECKED_SLOT) == CHECKED_SLOT
 
 
 def test_hashes_are_counted_among_the_voters_of_their_slot() -> None:
     table = make_table(one=b"a", two=b"b")
-    table.add_local(StateDigest(Slot(2 * END), b"c", 1, Slot(0)), (NodeId(2),))
+    table.add_local(StateDigest(Slot(2 * CHECKED_SLOT), b"c", version=1, start_slot=Slot(0)), (NodeId(2),))
     assert table.find_mismatch() is None
 
 
@@ -83,7 +87,7 @@ def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def published_cluster(**limits: object) -> tuple[Cluster, Member, Member, Member]:
-    """Return a cluster and its members, leader first. Only published members can have alarms."""
+    """Return a cluster and its members, leader first. Each has published its name, which an alarm requires."""
     cluster = Cluster(check_state=False, **limits)  # type: ignore[arg-type]
     leader, second, third = cluster.ready()
     for member in (leader, second, third):

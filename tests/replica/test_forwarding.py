@@ -1,4 +1,8 @@
-"""Forwarding of writes from a follower to the leader, and resending after rejection or loss."""
+"""Forwarding of writes from a follower to the leader, and resending after rejection or loss.
+
+`cluster.ready` returns the members, leader first. `iterate` runs one pass of a node's main loop, and `settle` runs all
+nodes until they are idle, without advancing time.
+"""
 
 from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
@@ -49,7 +53,7 @@ def test_follower_responds_to_write_learned_by_catch_up(cluster: Cluster) -> Non
     assert other.value("k") == "v"
     accept = [w.message for w in cluster.messages(Accept) if isinstance(w.message.value, Payload)][-1]
     ballot = leader.replica.status().ballot
-    page = Decided((DecidedEntry(accept.slot, ballot, accept.value),), Slot(accept.slot + 1))
+    page = Decided((DecidedEntry(accept.slot, ballot, accept.value),), decided_end=Slot(accept.slot + 1))
     follower.replica.receive(other.node_id, page, cluster.now)
     cluster.settle()
     assert isinstance(follower.results[request_id], PutResponse)

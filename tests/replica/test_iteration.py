@@ -1,4 +1,11 @@
-"""The order of steps within an iteration, and when the next iteration is due."""
+"""The order of steps within an iteration, and when the next iteration is due.
+
+An *iteration* is one pass of a replica's main loop, and its *steps* are the I/O that it asks for. `Commit` is a write
+to the local log, which does not complete on a `stalled` node.
+
+`cluster.ready` and `elect` return the members, leader first. `iterate` runs one pass of a node's main loop, and
+`settle` runs all nodes until they are idle, without advancing time.
+"""
 
 import re
 
@@ -6,10 +13,10 @@ import pytest
 
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Heartbeat
-from kvstore.replica.steps import Commit, LeadershipStep, ReadLog, Respond, Send
+from kvstore.replica.steps import Commit, Respond, Send
 from tests.replica.cluster import Cluster, put
 
-LETTERS = {Send: "s", Commit: "c", ReadLog: "r", Respond: "a", LeadershipStep: "l"}
+STEP_ORDER = "(Send )?(Commit (Send )?)*(ReadLog )*(Respond )?(LeadershipStep )?"
 
 
 def test_single_node_commits_and_responds_in_one_iteration() -> None:
@@ -90,9 +97,11 @@ def test_step_order_holds_under_random_load(seed: int) -> None:
             cluster.leader().replica.transfer_leadership(cluster.now)
         cluster.run(0.03)
     cluster.run_until(cluster.converged)
-    patterns = {"".join(LETTERS[type(step)] for step in steps) for member in cluster.up for steps in member.iterations}
-    assert all(re.fullmatch("s?(cs?)*r*a?l?", pattern) for pattern in patterns), patterns
-    assert set("".join(patterns)) == set(LETTERS.values())
+    patterns = {
+        "".join(f"{type(step).__name__} " for step in steps) for member in cluster.up for steps in member.iterations
+    }
+    assert all(re.fullmatch(STEP_ORDER, pattern) for pattern in patterns), patterns
+    assert set("".join(patterns).split()) == {"Send", "Commit", "ReadLog", "Respond", "LeadershipStep"}
     for member in cluster.up:
         assert set(member.results) == write_ids[member.node_id]
 
@@ -112,6 +121,7 @@ def test_idle_replica_does_not_spin(cluster: Cluster) -> None:
 
 
 def test_iteration_is_due_once_node_session_opens() -> None:
+    """A node's first write waits until the session that deduplicates its writes has been opened through the log."""
     cluster = Cluster(1)
     (node,) = cluster.elect()
     cluster.stalled.add(node.node_id)
@@ -124,6 +134,7 @@ def test_iteration_is_due_once_node_session_opens() -> None:
 
 
 def test_iteration_is_due_once_forward_completes(cluster: Cluster) -> None:
+    """A follower holds back a small batch while a larger one is in flight, and must send it promptly afterwards."""
     _, follower, _ = cluster.ready()
     for number in range(4):
         follower.replica.write(put(f"a{number}"))

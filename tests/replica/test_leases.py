@@ -1,4 +1,9 @@
-"""Lease renewal and expiry in a cluster, including leader changes."""
+"""Lease renewal and expiry in a cluster, including leader changes.
+
+`cluster.ready` and `elect` return the members, leader first. `iterate` runs one pass of a node's main loop, and
+`settle` runs all nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that
+a node has not applied.
+"""
 
 from collections.abc import Callable
 
@@ -14,7 +19,8 @@ from kvstore.replica.writes import Overloaded
 from tests.replica.cluster import RETRY_S, Cluster, Member, Packet, put
 
 TTL_S = 10
-NOT_FOUND = -1
+NOT_FOUND = -1  # the TTL of an unknown lease
+LEASE_ID, OTHER_ID, UNKNOWN_ID = 7, 8, 9
 
 
 def grant(cluster: Cluster, member: Member, lease_id: int, ttl_s: int = TTL_S) -> None:
@@ -47,9 +53,9 @@ def expiries(packet: Packet) -> list[int] | None:
 
 def test_lease_and_keys_expire_after_ttl(cluster: Cluster) -> None:
     _, follower, _ = cluster.ready()
-    grant(cluster, follower, 7)
+    grant(cluster, follower, LEASE_ID)
     granted_at = cluster.now
-    cluster.run_until(is_removed(cluster, 7), within_s=2 * TTL_S)
+    cluster.run_until(is_removed(cluster, LEASE_ID), within_s=2 * TTL_S)
     assert TTL_S <= cluster.now - granted_at + 0.1 <= TTL_S + 0.2
     assert cluster.converged()
 
@@ -57,26 +63,26 @@ def test_lease_and_keys_expire_after_ttl(cluster: Cluster) -> None:
 @pytest.mark.parametrize("index", [0, 1], ids=["leader", "follower"])
 def test_renewals_keep_lease_alive(cluster: Cluster, index: int) -> None:
     member = cluster.ready()[index]
-    grant(cluster, member, 7)
+    grant(cluster, member, LEASE_ID)
     for _ in range(4):
         cluster.run(TTL_S * 0.9)
-        assert keep_alive(cluster, member, 7) == TTL_S
-    assert member.value("7") == ""
-    cluster.run_until(is_removed(cluster, 7), within_s=TTL_S + 0.2)
-    assert keep_alive(cluster, member, 7) == NOT_FOUND
+        assert keep_alive(cluster, member, LEASE_ID) == TTL_S
+    assert member.value(str(LEASE_ID)) == ""
+    cluster.run_until(is_removed(cluster, LEASE_ID), within_s=TTL_S + 0.2)
+    assert keep_alive(cluster, member, LEASE_ID) == NOT_FOUND
 
 
 def test_time_to_live_does_not_renew(cluster: Cluster) -> None:
     _, follower, _ = cluster.ready()
-    grant(cluster, follower, 7)
+    grant(cluster, follower, LEASE_ID)
     cluster.run(3.5)
     for _ in range(2):
-        request_id = follower.replica.time_to_live(7)
+        request_id = follower.replica.time_to_live(LEASE_ID)
         cluster.settle()
-        assert follower.lease_ttls[request_id] == {7: 6}
-    absent = follower.replica.time_to_live(8)
+        assert follower.lease_ttls[request_id] == {LEASE_ID: int(TTL_S - 3.5)}
+    absent = follower.replica.time_to_live(OTHER_ID)
     cluster.settle()
-    assert follower.lease_ttls[absent] == {8: NOT_FOUND}
+    assert follower.lease_ttls[absent] == {OTHER_ID: NOT_FOUND}
 
 
 def test_queued_renewals_share_one_message(cluster: Cluster) -> None:
@@ -93,9 +99,9 @@ def test_queued_renewals_share_one_message(cluster: Cluster) -> None:
 
 def test_revoked_lease_is_neither_renewed_nor_expired(cluster: Cluster) -> None:
     leader, follower, _ = cluster.ready()
-    grant(cluster, follower, 7)
-    cluster.write(follower, Entry(lease_revoke=LeaseRevokeRequest(ID=7)))
-    assert keep_alive(cluster, leader, 7) == NOT_FOUND
+    grant(cluster, follower, LEASE_ID)
+    cluster.write(follower, Entry(lease_revoke=LeaseRevokeRequest(ID=LEASE_ID)))
+    assert keep_alive(cluster, leader, LEASE_ID) == NOT_FOUND
     end = leader.store.applied_end
     cluster.run(2 * TTL_S)
     assert leader.store.applied_end == end, "no expiry is proposed"
@@ -103,57 +109,57 @@ def test_revoked_lease_is_neither_renewed_nor_expired(cluster: Cluster) -> None:
 
 def test_new_leader_restarts_ttl(cluster: Cluster) -> None:
     leader, follower, _ = cluster.ready()
-    grant(cluster, leader, 7)
+    grant(cluster, leader, LEASE_ID)
     cluster.run(TTL_S - 1)
     assert leader.replica.transfer_leadership(cluster.now) is not None
     cluster.settle()
     elected_at = cluster.now
     assert cluster.leader() is not leader
     cluster.run(TTL_S - 0.5)
-    assert follower.value("7") == ""
-    cluster.run_until(is_removed(cluster, 7), within_s=1.0)
+    assert follower.value(str(LEASE_ID)) == ""
+    cluster.run_until(is_removed(cluster, LEASE_ID), within_s=1.0)
     assert cluster.now - elected_at >= TTL_S
 
 
 def test_renewal_waits_for_expiry_in_flight(cluster: Cluster) -> None:
     leader, *followers = cluster.ready()
-    grant(cluster, leader, 7)
-    grant(cluster, leader, 8, ttl_s=100)
-    cluster.hold_if = lambda packet: expiries(packet) == [7]
+    grant(cluster, leader, LEASE_ID)
+    grant(cluster, leader, OTHER_ID, ttl_s=100)
+    cluster.hold_if = lambda packet: expiries(packet) == [LEASE_ID]
     cluster.run(TTL_S + 0.1)
-    assert leader.store.lease(7) is not None
-    request_ids = [member.replica.keep_alive([7]) for member in (leader, *followers)]
-    other = leader.replica.keep_alive([8])
+    assert leader.store.lease(LEASE_ID) is not None
+    request_ids = [member.replica.keep_alive([LEASE_ID]) for member in (leader, *followers)]
+    other = leader.replica.keep_alive([OTHER_ID])
     cluster.run(RETRY_S / 2)
-    assert leader.lease_ttls == {other: {8: 100}}
+    assert leader.lease_ttls == {other: {OTHER_ID: 100}}
     cluster.release()
     cluster.settle()
     assert [member.lease_ttls[t] for member, t in zip((leader, *followers), request_ids, strict=True)] == [
-        {7: NOT_FOUND}
+        {LEASE_ID: NOT_FOUND}
     ] * 3
-    cluster.run_until(is_removed(cluster, 7))
+    cluster.run_until(is_removed(cluster, LEASE_ID))
 
 
 def test_deposed_leader_does_not_renew(cluster: Cluster) -> None:
     old, follower, _ = cluster.ready()
-    grant(cluster, old, 7)
+    grant(cluster, old, LEASE_ID)
     cluster.isolate(old.node_id)
-    request_id = old.replica.keep_alive([7])
+    request_id = old.replica.keep_alive([LEASE_ID])
     cluster.run_until(lambda: any(m.replica.status().role is Role.LEADER for m in cluster.up if m is not old))
     assert old.lease_ttls == {}
     cluster.heal()
     cluster.run_until(lambda: request_id in old.lease_ttls)
-    assert old.lease_ttls[request_id] == {7: TTL_S}
-    assert follower.value("7") == ""
+    assert old.lease_ttls[request_id] == {LEASE_ID: TTL_S}
+    assert follower.value(str(LEASE_ID)) == ""
 
 
 def test_earlier_heartbeat_reply_does_not_confirm_renewal(cluster: Cluster) -> None:
     leader, *_ = cluster.ready()
-    grant(cluster, leader, 7)
+    grant(cluster, leader, LEASE_ID)
     cluster.hold_if = lambda packet: isinstance(packet.message, HeartbeatReply)
     while not cluster.held:
         cluster.run(0.01)
-    request_id = leader.replica.keep_alive([7])
+    request_id = leader.replica.keep_alive([LEASE_ID])
     earlier, cluster.held = cluster.held, []
     cluster.settle()
     for packet in earlier:
@@ -167,16 +173,16 @@ def test_earlier_heartbeat_reply_does_not_confirm_renewal(cluster: Cluster) -> N
 def test_stale_expiry_does_not_end_renewed_lease(cluster: Cluster) -> None:
     """A re-elected leader must re-propose the expiry in its log, but another leader has renewed the lease meanwhile."""
     first, *others = cluster.ready()
-    grant(cluster, first, 7)
+    grant(cluster, first, LEASE_ID)
     cluster.run(TTL_S - 0.5)
     cluster.isolate(first.node_id)
     first.replica.write(put("in the slot before"))
     cluster.run(0.6)
-    (slot,) = {packet.message.slot for packet in cluster.sent if expiries(packet) == [7]}
+    (slot,) = {packet.message.slot for packet in cluster.sent if expiries(packet) == [LEASE_ID]}
     cluster.run_until(lambda: any(member.replica.status().role is Role.LEADER for member in others))
     second = cluster.leader()
     (third,) = (member for member in others if member is not second)
-    assert keep_alive(cluster, second, 7) == TTL_S
+    assert keep_alive(cluster, second, LEASE_ID) == TTL_S
     renewed_at = cluster.now
     assert second.store.applied_end == slot, "the second leader needed one slot, and left this one free"
 
@@ -185,27 +191,27 @@ def test_stale_expiry_does_not_end_renewed_lease(cluster: Cluster) -> None:
     cluster.hold_if = lambda packet: packet.sender == third.node_id and isinstance(packet.message, PreVote)
     cluster.run_until(lambda: third.store.applied_end > slot)
     assert cluster.leader() is first
-    assert len({packet.message.ballot for packet in cluster.sent if expiries(packet) == [7]}) == 2, (
+    assert len({packet.message.ballot for packet in cluster.sent if expiries(packet) == [LEASE_ID]}) == 2, (
         "it was proposed again"
     )
-    assert third.value("7") == first.value("7") == ""
+    assert third.value(str(LEASE_ID)) == first.value(str(LEASE_ID)) == ""
     cluster.run(renewed_at + TTL_S - cluster.now)
-    assert third.value("7") == first.value("7") == ""
-    cluster.run_until(is_removed(cluster, 7), within_s=5.0)
+    assert third.value(str(LEASE_ID)) == first.value(str(LEASE_ID)) == ""
+    cluster.run_until(is_removed(cluster, LEASE_ID), within_s=5.0)
 
 
 def test_multi_lease_renewal_completes_as_a_whole(cluster: Cluster) -> None:
     leader, follower, _ = cluster.ready()
-    grant(cluster, leader, 7)
-    grant(cluster, leader, 8, ttl_s=100)
-    cluster.hold_if = lambda packet: expiries(packet) == [7]
+    grant(cluster, leader, LEASE_ID)
+    grant(cluster, leader, OTHER_ID, ttl_s=100)
+    cluster.hold_if = lambda packet: expiries(packet) == [LEASE_ID]
     cluster.run(TTL_S + 0.1)
-    request_id = follower.replica.keep_alive([8, 7, 9, 8])
+    request_id = follower.replica.keep_alive([OTHER_ID, LEASE_ID, UNKNOWN_ID, OTHER_ID])
     cluster.settle()
     assert follower.lease_ttls == {}
     cluster.release()
     cluster.settle()
-    assert follower.lease_ttls == {request_id: {8: 100, 7: NOT_FOUND, 9: NOT_FOUND}}
+    assert follower.lease_ttls == {request_id: {OTHER_ID: 100, LEASE_ID: NOT_FOUND, UNKNOWN_ID: NOT_FOUND}}
 
 
 def test_pending_lease_requests_are_bounded() -> None:
@@ -223,32 +229,32 @@ def test_pending_lease_requests_are_bounded() -> None:
 def test_new_leader_serves_queued_renewals_immediately() -> None:
     cluster = Cluster(1)
     (node,) = cluster.up
-    request_id = node.replica.keep_alive([7])
+    request_id = node.replica.keep_alive([LEASE_ID])
     while not any(change.role is Role.LEADER for change in node.leadership_changes):
         cluster.scheduler.now = max(cluster.now, node.replica.next_deadline() or 0.0)
         cluster.iterate(1)
     assert node.lease_ttls == {}
     assert node.replica.next_deadline() <= cluster.now
     cluster.iterate(1)
-    assert node.lease_ttls == {request_id: {7: NOT_FOUND}}
+    assert node.lease_ttls == {request_id: {LEASE_ID: NOT_FOUND}}
 
 
 @pytest.mark.parametrize("stalls", [1, 2])
 def test_renewal_that_arrives_during_a_stall_of_the_leader_counts(stalls: int) -> None:
     cluster = Cluster(1)
     (leader,) = cluster.ready()
-    grant(cluster, leader, 7, ttl_s=2)
+    grant(cluster, leader, LEASE_ID, ttl_s=2)
     for _ in range(stalls):
         cluster.scheduler.now += 3
         cluster.iterate(leader.node_id)  # timers fire before the sockets are read
-    assert keep_alive(cluster, leader, 7) == 2
+    assert keep_alive(cluster, leader, LEASE_ID) == 2
 
 
 def test_lease_expires_on_a_leader_that_always_stalls() -> None:
     cluster = Cluster(1)
     (leader,) = cluster.ready()
-    grant(cluster, leader, 7, ttl_s=2)
+    grant(cluster, leader, LEASE_ID, ttl_s=2)
     for _ in range(8):
         cluster.scheduler.now += 3
         cluster.iterate(leader.node_id)
-    assert leader.store.lease(7) is None
+    assert leader.store.lease(LEASE_ID) is None

@@ -1,6 +1,10 @@
 """Leadership transfer, stored configurations, restarts and catch-up.
 
 A configuration is a member list, numbered by its `epoch`. It takes effect `alpha` slots after the one that decides it.
+
+`cluster.elect` returns the members, leader first. `iterate` runs one pass of a node's main loop, and `settle` runs all
+nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that a node has not
+applied. A `stalled` node's disk writes do not complete.
 """
 
 from dataclasses import replace
@@ -95,6 +99,7 @@ def test_configuration_decided_before_restart_takes_effect_after_it() -> None:
     cluster = Cluster(paxos={"alpha": 4, "inflight_slots_max": 4})
     leader, *_ = cluster.elect()
     second = replace(cluster.initial_configuration, epoch=2, voters=(NodeId(1), NodeId(2)), learners=(NodeId(3),))
+    # Hold back the no-ops that would advance the log to where the configuration takes effect.
     cluster.hold_if = lambda packet: isinstance(packet.message, Accept) and packet.message.value == Noop()
     reconfigure(cluster, leader, second)
     cluster.hold_if = lambda _: False
@@ -113,7 +118,7 @@ def test_configuration_decided_before_restart_takes_effect_after_it() -> None:
     cluster.run_until(cluster.converged)
     cluster.crash(3)
     cluster.write(leader, put("without 3"))
-    cluster.crash(3 - leader.node_id)
+    cluster.crash(2 if leader.node_id == 1 else 1)
     request_id = leader.replica.write(put("without a quorum"))
     cluster.run(3.0)
     assert request_id not in leader.results
@@ -204,7 +209,7 @@ def test_catch_up_reads_uncached_slots_from_log() -> None:
     assert [follower.value(f"k{number}") for number in range(30)] == [""] * 30
 
 
-def test_log_page_carries_decided_end() -> None:
+def test_catch_up_reply_tells_how_many_slots_are_decided() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect()
     for number in range(3):
@@ -212,7 +217,7 @@ def test_log_page_carries_decided_end() -> None:
         cluster.settle()
     end = Slot(node.store.applied_end)
     entries = node.log.read_decided(Slot(0), end, bytes_max=1)
-    outgoing = node.replica.log_page(LogRead(NodeId(2), Slot(0), end), entries)
+    outgoing = node.replica.log_page(LogRead(NodeId(2), start=Slot(0), end=end), entries)
     assert outgoing.to == 2
     assert outgoing.message == Decided(entries, end)
     assert len(entries) == 1

@@ -1,4 +1,11 @@
-"""Linearizable reads on leaders and followers: batching, retries and leader changes."""
+"""Linearizable reads on leaders and followers: batching, retries and leader changes.
+
+A read is *allowed* once the local state is recent enough to serve it.
+
+`cluster.ready` and `elect` return the members, leader first. `iterate` runs one pass of a node's main loop, and
+`settle` runs all nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that
+a node has not applied.
+"""
 
 import pytest
 
@@ -207,7 +214,7 @@ def test_cancelled_read_is_never_allowed() -> None:
     reads = LinearizableReads(1, pending_max=10)
     queued, in_flight, survivor = reads.add(), reads.add(), reads.add()
     reads.cancel(queued)
-    request = reads.start_request(1.0)
+    request = reads.start_request(now=1.0)
     reads.cancel(in_flight)
     reads.on_reply(request, confirmed=True, index=Slot(5))
     assert reads.take_allowed(Slot(4)) == []
@@ -219,13 +226,13 @@ def test_cancelled_read_is_never_allowed() -> None:
 def test_retried_reads_precede_newer_ones() -> None:
     reads = LinearizableReads(1, pending_max=10)
     older = [reads.add(), reads.add()]
-    request = reads.start_request(1.0)
+    request = reads.start_request(now=1.0)
     newer = reads.add()
-    assert reads.next_retry(0.5) == 1.5
-    reads.retry(1.4, 0.5)
-    assert reads.next_retry(0.5) == 1.5
-    reads.retry(1.4, 0.3)
-    assert reads.next_retry(0.3) == float("inf")
+    assert reads.next_retry(timeout_s=0.5) == 1.5
+    reads.retry(now=1.4, timeout_s=0.5)
+    assert reads.next_retry(timeout_s=0.5) == 1.5
+    reads.retry(now=1.4, timeout_s=0.3)
+    assert reads.next_retry(timeout_s=0.3) == float("inf")
     reads.on_reply(request, confirmed=True, index=Slot(0))
     assert reads.take_allowed(Slot(9)) == [], "too late"
     reads.add_remote(RemoteReader(NodeId(2), 7))

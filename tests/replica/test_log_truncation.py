@@ -1,4 +1,8 @@
-"""Log retention limits and truncation."""
+"""Log retention limits and truncation.
+
+The log holds the slots (log positions) from `first_slot` on; `end` and `decided_end` are exclusive upper bounds. It is
+truncated by *segments* of about 1/32 of its limit.
+"""
 
 from collections.abc import Callable
 
@@ -58,10 +62,10 @@ def test_truncated_logs_survive_power_loss() -> None:
     truncations = [
         step for member in cluster.up for steps in member.iterations for step in steps if isinstance(step, TruncateLog)
     ]
-    assert len(truncations) >= 3 * 3
+    assert len(truncations) >= 3 * len(cluster.up)
     for member in cluster.members.values():
         status = member.replica.status()
-        assert 0 < status.decided_end - status.first_slot <= 64 + 2
+        assert 0 < status.decided_end - status.first_slot <= 64 + 2  # the limit, plus one segment
         assert min(member.log.recover(from_slot=Slot(0)).accepted) == status.first_slot
     for node_id in (1, 2, 3):
         cluster[node_id].kill("power loss", power_lost=True)

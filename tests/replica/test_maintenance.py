@@ -1,4 +1,10 @@
-"""Background maintenance: auto-compaction, garbage collection, the quota and batched commits."""
+"""Background maintenance: auto-compaction, garbage collection, the quota and batched commits.
+
+A *commit* is an SQLite commit of the state. The store's `applied_end`, `committed_end` and `durable_end` count the
+slots (log entries) that are applied, committed in this sense, and synced to disk.
+
+`cluster.ready` returns the members, leader first. `settle` runs all nodes until they are idle, without advancing time.
+"""
 
 from contextlib import closing
 from math import inf
@@ -26,39 +32,41 @@ def poll(compactor: AutoCompactor, now: float, revision: int, compacted: int = 0
 
 def test_periodic_compaction() -> None:
     compactor = AutoCompactor(HistoryRetention(seconds=80.0))
-    assert poll(compactor, 0.0, 10) is None
+    assert poll(compactor, now=0.0, revision=10) is None
     assert compactor.next_deadline == 10.0
-    assert poll(compactor, 10.0, 20) is None
-    assert poll(compactor, 79.0, 30) is None
-    assert poll(compactor, 80.0, 40) == 10
-    assert poll(compactor, 90.0, 50) == 20
+    assert poll(compactor, now=10.0, revision=20) is None
+    assert poll(compactor, now=79.0, revision=30) is None
+    assert poll(compactor, now=80.0, revision=40) == 10
+    assert poll(compactor, now=90.0, revision=50) == 20
 
 
 def test_revision_is_compacted_only_once() -> None:
     compactor = AutoCompactor(HistoryRetention(seconds=8.0))
-    assert [poll(compactor, float(now), 10) for now in range(20)].count(10) == 1
-    assert all(poll(compactor, float(now), 100, compacted=100) is None for now in range(20, 40))
+    assert [poll(compactor, now=float(now), revision=10) for now in range(20)].count(10) == 1
+    assert all(poll(compactor, now=float(now), revision=100, compacted=100) is None for now in range(20, 40))
 
 
 def test_revision_compaction_advances_in_steps() -> None:
     compactor = AutoCompactor(HistoryRetention(revisions=50_000))
-    compacted = [revision for revision in range(0, 100_000, 10) if poll(compactor, 0.0, revision) is not None]
+    compacted = [
+        revision for revision in range(0, 100_000, 10) if poll(compactor, now=0.0, revision=revision) is not None
+    ]
     assert compacted == [55_000, 60_000, 65_000, 70_000, 75_000, 80_000, 85_000, 90_000, 95_000]
     assert compactor.next_deadline == inf
 
 
 def test_retain_all_never_compacts() -> None:
     compactor = AutoCompactor(RETAIN_ALL)
-    assert poll(compactor, 1e9, 10**9) is None
+    assert poll(compactor, now=1e9, revision=10**9) is None
     assert compactor.next_deadline == inf
 
 
 def test_leader_change_restarts_retention_period() -> None:
     compactor = AutoCompactor(HistoryRetention(seconds=8.0))
-    poll(compactor, 0.0, 10)
+    poll(compactor, now=0.0, revision=10)
     compactor.on_leadership_lost()
-    assert poll(compactor, 8.0, 20) is None
-    assert poll(compactor, 16.0, 30) == 20
+    assert poll(compactor, now=8.0, revision=20) is None
+    assert poll(compactor, now=16.0, revision=30) == 20
 
 
 def test_all_replicas_compact_and_collect_garbage() -> None:
@@ -79,6 +87,7 @@ def test_all_replicas_compact_and_collect_garbage() -> None:
 def test_garbage_collection_outpaces_writes_and_resumes_after_restart() -> None:
     store = new_store()
     apply_batches(store, *(batch(entry(mvcc_put(b"k"))) for _ in range(5000)), batch(entry(compact(5001))))
+    # The first collector is abandoned unfinished after three runs, as by a restart. The second must finish in ten.
     for restart, (collector, steps_max) in enumerate(((GarbageCollector(store), 3), (GarbageCollector(store), 10))):
         for step in range(steps_max):
             collector.run_due(float(step))
@@ -90,7 +99,7 @@ def test_garbage_collection_outpaces_writes_and_resumes_after_restart() -> None:
 def test_garbage_collection_shrinks_database_and_wal(tmp_path: Path) -> None:
     store = Store(open_state(tmp_path / "state.db"))
     with closing(open_state_read_only(tmp_path / "state.db")) as reader:
-        reader.execute("BEGIN")
+        reader.execute("BEGIN")  # An open reader blocks checkpoints, so the WAL grows.
         reader.execute("SELECT * FROM revisions").fetchall()
         for _ in range(100):
             run(store, mvcc_put(b"k", bytes(100_000)))

@@ -1,4 +1,13 @@
-"""The node session, which carries sessionless writes: ordering, window, expiry and cancellation."""
+"""The node session, which carries sessionless writes: ordering, window, expiry and cancellation.
+
+A *session* numbers writes so that retries are applied once. Clients without one, such as etcd's, share the node's. The
+*window* limits how far these sequence numbers may run ahead of the lowest one without a result. A *put batch* is one
+log entry with several puts.
+
+`cluster.ready` and `elect` return the members, leader first. `iterate` runs one pass of a node's main loop, and
+`settle` runs all nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that
+a node has not applied. A `stalled` node's disk writes do not complete.
+"""
 
 import pytest
 from kvproto.command_pb2 import Entry, ExpireSessions, PutBatch
@@ -50,10 +59,10 @@ def test_entries_acknowledge_received_results() -> None:
     cluster.iterate(1)
     (proposal,) = node.replica._proposals.in_flight.values()
     (entry,) = proposal.batch.entries
-    assert (entry.sequence, entry.acknowledged_below) == (7, 7)
+    assert (entry.sequence, entry.acknowledged_below) == (7, 7)  # one write by `ready` and five above came before
     cluster.stalled.clear()
     cluster.settle()
-    assert node.store._sessions._sessions[entry.session].floor == 6
+    assert node.store._sessions._sessions[entry.session].floor == 6  # results up to here are no longer cached
 
 
 @pytest.mark.parametrize(("count", "in_flight"), [(7, 7), (8, 8), (9, 8)])
@@ -119,6 +128,7 @@ def test_put_batch_takes_one_sequence_per_put(cluster: Cluster) -> None:
     assert isinstance(first, PutBatchResult)
     assert isinstance(single, PutResponse)
     assert isinstance(last, PutBatchResult)
+    # The three puts of `ready` took revisions 2 to 4.
     assert [*first.revisions, single.header.revision, *last.revisions] == list(range(5, 11))
 
 

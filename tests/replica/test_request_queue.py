@@ -1,4 +1,4 @@
-"""`RequestQueue`: order, batch limits and cancellation."""
+"""The queue of pending writes: order, batch limits and cancellation. One item can hold several client requests."""
 
 from typing import NamedTuple
 
@@ -46,7 +46,11 @@ def test_fifo_order() -> None:
     ],
 )
 def test_take_respects_both_limits(requests_max: int, bytes_max: int, at_least_one: bool, expected: str) -> None:
-    items = [Item("a", requests=1, size_bytes=10), Item("b", requests=2, size_bytes=20), Item("c", 3, 30)]
+    items = [
+        Item("a", requests=1, size_bytes=10),
+        Item("b", requests=2, size_bytes=20),
+        Item("c", requests=3, size_bytes=30),
+    ]
     queue: RequestQueue[Item] = RequestQueue()
     queue.add(items)
     assert take(queue, requests_max=requests_max, bytes_max=bytes_max, at_least_one=at_least_one) == expected

@@ -1,4 +1,12 @@
-"""Client sessions on a replica: attachment, deduplication and expiry."""
+"""Client sessions on a replica: attachment, deduplication and expiry.
+
+A *session* gives a client's writes sequence numbers so that retries are applied once; it is unrelated to etcd's lease
+sessions. It is *attached* to the node that serves the client. Clients without one share the *node session*.
+
+`cluster.ready` and `elect` return the members, leader first. `iterate` runs one pass of a node's main loop, and
+`settle` runs all nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that
+a node has not applied.
+"""
 
 from math import inf
 
@@ -13,10 +21,13 @@ from kvstore.replica.steps import Respond, SessionResults
 from kvstore.replica.writes import WritePipeline
 from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.results import Rejection
-from tests.replica.cluster import Cluster, Member, session_put
+from tests.replica.cluster import Cluster, Member, put, session_put
+
+SESSION = 5
 
 
 def submit(member: Member, session: int, *sequences: int, value: str = "") -> None:
+    """Submit one put for each sequence number n, with the key "s<n>"."""
     member.replica.writes.submit(session, [session_put(session, n, f"s{n}", value) for n in sequences])
 
 
@@ -154,15 +165,15 @@ def test_unknown_session_is_rejected(cluster: Cluster) -> None:
 @pytest.mark.parametrize("resent", [False, True])
 def test_expired_session_makes_outcome_unknown_only_if_resent(resent: bool) -> None:
     pipeline = WritePipeline(NodeId(1), 1, pending_max=9, entries_max=9, bytes_max=999, resend_s=1.0)
-    pipeline.attach(5)
-    pipeline.submit(5, [session_put(5, 1, "k")])
-    ((_, batch),) = pipeline.take_forwards(0.0)
+    pipeline.attach(SESSION)
+    pipeline.submit(SESSION, [session_put(SESSION, 1, "k")])
+    ((_, batch),) = pipeline.take_forwards(now=0.0)
     if resent:
         pipeline.resend(())
-        ((_, batch),) = pipeline.take_forwards(0.0)
+        ((_, batch),) = pipeline.take_forwards(now=0.0)
     pipeline.on_applied(CommandBatch(entries=batch.entries), [Rejection(code=None, message="", session_expired=True)])  # type: ignore[arg-type]
     ((session, ((sequence, result),)),) = pipeline.take_results()
-    assert (session, sequence) == (5, 1)
+    assert (session, sequence) == (SESSION, 1)
     assert isinstance(result, Rejection)
     assert result.outcome_unknown == resent
     assert pipeline.capacity == 9
@@ -170,20 +181,20 @@ def test_expired_session_makes_outcome_unknown_only_if_resent(resent: bool) -> N
 
 def test_resent_writes_keep_their_order() -> None:
     pipeline = WritePipeline(NodeId(1), 1, pending_max=99, entries_max=2, bytes_max=9999, resend_s=1.0)
-    pipeline.attach(5)
-    pipeline.submit(5, [session_put(5, n, "k") for n in range(1, 6)])
+    pipeline.attach(SESSION)
+    pipeline.submit(SESSION, [session_put(SESSION, n, "k") for n in range(1, 6)])
     proposal = pipeline.take_batch()
     assert proposal is not None
-    list(pipeline.take_forwards(0.0))
-    pipeline.submit(5, [session_put(5, 6, "k")])
+    list(pipeline.take_forwards(now=0.0))
+    pipeline.submit(SESSION, [session_put(SESSION, 6, "k")])
     pipeline.resend([proposal])
-    retry = [entry.sequence for _, batch in pipeline.take_forwards(2.0) for entry in expand_entries(batch.entries)]
+    retry = [entry.sequence for _, batch in pipeline.take_forwards(now=2.0) for entry in expand_entries(batch.entries)]
     assert retry == [1, 2, 3, 4, 5, 6]
     pipeline.resend([proposal])
     assert pipeline.queued_count == 6, "the proposal's entries must not be requeued twice"
 
 
-# Expiry
+# Expiry. The leader samples its log position to know which entries are older than the session TTL.
 
 
 def test_sampler_returns_samples_once_old_enough() -> None:
@@ -263,7 +274,7 @@ def test_idle_node_session_expires_and_reopens() -> None:
     leader, follower, _ = cluster.ready()
     cluster.run(10.0)
     assert not any(session in leader.store._sessions for session in range(1, 4))
-    request_id = follower.replica.write(session_put(0, 0, "k", "v"))
+    request_id = follower.replica.write(put("k", "v"))
     started_at = cluster.now
     cluster.run_until(lambda: request_id in follower.results)
     assert isinstance(follower.results[request_id], PutResponse)

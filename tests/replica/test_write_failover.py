@@ -1,4 +1,12 @@
-"""Writes in flight during leader changes and restarts are applied exactly once."""
+"""Writes in flight during leader changes and restarts are applied exactly once.
+
+A node numbers its writes in a *session*, by which the state machine recognizes retries. An *incarnation* is one run of
+a node, from start to crash.
+
+`cluster.ready` and `elect` return the members, leader first. `iterate` runs one pass of a node's main loop, and
+`settle` runs all nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that
+a node has not applied.
+"""
 
 from kvproto.etcd.rpc_pb2 import PutResponse
 
@@ -170,7 +178,7 @@ def test_session_opened_by_previous_incarnation_is_not_adopted(cluster: Cluster)
     cluster.settle()
     leader.replica.receive(follower.node_id, late, cluster.now)
     cluster.run(0.2)
-    assert 1 in follower.store._sessions
+    assert 1 in follower.store._sessions  # session 1 was requested before the crash
     assert not follower.replica._node_session.owns(1)
     cluster.release()
     cluster.run_until(lambda: request_id in follower.results)

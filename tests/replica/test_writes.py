@@ -1,4 +1,13 @@
-"""The write pipeline: batching, put batches, resending and queue limits."""
+"""The write pipeline: batching, put batches, resending and queue limits.
+
+A *session* gives a client's writes sequence numbers so that retries are applied once; *sessionless* writes share the
+node's. Each slot (log position) holds a batch of entries, and a *put batch* is one entry with several puts. A *forward*
+carries a follower's writes to the leader.
+
+`cluster.ready` returns the members, leader first. `iterate` runs one pass of a node's main loop, and `settle` runs all
+nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that a node has not
+applied. A `stalled` node's disk writes do not complete.
+"""
 
 import pytest
 from kvproto.command_pb2 import CommandBatch, Entry, PutBatch
@@ -11,14 +20,15 @@ from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.results import PutBatchResult, SessionOpened
 from tests.replica.cluster import RETRY_S, Cluster, put, session_put
 
-SIZE = session_put(1, 1, "k00", "x" * 50).ByteSize()
+SESSION = 1
+PUT_BYTES = session_put(1, 1, "k00", "x" * 50).ByteSize()
 
 
 def make_pipeline(**limits: int) -> WritePipeline:
     """Return a pipeline with session 1 attached."""
     settings = {"pending_max": 100, "entries_max": 10, "bytes_max": 10_000} | limits
     pipeline = WritePipeline(NodeId(1), 1, resend_s=1.0, **settings)
-    pipeline.attach(1)
+    pipeline.attach(SESSION)
     return pipeline
 
 
@@ -28,6 +38,7 @@ def local_puts(*sequences: int, value: str = "x" * 50) -> list[Entry]:
 
 
 def make_forward(sender: int, *sequences: int, number: int = 1) -> ReceivedForward:
+    """Return a forward from node `sender` with one put per sequence number, in a session with the sender's id."""
     entries = [session_put(sender, sequence, f"f{sequence:02}", "x" * 50) for sequence in sequences]
     return ReceivedForward.of(NodeId(sender), number, CommandBatch(entries=entries))
 
@@ -49,22 +60,22 @@ def drain_sizes(pipeline: WritePipeline) -> list[int]:
 @pytest.mark.parametrize(("count", "sizes"), [(3, [3]), (4, [4]), (5, [4, 1]), (8, [4, 4]), (9, [4, 4, 1])])
 def test_batch_entry_limit(count: int, sizes: list[int]) -> None:
     together, apart = make_pipeline(entries_max=4), make_pipeline(entries_max=4)
-    together.submit(1, local_puts(*range(1, count + 1)))
+    together.submit(SESSION, local_puts(*range(1, count + 1)))
     for sequence in range(1, count + 1):
-        apart.submit(1, local_puts(sequence))
+        apart.submit(SESSION, local_puts(sequence))
     assert drain_sizes(together) == drain_sizes(apart) == sizes
 
 
 @pytest.mark.parametrize(("spare", "sizes"), [(-1, [1, 1, 1]), (0, [2, 1]), (1, [2, 1])])
 def test_batch_byte_limit(spare: int, sizes: list[int]) -> None:
-    pipeline = make_pipeline(bytes_max=2 * SIZE + spare)
-    pipeline.submit(1, local_puts(1, 2, 3))
+    pipeline = make_pipeline(bytes_max=2 * PUT_BYTES + spare)
+    pipeline.submit(SESSION, local_puts(1, 2, 3))
     assert drain_sizes(pipeline) == sizes
 
 
 def test_oversized_entry_gets_its_own_slot() -> None:
-    pipeline = make_pipeline(bytes_max=SIZE)
-    pipeline.submit(1, [*local_puts(1), *local_puts(2, value="y" * 500), *local_puts(3, value="z")])
+    pipeline = make_pipeline(bytes_max=PUT_BYTES)
+    pipeline.submit(SESSION, [*local_puts(1), *local_puts(2, value="y" * 500), *local_puts(3, value="z")])
     assert drain_sizes(pipeline) == [1, 1, 1]
 
 
@@ -73,7 +84,7 @@ def test_forwarded_and_local_entries_share_a_slot(count: int, sizes: list[int]) 
     pipeline = make_pipeline(entries_max=4)
     assert pipeline.receive(make_forward(2, 1, 2))
     assert pipeline.receive(make_forward(3, 1))
-    pipeline.submit(1, local_puts(*range(1, count + 1)))
+    pipeline.submit(SESSION, local_puts(*range(1, count + 1)))
     assert drain_sizes(pipeline) == sizes
 
 
@@ -89,15 +100,16 @@ def test_local_and_forwarded_entries_alternate() -> None:
     pipeline = make_pipeline(entries_max=2)
     for number in range(3):
         assert pipeline.receive(make_forward(2, 2 * number + 1, 2 * number + 2, number=number))
-    pipeline.submit(1, local_puts(*range(1, 7)))
+    pipeline.submit(SESSION, local_puts(*range(1, 7)))
     proposals = drain(pipeline)
     assert [p.batch.entries[0].session for p in proposals] == [2, 1, 2, 1, 2, 1]
     assert [(len(p.local), p.has_forwarded) for p in proposals] == [(0, True), (2, False)] * 3
 
 
 def test_each_batch_has_a_unique_origin() -> None:
+    """The origin is the node, the count of its starts (incarnation) and a counter. It differs even for a resend."""
     pipeline = make_pipeline()
-    pipeline.submit(1, local_puts(1))
+    pipeline.submit(SESSION, local_puts(1))
     batches = []
     for _ in range(3):
         (proposal,) = drain(pipeline)
@@ -112,8 +124,8 @@ def test_each_batch_has_a_unique_origin() -> None:
 @pytest.mark.parametrize(("count", "sizes"), [(4, [4]), (5, [4, 1]), (8, [4, 4])])
 def test_forwards_respect_batch_limits(count: int, sizes: list[int]) -> None:
     pipeline = make_pipeline(entries_max=4)
-    pipeline.submit(1, local_puts(*range(1, count + 1)))
-    forwards = list(pipeline.take_forwards(0.0))
+    pipeline.submit(SESSION, local_puts(*range(1, count + 1)))
+    forwards = list(pipeline.take_forwards(now=0.0))
     assert [len(list(expand_entries(batch.entries))) for _, batch in forwards] == sizes
     assert len({number for number, _ in forwards}) == len(sizes)
     assert pipeline.queued_count == 0
@@ -204,12 +216,12 @@ def test_sessionless_writes_are_bounded() -> None:
 @pytest.mark.parametrize(("count", "fits"), [(2, True), (3, True), (4, False)])
 def test_session_writes_are_bounded(count: int, fits: bool) -> None:
     pipeline = make_pipeline(pending_max=5)
-    pipeline.submit(1, local_puts(1, 2))
+    pipeline.submit(SESSION, local_puts(1, 2))
     if fits:
-        pipeline.submit(1, local_puts(*range(3, 3 + count)))
+        pipeline.submit(SESSION, local_puts(*range(3, 3 + count)))
     else:
         with pytest.raises(Overloaded):
-            pipeline.submit(1, local_puts(*range(3, 3 + count)))
+            pipeline.submit(SESSION, local_puts(*range(3, 3 + count)))
     assert pipeline.queued_count == 2 + (count if fits else 0)
     assert pipeline.capacity == 5 - pipeline.queued_count
 
@@ -280,22 +292,22 @@ def test_cancelled_requests_do_not_accumulate_without_leader(cluster: Cluster) -
 def test_cancelled_resends_do_not_accumulate() -> None:
     pipeline = make_pipeline(pending_max=10)
     for sequence in range(1, 10_000):
-        pipeline.submit(1, local_puts(sequence))
-        list(pipeline.take_forwards(0.0))
+        pipeline.submit(SESSION, local_puts(sequence))
+        list(pipeline.take_forwards(now=0.0))
         pipeline.resend(())
-        assert not pipeline.cancel(1, sequence), "it was sent"
+        assert not pipeline.cancel(SESSION, sequence), "it was sent"
     assert pipeline.queued_count < 2_000
-    assert not pipeline._attached[1].resent
+    assert not pipeline._attached[SESSION].resent
     assert not pipeline._forwards
 
 
 def test_open_session_is_resent_until_applied() -> None:
     pipeline = make_pipeline()
     number = pipeline.open_session()
-    ((forward_number, batch),) = pipeline.take_forwards(0.0)
+    ((forward_number, batch),) = pipeline.take_forwards(now=0.0)
     assert list(pipeline.take_results()) == []
     pipeline.requeue_forward(forward_number)
-    ((_, resent),) = pipeline.take_forwards(5.0)
+    ((_, resent),) = pipeline.take_forwards(now=5.0)
     assert list(resent.entries) == list(batch.entries)
     assert list(pipeline.take_results()) == []
     assert pipeline.next_resend() == 6.0
@@ -307,7 +319,7 @@ def test_open_session_is_resent_until_applied() -> None:
     assert pipeline.take_new_sessions() == [(number, 33)]
     pipeline.on_applied(resent, [SessionOpened(34)])
     assert pipeline.take_new_sessions() == [], "the duplicate's session is not reported"
-    assert list(pipeline.take_forwards(7.0)) == []
+    assert list(pipeline.take_forwards(now=7.0)) == []
 
 
 # Put batches
@@ -321,7 +333,7 @@ def put_batch_entry(session: int, sequence: int, length: int) -> Entry:
 def test_put_batch_gets_one_result(cluster: Cluster) -> None:
     leader, follower, _ = cluster.ready()
     session = cluster.open_session(follower)
-    follower.replica.writes.submit(session, [put_batch_entry(session, 1, 5)])
+    follower.replica.writes.submit(session, [put_batch_entry(session, sequence=1, length=5)])
     cluster.settle()
     cluster.run_until(lambda: (session, 1) in follower.session_results)
     (result,) = follower.session_results[session, 1]
@@ -332,23 +344,37 @@ def test_put_batch_gets_one_result(cluster: Cluster) -> None:
 
 def test_limits_count_each_put_of_a_batch() -> None:
     pipeline = make_pipeline(pending_max=20, entries_max=8)
-    pipeline.submit(1, [put_batch_entry(1, 1, 5), put_batch_entry(1, 6, 4), put_batch_entry(1, 10, 10)])
+    pipeline.submit(
+        SESSION,
+        [
+            put_batch_entry(SESSION, sequence=1, length=5),
+            put_batch_entry(SESSION, sequence=6, length=4),
+            put_batch_entry(SESSION, sequence=10, length=10),
+        ],
+    )
     assert (pipeline.queued_count, pipeline.capacity) == (19, 1)
     with pytest.raises(Overloaded):
-        pipeline.submit(1, [put_batch_entry(1, 20, 2)])
+        pipeline.submit(SESSION, [put_batch_entry(SESSION, sequence=20, length=2)])
     batches = [pipeline.take_batch() for _ in range(3)]
     assert [proposal.requests for proposal in batches if proposal] == [5, 4, 10]
     assert pipeline.queued_count == 0
-    assert not pipeline.cancel(1, 1), "it was proposed"
+    assert not pipeline.cancel(SESSION, 1), "it was proposed"
     assert pipeline.capacity == 20 - 14
 
 
 @pytest.mark.parametrize("decided", [[(1, 8)], [(1, 3), (4, 5)], [(1, 1), (2, 1), (3, 6)]])
 def test_differently_batched_copy_does_not_complete_put_batch(decided: list[tuple[int, int]]) -> None:
-    """The client sent the same puts through another node earlier."""
+    """The client sent the same puts through another node earlier. `decided` has each copy's (sequence, length)."""
     pipeline = make_pipeline()
-    pipeline.submit(1, [put_batch_entry(1, 1, 2), put_batch_entry(1, 3, 3), put_batch_entry(1, 6, 3)])
-    copies = [put_batch_entry(1, *span) for span in decided]
+    pipeline.submit(
+        SESSION,
+        [
+            put_batch_entry(SESSION, sequence=1, length=2),
+            put_batch_entry(SESSION, sequence=3, length=3),
+            put_batch_entry(SESSION, sequence=6, length=3),
+        ],
+    )
+    copies = [put_batch_entry(SESSION, *span) for span in decided]
     pipeline.on_applied(CommandBatch(entries=copies), [PutBatchResult(range(9, 9 + length)) for _, length in decided])
     assert [results for _, results in pipeline.take_results()] == []
     proposal = pipeline.take_batch()
@@ -386,14 +412,14 @@ def test_only_consecutive_plain_puts_of_a_session_are_coalesced() -> None:
         Entry(session=1, sequence=8, put=PutRequest(key=b"h", prev_kv=True)),
         Entry(session=1, sequence=9, put=PutRequest(key=b"i", lease=7)),
         Entry(session=1, sequence=10, delete_range=DeleteRangeRequest(key=b"j")),
-        put_batch_entry(1, 11, 2),
+        put_batch_entry(SESSION, sequence=11, length=2),
         session_put(1, 13, "l"),
         session_put(1, 15, "m"),
         session_put(1, 14, "n"),
     ]
     coalesced = list(coalesce_puts(map(Submission.of, entries)))
     lengths = [len(entry.put_batch.keys) for entry in coalesced]
-    assert lengths == [0, 2, 0, 2, 2, 0, 0, 0, 2, 0, 0, 0]
+    assert lengths == [0, 2, 0, 2, 2, 0, 0, 0, 2, 0, 0, 0]  # 0: not a put batch
     assert coalesced[4].acknowledged_below == 4
     assert list(expand_entries(coalesced)) == list(expand_entries(entries))
 

@@ -26,6 +26,7 @@ def accept(slot: int, round_: int, data: bytes) -> AcceptRecord:
 
 
 def learn(slot: int, round_: int, data: bytes) -> LearnRecord:
+    """Return the record of a value that is known to be chosen. Unlike `accept`, it is not a vote."""
     return LearnRecord(Slot(slot), ballot(round_), Payload(data))
 
 
@@ -77,6 +78,7 @@ def contents(directory: Path) -> dict[str, bytes]:
 def hide_rows(state: Path) -> None:
     """Lower the cell count of one B-tree leaf page, so that SQLite silently skips some keys."""
     content = bytearray(state.read_bytes())
+    # Offsets and the leaf page types 0x0A and 0x0D are from https://www.sqlite.org/fileformat.html.
     page_bytes = int.from_bytes(content[16:18], "big")
     for start in range(page_bytes, len(content), page_bytes):
         cells = int.from_bytes(content[start + 3 : start + 5], "big")

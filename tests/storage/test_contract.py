@@ -1,4 +1,9 @@
-"""The `AcceptorLog` contract, checked against both the SQLite and the in-memory implementation."""
+"""The `AcceptorLog` contract, checked against both the SQLite and the in-memory implementation.
+
+The log holds a node's Paxos promises, votes (`accept`) and values known to be chosen (`learn`) for the slots
+[first_slot, log_end). Its `sequence` is the number of its last record, its *storage id* identifies it, and the
+*incarnation* counts how often it was opened.
+"""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -79,8 +84,8 @@ def test_restart_increments_incarnation_and_keeps_storage_id(disk: Disk) -> None
 
 def test_records_survive_restart(disk: Disk) -> None:
     log = disk.reopen()
-    log.append(write(promise(3), accept(0, 3, b"zero"), accept(1, 3, b"one")))
-    log.append(write(accept(7, 3, b"seven")))
+    log.append(write(promise(round_=3), accept(slot=0, round_=3, data=b"zero"), accept(slot=1, round_=3, data=b"one")))
+    log.append(write(accept(slot=7, round_=3, data=b"seven")))
     log = disk.reopen()
 
     assert log.sequence == 4
@@ -96,7 +101,9 @@ def test_records_survive_restart(disk: Disk) -> None:
 
 
 def test_all_value_kinds_round_trip(disk: Disk) -> None:
-    configuration = Configuration(2, (NodeId(1), NodeId(10)), (NodeId(2),), {NodeId(10): "h:1", NodeId(2): "ü:2"})
+    configuration = Configuration(
+        epoch=2, voters=(NodeId(1), NodeId(10)), learners=(NodeId(2),), addresses={NodeId(10): "h:1", NodeId(2): "ü:2"}
+    )
     values: tuple[Value, ...] = (Noop(), Payload(b""), Payload(bytes(range(256))), configuration)
     log = disk.reopen()
     log.append(write(*(AcceptRecord(Slot(slot), ballot(1), value) for slot, value in enumerate(values))))
@@ -107,8 +114,8 @@ def test_all_value_kinds_round_trip(disk: Disk) -> None:
 
 def test_latest_record_of_slot_wins(disk: Disk) -> None:
     log = disk.reopen()
-    log.append(write(accept(0, 1, b"old"), accept(0, 2, b"new")))
-    log.append(write(learn(0, 1, b"chosen")))
+    log.append(write(accept(slot=0, round_=1, data=b"old"), accept(slot=0, round_=2, data=b"new")))
+    log.append(write(learn(slot=0, round_=1, data=b"chosen")))
     log = disk.reopen()
     chosen = {Slot(0): AcceptedValue(ballot(1), Payload(b"chosen"), learned=True)}
     assert log.recover(from_slot=Slot(0)).accepted == chosen
@@ -117,14 +124,21 @@ def test_latest_record_of_slot_wins(disk: Disk) -> None:
 
 def test_accept_raises_promise_but_learn_does_not(disk: Disk) -> None:
     log = disk.reopen()
-    log.append(write(promise(2), accept(0, 5, b"a"), learn(1, 9, b"b"), promise(4)))
+    log.append(
+        write(
+            promise(round_=2),
+            accept(slot=0, round_=5, data=b"a"),
+            learn(slot=1, round_=9, data=b"b"),
+            promise(round_=4),
+        )
+    )
     log = disk.reopen()
     assert log.recover(from_slot=Slot(0)).promised == ballot(5)
 
 
 def test_read_decided_stops_at_gap_end_or_size_limit(disk: Disk) -> None:
     log = disk.reopen()
-    log.append(write(*(accept(slot, 1, bytes(100)) for slot in (0, 1, 2, 4))))
+    log.append(write(*(accept(slot=slot, round_=1, data=bytes(100)) for slot in (0, 1, 2, 4))))
 
     def slots(start: int, end: int, bytes_max: int = 1 << 20) -> list[int]:
         return [entry.slot for entry in log.read_decided(Slot(start), Slot(end), bytes_max=bytes_max)]
@@ -141,7 +155,13 @@ def test_read_decided_stops_at_gap_end_or_size_limit(disk: Disk) -> None:
 def test_sparse_slots(disk: Disk) -> None:
     log = disk.reopen()
     far = 10**12
-    log.append(write(accept(5, 1, b"near"), accept(far, 1, b"far"), accept(far - 1, 1, b"before")))
+    log.append(
+        write(
+            accept(slot=5, round_=1, data=b"near"),
+            accept(slot=far, round_=1, data=b"far"),
+            accept(slot=far - 1, round_=1, data=b"before"),
+        )
+    )
 
     recovered = log.recover(from_slot=Slot(6))
 
@@ -151,12 +171,19 @@ def test_sparse_slots(disk: Disk) -> None:
 
 def test_truncation_keeps_promise_and_later_slots(disk: Disk) -> None:
     log = disk.reopen()
-    log.append(write(promise(7), accept(0, 7, b"zero"), accept(1, 7, b"old"), accept(2, 7, b"two")))
-    log.append(write(accept(3, 7, b"three"), accept(1, 8, b"new")))
-    log = disk.reopen()  # syncs the high-water mark, which limits truncation
+    log.append(
+        write(
+            promise(round_=7),
+            accept(slot=0, round_=7, data=b"zero"),
+            accept(slot=1, round_=7, data=b"old"),
+            accept(slot=2, round_=7, data=b"two"),
+        )
+    )
+    log.append(write(accept(slot=3, round_=7, data=b"three"), accept(slot=1, round_=8, data=b"new")))
+    log = disk.reopen()  # syncs the separate record of the log's end, beyond which nothing is truncated
 
     log.truncate(first_slot=Slot(2))
-    log.append(write(accept(4, 8, b"four")))
+    log.append(write(accept(slot=4, round_=8, data=b"four")))
     log = disk.reopen()
     recovered = log.recover(from_slot=Slot(2))
     assert (recovered.promised, recovered.first_slot, recovered.log_end) == (ballot(8), 2, 5)
@@ -168,14 +195,14 @@ def test_truncation_keeps_promise_and_later_slots(disk: Disk) -> None:
 def test_truncation_beyond_end_of_log(disk: Disk) -> None:
     """This happens after a snapshot install."""
     log = disk.reopen()
-    log.append(write(promise(7), accept(0, 7, b"zero"), accept(9, 7, b"nine")))
+    log.append(write(promise(round_=7), accept(slot=0, round_=7, data=b"zero"), accept(slot=9, round_=7, data=b"nine")))
     log = disk.reopen()
     log.truncate(first_slot=Slot(50))
     log = disk.reopen()
     assert log.recover(from_slot=Slot(50)) == RecoveredLog(
         promised=ballot(7), accepted={}, first_slot=Slot(50), log_end=Slot(50)
     )
-    log.append(write(accept(50, 7, b"fifty")))
+    log.append(write(accept(slot=50, round_=7, data=b"fifty")))
     log = disk.reopen()
     assert log.recover(from_slot=Slot(50)).log_end == 51
 
@@ -202,10 +229,11 @@ def test_cluster_info_with_wrong_storage_id_is_rejected(disk: Disk) -> None:
 
 
 def test_peer_log_sequences_are_durable_and_monotonic(disk: Disk) -> None:
+    """A node remembers how long each peer's log was, to notice if the peer loses records."""
     log = disk.reopen()
     assert log.peer_log_sequence(NodeId(2)) == 0
     log.record_peer_log_sequence(NodeId(2), log_sequence=10)
-    log.append(write(promise(1)))
+    log.append(write(promise(round_=1)))
     log.record_peer_log_sequence(NodeId(2), log_sequence=9)
     log.record_peer_log_sequence(NodeId(3), log_sequence=4)
     assert log.peer_log_sequence(NodeId(2)) == 10
@@ -223,14 +251,14 @@ def test_wrong_node_id_is_rejected(disk: Disk) -> None:
 
 def test_log_is_usable_after_disk_full(disk: Disk) -> None:
     log = disk.reopen()
-    log.append(write(accept(0, 1, b"before")))
+    log.append(write(accept(slot=0, round_=1, data=b"before")))
     disk.set_full(True)
     with pytest.raises(DiskFull):
-        log.append(write(accept(1, 2, bytes(4_000_000)), promise(9)))
+        log.append(write(accept(slot=1, round_=2, data=bytes(4_000_000)), promise(round_=9)))
     assert log.sequence == 1
     assert log.recover(from_slot=Slot(0)).promised == ballot(1)
     disk.set_full(False)
-    log.append(write(accept(1, 2, b"after")))
+    log.append(write(accept(slot=1, round_=2, data=b"after")))
     log = disk.reopen()
     assert log.sequence == 2
     assert [entry.value for entry in log.read_decided(Slot(0), Slot(9), bytes_max=1 << 20)] == [
@@ -242,8 +270,8 @@ def test_log_is_usable_after_disk_full(disk: Disk) -> None:
 def test_stats(disk: Disk) -> None:
     log = disk.reopen()
     before = log.stats()
-    log.append(write(promise(1), accept(0, 1, bytes(5000))))
-    log.append(write(accept(1, 1, b"")))
+    log.append(write(promise(round_=1), accept(slot=0, round_=1, data=bytes(5000))))
+    log.append(write(accept(slot=1, round_=1, data=b"")))
     after = log.stats()
 
     assert after.commits - before.commits == 2

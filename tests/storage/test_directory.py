@@ -16,6 +16,7 @@ from tests.storage.helpers import open_sqlite
 
 PROJECT = Path(__file__).parents[2]
 
+# Appends Paxos votes forever, and prints the number of records after each durable write.
 APPENDER = """
 import sys
 from pathlib import Path
@@ -81,5 +82,5 @@ def test_sigkill_releases_lock_and_keeps_acknowledged_records(tmp_path: Path) ->
 
     assert log.sequence >= last_acknowledged >= 41
     assert log.recover(from_slot=Slot(0)).log_end == log.sequence
-    assert log.identity.incarnation == 2
+    assert log.identity.incarnation == 2  # the log was opened twice; the rejected attempt does not count
     log.close()

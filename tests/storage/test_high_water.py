@@ -1,4 +1,8 @@
-"""The high-water file: immediate writes, background syncs and block rotation."""
+"""The high-water file: immediate writes, background syncs and block rotation.
+
+The file holds a *mark*: the identity of a node's Paxos log and the number (`sequence`) of its last record, by which a
+restart detects lost records. Of its three blocks, one is durable, one may be syncing, and one takes new marks.
+"""
 
 import os
 import threading
@@ -13,6 +17,7 @@ from tests.storage.helpers import ballot
 
 
 def mark(sequence: int) -> HighWaterMark:
+    """Return a mark for a log with `sequence` records. The other fields are arbitrary."""
     return HighWaterMark(
         node_id=NodeId(1),
         storage_id=b"b" * 16,

@@ -1,4 +1,8 @@
-"""Records round-trip through both logs, and the stored encoding of values never changes."""
+"""Records round-trip through the SQLite and in-memory Paxos logs, and the stored encoding of values never changes.
+
+A `LearnRecord` stores a chosen value without voting for it. A value is encoded as a version byte, a kind byte and its
+content. A `Configuration` is a member list, numbered by its `epoch`.
+"""
 
 import tempfile
 from pathlib import Path
@@ -17,6 +21,7 @@ from kvstore.storage.records import decode_value, encode_value
 from tests.storage.helpers import NODE_ID, open_sqlite, write
 
 ballots = st.builds(Ballot, st.integers(1, 2**40), st.integers(1, 9).map(NodeId))
+# Log positions that collide, that straddle a block of the index (1,024 slots), and that lie far beyond the others.
 slots = st.one_of(st.integers(0, 12), st.integers(1020, 1030), st.just(2**40)).map(Slot)
 nodes = st.integers(1, 20).map(NodeId)
 configurations = st.builds(
@@ -34,7 +39,13 @@ records = st.one_of(
 RESTART = None
 steps = st.lists(st.one_of(st.just(RESTART), st.lists(records, min_size=1, max_size=8)), max_size=8)
 
-CONFIGURATION = Configuration(7, (NodeId(1), NodeId(12)), (NodeId(3),), {NodeId(12): "b:2", NodeId(1): "a:1"}, 500)
+CONFIGURATION = Configuration(
+    epoch=7,
+    voters=(NodeId(1), NodeId(12)),
+    learners=(NodeId(3),),
+    addresses={NodeId(12): "b:2", NodeId(1): "a:1"},
+    lease_ms=500,
+)
 
 
 @pytest.mark.slow

@@ -1,4 +1,8 @@
-"""Log reset: replacing a corrupt acceptor log with an empty one that has a new storage id."""
+"""Log reset: replacing a corrupt acceptor log with an empty one that has a new storage id.
+
+The acceptor log holds a node's Paxos promises and votes, and the *storage id* identifies it. The `high-water` file
+repeats that id and records the log's end, to detect lost records.
+"""
 
 import sqlite3
 from collections.abc import Callable
@@ -25,7 +29,7 @@ def directory(tmp_path: Path) -> Path:
     log.store_cluster_info(
         ClusterInfo(cluster_id=b"cluster!", storage_ids=storage_ids, peers={NODE_ID: "a:1"}, alpha=64)
     )
-    log.append(write(promise(1), accept(0, 1, b"a"), accept(1, 1, b"b")))
+    log.append(write(promise(round_=1), accept(slot=0, round_=1, data=b"a"), accept(slot=1, round_=1, data=b"b")))
     log.close()
     return directory
 
@@ -45,7 +49,7 @@ def delete_high_water(directory: Path) -> None:
 def roll_back_database(directory: Path) -> None:
     older = (directory / "acceptor.db").read_bytes()
     log = open_sqlite(directory)
-    log.append(write(accept(2, 1, b"c")))
+    log.append(write(accept(slot=2, round_=1, data=b"c")))
     log.close()
     (directory / "acceptor.db").write_bytes(older)
 
@@ -97,10 +101,14 @@ def test_reset_gives_a_new_storage_id_and_remembers_the_old_one(
 def test_log_reset_by_format_1_is_usable_only_if_it_had_recovered(
     directory: Path, has_finished: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Earlier releases emptied a corrupt log in place and flagged that in its `anchor` metadata row.
+
+    They wrote a RECOVERY_DONE record once peers had supplied the lost votes.
+    """
     if has_finished:
         with closing(open_sqlite(directory)) as log, monkeypatch.context() as patch:
             patch.setattr(records, "PROMISE", records.RECOVERY_DONE)
-            log.append(write(promise(2)))
+            log.append(write(promise(round_=2)))
     with closing(sqlite3.connect(directory / "acceptor.db", isolation_level=None)) as connection:
         write_anchor(connection, replace(read_meta(connection).anchor, was_reset_in_place=True))
         connection.execute("PRAGMA user_version = 1")
@@ -149,7 +157,7 @@ def test_identity_survives_failure_of_each_rename(
 
     monkeypatch.setattr(Path, "rename", failing_rename)
     while True:
-        renames_left = min(failures, 1)
+        renames_left = min(failures, 1)  # each retry gets one rename further
         try:
             assert reset_log(directory, node_id=NODE_ID)
             break

@@ -1,4 +1,11 @@
-"""`SqliteAcceptorLog`: detection of corrupt, lost and foreign files, I/O failures and SQLite settings."""
+"""`SqliteAcceptorLog`: detection of corrupt, lost and foreign files, I/O failures and SQLite settings.
+
+The log holds a node's Paxos promises and votes. Each record has a `sequence` number and a `chain` hash over all records
+up to it. The `high-water` file holds three copies (*blocks*) of a *mark*: the last sequence and hash, and the
+*incarnation*, which counts how often the log was opened.
+
+8, bit=1) => §§  # turns the version field from 1 into 3
+"""
 
 import re
 import shutil
@@ -33,9 +40,9 @@ from tests.storage.helpers import accept, ballot, contents, copy_directory, edit
 def directory(tmp_path: Path) -> Path:
     """The data directory of a stopped node with five records: a promise, then votes for slots 0 to 3."""
     log = open_sqlite(tmp_path / "data")
-    log.append(write(promise(1)))
+    log.append(write(promise(round_=1)))
     for slot in range(4):
-        log.append(write(accept(slot, 1, bytes([slot]) * 1000)))
+        log.append(write(accept(slot=slot, round_=1, data=bytes([slot]) * 1000)))
     log.close()
     return tmp_path / "data"
 
@@ -100,7 +107,7 @@ def test_emptied_database_is_detected(directory: Path) -> None:
 
 def test_deleted_wal_is_detected(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
-    log.append(write(accept(0, 1, b"only in the WAL")))
+    log.append(write(accept(slot=0, round_=1, data=b"only in the WAL")))
     crashed = copy_directory(tmp_path / "data", tmp_path / "killed")
     log.close()
     (crashed / "acceptor.db-wal").unlink()
@@ -113,13 +120,14 @@ def test_flipped_bit_in_wal_is_detected(tmp_path: Path) -> None:
     """SQLite silently discards the rest of the WAL."""
     log = open_sqlite(tmp_path / "data")
     for slot in range(5):
-        log.append(write(accept(slot, 1, bytes(1000))))
+        log.append(write(accept(slot=slot, round_=1, data=bytes(1000))))
     crashed = copy_directory(tmp_path / "data", tmp_path / "killed")
     log.close()
     intact = open_sqlite(copy_directory(crashed, tmp_path / "intact"))
     assert intact.sequence == 5
     intact.close()
-    flip(crashed / "acceptor.db-wal", 32 + 3 * (24 + schema.PAGE_BYTES) + 2000)
+    header_bytes, frame_bytes = 32, 24 + schema.PAGE_BYTES
+    flip(crashed / "acceptor.db-wal", header_bytes + 3 * frame_bytes + 2000)  # within the fourth frame
 
     with pytest.raises(LogIntegrityError, match="records were lost"):
         open_sqlite(crashed)
@@ -128,7 +136,7 @@ def test_flipped_bit_in_wal_is_detected(tmp_path: Path) -> None:
 def test_rolled_back_database_is_detected(directory: Path, tmp_path: Path) -> None:
     shutil.copy(directory / "acceptor.db", tmp_path / "backup.db")
     log = open_sqlite(directory)
-    log.append(write(promise(2)))
+    log.append(write(promise(round_=2)))
     log.close()
     shutil.copy(tmp_path / "backup.db", directory / "acceptor.db")
 
@@ -158,7 +166,7 @@ def test_diverged_log_of_equal_length_is_detected(tmp_path: Path) -> None:
     copy_directory(tmp_path / "one", tmp_path / "two")
     for name in ("one", "two"):
         log = open_sqlite(tmp_path / name)
-        log.append(write(accept(0, 1, name.encode())))
+        log.append(write(accept(slot=0, round_=1, data=name.encode())))
         log.close()
     shutil.copy(tmp_path / "two" / "acceptor.db", tmp_path / "one" / "acceptor.db")
     with pytest.raises(LogIntegrityError, match="hash chains differ"):
@@ -169,7 +177,7 @@ def append_beyond_mark(directory: Path) -> None:
     """Append record 6 as if the node crashed between the commit and the high-water update."""
     mark = (directory / "high-water").read_bytes()
     log = open_sqlite(directory)
-    log.append(write(accept(4, 2, b"tail")))
+    log.append(write(accept(slot=4, round_=2, data=b"tail")))
     log.close()
     (directory / "high-water").write_bytes(mark)
 
@@ -191,13 +199,13 @@ def test_records_beyond_mark_are_verified(directory: Path) -> None:
 
 def test_one_corrupt_high_water_block_is_tolerated(directory: Path) -> None:
     for block in range(BLOCKS):
-        flip(directory / "high-water", block * BLOCK_BYTES + 40)
+        flip(directory / "high-water", block * BLOCK_BYTES + 40)  # any byte of the mark after its version
         open_sqlite(directory).close()
 
 
 def test_fully_corrupt_high_water_file_is_detected(directory: Path) -> None:
     for block in range(BLOCKS):
-        flip(directory / "high-water", block * BLOCK_BYTES + 40)
+        flip(directory / "high-water", block * BLOCK_BYTES + 40)  # any byte of the mark after its version
     with pytest.raises(LogIntegrityError, match=r"no block of .*high-water is intact"):
         open_sqlite(directory)
 
@@ -291,10 +299,10 @@ def test_write_failure_is_permanent(directory: Path) -> None:
     log = open_sqlite(directory)
     log._connection.execute("PRAGMA query_only = ON")
     with pytest.raises(LogWriteFailed, match="attempt to write a readonly database"):
-        log.append(write(promise(2)))
+        log.append(write(promise(round_=2)))
     log._connection.execute("PRAGMA query_only = OFF")
     with pytest.raises(LogWriteFailed, match="an earlier write failed: attempt to write a readonly database"):
-        log.append(write(promise(2)))
+        log.append(write(promise(round_=2)))
     assert log.sequence == 5
     log.close()
 
@@ -325,16 +333,17 @@ def test_connection_is_durable_and_exclusive(directory: Path) -> None:
         return log._connection.execute(f"PRAGMA {name}").fetchone()[0]
 
     assert setting("journal_mode") == "wal"
-    assert setting("synchronous") == 2
+    assert setting("synchronous") == 2  # FULL
     with pytest.raises(sqlite3.OperationalError, match="locked"):
         sqlite3.connect(directory / "acceptor.db", timeout=0).execute("SELECT * FROM records")
     log.close()
 
 
 def test_peer_log_sequences_are_persisted_periodically(tmp_path: Path) -> None:
+    """A node remembers how long each peer's log was, to notice if the peer loses records."""
     log = open_sqlite(tmp_path / "data")
     log.record_peer_log_sequence(NodeId(2), log_sequence=1)
-    log.append(write(promise(1)))
+    log.append(write(promise(round_=1)))
     log.record_peer_log_sequence(NodeId(2), log_sequence=2)
     for round_ in range(2, 100):
         log.append(write(promise(round_)))
@@ -350,7 +359,7 @@ def test_wal_is_checkpointed_and_reused(tmp_path: Path) -> None:
     log = open_sqlite(tmp_path / "data")
     wal = tmp_path / "data" / "acceptor.db-wal"
     for slot in range(200):
-        log.append(write(accept(slot, 1, bytes(30_000))))
+        log.append(write(accept(slot=slot, round_=1, data=bytes(30_000))))
     assert wal.stat().st_size < 1.25 * schema.CHECKPOINT_BYTES
     assert (tmp_path / "data" / "acceptor.db").stat().st_size > 160 * 30_000
     log.close()

@@ -1,10 +1,10 @@
 """Read-only verification of a data directory, for `kv-admin check`.
 
-A running node locks its acceptor log exclusively, so the log is verified on a copy. A copy taken during a checkpoint
-can be inconsistent, so a failed verification is retried while the node is running.
+A running node locks its acceptor log exclusively, so the log is verified on a copy. A copy taken during an SQLite
+checkpoint can be inconsistent, so a failed verification is retried while the node is running.
 
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
-in a separate file, to detect lost commits.
+in a separate file, to detect lost commits. The log's *anchor* records where it begins after truncation.
 """
 
 import itertools
@@ -71,7 +71,12 @@ def copy_log(data_dir: Path) -> Iterator[tuple[Path, Meta | AdminError | Storage
 
 @contextmanager
 def open_verified_log(data_dir: Path) -> Iterator[tuple[sqlite3.Connection, Meta]]:
-    """Yield a connection to a verified copy of the log, and its metadata. Raise `AdminError` or `StorageError`."""
+    """Yield a connection to a verified copy of the log, and its metadata.
+
+    Raises:
+        AdminError: If the log is missing or unreadable.
+        StorageError: If it fails verification.
+    """
     with copy_log(data_dir) as (log, meta_or_error):
         if not isinstance(meta_or_error, Meta):
             raise meta_or_error
@@ -103,6 +108,9 @@ def check_state(
     Args:
         data_dir: The data directory of a running or stopped node.
         progress: Called with the number of completed steps and the total.
+
+    Returns:
+        One result per check, up to the first that fails.
     """
     state = data_dir / "state.db"
     if not state.exists():
@@ -120,14 +128,17 @@ def check_state(
                 progress(step, max(step, steps))  # the node may write meanwhile
                 if is_done:
                     break
-            end = read_progress(connection)
+            counters = read_progress(connection)
     except (sqlite3.Error, UnicodeDecodeError, StateUnusable) as error:
         cause = error if isinstance(error, StateUnusable) else translate_open_error(error)
         # A database that merely cannot be opened, for example on a read-only disk, may be intact.
         needs_rebuild = isinstance(cause, StateCorrupt | StateFormatError)
         remedy = "; run kv-admin rebuild to fetch a copy from a peer" if needs_rebuild else ""
         return [CheckResult(name="state", ok=False, detail=f"{cause}{remedy}")]
-    summary = f"applied index {end.applied_end}, revision {end.revision}, hash {end.state_hash[:16]}: all rows verified"
+    summary = (
+        f"applied index {counters.applied_end}, revision {counters.revision}, "
+        f"hash {counters.state_hash[:16]}: all rows verified"
+    )
     return [integrity, CheckResult(name="state", ok=True, detail=summary)]
 
 

@@ -134,7 +134,7 @@ def _pages(source: Client, stage: str, progress: Progress) -> Iterator[tuple[byt
 
 
 def _apply_events(watch: Watch, copy: sqlite3.Connection, *, until: int) -> None:
-    """Apply all changes up to the revision `until`. Every revision has an event, so this goes no further."""
+    """Apply all changes up to the revision `until`. Every revision has an event, so the watch stops there."""
     while watch.revision < until:
         event = watch.next(timeout=_EVENT_TIMEOUT_S)
         if event is None or event.revision > until:
@@ -156,7 +156,11 @@ def _compare_page(copy: sqlite3.Connection, start: bytes, page: RangeResult) -> 
 
 
 def _read_leases(source: Client, copy: sqlite3.Connection, progress: Progress) -> list[Lease]:
-    """Return etcd's leases. One that has ended since its keys were copied gets the shortest TTL, to end here too."""
+    """Return etcd's leases.
+
+    A lease may have ended since its keys were copied. It gets the shortest TTL, so that the new cluster soon deletes
+    them too.
+    """
     in_use = {lease_id for (lease_id,) in copy.execute("SELECT DISTINCT lease FROM pairs WHERE lease != 0")}
     ids = sorted(in_use.union(source.leases.all()))
     leases = []

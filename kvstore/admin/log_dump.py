@@ -44,6 +44,7 @@ def dump(log: Path, *, from_slot: int | None, to_slot: int | None) -> Iterator[d
     is the item's only field.
     """
     meta = try_read_meta(log)
+    # The sequence number and chain hash of the preceding record. `anchor` has those of the last truncated one.
     previous = None if meta is None else (meta.anchor.sequence, meta.anchor.chain)
     for row in _read_rows(log):
         if isinstance(row, str):

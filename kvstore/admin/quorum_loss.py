@@ -48,7 +48,19 @@ class Salvage:
 
 
 def salvage(data_dir: Path, backup: Path) -> Salvage:
-    """Write a backup of a node's state and the unapplied part of its log. Raise `AdminError` or `StorageError`."""
+    """Write a backup of a node's state and the unapplied part of its log.
+
+    Args:
+        data_dir: The node's data directory.
+        backup: The file to create.
+
+    Returns:
+        What could be read.
+
+    Raises:
+        AdminError: If the state database is missing or corrupt, or `backup` exists.
+        StorageError: If it cannot be copied.
+    """
 
     def apply_log(state: Path) -> Salvage:
         with closing(open_state(state)) as connection:
@@ -111,16 +123,19 @@ def _create_log(directory: Path, node_id: NodeId, configurations: tuple[Configur
     with closing(SqliteAcceptorLog.open(directory, node_id=node_id)) as log:
         cluster = ClusterInfo(
             cluster_id=os.urandom(_CLUSTER_ID_BYTES),
-            storage_ids={node_id: log.identity.storage_id},
+            storage_ids={node_id: log.identity.storage_id},  # the random id of this data directory
             peers={node_id: old.addresses[member]},
-            alpha=PaxosConfig(node_id=node_id).alpha,
-            lease_ms=old.lease_ms,
+            alpha=PaxosConfig(node_id=node_id).alpha,  # slots until a membership change takes effect
+            lease_ms=old.lease_ms,  # the leader's read lease, if any
         )
         log.store_cluster_info(cluster)
 
 
 def _swap_files(staged: Path, data_dir: Path) -> None:
-    """Archive the old files and move the new ones in. The archive leaves `staged` once it is complete."""
+    """Archive the old files and move the new ones in.
+
+    The archive is moved out of `staged` once it has all old files, so a repeated run never archives the new ones.
+    """
     archive = staged / _ARCHIVE
     if archive.exists():
         _move_files(data_dir, archive)

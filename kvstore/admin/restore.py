@@ -82,7 +82,7 @@ def restore(
         with backup.open("rb") as source, incoming.open("xb") as target:
             origin = _extract_database(source, target, backup, progress)
         with closing(sqlite3.connect(incoming)) as connection:
-            if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():  # it would pass for a new store
+            if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():  # `Store` would initialize it
                 raise AdminError(f"{backup} is not a valid backup: it is empty; use another one")
         with closing(open_state(incoming)) as connection:
             if (page_error := find_page_error(connection, with_indexes=True)) is not None:
@@ -91,6 +91,7 @@ def restore(
             _verify_rows(incoming)
             keys = store.index.count(Interval(b"", None))
             summary = RestoreSummary(revision=store.revision, keys=keys, origin=origin)
+            # Nodes compare `origin` at bootstrap, to check that they restored the same backup in the same way.
             if bump_revision is not None:
                 origin += f" --bump-revision {bump_revision}"
                 if bump_revision > (bump_max := _REVISION_MAX - store.revision):
@@ -160,8 +161,9 @@ def replay_log(log: sqlite3.Connection, state: Path) -> int:
         state: A private copy of the same node's state database.
     """
     store = Store(open_state(state))
-    first = store.applied_end
+    first = store.applied_end  # the first slot that has not been applied
     values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
+    # The epoch numbers the memberships. A configuration that is not newer than the current one is a no-op.
     epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
     store.begin()
     while (encoded := values.get(store.applied_end)) is not None:
@@ -172,7 +174,7 @@ def replay_log(log: sqlite3.Connection, state: Path) -> int:
         else:
             store.apply(store.applied_end, decode_batch(value.data) if isinstance(value, Payload) else None)
     store.end_iteration()
-    is_detached = store.detach()
+    is_detached = store.detach()  # commits and closes the database
     assert is_detached, "the private copy has another reader"
     return store.applied_end - first
 
@@ -211,7 +213,7 @@ def _extract_database(source: BinaryIO, target: BinaryIO, backup: Path, progress
 
 
 def reset_acceptor_log(data_dir: Path) -> None:
-    """Reset a stopped node's log. It then joins again as its own replacement (the Log integrity invariant).
+    """Reset a stopped node's log. Having forgotten its votes, it must then join again as a new acceptor.
 
     Raises:
         AdminError: If the other voters are not a quorum, or the node's identity is unreadable.

@@ -124,8 +124,8 @@ def dump_log(*, directory: Path, from_slot: int | None, to_slot: int | None, out
             if not record:
                 continue  # the record is missing or unreadable
             slot = f"slot {record.pop('slot')}: " if "slot" in record else ""
-            head = f"{record.pop('sequence'):>8}  {record.pop('kind'):<7}  {record.pop('ballot'):>7}  {slot}"
-            click.echo(head + " ".join(f"{name} {json.dumps(content)}" for name, content in record.items()))
+            prefix = f"{record.pop('sequence'):>8}  {record.pop('kind'):<7}  {record.pop('ballot'):>7}  {slot}"
+            click.echo(prefix + " ".join(f"{name} {json.dumps(content)}" for name, content in record.items()))
     if isinstance(meta_or_error, Exception):
         raise meta_or_error
 
@@ -282,8 +282,8 @@ def rebuild(*, directory: Path, log: bool) -> None:
 
     At its next start, the node rebuilds the database from its acceptor log or from a peer's snapshot.
 
-    Use --log if DIR was restored from an old copy and the peers reject the node. The node then joins again as its own
-    replacement, which needs a quorum of the other nodes. Never reset the logs of two nodes at once.
+    Use --log if DIR was restored from an old copy and the peers reject the node. The node then joins again under the
+    same id, which needs a quorum of the other nodes. Never reset the logs of two nodes at once.
     """
     if log:
         reset_acceptor_log(directory)

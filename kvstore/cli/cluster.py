@@ -195,7 +195,7 @@ def status(*, data_dir: Path) -> None:
 def down(*, data_dir: Path) -> None:
     """Stop all nodes and the `up` command. Data is kept."""
     cluster = LocalCluster.attach(data_dir)
-    supervisor = cluster.supervisor()
+    supervisor = cluster.supervisor()  # the process of `kv-cluster up`
     if send_signal(supervisor, signal.SIGTERM) and not wait_until(
         lambda: not is_alive(supervisor), timeout_s=_SHUTDOWN_TIMEOUT_S
     ):
@@ -233,6 +233,7 @@ def _print_exports(cluster: LocalCluster) -> None:
 
 def _report_changes(cluster: LocalCluster) -> None:
     """Print changes to the nodes until interrupted. Polling also reaps child processes."""
+    # Each node's process, and whether it was running.
     previous = {node_id: (cluster.process(node_id), True) for node_id in cluster.node_ids}
     while True:
         time.sleep(_POLL_INTERVAL_S)

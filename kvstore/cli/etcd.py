@@ -210,7 +210,7 @@ def _parse_single_url(text: str, flag: str) -> Address:
 
 
 def _parse_urls(text: str, flag: str) -> list[Address]:
-    """Parse URLs and drop duplicates. Both wildcards are the same address, since either covers IPv4 and IPv6."""
+    """Parse URLs and drop duplicates. 0.0.0.0 and [::] count as equal, since either covers IPv4 and IPv6."""
     addresses = [_parse_url(url, flag) for url in text.split(",")]
     return list({("" if is_wildcard(item.host) else item.host, item.port): item for item in addresses}.values())
 

@@ -73,9 +73,17 @@ class TlsFlags:
         return cls(**{field.name: settings.pop(field.name) for field in fields(cls)})
 
     def with_certs_dir(self, directory: CertsDirectory, node_id: int) -> tuple[TlsConfig, TlsConfig]:
-        """Return the settings for the client port and for peers, taking the files that no flag names from `directory`.
+        """Return the settings for the client port and for peers under `--certs-dir`.
 
-        `--client-cert-auth=false` then makes client certificates optional. One that is presented still names the user.
+        `--client-cert-auth=false` makes client certificates optional. A certificate that is presented still names the
+        user.
+
+        Args:
+            directory: Supplies each file that no flag names.
+            node_id: Selects the node's certificate in `directory`.
+
+        Raises:
+            ConfigError: If the flags conflict.
         """
         (cert, key), ca = directory.node(node_id), directory.ca.cert
         files = {"cert_file": cert, "key_file": key, "trusted_ca_file": ca}

@@ -94,8 +94,13 @@ def parse_peers(text: str, *, flag: str = "--peers") -> dict[NodeId, Address]:
 def parse_client_urls(text: str, *, flag: str, tls: TlsConfig | None) -> dict[Address, bool]:
     """Parse comma-separated addresses with optional schemes, and return whether each is `https`.
 
+    Args:
+        text: The flag's value.
+        flag: The flag's name, for error messages.
+        tls: The client port's TLS settings, or None for plaintext.
+
     Raises:
-        ConfigError: If one is malformed, or is `https` although the client port's settings `tls` are None.
+        ConfigError: If an address is malformed, or is `https` although `tls` is None.
     """
     addresses = {}
     for url in map(str.strip, text.split(",") if text else ()):
@@ -160,8 +165,8 @@ class ServerConfig:
     may_bootstrap: bool = True  # whether a node without a cluster forms a new one with `peers`, or joins one
     join: tuple[Address, ...] = ()  # client endpoints
     learner: bool = False
-    replace: bool = False
-    auto_join: bool = False
+    replace: bool = False  # take the place of the failed member with this id
+    auto_join: bool = False  # choose between bootstrap, join and replace by asking `peers`
     peer_addresses: dict[NodeId, Address] = field(default_factory=dict)  # take precedence over the member list
     name: str = ""  # member name; "node<id>" if empty
     extra_listen_client: tuple[Address, ...] = ()
@@ -273,7 +278,7 @@ class ServerConfig:
             members = {own_id: addresses.get(own_id) or listen or _DEFAULT_PEER}
         own = (members | addresses)[own_id]
         peer = listen or own
-        client_host = _DEFAULT_PEER.host if node_id is None else own.host
+        client_host = _DEFAULT_PEER.host if node_id is None else own.host  # without --id, serve loopback only
         client = _parse_listen_client(listen_client, peer=Address(client_host, own.port))
         if client == peer:
             raise ConfigError(f"--listen-client and --listen-peer are both {client}; each needs a port of its own")

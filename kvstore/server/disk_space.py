@@ -92,7 +92,7 @@ class DiskSpaceMonitor:
         except ApiError as error:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
-                raise  # a cancelled write reports its outcome in place of the cancellation
+                raise  # a write that is cancelled before it was proposed raises ApiError, not CancelledError
             logger.debug("alarm update failed; will retry", extra={"reason": error})
 
     def _allocate_reserve(self) -> None:

@@ -101,8 +101,8 @@ class _Formatter(logging.Formatter):
         fields |= {"node": self._node_id, "logger": record.name}
         traceback = self.formatException(record.exc_info) if record.exc_info else ""
         if self._log_format == "json":
-            head = {"time": timestamp, "level": record.levelname.lower(), "message": record.getMessage()}
-            return json.dumps(head | fields | ({"exception": traceback} if traceback else {}))
+            common = {"time": timestamp, "level": record.levelname.lower(), "message": record.getMessage()}
+            return json.dumps(common | fields | ({"exception": traceback} if traceback else {}))
         pairs = " ".join(f"{key}={_quote(value)}" for key, value in fields.items())
         line = f"{timestamp} {record.levelname:<7} {_escape(record.getMessage())} {pairs}"
         # Indented, so that only the start of a record can look like one.

@@ -80,6 +80,7 @@ class ServerMetrics(Collector):
         if node is not None:
             status = node.status()
             has_leader, is_leader, is_learner = status.leader is not None, node.is_leader, status.is_learner
+            # A backlogged replica is too far behind with applying to accept further proposals.
             is_voting = has_leader and not is_learner and not node.replica.is_backlogged
         states = {each.value: each is state for each in NodeState}
         yield _gauge_by("state", "kvstore_node_state", "1 for the node's current state.", states)
@@ -166,7 +167,8 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
             peer, report = str(node_number(member)), progress.reports.get(member)
             ages[peer] = now - (progress.leader_since if report is None else report.sent_at)
             if report is not None:
-                # A healthy peer's report is up to a heartbeat old, which must not count as lag.
+                # A healthy peer's report is up to a heartbeat old, which must not count as lag. Only a peer that
+                # has stopped answering is compared with `decided_end`, the leader's current commit index.
                 is_silent = progress.is_silent(member, now)
                 lags[peer] = max(0, status.decided_end - report.decided_end if is_silent else report.lag_slots)
     yield _gauge_by("peer", "kvstore_peer_lag_entries", "Committed log entries that a peer lacks.", lags)
@@ -185,7 +187,7 @@ def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
         peer = f"{node_number(member):x}"
         sent[peer] += link.bytes_sent
         failures[peer] += link.failed_connections + link.dropped_messages
-        if channel is Channel.PROTOCOL:
+        if channel is Channel.PROTOCOL:  # once per peer; its other link carries bulk data
             received[peer] += transport.bytes_received(member)
             round_trips[peer] = link.round_trips
     for name, description, label, values in (

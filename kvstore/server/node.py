@@ -1,15 +1,18 @@
-"""The node loop: the asyncio driver of the sans-I/O `Replica`.
+"""The node loop: performs the I/O for `Replica`, which holds Paxos and the state machine and does none itself.
 
-One task owns the replica. Peer messages and link events wait in an inbox while an iteration runs, so no lock is
-needed. The loop performs each iteration's steps (send, commit, respond) in the order that the replica yields them.
-Any exception is fatal, because a replica in an unknown state must not vote.
+One task owns the replica. Peer messages and link events wait in an inbox while an iteration runs, so no lock is needed.
+In each iteration, like raft's Ready cycle, the replica yields *steps* (send, commit to the log, respond), which the
+loop performs in that order. Any exception is fatal, because a replica in an unknown state must not vote.
 
 Log commits block the event loop on purpose. A commit thread costs a context switch and two GIL transfers per commit,
 and starves next to a busy loop. Blocking also means that a stalled disk stalls heartbeats, so a leader that cannot
 write is replaced. Messages go to the sockets at once, and the task yields to the request handlers after responding, so
 that neither waits for the next commit.
 
-A *quarantined* node has found its state corrupt: it still votes, but serves no clients.
+A *quarantined* node has found its state corrupt: it still votes, but serves no clients. A *session* is not etcd's
+lease-based one: it numbers a client's writes and caches their responses, so that a retry is applied only once.
+`decided_end` and `applied_end` are etcd's commit and applied index as exclusive bounds. A configuration's *epoch* rises
+with each membership change.
 """
 
 import asyncio
@@ -82,13 +85,13 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _LOG_PAGE_BYTES_MAX = 1 << 20
-_APPLY_PAUSE_S = 0.001  # between slices of a long apply, so that gRPC's threads get the GIL
+_APPLY_PAUSE_S = 0.001  # between slices of a long apply, so that other threads get the GIL
 _TIMER_RESOLUTION_S = 0.001  # uvloop rounds a shorter delay to zero, which would make the loop spin
 _GATHER_PASSES_MAX = 16  # event loop passes spent collecting client requests for one iteration
 _GATHER_ENTRIES_MAX = 512
 _INBOX_MAX = 65536  # queued peer messages and events
 _BACKUPS_MAX = 8  # each holds a file descriptor and a copy of the state on disk
-_ELECTION_GRACE_TIMEOUTS = 3  # etcd ends require-leader streams after as many election timeouts
+_ELECTION_GRACE_TIMEOUTS = 3  # as in etcd, require-leader streams end after this many timeouts without a leader
 
 
 class _PendingRequests(Generic[T]):
@@ -180,7 +183,7 @@ class Node:
         self._free_space = free_space
         self._log = log
         self._transport = transport
-        self._thrifty = ThriftyHeartbeats()
+        self._thrifty = ThriftyHeartbeats()  # delays the heartbeats that a read quorum does not need
         self._connected = frozenset({log.acceptor_id})
         self._election_grace_s = _ELECTION_GRACE_TIMEOUTS * election_timeout_s
         self._leaderless_since: float | None = monotonic_clock()
@@ -193,7 +196,7 @@ class Node:
         self._reads: _PendingRequests[None] = _PendingRequests()
         self._leases: _PendingRequests[Mapping[int, int]] = _PendingRequests()
         self._session_opens: _PendingRequests[int] = _PendingRequests()
-        self._changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
+        self._member_changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
         self._sinks: dict[int, SessionSink] = {}
         self._request_count = 0
         self._awaits_promotion = self.status().is_learner
@@ -221,7 +224,7 @@ class Node:
         for message in messages:
             if type(message) is HeartbeatReply:
                 self._thrifty.on_reply(sender, message, self.configuration().voters)
-            if not self.replica.is_redundant(message):  # a vote beyond the quorum is not worth an iteration
+            if not self.replica.is_redundant(message):  # a vote beyond the quorum changes nothing
                 self._post(partial(self.replica.receive, sender, message))
 
     def link_up(self, node_id: NodeId) -> None:
@@ -253,8 +256,8 @@ class Node:
         """Replicate `entries` and return their results once all are applied here.
 
         Raises:
-            ApiError: If the node is overloaded. Also raised in place of a cancellation if certainly none of the
-                entries was proposed, so that a client that timed out knows it can retry.
+            ApiError: If the node is overloaded. Also raised instead of `CancelledError` if it is certain that no
+                entry was proposed, so that a client that timed out knows it can retry.
         """
         request_ids: list[int] = []
         try:
@@ -274,13 +277,13 @@ class Node:
             raise
 
     async def open_session(self, token_hash: bytes) -> int:
-        """Replicate a new exactly-once session and return its id."""
+        """Replicate a new session, which the holder of the hashed token can resume, and return its id."""
         request_id = self.replica.writes.open_session(token_hash)
         self._count_requests(1)
         return await self._session_opens.wait(request_id)
 
     def attach(self, session: int, sink: SessionSink) -> None:
-        """Deliver the session's results to `sink`, replacing any earlier sink."""
+        """Deliver the session's results to the callback `sink`, replacing any earlier one."""
         self._sinks[session] = sink
         self.replica.writes.attach(session)
 
@@ -366,7 +369,7 @@ class Node:
             raise TooManyRequests from None
         self._count_requests(1)
         try:
-            return await self._changes.wait(request_id)
+            return await self._member_changes.wait(request_id)
         finally:
             self.replica.membership.cancel(request_id)
 
@@ -392,6 +395,7 @@ class Node:
     def status(self) -> NodeStatus:
         """Return this node's view of the cluster."""
         status = self.replica.status()
+        # A membership change takes effect some slots after it is decided.
         newest, in_effect = self.configuration().voters, self.replica.configurations()[0].configuration.voters
         leaderless_s = 0.0 if self._leaderless_since is None else monotonic_clock() - self._leaderless_since
         return NodeStatus(
@@ -482,7 +486,7 @@ class Node:
         seen_count = 0
         while not self._stopping:
             await self._wait_for_work()
-            if self._request_count > seen_count + 1:  # a lone request does not wait for company
+            if self._request_count > seen_count + 1:  # a single new request is not delayed for batching
                 await self._gather_requests()
             seen_count = self._request_count
             self._has_work.clear()
@@ -571,7 +575,7 @@ class Node:
         self._has_work.set()
 
     async def _wait_for_work(self) -> None:
-        """Wait for input or the next deadline. Queued work needs no yield, since other tasks just ran to queue it."""
+        """Wait for input or the next deadline. Return at once if input is queued: other tasks have just run."""
         if self.store.is_applying and not self.replica.is_quarantined:
             await asyncio.sleep(_APPLY_PAUSE_S)
             await yield_to_requests()
@@ -585,7 +589,7 @@ class Node:
         await self._has_work.wait()
 
     def _schedule_wakeup(self, deadline: float) -> None:
-        """Keep the timer if it fires early enough, because nearly every iteration postpones the deadline."""
+        """Wake the loop at `deadline`. An earlier timer is reused, since most iterations postpone the deadline."""
         self._deadline = deadline
         if deadline >= self._timer_deadline:
             return
@@ -691,7 +695,7 @@ class Node:
             case LeaseTtlResult(request_id, remaining_s):
                 self._leases.resolve(request_id, remaining_s)
             case MembershipResult(request_id, outcome):
-                self._changes.resolve(request_id, outcome)
+                self._member_changes.resolve(request_id, outcome)
             case SessionReady(request_id, session):
                 self._session_opens.resolve(request_id, session)
             case SessionResults(session, responses):

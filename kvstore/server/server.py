@@ -10,7 +10,9 @@ Start-up order:
 A graceful stop transfers leadership, drains requests, and closes links and databases. After a fatal error the process
 exits without any cleanup, because its in-memory state cannot be trusted.
 
-A *quarantined* node has found its state corrupt: it still votes, but serves no clients.
+A *quarantined* node has found its state corrupt: it still votes, but serves no clients. Peers identify a node by its
+*storage id*, the random id of its data directory, and its *incarnation*, which counts its starts. Its *acceptor id* is
+its identity in Paxos, which unlike its node id changes when the node is replaced.
 """
 
 import asyncio
@@ -148,7 +150,10 @@ async def _run(server: "Server", stop: asyncio.Event) -> None:
 
 
 async def _idle(config: ServerConfig, stop: asyncio.Event) -> None:
-    """Be live but not ready. If a removed node exited, its orchestrator would restart it, and it would join again."""
+    """Answer liveness probes, but never become ready.
+
+    If a removed node exited instead, its orchestrator would restart it, and it would join again.
+    """
     frontend, tls = Frontend({}), NodeTls(config)
     frontend.suspend("this node was removed from the cluster; restart it to join again")
     for address in config.listen_metrics or (config.listen_client,):
@@ -271,7 +276,7 @@ class Server:
         with _reporting_bind_errors("--listen-peer"):
             await transport.listen()
         cluster = cluster or await startup.bootstrap(bootstrap, self._rng)
-        self.has_been_member = is_new
+        self.has_been_member = is_new  # a restarting node may have been removed while it was down
         finish_restore(connection, store, bootstrap_time_ms=cluster.created_at_ms)
         replica = await self._recover(log, store, startup, transport)
         await self._start_node(replica, log, transport, space)
@@ -362,7 +367,7 @@ class Server:
         self._run_until_stop(
             space.run(node, node_id=config.node_id, is_within_quota=is_within_quota), name="disk space"
         )
-        self._run_until_stop(scrub(log), name="scrub")
+        self._run_until_stop(scrub(log), name="scrub")  # rereads both databases to find corruption
 
     def _run_until_stop(self, work: Coroutine[Any, Any, None], *, name: str) -> None:
         """Run `work` in a supervised task that is cancelled when the server stops."""
@@ -378,7 +383,7 @@ class Server:
         if task.cancelled() or (error := task.exception()) is None:
             return
         if task.cancelling() and isinstance(error, ApiError):
-            return  # a cancelled write reports its outcome in place of the cancellation
+            return  # a write that is cancelled before it was proposed raises ApiError, not CancelledError
         if isinstance(error, StateCorrupt) and task is not self._node_task:
             self._required_node().quarantine(error)
         else:
@@ -490,7 +495,7 @@ class Server:
         return replica
 
     async def _verify(self, log: SqliteAcceptorLog, node: Node) -> None:
-        """Verify what loading the key index has not, and quarantine the node if it is corrupt.
+        """Verify the tables that loading the key index did not read, and quarantine the node on corruption.
 
         A corrupt page can hide rows without any read failing, so the tables must be checked before use. The node
         joins its peers only afterwards: as leader it would expire leases that its clients cannot renew.
@@ -552,10 +557,12 @@ class Server:
             self._is_leaving = False
 
     def _on_stale_incarnation(self, reason: str) -> None:
+        # A peer has seen a later start of this node, so this directory is an old copy. The next start resets its log.
         # Do not restart now: two processes with the same node id would keep evicting each other.
         mark_log_rolled_back(self._config.data_dir, reason)
 
     def _on_log_rollback(self, reason: str) -> None:
+        """Restart with an empty log, because a peer has seen this node's log longer than it is now."""
         self._fail(LogRollbackDetected(reason))
         mark_log_rolled_back(self._config.data_dir, reason)
 
@@ -606,7 +613,7 @@ async def publish_member(member: PublishMember, node: Node) -> None:
         except ApiError as error:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
-                raise  # a cancelled write reports its outcome in place of the cancellation
+                raise  # a write that is cancelled before it was proposed raises ApiError, not CancelledError
             logger.debug("publishing member attributes failed; will retry", extra={"reason": error})
             await asyncio.sleep(_PUBLISH_RETRY_S)
 

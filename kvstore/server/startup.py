@@ -3,8 +3,12 @@
 The decisions are made in `kvstore.membership`. This module makes the network calls and retries them for as long as it
 takes. Every step can be interrupted, and the next start with the same settings continues it.
 
-With `--auto-join`, an empty node tries to bootstrap, and joins instead as soon as any peer reports a cluster. Silence
-never counts as absence: a bootstrap needs every node in `--peers` to answer and to be empty.
+With `--auto-join`, an empty node tries to bootstrap, and joins instead as soon as any peer reports a cluster. A peer
+that does not answer might belong to a cluster, so a bootstrap needs every node in `--peers` to answer and to be empty.
+
+A *storage id* is the random id of a member's data directory. An *acceptor id* is a member's identity in Paxos, which
+changes when the member is replaced; `node_number` converts it to the `--id`. The configuration with the highest *epoch*
+is the newest membership, and `applied_end` is the first slot that a store has not applied.
 """
 
 import asyncio
@@ -41,7 +45,7 @@ logger = logging.getLogger(__name__)
 _ALPHA: Final = PaxosConfig(node_id=NodeId(1)).alpha  # log positions until a membership change takes effect
 _MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"
 _QUERY_TIMEOUT_S: Final = 2.0
-_JOIN_ELECTION_TIMEOUTS: Final = 5  # the leader takes one to find out that the node to replace is down
+_JOIN_ELECTION_TIMEOUTS: Final = 5  # the leader needs one such timeout to see that the node to replace is down
 _JOIN_RETRY_S: Final = 0.2
 _FETCH_RETRY_S: Final = 1.0
 _REPORT_INTERVAL_S: Final = 5.0
@@ -107,7 +111,7 @@ class Startup:
                 raise kind(str(error)) from error
 
     async def bootstrap(self, bootstrap: ClusterBootstrap, rng: Random) -> ClusterInfo:
-        """Form a new cluster with the initial peers. The caller must serve `Hello` meanwhile."""
+        """Form a new cluster with the initial peers. The caller must answer their `Hello` RPCs meanwhile."""
         outcome = await bootstrap_cluster(bootstrap, self._connector, rng=rng, report=self._report)
         if isinstance(outcome, BootstrapFailure):
             if outcome.cluster_exists and self._config.auto_join:
@@ -152,7 +156,7 @@ class Startup:
         return self._log.cluster_info
 
     async def _refresh_membership(self, addresses: Sequence[str]) -> None:
-        """Ask peers for the membership, which a node without links would otherwise never see change."""
+        """Ask peers for the membership, which a node without peer connections would otherwise never see change."""
         for reply in await _describe_cluster(self._connector, addresses):
             try:
                 refresh_membership(self._log, reply)
@@ -204,7 +208,7 @@ class Startup:
         logger.info("joined the cluster as a learner", extra={"cluster_id": self._cluster.cluster_id.hex()})
 
     def _own_address(self) -> str:
-        """Return the peer address to register. A rejoining member keeps its own, which `--peers` may predate."""
+        """Return the peer address to register. A rejoining member keeps its stored one: `--peers` may be stale."""
         config, stored = self._config, load_configurations(self._store)
         if stored and config.node_id not in config.peer_addresses:
             newest = stored[-1].configuration

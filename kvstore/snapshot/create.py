@@ -1,9 +1,9 @@
 """Snapshot creation: consistent copies of the live state database, for backups and lagging peers.
 
 A worker thread runs `VACUUM INTO` on a separate read-only connection. Its read transaction sees exactly one commit
-while the node keeps writing. It never checkpoints, because SQLite 3.7.0 to 3.51.2 can corrupt a WAL database that
-two connections write and checkpoint. SQLite releases the GIL during the copy. The WAL cannot be reset until the copy
-is finished, so it grows by whatever is written meanwhile.
+while the node keeps writing. That connection never checkpoints, because SQLite 3.7.0 to 3.51.2 can corrupt a WAL
+database that two connections write and checkpoint. SQLite releases the GIL during the copy. The WAL cannot be reset
+until the copy is finished, so it grows by whatever is written meanwhile.
 """
 
 import asyncio
@@ -152,10 +152,10 @@ class SnapshotCache:
 
     @asynccontextmanager
     async def acquire(self, snapshot_id: bytes) -> AsyncIterator[CachedSnapshot]:
-        """Yield the snapshot `snapshot_id` if it is still cached, or else one that the log continues without a gap.
+        """Yield the snapshot `snapshot_id` if it is still cached, or else one whose next slot is still in the log.
 
         Raises:
-            Quarantined: If the state is corrupt.
+            Quarantined: If the node has found its state corrupt.
             StorageError: If a new snapshot cannot be written.
         """
         snapshot, first_slot = self._snapshot, self._node.replica.status().first_slot
@@ -196,8 +196,8 @@ class SnapshotCache:
         self.clear()
 
     async def _create(self) -> CachedSnapshot:
-        end = Slot(self._node.replica.store.committed_end)
-        self._node.replica.pin_log(end)
+        end = Slot(self._node.replica.store.committed_end)  # the first slot that the copy may lack
+        self._node.replica.pin_log(end)  # keeps the log from being truncated beyond it
         with ExitStack() as on_failure:
             on_failure.callback(self._node.replica.pin_log, None)
             file = on_failure.enter_context(await self._node.copy_state())

@@ -172,15 +172,16 @@ class SnapshotFetcher:
             await asyncio.sleep(_INSTALL_RETRY_S)
         self._incoming.discard()
         logger.info("installed snapshot", extra={"peer": peer, "applied_end": self._store.applied_end})
-        await asyncio.to_thread((old_index if self._store.index is index else index).release)
+        unused_index = old_index if self._store.index is index else index
+        await asyncio.to_thread(unused_index.release)
 
     def _prepare(self) -> tuple[int, KeyIndex]:
         """Verify the download and migrate it if needed. Return its first unapplied log position and its key index."""
         self._incoming.verify()
         with closing(open_state(self._incoming.path)) as connection:
             store = Store(connection, self._store.limits, in_background=True)
-            mark_installed(connection)
-            is_detached = store.detach()
+            mark_installed(connection)  # so that a restart truncates the log up to the snapshot
+            is_detached = store.detach()  # closes the file
             assert is_detached, "the downloaded snapshot has another reader"
             return store.applied_end, store.index
 

@@ -3,7 +3,10 @@
 A rejected command changes nothing except the session that caches the rejection. An unknown command type comes from a
 newer release and stops the replica, because skipping it would make the replicas diverge.
 
-The numbers that methods yield are costs in work units (see `kvstore.state.work`).
+A *session* is not etcd's lease-based one: it numbers a client's writes and caches their responses, so that a retry is
+applied only once. A *put batch* is one entry with several puts of a session.
+
+Methods that return `Work` yield the cost of what they have just done, so that the caller can pause them.
 """
 
 from google.protobuf.message import DecodeError, Message

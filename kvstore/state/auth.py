@@ -7,7 +7,7 @@ password or deleting a user invalidates every token, open stream and unapplied l
 Writes are authorized when they are applied. A node that has not heard of a revocation therefore cannot let one through.
 
 All data is held in memory, and stored as JSON in the rows of the `meta` table whose names start with `auth/`. Every
-change of a row enters the state hash. Passwords and tokens are stored only as hashes.
+change of a row enters the hash by which replicas compare their states. Passwords and tokens are stored only as hashes.
 """
 
 import json
@@ -40,7 +40,7 @@ ACCOUNT_BYTES_MAX: Final = 4 << 20  # stored size of all users and roles
 TOKEN_ROWS: Final = "auth/token/*"  # noqa: S105 - a pattern of row names
 
 _CACHE_MAX: Final = 4096
-_HOUSEKEEPING: Final = frozenset({"publish_member", "open_session", "expire_sessions", "expire_leases"})
+_NODE_COMMANDS: Final = frozenset({"publish_member", "open_session", "expire_sessions", "expire_leases"})
 """Commands that only nodes construct, and that therefore carry no credential."""
 
 
@@ -90,7 +90,7 @@ class User(NamedTuple):
 
 
 class Token(NamedTuple):
-    """What a token stands for, and until which Unix time."""
+    """The credential that a token stands for, and its expiry in Unix time."""
 
     credential: int
     expires_at_s: int
@@ -172,7 +172,7 @@ class Auth:
             raise PermissionDenied
 
     def check_lease(self, credential: int, lease_id: int, *, read: bool = False) -> Work[None]:
-        """Raise `AccessDenied` unless the credential may write, or with `read` read, every key of a lease."""
+        """Raise `AccessDenied` unless the credential may write all keys of a lease (read them, if `read`)."""
         permissions = self.permissions(credential)
         if permissions.is_root or (not read and self._lease_writers.get(lease_id) is permissions):
             return
@@ -201,10 +201,10 @@ class Auth:
     def authorize(self, entry: Entry) -> Work[None]:
         """Raise `AccessDenied` unless the entry, which is about to be applied, is permitted."""
         command = entry.WhichOneof("command")
-        if command is None or command in _HOUSEKEEPING:
+        if command is None or command in _NODE_COMMANDS:
             return  # an unknown command stops the replica
         permissions, request = self.permissions(entry.credential), getattr(entry, command)
-        if command == "auth" and request.HasField("store_token"):
+        if command == "auth" and request.HasField("store_token"):  # every user may log in
             return
         leases = {request.ID} if command == "lease_revoke" else set()
         for count, part in enumerate(flatten(request) if command == "txn" else (request,), start=1):
@@ -213,7 +213,7 @@ class Auth:
             if type(part) is rpc.PutRequest and part.lease:
                 leases.add(part.lease)
             if not count % 8:
-                yield 1
+                yield 1  # the cost so far; lets the caller pause a large transaction
         for lease_id in sorted(leases):
             yield from self.check_lease(entry.credential, lease_id)
             if len(self._lease_writers) >= _CACHE_MAX:
@@ -279,7 +279,7 @@ class Auth:
                     raise AuthRejected("user name is empty", Code.INVALID_ARGUMENT)
                 if name in self.users:
                     raise AuthRejected("user name already exists")
-                self._check_space()
+                self._check_account_quota()
                 self._last_credential += 1
                 user = User(name, self._last_credential, 0, None, [])
                 self._set_password(user, None if request.options.no_password else request.hashedPassword)
@@ -292,9 +292,9 @@ class Auth:
                     self._set_password(user, request.hashedPassword)
             case rpc.AuthUserGrantRoleRequest(user=name, role=role):
                 user = self.user(name)
-                if role != ROOT:  # it works without having been added
-                    self.role(role)
-                self._check_space()
+                if role != ROOT:  # the root role can be granted without having been added
+                    self.role(role)  # raises if the role does not exist
+                self._check_account_quota()
                 self._put_user(user._replace(roles=sorted([*user.roles, role])))
             case rpc.AuthUserRevokeRoleRequest(name=name, role=role):
                 self._protect_root(name, role)
@@ -307,11 +307,11 @@ class Auth:
                     raise AuthRejected("role name is empty", Code.INVALID_ARGUMENT)
                 if name in self.roles:
                     raise AuthRejected("role name already exists")
-                self._check_space()
+                self._check_account_quota()
                 self._put_role(name, [])
             case rpc.AuthRoleDeleteRequest(role=name):
                 self._protect_root(name)
-                self.role(name)
+                self.role(name)  # raises if the role does not exist
                 for user in sorted(user for user in self.users.values() if name in user.roles):
                     self._revoke_role(user, name)
                 del self.roles[name]
@@ -319,7 +319,7 @@ class Auth:
             case rpc.AuthRoleGrantPermissionRequest(name=name):
                 grant = _parse_grant(request)
                 others = [other for other in self.role(name) if other[:2] != grant[:2]]
-                self._check_space()
+                self._check_account_quota()
                 self._put_role(name, sorted([*others, grant], key=lambda other: other[0]))
             case rpc.AuthRoleRevokePermissionRequest(role=name):
                 others = [other for other in self.role(name) if other[:2] != (request.key, request.range_end)]
@@ -328,10 +328,11 @@ class Auth:
                 self._put_role(name, others)
 
     def _protect_root(self, *names: str) -> None:
+        """Refuse to remove the root user, the root role or the link between them while authentication is on."""
         if self.is_enabled and all(name == ROOT for name in names):
             raise AuthRejected("invalid auth management", Code.INVALID_ARGUMENT)
 
-    def _check_space(self) -> None:
+    def _check_account_quota(self) -> None:
         query = "SELECT total(length(name) + length(value)) FROM meta WHERE name GLOB ? OR name GLOB ?"
         if self._connection.execute(query, ("auth/user/*", "auth/role/*")).fetchone()[0] >= ACCOUNT_BYTES_MAX:
             raise LimitExceeded(f"users and roles have reached the limit of {ACCOUNT_BYTES_MAX} bytes", "delete some")

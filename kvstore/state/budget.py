@@ -8,8 +8,12 @@ keys, the lengths of keys and values, and history since the compacted revision. 
 and encoded sizes never count. Any change to a limit or to the way of counting needs a new `LIMITS_VERSION`, and
 batches that carry an older one must keep their outcome.
 
-Batches of version 0 predate the limits. Their writes may have been acknowledged, so they are never rejected. If a
-response of theirs is too large, the writes are applied and only the response is dropped.
+Batches of limits version 0 predate the limits. Their writes may have been acknowledged, so they are never rejected. If
+a response of theirs is too large, the writes are applied and only the response is dropped.
+
+Each change of a key is a *row* with an increasing id, and `rows_end` is an exclusive bound on those ids. A row's
+*header* has its revisions, version and value length. A `Pin` keeps a revision from being garbage-collected. The *work
+units* that generators yield only tell the caller when to pause, and never affect an outcome.
 """
 
 from bisect import bisect_left
@@ -35,11 +39,11 @@ from kvstore.state.validation import (
 from kvstore.state.work import Work
 
 # Reads are priced in points. Passing over an index entry costs one, as counting a key or skipping a deleted one does.
-_KEY_POINTS: Final = 20
-_SCAN_POINTS: Final = 4 * _KEY_POINTS
-_HISTORY_POINTS: Final = 8
+_KEY_POINTS: Final = 20  # to read a key
+_SCAN_POINTS: Final = 4 * _KEY_POINTS  # to start a scan
+_HISTORY_POINTS: Final = 8  # to look up an older row
 _POINTS_MAX: Final = READ_KEYS_MAX * _KEY_POINTS
-_SMALL_POINTS: Final = 256 * _KEY_POINTS
+_SMALL_POINTS: Final = 256 * _KEY_POINTS  # a command up to this cost is small
 
 _SLOT_LIMIT_FACTOR: Final = 4
 """A slot may cost as much as this many commands at their limits. After that it accepts only small commands."""
@@ -50,7 +54,7 @@ _SKIPPED_VALUE_DIVISOR: Final = 256
 _PAGE_KEYS: Final = 1024
 
 _TOMBSTONES_PASSED_MAX: Final = 500_000
-"""Compacted tombstones that a slot passes over before it starts to garbage-collect them."""
+"""Number of compacted tombstones that a slot's scans may skip before they start to garbage-collect them."""
 
 _REMEDY: Final = "use narrower ranges, or read the keys with paginated Range requests outside a transaction"
 
@@ -79,7 +83,7 @@ class Budget:
         self.enforced = enforced
         self._compacted = self._revisions.compacted_revision  # a compaction within the slot counts from the next one
         self._tombstones_passed = 0
-        self._slot_points = self._slot_read_bytes = self._slot_response_bytes = self._replayed_bytes = 0
+        self._slot_points = self._slot_read_bytes = self._slot_response_bytes = self._unmeasured_bytes = 0
         self._points = self._read_bytes = self._response_bytes = self._built_bytes = 0
 
     def begin_command(self) -> None:
@@ -172,13 +176,13 @@ class Budget:
             self._charge(response_bytes=self._built_bytes)
 
     def count_unmeasured_response(self, size_bytes: int) -> None:
-        """Count a response that is replayed from a session or belongs to a batch that predates the limits.
+        """Count a response that is served from the retry cache or belongs to a batch that predates the limits.
 
         Raises:
             ResponseDropped: If the slot holds too many such responses. The state is the same either way.
         """
-        self._replayed_bytes += size_bytes
-        if size_bytes > SMALL_BYTES and self._replayed_bytes > _SLOT_LIMIT_FACTOR * RESPONSE_BYTES_MAX:
+        self._unmeasured_bytes += size_bytes
+        if size_bytes > SMALL_BYTES and self._unmeasured_bytes > _SLOT_LIMIT_FACTOR * RESPONSE_BYTES_MAX:
             raise ResponseDropped
 
     # Measuring

@@ -16,7 +16,7 @@ from kvstore.state.errors import StateCorrupt
 def row_checksum(  # noqa: PLR0917 - the columns of a row
     row: int, revision: int, key: bytes, value: bytes, create_revision: int, version: int, lease: int
 ) -> int:
-    """Compute the checksum of a change that HashKV is made of, and that format 8 stored."""
+    """Compute the checksum of one change of a key. HashKV combines these, and file format 8 stored them."""
     mixed = revision ^ create_revision ^ lease  # these exceed the 32 bits of a CRC's initial value
     return crc32(value, crc32(key, (row ^ version ^ mixed ^ (mixed >> 32)) & 0xFFFFFFFF))
 
@@ -70,10 +70,13 @@ def record_checksum(row: tuple[Any, ...]) -> int:
 
 
 META: Final = ChecksummedTable("meta", {"name": str, "value": str})
+# `granted_in` is the slot (log position) of the grant.
 LEASES: Final = ChecksummedTable("leases", {"id": int, "ttl_s": int, "granted_in": int})
 ALARMS: Final = ChecksummedTable("alarms", {"member_id": int, "alarm": int}, key_length=2, without_rowid=True)
 MEMBERS: Final = ChecksummedTable("members", {"node_id": int, "name": str, "client_urls": str, "peer_urls": str})
 CONFIGURATIONS: Final = ChecksummedTable("configurations", {"from_slot": int, "configuration": bytes})
+# Sessions deduplicate retried writes. Responses up to the sequence number `floor` have been evicted, and `puts` holds
+# the revisions of recent puts.
 SESSIONS: Final = ChecksummedTable(
     "sessions", {"id": int, "last_slot": int, "highest_sequence": int, "floor": int, "puts": bytes}
 )
@@ -84,7 +87,8 @@ RESPONSES: Final = ChecksummedTable(
     key_length=2,
     without_rowid=True,
 )
-# See `schema.Progress` for the meaning of the columns.
+# One row of counters; see `schema.Progress`. `applied_end` is the next slot to apply, `rows_end` the next row id, and
+# `swept_revision` the revision up to which garbage was collected.
 PROGRESS: Final = ChecksummedTable(
     "progress",
     {"id": int, "applied_end": int, "revision": int, "compacted_revision": int, "swept_revision": int, "rows_end": int}

@@ -4,7 +4,8 @@ Alarms are replicated so that every replica rejects the same commands. NOSPACE b
 deletes and compaction. CORRUPT marks one member's database as wrong, and blocks all writes once the unaffected voters
 are no longer a majority. Neither alarm blocks reads.
 
-A *node number* is what etcd calls a member id. It stays the same when the node is replaced.
+A *node number* is what etcd calls a member id. It stays the same when the node is replaced. The *state hash* is a
+running digest of all changes, which replicas compare to detect divergence.
 """
 
 import json
@@ -31,7 +32,12 @@ _BLOCKED_BY_CORRUPT = (*_BLOCKED_BY_NOSPACE, "delete_range", "txn", "lease_revok
 
 
 class MemberSet(NamedTuple):
-    """The newest applied configuration, by node number. A member's generation changes when it is replaced."""
+    """The newest applied membership, by node number.
+
+    Attributes:
+        voters: The voting members.
+        generations: For every member, a number that is 0 for an initial member and changes when it is replaced.
+    """
 
     voters: Sequence[int]
     generations: Mapping[int, int]

@@ -1,7 +1,8 @@
-"""Scans of the MVCC history in revision order: garbage collection, the change feed for watches, and HashKV.
+"""Scans of the MVCC history in revision order: garbage collection, reading events for watches, and HashKV.
 
 Each change of a key is a row of the `revisions` table. A row's *header* holds its id, revisions and version, and its
-*record* is the encoded `KeyValue`. A *pinned* revision is one that a running read still needs.
+*record* is the encoded `KeyValue`. A *pinned* revision is one that a running read still needs. `rows_end` is an
+exclusive bound on row ids.
 """
 
 from contextlib import closing
@@ -32,7 +33,7 @@ class GarbageCollector:
 
     Collection is local to a replica and is not hashed. After a compaction at revision C, each key keeps its newest row
     up to C and all later ones. A pass visits only the rows added since the previous compaction, and deletes the
-    predecessor of each. Tombstones older than C are deleted too, with the index entry that points to them. Tombstones
+    row that each one replaced. Tombstones older than C are deleted too, with their index entries. Tombstones
     at C survive until the next compaction, because a watch that starts at C must receive them.
 
     Attributes:

@@ -48,11 +48,12 @@ class KeyIndex:
     def __init__(self) -> None:
         self.memory_bytes = 0
         self.last_tombstone_row = 0
-        self._shards: list[dict[bytes, bytes]] = [{} for _ in range(_SHARDS)]  # never iterated: `hash` is randomized
+        self._shards: list[dict[bytes, bytes]] = [{} for _ in range(_SHARDS)]  # selected by the key's hash
         self._live: SortedList[bytes] = SortedList()
         self._deleted: SortedList[bytes] = SortedList()
         self._leased: SortedList[bytes] = SortedList()  # the packed lease id, followed by the key
-        # The keys created (+1) and deleted (-1) from row `_journal_start` on, which turn a count into an older one.
+        # The keys created (+1) and deleted (-1) from row `_journal_start` on, as (row id, key, +1 or -1).
+        # Subtracting them from the current count of a range gives its count at an older revision.
         self._journal: list[tuple[int, bytes, int]] = []
         self._journal_start = 0
         self._journal_bytes = 0
@@ -118,7 +119,17 @@ class KeyIndex:
     def page(
         self, keys: Interval, size: int, *, descending: bool = False, with_deleted: bool = False
     ) -> tuple[list[bytes], Interval | None]:
-        """Return the first `size` keys of an interval, or fewer if they are long, and the rest of it, if any."""
+        """Return the first keys of an interval.
+
+        Args:
+            keys: The interval.
+            size: Most keys to return. A page of long keys has fewer.
+            descending: Start from the end of the interval.
+            with_deleted: Include keys whose newest row is a tombstone.
+
+        Returns:
+            The keys, and the rest of the interval or None.
+        """
         page = _first(self._live, keys, size + 1, descending)
         if with_deleted and (deleted := _first(self._deleted, keys, size + 1, descending)):
             page = sorted(page + deleted, reverse=descending)
@@ -161,6 +172,7 @@ class KeyIndex:
     def lease_page(self, lease_id: int, start: bytes, size: int) -> list[bytes]:
         """Return up to `size` keys of a lease, in order from `start`."""
         prefix = lease_id.to_bytes(len(_ZERO), signed=True)
+        # -1 packs to all ones, so no prefix follows it.
         end = None if lease_id == -1 else (int.from_bytes(prefix) + 1).to_bytes(len(_ZERO))
         page = _first(self._leased, Interval(prefix + start, end), size, False)
         return [entry[len(prefix) :] for entry in page[: _count_fitting(page)]]
@@ -190,7 +202,7 @@ class KeyIndex:
                 self._add_to_journal(header, key, 1)
             else:
                 self._deleted.add(key)
-        elif is_live == (old[_VERSION] == _ZERO):
+        elif is_live == (old[_VERSION] == _ZERO):  # the key is being deleted or recreated
             source, target = (self._deleted, self._live) if is_live else (self._live, self._deleted)
             source.remove(key)
             target.add(key)
@@ -278,7 +290,7 @@ def _count(keys: "SortedList[bytes]", span: Interval) -> int:
 
 
 def _count_fitting(page: list[bytes]) -> int:
-    """Return how many of the keys make a page of acceptable size."""
+    """Return how many of the keys to take for a page of about `_PAGE_KEY_BYTES`."""
     if sum(map(len, page)) <= _PAGE_KEY_BYTES:
         return len(page)
     return bisect_right(list(accumulate(map(len, page))), _PAGE_KEY_BYTES) + 1

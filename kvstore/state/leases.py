@@ -3,7 +3,9 @@
 The key index lists a lease's keys. Leases are stored on disk behind a small cache, so the quota bounds their number.
 This module reads no clock (the Determinism invariant): the leader runs the timers and proposes expiry through the log.
 
-A ballot is the Paxos counterpart of a Raft term. `applied_end` is the first log position (slot) not yet applied.
+A ballot is the Paxos counterpart of a Raft term. `applied_end` is the first log position (slot) not yet applied. A
+*batch* is the list of commands in one slot. The *state hash* is a running digest of all changes, which replicas compare
+to detect divergence.
 """
 
 import sqlite3

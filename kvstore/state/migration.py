@@ -1,8 +1,9 @@
-"""Conversion of a state database from format 8, whether it is a node's own, a backup or a peer's snapshot.
+"""Conversion of a state database from file format 8, whether it is a node's own, a backup or a peer's snapshot.
 
 Format 8 stored plain values in `revisions`, and had the tables `head` and `lease_keys` in place of the in-memory index.
 The old file is verified first, so that corruption never gets a new checksum. The conversion is one SQLite transaction:
-after a crash or on a full disk, the file is still in the old format. The state hash does not change.
+after a crash or on a full disk, the file is still in the old format. The hash by which replicas compare their states
+does not change.
 """
 
 import logging
@@ -43,6 +44,7 @@ def migrate(connection: sqlite3.Connection) -> None:
         while moved := _move_rows(connection, table):
             count += moved
         table.flush()
+        # Row ids run from 1 to `rows_end` - 1, so the missing ones were garbage-collected.
         write_collected(connection, read_progress(connection).rows_end - 1 - count)
         connection.execute("DROP TABLE old_revisions")
         create_schema(connection)  # records the fingerprint of the final schema
@@ -53,16 +55,7 @@ def _move_rows(connection: sqlite3.Connection, table: RowTable) -> int:
     """Convert the oldest rows and return their number. Deleting them at once lets the new table reuse their pages."""
     with closing(connection.execute(_OLD_ROWS, (_ROWS_PER_STEP,))) as cursor:
         for row, revision, key, value, created, version, lease, previous, milestone, ordinal in cursor:
-            header = (
-                row,
-                revision,
-                created,
-                version,
-                lease,
-                previous,
-                len(value),
-                milestone,
-                ordinal % MILESTONE_EVERY,
-            )
+            skip_link = (milestone, ordinal % MILESTONE_EVERY)  # an older row of the key, and the distance to it
+            header = (row, revision, created, version, lease, previous, len(value), *skip_link)
             table.append(key, header, encode_record(key, value, created, revision, version, lease))
     return connection.execute("DELETE FROM old_revisions WHERE id < ?", (table.end,)).rowcount

@@ -1,7 +1,8 @@
 """Range reads with all options of etcd's `KV.Range`.
 
 The key index supplies the keys and their *headers*: the revisions, version, lease and value length. Counts, filters and
-`keys_only` need nothing else. The pairs of a response are the stored *records* (see `records`), joined unparsed.
+`keys_only` need nothing else. The pairs of a response are the stored *records* (encoded `KeyValue` messages), joined
+unparsed. Methods that return `Work` yield their cost, so that the caller can pause them.
 
 `count` is the number of keys in the range, regardless of `limit` and the revision filters. There are two differences
 from etcd. Ties in the sort order are broken by key (the Determinism invariant). And the limit always applies after
@@ -49,7 +50,7 @@ class RangeScan:
 
     Attributes:
         parts: The pairs, as encoded `RangeResponse` messages without other fields.
-        response_bytes: The logical size of the pairs.
+        response_bytes: The size of the pairs' keys and values, plus `ITEM_BYTES` each.
 
     Raises:
         FutureRevision: If the requested revision does not exist yet.
@@ -66,7 +67,7 @@ class RangeScan:
         self._revisions = revisions
         self._request = request
         self._revision = request.revision if request.revision > 0 else self._current
-        self._rows_end = revisions.rows_end_at(self._revision)
+        self._rows_end = revisions.rows_end_at(self._revision)  # rows from this id on are too new
         self._bytes_max = bytes_max
         self._remaining = request.limit if request.limit > 0 else _UNLIMITED
         self._more = False
@@ -80,7 +81,7 @@ class RangeScan:
             self._read_key()
             yield 1 + self.response_bytes // BYTES_PER_UNIT
             return
-        _pin = Pin(revisions, self._revision)
+        _pin = Pin(revisions, self._revision)  # holds off garbage collection until this method ends
         keys = interval(request.key, request.range_end)
         if not request.count_only:
             yield from self._read_by_key(keys) if request.sort_target == RangeRequest.KEY else self._read_sorted(keys)
@@ -138,7 +139,8 @@ class RangeScan:
                     held_bytes -= sort()
                 if held_bytes > RANGE_BYTES_MAX and self._bytes_max is None:
                     held_bytes -= sort()
-                    self._check_size(held_bytes + held_bytes // 8)  # without room to spare, every row needs a sort
+                    # Demand a margin, or else every further row would cause another sort.
+                    self._check_size(held_bytes + held_bytes // 8)
                 if not field:
                     yield 1 + size // BYTES_PER_UNIT
             yield len(keys) // 4
@@ -173,11 +175,13 @@ class RangeScan:
         offsets = list(accumulate(sizes, initial=0))
         start = 0
         while start < len(keys):
-            room = _PAGE_BYTES if self._bytes_max is None else min(_PAGE_BYTES, self._bytes_max - self.response_bytes)
-            if room < 0:
+            bytes_left = (
+                _PAGE_BYTES if self._bytes_max is None else min(_PAGE_BYTES, self._bytes_max - self.response_bytes)
+            )
+            if bytes_left < 0:
                 self._more = True
                 return
-            end = min(bisect_right(offsets, offsets[start] + room), len(keys))
+            end = min(bisect_right(offsets, offsets[start] + bytes_left), len(keys))
             size = offsets[end] - offsets[start]
             self.response_bytes += size + (end - start) * ITEM_BYTES
             self._check_size(self.response_bytes)

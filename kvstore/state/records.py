@@ -28,6 +28,7 @@ def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
     """Encode a pair, or a tombstone if `version` is 0."""
     if not version:
         return encode_tombstones([key], revision)[0]
+    # The tags are those of key, create_revision, mod_revision, version, lease (0x30) and value (0x2a).
     fields = b"\x0a%b%b\x10%b\x18%b\x20%b%b%b" % (
         varint(len(key)),
         key,

@@ -1,8 +1,8 @@
 """Conversion of a backup into the initial state of a new cluster.
 
-Keys, leases, users and roles are kept; members, sessions, auth tokens and alarms are dropped. Slot numbers continue
-from the old cluster, so all nodes must restore the same backup. They compare its description, the *origin*, during
-cluster bootstrap.
+Keys, leases, users and roles are kept; members, the sessions that deduplicate retries, auth tokens and alarms are
+dropped. Slot numbers continue from the old cluster, so all nodes must restore the same backup. They compare its
+description, the *origin*, during cluster bootstrap.
 
 Clients may have seen revisions that the backup lacks, so by default the new cluster skips ahead and marks its history
 compacted. A fixed increment would repeat revisions when one backup is restored twice. Instead, the first revision is
@@ -42,11 +42,11 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_at_
     connection.execute("DELETE FROM meta WHERE name GLOB ? OR name = ?", (TOKEN_ROWS, MEMBER_SET))
     progress = read_progress(connection)
     # Never start at slot 0: a node would then rebuild its state from the log alone, and lose the revision bump.
-    applied_end = max(progress.applied_end, 1)
+    applied_end = max(progress.applied_end, 1)  # the next slot to apply
     write_progress(connection, progress._replace(applied_end=applied_end, leader_round=0, leader_node=0))
     if bump_at_start:
         META.write(connection, [(_BUMP_PENDING, str(applied_end))])
-    clear_installed(connection)  # the new cluster's logs start at `applied_end` anyway
+    clear_installed(connection)  # drops the note that the file came from a peer's snapshot
     META.write(connection, [(_ORIGIN, origin)])
     connection.execute("COMMIT")
 

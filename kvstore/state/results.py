@@ -1,7 +1,9 @@
 """The results of applying log entries.
 
-etcd requests produce etcd's response messages, in whose header only `revision` is set. A rejection is a value rather
-than an exception, because sessions cache and replay it like any other result (the Exactly once invariant).
+etcd requests produce etcd's response messages, in whose header only `revision` is set. A *session* is not etcd's
+lease-based one: it numbers a client's writes and caches their responses, so that a retry is applied only once. A
+rejection is a value rather than an exception, because sessions cache and replay it like any other result (the Exactly
+once invariant).
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -45,7 +47,7 @@ class LeasesExpired:
 
 @dataclass(frozen=True, slots=True)
 class MemberPublished:
-    """Result of `PublishMember`."""
+    """Result of `PublishMember`, by which a node announces its name and URLs."""
 
     node_id: int
 

@@ -7,6 +7,10 @@ revision is converted to a bound on row ids, called `rows_end`, by bisection.
 
 A *write transaction* consists of the writes between two calls of `end_write`. They share one new revision. Methods that
 return `Work` yield their cost, so that the caller can pause them (see `kvstore.state.work`).
+
+A *record* is a row's encoded `KeyValue`. Every 64th row of a key is a *milestone*, which later rows link to as in a
+skip list; `ordinal` counts the rows since the last one. The *state hash* is a running digest of all changes, which
+replicas compare to detect divergence.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

@@ -134,7 +134,7 @@ class RowTable:
     def append(self, key: bytes, header: tuple[int, ...], record: bytes) -> bytes:
         """Buffer a row and return its packed header. `header` has the fields of `RowHeader`."""
         row, packed, pending = header[0], _pack(*header), self._pending
-        pending += header[:7]
+        pending += header[:7]  # the id and `_SQL_FIELDS`
         pending += (crc32(key, crc32(packed, row)), crc32(record, row), packed, key, record)
         self.end = row + 1
         self._pending_bytes += len(record) + _PENDING_ROW_BYTES

@@ -2,7 +2,7 @@
 
 - `revisions`: every change of a key, in the order of application.
 - `leases`: the leases. Their keys, like the order of all keys, are only in the in-memory index.
-- `sessions`, `answers`: client sessions and their cached responses.
+- `sessions`, `answers`: the clients' sequence numbers and cached responses, which deduplicate retried writes.
 - `members`, `configurations`, `alarms`: cluster metadata.
 - `progress`: one row of counters, updated in the same transaction as the data (the Atomic apply invariant).
 - `meta`: the format version, the `Limits`, a schema fingerprint, and hashes of session tokens.
@@ -51,11 +51,11 @@ class Progress(NamedTuple):
     revision: int = 1  # so that 0 can mean "now" in requests
     compacted_revision: int = 0
     gc_revision: int = 0  # revision of the last completed garbage collection
-    rows_end: int = 1  # so that 0 can mean "none"
+    rows_end: int = 1  # the next id in `revisions`; starts at 1 so that 0 can mean "none"
     sessions_opened: int = 0
     leader_round: int = 0  # with `leader_node`, the highest Paxos ballot of an applied batch
     leader_node: int = 0
-    state_hash: str = EMPTY_DIGEST.hex()
+    state_hash: str = EMPTY_DIGEST.hex()  # running digest of all changes since `hash_start_slot`
     hash_version: int = HASH_VERSION
     hash_start_slot: int = 0
 
@@ -168,6 +168,7 @@ def check_format(connection: sqlite3.Connection) -> dict[str, str]:
         raise StateFormatError(f"not a state database: table meta is missing; found {sorted(tables)}")
     # Read the version first and without `META`, because other formats may lay out the table differently.
     row = connection.execute("SELECT * FROM meta WHERE name = 'format_version'").fetchone()
+    # An unknown version with a wrong checksum (the third column, if any) is corruption, which `META` reports below.
     if row is not None and row[1] not in _READABLE_FORMATS and (len(row) == 2 or record_checksum(row[:2]) == row[2]):
         raise StateFormatError(
             f"the state database has format {row[1]}, but this release reads format {FORMAT_VERSION}: start the node "

@@ -1,7 +1,8 @@
 """Client sessions and their response cache, which make retries safe (the Exactly once invariant).
 
-A client opens a session and numbers its requests from 1. A repeated (session, sequence) gets the cached response.
-Requests can travel through different nodes and arrive out of order. See section 6.3 of Ongaro's Raft dissertation.
+These are unrelated to etcd's lease-based sessions. A client opens a session and numbers its requests from 1. A repeated
+(session, sequence) gets the cached response. Requests can travel through different nodes and arrive out of order. See
+section 6.3 of Ongaro's Raft dissertation.
 
 A session caches only the responses above its *floor*. The floor rises when the client acknowledges responses and when
 the cache exceeds its count or size limit. A request at or below the floor is rejected with an unknown outcome; one
@@ -11,6 +12,8 @@ slots into transactions. Only the deletion of rows is deferred until `flush`.
 
 The response to a put without `prev_kv` is just a revision. Such responses are packed into one column of the session's
 row, because a row each would cost more than the put itself.
+
+The *state hash* is a running digest of all changes, which replicas compare to detect divergence.
 """
 
 import sqlite3
@@ -58,7 +61,7 @@ from kvstore.state.validation import (
 )
 
 TOKEN_HASH_PREFIX = "session_token_hash/"  # noqa: S105 - a key prefix, not a secret
-"""Prefix of the `meta` rows that hold token hashes, one per client session.
+"""Prefix of the `meta` rows that hold token hashes, one per session. A client resumes it with the token.
 
 The rows are checksummed but not part of the state hash, so the file format and the state hash stay compatible with
 versions that had no tokens.
@@ -354,7 +357,7 @@ class Sessions:
             session.cached_bytes += size
         self._advance(session, sequence, 1)
         if size:
-            if size > SMALL_BYTES and self._budget.enforced:
+            if size > SMALL_BYTES and self._budget.enforced:  # entries of older releases had no shared limit
                 self._evict_large_responses()
             self._unflushed_bytes += size
             if self._unflushed_bytes > BUFFER_BYTES_MAX:

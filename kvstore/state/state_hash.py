@@ -18,7 +18,7 @@ from kvstore.state.work import BYTES_PER_UNIT, Work
 
 HASH_VERSION = 1
 RESTART_INTERVAL_SLOTS = 1_000_000
-"""A multiple of the comparison interval, so that a divergence is detected before the restart erases it."""
+"""A multiple of the interval at which replicas compare hashes, so they detect divergence before it is erased."""
 
 DIGEST_SIZE = 32  # bytes
 EMPTY_DIGEST = bytes(DIGEST_SIZE)
@@ -86,7 +86,7 @@ class StateHash:
         create_revisions: Sequence[int],
         versions: Sequence[int],
     ) -> None:
-        """Add a put batch, whose rows and revisions are consecutive from `row` and `revision`."""
+        """Add several puts, whose rows and revisions are consecutive from `row` and `revision`."""
         count = len(keys)
         self._parts += (
             _PUTS.pack(_PUTS_TAG, row, revision, count),
@@ -96,7 +96,7 @@ class StateHash:
         )
 
     def add_responses(self, session: int, sequence: int, count: int) -> None:
-        """Record that a session cached the responses to `count` requests, starting at `sequence`."""
+        """Record that the responses to a client's `count` requests from `sequence` on were cached for retries."""
         self._parts.append(_RESPONSES.pack(_RESPONSES_TAG, session, sequence, count))
 
     def add_event(self, kind: str, *fields: int | bytes | str) -> None:

@@ -1,11 +1,15 @@
 """The state machine's entry point: an MVCC store with etcd's data model, driven by decided slots.
 
 The store has no access to consensus, clients or a clock. Given the same batches, two stores hold the same data and the
-same state hash (the Determinism invariant).
+same *state hash*, a running digest of all changes (the Determinism invariant).
 
 In each iteration of its loop, the replica calls `begin`, applies slots, and calls `end_iteration`. `commit` writes all
 iterations since the previous commit in one SQLite transaction (the Atomic apply invariant). Commits can be infrequent,
 because slots lost in a crash are replayed from the log.
+
+Methods that return `Work`, mostly named `*_in_steps`, are generators that the caller can pause, so that long operations
+do not delay heartbeats. A *session* is not etcd's lease-based one: it numbers a client's writes and caches their
+responses, so that a retry is applied only once.
 
 Reads through the store see everything applied so far; other connections see only committed data. Between the steps of
 `apply_in_steps`, reads see the last finished command and nothing is committed, so a partial command is never visible.
@@ -83,7 +87,7 @@ class Store:
         connection: The database. The store takes ownership, and must be used from one thread only.
         limits: Must equal the limits that the database was created with.
         in_background: Load the key index more slowly, but without blocking other threads.
-        timers: The node's storage timers, for metrics. They have no influence on the state.
+        timers: Measure the duration of commits, for metrics. They have no influence on the state.
     """
 
     def __init__(
@@ -160,7 +164,7 @@ class Store:
 
     @property
     def committed_end(self) -> int:
-        """The value of `applied_end` at the last commit. Earlier slots survive a process crash."""
+        """The value of `applied_end` at the last SQLite commit. Earlier slots survive a process crash."""
         return self._committed_end
 
     @property
@@ -284,9 +288,11 @@ class Store:
 
     def _select_limits(self, slot: int, batch: CommandBatch) -> None:
         """Apply a batch under the limits that it was proposed under, so that replaying it gives the same state."""
+        # `origin` is what the proposing leader recorded: its ballot, and the version of its limits on work.
         version = batch.origin.limits_version if batch.HasField("origin") else LIMITS_VERSION
         if version > LIMITS_VERSION:
             raise UnknownCommand(f"slot {slot} needs limits version {version}, not {LIMITS_VERSION}: upgrade this node")
+        # Releases without work limits left the version at 0. Their writes may be acknowledged, so none is rejected now.
         self._budget.begin_slot(enforced=version > 0)
 
     def set_configurations(self, configurations: Sequence[tuple[int, bytes]]) -> None:
@@ -335,7 +341,11 @@ class Store:
         )
 
     def checkpoint(self) -> None:
-        """Commit and checkpoint the WAL. This advances `durable_end`, unless a reader blocks the checkpoint."""
+        """Commit, and copy SQLite's WAL into the database file.
+
+        This advances `durable_end`, unless another connection's read transaction keeps part of the WAL from being
+        copied.
+        """
         assert not self._in_iteration, "checkpoint during an iteration"
         self.commit()
         with self._translated_errors(), self.timers.state_commit:
@@ -344,7 +354,11 @@ class Store:
             self._durable_end = self._committed_end
 
     def detach(self) -> bool:
-        """Commit, empty the WAL and close the database. Return False, leaving it open, if a reader prevents that."""
+        """Commit, move SQLite's WAL into the database file and close it, so that the file can be renamed or replaced.
+
+        Returns:
+            False if another connection is still reading from the WAL. The database then stays open.
+        """
         assert not self._in_iteration, "detach during an iteration"
         self.commit()
         with self._translated_errors():
@@ -467,7 +481,7 @@ class Store:
         """Examine up to `rows_max` rows and delete those that compaction made unreadable. Call between iterations.
 
         Returns:
-            Whether garbage remains, including rows that a reader has pinned.
+            Whether garbage remains, including rows that a read in progress still needs.
         """
         if self.is_applying or not self._gc.is_due:
             return self._gc.is_due
@@ -501,7 +515,7 @@ class Store:
         return (self._pragma("page_count") - self._pragma("freelist_count")) * self._pragma("page_size")
 
     def fits(self, *, database_bytes: int | None, index_bytes: int | None) -> bool:
-        """Return whether the database's used pages and the key index's memory are within quotas. None means none."""
+        """Return whether the database's used pages and the key index's memory are within the given quotas."""
         if index_bytes is not None and self.index.memory_bytes > index_bytes:
             return False
         return database_bytes is None or self.size_in_use_bytes() <= database_bytes
@@ -607,6 +621,10 @@ class Store:
     def read_txn_in_steps(self, request: TxnRequest, operations_max: int = 0) -> Work[TxnResponse]:
         """Run a read-only transaction. All its compares and ranges see the revision at which the work starts.
 
+        Args:
+            request: The transaction.
+            operations_max: The node's `--max-txn-ops`, or 0 for the default.
+
         Raises:
             RequestRejected: In the same cases as `range_in_steps`.
         """
@@ -624,6 +642,12 @@ class Store:
 
         The page ends with the revision in which a limit is reached, or inside one that exceeds a limit by itself.
         Use `position_after` to continue.
+
+        Args:
+            from_revision: First revision to return.
+            rows_max: Limit on the number of changes.
+            bytes_max: Limit on their encoded size.
+            from_row: Row id at which to resume inside `from_revision`, or 0 for its start.
 
         Raises:
             Compacted: If garbage collection may have deleted some of the changes.
@@ -643,7 +667,7 @@ class Store:
             raise self._fail(error) from error
 
     def previous_record(self, change: Change) -> bytes:
-        """Return the record that `change` replaced, or empty bytes if the key was absent or that row is compacted."""
+        """Return the encoded pair that `change` replaced, or empty bytes if there was none or it is compacted."""
         try:
             return self._changes.previous_record(change)
         except sqlite3.Error as error:
@@ -677,7 +701,7 @@ class Store:
         return (yield from self._read(self._revisions.lease_keys(lease_id)))
 
     def check_lease_in_steps(self, credential: int, lease_id: int, *, read: bool = False) -> Work[None]:
-        """Run `Auth.check_lease` as a read.
+        """Check that the user behind `credential` may write all keys of a lease, or read them if `read` is set.
 
         Raises:
             RequestRejected: If access is denied, or a snapshot replaces the database meanwhile.

@@ -163,7 +163,7 @@ def check_put_key(revisions: Revisions, request: PutRequest) -> None:
 
 
 def execute_put(revisions: Revisions, request: PutRequest, response: PutResponse, budget: Budget) -> int:
-    """Apply a put that passed both checks, and return its cost in work units."""
+    """Apply a put that passed `check_put_lease` and `check_put_key`, and return its cost in work units."""
     key, value, lease = request.key, request.value, request.lease
     size = len(key)
     if (request.prev_kv or request.ignore_value or request.ignore_lease) and (header := revisions.live_header(key)):
@@ -205,7 +205,7 @@ def _previous_record(revisions: Revisions, key: bytes, header: RowHeader, budget
 
 
 def _scan(revisions: Revisions, request: RangeRequest, budget: Budget, at: int | None) -> Work[RangeScan]:
-    """Read a range, or stop early once the command's response is certain to be dropped."""
+    """Read a range, or stop early once the command's response has exceeded its size limit."""
     scan = RangeScan(revisions, request, at=at, bytes_max=budget.response_bytes_left)
     if budget.response_bytes_left >= 0:
         yield from scan.run()

@@ -3,6 +3,9 @@
 The API runs the checks before proposing, so an invalid request never enters the log. They run again on apply, because
 another release may have proposed the entry. Their order follows etcd, so a request with several faults gets the same
 error as there. Every `check_` function raises a subclass of `RequestRejected`.
+
+A *session* is not etcd's lease-based one: it numbers a client's writes and caches their responses, so that a retry is
+applied only once.
 """
 
 from collections.abc import Iterable
@@ -27,7 +30,7 @@ from kvstore.state.errors import (
 )
 
 LIMITS_VERSION: Final = 1
-"""Names the limits below and the way `budget` counts. The leader records it in every batch that it proposes."""
+"""Version of the limits below and of how `budget` counts. The leader records it in every batch that it proposes."""
 
 READ_KEYS_MAX: Final = 100_000
 """Keys that one command may read. A key that is only counted or skipped costs a fraction."""
@@ -44,7 +47,7 @@ TXN_TOTAL_MAX: Final = 40_000
 """Compares and operations in one transaction, counting all branches and nested transactions."""
 
 SMALL_BYTES: Final = 64 << 10
-"""Reads and responses up to this size are exempt from the limits that commands share."""
+"""Reads and responses up to this size are exempt from the limits that concurrent commands share."""
 
 CACHED_BYTES_MAX: Final = 256 << 20
 """Logical size of the responses cached by all sessions, beyond which a large response evicts the oldest ones."""
@@ -152,9 +155,13 @@ def check_delete_range(request: DeleteRangeRequest) -> None:
 
 
 def check_txn(request: TxnRequest, limits: Limits, *, operations_max: int = 0, limit_total: bool = True) -> None:
-    """Check a transaction. A nonzero `operations_max` overrides `limits`; `limit_total` enables `TXN_TOTAL_MAX`.
+    """Check a transaction. Sizes are checked first, which bounds the cost of the search for duplicate keys.
 
-    Sizes are checked first, which bounds the cost of the search for duplicate keys.
+    Args:
+        request: The transaction.
+        limits: The limits on operations and nesting.
+        operations_max: Overrides `limits.txn_operations_max`, unless it is 0.
+        limit_total: Whether `TXN_TOTAL_MAX` applies. False for entries logged before that limit existed.
     """
     written: list[bytes | None] = []
     _check_shape(

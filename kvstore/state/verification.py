@@ -4,12 +4,12 @@ Rows are checked against their checksums. A corrupt SQLite page can also hide ro
 dangling reference, so the tables are checked against each other too:
 
 - `revisions` has as many rows as were written and not garbage-collected.
-- After the compacted revision, row ids have no gaps and each row's predecessor exists.
+- After the compacted revision, row ids have no gaps and the previous row of each row's key exists.
 - The lease of every live key exists.
-- The counters in `progress` match the tables.
+- The counters in `progress` match the tables: `rows_end` is the next row id, and `applied_end` the next slot to apply.
 
-Each step runs in its own read transaction, so the replica can keep writing. A database of format 8, which has
-not been migrated yet, is checked by the rules of that format.
+Each step runs in its own read transaction, so the replica can keep writing. A database of the older file format 8,
+which has not been migrated yet, is checked by the rules of that format.
 """
 
 import sqlite3
@@ -218,7 +218,7 @@ class Verification:
                 self._scans = self._scans or _plan(connection, with_history=self._with_history)
                 self._after = self._scans[0].step(connection, self._after, rows_max)
                 if self._after is None and self._scans[0].table == "meta":
-                    read_auth_rows(connection)
+                    read_auth_rows(connection)  # raises if a user or role is missing
             finally:
                 connection.execute("ROLLBACK")
         except (sqlite3.DatabaseError, UnicodeDecodeError) as error:

@@ -30,7 +30,7 @@ def source() -> Iterator[Client]:
             client.put(f"key/{number * 7 % 40:02}", str(number), lease=7 if number % 3 == 0 else 0)
         for key, value in ((b"\0", b""), (b"\xff\xff", bytes(range(256)) * 5000), (b"deleted", b"")):
             client.put(key, value)
-        client.delete("deleted")  # no key is left of the newest revision
+        client.delete("deleted")  # so that no live key has the newest revision
         yield client
 
 
@@ -85,11 +85,12 @@ def test_source_is_written_and_compacted_after_every_page(source: Client, tmp_pa
     assert summary.source_changed
     with restored(tmp_path / "etcd.db") as store:
         assert fields(store.range(get(b"\0", b"\0")).kvs) == keys_by_revision[store.revision]
-        assert store.lease(9).ttl_s == 2
+        assert store.lease(9).ttl_s == 2  # the minimum TTL, because the lease ended during the import
 
 
 @pytest.mark.parametrize("deletes", [True, False], ids=["puts lost", "deletes lost"])
 def test_comparison_finds_lost_events(source: Client, tmp_path: Path, monkeypatch, deletes: bool) -> None:
+    """The import's watch is made to drop one kind of event, so its copy ends up wrong."""
     watch = source.watch
     monkeypatch.setattr(
         source, "watch", lambda key, prefix: watch(key, prefix=prefix, puts=not deletes, deletes=deletes)

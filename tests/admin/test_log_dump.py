@@ -95,7 +95,7 @@ def test_text_output_marks_corruption_outside_slot_range(directory: Path) -> Non
     lines = result.output.splitlines()
     assert "slot 3: " in lines[0]
     assert lines[1].startswith(" CORRUPT  record 22 ")
-    assert 'slot 20: commands [{"put": {"key": "jey/20"' in lines[2]
+    assert 'slot 20: commands [{"put": {"key": "jey/20"' in lines[2]  # "k" with a flipped bit
     assert lines[3].startswith("Error: record 22 of the acceptor log is corrupt")
 
 

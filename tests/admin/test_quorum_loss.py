@@ -14,7 +14,7 @@ from kvstore.storage.errors import DirectoryUnusable
 from tests.waiting import WAIT_S, until_blocking
 
 
-def force(directory: Path, answer: str = "y") -> Result:
+def force_new_cluster(directory: Path, answer: str = "y") -> Result:
     return CliRunner().invoke(cli, ["force-new-cluster", str(directory)], input=answer)
 
 
@@ -32,22 +32,22 @@ def test_survivor_becomes_a_cluster_that_others_join(kv_cluster, caplog):
     directory = kv_cluster.data_dir / "2"
     with Client(kv_cluster.endpoint(2), timeout=WAIT_S, pipelined=False) as client:
         revision = client.put("key", "value").revision
-        assert force(directory).exit_code == 1  # the node is running
+        assert force_new_cluster(directory).exit_code == 1  # the node is running
         for node_id in kv_cluster.node_ids:
             kv_cluster.kill(node_id)
         log = (directory / "acceptor.db").read_bytes()
-        declined = force(directory, "n")
+        declined = force_new_cluster(directory, "n")
         assert (declined.exit_code, (directory / "acceptor.db").read_bytes()) == (1, log)
         assert f"1 keys at revision {revision}" in declined.output
 
-        assert force(directory).exit_code == 0
+        assert force_new_cluster(directory).exit_code == 0
         assert (directory / "old-cluster-1" / "acceptor.db").read_bytes() == log
         kv_cluster.restart(2)
         kv_cluster.add()
         with pytest.raises(ClusterChanged):
             client.put("key", "stale")
         assert client.get("key").value == b"value"
-        assert client.put("key", "new").revision > revision + 1_000_000
+        assert client.put("key", "new").revision > revision + 1_000_000  # the revision was bumped
         caplog.clear()
         kv_cluster.restart(1)  # an old member neither disturbs the new cluster nor gets into it
         until_blocking(lambda: "rejected peer handshake" in caplog.text)
@@ -56,6 +56,7 @@ def test_survivor_becomes_a_cluster_that_others_join(kv_cluster, caplog):
 
 @pytest.mark.slow
 def test_interrupted_recovery_is_finished_by_another_run(kv_cluster, survivor, tmp_path, monkeypatch):
+    """Fail the first file rename, then the second, and so on, until a run has none left to fail."""
     original, rename = shutil.copytree(survivor, tmp_path / "original"), Path.rename
 
     def failing_rename(source: Path, target: Path) -> Path:
@@ -67,12 +68,12 @@ def test_interrupted_recovery_is_finished_by_another_run(kv_cluster, survivor, t
         renames = itertools.count()
         with monkeypatch.context() as patch:
             patch.setattr(Path, "rename", failing_rename)
-            if force(survivor).exit_code == 0:
+            if force_new_cluster(survivor).exit_code == 0:
                 break
         if (survivor / "new-cluster").exists():
             with pytest.raises(DirectoryUnusable, match="run it again"):
                 open_log(survivor, node_id=1, has_peers=True, lease_ms=0)
-        assert force(survivor).exit_code == 0
+        assert force_new_cluster(survivor).exit_code == 0
         kv_cluster.restart(1)
         with Client(kv_cluster.endpoint(1), timeout=WAIT_S, pipelined=False) as client:
             assert client.get("key").value == b"value"
@@ -85,9 +86,9 @@ def test_interrupted_recovery_is_finished_by_another_run(kv_cluster, survivor, t
 def test_corrupt_log_is_a_warning_and_corrupt_state_an_error(survivor):
     (survivor / "acceptor.db-wal").unlink(missing_ok=True)
     (survivor / "acceptor.db").write_bytes(b"garbage" * 1000)
-    result = force(survivor)
+    result = force_new_cluster(survivor)
     assert (result.exit_code, "unapplied writes are lost" in result.output) == (0, True), result.output
     (survivor / "state.db").write_bytes(b"garbage" * 1000)
     for directory in (survivor, survivor / "missing"):
-        result = force(directory)
+        result = force_new_cluster(directory)
         assert (result.exit_code, "Error: " in result.output) == (1, True)

@@ -1,4 +1,4 @@
-"""A damaged backup is refused with a message, or restores the same data and accounts. It never crashes the command."""
+"""A damaged backup is refused with a message, or restores the same keys and users. It never crashes the command."""
 
 import hashlib
 import shutil

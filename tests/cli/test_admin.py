@@ -127,7 +127,10 @@ def test_rebuild_rejects_log_reset_on_single_node(directory: Path) -> None:
 
 
 def test_log_with_an_oversized_txn_from_before_the_limits_is_replayed(tmp_path: Path, monkeypatch) -> None:
-    """Its 1 GB response used to stop every node, and recovery too. Its put may have been acknowledged."""
+    """A release without work limits may have logged and acknowledged a transaction with a 1 GB response.
+
+    The patches make the node log one. Both `kv-admin recover` and a restart must then apply its put.
+    """
     data = tmp_path / "data"
     monkeypatch.setattr("kvstore.replica.writes.LIMITS_VERSION", 0)
     monkeypatch.setattr("kvstore.state.Store.dry_run_txn_in_steps", lambda *_: iter(()))

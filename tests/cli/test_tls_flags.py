@@ -15,11 +15,12 @@ from kvstore.server.config import Address
 from kvstore.server.tls import NodeTls
 from tests.net.tls.certificates import issue_for_host
 
-FILES = ("--cert-file=a", "--key-file=b")
+CERT_AND_KEY = ("--cert-file=a", "--key-file=b")
 
 
 @pytest.mark.parametrize(
-    "flags", [["--listen-client=0.0.0.0:1"], ["--listen-peer=[::]:2", *FILES], ["--id=1", "--peers=1=10.0.0.1:2"]]
+    "flags",
+    [["--listen-client=0.0.0.0:1"], ["--listen-peer=[::]:2", *CERT_AND_KEY], ["--id=1", "--peers=1=10.0.0.1:2"]],
 )
 def test_plaintext_beyond_loopback_needs_insecure(run_main, capfd, flags):
     assert run_main(server.main, *flags) == 2
@@ -70,7 +71,7 @@ def test_expiry_of_an_intermediate_ca_is_a_warning_and_a_metric(run_main, capfd)
 
 
 def test_etcd_urls_choose_tls_per_address(run_main):
-    flags = (*FILES, "--trusted-ca-file=c", "--listen-client-urls=https://10.0.0.1:1,http://10.0.0.1:2")
+    flags = (*CERT_AND_KEY, "--trusted-ca-file=c", "--listen-client-urls=https://10.0.0.1:1,http://10.0.0.1:2")
     config = run_main(etcd.main, *flags)
     assert config.exposed_plaintext() == [Address("10.0.0.1", 2)]
     assert (config.client_tls.require_certificate, config.client_tls.identifies_users) == (True, False)
@@ -81,9 +82,9 @@ def test_etcd_urls_choose_tls_per_address(run_main):
     ("flags", "error"),
     [
         (["--key-file=b"], "needs --cert-file"),
-        ([*FILES, "--client-crl-file=c"], "needs --trusted-ca-file"),
+        ([*CERT_AND_KEY, "--client-crl-file=c"], "needs --trusted-ca-file"),
         (["--peer-cert-file=a", "--peer-key-file=b"], "needs --peer-trusted-ca-file"),
-        ([*FILES, "--tls-min-version=TLS1.1"], "TLS1.2 or TLS1.3"),
+        ([*CERT_AND_KEY, "--tls-min-version=TLS1.1"], "TLS1.2 or TLS1.3"),
         (["--id=2", "--listen-peer=127.0.0.1:2", "--join=https://a:1"], "needs TLS certificates"),
     ],
 )

@@ -6,6 +6,9 @@ Never regenerate `format-8.tar.xz`; add another archive for a new format. It was
    6). `backup.db` and `node/state.db` were saved here, at revision 7.
 2. Restart. Put `tail` and swap it in a transaction, put `tail-leased` with lease 2, put `revoked` with lease 3, revoke
    lease 3, compact at 4, SIGKILL. These commands are only in the acceptor log.
+
+A *session* is not etcd's lease-based one: it numbers a client's writes and caches their responses, so that a retry is
+applied only once. The *state hash* is a running digest of all changes, which replicas compare to detect divergence.
 """
 
 import asyncio
@@ -35,12 +38,14 @@ from tests.waiting import WAIT_S
 
 LEASE = 2**62 + 1
 IN_BACKUP = {b"key": b"third", b"leased": b"\xff\0"}
+LOG_SLOTS, FINAL_REVISION = 22, 12
 FINAL_STATE_HASH = "c99c2fbb157bfceacd32f5b9a6b52508f6f7648f6663a8b7cbb2855a0cf7fc41"
 """What the old version computed after applying the whole log."""
 
 
 @pytest.fixture
 def old(tmp_path: Path) -> Path:
+    """Unpack the archive and return its directory."""
     (tmp_path / "node").mkdir(mode=0o700)
     with tarfile.open(Path(__file__).with_name("format-8.tar.xz")) as archive:
         for member in archive:
@@ -86,7 +91,7 @@ def test_node_starts_and_applies_the_log_tail(old: Path) -> None:
             assert await contents(client) == IN_BACKUP | {b"tail": b"2", b"tail-leased": b"y"}
             assert await client.leases.all() == (2, LEASE)
             assert (await client.get("deleted", revision=5)).value == b"x"
-            assert await client.leases.revoke(LEASE) == 13
+            assert await client.leases.revoke(LEASE) == FINAL_REVISION + 1
             assert await client.get("leased") is None
 
     admin("check", old / "node")
@@ -100,7 +105,11 @@ def test_replaying_the_log_gives_the_same_state_hash(old: Path) -> None:
     admin("recover", old / "node", old / "recovered.db", "--accept-data-loss")
     admin("restore", old / "recovered.db", "--data-dir", old / "new", "--bump-revision", 0)
     with closing(Store(open_state(old / "new" / "state.db"))) as store:
-        assert (store.applied_end, store.revision, store.state_hash.hex()) == (22, 12, FINAL_STATE_HASH)
+        assert (store.applied_end, store.revision, store.state_hash.hex()) == (
+            LOG_SLOTS,
+            FINAL_REVISION,
+            FINAL_STATE_HASH,
+        )
 
 
 def test_old_session_deduplicates_but_cannot_be_resumed(old: Path) -> None:
@@ -114,7 +123,7 @@ def test_backup_restores(old: Path) -> None:
         async with serving(old / "new") as client:
             assert await contents(client) == IN_BACKUP
             assert await client.leases.all() == (LEASE,)
-            assert (await client.put("key", "fourth")).revision > 10**9
+            assert (await client.put("key", "fourth")).revision > 10**9  # a restore bumps the revision
 
     admin("restore", old / "backup.db", "--data-dir", old / "new")
     asyncio.run(scenario())

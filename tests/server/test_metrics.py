@@ -17,6 +17,7 @@ from kvstore.testing.cluster import InProcessCluster
 from tests.metrics import scrape
 from tests.waiting import WAIT_S, start_task, until_blocking
 
+# The client sends either etcd's unary RPCs, or all its requests over one stream (the session stream).
 each_protocol = pytest.mark.parametrize("pipelined", [True, False], ids=["session stream", "unary"])
 
 
@@ -58,7 +59,7 @@ async def test_each_request_counts_once_under_its_method_and_code(tmp_path, pipe
         (await asyncio.to_thread(urlopen, f"http://{endpoint}/v3/kv/put", b'{"key": "YQ=="}')).close()
         metric = await asyncio.to_thread(scrape, endpoint)
     for method, counts in {
-        "Put": {"OK": 52, "NotFound": 1},
+        "Put": {"OK": 52, "NotFound": 1},  # 50 at once, key/2, and one as JSON
         "Range": {"OK": 31, "OutOfRange": 1},
         "DeleteRange": {"OK": 1},
         "Txn": {"OK": 1},
@@ -67,6 +68,7 @@ async def test_each_request_counts_once_under_its_method_and_code(tmp_path, pipe
             assert metric("grpc_server_handled_total", grpc_method=method, grpc_code=code) == count
         for name in ("started_total", "handled_total", "handling_seconds_count"):
             assert metric(f"grpc_server_{name}", grpc_method=method, grpc_type="unary") == sum(counts.values())
+    # 50 values of 1000 bytes were written. 30 were read singly, and all 50 by prefix.
     assert 50_000 < metric("etcd_network_client_grpc_received_bytes_total") < 70_000
     assert 80_000 < metric("etcd_network_client_grpc_sent_bytes_total") < 100_000
     assert metric("etcd_debugging_mvcc_keys_total") == 50

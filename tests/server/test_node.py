@@ -14,7 +14,7 @@ from kvstore.platform import monotonic_clock
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import Forward
 from kvstore.replica.steps import Commit
-from kvstore.server.node import Node
+from kvstore.server.node import _BACKUPS_MAX, Node
 from kvstore.server.server import publish_member
 from kvstore.storage.errors import DiskFull
 from kvstore.testing.cluster import InProcessCluster, NodeFailed
@@ -76,10 +76,10 @@ def test_write_is_applied_locally_before_it_is_acknowledged(cluster: InProcessCl
 def test_acknowledged_write_is_on_a_majority_of_disks(cluster: InProcessCluster) -> None:
     def count_copies() -> int:
         logs = cluster.data_dir.glob("*/acceptor.db*")
-        return len({file.parent for file in logs if b"a needle" in file.read_bytes()})
+        return len({file.parent for file in logs if b"unique marker" in file.read_bytes()})
 
     async def check() -> None:
-        await node_of(cluster, 1).write(put(b"a needle"))
+        await node_of(cluster, 1).write(put(b"unique marker"))
         assert count_copies() >= 2
 
     run(cluster, check())
@@ -108,13 +108,15 @@ def test_batch_beyond_the_pending_limit_is_rejected_whole(cluster: InProcessClus
         with pytest.raises(TooManyRequests):
             await node.write_all([put(b"key") for _ in range(limit + 1)])
         results = await node.write_all([put(b"a"), put(b"b")])
-        assert [result.header.revision for result in results] == [2, 3]
+        assert [result.header.revision for result in results] == [2, 3]  # the rejected puts took no revision
 
     run(cluster, check(node_of(cluster, 1)))
 
 
 @single_node
 def test_partly_proposed_batch_has_an_unknown_outcome(cluster: InProcessCluster, monkeypatch) -> None:
+    """The request is cancelled as soon as the first of its 50 puts is applied."""
+
     async def check(node: Node) -> None:
         monkeypatch.setattr(node.replica._node_session, "_window", 1)  # one write in flight at a time
         task = await start_task(node.write_all([put(b"key") for _ in range(50)]))
@@ -239,6 +241,8 @@ def test_publishing_can_be_cancelled_without_a_leader(cluster: InProcessCluster,
 
 @single_node
 def test_snapshot_is_not_installed_while_decided_slots_are_unapplied(cluster: InProcessCluster) -> None:
+    """The test runs the node's loop by hand, to stop between deciding a write and applying it."""
+
     async def check(node: Node) -> None:
         node.stop()
         await cluster._member(1).server._node_task
@@ -259,7 +263,7 @@ def test_snapshot_is_not_installed_while_decided_slots_are_unapplied(cluster: In
 def test_concurrent_backups_are_limited(cluster: InProcessCluster) -> None:
     async def check(node: Node) -> None:
         async with AsyncExitStack() as downloads:
-            for _ in range(8):
+            for _ in range(_BACKUPS_MAX):
                 await downloads.enter_async_context(node.snapshot())
             with pytest.raises(SnapshotFailed, match="retry later"):
                 await downloads.enter_async_context(node.snapshot())

@@ -22,6 +22,7 @@ from tests.waiting import WAIT_S
 
 def random_call(rng: Random, cluster_id: bytes) -> tuple[str, bytes]:
     """Return a method and a plausible request, of which some fields or bytes are random."""
+    # A storage id identifies a data directory, so a random one is never a member's. An incarnation counts starts.
     sender = {"protocol_version": VERSION, "node_id": rng.randrange(1, 4), "storage_id": rng.randbytes(16)}
     handshake = pb.Handshake(**sender, cluster_id=cluster_id, to_node_id=1, channel=pb.CHANNEL_BULK, incarnation=1)
     join = pb.JoinMember(number=rng.randrange(2, 99), storage_id=rng.randbytes(16), version=VERSION)
@@ -55,6 +56,7 @@ def test_random_peer_requests_leave_the_node_serving(count, caplog):
                         if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                             pytest.fail(f"no response to {method} {request}")
             with socket.create_connection((host, port)) as sock:
+                # HTTP/2 frames of random type and flags on stream 1, after the SETTINGS frame (type 4).
                 frames = (frame(rng.randrange(11), rng.randrange(8), 1, rng.randbytes(8)) for _ in range(5))
                 sock.sendall(mutate(PREFACE + frame(4, 0, 0) + b"".join(frames), rng))
         client.put("key", "value")

@@ -1,4 +1,8 @@
-"""A node never serves unverified or corrupt data, and never loses a background task unnoticed."""
+"""A node never serves unverified or corrupt data, and never loses a background task unnoticed.
+
+A node that finds its state corrupt *quarantines* itself: it serves no clients or snapshots, and restarts to rebuild the
+state. The *scrub* is its periodic background check for corruption.
+"""
 
 import asyncio
 import http.client
@@ -30,7 +34,7 @@ from tests.waiting import WAIT_S, start_task, until
 KEY, VALUE, LEASE = b"key", b"the stored value", 7
 GET = rpc.RangeRequest(key=KEY)
 RANGE = "/etcdserverpb.KV/Range"
-SESSION = "/kvstore.session.v1.Session/Stream"
+SESSION = "/kvstore.session.v1.Session/Stream"  # carries the Python client's pipelined requests
 SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
 READS: dict[str, tuple[str, list[Message]]] = {
     "get": (RANGE, [GET]),
@@ -211,7 +215,7 @@ def test_node_is_live_but_unavailable_until_verified(config: ServerConfig, monke
             (response,) = await call(channel, RANGE, [GET])
             assert rpc.RangeResponse.FromString(response).kvs[0].value == VALUE
 
-    os.utime(config.data_dir / "state.db", ns=(0, 0))
+    os.utime(config.data_dir / "state.db", ns=(0, 0))  # a changed file is verified as after a crash
     monkeypatch.setattr(server_module, "verify_state", verify)
     asyncio.run(run())
 

@@ -136,6 +136,6 @@ def test_hidden_rows_cause_a_rebuild_before_serving(config: ServerConfig) -> Non
             await server.stop()
 
     asyncio.run(write())
-    hide_rows(state)
+    hide_rows(state)  # damages a page so that SQLite skips rows without an error
     asyncio.run(start())
     assert state.with_name("state.db.damaged").exists()

@@ -1,4 +1,8 @@
-"""No message on a session stream can stop a node (invariant: Total apply). Runs against complete nodes over gRPC."""
+"""No message on a session stream can stop a node. Runs against complete nodes over gRPC.
+
+A *session stream* is the RPC over which the Python client pipelines requests. Its writes carry a session id and a
+sequence number, so that retries are applied once.
+"""
 
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -92,6 +96,6 @@ def test_random_session_messages_leave_every_node_serving(cluster: InProcessClus
     assert sessions
     for endpoint in cluster.endpoints:
         with Client(endpoint, pipelined=False, timeout=WAIT_S, **cluster.client_options) as client:
-            assert cluster.certs is None or client.get("b") is None
+            assert cluster.certs is None or client.get("b") is None  # the fuzzing user may not write it
             client.put("key", endpoint)
             assert client.get("key").value == endpoint.encode()

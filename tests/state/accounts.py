@@ -17,7 +17,8 @@ def permit(role: str, kind: str, key: bytes, range_end: bytes = b"") -> Entry:
 def enable_auth() -> list[Entry]:
     """Return the commands that enable authentication with four users, each in a role of the same name.
 
-    alice may use the keys under a/, read those under r/ and write those under w/. bob may use b/, and nobody nothing.
+    alice may use the keys under a/, read those under r/ and write those under w/. bob may use b/.
+    The user "nobody" has no permissions.
     """
     entries = []
     for name in ("root", "alice", "bob", "nobody"):

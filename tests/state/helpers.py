@@ -36,8 +36,9 @@ def crash_and_reopen(store: Store) -> Store:
     return Store(connection, store.limits)
 
 
-def entry(command, **session_fields: int) -> Entry:
-    return Entry(**{_ENTRY_FIELDS[command.DESCRIPTOR]: command}, **session_fields)
+def entry(command, **entry_fields: int) -> Entry:
+    """Wrap a request in a log entry. `entry_fields` sets other fields of `Entry`, such as the sender."""
+    return Entry(**{_ENTRY_FIELDS[command.DESCRIPTOR]: command}, **entry_fields)
 
 
 def batch(*entries: Entry) -> CommandBatch:
@@ -52,9 +53,9 @@ def apply_batches(store: Store, *batches: CommandBatch):
     return results
 
 
-def run(store: Store, command, **session_fields: int):
+def run(store: Store, command, **entry_fields: int):
     """Apply one command, commit, and return its result."""
-    (result,) = apply_batches(store, batch(entry(command, **session_fields)))
+    (result,) = apply_batches(store, batch(entry(command, **entry_fields)))
     return result
 
 
@@ -64,7 +65,7 @@ def run_all(store: Store, *commands):
 
 
 def interleave(store: Store, work, commands):
-    """Run resumable work, applying one of `commands` at each pause, and return its result."""
+    """Run the generator `work`, applying one of `commands` whenever it yields, and return its result."""
     commands = iter(commands)
     try:
         while True:
@@ -76,7 +77,7 @@ def interleave(store: Store, work, commands):
 
 
 def normalize(result):
-    """Convert a result to the form that the reference model returns."""
+    """Convert a rejection to (status name, message) and an expiry to its number of leases, as `model` does."""
     match result:
         case Rejection(code, text):
             return code.name, text

@@ -183,11 +183,11 @@ class Model:
     def _grant(self, request):
         if not request.ID:
             raise Rejected(LEASE_NOT_FOUND)
-        if request.TTL > 9_000_000_000:
+        if request.TTL > 9_000_000_000:  # etcd's maximum, in seconds
             raise Rejected(LEASE_TTL_TOO_LARGE)
         if request.ID in self.leases:
             raise Rejected(LEASE_EXISTS)
-        self.leases[request.ID] = max(request.TTL, 2)
+        self.leases[request.ID] = max(request.TTL, 2)  # etcd's minimum
         return LeaseGrantResponse(
             header={"revision": self._latest_revision()}, ID=request.ID, TTL=self.leases[request.ID]
         )
@@ -242,7 +242,7 @@ class Model:
         for put in puts:
             self._check_put(put)
         for range_ in ranges:
-            if range_.revision < (0 if self.compacted else -1):
+            if range_.revision < (0 if self.compacted else -1):  # etcd's treatment of negative revisions
                 raise Rejected(COMPACTED)
             self._check_range(range_, self.revision)
         response = self._run(request, iter(choices))

@@ -45,7 +45,7 @@ filters = st.one_of(st.just(0), st.just(0), st.integers(0, 12))
 flags = st.booleans()
 rarely = st.sampled_from((False, False, False, True))
 
-lease_ids = st.sampled_from((7, 7, 7, -8, 9, 0))
+lease_ids = st.sampled_from((7, 7, 7, -8, 9, 0))  # mostly 7, which `run_on_both` grants first
 
 puts = st.builds(
     PutRequest,
@@ -116,7 +116,7 @@ leases = st.one_of(
     st.builds(ExpireLeases, ids=st.lists(lease_ids, max_size=3)),
 )
 compactions = st.builds(CompactionRequest, revision=st.integers(-1, 20))
-steps = st.lists(
+requests = st.lists(
     st.one_of(puts, puts, puts, deletes, txns, leases, leases, compactions, reads), min_size=1, max_size=20
 )
 
@@ -130,10 +130,10 @@ def read_result(store: Store, request):
 
 @pytest.mark.slow
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
-@given(steps=steps, commit_flags=st.lists(st.booleans(), min_size=21, max_size=21))
-def test_results_match_model(steps, commit_flags):
+@given(requests=requests, commit_flags=st.lists(st.booleans(), min_size=21, max_size=21))
+def test_results_match_model(requests, commit_flags):
     """The final state must also be the same with a single commit, and with a restart after every slot."""
-    store, model, slots = drive(steps, commit_flags)
+    store, model, slots = run_on_both(requests, commit_flags)
     single_commit = new_store()
     apply_batches(single_commit, *slots)
     connection = sqlite3.connect(":memory:")
@@ -151,9 +151,10 @@ def test_results_match_model(steps, commit_flags):
 
 
 @settings(max_examples=50, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
-@given(steps=steps, commit_flags=st.lists(st.booleans(), min_size=21, max_size=21), gc_rows=st.integers(1, 5))
-def test_results_match_model_with_tiny_buffers_and_concurrent_gc(steps, commit_flags, gc_rows):
+@given(requests=requests, commit_flags=st.lists(st.booleans(), min_size=21, max_size=21), gc_rows=st.integers(1, 5))
+def test_results_match_model_with_tiny_buffers_and_concurrent_gc(requests, commit_flags, gc_rows):
     with pytest.MonkeyPatch.context() as patch:
+        # Shrink every buffer, cache and threshold, so that a few requests reach the code for large data.
         patch.setattr(rows, "_PENDING_BYTES_MAX", 3000)
         patch.setattr(revisions, "_PAGE_ROWS", 1)
         patch.setattr(rows, "_RECORD_CACHE_BYTES", 0)
@@ -163,8 +164,8 @@ def test_results_match_model_with_tiny_buffers_and_concurrent_gc(steps, commit_f
         patch.setattr(revisions, "MILESTONE_EVERY", 2)
         patch.setattr("kvstore.state.txn.BULK_ROWS_MIN", 1)
         patch.setattr(revisions, "BULK_ROWS_MIN", 1)
-        store, model, slots = drive(
-            steps, commit_flags, after_commit=lambda store: store.collect_garbage(rows_max=gc_rows)
+        store, model, slots = run_on_both(
+            requests, commit_flags, after_commit=lambda store: store.collect_garbage(rows_max=gc_rows)
         )
         check_history(store, model)
         collect_garbage(store)
@@ -174,18 +175,18 @@ def test_results_match_model_with_tiny_buffers_and_concurrent_gc(steps, commit_f
     assert store.state_hash == replayed.state_hash
 
 
-def drive(steps, commit_flags, *, after_commit=lambda _store: None):
-    """Run the steps on a store and the model, comparing results. Commit after each step whose flag is set."""
+def run_on_both(requests, commit_flags, *, after_commit=lambda _store: None):
+    """Run the requests on a store and the model, comparing results. Commit after each request whose flag is set."""
     store, model = new_store(), Model([])
     slots = []
     store.begin()
-    for step, commit in zip([grant(7), *steps], commit_flags, strict=False):
-        if isinstance(step, RangeRequest) or (isinstance(step, TxnRequest) and txn_is_readonly(step)):
-            assert read_result(store, step) == model.read(step)
+    for request, commit in zip([grant(7), *requests], commit_flags, strict=False):
+        if isinstance(request, RangeRequest) or (isinstance(request, TxnRequest) and txn_is_readonly(request)):
+            assert read_result(store, request) == model.read(request)
         else:
-            slots.append(batch(entry(step)))
+            slots.append(batch(entry(request)))
             (result,) = store.apply(store.applied_end, slots[-1])
-            assert normalize(result) == model.apply(step)
+            assert normalize(result) == model.apply(request)
             assert store.revision == model.revision
         if commit:
             store.commit()
@@ -196,7 +197,7 @@ def drive(steps, commit_flags, *, after_commit=lambda _store: None):
 
 
 def check_history(store, model):
-    """Compare historical ranges, the change feed and leases with the model."""
+    """Compare historical ranges, watch events and leases with the model."""
     for revision in range(1, model.revision + 1):
         everything = RangeRequest(key=b"\0", range_end=b"\0", revision=revision)
         assert read_result(store, everything) == model.read(everything)
@@ -214,7 +215,7 @@ def check_history(store, model):
         before = model.read(RangeRequest(key=change.key, revision=change.revision - 1)).kvs
         assert decode(store.previous_record(change)) == (before[0] if before else None)
     assert store.leases() == sorted(model.leases.items())
-    for lease in (*model.leases, 99):
+    for lease in (*model.leases, 99):  # 99 is never granted
         assert store.lease_keys(lease) == model.lease_keys(lease)
 
 

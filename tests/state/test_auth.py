@@ -1,4 +1,8 @@
-"""Authorization of log entries, and the storage of users, roles and tokens."""
+"""Authorization of log entries, and the storage of users, roles and tokens.
+
+An entry's *credential* is a number that names its sender: a user's `id` after a certificate login, or `password_id`
+after a password login. An entry with the `session` and `sequence` of an earlier one is a retry.
+"""
 
 from itertools import product
 
@@ -30,6 +34,10 @@ from tests.state.helpers import (
 
 
 def secured(*more: Entry) -> Store:
+    """Return a store with authentication enabled, after applying `more`.
+
+    alice may read and write under a/, only read under r/ and only write under w/. bob may read and write under b/.
+    """
     store = new_store()
     results = apply_batches(store, batch(*enable_auth(), *more))
     assert not any(isinstance(result, Rejection) for result in results)
@@ -85,7 +93,7 @@ def test_put_batch_is_checked_key_by_key():
     store = secured(Entry(open_session=OpenSession()))
     puts = PutBatch(keys=[b"a/1", b"b/1", b"w/1"], values=[b""] * 3)
     result = run(store, puts, session=1, sequence=1, credential=store.auth.users["alice"].id)
-    assert list(result.revisions) == [2, 0, 3]
+    assert list(result.revisions) == [2, 0, 3]  # 0: rejected
     assert result.rejections[1].message == DENIED
 
 
@@ -110,7 +118,7 @@ def test_retry_keeps_its_result_after_a_revocation():
         assert run(store, put(b"a/1"), sequence=2, **sender).message == error
 
 
-def test_new_user_does_not_inherit_the_logins_of_a_namesake():
+def test_new_user_does_not_inherit_the_logins_of_a_deleted_user_of_that_name():
     store = secured()
     old = store.auth.users["nobody"]
     apply_batches(store, batch(admin(user_delete={"name": "nobody"})))
@@ -152,7 +160,7 @@ def test_repeated_logins_evict_only_that_users_tokens(monkeypatch):
     for number in range(1, 6):
         log_in(store, "alice", bytes([number]), now_s=number)
     assert set(store.auth.tokens) == {"bb", "04", "05"}
-    log_in(store, "bob", b"\xcc", now_s=104)
+    log_in(store, "bob", b"\xcc", now_s=104)  # tokens last 100 s, so "bb" and "04" have expired
     assert set(store.auth.tokens) == {"05", "cc"}
 
 

@@ -1,4 +1,9 @@
-"""Work and response limits: every replica rejects the same expensive commands, without side effects."""
+"""Work and response limits: every replica rejects the same expensive commands, without side effects.
+
+A slot holds a batch of commands, which share a second, larger limit. A batch with `limits_version` 0 comes from a
+release without limits. A *session* is not etcd's lease-based one: it numbers a client's writes and caches their
+responses, so that a retry is applied only once.
+"""
 
 import sqlite3
 from functools import cache
@@ -15,7 +20,7 @@ from kvstore.state import Rejection, Store, budget, ranges, sessions
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import LimitExceeded, UnknownCommand
 from kvstore.state.sessions import logical_size
-from kvstore.state.validation import LIMITS_VERSION, RESPONSE_BYTES_MAX
+from kvstore.state.validation import ITEM_BYTES, LIMITS_VERSION, RESPONSE_BYTES_MAX
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -40,6 +45,7 @@ OLD_REVISION = 10_020
 
 @cache
 def template() -> sqlite3.Connection:
+    """Build 18 values of 1 MB, 5000 small keys, 5000 deleted keys, and the key "hot" with 501 versions."""
     connection = sqlite3.connect(":memory:")
     store = Store(connection)
     session = run(store, OpenSession()).session
@@ -65,6 +71,7 @@ def store() -> Store:
 
 
 def fan_out(request, outer: int = 60, inner: int = 60) -> TxnRequest:
+    """Repeat `request` `outer * inner` times, in nested transactions that stay within --max-txn-ops."""
     return txn(success=[txn(success=[request] * inner)] * outer)
 
 
@@ -80,6 +87,7 @@ def versioned_batch(*entries, limits_version: int) -> CommandBatch:
     return CommandBatch(entries=entries, origin={"node_id": 1, "limits_version": limits_version})
 
 
+# The operations of a transaction, and the limit that its rejection must name.
 EXPENSIVE = {
     "large values": ([get(b"big/", b"big/08")] * 127, "16 MiB"),
     "many keys": ([get(*SMALL)] * 127, "100000 keys"),
@@ -105,7 +113,7 @@ EXPENSIVE = {
 @pytest.mark.parametrize("name", EXPENSIVE)
 def test_expensive_txn_is_rejected_and_changes_nothing(store, name):
     operations, limit = EXPENSIVE[name]
-    rows_end = store.rows_end
+    rows_end = store.rows_end  # grows with every change of a key
     result = run(store, txn(success=[put(b"marker"), *operations]))
     assert is_rejected(result)
     assert limit in result.message
@@ -118,7 +126,8 @@ def test_values_copied_by_ignore_value_count_as_read(store, monkeypatch):
 
 
 def test_response_limit_is_exact(store):
-    used = 16 * (MB + 6 + 32) + 6 + 32
+    pair_overhead = len(b"big/00") + ITEM_BYTES
+    used = 16 * MB + 17 * pair_overhead  # everything except the value of big/16
     run(store, put(b"big/16", bytes(RESPONSE_BYTES_MAX - used + 1)))
     assert is_rejected(run(store, delete(b"big/", b"big/17", prev_kv=True)))
     run(store, put(b"big/16", bytes(RESPONSE_BYTES_MAX - used)))
@@ -128,7 +137,7 @@ def test_response_limit_is_exact(store):
 def test_cheap_requests_over_much_data_succeed(store):
     cheap = [get(*ALL, limit=2), get(*ALL, count_only=True), get(*ALL, keys_only=True), delete(*ALL)]
     result = run(store, txn(success=cheap, failure=[get(*ALL)] * 128))
-    assert result.responses[3].response_delete_range.deleted == 5019
+    assert result.responses[3].response_delete_range.deleted == 5000 + 18 + 1  # small/, big/ and hot
 
 
 def test_read_only_txn_is_limited_and_plain_range_has_a_higher_limit(store, monkeypatch):
@@ -154,6 +163,7 @@ def test_range_across_many_tombstones_returns_each_key_once(store, order, field,
 
 
 def test_full_slot_accepts_only_small_commands(store):
+    """The fifth response of 15 MB takes the slot past its limit of 64 MiB."""
     large = txn(success=[put(b"marker"), get(b"big/", b"big/15")])
     *results, small = apply_batches(store, batch(*[entry(large)] * 100, entry(txn(success=[put(b"a"), get(b"hot")]))))
     assert [is_rejected(result) for result in results] == [False] * 5 + [True] * 95
@@ -183,7 +193,7 @@ def test_sessions_share_a_limit_on_cached_responses(store, monkeypatch):
 
 
 def test_compacted_tombstones_are_neither_charged_nor_rescanned():
-    """The same request is rejected while the tombstones are still history."""
+    """Without the compaction, this request is rejected: see "tombstones" in `EXPENSIVE`."""
     connection = copy_of_template()
     store = Store(connection)
     run(store, compact(store.revision))
@@ -256,7 +266,7 @@ TXNS = st.tuples(PUTS | DELETES | RANGES, FAN_OUTS, RANGES).map(lambda operation
 
 
 def run_counting(store: Store, request):
-    """Return the result and the work units that it took, which do not depend on the machine's load."""
+    """Return the result and its cost in the store's own units of work, which do not depend on the machine's load."""
     session = run(store, OpenSession()).session
     results = []
 

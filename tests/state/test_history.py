@@ -1,4 +1,8 @@
-"""Compaction, garbage collection, HashKV, vacuum and the change feed."""
+"""Compaction, garbage collection, HashKV, vacuum, and reading changes for watches.
+
+The first write has revision 2. Methods named `*_in_steps` return generators, which `next` advances and `finish`
+completes. The *state hash* is a running digest of all changes, which replicas compare to detect divergence.
+"""
 
 import sqlite3
 
@@ -31,6 +35,7 @@ from tests.state.model import COMPACTED, FUTURE
 
 
 def rows(store):
+    """Return the (revision, key, version) of each stored change. Version 0 is a tombstone."""
     return store._connection.execute("SELECT revision, key, version FROM revisions ORDER BY id").fetchall()
 
 
@@ -175,6 +180,7 @@ def test_vacuum_shrinks_file_in_steps_and_keeps_a_reserve(tmp_path):
     )  # SQLite may also free pointer-map pages
     while store.vacuum(pages_max=100):
         pass
+    # One free page is kept for every four in use.
     assert store.size_bytes() - store.size_in_use_bytes() == store.size_in_use_bytes() // 4 // PAGE_BYTES * PAGE_BYTES
     connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     assert (tmp_path / "state.db").stat().st_size == store.size_bytes()
@@ -214,7 +220,7 @@ def test_revision_is_split_only_if_it_alone_exceeds_a_limit(store):
     revision, row = store.position_after(first[-1])
     rest = read(from_revision=revision, from_row=row, rows_max=2, bytes_max=100)
     assert [change.key for change in rest] == [b"d", b"e"]
-    assert store.position_after(rest[0]) == (4, 0)
+    assert store.position_after(rest[0]) == (4, 0)  # the start of revision 4
 
 
 def test_change_readers_are_independent(store):

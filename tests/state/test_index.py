@@ -1,4 +1,8 @@
-"""The in-memory key index and the encoded rows that it points to."""
+"""The in-memory key index and the encoded rows that it points to.
+
+A *row* is one change of a key, and its *record* is the encoded `KeyValue`. `range_in_steps` is a generator that yields
+the cost of each part of a read. `applied_end` is the next slot to apply.
+"""
 
 import sqlite3
 import tracemalloc
@@ -33,10 +37,11 @@ from tests.state.helpers import (
 )
 
 ALL = (b"\0", b"\0")
+# Includes the numbers at which a varint grows by a byte.
 POSITIVE = st.integers(1, 2**63 - 1) | st.sampled_from([2**bits - less for bits in (7, 14, 21, 28) for less in (0, 1)])
 
 
-def filled(count: int) -> Store:
+def store_with_keys(count: int) -> Store:
     store = new_store()
     run_all(store, *(put(b"key/%05d" % n, b"value %d" % n) for n in range(count)))
     return store
@@ -60,7 +65,7 @@ def test_record_parses_as_protobuf(key, length, revision, version, lease):
 def test_work_of_a_page_with_its_count_does_not_grow_with_the_range():
     costs = []
     for count in (100, 3000):
-        store = filled(count)
+        store = store_with_keys(count)
         old = store.revision
         run_all(store, delete(b"key/00001"), delete(b"key/00090"), put(b"key/00002"), put(b"new"))
         page, old_page = get(*ALL, limit=5), get(*ALL, limit=5, revision=old)
@@ -100,7 +105,7 @@ def test_keys_of_adjacent_lease_ids_are_kept_apart(store):
 
 
 def test_memory_estimate_is_close_and_falls_after_compaction():
-    connection = filled(6000)._connection
+    connection = store_with_keys(6000)._connection
     tracemalloc.start()
     try:
         store = Store(connection)
@@ -115,7 +120,7 @@ def test_memory_estimate_is_close_and_falls_after_compaction():
 
 
 def test_index_loaded_in_the_background_is_the_same():
-    store = filled(30)
+    store = store_with_keys(30)
     run_all(store, grant(7), put(b"a", lease=7), delete(b"key/0001", b"key/0002"), put(b"key/00015"), compact(33))
     collect_garbage(store)
     loaded = Store(store._connection, in_background=True)
@@ -126,7 +131,7 @@ def test_index_loaded_in_the_background_is_the_same():
 
 
 def test_read_that_needs_only_the_index_ends_when_a_snapshot_is_installed():
-    store = filled(10)
+    store = store_with_keys(10)
     read = store.range_in_steps(get(*ALL, keys_only=True))
     next(read)
     assert store.detach()
@@ -136,20 +141,20 @@ def test_read_that_needs_only_the_index_ends_when_a_snapshot_is_installed():
 
 
 def test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key():
-    store = filled(10)
+    store = store_with_keys(10)
     run_all(store, put(b"key/00000"), compact(12))
     collect_garbage(store)
     store._connection.execute("DELETE FROM revisions WHERE id = 5")
-    for notice in (crash_and_reopen, verify, lambda store: store.range(get(*ALL))):
+    for detect in (crash_and_reopen, verify, lambda store: store.range(get(*ALL))):
         with pytest.raises(StateCorrupt):
-            notice(store)
+            detect(store)
 
 
 @pytest.mark.parametrize("flips", [100, pytest.param(10_000, marks=pytest.mark.long)])
 @pytest.mark.parametrize("while_running", [False, True])
 def test_bit_flip_in_the_rows_never_changes_a_response(flips, while_running):
-    """No verification runs: loading the index and the reads themselves have to notice."""
-    store, rng = filled(70), Random(flips)
+    """No verification runs: loading the index and the reads themselves have to detect."""
+    store, rng = store_with_keys(70), Random(flips)
     run_all(store, *(put(b"key/%05d" % n) for n in range(20)), delete(b"key/0003", b"key/0004"), compact(75))
     collect_garbage(store)
     reads = (
@@ -159,6 +164,7 @@ def test_bit_flip_in_the_rows_never_changes_a_response(flips, while_running):
         lambda store: store.changes(from_revision=85, rows_max=999, bytes_max=1 << 20),
     )
     expected, intact = [read(store) for read in reads], store._connection.serialize()
+    # Offsets of the table's 4096-byte SQLite pages: its root, which is the second page, and those with keys.
     pages = [start for start in range(4096, len(intact), 4096) if start == 4096 or b"key/" in intact[start:][:4096]]
     passed = 0
     for _ in range(flips):

@@ -1,4 +1,9 @@
-"""Lease grants, key attachment, revocation and expiry in the state machine."""
+"""Lease grants, key attachment, revocation and expiry in the state machine.
+
+`grant(7)` grants lease 7 for 60 s. An entry with the `session` and `sequence` of an earlier one is a retry. A ballot is
+written as (round, node id). The *state hash* is a running digest of all changes, which replicas compare to detect
+divergence.
+"""
 
 import pytest
 from kvproto.command_pb2 import CommandBatch, ExpireLeases, OpenSession
@@ -93,11 +98,12 @@ def test_lease_is_usable_in_the_slot_that_grants_it(store):
 
 
 def test_lease_changes_cover_last_iteration_only(store):
+    """Each call of `run` or `apply_batches` is one iteration. A TTL of 0 reports a revoked lease."""
     run(store, grant(1))
     apply_batches(
         store, batch(entry(grant(7)), entry(grant(8)), entry(revoke(1))), batch(entry(revoke(8)), entry(grant(9, 5)))
     )
-    assert sorted(store.take_lease_changes()) == [(1, 0), (7, 60), (8, 0), (9, 5)]
+    assert sorted(store.take_lease_changes()) == [Lease(1, 0), Lease(7, 60), Lease(8, 0), Lease(9, 5)]
     assert store.take_lease_changes() == []
 
 
@@ -160,6 +166,7 @@ def test_expiry_from_stale_ballot_is_ignored(store):
 
 
 def test_expiry_skips_regranted_id(store):
+    """Slot 2 grants the id again. A leader that had applied only the slots below 2 meant the earlier lease."""
     apply_batches(store, *(batch(entry(command)) for command in (grant(7), revoke(7), grant(7))))
     assert run(store, ExpireLeases(ids=[7], applied_end=2)) == LeasesExpired(())
     assert run(store, ExpireLeases(ids=[7], applied_end=3)) == LeasesExpired((7,))

@@ -1,4 +1,9 @@
-"""A `PutBatch` behaves exactly like its puts sent as separate entries."""
+"""A `PutBatch` behaves exactly like its puts sent as separate entries.
+
+A *session* is not etcd's lease-based one: it numbers a client's writes and caches their responses, so that a retry is
+applied only once. The puts of a batch have consecutive sequence numbers. A session's *floor* is the highest sequence
+number whose response was evicted.
+"""
 
 import sqlite3
 
@@ -17,7 +22,7 @@ LIMITS = Limits(sessions_max=2, responses_per_session_max=5, response_bytes_per_
 SEQUENCES_MAX = 2**64 - 1
 
 
-def put_batch(session: int, sequence: int, *puts: tuple[bytes, bytes], acknowledged_below: int = 0) -> Entry:
+def put_batch(*puts: tuple[bytes, bytes], session: int, sequence: int, acknowledged_below: int = 0) -> Entry:
     command = PutBatch(keys=[key for key, _ in puts], values=[value for _, value in puts])
     return entry(command, session=session, sequence=sequence, acknowledged_below=acknowledged_below)
 
@@ -51,7 +56,7 @@ sessions = st.sampled_from((1, 1, 1, 2, 3))
 sequences = st.integers(1, 16)
 put_batches = st.builds(
     lambda session, sequence, puts, acknowledged_below: put_batch(
-        session, sequence, *puts, acknowledged_below=acknowledged_below
+        *puts, session=session, sequence=sequence, acknowledged_below=acknowledged_below
     ),
     sessions,
     sequences,
@@ -93,21 +98,23 @@ def test_batch_is_equivalent_to_single_puts(slots):
 
 def test_new_batch_gets_consecutive_revisions(store):
     run(store, OpenSession())
-    (result,) = apply_batches(store, batch(put_batch(1, 1, (b"a", b"1"), (b"b", b"2"), (b"a", b"3"))))
+    (result,) = apply_batches(store, batch(put_batch((b"a", b"1"), (b"b", b"2"), (b"a", b"3"), session=1, sequence=1)))
     assert result == PutBatchResult(range(2, 5))
     assert [(kv.value, kv.version) for kv in store.range(get(b"a", b"c")).kvs] == [(b"3", 2), (b"2", 1)]
 
 
 def test_partial_retry_applies_only_new_puts(store):
     run(store, OpenSession())
-    apply_batches(store, batch(put_batch(1, 2, (b"a", b""), (b"b", b""))))
-    (result,) = apply_batches(store, batch(put_batch(1, 1, (b"z", b""), (b"a", b""), (b"b", b""), (b"c", b""))))
-    assert result == PutBatchResult([4, 2, 3, 5])
+    apply_batches(store, batch(put_batch((b"a", b""), (b"b", b""), session=1, sequence=2)))
+    (result,) = apply_batches(
+        store, batch(put_batch((b"z", b""), (b"a", b""), (b"b", b""), (b"c", b""), session=1, sequence=1))
+    )
+    assert result == PutBatchResult([4, 2, 3, 5])  # a and b keep their revisions
 
 
 def test_sequence_overflow_is_rejected(store):
     run(store, OpenSession())
-    (result,) = apply_batches(store, batch(put_batch(1, SEQUENCES_MAX, (b"a", b""), (b"b", b""))))
+    (result,) = apply_batches(store, batch(put_batch((b"a", b""), (b"b", b""), session=1, sequence=SEQUENCES_MAX)))
     assert [response.code for response in result.results()] == [Code.INVALID_ARGUMENT] * 2
     assert store.revision == 1
 
@@ -118,15 +125,20 @@ def test_retry_does_not_restore_evicted_response():
     large = txn(success=[put(b"b", bytes(40)), get(b"b")])
     run(store, OpenSession())
     apply_batches(
-        store, batch(put_batch(1, 1, (b"a", b"")), entry(large, session=1, sequence=3), put_batch(1, 4, (b"a", b"")))
+        store,
+        batch(
+            put_batch((b"a", b""), session=1, sequence=1),
+            entry(large, session=1, sequence=3),
+            put_batch((b"a", b""), session=1, sequence=4),
+        ),
     )
-    apply_batches(store, batch(put_batch(1, 1, (b"a", b""), acknowledged_below=5)))
-    (result,) = apply_batches(store, batch(put_batch(1, 3, (b"a", b""))))
+    apply_batches(store, batch(put_batch((b"a", b""), session=1, sequence=1, acknowledged_below=5)))
+    (result,) = apply_batches(store, batch(put_batch((b"a", b""), session=1, sequence=3)))
     assert [response.outcome_unknown for response in result.results()] == [True]
 
 
 def test_batch_without_session_is_not_deduplicated(store):
-    request = batch(put_batch(0, 0, (b"a", b""), (b"", b""), (b"b", b"")))
+    request = batch(put_batch((b"a", b""), (b"", b""), (b"b", b""), session=0, sequence=0))
     assert apply_batches(store, request, request) == [
         PutBatchResult([2, 0, 3], {1: Rejection(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")}),
         PutBatchResult([4, 0, 5], {1: Rejection(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")}),
@@ -144,6 +156,7 @@ def test_batch_without_session_is_not_deduplicated(store):
     ],
 )
 def test_put_revisions_merge_adjacent_spans(added, spans):
+    """A span is (first sequence number, first revision, number of puts)."""
     puts = PutRevisions()
     for span in added:
         puts.add(*span)
@@ -153,8 +166,8 @@ def test_put_revisions_merge_adjacent_spans(added, spans):
 @pytest.mark.parametrize("floor", range(10))
 def test_put_revisions_discard_through_floor(floor):
     puts = PutRevisions()
-    puts.add(2, 20, 3)
-    puts.add(6, 40, 2)
+    puts.add(sequence=2, revision=20, length=3)
+    puts.add(sequence=6, revision=40, length=2)
     before = {sequence: puts.get(sequence) for sequence in range(10)}
     assert before == {2: 20, 3: 21, 4: 22, 6: 40, 7: 41} | dict.fromkeys((0, 1, 5, 8, 9))
     puts.discard_through(floor)

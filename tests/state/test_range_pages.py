@@ -1,4 +1,4 @@
-"""A range that is read in steps sees one revision, despite concurrent writes."""
+"""A range read that pauses between pages sees one revision, despite writes during the pauses."""
 
 import pytest
 from hypothesis import given, settings

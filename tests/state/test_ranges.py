@@ -26,6 +26,7 @@ def keys(response) -> str:
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
+        # Expected: the one-letter keys in order, `count` and `more`.
         # range_end
         ({"key": b"a"}, ("a", 1, False)),
         ({"key": b"aa"}, ("", 0, False)),
@@ -136,7 +137,7 @@ def test_malformed_range_is_rejected(store, request_, error):
 
 @pytest.mark.parametrize("every", [2, 3, revisions.MILESTONE_EVERY])
 def test_long_history_is_readable_at_every_revision(monkeypatch, every):
-    """Following the milestone links must never skip the requested row."""
+    """Every n-th change of a key is a milestone, as in a skip list. Jumping to one must never skip too far."""
     monkeypatch.setattr(revisions, "MILESTONE_EVERY", every)
     store = new_store()
     expected = {1: None}

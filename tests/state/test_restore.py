@@ -1,4 +1,10 @@
-"""The revision bump of a restored state."""
+"""The revision bump of a restored state.
+
+A restored cluster starts at the time of its bootstrap in microseconds or, if that is too low, 10**9 revisions after the
+backup. A *session* is not etcd's lease-based one: it numbers a client's writes and caches their responses, so that a
+retry is applied only once. The *state hash* is a running digest of all changes, which replicas compare to detect
+divergence.
+"""
 
 import sqlite3
 

@@ -1,6 +1,8 @@
 """Exactly-once sessions and the limits of their response cache.
 
-A session's floor is the highest sequence number whose response has been evicted.
+A *session* is not etcd's lease-based one: it numbers a client's writes and caches their responses, so that a retry is
+applied only once. Responses are cached in the table `answers`, except those of plain puts, which are packed into
+`sessions.puts`.
 """
 
 import sqlite3

@@ -1,4 +1,9 @@
-"""Commits, crash recovery, the state hash and the database file."""
+"""Commits, crash recovery, the state hash and the database file.
+
+The *state hash* is a running digest of all changes, which replicas compare to detect divergence. `applied_end` is the
+next slot to apply, and `committed_end` its value at the last SQLite commit. An *iteration* runs from `begin` to
+`end_iteration` or `commit`. A *session* deduplicates a client's retried writes.
+"""
 
 import hashlib
 import sqlite3
@@ -39,7 +44,7 @@ def test_exception_during_apply_leaves_database_unchanged(store, monkeypatch):
     store.apply(2, batch(entry(put(b"a", b"2"), session=session, sequence=2), entry(OpenSession())))
     store.apply(3, batch(entry(PublishMember(node_id=1, name="one")), entry(put(b"b"))))
     store.set_configurations([(4, CONFIGURATION)])
-    assert store.range(get(b"\0", b"\0")).count == 2  # flushes the buffered rows to SQLite
+    assert store.range(get(b"\0", b"\0")).count == 2
     with monkeypatch.context() as patch:
         patch.setattr(store._members, "publish", lambda _member: 1 / 0)
         with pytest.raises(ZeroDivisionError):
@@ -81,7 +86,7 @@ def test_committed_state_survives_reopening(tmp_path):
         store, batch(entry(other), entry(put(b"a", b"1"))), batch(entry(delete(b"a")), entry(put(b"b", b"2")))
     )
     store.begin()
-    store.set_configurations([(40, b"later"), (8, b"now")])
+    store.set_configurations([(40, b"later"), (8, b"now")])  # (first slot, encoded membership)
     store.commit()
     before = (store.applied_end, store.revision, store.state_hash, store.range(get(b"\0", b"\0")), dump(store))
     connection.close()
@@ -156,8 +161,10 @@ def test_different_histories_have_different_state_hashes():
 def test_state_hash_encoding_is_stable(store):
     """Replicas that run different releases compare their hashes."""
     apply_batches(store, batch(entry(put(b"a", b"1")), entry(delete(b"a"))), batch(entry(OpenSession())))
+    # Tag 1, then row id, revision, create revision, version, lease, key length and value length.
     row = bytes([1]) + b"".join(n.to_bytes(8, "little") for n in (1, 2, 2, 1, 0, 1, 1)) + b"a1"
     tombstone = bytes([1]) + b"".join(n.to_bytes(8, "little") for n in (2, 3, 0, 0, 0, 1, 0)) + b"a"
+    # An event (tag 2) with 2 fields: 14 bytes of text (tag 4), and the integer (tag 3) session id 1.
     opened = bytes([2, 2, 4]) + (14).to_bytes(8, "little") + b"session opened" + bytes([3, 1, 0, 0, 0, 0, 0, 0, 0])
     digest = bytes(32)
     for slot, effects in enumerate((row + tombstone, opened)):
@@ -188,7 +195,7 @@ def test_state_hashes_realign_after_rolling_upgrade():
 def test_open_state_uses_wal_and_normal_sync(tmp_path):
     connection = open_state(tmp_path / "state.db")
     assert connection.execute("PRAGMA journal_mode").fetchone() == ("wal",)
-    assert connection.execute("PRAGMA synchronous").fetchone() == (1,)
+    assert connection.execute("PRAGMA synchronous").fetchone() == (1,)  # NORMAL
     assert connection.isolation_level is None
     store = Store(connection)
     assert store.size_bytes() >= store.size_in_use_bytes() > 0

@@ -32,8 +32,8 @@ from tests.state.helpers import (
 def fill(store: Store) -> Store:
     """Write to every table, and leave overwritten, leased, deleted and recreated keys."""
     run(store, PublishMember(node_id=1, name="one", client_urls=["http://a"], peer_urls=["http://b"]))
-    run(store, AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=1))
-    run(store, AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=1, alarm=1))
+    run(store, AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm="NOSPACE"))
+    run(store, AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=1, alarm="NOSPACE"))
     run(store, OpenSession())
     run(store, grant(7))
     run(store, grant(8))
@@ -84,6 +84,7 @@ def test_empty_state_passes(store):
         ("DELETE FROM revisions WHERE id = 40", "gap in row ids"),
         ("UPDATE revisions SET key = x'00' WHERE id = 3", "mismatch in row 3"),
         ("DELETE FROM leases", "missing lease"),
+        # `sessions` and `answers` cache responses for retries, and `progress` is one row of counters.
         ("DELETE FROM sessions", "has no session"),
         ("DELETE FROM progress", "progress has 0 rows"),
         ("UPDATE sessions SET floor = floor + 1", "mismatch in table sessions"),
@@ -133,6 +134,7 @@ def test_random_bit_flip_is_detected_or_harmless():
 
 @pytest.mark.parametrize("offset", [0, 16, 18, 19, 20, 21, 47, 56, 59, 95])
 def test_file_header_bit_flip_is_detected_or_harmless(tmp_path, offset: int):
+    """The offsets are fields of SQLite's header, such as its magic string, page size, versions and text encoding."""
     state = tmp_path / "state.db"
     fill(Store(open_state(state))).detach()
     intact = state.read_bytes()

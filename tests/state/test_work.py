@@ -1,4 +1,8 @@
-"""Resumable applies and reads: steps are bounded, and pausing changes no result."""
+"""Resumable applies and reads: steps are bounded, and pausing changes no result.
+
+Methods named `*_in_steps` are generators, and a *step* is the work between two yields. The *state hash* is a running
+digest of all changes, which replicas compare to detect divergence.
+"""
 
 import tracemalloc
 
@@ -94,7 +98,7 @@ def test_a_half_applied_command_is_never_committed():
     run(store, compact(1))
     before, rows_end = visible_state(store), store.rows_end
     work = start(store, delete(*ALL))
-    while store.rows_end < rows_end + 5:
+    while store.rows_end < rows_end + 5:  # until five of the ten keys are deleted
         next(work)
     store.collect_garbage(rows_max=100)
     store.commit()

@@ -166,6 +166,7 @@ def test_compares(store, compare, holds):
         (txn(success=[txn(success=[put(b"a")]), txn(success=[delete(b"a")])]), DUPLICATE_KEY),
         (txn(success=[delete(b"a"), txn(success=[txn(failure=[put(b"a")])])]), DUPLICATE_KEY),
         (txn(failure=[txn(success=[put(b"a"), put(b"a")])]), DUPLICATE_KEY),
+        # the limits are 128 operations, shared with nested transactions, and 16 levels
         (txn(success=[put(b"%d" % i) for i in range(129)]), TOO_MANY),
         (txn(failure=[get(b"a")] * 129), TOO_MANY),
         (txn(compare=[Compare(key=b"a")] * 129), TOO_MANY),
@@ -175,7 +176,7 @@ def test_compares(store, compare, holds):
 )
 def test_invalid_command_is_rejected_without_side_effects(store, command, rejection):
     run_all(store, put(b"a", b"1"), put(b"gone"), delete(b"gone"))
-    rows = [line for line in dump(store) if '"progress"' not in line]
+    rows = [line for line in dump(store) if '"progress"' not in line]  # that table counts applied slots
     assert normalize(run(store, command)) == rejection
     assert store.revision == 4
     assert [line for line in dump(store) if '"progress"' not in line] == rows

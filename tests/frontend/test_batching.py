@@ -58,7 +58,7 @@ async def test_batch_shares_one_entry_or_read_barrier():
         assert [response.header.revision for response in responses] == [2, 3, 4, 5, 6]
         assert {response.header.cluster_id for response in responses} == {0xC1}
 
-        gets = [client.call(get(b"k%d" % number).SerializeToString(), headers=GET) for number in range(6)]
+        gets = [client.call(get(b"k%d" % n, limit=n % 2).SerializeToString(), headers=GET) for n in range(6)]
         assert await client.statuses(*gets) == ["0"] * 6
         assert server.replica.read_barriers == 1
         ranges = [RangeResponse.FromString(client.messages(call)[0]) for call in gets]

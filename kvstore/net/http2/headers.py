@@ -8,7 +8,6 @@ connection sets the table size to zero, which satisfies any limit that the clien
 """
 
 import base64
-import binascii
 import math
 import re
 from collections.abc import Iterable, Sequence
@@ -131,7 +130,7 @@ def _metadata(fields: Iterable[tuple[str, str]]) -> Iterable[tuple[str, str | by
             encoded = part.strip().rstrip("=")
             try:
                 yield name, base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
-            except binascii.Error:
+            except ValueError:
                 raise _malformed(name.encode()) from None
 
 

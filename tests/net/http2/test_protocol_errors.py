@@ -108,6 +108,7 @@ def test_connection_error_sends_goaway(sent, code):
                 ("a timeout of nine digits", headers(("grpc-timeout", "123456789S"))),
                 ("a timeout without a unit", headers(("grpc-timeout", "12"))),
                 ("broken base64", headers(("a-bin", "a"))),
+                ("non-ASCII base64", headers(("a-bin", "é"))),
             )
         ),
     ],

@@ -96,7 +96,7 @@ class TlsFlags:
         client = replace(
             client,
             require_certificate=self.client_cert_auth is not False or bool(client.allowed_hostnames),
-            is_signed_by_trusted_ca=not (self.cert_file or self.trusted_ca_file),
+            verify_own_certificate=not (self.cert_file or self.trusted_ca_file),
         )
         return client, peer
 
@@ -121,7 +121,7 @@ class TlsFlags:
             return None
         return replace(
             self._config(self.peer_cert_file, self.peer_key_file, ca=self.peer_trusted_ca_file, crl=self.peer_crl_file),
-            is_signed_by_trusted_ca=True,
+            verify_own_certificate=True,
             allowed_cns=_split(self.peer_cert_allowed_cn),
             allowed_hostnames=_split(self.peer_cert_allowed_hostname),
         )

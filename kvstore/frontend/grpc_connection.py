@@ -30,7 +30,7 @@ from kvstore.net.http2 import (
     Drained,
     HalfClosed,
     MessageReceived,
-    RequestHead,
+    RequestHeaders,
 )
 
 UNREAD_BYTES_MAX: Final = 64 << 20
@@ -80,11 +80,16 @@ class _StreamCall(StreamWriter):
     """One streaming call. Its handler iterates over this object to receive the requests."""
 
     def __init__(
-        self, stream_id: int, method: Method | None, head: RequestHead, calls: Calls, flush_soon: Callable[[], None]
+        self,
+        stream_id: int,
+        method: Method | None,
+        headers: RequestHeaders,
+        calls: Calls,
+        flush_soon: Callable[[], None],
     ) -> None:
         super().__init__(stream_id, calls, flush_soon)
         self.method = method  # None if the path is unknown
-        self.head = head
+        self.headers = headers
         self._messages: deque[bytes] = deque()
         self._half_closed = False
         self._waiter: asyncio.Future[None] | None = None
@@ -109,12 +114,12 @@ class _StreamCall(StreamWriter):
             await self._waiter
         message = self._messages.popleft()
         self._calls.consume(self._stream_id, len(message))
-        assert self.method is not None, f"{self.head.path} has no handler"
+        assert self.method is not None, f"{self.headers.path} has no handler"
         return parse_request(self.method, message)
 
     async def run(self, handle: StreamHandler, context: Context) -> None:
         """Run the handler and send its responses. Raise TimeoutError at the client's deadline."""
-        timeout_s = self.head.timeout_s
+        timeout_s = self.headers.timeout_s
         responses = handle(self, context)
         async with asyncio.timeout(None if timeout_s == math.inf else timeout_s), aclosing(responses):  # type: ignore[type-var] # handlers are generators
             async for response in responses:
@@ -129,18 +134,18 @@ class _CallGroup(NamedTuple):
     """Unary calls from one socket read that have equal headers, as (stream id, encoded request)."""
 
     method: Method
-    head: RequestHead
+    headers: RequestHeaders
     calls: list[tuple[int, bytes]]
 
 
 class _Batch:
     """Calls that go to a batch handler together. `size` is the total of their request bytes."""
 
-    __slots__ = ("head", "method", "requests", "size", "stream_ids")
+    __slots__ = ("headers", "method", "requests", "size", "stream_ids")
 
-    def __init__(self, method: Method, head: RequestHead) -> None:
+    def __init__(self, method: Method, headers: RequestHeaders) -> None:
         self.method = method
-        self.head = head
+        self.headers = headers
         self.stream_ids: list[int] = []
         self.requests: list[Message] = []
         self.size = 0
@@ -158,7 +163,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._is_throttled = False
         self._tasks = _CallTasks()
         self._admission = Admission(dispatcher)
-        self._groups: dict[int, _CallGroup] = {}  # by id(head): calls with equal headers share one head object
+        self._groups: dict[int, _CallGroup] = {}  # by id(headers): calls with equal headers share one object
         self._last_request_at = 0.0
         self._stall_timer = self._loop.call_later(STALL_CHECK_S, self._check_stalled, self._connection.incomplete())
 
@@ -191,10 +196,10 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._last_request_at = now
         for event in events:
             match event:
-                case CallReceived(stream_id, head, message):
-                    self._on_complete_call(stream_id, head, message)
-                case CallStarted(stream_id, head):
-                    self._on_call_started(stream_id, head)
+                case CallReceived(stream_id, headers, message):
+                    self._on_complete_call(stream_id, headers, message)
+                case CallStarted(stream_id, headers):
+                    self._on_call_started(stream_id, headers)
                 case MessageReceived(stream_id, message):
                     self._on_message(stream_id, message)
                 case HalfClosed(stream_id):
@@ -208,8 +213,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     assert_never(event)
         if self._groups:
             groups, self._groups = self._groups, {}
-            for method, head, calls in groups.values():
-                self._start_group(method, head, calls)
+            for method, headers, calls in groups.values():
+                self._start_group(method, headers, calls)
         if self._streams or self._connection.has_output:
             self._flush_soon()
         else:
@@ -259,37 +264,37 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     # Unary calls
 
-    def _on_complete_call(self, stream_id: int, head: RequestHead, message: bytes) -> None:
-        method = self._dispatcher.methods.get(head.path)
+    def _on_complete_call(self, stream_id: int, headers: RequestHeaders, message: bytes) -> None:
+        method = self._dispatcher.methods.get(headers.path)
         if method is not None and method.handler is not None:
-            if (group := self._groups.get(id(head))) is None:
-                group = self._groups[id(head)] = _CallGroup(method, head, [])
+            if (group := self._groups.get(id(headers))) is None:
+                group = self._groups[id(headers)] = _CallGroup(method, headers, [])
             group.calls.append((stream_id, message))
         else:
-            self._on_call_started(stream_id, head)
+            self._on_call_started(stream_id, headers)
             self._on_message(stream_id, message)
             self._on_half_close(stream_id)
 
-    def _start_group(self, method: Method, head: RequestHead, calls: list[tuple[int, bytes]]) -> None:
+    def _start_group(self, method: Method, headers: RequestHeaders, calls: list[tuple[int, bytes]]) -> None:
         open_calls = self._calls.open
         batch_handler = method.batch_handler
-        batch = _Batch(method, head)
+        batch = _Batch(method, headers)
         for stream_id, message in calls:
             if stream_id not in open_calls:
                 continue  # cancelled in the same socket read, before there was a task to cancel
             try:
                 request = parse_request(method, message)
             except ApiError as error:
-                self._dispatcher.metrics.measure(method.path, self._context(head)).end(1, error.code)
+                self._dispatcher.metrics.measure(method.path, self._context(headers)).end(1, error.code)
                 self._send_error(stream_id, error)
                 continue
             size = len(message)
             if batch_handler is None or size > self._dispatcher.request_bytes_max or not batch_handler.accepts(request):
-                self._start_single(stream_id, method, head, request, size)
+                self._start_single(stream_id, method, headers, request, size)
                 continue
             if len(batch.requests) == BATCH_REQUESTS_MAX or (batch.requests and batch.size + size > BATCH_BYTES_MAX):
                 self._start_batch(batch)
-                batch = _Batch(method, head)
+                batch = _Batch(method, headers)
             batch.stream_ids.append(stream_id)
             batch.requests.append(request)
             batch.size += size
@@ -305,16 +310,20 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             task.add_done_callback(lambda _: self._admission.release(count, size))
             return
         for stream_id, request in zip(batch.stream_ids, batch.requests, strict=True):
-            self._start_single(stream_id, batch.method, batch.head, request, request.ByteSize())
+            self._start_single(stream_id, batch.method, batch.headers, request, request.ByteSize())
 
-    def _start_single(self, stream_id: int, method: Method, head: RequestHead, request: Message, size: int) -> None:
-        self._tasks.start(stream_id, self._run_single(stream_id, method, head, request, size))
+    def _start_single(
+        self, stream_id: int, method: Method, headers: RequestHeaders, request: Message, size: int
+    ) -> None:
+        self._tasks.start(stream_id, self._run_single(stream_id, method, headers, request, size))
 
-    def _context(self, head: RequestHead) -> Context:
-        return Context(head.timeout_s, head.metadata, self._dispatcher.stopping, self._has_capacity, self._caller)
+    def _context(self, headers: RequestHeaders) -> Context:
+        return Context(headers.timeout_s, headers.metadata, self._dispatcher.stopping, self._has_capacity, self._caller)
 
-    async def _run_single(self, stream_id: int, method: Method, head: RequestHead, request: Message, size: int) -> None:
-        context = self._context(head)
+    async def _run_single(
+        self, stream_id: int, method: Method, headers: RequestHeaders, request: Message, size: int
+    ) -> None:
+        context = self._context(headers)
         with self._dispatcher.metrics.measure(method.path, context) as measurement:
             try:
                 response = await self._admission.call_unary(method, request, size, context)
@@ -328,7 +337,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         method, stream_ids = batch.method, batch.stream_ids
         assert method.batch_handler is not None, f"{method.path} has no batch handler"
         completed = 0
-        context = self._context(batch.head)
+        context = self._context(batch.headers)
         with self._dispatcher.metrics.measure(method.path, context, len(stream_ids)) as measurement:
             try:
                 responses = await method.batch_handler.handle(batch.requests, context)
@@ -352,9 +361,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     # Streaming calls
 
-    def _on_call_started(self, stream_id: int, head: RequestHead) -> None:
-        method = self._dispatcher.find(head.path)
-        self._streams[stream_id] = _StreamCall(stream_id, method, head, self._calls, self._flush_soon)
+    def _on_call_started(self, stream_id: int, headers: RequestHeaders) -> None:
+        method = self._dispatcher.find(headers.path)
+        self._streams[stream_id] = _StreamCall(stream_id, method, headers, self._calls, self._flush_soon)
 
     def _on_message(self, stream_id: int, message: bytes) -> None:
         stream = self._streams.get(stream_id)
@@ -372,12 +381,14 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         """Start the handler once a message or half-close arrives. grpcio loses the status of a call ended earlier."""
         if stream.method is None:
             del self._streams[stream_id]
-            self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {stream.head.path}")
+            self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {stream.headers.path}")
         elif stream_id not in self._tasks:
             self._tasks.start(stream_id, self._run_stream(stream_id, stream.method, stream))
 
     async def _run_stream(self, stream_id: int, method: Method, stream: _StreamCall) -> None:
-        context = Context(stream.head.timeout_s, stream.head.metadata, self._dispatcher.stopping, caller=self._caller)
+        context = Context(
+            stream.headers.timeout_s, stream.headers.metadata, self._dispatcher.stopping, caller=self._caller
+        )
         with self._dispatcher.metrics.measure(method.path, context) as measurement:
             try:
                 with self._admission.track_stream():

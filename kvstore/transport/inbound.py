@@ -142,10 +142,10 @@ class InboundConnection(Http2Socket[ReplyStream]):
             match event:
                 case MessageReceived(stream_id, message):
                     self._deliver(stream_id, message)
-                case CallStarted(stream_id, head):
-                    self._start_call(stream_id, head.path)
-                case CallReceived(stream_id, head, message):
-                    self._start_call(stream_id, head.path)
+                case CallStarted(stream_id, headers):
+                    self._start_call(stream_id, headers.path)
+                case CallReceived(stream_id, headers, message):
+                    self._start_call(stream_id, headers.path)
                     self._deliver(stream_id, message)
                     self._half_close(stream_id)
                 case HalfClosed(stream_id):

@@ -3,7 +3,7 @@
 from kvstore.net.http2.calls import Calls
 from kvstore.net.http2.connection import Connection
 from kvstore.net.http2.frames import PREFACE
-from kvstore.net.http2.headers import RequestHead
+from kvstore.net.http2.headers import RequestHeaders
 from kvstore.net.http2.limits import BufferQuota
 from kvstore.net.http2.stream import (
     CallReceived,
@@ -29,5 +29,5 @@ __all__ = [
     "Event",
     "HalfClosed",
     "MessageReceived",
-    "RequestHead",
+    "RequestHeaders",
 ]

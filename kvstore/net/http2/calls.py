@@ -18,7 +18,7 @@ from kvstore.net.http2.frames import (
     strip_padding,
     window_update,
 )
-from kvstore.net.http2.headers import RequestHead
+from kvstore.net.http2.headers import RequestHeaders
 from kvstore.net.http2.limits import BufferQuota, FloodLimiter
 from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import (
@@ -113,17 +113,17 @@ class Calls:
 
     # Called by `Connection`, which handles `Http2StreamError`, `Http2ConnectionError` and `CallRejected`
 
-    def on_headers(self, flags: int, stream_id: int, head: RequestHead) -> None:
+    def on_headers(self, flags: int, stream_id: int, headers: RequestHeaders) -> None:
         """Open a stream."""
         if len(self.open) >= STREAMS_MAX:
             raise Http2StreamError(ErrorCode.REFUSED_STREAM, f"more than {STREAMS_MAX} concurrent streams")
-        stream = self.open[stream_id] = Stream(head, self._sender.peer.stream_window)
+        stream = self.open[stream_id] = Stream(headers, self._sender.peer.stream_window)
         stream.half_closed = bool(flags & END_STREAM)
-        if head.http_status != 200:
-            self._sender.send_http_error(stream_id, stream, head.http_status)
+        if headers.http_status != 200:
+            self._sender.send_http_error(stream_id, stream, headers.http_status)
             self._remove(stream_id, stream)
             return
-        stream.head_bytes = head.size
+        stream.header_bytes = headers.size
         self._check_quota(stream)
         if stream.half_closed:
             self._half_close(stream_id, stream)
@@ -143,7 +143,7 @@ class Calls:
         if stream is None:
             return
         if stream.reader is None:
-            stream.reader = MessageReader(stream.head.encoding, bytes_max=self._message_bytes_max)
+            stream.reader = MessageReader(stream.headers.encoding, bytes_max=self._message_bytes_max)
             stream.receive_window = self.window
         stream.receive_window -= len(payload)
         if stream.receive_window < 0:
@@ -153,7 +153,7 @@ class Calls:
         messages = stream.reader.feed(strip_padding(flags, payload))
         if flags & END_STREAM and stream.is_new and len(messages) == 1 and not stream.reader.incomplete_bytes:
             stream.is_new, stream.half_closed = False, True
-            self.events.append(CallReceived(stream_id, stream.head, messages[0]))
+            self.events.append(CallReceived(stream_id, stream.headers, messages[0]))
             return
         stream.messages_received += len(messages)
         for message in messages:
@@ -250,7 +250,7 @@ class Calls:
     def _emit_started(self, stream_id: int, stream: Stream) -> None:
         if stream.is_new:
             stream.is_new = False
-            self.events.append(CallStarted(stream_id, stream.head))
+            self.events.append(CallStarted(stream_id, stream.headers))
 
     def _replenish_window(self, stream_id: int, stream: Stream) -> None:
         """Send WINDOW_UPDATE in large increments, but early enough that a partial message can always complete."""
@@ -270,7 +270,7 @@ class Calls:
 
     def _update_quota(self, stream: Stream) -> bool:
         """Charge the stream's buffers to the quota, and return whether they fit."""
-        size = stream.head_bytes + stream.unconsumed_bytes + (stream.reader.incomplete_bytes if stream.reader else 0)
+        size = stream.header_bytes + stream.unconsumed_bytes + (stream.reader.incomplete_bytes if stream.reader else 0)
         delta = size - stream.buffered_bytes
         if -_QUOTA_GRANULARITY_BYTES <= delta <= _QUOTA_GRANULARITY_BYTES:
             return True

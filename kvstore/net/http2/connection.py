@@ -62,7 +62,7 @@ class Connection:
         """Whether GOAWAY has been queued. The socket can be closed once the output is written."""
         self._sender = Sender()
         self._flood_limiter = FloodLimiter()
-        self._headers = HeaderReader(self._flood_limiter)
+        self._header_reader = HeaderReader(self._flood_limiter)
         self._quota = BufferQuota(quota)
         self.calls = Calls(self._sender, self._flood_limiter, self._quota, message_bytes_max=message_bytes_max)
         self._window = _RECEIVE_WINDOW_BYTES
@@ -166,7 +166,7 @@ class Connection:
 
     def _read_frames(self, data: bytes, offset: int) -> int:
         """Process all complete frames, and return the offset of the remaining bytes."""
-        calls, heads, end = self.calls, self._headers.cache, len(data)
+        calls, header_cache, end = self.calls, self._header_reader.cache, len(data)
         while end - offset >= FRAME_HEADER_BYTES:
             high, low, kind, flags, stream_id = unpack_frame_header(data, offset)
             begin = offset + FRAME_HEADER_BYTES
@@ -189,19 +189,19 @@ class Connection:
                     and int.from_bytes(data[begin + 1 : begin + PREFIX_BYTES], "big") == size - PREFIX_BYTES
                 ):
                     stream.is_new, stream.half_closed = False, True
-                    calls.events.append(CallReceived(stream_id, stream.head, data[begin + PREFIX_BYTES : offset]))
+                    calls.events.append(CallReceived(stream_id, stream.headers, data[begin + PREFIX_BYTES : offset]))
                     self._window -= size
                     continue
             elif kind == HEADERS and flags == END_HEADERS:
-                head = heads.get(data[begin:offset])
+                headers = header_cache.get(data[begin:offset])
                 if (
-                    head is not None
+                    headers is not None
                     and stream_id > calls.last_id
                     and stream_id & 0x80000001 == 1
                     and len(calls.open) < STREAMS_MAX
                 ):
                     calls.last_id = stream_id
-                    calls.open[stream_id] = Stream(head, self._sender.peer.stream_window)
+                    calls.open[stream_id] = Stream(headers, self._sender.peer.stream_window)
                     continue
             self._on_frame(kind, flags, stream_id & 0x7FFFFFFF, data[begin:offset])
         return offset
@@ -270,13 +270,13 @@ class Connection:
     def _on_header_block(self, flags: int, stream_id: int, block: bytes) -> None:
         """Handle headers or trailers. Every block must be decoded to keep the HPACK table in sync."""
         if stream_id <= self.calls.last_id:
-            self._headers.decode(block)
+            self._header_reader.decode(block)
             self.calls.on_trailers(flags, stream_id)
             return
         if not stream_id & 1:
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"client used even stream id {stream_id}")
         self.calls.last_id = stream_id
-        self.calls.on_headers(flags, stream_id, self._headers.read(block))
+        self.calls.on_headers(flags, stream_id, self._header_reader.read(block))
 
     def _on_priority(self, _flags: int, stream_id: int, payload: bytes) -> None:
         if not stream_id:

@@ -27,7 +27,7 @@ _CONNECTION_SPECIFIC: Final = frozenset(
     (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
 )
 _OBJECT_BYTES: Final = 100
-"""Approximate Python overhead of one header field or `RequestHead`."""
+"""Approximate Python overhead of one header field or `RequestHeaders`."""
 
 _RESERVED_HEADERS: Final = frozenset(("content-type", "te", "grpc-encoding", "grpc-accept-encoding", "grpc-timeout"))
 
@@ -37,7 +37,7 @@ HEADER_LIST_BYTES_MAX: Final = 64 << 10
 _CACHE_BYTES_MAX: Final = 64 << 10
 _CACHE_ENTRY_BYTES_MAX: Final = 4 << 10
 
-_INTERNED_MAX: Final = 8  # distinct `RequestHead` objects kept for reuse
+_INTERNED_MAX: Final = 8  # distinct `RequestHeaders` objects kept for reuse
 
 _FIELDS_PER_TOKEN: Final = 16
 """Header fields per flood limiter token. An ordinary request has fewer and is free."""
@@ -51,7 +51,7 @@ NO_TABLE: Final = b"\x20"
 _encoder: Final = Encoder()
 
 
-class RequestHead(NamedTuple):
+class RequestHeaders(NamedTuple):
     """The parsed headers of a call. `http_status` is 200 for a gRPC request, and otherwise the HTTP error to return."""
 
     path: str
@@ -67,7 +67,7 @@ class RequestHead(NamedTuple):
         return _OBJECT_BYTES + len(self.path) + texts
 
 
-def parse_head(fields: Iterable[tuple[bytes, bytes]]) -> RequestHead:
+def parse_headers(fields: Iterable[tuple[bytes, bytes]]) -> RequestHeaders:
     """Parse decoded header fields, or raise `Http2StreamError` if they are malformed (RFC 9113, section 8)."""
     pseudo: dict[bytes, bytes] = {}
     regular: list[tuple[str, str]] = []
@@ -91,7 +91,7 @@ def parse_head(fields: Iterable[tuple[bytes, bytes]]) -> RequestHead:
         http_status = 405
     elif not re.fullmatch(r"application/grpc([+;].*)?", named.get("content-type", "")):
         http_status = 415
-    return RequestHead(
+    return RequestHeaders(
         path=pseudo[b":path"].decode("latin-1"),
         timeout_s=_timeout_s(named.get("grpc-timeout")),
         encoding=named.get("grpc-encoding", "identity"),
@@ -155,34 +155,34 @@ class HeaderReader:
         self._flood_limiter = flood_limiter
         self._decoder = Decoder(max_header_list_size=HEADER_LIST_BYTES_MAX)
         self._table = self._decoder.header_table = _Table()
-        self.cache: dict[bytes, RequestHead] = {}
+        self.cache: dict[bytes, RequestHeaders] = {}
         self._cache_bytes = 0
-        self._interned: dict[RequestHead, RequestHead] = {}
+        self._interned: dict[RequestHeaders, RequestHeaders] = {}
 
-    def read(self, block: bytes) -> RequestHead:
-        """Decode and parse request headers. Small heads are interned, so that equal ones are usually identical.
+    def read(self, block: bytes) -> RequestHeaders:
+        """Decode and parse request headers. Equal headers usually yield the same object, unless they are large.
 
         Raises:
             Http2ConnectionError: If the block cannot be decoded.
             Http2StreamError: If the headers are malformed.
         """
-        head = self.cache.get(block)
-        if head is None:
+        headers = self.cache.get(block)
+        if headers is None:
             insertions = self._table.insertions
             fields = self.decode(block)
-            head = parse_head(fields)
-            size = len(block) + head.size
+            headers = parse_headers(fields)
+            size = len(block) + headers.size
             if size > _CACHE_ENTRY_BYTES_MAX:
-                return head
+                return headers
             if len(self._interned) >= _INTERNED_MAX:
                 self._interned.clear()
-            head = self._interned.setdefault(head, head)
-            if head.http_status == 200 and self._table.insertions == insertions and not _resizes(block):
+            headers = self._interned.setdefault(headers, headers)
+            if headers.http_status == 200 and self._table.insertions == insertions and not _resizes(block):
                 if self._cache_bytes + size > _CACHE_BYTES_MAX:
                     self._clear_cache()
-                self.cache[block] = head
+                self.cache[block] = headers
                 self._cache_bytes += size
-        return head
+        return headers
 
     def decode(self, block: bytes) -> Sequence[tuple[bytes, bytes]]:
         """Decode a block and update the dynamic table, or raise `Http2ConnectionError`."""

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from kvproto.status import Code
 
-from kvstore.net.http2.headers import RequestHead
+from kvstore.net.http2.headers import RequestHeaders
 
 PREFIX_BYTES: Final = 5
 
@@ -118,7 +118,7 @@ class Stream:
     """Bytes that the client may still send. Initialized together with `reader`."""
     unconsumed_bytes = 0
     """Size of the messages that the application has not yet passed to `Calls.consume`."""
-    head_bytes = 0
+    header_bytes = 0
     """Memory used by the headers, unless they are shared through the cache."""
     buffered_bytes = 0
     """Bytes currently charged to the `BufferQuota`."""
@@ -130,8 +130,8 @@ class Stream:
     trailers: bytes | None = None
     """The header block to send once the queue is empty."""
 
-    def __init__(self, head: RequestHead, window: int) -> None:
-        self.head = head
+    def __init__(self, headers: RequestHeaders, window: int) -> None:
+        self.headers = headers
         self.window = window
         """Bytes that the server may still send."""
 
@@ -140,7 +140,7 @@ class CallStarted(NamedTuple):
     """A new call. Emitted just before its first `MessageReceived` or `HalfClosed`."""
 
     stream_id: int
-    head: RequestHead
+    headers: RequestHeaders
 
 
 class MessageReceived(NamedTuple):
@@ -160,7 +160,7 @@ class CallReceived(NamedTuple):
     """A complete unary request: `CallStarted`, `MessageReceived` and `HalfClosed` in one event."""
 
     stream_id: int
-    head: RequestHead
+    headers: RequestHeaders
     message: bytes
 
 

@@ -22,7 +22,7 @@ class TlsConfig:
         key_file: The unencrypted private key of `cert_file`.
         trusted_ca_file: Authorities that sign the other side's certificates. If None, no certificate is requested.
         crl_file: Certificate revocation lists. DER format is accepted too.
-        is_signed_by_trusted_ca: Refuse a `cert_file` that does not verify against `trusted_ca_file`.
+        verify_own_certificate: Refuse a `cert_file` that does not verify against `trusted_ca_file`.
         require_certificate: Reject clients without a certificate, provided that there is a `trusted_ca_file`.
         identifies_users: The common name of a client's certificate is its user name.
         allowed_cns: If not empty, the other side's certificate must have one of these common names.
@@ -36,7 +36,7 @@ class TlsConfig:
     key_file: Path
     trusted_ca_file: Path | None = None
     crl_file: Path | None = None
-    is_signed_by_trusted_ca: bool = False
+    verify_own_certificate: bool = False
     require_certificate: bool = True
     identifies_users: bool = True
     allowed_cns: tuple[str, ...] = ()
@@ -75,7 +75,7 @@ class CertsDirectory:
     def node_config(self, node_id: int) -> TlsConfig:
         """Return a node's default settings, which suit both ports."""
         cert, key = self.node(node_id)
-        return TlsConfig(cert_file=cert, key_file=key, trusted_ca_file=self.ca.cert, is_signed_by_trusted_ca=True)
+        return TlsConfig(cert_file=cert, key_file=key, trusted_ca_file=self.ca.cert, verify_own_certificate=True)
 
     def _pair(self, stem: str) -> KeyPair:
         return KeyPair(self.path / f"{stem}.crt", self.path / f"{stem}.key")

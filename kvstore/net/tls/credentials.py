@@ -151,7 +151,7 @@ class Credentials:
             lambda files: self._check_not_revoked([files.certificate, *files.intermediates]),
             _check_intermediates,
         ]
-        if self.config.is_signed_by_trusted_ca:  # the certificate is also presented to nodes with the same settings
+        if self.config.verify_own_certificate:  # the certificate is also presented to nodes with the same settings
             checks.append(lambda files: self.check_allowed(files.certificate))
         if loaded.authorities == self.current.authorities:  # nothing may hold up the removal of a client CA
             checks.append(lambda files: files.trust_problem)
@@ -220,7 +220,7 @@ def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
         raise TlsConfigError(f"{path} is a client certificate; a node needs one with serverAuth usage")
     server, client = _context(config, is_server=True), _context(config, is_server=False)
     trust_problem = None
-    if config.is_signed_by_trusted_ca:
+    if config.verify_own_certificate:
         if problem := _check_handshake(server, client):
             raise TlsConfigError(f"{path} does not work with {ca_path}: {problem}")
     elif ca_path:  # verify only the server's end, since this certificate need not be valid for clients

@@ -48,8 +48,8 @@ def expand_events(events: Iterable[object]) -> list[object]:
     pieces: list[object] = []
     for event in events:
         if isinstance(event, CallReceived):
-            stream_id, head, data = event
-            pieces += [CallStarted(stream_id, head), MessageReceived(stream_id, data), HalfClosed(stream_id)]
+            stream_id, headers, data = event
+            pieces += [CallStarted(stream_id, headers), MessageReceived(stream_id, data), HalfClosed(stream_id)]
         else:
             pieces.append(event)
     return pieces

@@ -17,20 +17,20 @@ from kvstore.net.http2 import (
     Drained,
     HalfClosed,
     MessageReceived,
-    RequestHead,
+    RequestHeaders,
     stream,
 )
 from kvstore.net.http2.stream import PREFIX_BYTES, MessageReader
 from tests.net.http2.peer import HEADERS, MESSAGE_BYTES_MAX, Peer, expand_events, message
 
-HEAD = RequestHead("/etcdserverpb.KV/Put")
+PUT_HEADERS = RequestHeaders("/etcdserverpb.KV/Put")
 
 
 def test_unary_round_trip():
     peer = Peer()
     first, second = peer.call(b"a"), peer.call(b"b")
     peer.exchange()
-    assert peer.events == [CallReceived(first, HEAD, b"a"), CallReceived(second, HEAD, b"b")]
+    assert peer.events == [CallReceived(first, PUT_HEADERS, b"a"), CallReceived(second, PUT_HEADERS, b"b")]
 
     peer.server.calls.respond(second, b"B")
     peer.server.calls.respond(first, b"A")
@@ -50,7 +50,7 @@ def test_header_cache_follows_dynamic_table_changes():
     for headers in (HEADERS, HEADERS, other, HEADERS, other, (*HEADERS, ("new", "entry")), HEADERS, other, other):
         peer.call(b"", headers=headers)
         peer.exchange()
-    paths = [event.head.path.rpartition("/")[2] for event in peer.events]
+    paths = [event.headers.path.rpartition("/")[2] for event in peer.events]
     assert paths == ["Put", "Put", "Range", "Put", "Range", "Put", "Put", "Range", "Range"]
 
 
@@ -60,24 +60,24 @@ def test_timeout_and_metadata_are_parsed():
     peer.call(b"", headers=(*HEADERS, *more))
     peer.call(b"")
     peer.exchange()
-    heads = [event.head for event in peer.events]
-    assert heads[0].timeout_s == 0.25
-    assert heads[0].metadata == (
+    parsed = [event.headers for event in peer.events]
+    assert parsed[0].timeout_s == 0.25
+    assert parsed[0].metadata == (
         ("hasleader", "true"),
         ("some-bin", b"\x00\x01\xff"),
         ("some-bin", b"\x00"),
         ("some-bin", b"\x02"),
         ("x", "y"),
     )
-    assert heads[1].timeout_s == math.inf
+    assert parsed[1].timeout_s == math.inf
 
 
-def test_similar_timeouts_share_one_request_head():
+def test_similar_timeouts_share_one_headers_object():
     peer = Peer()
     for timeout_us in (4_999_923, 4_999_871, 4_100_000):
         peer.call(b"", headers=(*HEADERS, ("grpc-timeout", f"{timeout_us}u")))
     peer.exchange()
-    first, second, later = (event.head for event in peer.events)
+    first, second, later = (event.headers for event in peer.events)
     assert first is second
     assert first.timeout_s == pytest.approx(4.9)
     assert later.timeout_s == pytest.approx(4.1)
@@ -87,7 +87,7 @@ def test_bidirectional_streaming():
     peer = Peer()
     call = peer.call(b"1", b"2", end=False)
     peer.exchange()
-    assert peer.events == [CallStarted(call, HEAD), MessageReceived(call, b"1"), MessageReceived(call, b"2")]
+    assert peer.events == [CallStarted(call, PUT_HEADERS), MessageReceived(call, b"1"), MessageReceived(call, b"2")]
 
     peer.events.clear()
     assert peer.server.calls.send(call, b"one")
@@ -127,7 +127,7 @@ def test_data_in_flight_after_early_end_is_ignored():
     peer.client.receive_data(response)
     again = peer.call(b"c")
     peer.exchange()
-    assert peer.events[-1] == CallReceived(again, HEAD, b"c")
+    assert peer.events[-1] == CallReceived(again, PUT_HEADERS, b"c")
 
 
 def test_response_to_cancelled_call_is_discarded():
@@ -176,7 +176,7 @@ def test_invalid_message_fails_only_its_call(prefix, data, status):
     good = peer.call(b"good")
     peer.exchange()
     assert peer.headers[bad]["grpc-status"] == str(status.value)
-    assert peer.events == [CallReceived(good, HEAD, b"good")]
+    assert peer.events == [CallReceived(good, PUT_HEADERS, b"good")]
 
 
 def test_small_response_overtakes_blocked_large_one():
@@ -263,11 +263,11 @@ def test_messages_are_reassembled_from_any_chunks(sent: list[bytes], sizes: list
 
 def test_message_tail_that_looks_like_a_message():
     peer = Peer()
-    call, body = peer.call(end=False), b"head" + message(b"tail")
+    call, body = peer.call(end=False), b"lead" + message(b"tail")
     peer.client.send_data(call, message(body)[:9])
     peer.client.send_data(call, message(body)[9:], end_stream=True)
     peer.exchange()
-    assert peer.events == [CallReceived(call, HEAD, body)]
+    assert peer.events == [CallReceived(call, PUT_HEADERS, body)]
 
 
 def test_stream_window_goes_negative_while_connection_is_blocked():

@@ -163,7 +163,7 @@ def test_header_cache_is_bounded(size):
         headers = frame(HEADERS, END_HEADERS, call, large_block(call, size))
         assert len(connection.receive(headers + frame(DATA, END_STREAM, call, message(b"a")), 0.0)) == 1
         connection.calls.respond(call, b"A")
-        assert sum(map(len, connection._headers.cache)) < 64 << 10
+        assert sum(map(len, connection._header_reader.cache)) < 64 << 10
 
 
 def test_periodic_pings_are_allowed():

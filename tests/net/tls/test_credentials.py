@@ -66,13 +66,13 @@ def append_expired_ca(certs) -> None:
 
 
 REJECTED_BY_OTHERS = {
-    "not signed by a trusted CA": ({"is_signed_by_trusted_ca": False}, MISTAKES["not signed by a trusted CA"]),
+    "not signed by a trusted CA": ({"verify_own_certificate": False}, MISTAKES["not signed by a trusted CA"]),
     "allowed common name": (
         {"allowed_cns": ("kvstore node 1",)},
         lambda certs: install(issue_for_host(certs, "localhost"), certs),
     ),
     "has been revoked": ({}, lambda certs: install(certs.node(2), certs)),
-    "the intermediate": ({"is_signed_by_trusted_ca": False, "trusted_ca_file": None}, append_expired_ca),
+    "the intermediate": ({"verify_own_certificate": False, "trusted_ca_file": None}, append_expired_ca),
 }
 
 
@@ -90,7 +90,7 @@ async def test_certificate_that_others_would_reject_takes_a_restart(certs, cause
 
 
 async def test_client_ca_and_server_certificate_rotate_independently(certs):
-    tls = Credentials(replace(certs.node_config(1), is_signed_by_trusted_ca=False))
+    tls = Credentials(replace(certs.node_config(1), verify_own_certificate=False))
     server_ca = Authority(certs.path)
     shutil.copy(Authority.create(certs.path / "clients").directory.ca.cert, certs.ca.cert)
     await tls.reload()

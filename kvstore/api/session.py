@@ -479,13 +479,14 @@ class _Stream:
                 raise ApiError(Code.UNAVAILABLE, f"kvstore: session {self._session} was resumed on another stream")
             if reader.done():
                 reader.result()
+            is_last = reader.done() and not self._in_flight  # decided now: more results can arrive during the yield
             batch = self._take_batch()
             has_responses = batch.put_sequences or batch.writes or batch.reads or batch.get_results.numbers
             if self.buffer.parts:
                 yield [batch.SerializeToString(), *self.buffer.take_parts()]
             elif has_responses or batch.HasField("leader"):
                 yield batch
-            if reader.done() and not self._in_flight:
+            if is_last:
                 return
 
     def _take_batch(self) -> ServerBatch:

@@ -367,3 +367,16 @@ async def test_invalid_read_is_rejected(read, text):
         client.send(reads=(read,))
         (response,) = (await client.receive()).reads
         assert text in response.error.message
+
+
+async def test_result_that_arrives_during_a_send_is_delivered_after_half_close():
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        await client.open()
+        client.send(client.write(1, put=put(b"a")))
+        await client.receive()  # the handler stays suspended in this send until the next `receive`
+        client.send(client.write(2, put=put(b"b")))
+        client.half_close()
+        await until(lambda: len(replica.proposed) == 2)
+        assert (await client.receive()).put_sequences == [2]
+        assert await client.at_eof()

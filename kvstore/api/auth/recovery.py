@@ -32,9 +32,11 @@ def request_root_password(data_dir: Path, password: str) -> None:
         OSError: If the directory is not writable.
     """
     scratch = data_dir / f"{_FILE_NAME}.tmp"
-    scratch.write_text(hash_password(password))
-    if os.geteuid() == 0:  # the node usually runs under another account
-        os.chown(scratch, data_dir.stat().st_uid, -1)
+    scratch.unlink(missing_ok=True)
+    with scratch.open("x") as file:  # under sudo, never follow a symlink that the node's account has planted
+        file.write(hash_password(password))
+        if os.geteuid() == 0:  # the node usually runs under another account
+            os.fchown(file.fileno(), data_dir.stat().st_uid, -1)
     scratch.replace(data_dir / _FILE_NAME)
 
 

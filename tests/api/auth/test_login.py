@@ -9,7 +9,7 @@ from kvproto.etcd.rpc_pb2 import LeaseKeepAliveRequest, WatchRequest
 from kvproto.session_pb2 import ClientBatch
 
 from kvstore.api import TooManyRequests
-from kvstore.api.auth import audit, passwords, tokens
+from kvstore.api.auth import audit, passwords, recovery, tokens
 from kvstore.api.errors import TooManyLogins
 from tests.api.auth.helpers import outcome_of, read_audit_log, secured_node
 from tests.state.accounts import DENIED, INVALID_TOKEN, admin
@@ -145,3 +145,12 @@ def test_flood_of_denials_does_not_suppress_changes(tmp_path, monkeypatch):
 def test_unwritable_audit_log_is_reported(tmp_path, caplog):
     audit.AuditLog(tmp_path / "missing" / "audit").record("admin")
     assert "cannot write the audit log" in caplog.text
+
+
+def test_root_password_reset_does_not_follow_a_symlink(tmp_path):
+    victim = tmp_path / "victim"
+    victim.write_text("intact")
+    (tmp_path / "reset-root-password.tmp").symlink_to(victim)
+    recovery.request_root_password(tmp_path, "new")
+    assert victim.read_text() == "intact"
+    assert (tmp_path / "reset-root-password").read_text().startswith("$argon2")

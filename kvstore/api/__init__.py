@@ -2,6 +2,8 @@
 
 Handlers reach the replica through `Backend` and report failures by raising `ApiError`. They do not depend on a
 transport: `kvstore.frontend` serves the table from `all_methods` over gRPC and JSON.
+
+The *session stream* is an extra RPC through which kvclient pipelines requests and retries writes safely.
 """
 
 from kvstore.api.backend import Backend, HeaderFields, NodeLimits, NodeStatus, SessionSink, SnapshotData

@@ -68,7 +68,7 @@ class SnapshotData(Protocol):
 
 
 class StateBackend(Protocol):
-    """The read-only part of `Backend`, which is all that the watch hub needs."""
+    """The read-only part of `Backend`, which is all that watch delivery needs."""
 
     @property
     def store(self) -> Store:
@@ -110,7 +110,7 @@ class Backend(StateBackend, Protocol):
         """Return the lease's remaining time in whole seconds, or -1 if it does not exist."""
 
     async def open_session(self, token_hash: bytes) -> int:
-        """Open an exactly-once session and return its id."""
+        """Open a session and return its id. Resuming it takes the secret whose hash is `token_hash`."""
 
     def attach(self, session: int, sink: SessionSink) -> None:
         """Deliver the session's results to `sink`, replacing any previous sink."""

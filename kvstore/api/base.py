@@ -2,6 +2,9 @@
 
 `Work` is a pausable generator that yields its cost in units of about one small row write. A slot is a position in the
 replicated log.
+
+A *read barrier* waits until the local state has reached the leader's read index. The *election grace period* is how
+long a node without a leader assumes that an ordinary election is under way.
 """
 
 import asyncio
@@ -34,8 +37,8 @@ NO_LEADER_DELAY_S: Final = 0.5
 
 _CLIENT_TIMEOUT_FRACTION: Final = 0.95  # leaves time for the error to reach the client
 _BUSY_GRACE_S: Final = 2.0  # time for the calls that queued behind a long apply to complete after it
-_SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_UNIT
-_SHARED_READ_UNITS: Final = (64 << 20) // BYTES_PER_UNIT
+_SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_UNIT  # a read up to this size is never restarted
+_SHARED_READ_UNITS: Final = (64 << 20) // BYTES_PER_UNIT  # the memory allowance of all unfinished reads
 _UNPACED_UNITS: Final = 64  # a read this cheap costs about as much as any request and is not charged to the budget
 _YIELD_PASSES: Final = 16  # event loop iterations
 _YIELD_MAX_S: Final = 0.05
@@ -121,8 +124,8 @@ class Deadlines:
         self._deadlines: dict[asyncio.Task[object], tuple[float, float]] = {}
         self._is_scheduled = False
 
-    async def wait(self, awaitable: Awaitable[T], timeout_s: float, *, busy_s: float = 0.0) -> T:
-        """Await `awaitable` for at most `timeout_s`, or `busy_s` while `is_busy` returns True and shortly afterwards.
+    async def wait(self, awaitable: Awaitable[T], timeout_s: float, *, busy_timeout_s: float = 0.0) -> T:
+        """Await `awaitable` for at most `timeout_s`, or `busy_timeout_s` while `is_busy` is or has just been true.
 
         Raises:
             TimeoutError: If the deadline passes, unless `awaitable` converts its cancellation to another error.
@@ -133,7 +136,7 @@ class Deadlines:
         assert task not in self._deadlines, "deadlines cannot be nested"
         cancelling = task.cancelling()
         now = loop.time()
-        self._deadlines[task] = now + timeout_s, now + busy_s
+        self._deadlines[task] = now + timeout_s, now + busy_timeout_s
         if not self._is_scheduled:
             self._is_scheduled = True
             loop.call_later(DEADLINE_CHECK_S, self._cancel_expired, loop)
@@ -232,10 +235,10 @@ async def yield_to_requests() -> None:
             return
 
 
-def _is_cheap(measurement: Work[None]) -> bool:
-    """Return whether a measurement ends almost immediately. If so, even a rejection delays nobody."""
-    with closing(measurement), suppress(RequestRejected):
-        return all(total <= _UNPACED_UNITS for total in accumulate(measurement))
+def _is_cheap(dry_run: Work[None]) -> bool:
+    """Return whether a dry run ends almost immediately, so that applying or rejecting the write delays nobody."""
+    with closing(dry_run), suppress(RequestRejected):
+        return all(total <= _UNPACED_UNITS for total in accumulate(dry_run))
     return True
 
 
@@ -304,7 +307,7 @@ class Service:
         """Return the value for `Entry.txn_operations_max`: this node's limit, once every member can read that field."""
         limit = self._backend.limits.txn_operations_max
         if limit == TXN_OPERATIONS_MAX or self._backend.configuration().version < VERSION_ENTRY_OPTIONS:
-            return 0
+            return 0  # stands for the default limit
         return limit
 
     async def _write_all(self, entries: Sequence[Entry], context: Context) -> Sequence[Result]:
@@ -315,7 +318,7 @@ class Service:
         return await self._with_deadline(self._backend.write_all(entries), context)
 
     async def check_cost(self, entry: Entry, context: Context) -> None:
-        """Measure a validated write before it is proposed, because measuring it in the log delays all later writes.
+        """Dry-run a validated write before proposing it: finding it too expensive during apply delays later writes.
 
         The state machine still enforces the limits, and reports every other kind of rejection.
 
@@ -331,15 +334,15 @@ class Service:
             return
         store = self._backend.store
 
-        def measure() -> Work[None]:
-            # Measuring evaluates the comparisons. Without the check, its duration would reveal forbidden values.
+        def dry_run() -> Work[None]:
+            # Permissions come first: a dry run evaluates the comparisons, so its duration reveals values.
             return self.authorized(request, store.dry_run_txn_in_steps(request), context)
 
-        if not txn_may_be_expensive(request) or _is_cheap(measure()):
+        if not txn_may_be_expensive(request) or _is_cheap(dry_run()):
             return
         await self._read_barrier(context)
         try:
-            await self._read(measure)
+            await self._read(dry_run)
         except LimitExceeded:
             raise
         except RequestRejected:
@@ -374,7 +377,9 @@ class Service:
         client_s = context.timeout_s * _CLIENT_TIMEOUT_FRACTION
         started_at = time.perf_counter()
         try:
-            return await self._deadlines.wait(awaitable, min(client_s, self._request_timeout_s), busy_s=client_s)
+            return await self._deadlines.wait(
+                awaitable, min(client_s, self._request_timeout_s), busy_timeout_s=client_s
+            )
         except TimeoutError:
             raise TimedOut from None
         finally:

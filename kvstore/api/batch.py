@@ -103,6 +103,7 @@ class BatchService(Service):
         header = response.header
         for index, revision in enumerate(result.revisions):
             header.revision = revision
+            # A rejected put has revision 0.
             yield response.SerializeToString() if revision else write_error(result.rejections[index])
 
     async def _get(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
@@ -131,7 +132,7 @@ class BatchService(Service):
                     continue
             kv.key = key
             kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease = store.get(key)
-            yield found.SerializeToString() if kv.version else not_found
+            yield found.SerializeToString() if kv.version else not_found  # a missing key has version 0
 
 
 def _is_plain_get(request: RangeRequest) -> bool:
@@ -152,7 +153,7 @@ def _is_one_key(request: DeleteRangeRequest) -> bool:
 
 
 def _put_entries(puts: Sequence[PutRequest]) -> list[Entry]:
-    """Build the log entries for `puts`, in the compact form if none has options."""
+    """Build the log entries for `puts`, or a single `put_batch` entry if none has options."""
     if len(puts) == 1 or not all(map(is_plain_put, puts)):
         entries = [Entry() for _ in puts]
         for entry, put in zip(entries, puts, strict=True):

@@ -2,6 +2,9 @@
 
 Unlike in etcd, a member that is added as a voter does not count towards a quorum until it has caught up. Until then
 etcd's clients see it as an unstarted voter, so a tool that waits for a member to start also waits for it to vote.
+
+Clients know a member by its *node number*. The internal `NodeId` also tells apart members that have used the same
+number.
 """
 
 import re
@@ -76,7 +79,7 @@ class ClusterService(Service):
         """List members by id. One that has published nothing yet has no name; etcdctl shows it as unstarted."""
         await self._check_call(context)
         if request.linearizable:
-            await self._read_barrier(context)
+            await self._read_barrier(context)  # etcd's ReadIndex wait
         if request.with_details:
             members = await self._detailed_members(context)
         else:
@@ -166,11 +169,11 @@ class ClusterService(Service):
 
 
 def _role(configuration: Configuration, node_id: NodeId, status: NodeStatus) -> "MemberDetails.Role":
-    if node_id in status.pending_voters:
+    if node_id in status.pending_voters:  # promotion decided, but not yet in effect
         return MemberDetails.JOINING
     if node_id in configuration.voters:
         return MemberDetails.LEADER if node_number(node_id) == status.leader else MemberDetails.VOTER
-    if node_id in configuration.leaving:
+    if node_id in configuration.leaving:  # no longer votes, and is about to be removed
         return MemberDetails.LEAVING
     return MemberDetails.JOINING if node_id in configuration.promoting else MemberDetails.LEARNER
 

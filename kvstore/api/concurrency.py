@@ -1,7 +1,7 @@
 """etcd's Lock and Election services.
 
 Both use a wait queue: the keys `<name>/<lease id in hex>`, ordered by create revision. The oldest key holds the lock
-or leads the election. Each waiter watches its predecessor, so a deletion wakes only one client. etcd's client-side
+or leads the election. Each waiter watches the next older key, so a deletion wakes only one client. etcd's client-side
 `concurrency` package uses the same keys, so both kinds of client can share a queue.
 
 A waiter succeeds only after a linearizable read has found its key and no older one. Its lease can still expire right
@@ -100,7 +100,7 @@ class _QueueEntry(NamedTuple):
 
 
 def _queue_range(name: bytes) -> RangeRequest:
-    return RangeRequest(key=name + b"/", range_end=name + b"0")
+    return RangeRequest(key=name + b"/", range_end=name + b"0")  # "0" is the byte after "/"
 
 
 class WaitQueues(Service):
@@ -117,8 +117,8 @@ class WaitQueues(Service):
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
         """Key, create revision and version of the entries whose deletion is in flight."""
         self._blocked: dict[asyncio.Timeout, tuple[int, bytes]] = {}
-        """The credential and key of each call that waits for a deletion, by the timeout that can interrupt it."""
-        self._auth_version = (False, 0)
+        """The credential (user identity) and key of each waiting call, by the timeout that can interrupt it."""
+        self._auth_version = (False, 0)  # (is enabled, auth revision) when the waiters were last checked
         backend.watch_applied(self._interrupt_unauthorized)
 
     async def wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
@@ -140,7 +140,7 @@ class WaitQueues(Service):
             KeyDeleted: If the key is deleted during the wait, for example because its lease expires.
         """
         await self._check_call(context)
-        await self._require(_queue_range(name), context)
+        await self._require_permission(_queue_range(name), context)
         if self._waiters + len(self._cleanups) >= WAITERS_MAX:
             raise TooManyRequests
         self._waiters += 1
@@ -151,7 +151,7 @@ class WaitQueues(Service):
         finally:
             self._waiters -= 1
 
-    async def _require(self, request: RangeRequest | PutRequest, context: Context) -> None:
+    async def _require_permission(self, request: RangeRequest | PutRequest, context: Context) -> None:
         await self._authorize(lambda: self._backend.store.auth.check(context.credential, request), context)
 
     async def _wait_with_implicit_lease(
@@ -190,7 +190,7 @@ class WaitQueues(Service):
         try:
             while True:
                 header, predecessor = await self._find_predecessor(entry.key, context)
-                await self._require(PutRequest(key=entry.key.key), context)
+                await self._require_permission(PutRequest(key=entry.key.key), context)
                 if predecessor is None:
                     return entry.key, header
                 await self._wait_for_delete(predecessor, entry.key.key, after=header.revision, context=context)

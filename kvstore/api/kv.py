@@ -2,7 +2,7 @@
 
 Requests are validated before they are proposed, so an invalid one uses no log slot. Ranges and read-only transactions
 never use one: they wait for a read barrier, unless they are serializable, and then read the local state. A long read
-runs in steps, all of which see the revision at which it started.
+is a generator (`Work`) that pauses for other requests, and sees only the revision at which it started.
 
 Over gRPC, most small requests are served by `kvstore.api.batch` instead, with the same responses.
 
@@ -77,7 +77,7 @@ class KvService(Service):
         request.serializable = True  # this node has that revision now
         while page.more:
             request.key = page.kvs[-1].key + b"\0"
-            if request.limit == page.count:
+            if request.limit == page.count:  # the limit is reached, but `count` must cover the whole range
                 request.count_only = True
                 count += (await self.range(request, context)).count
                 break

@@ -2,6 +2,8 @@
 
 Grants and revocations are replicated writes. Keep-alive and time-to-live requests bypass the log and are forwarded to
 the leader, which owns the lease timers (`kvstore.replica.leases`).
+
+A *read barrier* is etcd's ReadIndex wait. `Work` is a generator that yields its cost so that it can be paused.
 """
 
 import asyncio
@@ -84,7 +86,7 @@ class LeaseService(Service):
                         continue
                     task = start([request.ID for request in batch])
                     await self._with_leader(asyncio.wait([task], timeout=_ORDERING_TIMEOUT_S), context)
-                    if len(batch) > 1 and task.cancel():
+                    if len(batch) > 1 and task.cancel():  # still running: renew one by one to isolate the slow lease
                         for lease_id in pending.pop(task):
                             start([lease_id])
                     reader = asyncio.ensure_future(anext(batches, None))
@@ -104,7 +106,7 @@ class LeaseService(Service):
         return await self._with_deadline(self._backend.keep_alive(lease_ids), context)
 
     def _check_leases(self, lease_ids: list[int], context: Context, *, read: bool = False) -> Work[None]:
-        """Raise `AccessDenied` unless the caller may write, or with `read` read, all keys of the leases."""
+        """Raise `AccessDenied` unless the caller may write all keys of the leases, or read them if `read` is set."""
         if not self._backend.store.auth.permissions(context.credential).is_root:
             for lease_id in lease_ids:
                 yield from self._backend.store.check_lease_in_steps(context.credential, lease_id, read=read)

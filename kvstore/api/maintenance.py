@@ -1,4 +1,8 @@
-"""etcd's Maintenance service: status, alarms, hashes, backups and leadership transfer."""
+"""etcd's Maintenance service: status, alarms, hashes, backups and leadership transfer.
+
+A *slot* is a position in the Paxos log. `decided_end` and `applied_end` count the committed and the applied slots. A
+*read barrier* is etcd's ReadIndex wait.
+"""
 
 import re
 from collections.abc import AsyncIterator
@@ -49,7 +53,7 @@ class MaintenanceService(Service):
             version=ETCD_API_VERSION,
             dbSize=store.size_bytes(),
             dbSizeInUse=store.size_in_use_bytes(),
-            dbSizeQuota=self._backend.limits.quota_bytes or -1,
+            dbSizeQuota=self._backend.limits.quota_bytes or -1,  # -1: no quota
             storageVersion=ETCD_API_VERSION,
             downgradeInfo=DowngradeInfo(enabled=False),
             leader=status.leader or 0,
@@ -78,6 +82,7 @@ class MaintenanceService(Service):
         """Activate, deactivate or list alarms."""
         await self._check_call(context)
         if request.action != AlarmRequest.GET:
+            # Older releases reject an alarm for member 0 (no member in particular), and all replicas must agree.
             is_upgraded = self._backend.configuration().version >= VERSION_ENTRY_OPTIONS
             return await self._write(Entry(alarm=request, allows_member_zero=is_upgraded), AlarmResponse, context)
         # Listing bypasses the log, because `etcdctl endpoint health` does it with every probe.

@@ -1,6 +1,6 @@
 """Request counts and latencies under etcd's `grpc_server_*` names, and the slow-request log.
 
-A request counts under its etcd method whether it arrives over gRPC, as JSON or inside kvclient's session stream.
+A request counts under its etcd method whether it arrives over gRPC, as JSON or inside kvclient's request stream.
 Requests that arrive together share one `Measurement`, so the cost is per batch.
 """
 

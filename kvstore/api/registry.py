@@ -1,4 +1,7 @@
-"""The table of RPC methods: maps each gRPC path to its handler and message classes."""
+"""The table of RPC methods: maps each gRPC path to its handler and message classes.
+
+Besides etcd's methods it has the *session stream*, through which kvclient pipelines requests and retries writes safely.
+"""
 
 from dataclasses import replace
 

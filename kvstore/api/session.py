@@ -1,5 +1,8 @@
 """The session stream that kvclient uses: pipelined requests with exactly-once writes (see `session.proto`).
 
+A *session* is unrelated to etcd's lease-based sessions. Its client numbers each write with a *sequence*, and the state
+machine keeps the results, so that a retry is not applied again. *Gets* are single-key reads in a compact encoding.
+
 A stream serves one session. Writes are submitted as they arrive, and the reads of a batch share one read barrier.
 Responses accumulate in a single `ServerBatch` until the client is ready for it.
 
@@ -60,7 +63,7 @@ _GET_OVERHEAD_BYTES: Final = 32  # approximate size of a response without keys a
 _WRITE_OVERHEAD_BYTES: Final = 256
 _OPEN_TIMEOUT_S: Final = 1.0
 _TOKEN_BYTES: Final = 16
-_SEQUENCE_END: Final = 2**63
+_SEQUENCE_LIMIT: Final = 2**63
 _ETCD_METHODS: Final[dict[str | None, str]] = {
     "range": "/etcdserverpb.KV/Range",
     "put": "/etcdserverpb.KV/Put",
@@ -92,8 +95,8 @@ class _ResponseBuffer:
 
     def add_encoded_range(self, number: int, parts: list[bytes]) -> None:
         size = sum(map(len, parts))
-        head = ReadResponse(number=number).SerializeToString() + _field_prefix(ReadResponse.RANGE_FIELD_NUMBER, size)
-        self.parts += (_field_prefix(ServerBatch.READS_FIELD_NUMBER, len(head) + size) + head, *parts)
+        prefix = ReadResponse(number=number).SerializeToString() + _field_prefix(ReadResponse.RANGE_FIELD_NUMBER, size)
+        self.parts += (_field_prefix(ServerBatch.READS_FIELD_NUMBER, len(prefix) + size) + prefix, *parts)
         self.read_bytes += size
 
     def take_parts(self) -> list[bytes]:
@@ -172,7 +175,7 @@ class _StreamReads:
         """An unexpected exception of a read. The stream must end with it, or reads would stay unanswered."""
 
     def start(self, batch: ClientBatch) -> None:
-        task = asyncio.get_running_loop().create_task(self._measure_batch(batch))
+        task = asyncio.get_running_loop().create_task(self._serve_with_metrics(batch))
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
 
@@ -188,7 +191,7 @@ class _StreamReads:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _measure_batch(self, batch: ClientBatch) -> None:
+    async def _serve_with_metrics(self, batch: ClientBatch) -> None:
         context = Context(caller=self._context.caller, user=self._context.user)
         measurements = _Measurements(self._service.metrics, context)
         try:
@@ -389,7 +392,8 @@ class SessionService(Service):
         await self.confirm_reads()
         if request.cluster_id:
             self._check_cluster_id(request.cluster_id)
-        self._backend.store.auth.permissions(context.credential)  # a revoked login must not cost the session
+        # This raises if the login was revoked, so that the client logs in again instead of abandoning the session.
+        self._backend.store.auth.permissions(context.credential)
         if not self._owns_session(request, context):
             raise ApiError(
                 Code.NOT_FOUND,
@@ -457,7 +461,7 @@ class _Stream:
         self._in_flight = 0
         self._in_flight_bytes = 0
         self._pending: dict[int, _PendingWrite] = {}
-        # A write spends all of its time in the replica.
+        # With `inf`, the slow-request log attributes a write's whole duration to consensus.
         self._write_context = Context(caller=context.caller, user=context.user, consensus_s=math.inf)
         self._leader_known = False
 
@@ -534,7 +538,7 @@ class _Stream:
     def _buffer_result(self, sequence: int, result: Result) -> None:
         if type(result) is PutBatchResult:
             revisions = result.revisions
-            if type(revisions) is range:
+            if type(revisions) is range:  # all succeeded, with consecutive revisions
                 self._buffer_puts(sequence, revisions.start, len(revisions))
             else:
                 for offset, put_result in enumerate(result.results()):
@@ -582,7 +586,7 @@ class _Stream:
                 self._start_reads(batch)
 
     async def _submit_writes(self, batch: ClientBatch) -> None:
-        new_from = batch.new_from or _SEQUENCE_END
+        new_from = batch.new_from or _SEQUENCE_LIMIT  # writes with lower sequences may be retries
         measurements = _Measurements(self._service.metrics, self._write_context)
         affordable = [
             entry
@@ -601,7 +605,7 @@ class _Stream:
         if self._leader_monitor.is_leaderless:
             self._reject_no_leader([entry.sequence for entry in entries])
             return
-        if batch.acknowledged_below:
+        if batch.acknowledged_below:  # lets the state machine drop the results that the client has received
             entries[0].acknowledged_below = batch.acknowledged_below
         await self._backend.submit(self._session, entries)
 
@@ -632,7 +636,7 @@ class _Stream:
     def _split_oversized(self, entry: Entry) -> list[Entry]:
         """Turn a put batch above a lowered `--max-request-bytes` into single puts, since the limit is per request."""
         puts, bytes_max = entry.put_batch, self._backend.limits.request_bytes_max
-        if bytes_max >= REQUEST_BYTES_MAX or puts.ByteSize() <= bytes_max or entry.sequence >= _SEQUENCE_END:
+        if bytes_max >= REQUEST_BYTES_MAX or puts.ByteSize() <= bytes_max or entry.sequence >= _SEQUENCE_LIMIT:
             return [entry]
         return [
             Entry(
@@ -654,12 +658,12 @@ class _Stream:
         command = entry.WhichOneof("command")
         requests = self._put_batch_length(entry) if command == "put_batch" else 1
         pending = _PendingWrite(requests, entry.ByteSize(), measurements[command])
-        if entry.sequence + pending.requests > _SEQUENCE_END:
+        if entry.sequence + pending.requests > _SEQUENCE_LIMIT:
             last = entry.sequence + pending.requests - 1
             raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: sequence {last} is not below 2^63; open a new session")
         self._add_in_flight(pending.requests, pending.size)
         bytes_max = self._backend.limits.request_bytes_max
-        if not is_new:  # a node with a higher limit may have applied it
+        if not is_new:  # a retry, which a node with a higher limit may have applied
             bytes_max = max(bytes_max, REQUEST_BYTES_MAX)
         try:
             match command:

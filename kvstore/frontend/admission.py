@@ -125,7 +125,7 @@ class Dispatcher:
         self._on_corruption = on_corruption
         self.methods: dict[str, Method] = {}  # by path; `Frontend.suspend` removes entries, so do not cache them
         self.fallback: Method | None = None  # serves all other paths
-        self.receive_budget = BufferQuota()
+        self.receive_budget = BufferQuota()  # bytes of incomplete requests
         self.buffers = BufferTracker()
         self.requests = Quota(in_flight_max)  # unary calls only
         self.request_bytes = Quota(IN_FLIGHT_BYTES_MAX)
@@ -151,7 +151,7 @@ class Dispatcher:
             return error
         if isinstance(error, StateCorrupt):
             self._on_corruption(error)
-            return Quarantined()
+            return Quarantined()  # tells the client that this node has stopped serving
         logger.error("request handler failed", extra={"path": path}, exc_info=error)
         return ApiError(Code.INTERNAL, "kvstore: internal error; the server's log has the details")
 

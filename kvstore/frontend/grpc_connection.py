@@ -5,6 +5,8 @@ equal and the method's `BatchHandler` accepts them. Cancelling one of several ca
 
 All other calls are handled as streams, with backpressure in both directions: unconsumed requests keep the client's
 flow-control window closed, and unread responses block the handler.
+
+A call's *head* is its parsed request headers: path, timeout and metadata.
 """
 
 import asyncio
@@ -160,7 +162,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         )
         self._dispatcher = dispatcher
         self._buffered_bytes = 0
-        self._is_throttled = False
+        self._is_throttled = False  # reading is paused after too many logins
         self._tasks = _CallTasks()
         self._admission = Admission(dispatcher)
         self._groups: dict[int, _CallGroup] = {}  # by id(headers): calls with equal headers share one object
@@ -240,7 +242,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         super().connection_lost(error)
 
     def _check_stalled(self, before: set[Hashable]) -> None:
-        incomplete = set() if self._paused else self._connection.incomplete()  # while paused, we do not read
+        incomplete = set() if self._paused else self._connection.incomplete()  # backpressure also stops reading
         if incomplete & before:
             self.close()
         else:

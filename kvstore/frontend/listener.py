@@ -29,7 +29,7 @@ TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or 
 _DRAIN_POLL_S: Final = 0.01
 _DRAIN_IDLE_POLLS: Final = 20  # counting polls instead of time extends the drain on an overloaded machine
 _PROBE_CONNECTIONS_MAX: Final = 16
-_LINGER_S: Final = 0.2
+_LINGER_S: Final = 0.2  # how long a closing connection may take to send its last responses
 
 
 class _Connection(Protocol):

@@ -1,4 +1,8 @@
-"""An in-memory `Backend` for API tests: a real state machine without consensus or a log."""
+"""An in-memory `Backend` for API tests: a real state machine without consensus or a log.
+
+`kvstore.api.backend` documents the methods. A *session* deduplicates a client's writes, and its *sink* receives their
+results. A *read barrier* is etcd's ReadIndex wait. `applied_end` counts the applied log positions (slots).
+"""
 
 import asyncio
 import sqlite3
@@ -15,17 +19,19 @@ from kvstore.paxos.membership import Change, ChangeOutcome, MemberProgress, Refu
 from kvstore.paxos.types import VERSION, Configuration
 from kvstore.state import Rejection, Result, SessionOpened, Store
 
+CLUSTER_ID = 0xC1
 REQUIRE_LEADER = Context(metadata=(("user-agent", "test"), ("hasleader", "true")))
 
 
 def header(revision: int = 1) -> ResponseHeader:
     """Return the response header that `FakeReplica` produces at `revision`."""
-    return ResponseHeader(cluster_id=0xC1, member_id=1, raft_term=7, revision=revision)
+    return ResponseHeader(cluster_id=CLUSTER_ID, member_id=1, raft_term=7, revision=revision)
 
 
 def members(*voters: int, learners: tuple[int, ...] = ()) -> Configuration:
     """Return a configuration of started members, with the peer ports 2380, 2390 and so on."""
     addresses = {n: f"127.0.0.1:{2370 + 10 * n}" for n in voters + learners}
+    # A member counts as started once it has a storage id, which identifies its data directory.
     return Configuration(
         1, voters, learners, addresses, storage_ids={n: bytes([n]) * 16 for n in addresses}, version=VERSION
     )
@@ -58,7 +64,7 @@ class FakeReplica:
         self.renewed: list[int] = []
         self.transferee: int | None = None
         self.read_barriers = 0
-        self.waiting = 0
+        self.waiting = 0  # calls that are blocked on `quorum`
         self.has_waiters = asyncio.Event()
         self.no_waiters = asyncio.Event()
         self.sinks: dict[int, SessionSink] = {}
@@ -138,7 +144,7 @@ class FakeReplica:
         self.transferee = target
 
     def header_fields(self) -> HeaderFields:
-        return HeaderFields(cluster_id=0xC1, member_id=1, raft_term=7)
+        return HeaderFields(cluster_id=CLUSTER_ID, member_id=1, raft_term=7)
 
     def status(self) -> NodeStatus:
         return NodeStatus(

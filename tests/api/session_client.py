@@ -1,4 +1,8 @@
-"""A minimal client that calls the session stream handler directly."""
+"""A minimal client that calls the session stream handler directly.
+
+The *session stream* is kvclient's RPC for pipelined requests. Writes carry a sequence number, by which retries are
+deduplicated, and reads a number that identifies their response.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -21,7 +25,7 @@ class SessionClient:
         self._in.put_nowait(ClientBatch(open=resume or Open()))
         self._out = stream(self._incoming(), Context())
         self.session = 0
-        self.credentials = Open()
+        self.credentials = Open()  # the request that resumes this session
 
     async def open(self) -> ServerBatch:
         batch = await self.receive()
@@ -36,6 +40,7 @@ class SessionClient:
         self._in.put_nowait(ClientBatch(gets=Gets(numbers=numbers, keys=keys)))
 
     def write(self, sequence: int, **command) -> Entry:
+        """Build a write for `send`."""
         return Entry(session=self.session, sequence=sequence, **command)
 
     def half_close(self) -> None:

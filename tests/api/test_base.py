@@ -1,4 +1,8 @@
-"""Behaviour that all services share: deadlines, waiting for a leader, and time and memory budgets for reads."""
+"""Behaviour that all services share: deadlines, waiting for a leader, and time and memory budgets for reads.
+
+A *session* is kvclient's request stream. `election_grace_s` is how long a node without a leader lets calls wait for
+one.
+"""
 
 import asyncio
 import weakref
@@ -126,7 +130,7 @@ async def test_concurrent_reads_share_one_budget_per_iteration():
         await asyncio.sleep(0)
         iterations += 1
     await asyncio.gather(*reads)
-    assert iterations >= 10
+    assert iterations >= 10  # with a budget each, all reads would finish at once
 
 
 async def test_small_reads_are_not_paced():
@@ -138,7 +142,7 @@ async def test_small_reads_are_not_paced():
 
 def test_server_timeout_is_extended_during_a_long_apply():
     deadlines = Deadlines(is_busy=lambda: True)
-    assert asyncio.run(deadlines.wait(asyncio.sleep(0.1, "done"), 0.01, busy_s=60)) == "done"
+    assert asyncio.run(deadlines.wait(asyncio.sleep(0.1, "done"), 0.01, busy_timeout_s=60)) == "done"
 
 
 def replica_with_data(megabytes: int) -> FakeReplica:
@@ -165,7 +169,7 @@ async def test_concurrent_large_ranges_use_bounded_memory(monkeypatch):
         return len((await kv.range(get(b"k", b"l"), Context())).kvs)
 
     assert await asyncio.gather(*(count() for _ in range(12))) == [10] * 12
-    assert max(memory_samples) < 27 * MB
+    assert max(memory_samples) < 27 * MB  # two 10 MB responses, the shared 4 MB and some slack, instead of 120 MB
 
 
 async def test_queued_session_reads_all_complete(monkeypatch):

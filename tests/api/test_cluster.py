@@ -54,7 +54,7 @@ async def test_every_refusal_is_explained_on_request(reason):
 
 async def test_joining_member_is_an_unstarted_voter_to_etcd_clients():
     replica = FakeReplica()
-    replica.members = replace(members(1, learners=(2,)), promoting=(2,))
+    replica.members = replace(members(1, learners=(2,)), promoting=(2,))  # added as a voter, still catching up
     replica.apply(Entry(publish_member=PublishMember(node_id=2, name="two", client_urls=["http://c:1"])))
     service = ClusterService(replica)
 
@@ -68,6 +68,6 @@ async def test_joining_member_is_an_unstarted_voter_to_etcd_clients():
 
 async def test_details_have_only_roles_if_the_leader_does_not_answer():
     replica = FakeReplica()
-    replica.quorum.clear()
+    replica.quorum.clear()  # requests to the leader now block
     (member,) = (await ClusterService(replica).member_list(DETAILED, Context(timeout_s=0.02))).members
     assert member.details == rpc.MemberDetails(role="LEADER")

@@ -1,4 +1,8 @@
-"""The Lock and Election services."""
+"""The Lock and Election services.
+
+Contenders for "x" own the keys `x/<lease id in hex>`. While `node.quorum` is cleared, writes and linearizable reads
+block.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
@@ -18,7 +22,7 @@ from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, concurrency, etcd_methods
-from tests.api.fake_replica import FakeReplica
+from tests.api.fake_replica import CLUSTER_ID, FakeReplica
 from tests.state.helpers import delete, get, grant, put, revoke
 from tests.waiting import until
 
@@ -81,7 +85,7 @@ async def test_lock_is_fifo_with_increasing_fencing_tokens():
 
     assert (first.key, middle.key, last.key) == (b"x/a", b"x/b", b"x/c")
     assert first.header.revision < unlock.header.revision <= middle.header.revision < last.header.revision
-    assert first.header.cluster_id == 0xC1
+    assert first.header.cluster_id == CLUSTER_ID
 
 
 async def test_locks_with_different_names_are_independent():
@@ -141,7 +145,7 @@ async def test_implicit_lease_is_renewed_while_waiting(monkeypatch):
     assert (await waiter).key == b"x/%x" % implicit.id
 
     abandoned = await node.enqueue(node.lock())
-    assert len(node.store.leases()) == 5
+    assert len(node.store.leases()) == 5  # the three initial leases and two implicit ones
     abandoned.cancel()
     await until(lambda: len(node.store.leases()) == 4)
 
@@ -229,7 +233,7 @@ async def test_call_abandoned_while_enqueuing_leaves_no_key(kind, attempts):
         await asyncio.gather(call, return_exceptions=True)
     node.quorum.set()
 
-    await until(lambda: len(asyncio.all_tasks()) == 1)
+    await until(lambda: len(asyncio.all_tasks()) == 1)  # the background cleanup has finished
     assert node.store.revision > attempts
     assert node.queue == []
 

@@ -1,4 +1,8 @@
-"""The KV service: proposals, read barriers, validation and timeouts."""
+"""The KV service: proposals, read barriers, validation and timeouts.
+
+A *read barrier* is etcd's ReadIndex wait. It blocks, as writes do, while `replica.quorum` is cleared. `header(n)` is
+the response header at revision n.
+"""
 
 import asyncio
 from dataclasses import replace
@@ -10,6 +14,7 @@ from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, NodeLimits
 from kvstore.api.kv import KvService
+from kvstore.paxos.types import VERSION_ENTRY_OPTIONS
 from kvstore.state.validation import REQUEST_BYTES_MAX
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header
 from tests.state.helpers import compact, delete, get, put, txn
@@ -226,7 +231,7 @@ def test_request_ends_at_shorter_timeout(method, request_, server_s, client_s):
 def test_raised_transaction_limit_waits_for_all_members_to_be_upgraded():
     replica, request = FakeReplica(), txn(success=[put(b"%d" % number) for number in range(200)])
     replica.limits = NodeLimits(txn_operations_max=200)
-    replica.members = replace(replica.members, version=3)
+    replica.members = replace(replica.members, version=VERSION_ENTRY_OPTIONS - 1)
     assert "too many operations" in api_error(KvService(replica).txn(request, Context()))[1]
-    replica.members = replace(replica.members, version=4)
+    replica.members = replace(replica.members, version=VERSION_ENTRY_OPTIONS)
     assert asyncio.run(KvService(replica).txn(request, Context())).succeeded

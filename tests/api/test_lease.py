@@ -1,4 +1,8 @@
-"""The Lease service, including its keep-alive stream."""
+"""The Lease service, including its keep-alive stream.
+
+`grant(id, ttl_s)` builds a request, by default for 60 s. The fake replica reports every lease as one second old, counts
+ReadIndex waits in `read_barriers`, and blocks requests while its `quorum` is cleared.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -178,11 +182,7 @@ async def test_stalled_renewal_does_not_block_other_leases_on_its_stream():
                 await revoked.wait()
             return await super().keep_alive(lease_ids)
 
-    async def requests():
-        for lease_id in (1, 2):
-            yield LeaseKeepAliveRequest(ID=lease_id)
-
-    responses = LeaseService(RevokingReplica()).keep_alive(requests(), Context())
+    responses = LeaseService(RevokingReplica()).keep_alive(renewals(1, 2), Context())
     assert (await anext(responses)).ID == 2
     revoked.set()
     assert [response.ID async for response in responses] == [1]

@@ -1,4 +1,9 @@
-"""The Maintenance and Cluster services."""
+"""The Maintenance and Cluster services.
+
+The fake replica is member 1 in term 7, and `header(n)` its response header at revision n. A *read barrier* is etcd's
+ReadIndex wait, which blocks while `replica.quorum` is cleared. A *slot* is a log position, which can hold several
+writes.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -159,7 +164,7 @@ async def test_snapshot_is_database_followed_by_sha256(tmp_path):
 
     backup = b"".join(part.blob for part in parts)
     assert len(parts) > 2
-    assert len(backup) % 512 == 32
+    assert len(backup) % 512 == 32  # how etcd's client recognizes an appended SHA-256
     assert sha256(backup[:-32]).digest() == backup[-32:]
     assert [part.remaining_bytes for part in parts][-2:] == [32, 0]
     assert {part.header.revision for part in parts} == {501}
@@ -210,7 +215,7 @@ async def test_hash_waits_for_the_end_of_a_slot():
     store = replica.store
     store.begin()
     work = store.apply_in_steps(store.applied_end, batch(entry(put(b"a")), entry(put(b"b"))))
-    while store.revision < 2:
+    while store.revision < 2:  # stop between the two puts
         next(work)
     task = asyncio.create_task(MaintenanceService(replica).hash(HashRequest(), Context()))
     await asyncio.sleep(0)

@@ -1,4 +1,9 @@
-"""The session stream: writes, reads, leader changes, protocol violations and flow control."""
+"""The session stream: writes, reads, leader changes, protocol violations and flow control.
+
+This is kvclient's RPC for pipelined requests. `client.write(n, ...)` builds the write with sequence number n, by which
+a retry is deduplicated. A *read barrier* is etcd's ReadIndex wait. It blocks, as writes do, while `replica.quorum` is
+cleared.
+"""
 
 from collections.abc import AsyncIterator
 
@@ -10,7 +15,7 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Context
 from kvstore.api.session import PUT_BATCH_MAX, READ_BYTES_MAX, REQUESTS_MAX, SessionService
 from kvstore.state.validation import REQUEST_BYTES_MAX
-from tests.api.fake_replica import FakeReplica
+from tests.api.fake_replica import FakeReplica, header
 from tests.api.session_client import SessionClient, session_client
 from tests.state.helpers import delete, get, put, txn
 from tests.waiting import until
@@ -23,7 +28,7 @@ async def test_open_reports_limits_and_leader():
         assert batch.opened.session in replica.store._sessions
         assert (batch.opened.requests_max, batch.leader.is_this_node) == (REQUESTS_MAX, True)
         assert list(batch.leader.client_urls) == replica.leader_urls
-        assert (batch.header.cluster_id, batch.header.member_id, batch.header.raft_term) == (0xC1, 1, 7)
+        assert batch.header == header(revision=1)
 
 
 async def test_plain_puts_use_compact_responses():
@@ -117,7 +122,7 @@ async def test_invalid_write_is_not_proposed():
         if not responses.put_sequences:
             responses.MergeFrom(await client.receive())
         (failure,) = responses.writes
-        assert (failure.sequence, failure.error.code) == (1, 3)
+        assert (failure.sequence, failure.error.code) == (1, Code.INVALID_ARGUMENT)
         assert failure.error.message == "etcdserver: key is not provided"
         assert list(responses.put_sequences) == [2]
         assert [entry.sequence for entry in replica.proposed] == [2]
@@ -130,7 +135,8 @@ async def test_write_reports_expired_session():
         replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
         client.send(client.write(1, put=put(b"a")))
         (response,) = (await client.receive()).writes
-        assert (response.sequence, response.error.session_expired, response.error.code) == (1, True, 9)
+        assert (response.sequence, response.error.session_expired) == (1, True)
+        assert response.error.code == Code.FAILED_PRECONDITION
 
 
 async def test_leader_change_is_pushed_to_client():
@@ -153,9 +159,10 @@ async def test_leader_loss_rejects_unproposed_write():
         await replica.has_waiters.wait()
         replica.notify_leadership()
         response = await client.receive_write()
-        assert (response.sequence, response.error.code, response.error.message) == (1, 14, "etcdserver: no leader")
+        assert (response.sequence, response.error.code) == (1, Code.UNAVAILABLE)
+        assert response.error.message == "etcdserver: no leader"
         assert not response.error.outcome_unknown
-        assert replica.withdrawn == [(1, 1)]
+        assert replica.withdrawn == [(client.session, response.sequence)]
 
 
 async def test_new_stream_on_leaderless_node_rejects_writes_immediately():

@@ -1,4 +1,8 @@
-"""Only the client that opened a session can resume it, and only in the same cluster."""
+"""Only the client that opened a session can resume it, and only in the same cluster.
+
+A *session* deduplicates a kvclient's retried writes. Resuming it on a new stream takes its id, its secret token and the
+cluster id, which is 0xC1 here.
+"""
 
 import asyncio
 
@@ -29,6 +33,7 @@ from tests.waiting import until
     ],
 )
 async def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, code):
+    """Session 1 is the node's own and has no token. 2 and 3 are clients', and the request to resume 3 is altered."""
     replica = FakeReplica()
     replica.apply(Entry(open_session=OpenSession()))
     sessions = SessionService(replica)
@@ -65,7 +70,7 @@ async def test_lagging_node_catches_up_before_it_rejects_a_resume():
     leader, follower = FakeReplica(), FakeReplica()
     async with session_client(leader) as owner:
         await owner.open()
-    follower.quorum.clear()
+    follower.quorum.clear()  # catching up now blocks
     async with session_client(follower, resume=owner.credentials) as resumed:
         opening = asyncio.create_task(resumed.open())
         await until(lambda: follower.waiting or opening.done())

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from kvstore.api import Method, etcd_methods
 from kvstore.frontend import Frontend
 from kvstore.net.http2.frames import END_HEADERS, HEADERS, PREFACE, SETTINGS, frame
-from tests.api.fake_replica import FakeReplica
+from tests.api.fake_replica import CLUSTER_ID, FakeReplica
 from tests.net.http2.peer import header_block
 from tests.state.helpers import get
 
@@ -79,7 +79,7 @@ async def until_closed(reader: asyncio.StreamReader) -> None:
 
 
 async def assert_serving(server: Server) -> None:
-    assert (await server.call("KV/Range", get(b"probe"))).header.cluster_id == 0xC1
+    assert (await server.call("KV/Range", get(b"probe"))).header.cluster_id == CLUSTER_ID
 
 
 @asynccontextmanager

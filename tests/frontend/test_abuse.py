@@ -1,4 +1,7 @@
-"""A misbehaving gRPC client may lose its connection, but must not affect other clients."""
+"""A misbehaving gRPC client may lose its connection, but must not affect other clients.
+
+Raw HTTP/2 is built with `frame(type, flags, stream id, payload)`. Calls block while `replica.quorum` is cleared.
+"""
 
 import asyncio
 import os
@@ -91,6 +94,7 @@ def test_disconnect_during_call_logs_no_error(caplog):
 async def test_reads_are_rejected_while_responses_are_unread(monkeypatch):
     monkeypatch.setattr(grpc_connection, "UNREAD_BYTES_MAX", 5 << 20)
     requests = b"".join(range_call(b"large", stream_id) for stream_id in range(1, 2000, 2))
+    # Raise the streams' (setting 4) and the connection's flow-control windows to 2^31 - 1.
     max_windows = frame(SETTINGS, 0, 0, b"\0\4\x7f\xff\xff\xff") + frame(WINDOW_UPDATE, 0, 0, b"\x7f\xff\0\0")
     metrics = CollectorRegistry()
     labels = {
@@ -127,6 +131,7 @@ async def test_unread_responses_evict_largest_connection(monkeypatch):
 
 async def test_incomplete_requests_evict_largest_connection(monkeypatch):
     monkeypatch.setattr(admission, "BUFFERED_BYTES_MAX", 1_500_000)
+    # The gRPC length prefix announces 2 MB, which never arrive in full.
     start = headers_frame("KV/Put") + frame(DATA, 0, 1, b"\0" + (2_000_000).to_bytes(4, "big"))
     chunk = frame(DATA, 0, 1, bytes(10_000))
     async with serve() as server:
@@ -160,7 +165,7 @@ async def test_idle_connections_use_little_memory():
         for _ in range(idle_max):
             reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
             writer.write(HTTP2_HANDSHAKE)
-            await reader.readexactly(9)
+            await reader.readexactly(9)  # the header of the server's first frame
             idle.append(writer)
         assert server.frontend.connections == idle_max + 1
         # This process holds both ends of each connection.

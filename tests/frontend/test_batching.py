@@ -1,4 +1,7 @@
-"""Batching of unary calls that arrive in one socket read, and each connection's share of the request quota."""
+"""Batching of unary calls that arrive in one socket read, and each connection's share of the request quota.
+
+A *read barrier* is etcd's ReadIndex wait. It blocks, as writes do, while `replica.quorum` is cleared.
+"""
 
 import asyncio
 from contextlib import asynccontextmanager
@@ -7,17 +10,18 @@ import pytest
 from kvproto.command_pb2 import PublishMember
 from kvproto.etcd.lock_pb2 import LockRequest
 from kvproto.etcd.rpc_pb2 import AlarmRequest, PutResponse, RangeResponse
+from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, etcd_methods
 from kvstore.frontend.admission import Quota, QuotaShare
 from kvstore.sim.workloads.actions import expand_entries
-from tests.api.fake_replica import FakeReplica
+from tests.api.fake_replica import CLUSTER_ID, FakeReplica
 from tests.frontend.helpers import Server, connect, serve
 from tests.net.http2.peer import HEADERS, Peer
 from tests.state.helpers import delete, entry, get, grant, put, revoke, txn
 from tests.waiting import until
 
-GET = tuple((name, value.replace("Put", "Range")) for name, value in HEADERS)
+RANGE_HEADERS = tuple((name, value.replace("Put", "Range")) for name, value in HEADERS)
 
 
 class Client(Peer):
@@ -30,13 +34,13 @@ class Client(Peer):
     def send(self) -> None:
         self._writer.write(self.client.data_to_send())
 
-    async def statuses(self, *calls: int) -> list[str]:
+    async def statuses(self, *calls: int) -> list[Code]:
         """Send the queued calls, and wait for the gRPC status of each of `calls`."""
         self.send()
         while not set(calls) <= set(self.ended):
             for event in self.client.receive_data(await self._reader.read(1 << 20)):
                 self._record(event, acknowledge_data=True)
-        return [(self.trailers.get(call) or self.headers[call])["grpc-status"] for call in calls]
+        return [Code(int((self.trailers.get(call) or self.headers[call])["grpc-status"])) for call in calls]
 
 
 @asynccontextmanager
@@ -52,20 +56,21 @@ def puts_proposed(server: Server) -> list[bytes]:
 async def test_batch_shares_one_entry_or_read_barrier():
     async with serve() as server, http2_client(server) as client:
         puts = [client.call(put(b"k%d" % number, b"v").SerializeToString()) for number in range(5)]
-        assert await client.statuses(*puts) == ["0"] * 5
+        assert await client.statuses(*puts) == [Code.OK] * 5
         assert len(server.replica.proposed) == 1
         responses = [PutResponse.FromString(client.messages(call)[0]) for call in puts]
         assert [response.header.revision for response in responses] == [2, 3, 4, 5, 6]
-        assert {response.header.cluster_id for response in responses} == {0xC1}
+        assert {response.header.cluster_id for response in responses} == {CLUSTER_ID}
 
-        gets = [client.call(get(b"k%d" % n, limit=n % 2).SerializeToString(), headers=GET) for n in range(6)]
-        assert await client.statuses(*gets) == ["0"] * 6
+        gets = [client.call(get(b"k%d" % n, limit=n % 2).SerializeToString(), headers=RANGE_HEADERS) for n in range(6)]
+        assert await client.statuses(*gets) == [Code.OK] * 6
         assert server.replica.read_barriers == 1
         ranges = [RangeResponse.FromString(client.messages(call)[0]) for call in gets]
         assert [response.count for response in ranges] == [1, 1, 1, 1, 1, 0]
         assert ranges[4].kvs[0].mod_revision == 6
 
 
+# Each list mixes valid and failing requests. Lease 1 exists, and lease 9 does not.
 WRITES = {
     "KV/Put": [put(b"a", lease=1), put(b"a", lease=9), put(b""), put(b"a", prev_kv=True), put(b"b")],
     "KV/DeleteRange": [delete(b"a", prev_kv=True), delete(b""), delete(b"a")],
@@ -89,13 +94,16 @@ async def test_writes_share_a_log_position_and_respond_like_separate_calls(metho
             replica.apply_all([entry(grant(1)), entry(put(b"a", b"old"))])
         calls = [client.call(request.SerializeToString(), headers=headers) for request in WRITES[method]]
         statuses = await client.statuses(*calls)
-        assert server.replica.store.applied_end == 2
+        assert server.replica.store.applied_end == 2  # one log position for the setup, and one for all calls
     for request, call, status in zip(WRITES[method], calls, statuses, strict=True):
         try:
-            expected = "0", (await etcd_methods(reference)[path].handler(request, Context())).SerializeToString()
+            expected = Code.OK, (await etcd_methods(reference)[path].handler(request, Context())).SerializeToString()
         except ApiError as error:
-            expected = str(error.code.value), error.message
-        assert (status, client.messages(call)[0] if status == "0" else client.headers[call]["grpc-message"]) == expected
+            expected = error.code, error.message
+        assert (
+            status,
+            client.messages(call)[0] if status == Code.OK else client.headers[call]["grpc-message"],
+        ) == expected
 
 
 async def test_invalid_requests_do_not_affect_their_batch():
@@ -103,7 +111,7 @@ async def test_invalid_requests_do_not_affect_their_batch():
         with_prev_kv = put(b"a", b"1", prev_kv=True).SerializeToString()
         calls = [client.call(data) for data in (put(b"a").SerializeToString(), b"\xff", with_prev_kv, b"")]
         calls.append(client.call(put(b"b").SerializeToString()))
-        assert await client.statuses(*calls) == ["0", "13", "0", "3", "0"]
+        assert await client.statuses(*calls) == [Code.OK, Code.INTERNAL, Code.OK, Code.INVALID_ARGUMENT, Code.OK]
         assert sorted(puts_proposed(server)) == [b"a", b"a", b"b"]
 
 
@@ -112,7 +120,7 @@ async def test_rejection_reaches_every_put_of_batch():
         server.replica.apply(entry(PublishMember(node_id=1)))
         server.replica.apply(entry(AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE")))
         calls = [client.call(put(b"k%d" % number).SerializeToString()) for number in range(3)]
-        assert await client.statuses(*calls) == ["8"] * 3
+        assert await client.statuses(*calls) == [Code.RESOURCE_EXHAUSTED] * 3
         assert client.headers[calls[1]]["grpc-message"] == "etcdserver: mvcc: database space exceeded"
 
 
@@ -125,7 +133,7 @@ async def test_cancelling_one_call_does_not_cancel_batch():
         client.client.reset_stream(second)
         client.send()
         server.replica.quorum.set()
-        assert await client.statuses(first, third) == ["0", "0"]
+        assert await client.statuses(first, third) == [Code.OK, Code.OK]
         await until(lambda: server.frontend.in_flight == 0)
 
 
@@ -146,14 +154,14 @@ async def test_one_connection_gets_half_of_quota():
     async with serve(in_flight_max=8) as server, http2_client(server) as greedy, http2_client(server) as modest:
         server.replica.quorum.clear()
         calls = [greedy.call(put(b"g").SerializeToString()) for _ in range(10)]
-        assert await greedy.statuses(*calls[4:]) == ["8"] * 6
+        assert await greedy.statuses(*calls[4:]) == [Code.RESOURCE_EXHAUSTED] * 6
         assert server.frontend.in_flight == 4
         others = [modest.call(put(b"m").SerializeToString()) for _ in range(2)]
         modest.send()
         await until(lambda: server.frontend.in_flight == 6)
         server.replica.quorum.set()
-        assert await greedy.statuses(*calls[:4]) == ["0"] * 4
-        assert await modest.statuses(*others) == ["0"] * 2
+        assert await greedy.statuses(*calls[:4]) == [Code.OK] * 4
+        assert await modest.statuses(*others) == [Code.OK] * 2
 
 
 def test_each_new_share_gets_half_of_remainder():
@@ -177,5 +185,5 @@ async def test_call_cancelled_in_the_same_socket_read_never_starts():
             client.call(LockRequest(name=name, lease=1).SerializeToString(), headers=lock) for name in (b"a", b"b")
         )
         client.client.reset_stream(cancelled)
-        assert await client.statuses(kept) == ["0"]
+        assert await client.statuses(kept) == [Code.OK]
         assert [kv.key for kv in server.replica.store.range(get(b"a", b"c")).kvs] == [b"b/1"]

@@ -38,7 +38,7 @@ async def test_new_client_replaces_an_idle_connection(sent):
 
 async def test_connection_in_use_is_never_evicted():
     async with serve(connections_max=1) as server:
-        server.replica.quorum.clear()
+        server.replica.quorum.clear()  # the put stays in progress
         call = server.call("KV/Put", put(b"a"))
         await server.replica.has_waiters.wait()
         await asyncio.sleep(0.15)  # long enough to count as idle otherwise
@@ -48,6 +48,8 @@ async def test_connection_in_use_is_never_evicted():
         assert (await call).header.revision == 2
 
 
+# The start of a request that is never completed, and the bytes that the client then keeps sending. The arguments of
+# `frame` are the HTTP/2 type, flags, stream id and payload.
 SLOW_SENDERS = {
     "request line": (b"GET /", b"a"),
     "header": (b"GET / HTTP/1.1\r\nHost: ", b"a"),

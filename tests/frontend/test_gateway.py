@@ -17,7 +17,7 @@ from kvstore.frontend.gateway import connection as gateway
 from kvstore.frontend.gateway import json_codec
 from kvstore.frontend.gateway.connection import PREFIXES, ROUTES
 from kvstore.net.http2 import limits
-from tests.api.fake_replica import FakeReplica
+from tests.api.fake_replica import CLUSTER_ID, FakeReplica
 from tests.frontend.helpers import exchange, http_request, serve
 from tests.state.helpers import put
 from tests.waiting import until
@@ -38,7 +38,7 @@ async def test_put_and_range(prefix):
     async with serve() as server:
         key, value = b64(b"\0\xff"), b64(b"1")
         status, response = await http_request(server, "POST", f"{prefix}/kv/put", {"key": key, "value": value})
-        header = {"cluster_id": "193", "member_id": "1", "revision": "2", "raft_term": "7"}
+        header = {"cluster_id": str(CLUSTER_ID), "member_id": "1", "revision": "2", "raft_term": "7"}
         assert (status, response) == (200, {"header": header})
         status, response = await http_request(
             server, "POST", f"{prefix}/kv/range", {"key": key, "limit": "1", "sort_order": 2}
@@ -59,7 +59,7 @@ async def test_malformed_body_is_rejected(body):
     async with serve() as server:
         status, response = await http_request(server, "POST", "/v3/kv/range", body.encode("latin-1"))
         assert status == 400
-        assert response["code"] == 3
+        assert response["code"] == Code.INVALID_ARGUMENT
         assert response["error"] == response["message"]
 
 
@@ -85,7 +85,7 @@ async def test_alternative_encodings_are_accepted():
         await http_request(
             server, "POST", "/v3/kv/put", {"key": b64(b"\xff\xfe"), "value": "YWJj\nZGVm\n", "lease": None}
         )
-        for key in ("//4=", "__4=", "__4"):
+        for key in ("//4=", "__4=", "__4"):  # standard, URL-safe and unpadded base64
             for order in ("DESCEND", 2, "2"):
                 status, response = await http_request(server, "POST", "/v3/kv/range", {"key": key, "sort_order": order})
                 assert (status, response["kvs"][0]["value"]) == (200, b64(b"abcdef"))
@@ -94,7 +94,7 @@ async def test_alternative_encodings_are_accepted():
 async def test_error_responses():
     async with serve() as server:
         message = "etcdserver: key is not provided"
-        error = {"error": message, "message": message, "code": 3}
+        error = {"error": message, "message": message, "code": Code.INVALID_ARGUMENT}
         assert await http_request(server, "POST", "/v3/kv/put", {}) == (400, error)
         assert (await http_request(server, "GET", "/v3/kv/put"))[0] == 405
         assert (await http_request(server, "PUT", "/v3/kv/put", {}))[0] == 405
@@ -149,7 +149,7 @@ async def test_stream_error_is_last_object():
         assert status == 200
         assert text == [
             {"result": {"count": "1"}},
-            {"error": {"grpc_code": 14, "http_code": 503, "message": "no more"}},
+            {"error": {"grpc_code": Code.UNAVAILABLE, "http_code": 503, "message": "no more"}},
         ]
 
 
@@ -242,7 +242,7 @@ async def test_incomplete_requests_evict_largest_connection(monkeypatch):
         (b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: +2\r\n\r\n{}", 400),
         (b"POST /v3/kv/put HTTP/1.1\r\n\r\n", 400),
         (b"GET /version HTTP/1.1\r\nHost: a\r\nA: b\n c\x00\r\n\r\n", 400),
-        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(80) + b"\r\n\r\n", 400),
+        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(80) + b"\r\n\r\n", 400),  # a TLS handshake
         (b"GET /version HTTP/1.1\r\nHost: a\r\nA: " + b"a" * 70_000 + b"\r\n\r\n", 431),
         (b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 9999999\r\n\r\n" + bytes(4_300_000), 413),
     ],
@@ -273,7 +273,7 @@ async def test_unterminated_head_is_rejected_at_limit():
 @pytest.mark.slow
 async def test_disconnect_releases_quota():
     async with serve(in_flight_max=1) as server:
-        server.replica.quorum.clear()
+        server.replica.quorum.clear()  # the put stays in progress
         _, writer = await asyncio.open_connection("127.0.0.1", server.port)
         body = json.dumps({"key": b64(b"a")}).encode()
         writer.write(b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))

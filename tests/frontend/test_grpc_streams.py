@@ -11,7 +11,7 @@ from kvstore.net.http2.frames import ACK, DATA, PING, WINDOW_UPDATE, frame
 from tests.frontend.helpers import HTTP2_HANDSHAKE, Server, headers_frame, rpc_error, serve
 from tests.waiting import WAIT_S, until
 
-BYTES_MAX = 1_500_000
+LARGE_BYTES = 1_500_000
 
 
 class Echo:
@@ -55,7 +55,7 @@ async def test_stream_ends_after_half_close():
     echo = Echo()
     async with serve(more_methods=(echo.method,)) as server:
         call = start_echo(server)
-        for key in (b"a", bytes(BYTES_MAX), b"", b"b"):
+        for key in (b"a", bytes(LARGE_BYTES), b"", b"b"):
             await call.write(RangeRequest(key=key))
             assert (await call.read()).kvs[0].value == key
         await call.done_writing()
@@ -64,7 +64,7 @@ async def test_stream_ends_after_half_close():
         assert (echo.completed, echo.cancelled) == (1, 0)
 
 
-@pytest.mark.parametrize("sizes", [[0], [1, 0, 300] * 200, [BYTES_MAX, 0, 1, BYTES_MAX]])
+@pytest.mark.parametrize("sizes", [[0], [1, 0, 300] * 200, [LARGE_BYTES, 0, 1, LARGE_BYTES]])
 async def test_tuple_of_responses_arrives_as_separate_messages(sizes):
     expected = [RangeResponse(kvs=[{"value": bytes(size)}] if size else []) for size in sizes]
 
@@ -83,10 +83,10 @@ async def test_responses_larger_than_flow_control_window():
     echo = Echo()
     async with serve(more_methods=(echo.method,)) as server:
         call = start_echo(server)
-        await call.write(RangeRequest(key=bytes(BYTES_MAX), limit=30))
+        await call.write(RangeRequest(key=bytes(LARGE_BYTES), limit=30))
         await call.done_writing()
         sizes = [len(response.kvs[0].value) async for response in call]
-        assert sizes == [BYTES_MAX] * 30
+        assert sizes == [LARGE_BYTES] * 30
 
 
 @pytest.mark.parametrize("limit", [1, 1_000_000])
@@ -123,7 +123,7 @@ async def test_window_update_after_deadline_keeps_connection():
         writer.write(frame(DATA, 0, 1, message))
         await until(lambda: server.frontend.streams == 1)
         await until(lambda: server.frontend.streams == 0)
-        for stream_id in (0, 1):
+        for stream_id in (0, 1):  # the connection's window and the call's
             writer.write(frame(WINDOW_UPDATE, 0, stream_id, (1 << 20).to_bytes(4, "big")))
         writer.write(frame(PING, 0, 0, b"12345678"))
         async with asyncio.timeout(WAIT_S):

@@ -1,4 +1,7 @@
-"""Unary gRPC calls over a real port: status codes, malformed requests, overload, cancellation and shutdown."""
+"""Unary gRPC calls over a real port: status codes, malformed requests, overload, cancellation and shutdown.
+
+Calls block while `replica.quorum` is cleared. `header(n)` is the response header at revision n.
+"""
 
 import asyncio
 
@@ -133,7 +136,7 @@ async def test_deeply_nested_txn_is_rejected():
     for _ in range(500):
         for tag in (b"\x22", b"\x12"):
             length, size = len(data), b""
-            while length > 127:
+            while length > 127:  # varint encoding
                 size, length = size + bytes([length & 127 | 128]), length >> 7
             data = tag + size + bytes([length]) + data
     async with serve() as server:
@@ -170,6 +173,7 @@ async def test_largest_request_is_accepted():
 
 
 async def test_requests_over_quota_are_rejected():
+    """One connection may use half of the quota, rounded up."""
     async with serve(in_flight_max=5) as server:
         server.replica.quorum.clear()
         calls = [server.call("KV/Put", put(b"%d" % i)) for i in range(3)]

@@ -1,4 +1,8 @@
-"""Large ranges are encoded and sent in parts, and expensive writes are rejected before they enter the log."""
+"""Large ranges are encoded and sent in parts, and expensive writes are rejected before they enter the log.
+
+A *session* is kvclient's request stream. It numbers its writes, and those below `new_from` may be retries. A *read
+barrier* is etcd's ReadIndex wait.
+"""
 
 import asyncio
 import socket
@@ -19,7 +23,7 @@ from tests.frontend.helpers import http_request, serve
 from tests.net.http2.peer import Peer
 from tests.state.helpers import delete, entry, get, put, txn
 
-EXPENSIVE = txn(success=[put(b"x"), *[get(b"k", b"l")] * 10])
+EXPENSIVE = txn(success=[put(b"x"), *[get(b"k", b"l")] * 10])  # after `fill`, its response would have at least 40 MB
 
 
 def fill(replica: FakeReplica, keys: int = 8) -> FakeReplica:

@@ -132,7 +132,7 @@ async def test_unfinished_handshakes_displace_only_each_other(certs, monkeypatch
         established = await stack.enter_async_context(connect(server, context))
         await assert_served(*established)
         flood = [await stack.enter_async_context(connect(server, None)) for _ in range(40)]
-        await until(lambda: sum(reader.at_eof() for reader, _ in flood) == 32)
+        await until(lambda: sum(reader.at_eof() for reader, _ in flood) == 32)  # either limit leaves 8 of the 40
         assert server.frontend.connections == 9
         await assert_served(*established)
         await request_once(server, context)

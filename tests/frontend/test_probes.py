@@ -9,7 +9,7 @@ from tests.frontend.helpers import Server, exchange, http_request, serve
 
 HEALTH = {"/health", "/health?serializable=true", "/health?exclude=NOSPACE", "/health?exclude=NOSPACE&exclude=CORRUPT"}
 READY = {"/readyz", "/readyz?exclude=linearizable_read", "/readyz/data_corruption"}
-CORRUPT_HEALTH = HEALTH - {"/health?exclude=NOSPACE&exclude=CORRUPT"}
+HEALTH_FAILING_IF_CORRUPT = HEALTH - {"/health?exclude=NOSPACE&exclude=CORRUPT"}
 
 
 def raise_alarm(server: Server, alarm: str, *member_ids: int) -> None:
@@ -24,13 +24,14 @@ def lose_quorum(server: Server) -> None:
     server.replica.quorum.clear()
 
 
+# How to cause each condition on member 1, and the paths that must then fail.
 CONDITIONS = {
     "healthy": (lambda _: None, set()),
     "no quorum": (lose_quorum, HEALTH - {"/health?serializable=true"} | {"/readyz"}),
     "no space": (lambda s: raise_alarm(s, "NOSPACE", 1, 2), {"/health", "/health?serializable=true"}),
-    "corrupt": (lambda s: raise_alarm(s, "CORRUPT", 1), CORRUPT_HEALTH | READY),
-    "peer corrupt": (lambda s: raise_alarm(s, "CORRUPT", 2), CORRUPT_HEALTH),
-    "majority corrupt": (lambda s: raise_alarm(s, "CORRUPT", 2, 3), CORRUPT_HEALTH | READY),
+    "corrupt": (lambda s: raise_alarm(s, "CORRUPT", 1), HEALTH_FAILING_IF_CORRUPT | READY),
+    "peer corrupt": (lambda s: raise_alarm(s, "CORRUPT", 2), HEALTH_FAILING_IF_CORRUPT),
+    "majority corrupt": (lambda s: raise_alarm(s, "CORRUPT", 2, 3), HEALTH_FAILING_IF_CORRUPT | READY),
     "learner": (lambda s: setattr(s.replica, "is_learner", True), READY - {"/readyz/data_corruption"}),
     "verifying": (lambda s: s.frontend.suspend("verifying"), HEALTH | READY),
 }

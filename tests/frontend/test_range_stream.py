@@ -59,7 +59,8 @@ async def test_stream_ignores_later_writes_until_they_are_compacted() -> None:
     replica.apply(entry(delete(b"k", b"l")))
     pages += [page async for page in fast]
     assert [kv.key for page in pages for kv in page.range_response.kvs] == KEYS
-    assert (pages[-1].range_response.header.revision, replica.read_barriers) == (8, 2)
+    assert pages[-1].range_response.header.revision == 1 + len(KEYS)
+    assert replica.read_barriers == 2, "one ReadIndex wait per stream, not per page"
     replica.apply(entry(compact(9)))
     with pytest.raises(ApiError, match="compacted"):
         await anext(slow)

@@ -4,6 +4,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
+from kvproto.status import Code
 
 from tests.frontend.helpers import Server, serve
 
@@ -58,4 +59,5 @@ async def test_put_and_get_using_only_reflection():
 
 async def test_unknown_symbol_is_not_found():
     async with serve() as server:
-        assert (await reflect(server, file_containing_symbol="etcdserverpb.Nothing")).error_response.error_code == 5
+        response = await reflect(server, file_containing_symbol="etcdserverpb.Nothing")
+        assert response.error_response.error_code == Code.NOT_FOUND

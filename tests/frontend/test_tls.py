@@ -13,6 +13,7 @@ import trustme
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
 from kvstore.net.tls import Credentials, TlsConfig
+from tests.api.fake_replica import CLUSTER_ID
 from tests.frontend.helpers import serve
 from tests.net.http2.peer import message
 
@@ -45,7 +46,7 @@ async def test_grpc_and_json_share_the_port(authority, tls):
                 request_serializer=RangeRequest.SerializeToString,
                 response_deserializer=RangeResponse.FromString,
             )
-            assert (await range_stub(RangeRequest(key=b"a"), timeout=60)).header.cluster_id == 0xC1
+            assert (await range_stub(RangeRequest(key=b"a"), timeout=60)).header.cluster_id == CLUSTER_ID
         assert await asyncio.to_thread(version, server.port, client_context(authority)) == "3.6.0"
 
 
@@ -84,7 +85,7 @@ async def test_curl_gets_json_by_default_and_grpc_over_http2(authority, tls, tmp
         output = await asyncio.to_thread(curl, "--data", '{"key": "YQ=="}', f"{address}/v3/kv/range")
         head, _, response = output.partition("\r\n\r\n")
         assert head.startswith("HTTP/1.1 200")
-        assert json.loads(response)["header"]["cluster_id"] == str(0xC1)
+        assert json.loads(response)["header"]["cluster_id"] == str(CLUSTER_ID)
 
         grpc_headers = ("--header", "content-type: application/grpc", "--header", "te: trailers")
         http_2 = ("--no-alpn", "--http2-prior-knowledge", *grpc_headers, "--data-binary", f"@{body}")

@@ -34,6 +34,6 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reads only the first page of new events",
-        Edit(Hub._read, "self.store.position_after(changes[-1])", "self.store.revision + 1, 0"),
+        Edit(Hub._ingest_page, "self.store.position_after(changes[-1])", "self.store.revision + 1, 0"),
     ),
 )

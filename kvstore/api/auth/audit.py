@@ -1,7 +1,7 @@
 """The audit log: one JSON object per line for each login, denial and administrative call that this node handles.
 
 Only the request fields in `_FIELDS` are recorded, so passwords, tokens and values never are. Events that any client can
-cause are rate-limited, each kind separately; changes never are.
+cause are rate-limited, each kind separately; administrative calls never are.
 """
 
 import json
@@ -82,7 +82,7 @@ def _describe(value: Any) -> object:
     match value:
         case Message():
             fields = {field.name: _describe(item) for field, item in value.ListFields() if field.name in _FIELDS}
-            for field in value.DESCRIPTOR.fields:  # by name, and even if zero: READ is
+            for field in value.DESCRIPTOR.fields:  # `ListFields` omits zero enum values, such as the permission READ
                 if field.name in _FIELDS and field.enum_type is not None:
                     known = field.enum_type.values_by_number.get(getattr(value, field.name))
                     fields[field.name] = known and known.name

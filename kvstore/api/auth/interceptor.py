@@ -45,6 +45,7 @@ class Interceptor(Service):
     async def _unary(self, method: Method, request: Message, context: Context) -> Message | list[bytes]:
         assert method.handler is not None
         policy = method.policy
+        # Any user may list alarms, but only root may change them.
         if type(request) is rpc.AlarmRequest and request.action != rpc.AlarmRequest.GET:
             policy = Policy.ROOT
         is_audited = False
@@ -84,7 +85,7 @@ class Interceptor(Service):
             await self._admit(method.policy, context)
             if needs_root:
                 self._record(method, context, "started")
-            responses = method.stream_handler(self._checked(requests, context), context)
+            responses = method.stream_handler(self._while_authenticated(requests, context), context)
             async with aclosing(responses):  # type: ignore[type-var] # handlers are generators
                 async for response in responses:
                     if needs_root:
@@ -97,12 +98,12 @@ class Interceptor(Service):
                 raise ApiError.from_rejection(error) from None
             raise
 
-    async def _checked(self, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
+    async def _while_authenticated(self, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
         """Yield a stream's requests for as long as its credential and its token are valid."""
         token = find_token(context)
         async for request in requests:
             if (auth := self._backend.store.auth).is_enabled:
-                auth.permissions(context.credential)
+                auth.permissions(context.credential)  # raises if the login was revoked
                 if token and self._tokens.use(token) is None:
                     if type(request) is not rpc.WatchRequest:
                         raise InvalidToken
@@ -113,24 +114,25 @@ class Interceptor(Service):
 
     async def _admit(self, policy: Policy, context: Context) -> None:
         """Set the context's credential, and raise `ApiError` unless it satisfies the policy."""
-        if policy is Policy.PUBLIC or context.credential == INTERNAL:
+        if policy is Policy.PUBLIC or context.credential == INTERNAL:  # INTERNAL: the node's own calls
             return
         if policy is Policy.USER_OR_PEER and context.caller.is_peer:
             return
         token = find_token(context)
         try:
             self._identify(policy, token, context)
-            if context.credential or not token:
+            if context.credential or not token:  # else auth is off here, but this node may have missed AuthEnable
                 return
         except AccessDenied:
             pass
-        if self._tokens.is_ahead(token):
+        # This node may be lagging. It catches up before it rejects a caller.
+        if self._tokens.is_newer_than_local_state(token):
             await self._check_call(context)
             await self._read_barrier(context)
         await self._authorize(lambda: self._identify(policy, token, context), context)
 
     def _identify(self, policy: Policy, token: str, context: Context) -> None:
-        """Do `_admit` on the local state, raising `AccessDenied`. As in etcd, a token overrides a certificate."""
+        """Set the credential from the local state, or raise `AccessDenied`. A token overrides a certificate."""
         auth = self._backend.store.auth
         if token:
             user = auth.owner(credential := self._tokens.use(token) or ANONYMOUS)

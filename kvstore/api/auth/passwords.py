@@ -1,6 +1,6 @@
 """Password hashing with Argon2id, at a bounded cost to the node.
 
-One thread computes one hash at a time, and rests after a wrong password. A flood of guesses therefore takes at most
+One thread computes one hash at a time, and sleeps after a wrong password. A flood of guesses therefore takes at most
 half a core and the memory of one hash. Hosts take turns, as do the user names tried from a host and the connections
 that try a name, so other logins wait for a few hashes rather than for the whole flood.
 """
@@ -76,7 +76,7 @@ class Passwords:
         return await asyncio.wrap_future(self._thread.submit(hash_password, password))
 
     async def verify(self, password_hash: str | None, password: str) -> bool:
-        """Return whether the password matches. Failing takes equally long without a hash, to hide which users exist."""
+        """Return whether the password matches. An unknown user (None) fails as slowly, to hide which users exist."""
         return await asyncio.wrap_future(self._thread.submit(self._verify, password_hash, password))
 
     def _verify(self, password_hash: str | None, password: str) -> bool:

@@ -52,7 +52,7 @@ async def apply_root_password(data_dir: Path, backend: Backend, audit: AuditLog)
         return
     while True:
         try:
-            await backend.read_barrier()
+            await backend.read_barrier()  # catch up with the leader
             if ROOT in backend.store.auth.users:
                 await backend.write(Entry(auth=AuthCommand(reset_root_password=password_hash), credential=INTERNAL))
                 audit.record("admin", method="ResetRootPassword", outcome="ok")
@@ -62,6 +62,6 @@ async def apply_root_password(data_dir: Path, backend: Backend, audit: AuditLog)
             break
         except ApiError:
             if (task := asyncio.current_task()) is not None and task.cancelling():
-                raise  # a cancelled write reports its outcome in place of the cancellation
+                raise  # `Backend.write` turns a cancellation into an ApiError, which must not be retried
             await asyncio.sleep(_RETRY_S)
     path.unlink(missing_ok=True)

@@ -2,6 +2,8 @@
 
 Changes go through the log, with passwords replaced by their hashes. Queries are linearizable reads. Handlers raise
 `ApiError`.
+
+A *credential* is the number that identifies a logged-in user. A *read barrier* is etcd's ReadIndex wait.
 """
 
 from collections.abc import AsyncIterator
@@ -44,6 +46,7 @@ class AuthService(Service):
         await self._check_call(context)
         user = await self._with_deadline(self._verify_login(request, context), context)
         try:
+            # Each password has its own credential, so changing the password invalidates its tokens.
             token = await self._tokens.issue(replace(context, credential=user.password_id))
         except ApiError as error:
             if error.message == InvalidToken.message:  # the password has changed meanwhile
@@ -74,6 +77,7 @@ class AuthService(Service):
         if isinstance(request, rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest):
             await self._with_deadline(self._hash_password(request, context), context)
         command = AuthCommand(**{_COMMAND_FIELDS[request.DESCRIPTOR]: request})
+        # The state machine answers every auth command with an AuthStatusResponse, of which only the header is used.
         applied = await self._write(Entry(auth=command), rpc.AuthStatusResponse, context)
         response: Message = getattr(rpc, request.DESCRIPTOR.name.replace("Request", "Response"))(header=applied.header)
         return response

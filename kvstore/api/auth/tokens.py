@@ -40,7 +40,7 @@ class Tokens(Service):
         """Replicate a new token for the context's credential and return it, or raise `ApiError`."""
         secret = secrets.token_hex(16)
         await self._store(_digest(secret), context)
-        return f"{secret}.{self._backend.store.applied_end}"
+        return f"{secret}.{self._backend.store.applied_end}"  # the number of applied log positions
 
     def use(self, token: str) -> int | None:
         """Return the token's credential and keep the token alive, or return None if it is not valid on this node."""
@@ -52,7 +52,7 @@ class Tokens(Service):
             self._renewals[digest] = asyncio.create_task(self._renew(digest, found.credential))
         return found.credential
 
-    def is_ahead(self, token: str) -> bool:
+    def is_newer_than_local_state(self, token: str) -> bool:
         """Return whether the token claims to be newer than this node's state."""
         match = _FORMAT.fullmatch(token)
         return match is not None and int(match[1]) > self._backend.store.applied_end

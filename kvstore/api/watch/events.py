@@ -3,6 +3,9 @@
 An event is encoded as a `WatchResponse` that contains nothing else, by wrapping the encoded `KeyValue` that the store
 keeps (its *record*). Protobuf parsers merge concatenated messages, so a response is built by joining an encoded header
 and any number of encoded events.
+
+The hub works in *steps* of bounded length, between which the node serves other requests. A `Change` is one row of the
+MVCC history; its `version` is 0 for a deletion.
 """
 
 from bisect import bisect_left
@@ -68,7 +71,7 @@ def encode_event(change: Change, previous_record: bytes) -> bytes:
     """Return an encoded `WatchResponse` with one event. It has no `prev_kv` if `previous_record` is empty."""
     event = change.record if change.version else _TYPE_DELETE + change.record
     if previous_record:
-        event += as_field_3(previous_record)
+        event += as_field_3(previous_record)  # Event.prev_kv
     return _EVENTS_TAG + varint(len(event)) + event
 
 

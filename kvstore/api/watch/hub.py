@@ -2,7 +2,8 @@
 
 A *selection* is a watch's key range, event filters and `prev_kv` option. Its *feed* buffers the recent matching events.
 
-**Synced watches.** `Hub.ingest` queues applied changes and `Hub.step` appends them to feeds. All watches with the same
+**Synced watches.** `Hub.ingest` queues applied changes in an *inbox*, and `Hub.step` appends them to feeds. A change
+is one row of the MVCC history, and has version 0 if it is a deletion. All watches with the same
 selection share one feed, so the cost of matching does not depend on their number. A watch receives its pending events
 in one response, so an overloaded hub sends larger responses instead of falling behind. A large revision is matched
 over several steps, and becomes visible only when it is complete.
@@ -147,10 +148,10 @@ class Stream:
         self._watches: dict[int, Watch] = {}
         self._next_id = 0
         self._control_responses: list[bytes] = []
-        self._due: deque[Watch] = deque()
+        self._due: deque[Watch] = deque()  # watches that may have something to send
         self._is_ready = False
         self._is_queued = False
-        self._unsynced: Watch | None = None
+        self._unsynced: Watch | None = None  # the watch that last held up a progress response
 
     @property
     def watch_count(self) -> int:
@@ -390,18 +391,18 @@ def _fragments(prefix: bytes, encoded: Sequence[bytes], *, bytes_max: int) -> li
 
 
 class Hub:
-    """All watches of a node. The driver calls `ingest` after applying changes, and `step` while `has_work`."""
+    """All watches of a node. The owner calls `ingest` after applying changes, and `step` while `has_work`."""
 
     def __init__(self, backend: StateBackend, limits: WatchLimits = WatchLimits()) -> None:  # noqa: B008 - frozen
         self.limits = limits
         self._backend = backend
         self.revision = backend.store.revision  # the feeds are complete up to this revision
-        self._read_end = self.revision + 1  # the first revision that is not fully ingested
-        self._read_row = 0  # where to continue inside revision `_read_end`; 0: at its start
+        self._ingest_revision = self.revision + 1  # the first revision that is not fully ingested
+        self._ingest_row = 0  # where to continue inside revision `_ingest_revision`; 0: at its start
         self._matched_revision = self.revision  # the newest revision of which the feeds may have some events
         self._touched: dict[Feed, int] = {}  # feeds that are yet to be woken, with their first new revision
-        self._pin: Pin | None = None
-        self._pinned_until = 0
+        self._pin: Pin | None = None  # while referenced, keeps compaction from deleting unread history
+        self._pinned_until = 0  # the revision at which the pin is dropped
         self._inbox: deque[Change] = deque()
         self._inbox_bytes = 0  # total added since the inbox was last empty
         self._feeds: IntervalTree[dict[Selection, Feed]] = IntervalTree()
@@ -414,12 +415,13 @@ class Hub:
         self.budget = 0  # how many more responses the current step may build
         # Within a step: the response, without a watch id, that brings a watch of a feed from a revision up to date.
         self.shared_responses: dict[tuple[Feed, int], bytes] = {}
-        self._cached_header = (0, b"")
-        # Feeds are trimmed by generation: when the young one reaches half of the limit, the old one is dropped.
-        self._young_feeds: dict[Feed, None] = {}
+        self._cached_header = (0, b"")  # (revision, encoded header)
+        # When the events since revision `_recent_start` fill half of the memory limit, all earlier ones are dropped.
+        # These are the feeds that have received events since then, and in the period before.
+        self._recent_feeds: dict[Feed, None] = {}
         self._old_feeds: dict[Feed, None] = {}
-        self._young_start = self.revision + 1
-        self._young_bytes = 0
+        self._recent_start = self.revision + 1
+        self._recent_bytes = 0
 
     def open(self, deliver: Callable[[list[bytes]], None]) -> Stream:
         """Open a stream that passes its encoded responses to `deliver`."""
@@ -440,14 +442,14 @@ class Hub:
                 # Later steps read the rest. Until they have, a compaction must not remove it.
                 self._pin, self._pinned_until = store.pin(self.revision), store.revision
                 return
-            self._read()
+            self._ingest_page()
 
     def step(self) -> bool:
         """Do a bounded amount of matching and delivery. Return whether work remains."""
         self.budget = self.limits.step_responses_max
         self._cached_header = (0, b"")
         if self._is_behind and self._inbox_bytes < self.limits.inbox_bytes_max:
-            self._read()
+            self._ingest_page()
         self._distribute()
         if self.revision >= self._pinned_until:
             self._pin = None
@@ -583,13 +585,13 @@ class Hub:
     @property
     def _is_behind(self) -> bool:
         """Whether there are changes that did not fit into the inbox."""
-        return self._read_end <= self.store.revision
+        return self._ingest_revision <= self.store.revision
 
-    def _read(self) -> None:
+    def _ingest_page(self) -> None:
         try:
             changes = self.store.changes(
-                from_revision=self._read_end,
-                from_row=self._read_row,
+                from_revision=self._ingest_revision,
+                from_row=self._ingest_row,
                 rows_max=self.limits.page_rows_max,
                 bytes_max=self.limits.page_bytes_max,
             )
@@ -598,7 +600,7 @@ class Hub:
             return
         self._inbox += changes
         self._inbox_bytes += sum(len(change.key) + len(change.record) + _EVENT_OVERHEAD_BYTES for change in changes)
-        self._read_end, self._read_row = self.store.position_after(changes[-1])
+        self._ingest_revision, self._ingest_row = self.store.position_after(changes[-1])
 
     def _send_requested_progress(self) -> None:
         for stream in [stream for stream, revision in self._progress_requests.items() if revision <= self.revision]:
@@ -610,11 +612,11 @@ class Hub:
         inbox, containing, store = self._inbox, self._feeds.containing, self.store
         touched, matches_max = self._touched, self.limits.step_matches_max
         matches, revision = 0, self._matched_revision
-        resumed = revision != self.revision
-        while inbox and matches < 2 * matches_max:
+        is_mid_revision = revision != self.revision
+        while inbox and matches < 2 * matches_max:  # a step may overrun its limit to finish a revision
             change = inbox[0]
             if change.revision != revision:
-                if resumed or matches >= matches_max:
+                if is_mid_revision or matches >= matches_max:
                     break
                 revision = change.revision
             inbox.popleft()
@@ -629,27 +631,27 @@ class Hub:
                         feed.add(revision, encoded, self.limits.revision_bytes_max)
                         touched.setdefault(feed, revision)
                         matches += 1 + len(encoded) // BYTES_PER_UNIT
-                        self._young_bytes += len(encoded) + _EVENT_OVERHEAD_BYTES
+                        self._recent_bytes += len(encoded) + _EVENT_OVERHEAD_BYTES
         self._matched_revision = revision
         if not inbox:
             self._inbox_bytes = 0
-        if revision == (inbox[0].revision if inbox else self._read_end):
+        if revision == (inbox[0].revision if inbox else self._ingest_revision):
             return  # more events of this revision follow
         self.revision, self._touched = revision, {}
         for feed, first in touched.items():
             self._woken += feed.wake(revision=first)
-        self._young_feeds.update(dict.fromkeys(touched))
-        # Compacted events go sooner, but not at once: a watch that is only just behind must survive a compaction.
-        is_old_compacted = self._young_start <= store.compacted_revision
-        if self._young_bytes > self.limits.feed_bytes_max // (32 if is_old_compacted else 2):
+        self._recent_feeds.update(dict.fromkeys(touched))
+        # Drop compacted events sooner, but not at once: a watch that is only just behind must survive a compaction.
+        is_old_compacted = self._recent_start <= store.compacted_revision
+        if self._recent_bytes > self.limits.feed_bytes_max // (32 if is_old_compacted else 2):
             self._trim_feeds()
 
     def _trim_feeds(self) -> None:
         for feed in self._old_feeds:
-            feed.trim(before=self._young_start)
-        self._old_feeds, self._young_feeds = self._young_feeds, {}
-        self._young_start = self.revision + 1
-        self._young_bytes = 0
+            feed.trim(before=self._recent_start)
+        self._old_feeds, self._recent_feeds = self._recent_feeds, {}
+        self._recent_start = self.revision + 1
+        self._recent_bytes = 0
 
     def _skip_to(self, revision: int) -> None:
         """Skip changes that were compacted before ingestion. Each watch detects the gap when it reads the history."""
@@ -663,7 +665,7 @@ class Hub:
         """Discard the ingested changes and continue with `revision`."""
         self._inbox.clear()
         self._touched.clear()
-        self._inbox_bytes = self._read_row = 0
-        self._read_end = revision
+        self._inbox_bytes = self._ingest_row = 0
+        self._ingest_revision = revision
         self.revision = self._matched_revision = revision - 1
         self._pin = None

@@ -19,7 +19,7 @@ from kvstore.api.watch.hub import Hub
 from kvstore.state.auth import AccessDenied, PermissionDenied
 
 PROGRESS_INTERVAL_S: Final = 600.0
-_CONTENTION_S: Final = 0.1  # how long steps are followed by pauses after such a write
+_CONTENTION_S: Final = 0.1  # how long steps are followed by pauses after a write that found the hub busy
 _DELAY_MIN_S: Final = 0.0005  # the loop's timers are no finer than a millisecond
 _DENIED: Final = f"rpc error: code = PermissionDenied desc = {PermissionDenied.message}"  # etcd's cancel reason
 _REQUESTS_PER_YIELD: Final = 4
@@ -49,7 +49,7 @@ class WatchService(Service):
         self._step_handle: asyncio.Handle | None = None
         self._contended_until = 0.0
         self._cpu_clock = cpu_clock
-        self._auth_version = (False, 0)  # the auth state against which all watches were last checked
+        self._auth_version = (False, 0)  # (is enabled, auth revision) when all watches were last checked
         backend.watch_applied(self._on_applied)
 
     async def watch(self, requests: AsyncIterator[WatchRequest], context: Context) -> AsyncGenerator[tuple[bytes, ...]]:

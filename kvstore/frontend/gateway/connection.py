@@ -81,7 +81,7 @@ _PATHS: Final[Mapping[str, tuple[str, ...]]] = {
 }
 
 
-HEAD_BYTES_MAX: Final = 64 << 10
+HEAD_BYTES_MAX: Final = 64 << 10  # a message's head is its request or status line and its headers
 REQUEST_TIMEOUT_S: Final = 30.0
 IDLE_TIMEOUT_S: Final = 300.0
 
@@ -154,7 +154,7 @@ class HttpConnection(asyncio.Protocol):
         assert self._transport is not None
         self._transport.abort()
 
-    evict = abort
+    evict = abort  # how the listener frees a connection for a new client
 
     def idle_since(self) -> float | None:
         """Return the loop time of the last request, or None while one is in progress."""

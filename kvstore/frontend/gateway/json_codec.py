@@ -55,6 +55,7 @@ def encode_message(message: Message) -> bytes:
 
 def _encode_range_parts(parts: list[bytes]) -> bytes:
     """Encode the result of `Store.range_in_parts` part by part, so that no single call holds the GIL for long."""
+    # The last part has the header and the count. The others have only key-value pairs.
     pieces = [encode_message(RangeResponse.FromString(parts[-1])).removesuffix(b"}")]
     for index, part in enumerate(parts[:-1]):
         pairs = encode_message(RangeResponse.FromString(part)).removeprefix(b'{"kvs":[').removesuffix(b"]}")

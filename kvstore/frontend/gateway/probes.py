@@ -107,7 +107,7 @@ class Probes:
         try:
             await self._check_read(serializable=True)
         except (NotReady, Quarantined):
-            return  # a restart would only begin the recovery again
+            return  # the node is verifying or repairing its data, and a restart would only begin that again
 
     async def _check_read(self, *, serializable: bool) -> None:
         if not serializable and not (await self._call("Maintenance/Status", StatusRequest())).leader:
@@ -131,6 +131,7 @@ class Probes:
         method = self._find_method(f"/etcdserverpb.{name}")
         assert method is not None, f"{name} is not served"
         assert method.handler is not None, f"{name} is unary"
+        # INTERNAL is the node's own identity, which passes every permission check.
         return await method.handler(request, Context(_PROBE_TIMEOUT_S, credential=INTERNAL))
 
 

@@ -10,7 +10,7 @@ from kvstore.api import ApiError, Context, all_methods
 from tests.api.auth.random_requests import Request
 from tests.api.fake_replica import FakeReplica
 
-FORGED_TOKENS = {"forger": f"{'0' * 32}.1"}
+FORGED_TOKENS = {"forger": f"{'0' * 32}.1"}  # well-formed, but never issued
 
 
 class DirectClient:

@@ -18,7 +18,7 @@ from tests.waiting import WAIT_S
 
 
 class Node(FakeReplica):
-    """Has the users of `enable_auth`. Methods are named without their service, and the user "" is anonymous."""
+    """Has the users root, alice, bob and nobody; "" is anonymous. Methods are named without their service."""
 
     def __init__(self, audit: AuditLog) -> None:
         super().__init__()

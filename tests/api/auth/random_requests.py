@@ -38,6 +38,7 @@ class RandomRequests(Random):
         self._grants = [(role, self.key_range(key)) for role in ROLES for key in KEYS]
 
     def request(self) -> Request:
+        # All weights in this class are relative frequencies. The user "forger" has a token that was never issued.
         kinds = {self._kv: 50, self._lease: 14, self._watch: 6, self._lock: 6, self._maintenance: 4, self._auth: 20}
         (kind,) = self.choices(list(kinds), list(kinds.values()))
         root_weight = 60 if kind == self._auth else 3
@@ -59,7 +60,7 @@ class RandomRequests(Random):
         return f"<{key.hex()}>{self.randrange(3)}".encode()
 
     def _kv(self, depth: int = 2) -> tuple[str, dict]:
-        match self.randrange(9 if depth else 7):
+        match self.randrange(9 if depth else 7):  # 7 and 8 are transactions, nested up to `depth`
             case 0 | 1 | 2:
                 flags = self._flags(0.1, "serializable", "keys_only", "count_only")
                 return "Range", self.key_range() | flags | {"limit": self.choice([0, 0, 0, 1])}
@@ -101,6 +102,7 @@ class RandomRequests(Random):
         return self.choice(calls)
 
     def _maintenance(self) -> tuple[str, dict]:
+        # Members and revisions in these requests do not exist, so even a permitted call changes nothing.
         calls = [(method, {}) for method in ("Status", "Alarm", "Hash", "HashKV", "MemberList", "MoveLeader")]
         calls += [("Compact", {"revision": 1 << 40}), ("Alarm", {"action": "DEACTIVATE", "alarm": "NOSPACE"})]
         calls += [("MemberRemove", {"ID": 99}), ("MemberPromote", {"ID": 99})]

@@ -1,4 +1,9 @@
-"""Permissions on every path to the data, and revocation while streams and calls are open."""
+"""Permissions on every path to the data, and revocation while streams and calls are open.
+
+alice may read and write a/, read r/ and write w/. bob may read and write b/. The user "" is anonymous, and INTERNAL is
+the node's own identity. The node applies the entries in `unapplied` only when it catches up with the leader. A
+*session* is kvclient's request stream (the method "Stream"), which deduplicates writes by sequence number.
+"""
 
 import asyncio
 
@@ -165,6 +170,7 @@ async def test_revocation_ends_waiters_observers_and_renewals(revocation, error)
         assert await waiters == [error, error]
         assert await outcome_of(observer.read()) == error
         assert await outcome_of(exchange(renewals, LeaseKeepAliveRequest(ID=7))) == error
+        # Only root's key stays queued. The lease that was granted implicitly for alice's `lease=0` is revoked.
         await until(lambda: node.store.range(queue).count == 1 and len(node.store.leases()) == 2)
 
 
@@ -186,7 +192,7 @@ async def test_lock_waiter_fails_as_soon_as_it_may_only_read():
         await node.call("root", "Lock", name=b"a/lock")
         watches = next(watcher.__self__ for watcher in node.applied_watchers if hasattr(watcher.__self__, "_calls"))
         waiter = asyncio.create_task(node.outcome("alice", "Lock", name=b"a/lock"))
-        await until(lambda: watches._calls)
+        await until(lambda: watches._calls)  # the waiter has begun to watch the holder's key
         node.apply(permit("alice", "READ", b"a/", b"a0"))
         assert await waiter == DENIED
         assert node.store.range(get(b"a/lock/", b"a/lock0")).count == 1

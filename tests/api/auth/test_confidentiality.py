@@ -1,6 +1,9 @@
 """Property: no response holds a key or value that its user may not read, while permissions change at random.
 
 What a user may read is decided key by key from the administration requests that succeeded, without the server's code.
+
+Each value embeds its key as `<hex>`, so a leaked value is traced to its key. A *session stream* is kvclient's own RPC
+for pipelined requests.
 """
 
 import asyncio

@@ -49,7 +49,7 @@ class EtcdClient:
         self._connection = connection
         self._tokens = dict(FORGED_TOKENS)
         self._decoder = hpack.Decoder()
-        self._stream_id = -1
+        self._stream_id = -1  # a client's HTTP/2 streams are 1, 3, 5 and so on
         connection.write(frames.PREFACE + frames.frame(frames.SETTINGS, 0, 0) + frames.window_update(0, 1 << 30))
 
     def call(self, method: Method, request: Request) -> Message | Error:
@@ -62,8 +62,8 @@ class EtcdClient:
         self._connection.flush()
         data = b""
         while len(data) < 5 + int.from_bytes(data[:5]):  # gRPC's length prefix
-            high, low, kind, _, stream_id = frames.unpack_frame_header(self._connection.read(9), 0)
-            payload = self._connection.read(high << 8 | low)
+            length_high, length_low, kind, _, stream_id = frames.unpack_frame_header(self._connection.read(9), 0)
+            payload = self._connection.read(length_high << 8 | length_low)
             headers = dict(self._decoder.decode(payload)) if kind == frames.HEADERS else {}
             if stream_id == stream and "grpc-status" in headers:
                 return Error(Code(int(headers["grpc-status"])).name, headers["grpc-message"])
@@ -105,8 +105,8 @@ def without_ignored_fields(value: object) -> object:
 def documented_difference(request: Request, ours: object, theirs: object) -> str | None:
     """Name the difference between two results, if it is a known one."""
     if not isinstance(ours, Error):
-        is_regression = request.method == "Status" and theirs == Error("PERMISSION_DENIED", DENIED)
-        return "Status needs root in etcd 3.5.28 to 3.5.31" if is_regression else None
+        etcd_requires_root = request.method == "Status" and theirs == Error("PERMISSION_DENIED", DENIED)
+        return "Status needs root in etcd 3.5.28 to 3.5.31" if etcd_requires_root else None
     if isinstance(theirs, Error) and theirs.code in {"UNKNOWN", "watch canceled"} and reason(theirs) == reason(ours):
         return "same error with a specific code"
     if ours.text in {NO_USER, INVALID_TOKEN} and (request.method == "Txn" or isinstance(theirs, Error)):
@@ -127,7 +127,7 @@ def reason(error: Error) -> str:
 @pytest.mark.parametrize(
     ("seed", "count"), [(0, 2500), *(pytest.param(seed, 5200, marks=pytest.mark.long) for seed in range(1, 21))]
 )
-async def test_access_control_is_at_least_as_strict_as_etcd(seed, count):
+async def test_access_control_differs_from_etcd_only_as_documented(seed, count):
     generator, client, outcomes, unexplained = RandomRequests(seed), DirectClient(), Counter(), {}
     with (
         etcd(*ETCD_FLAGS) as process,

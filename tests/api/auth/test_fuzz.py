@@ -46,7 +46,7 @@ async def status_of(node: Node, request: bytes, *, half_close: bool = False) -> 
         with suppress(ConnectionError):
             if half_close:
                 writer.write_eof()
-            return int((await asyncio.wait_for(reader.readline(), WAIT_S))[9:12] or 0)
+            return int((await asyncio.wait_for(reader.readline(), WAIT_S))[9:12] or 0)  # the digits after "HTTP/1.1 "
         return 0
     finally:
         writer.close()
@@ -76,6 +76,7 @@ async def test_random_json(count, caplog):
 async def test_damaged_token_is_rejected(count, caplog):
     rng = Random(count)
     async with secured_node() as node:
+        # A token is a secret and the log position at which it was issued. Only the secret grants access.
         secret, _, position = node.tokens["root"].encode().partition(b".")
         assert await status_of(node, post("/v3/auth/user/list", secret + b"." + position, b"")) == 200
         stored_hashes = [digest.encode() for digest in node.store.auth.tokens]

@@ -1,4 +1,8 @@
-"""Passwords, tokens and the audit log."""
+"""Passwords, tokens and the audit log.
+
+alice may use the keys under a/ and bob those under b/. The user "" is anonymous. The method "Stream" is kvclient's
+request stream.
+"""
 
 import asyncio
 import time
@@ -11,10 +15,11 @@ from kvproto.session_pb2 import ClientBatch
 from kvstore.api import TooManyRequests
 from kvstore.api.auth import audit, passwords, recovery, tokens
 from kvstore.api.errors import TooManyLogins
+from kvstore.paxos.types import VERSION_AUTH
 from tests.api.auth.helpers import outcome_of, read_audit_log, secured_node
 from tests.state.accounts import DENIED, INVALID_TOKEN, admin
 
-FAILED = "etcdserver: authentication failed, invalid user ID or password"
+LOGIN_FAILED = "etcdserver: authentication failed, invalid user ID or password"
 
 
 async def test_login_is_audited_and_leaves_no_secret_behind(tmp_path):
@@ -22,7 +27,7 @@ async def test_login_is_audited_and_leaves_no_secret_behind(tmp_path):
         await node.call("root", "UserChangePassword", name="alice", password="hunter2")
         token = node.tokens["alice"] = (await node.call("", "Authenticate", name="alice", password="hunter2")).token
         for name, password in (("alice", "hunter3"), ("hunter2", "alice"), ("bob", "")):
-            assert await node.outcome("", "Authenticate", name=name, password=password) == FAILED
+            assert await node.outcome("", "Authenticate", name=name, password=password) == LOGIN_FAILED
         await node.call("alice", "Put", key=b"a/1")
         assert await node.outcome("alice", "Put", key=b"b/\n", value=b"private") == DENIED
         await node.call("alice", "Watch", create_request={"key": b"b/1"})
@@ -51,7 +56,7 @@ async def test_password_change_overtakes_a_login(monkeypatch):
             return True
 
         monkeypatch.setattr(passwords.Passwords, "verify", verify_while_changed)
-        assert await node.outcome("", "Authenticate", name="alice") == FAILED
+        assert await node.outcome("", "Authenticate", name="alice") == LOGIN_FAILED
 
 
 async def test_token_works_on_a_node_that_has_not_applied_it():
@@ -90,7 +95,7 @@ async def test_open_stream_cannot_add_watches_or_renew_leases_with_an_expired_to
 
 async def test_auth_waits_for_the_cluster_version():
     async with secured_node() as node:
-        node.members = replace(node.members, version=3)
+        node.members = replace(node.members, version=VERSION_AUTH - 1)
         assert "upgrade" in await node.outcome("root", "RoleAdd", name="new")
 
 
@@ -111,7 +116,7 @@ async def test_flood_of_guesses_is_bounded_and_lets_others_log_in():
     await asyncio.sleep(0)
     assert await log_in("right", "other:1")
     assert await log_in("right", "attacker:100", "app")
-    assert sum(guess.done() for guess in waiting) <= 6
+    assert sum(guess.done() for guess in waiting) <= 6  # each of the three logins waited for two guesses at most
     for guess in waiting:
         guess.cancel()
     await asyncio.gather(*guesses, *waiting, return_exceptions=True)

@@ -16,8 +16,9 @@ from tests.api.auth.helpers import Node, secured_node
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER
 from tests.state.helpers import grant, put
 
-KEY = {"key": b"secret/7"}
+KEY = {"key": b"secret/7"}  # also the key that lease 7 has in the lock or election "secret"
 PUBLIC = {"Auth/Authenticate", "Health/Check", "Health/Watch", "ServerReflection/ServerReflectionInfo"}
+# Request fields by method. "Stream" is kvclient's request stream.
 ANY_USER = {"Status": {}, "MemberList": {}, "LeaseGrant": {"TTL": 60}, "Stream": {"open": {}}}
 PRIVILEGED = {
     **dict.fromkeys(["Range", "RangeStream", "Put", "DeleteRange", "Unlock"], KEY),
@@ -61,7 +62,7 @@ async def test_rpc_and_its_json_routes(name):
         expected = {"": NO_USER, "forger": INVALID_TOKEN, "nobody": DENIED if name in PRIVILEGED else "", "root": ""}
         store_secret(node)
         for user, error in expected.items():
-            assert node.store.revision == 2
+            assert node.store.revision == 2  # no denied request has written anything
             responses = [(await node.http(user, "POST", url, body))[1] for url in urls]
             for response in (*responses, await node.outcome(user, name, **REQUESTS[name])):
                 failures = (NO_USER, INVALID_TOKEN, DENIED, "internal error", "Deadline")
@@ -89,6 +90,7 @@ async def test_console_routes_serve_only_static_files():
 )
 async def test_pages_of_other_origins_cannot_call_the_api(headers, status):
     async with secured_node() as node:
+        # The token is sent verbatim as a header value, so further headers can be appended to it.
         node.tokens["browser"] = f"{node.tokens['root']}\r\nHost: kv:2379\r\n{headers}"
         assert (await node.http("browser", "POST", "/v3/kv/put", '{"key": "YQ=="}'))[0] == status
         assert node.store.revision == (2 if status == 200 else 1)

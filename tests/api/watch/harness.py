@@ -1,4 +1,7 @@
-"""Test harness for the watch hub, with manual control over its steps and its clients' reads."""
+"""Test harness for the watch hub, with manual control over its steps and its clients' reads.
+
+The *hub* matches applied changes to a node's watches. Each *step* does a bounded part of that work.
+"""
 
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchResponse

@@ -4,6 +4,9 @@ Clients start at random revisions, stall, disconnect and resume. Tiny limits mak
 pages. In the end, each must have received exactly the matching events of the full history.
 
 A *feed* is the in-memory cache of recent events that equal watches share. *History pages* are read from the database.
+
+The *hub* matches changes to watches, a bounded amount per `step`. A watcher's *bookmark* is the revision up to which it
+has received everything.
 """
 
 from random import Random
@@ -24,21 +27,21 @@ class EventLog:
 
     def __init__(self, harness: HubHarness) -> None:
         self._store = harness.replica.store
-        self._next = 2
+        self._next_revision = 2
         self._kvs: dict[bytes, KeyValue] = {}
         self.events: list[Event] = []
         harness.replica.watch_applied(self._on_applied)
 
     def _on_applied(self) -> None:
-        if self._next > self._store.revision:
+        if self._next_revision > self._store.revision:
             return
-        for change in self._store.changes(from_revision=self._next, rows_max=1_000_000, bytes_max=1 << 30):
+        for change in self._store.changes(from_revision=self._next_revision, rows_max=1_000_000, bytes_max=1 << 30):
             kv = Event.FromString(change.record).kv
             kind = Event.PUT if change.version else Event.DELETE
             self.events.append(Event(type=kind, kv=kv, prev_kv=self._kvs.pop(change.key, None)))
             if change.version:
                 self._kvs[change.key] = kv
-        self._next = self._store.revision + 1
+        self._next_revision = self._store.revision + 1
 
 
 class Watcher:
@@ -61,14 +64,14 @@ class Watcher:
         self.start = self._request.start_revision or harness.revision + 1
         self.events: list[Event] = []
         self.bookmark = self.start - 1
-        self.compacted = 0
+        self.compacted = 0  # the compact revision, once a compaction has canceled the watch
         self._fragments: list[Event] = []
         self._connect()
 
     def poll(self) -> None:
         """Consume and check the responses received so far."""
         for response in self.client.take():
-            if response.created or (response.watch_id == -1 and self.compacted):
+            if response.created or (response.watch_id == -1 and self.compacted):  # -1: stream-wide progress
                 continue
             assert not self.compacted, "response after cancellation"
             if response.canceled:

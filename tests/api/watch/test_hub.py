@@ -1,4 +1,9 @@
-"""The watch hub: event selection, watch lifecycle, progress notifications and compaction."""
+"""The watch hub: event selection, watch lifecycle, progress notifications and compaction.
+
+The *hub* queues applied changes in an *inbox* and matches them to watches, keeping recent events in *feeds*. `write`
+applies commands at one log position (slot), and `settle` runs the hub until it is idle. "5 b=4 (2)" is a put of b=4 at
+revision 5 with the previous value 2, and "6 -b" is a deletion. As in etcd, watch id -1 addresses the whole stream.
+"""
 
 import pytest
 from kvproto.etcd.rpc_pb2 import Event, KeyValue, WatchCreateRequest, WatchResponse
@@ -69,7 +74,7 @@ def test_watches_of_one_stream_are_independent():
     harness.write_and_settle(put(b"a"))
     assert [r.watch_id for r in client.take()] == [1, 0]
     client.stream.cancel(2)
-    client.stream.cancel(4711)
+    client.stream.cancel(4711)  # an unknown id is ignored
     harness.write_and_settle(put(b"b"))
 
     assert [(r.watch_id, r.canceled) for r in client.take()] == [(2, True), (3, False)]

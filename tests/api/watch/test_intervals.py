@@ -36,7 +36,7 @@ def test_sorted_insertions_keep_tree_balanced():
         intervals.add(span, number)
 
     assert sorted(intervals.containing(b"05000x")) == [4999, 5000]
-    assert _depth(intervals._ranges) < 60
+    assert _depth(intervals._ranges) < 60  # unbalanced, the depth would be 10,000
 
     random.Random(1).shuffle(spans)
     for span in spans:

@@ -1,4 +1,8 @@
-"""Bounds on the memory and per-step work that many or slow watchers can cause."""
+"""Bounds on the memory and per-step work that many or slow watchers can cause.
+
+The *hub* matches changes to watches, a bounded amount per *step*; `settle` runs it until it is idle. A *feed* is the
+buffer of recent events that equal watches share.
+"""
 
 import tracemalloc
 
@@ -92,7 +96,7 @@ def test_busy_hub_coalesces_events():
     harness.settle()
 
     responses = [len(client.take()) for client in clients]
-    assert sum(responses) < 30
+    assert sum(responses) < 30  # one response per event would make 100
 
 
 def test_watch_limit():
@@ -187,6 +191,7 @@ def test_compaction_does_not_overtake_partly_ingested_revision(monkeypatch):
 @pytest.mark.parametrize("replays", [False, True])
 def test_oversized_revision_cancels_only_the_watches_that_it_overflows(replays):
     harness = HubHarness(revision_bytes_max=10_000, page_rows_max=4)
+    # The deletion is revision 42. With its 40 previous values, it is four times the limit.
     writes = [*(put(key, bytes(1000)) for key in KEYS), delete(b"k", b"l"), put(b"k00")]
     if replays:
         harness.write(*writes)
@@ -203,7 +208,7 @@ def test_oversized_revision_cancels_only_the_watches_that_it_overflows(replays):
     assert [event.kv.mod_revision for response in responses for event in response.events] == list(range(2, 42))
     assert last.canceled
     assert "revision 42 exceed the limit" in last.cancel_reason
-    assert (len(plain.events()), len(narrow.events())) == (81, 3)
+    assert (len(plain.events()), len(narrow.events())) == (2 * len(KEYS) + 1, 3)
 
 
 def test_compaction_frees_events_and_cached_values():
@@ -223,4 +228,4 @@ def test_compaction_frees_events_and_cached_values():
     kept = snapshot.filter_traces(
         [tracemalloc.Filter(True, "*/watch/events.py"), tracemalloc.Filter(True, "*/state/rows.py")]
     )
-    assert sum(trace.size for trace in kept.traces) < 3_000_000
+    assert sum(trace.size for trace in kept.traces) < 3_000_000  # of the 10 MB written

@@ -94,6 +94,7 @@ async def test_create_event_progress_and_cancel():
 
 
 async def test_fan_out_pauses_during_writes():
+    """Events go out in bounded steps. During writes, each step is followed by a pause as long as its CPU time."""
     readings, step_cpu_s = itertools.count(), 0.05
     node = Node(cpu_clock=lambda: next(readings) * step_cpu_s)
     call = node.call()
@@ -198,7 +199,7 @@ async def test_unread_responses_block_further_requests():
         call.create(b"a")
     assert (await call.receive()).created  # the first read starts the handler
 
-    unread_max = WatchLimits().unread_max
+    unread_max = WatchLimits().unread_max  # unsent responses at which the handler stops reading
     await until(lambda: call.unread_requests <= 5000 - unread_max)
     for _ in range(1000):
         await asyncio.sleep(0)

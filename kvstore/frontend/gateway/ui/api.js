@@ -15,7 +15,7 @@ async function post(path, requests, signal) {
   const token = sessionStorage.getItem("token");
   const response = await fetch(`../v3/${path}`, {
     method: "POST",
-    // Without a leader, the calls that need one fail at once instead of timing out.
+    // Without a leader, the calls that need one fail with "no leader" instead of timing out.
     headers: {
       ...(token && { Authorization: token }),
       ...(/^(lease|auth)\//.test(path) && { "Grpc-Metadata-hasleader": "true" }),
@@ -44,7 +44,7 @@ export async function range(keys, options, signal) {
   return { pairs: (response.kvs ?? []).map(decodePair), count: Number(response.count ?? 0), more: response.more };
 }
 
-/** Yield the events of each watch response. Throws `TooLarge` once more than `bytesPerSecondMax` arrive. */
+/** Yield the events of each watch response. Throws `TooLarge` if they exceed `bytesPerSecondMax`. */
 export async function* watch(ranges, bytesPerSecondMax, signal) {
   const response = await post("watch", ranges.map(keys => ({ create_request: encodeRange(keys) })), signal);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();

@@ -3,12 +3,12 @@
 import { element, muted, render } from "./view.js";
 
 const WINDOW_S = { min: 30, max: 300 };
-const PLOT = { left: 42, right: 352, top: 8, bottom: 118 };
-// The console polls the first two itself, and the others wait for other clients for as long as it takes.
+const PLOT = { left: 42, right: 352, top: 8, bottom: 118 }; // the plot area, in SVG units
+// Status and MemberList are the console's own polls. Lock and Campaign block until another client lets go.
 const IGNORED_METHODS = /grpc_method="(Status|MemberList|Lock|Campaign)"/;
 const NUMBER = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 
-let previous;
+let previous; // the last reading
 let points = [];
 
 /** Add a point to each chart. `revision` is the store's revision at `revisionAt`, in milliseconds. */
@@ -68,6 +68,7 @@ export function quantile(fraction, buckets) {
   return upper === Infinity ? lower : lower + ((upper - lower) * (rank - below)) / (count - below);
 }
 
+/** Draw one chart. Each series names a `field` of the points, its `unit`, and its color class (`tone`). */
 function chart(title, scope, series) {
   const peak = Math.max(0, ...series.flatMap(({ field }) => points.map(point => point[field] || 0)));
   const magnitude = 10 ** Math.floor(Math.log10(peak || 1));
@@ -76,6 +77,7 @@ function chart(title, scope, series) {
   const windowS = Math.ceil(Math.max(WINDOW_S.min, ...points.map(ageS)));
   const x = point => PLOT.right - ((PLOT.right - PLOT.left) * ageS(point)) / windowS;
   const y = value => PLOT.bottom - ((PLOT.bottom - PLOT.top) * value) / top;
+  // An SVG path that restarts (M) after each gap. The zero-length "h0" makes a lone point visible.
   const trace = field => points.map((point, index) => {
     if (isNaN(point[field])) return "";
     return `${isNaN(points[index - 1]?.[field]) ? "M" : "L"}${x(point)} ${y(point[field])}h0`;

@@ -1,5 +1,6 @@
 // The key browser: one page of keys, the history of the selected key, and live changes under the prefix.
 //
+// `readable` lists the [start, end) key ranges that the user may read.
 // No request grows with the number of keys. Keys that share a prefix up to the next "/" are shown as one folder.
 
 import { TooLarge, intersect, poll, prefixEnd, range, sleep, watch } from "./api.js";
@@ -16,9 +17,9 @@ const CHANGES_MAX = 20;
 const WATCH_BYTES_PER_S = 64 << 10; // encoding JSON is expensive for the node
 const REFRESH_MS = 2000;
 
-let feed = {}; // the recent changes, which are kept while the prefix stays the same
+let recent = {}; // the recent changes, which are kept while the prefix stays the same
 
-/** Show the page until `signal` aborts. `view` holds the URL's `prefix`, `from`, `key` and `revision`. */
+/** Show the page until `signal` aborts. `view` holds the URL's `prefix`, `from` (a key), `key` and `revision`. */
 export function openKeys(view, readable, signal) {
   const ranges = intersect(readable, view.prefix, prefixEnd(view.prefix));
   const showError = id => error => render(id, errorNote(error.message));
@@ -28,13 +29,14 @@ export function openKeys(view, readable, signal) {
   render("history", note(view.key ? "Loading…" : "Select a key to see its value and earlier versions."));
   if (view.key) followHistory(view, signal);
 
-  if (feed.prefix !== view.prefix) feed = { prefix: view.prefix, changes: [] };
+  if (recent.prefix !== view.prefix) recent = { prefix: view.prefix, changes: [] };
   renderChanges(view);
   render("watch-state", byId("pause").checked && "Paused. Changes made meanwhile will not be listed.");
   if (ranges.length && !byId("pause").checked) followChanges(view, ranges, signal);
 }
 
 function renderBreadcrumbs(prefix) {
+  // Split after each "/" other than a leading one.
   const parents = [...prefix.matchAll(/(?:^\/)?[^/]*\/|[^]+/g)].map(({ 0: part, index }) =>
     [muted(" › "), link("keys", { prefix: prefix.slice(0, index + part.length) }, code(part))]);
   render("breadcrumbs", link("keys", {}, "All keys"), parents);
@@ -147,7 +149,7 @@ async function followChanges(view, ranges, signal) {
     try {
       for await (const events of watch(ranges, WATCH_BYTES_PER_S, signal)) {
         render("watch-state", state);
-        feed.changes = [...events.reverse(), ...feed.changes].slice(0, CHANGES_MAX);
+        recent.changes = [...events.reverse(), ...recent.changes].slice(0, CHANGES_MAX);
       }
     } catch (error) {
       if (signal.aborted) return;
@@ -162,7 +164,7 @@ async function followChanges(view, ranges, signal) {
 }
 
 function renderChanges(view) {
-  const rows = feed.changes.map(change => [
+  const rows = recent.changes.map(change => [
     change.mod_revision,
     change.isDelete ? badge("bad", "delete") : badge("good", "put"),
     link("keys", { ...view, key: change.key, revision: change.isDelete && revisionBefore(change) }, code(change.key)),

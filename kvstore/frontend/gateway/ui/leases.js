@@ -1,7 +1,7 @@
 // Shows one page of leases, and the locks and elections in which they take part.
 //
 // As in etcd, each contender for the lock or election NAME owns the key NAME/<its lease id in hexadecimal>. The one
-// whose key was created first holds it.
+// whose key was created first holds it. `readable` lists the [start, end) key ranges that the user may read.
 
 import { END, TooLarge, call, intersect, poll, prefixEnd, range } from "./api.js";
 import { code, element, errorNote, formatInteger, hex, link, muted, note, plural, render, table } from "./view.js";
@@ -27,7 +27,7 @@ async function refresh(view, readable, oversized, signal) {
   for (const lease of found.slice(offset, offset + PAGE_ROWS)) {
     leases.push(await describeLease(lease, oversized, signal));
   }
-  const live = leases.filter(lease => lease.TTL !== "-1");
+  const live = leases.filter(lease => lease.TTL !== "-1"); // -1: expired meanwhile
   const queues = new Set(live.flatMap(({ ID, keys = [] }) =>
     keys.filter(key => key.endsWith(`/${hex(ID)}`)).map(key => key.slice(0, -hex(ID).length))));
   const locks = [];
@@ -48,7 +48,7 @@ async function refresh(view, readable, oversized, signal) {
       next && link("leases", next, "Next page")));
 }
 
-/** List all leases if the user may read all keys, which that call requires. Otherwise find them through their keys. */
+/** Find leases by scanning keys, or with LeaseLeases if there is no prefix and the user may read every key. */
 async function findLeases({ prefix, from }, readable, signal) {
   if (!prefix && covers(readable, "\0", END)) return { found: (await call("lease/leases", {}, signal)).leases ?? [] };
   const pairs = [];

@@ -8,6 +8,7 @@ import { openLeases } from "./leases.js";
 import { address, banner, byId, escapeBytes, render, unescapeBytes } from "./view.js";
 
 const PAGES = ["cluster", "keys", "leases"];
+/** The errors that lead to the sign-in form, and the explanation shown there. */
 const LOGIN_REASONS = {
   "etcdserver: user name is empty": "",
   "etcdserver: invalid auth token": "Your session has ended. Sign in again.",
@@ -16,8 +17,8 @@ const LOGIN_REASONS = {
 const NO_LEADER = "This node has no leader, so the cluster has probably lost its quorum. Signing in with a password "
   + "needs one. Restart the stopped members, try another node, or use a client certificate.";
 
-const session = new AbortController();
-let page = new AbortController();
+const session = new AbortController(); // aborted on signing out
+let page = new AbortController(); // aborted on leaving the current page
 let caller; // the user and the key ranges that it may read, as reported by the node
 
 async function refresh() {

@@ -1,7 +1,9 @@
-// Builds DOM elements and formats numbers and byte strings (see api.js). Data only ever becomes text, never markup.
+// Builds DOM elements and formats numbers and byte strings, which have one character per byte.
+// A `tone` is a CSS color class: good, warning, bad, accent or neutral. Data only ever becomes text, never markup.
 
 const SVG_TAGS = new Set(["svg", "line", "path", "text"]);
 const UTF8 = new TextDecoder("utf-8", { ignoreBOM: true });
+/** One multi-byte UTF-8 sequence, or else any single byte. */
 const CHARACTER = /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[^]/g;
 const UNPRINTABLE = /[\p{C}\p{Zl}\p{Zp}\ufffd]/u; // includes the controls that reverse the direction of text
 

@@ -236,9 +236,12 @@ async def yield_to_requests() -> None:
 
 
 def _is_cheap(dry_run: Work[None]) -> bool:
-    """Return whether a dry run ends almost immediately, so that applying or rejecting the write delays nobody."""
+    """Return whether a dry run ends almost immediately and without exceeding a limit."""
     with closing(dry_run), suppress(RequestRejected):
-        return all(total <= _UNPACED_UNITS for total in accumulate(dry_run))
+        try:
+            return all(total <= _UNPACED_UNITS for total in accumulate(dry_run))
+        except LimitExceeded:
+            return False
     return True
 
 

@@ -74,6 +74,19 @@ def monotonic_clock() -> float:
     return time.clock_gettime(_CLOCK)
 
 
+def notify_systemd_ready() -> None:
+    """Report that start-up has finished, if systemd runs this process with `Type=notify`. See sd_notify(3).
+
+    Raises:
+        OSError: If systemd's socket does not take the message within a second.
+    """
+    if address := os.environ.get("NOTIFY_SOCKET"):
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            sock.settimeout(1)
+            sock.sendto(b"READY=1", "\0" + address[1:] if address.startswith("@") else address)
+        del os.environ["NOTIFY_SOCKET"]  # later calls do nothing
+
+
 def raise_open_file_limit() -> int:
     """Raise the limit on open files as far as the system allows, and return it."""
     soft, hard = (1 << 20 if n == resource.RLIM_INFINITY else n for n in resource.getrlimit(resource.RLIMIT_NOFILE))

@@ -32,6 +32,8 @@ from kvstore.storage.recovery import reset_log, try_read_meta
 
 _DIGEST_BYTES: Final = 32
 _PAGE_BYTES: Final = 512  # the size of every SQLite file is a multiple of this
+_BBOLT_MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")  # identifies etcd's database format
+_BBOLT_MAGIC_OFFSET: Final = 16
 _CHUNK_BYTES: Final = 1 << 20
 _REVISION_MAX: Final = 1 << 62  # after a bump; leaves half of the int64 range for later writes
 
@@ -198,6 +200,11 @@ def write_backup(state: Path, backup: Path) -> None:
 
 def _extract_database(source: BinaryIO, target: BinaryIO, backup: Path, progress: Callable[[int], None]) -> str:
     """Copy the database out of a backup, verify the trailing digest if present, and return a prefix of the digest."""
+    if os.pread(source.fileno(), len(_BBOLT_MAGIC), _BBOLT_MAGIC_OFFSET) == _BBOLT_MAGIC:
+        raise AdminError(
+            f"{backup} is an etcd snapshot, which kvstore cannot read; restore it with etcdutl, start etcd on the "
+            "result, and copy that with `kv-admin import-etcd`"
+        )
     size = os.fstat(source.fileno()).st_size
     has_digest = size % _PAGE_BYTES == _DIGEST_BYTES
     remaining = size - _DIGEST_BYTES if has_digest else size

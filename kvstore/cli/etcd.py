@@ -28,6 +28,7 @@ from kvstore.cli.server import (
     WATCH_PROGRESS_HELP,
     audit_log_option,
     compaction_mode_option,
+    host_whitelist_option,
     index_quota_option,
     request_limit_options,
     run_command,
@@ -99,6 +100,7 @@ def build_config(
     max_txn_ops: int,
     auth_token_ttl: int,
     audit_log: Path | None,
+    host_whitelist: str | None,
     watch_progress_notify_interval: str,
     warning_apply_duration: str,
     warning_unary_request_duration: str,
@@ -166,6 +168,7 @@ def build_config(
         max_txn_ops=max_txn_ops,
         auth_token_ttl=auth_token_ttl,
         audit_log=audit_log,
+        host_whitelist=host_whitelist,
         warning_apply_duration=warning_apply_duration,
         warning_unary_request_duration=warning_unary_request_duration,
         client_tls=client_tls,
@@ -252,6 +255,7 @@ def _parse_url(url: str, flag: str) -> Address:
 @request_limit_options
 @token_ttl_option
 @audit_log_option
+@host_whitelist_option
 @slow_log_options
 @click.option(
     "--watch-progress-notify-interval", metavar="DURATION", default=WATCH_PROGRESS_INTERVAL, help=WATCH_PROGRESS_HELP

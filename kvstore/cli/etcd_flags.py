@@ -64,7 +64,6 @@ REFUSED: Final = _reason_by_flag(
         "list the members in --initial-cluster": "discovery discovery-endpoints discovery-srv discovery-token",
         "stop the node and run `kv-admin force-new-cluster DIR` once": "force-new-cluster",
         "there is no v2 proxy; connect clients to the members": "proxy",
-        "the Host header is not checked; use TLS against DNS rebinding": "host-whitelist",
         "enable authentication, which maps common names to users": "client-cert-allowed-cn",
         "unverified certificates identify nobody; create real ones with `kv-admin certs`": "auto-tls peer-auto-tls",
         "give --peer-cert-file both serverAuth and clientAuth usage": "peer-client-cert-file peer-client-key-file",
@@ -90,7 +89,7 @@ _FLAG_BY_SETTING: Final = {
 
 def check_refused(flag: str, value: str) -> None:
     """Raise `ConfigError` if `value` turns on the feature of a flag in `REFUSED`."""
-    if value.lower() not in _OFF and (flag, value) != ("host-whitelist", "*"):
+    if value.lower() not in _OFF:
         raise ConfigError(f"--{flag} {value} is not supported: {REFUSED[flag]}")
 
 

@@ -80,6 +80,12 @@ audit_log_option = click.option(
     show_default="audit.log in the data directory",
     help="File that records logins, denials and administrative calls, or - for standard error.",
 )
+host_whitelist_option = click.option(
+    "--host-whitelist",
+    metavar="HOST,…",
+    help="Names under which browsers may call the API without TLS, or * for any. IP addresses, localhost and the "
+    "advertised names always work. Other clients are not checked.",
+)
 METRICS_URLS_HELP: Final = "Further URLs that serve only /metrics, /health, /livez, /readyz and /version."
 index_quota_option = click.option(
     "--quota-index-bytes",
@@ -217,7 +223,8 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 @click.option(
     "--auto-join",
     is_flag=True,
-    help="For orchestrators. --peers must always list every node. If all of them are empty, they form a cluster. "
+    help="For orchestrators. If all nodes in --peers are empty, they form a cluster, so keep that list complete: "
+    "an outdated one can create a second cluster. "
     "Otherwise an empty node joins, or replaces the failed member with its --id. A removed node idles instead of "
     "exiting, and joins again at its next start.",
 )
@@ -289,6 +296,7 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 @request_limit_options
 @token_ttl_option
 @audit_log_option
+@host_whitelist_option
 @slow_log_options
 @click.option(
     "--watch-progress-interval", metavar="DURATION", default=WATCH_PROGRESS_INTERVAL, help=WATCH_PROGRESS_HELP

@@ -4,7 +4,7 @@ gRPC and HTTP/1.1 share one port, with or without TLS, because the HTTP/2 prefac
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any, Final, NoReturn, Protocol, cast
 
@@ -129,6 +129,7 @@ class Frontend:
         request_bytes_max: Size of the largest request that the API accepts.
         in_flight_max: Limit on concurrent unary calls.
         connections_max: Limit on open connections. Defaults to the clients' share of the file descriptor limit.
+        trusted_hosts: Lower-case DNS names, or `*`, under which browsers may call the API without TLS.
         on_corruption: Called when a request finds the state corrupt.
     """
 
@@ -141,6 +142,7 @@ class Frontend:
         request_bytes_max: int = REQUEST_BYTES_MAX,
         in_flight_max: int = IN_FLIGHT_MAX,
         connections_max: int | None = None,
+        trusted_hosts: Collection[str] = (),
         on_corruption: Callable[[StateCorrupt], None] = lambda _error: None,
     ) -> None:
         self._methods: dict[str, Method] = {}
@@ -156,7 +158,7 @@ class Frontend:
         probes, converter = Probes(dispatcher.find, metrics), Converter()
         self._connections = _Connections()
         make_grpc = partial(GrpcConnection, dispatcher)
-        make_http = partial(HttpConnection, dispatcher, probes, converter)
+        make_http = partial(HttpConnection, dispatcher, probes, converter, trusted_hosts=trusted_hosts)
         make_probe = partial(make_http, probes_only=True)
         metrics.register(FrontendMetrics(dispatcher, lambda: self.connections))
         # With a connection limit of its own, so that clients cannot crowd out a liveness probe.

@@ -188,6 +188,7 @@ class ServerConfig:
     slow_apply_s: float = math.inf  # thresholds for warnings in the log
     slow_request_s: float = math.inf
     listen_metrics: tuple[Address, ...] = ()
+    host_whitelist: str = ""  # comma-separated
     request_bytes_max: int = REQUEST_BYTES_MAX
     txn_operations_max: int = TXN_OPERATIONS_MAX
 
@@ -206,6 +207,12 @@ class ServerConfig:
     def peer_scheme(self) -> str:
         """The scheme of the members' peer URLs."""
         return "http" if self.peer_tls is None else "https"
+
+    @property
+    def trusted_hosts(self) -> set[str]:
+        """The advertised and whitelisted host names, under which browsers may call the API without TLS."""
+        urls = f"{self.advertise_client},{self.host_whitelist}".lower().split(",")
+        return {re.sub(r"^\w+://|(:\d+)?/?$", "", url.strip()) for url in urls} - {""}
 
     def exposed_plaintext(self) -> list[Address]:
         """Return the client and peer addresses that other machines can reach without TLS."""
@@ -240,6 +247,7 @@ class ServerConfig:
         quota_backend_bytes: int = QUOTA_BYTES,
         quota_index_bytes: int = INDEX_QUOTA_BYTES,
         listen_metrics_urls: str | None = None,
+        host_whitelist: str | None = None,
         client_tls: TlsConfig | None = None,
         peer_tls: TlsConfig | None = None,
         max_request_bytes: int = REQUEST_BYTES_MAX,
@@ -320,6 +328,7 @@ class ServerConfig:
             quota_bytes=quota_backend_bytes if quota_backend_bytes > 0 else None,
             index_quota_bytes=quota_index_bytes if quota_index_bytes > 0 else None,
             listen_metrics=tuple(metrics),
+            host_whitelist=host_whitelist or "",
             http_addresses=frozenset(address for address, is_https in metrics.items() if not is_https),
             client_tls=client_tls,
             peer_tls=peer_tls,

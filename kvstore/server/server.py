@@ -58,7 +58,7 @@ from kvstore.net.tls import Certificate
 from kvstore.paxos.effects import Status
 from kvstore.paxos.membership import UpdateMember
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig
-from kvstore.platform import monotonic_clock
+from kvstore.platform import monotonic_clock, notify_systemd_ready
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ConfigError, ServerConfig
@@ -217,6 +217,7 @@ class Server:
             metrics=self._metrics,
             request_metrics=self._request_metrics,
             request_bytes_max=config.request_bytes_max,
+            trusted_hosts=config.trusted_hosts,
             on_corruption=lambda error: self._required_node().quarantine(error),
         )
         self._crashing = self._is_leaving = False
@@ -542,7 +543,12 @@ class Server:
 
     def _on_leader_change(self, *, has_leader: bool) -> None:
         self._frontend.set_serving(has_leader)
-        self.has_been_member |= has_leader
+        if has_leader:
+            self.has_been_member = True
+            try:
+                notify_systemd_ready()  # only now, as in etcd, so that `systemctl restart` waits for a quorum
+            except OSError as error:
+                logger.warning("cannot report readiness to systemd", extra={"reason": error})
 
     def _on_membership_change(self, node: Node, acceptor_id: NodeId) -> None:
         configuration = node.configuration()

@@ -14,6 +14,7 @@ from kvstore.admin.restore import AdminError, restore
 from kvstore.state import Store, open_state
 from tests.client.etcd import etcd
 from tests.e2e.clusters import kv_admin
+from tests.e2e.etcdctl import Etcdctl
 from tests.e2e.nodes import machines
 from tests.state.helpers import get
 from tests.waiting import WAIT_S
@@ -120,3 +121,10 @@ def test_empty_source_existing_file_and_lost_source(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [backup]
     with restored(backup) as store:
         assert store.revision == 1
+
+
+@pytest.mark.needs("etcdctl")
+def test_restoring_an_etcd_snapshot_points_to_the_import(source: Client, tmp_path: Path) -> None:
+    Etcdctl(source.endpoints[0])("snapshot", "save", str(tmp_path / "snapshot.db"))
+    with pytest.raises(AdminError, match=r"is an etcd snapshot.*import-etcd"):
+        restore(tmp_path / "snapshot.db", tmp_path / "data")

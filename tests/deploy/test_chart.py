@@ -8,6 +8,7 @@ import http.client
 import json
 import socket
 import ssl
+import subprocess
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
@@ -248,3 +249,9 @@ def test_optional_settings(release: Release) -> None:
     assert release.back_up()
     with pytest.raises(KubernetesError, match="cannot change in a rolling update"):
         release.helm("tls.enabled=true")
+
+
+@pytest.mark.parametrize("tag", ["20260301", "0.2.0"])
+def test_image_tag_is_rendered_as_written(tag: str) -> None:
+    command = ["helm", "template", "kv", str(CHART), IMAGE, "--values=-"]
+    assert f'/kvstore:{tag}"' in subprocess.check_output(command, input=f"image: {{tag: {tag}}}", text=True)

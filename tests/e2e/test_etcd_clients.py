@@ -1,13 +1,15 @@
 """etcdctl, python-etcd3, etcd's Go client and etcd launch scripts work unchanged; the clients survive a failover."""
 
+import http.client
 import json
 import os
 import re
 import shutil
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -16,7 +18,7 @@ from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 from tests.e2e.clusters import leader_of, peers_of
 from tests.e2e.etcdctl import Etcdctl
-from tests.waiting import until_blocking
+from tests.waiting import WAIT_S, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -188,3 +190,25 @@ def test_cluster_starts_from_etcd_command_line(tmp_path: Path) -> None:
         members = json.loads(etcdctl("member", "list", "-w", "json"))["members"]
         assert [member["name"] for member in members] == ["a", "b", "c"]
         etcdctl("endpoint", "health")
+
+
+def test_etcd_service_notifies_systemd_and_honours_host_whitelist(tmp_path: Path) -> None:
+    port = free_base_port()
+    environment = os.environ | {
+        "NOTIFY_SOCKET": str(tmp_path / "notify"),
+        "ETCD_DATA_DIR": str(tmp_path / "data"),
+        "ETCD_LISTEN_CLIENT_URLS": f"http://{HOST}:{port}",
+        "ETCD_LISTEN_PEER_URLS": f"http://{HOST}:{port + 1}",
+        "ETCD_ADVERTISE_CLIENT_URLS": f"http://advertised:{port}",
+        "ETCD_HOST_WHITELIST": "first, Second",
+    }
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, ExitStack() as stack:
+        systemd.bind(environment["NOTIFY_SOCKET"])
+        systemd.settimeout(WAIT_S)
+        process = stack.enter_context(subprocess.Popen([sys.executable, "-m", "kvstore.cli.etcd"], env=environment))
+        stack.callback(process.terminate)
+        assert systemd.recv(100) == b"READY=1"
+        for host, status in (("advertised", 200), ("second", 200), ("evil", 403)):
+            with closing(http.client.HTTPConnection(f"{HOST}:{port}", timeout=WAIT_S)) as browser:
+                browser.request("POST", "/v3/kv/put", '{"key": "YQ=="}', {"Host": host, "Origin": f"http://{host}"})
+                assert browser.getresponse().status == status

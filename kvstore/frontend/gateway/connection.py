@@ -6,8 +6,10 @@ responds with chunked, newline-delimited JSON.
 """
 
 import asyncio
+import ipaddress
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+import re
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from contextlib import aclosing
 from functools import lru_cache
 from http import HTTPStatus
@@ -93,6 +95,9 @@ _HEAD_TOO_LARGE: Final = HttpResponse(431, _TEXT, b"Request Header Fields Too La
 _TOO_LARGE: Final = HttpResponse(413, _TEXT, b"etcdserver: request is too large\n")
 _INTERNAL_ERROR: Final = HttpResponse(500, _TEXT, b"Internal Server Error; see the server's log\n")
 _CROSS_ORIGIN: Final = HttpResponse(403, _TEXT, b"Web pages of other origins may not call this API\n")
+_UNTRUSTED_HOST: Final = ApiError(
+    Code.PERMISSION_DENIED, "untrusted host name; use the node's IP address or TLS, or add the name to --host-whitelist"
+)
 _AMBIGUOUS: Final = HttpResponse(400, _TEXT, b"Content-Length and Transfer-Encoding exclude each other\n")
 
 ROUTES: Final = {prefix + path: f"/{name}" for name, paths in _PATHS.items() for path in paths for prefix in PREFIXES}
@@ -100,7 +105,10 @@ ROUTES: Final = {prefix + path: f"/{name}" for name, paths in _PATHS.items() for
 
 
 class HttpConnection(asyncio.Protocol):
-    """Serves one HTTP/1.1 connection, and calls `on_closed` when it ends. With `probes_only`, it serves no API."""
+    """Serves one HTTP/1.1 connection, and calls `on_closed` when it ends. With `probes_only`, it serves no API.
+
+    `trusted_hosts` are the lower-case DNS names, or `*`, under which browsers may call the API without TLS.
+    """
 
     def __init__(
         self,
@@ -109,8 +117,10 @@ class HttpConnection(asyncio.Protocol):
         converter: Converter,
         on_closed: Callable[[], None],
         *,
+        trusted_hosts: Collection[str] = (),
         probes_only: bool = False,
     ) -> None:
+        self._trusted_hosts = trusted_hosts
         self._routes = {} if probes_only else ROUTES
         self._console = {} if probes_only else console_responses()
         self._body_bytes_max = 2 * dispatcher.message_bytes_max  # allows for base64 and field names
@@ -279,6 +289,8 @@ class HttpConnection(asyncio.Protocol):
                 self._send_response(_POST_ONLY)
             elif _is_cross_origin(request):
                 self._send_response(_CROSS_ORIGIN)
+            elif _may_be_dns_rebinding(request, self._trusted_hosts):
+                self._send_response(HttpResponse(403, _JSON, encode_error(_UNTRUSTED_HOST)))
             elif method.handler is not None:
                 self._send_response(
                     await self._handle_unary(
@@ -403,6 +415,23 @@ def _is_cross_origin(request: h11.Request) -> bool:
     if (site := headers.get(b"sec-fetch-site")) is not None:
         return site not in (b"same-origin", b"none")
     return b"origin" in headers and headers[b"origin"].partition(b"://")[2] != headers.get(b"host")
+
+
+def _may_be_dns_rebinding(request: h11.Request, trusted_hosts: Collection[str]) -> bool:
+    """Return whether a browser sent the request for a page whose DNS name an attacker may control.
+
+    An attacker who serves a page and then points its name at this node has the same origin as the node. That works
+    neither with TLS nor with an IP address. Browsers send `Origin` with every POST, and other clients do not.
+    """
+    origin = dict(request.headers).get(b"origin", b"").decode("latin-1").lower()
+    if not origin.startswith("http://") or "*" in trusted_hosts:
+        return False
+    host = re.sub(r":\d+$", "", origin.removeprefix("http://"))
+    try:
+        ipaddress.ip_address(host.strip("[]"))
+    except ValueError:
+        return host != "localhost" and host not in trusted_hosts
+    return False
 
 
 async def _async_iter(requests: Iterable[Message]) -> AsyncIterator[Message]:

@@ -96,6 +96,19 @@ async def test_pages_of_other_origins_cannot_call_the_api(headers, status):
         assert node.store.revision == (2 if status == 200 else 1)
 
 
+@pytest.mark.parametrize(
+    ("host", "status"),
+    [("localhost:2379", 200), ("10.0.0.1", 200), ("[::1]:2379", 200), ("evil:2379", 403), ("127.0.0.1.evil", 403)],
+)
+async def test_dns_rebinding_is_refused_without_affecting_other_clients(host, status):
+    async with secured_node() as node:
+        node.tokens["curl"] = f"{node.tokens['root']}\r\nHost: {host}"
+        node.tokens["browser"] = f"{node.tokens['curl']}\r\nOrigin: http://{host}"
+        assert (await node.http("browser", "POST", "/v3/kv/put", '{"key": "YQ=="}'))[0] == status
+        assert node.store.revision == (2 if status == 200 else 1)
+        assert (await node.http("curl", "POST", "/v3/kv/put", '{"key": "YQ=="}'))[0] == 200
+
+
 async def test_get_routes_are_public_and_reveal_no_data():
     assert set(PUBLIC_PATHS) == {"health", "livez", "readyz", "version", "metrics"}
     async with secured_node() as node:

@@ -31,7 +31,9 @@ tolerations: {{ toJson .Values.tolerations }}
 {{/* Settings of every container. */}}
 {{- define "kvstore.container" -}}
 {{- $repository := required "set image.repository to an image built from deploy/Dockerfile" .Values.image.repository -}}
-image: "{{ $repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+{{- $tag := .Values.image.tag | default .Chart.AppVersion -}}
+{{- /* Helm reads a stored tag such as 20260301 as a float, which would print with an exponent. */ -}}
+image: "{{ $repository }}:{{ kindIs "string" $tag | ternary $tag (int64 $tag) }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
 securityContext:

@@ -266,6 +266,7 @@ class _SubprocessCluster(Cluster):
 
     def start(self) -> None:
         if self._round_trip_ms:
+            # Counted from a node's client port, +1 is its peer port and +2 is the proxy in front of that.
             routes = (f"{self._port(i) + 2}:{self._port(i) + 1}" for i in self.node_ids)
             command = [sys.executable, "-m", "benchmarks.delay_proxy", str(self._round_trip_ms), *routes]
             self._proxy = subprocess.Popen(command, cwd=ROOT, stderr=subprocess.DEVNULL)

@@ -90,7 +90,7 @@ class Harness(ExitStack):
         """Write each of `keys` keys once."""
         self.show_progress(f"writing {keys:,} keys")
         data = replace(workloads.plain_keys(self.settings, keys), value_bytes=value_bytes or self.settings.value_bytes)
-        workloads.run(lambda driver: driver.write(data), cluster, self.settings)
+        workloads.run(lambda runner: runner.write(data), cluster, self.settings)
 
     def alternate(self, variants: Mapping[str, Callable[[], Json]], *, rounds: int | None = None) -> Rounds:
         """Run each variant once per round. The order rotates, so that no variant always runs first."""
@@ -104,7 +104,7 @@ class Harness(ExitStack):
         return results
 
     def compare_clusters(
-        self, clusters: Mapping[str, Cluster], workload: Callable[[workloads.Driver], Awaitable[Json]]
+        self, clusters: Mapping[str, Cluster], workload: Callable[[workloads.Runner], Awaitable[Json]]
     ) -> Rounds:
         """Run one of `benchmarks.load.workloads` on each cluster in alternating rounds."""
         return self.alternate(

@@ -1,4 +1,8 @@
-"""A `kv-server` that never updates its high-water file, to measure the file's cost. Unsafe for any other use."""
+"""A `kv-server` that never updates its high-water file, to measure the file's cost. Unsafe for any other use.
+
+After every commit, a node records in that file where its Paxos log ends, so that it can detect a log that has lost its
+latest records.
+"""
 
 from kvstore.cli.server import main
 from kvstore.storage.high_water import HighWaterFile, HighWaterMark

@@ -98,7 +98,7 @@ def format_table(suite: Suite, results: Mapping[str, Json]) -> str:
                 table.append(["" if index else name, row.label, row.value, target, row.cpu])
     if not runs:
         return "Not measured."
-    columns = [column for column in zip(*table, strict=True) if any(column[2:])]
+    columns = [column for column in zip(*table, strict=True) if any(column[2:])]  # drop empty columns
     lines = [f"| {' | '.join(cells)} |" for cells in zip(*columns, strict=True)]
     return "\n".join([*lines, "", f"Measured {', '.join(sorted(runs))}."])
 

@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 from benchmarks import BenchmarkError
 from kvstore.net.http2 import frames
 
-_MESSAGE_PREFIX: Final = Struct(">xL")
+_MESSAGE_PREFIX: Final = Struct(">xL")  # gRPC's compression flag and message length
 _LARGEST_STREAM_WINDOW: Final = b"\0\4" + frames.WINDOW_MAX.to_bytes(4)  # SETTINGS_INITIAL_WINDOW_SIZE
 
 
@@ -29,8 +29,8 @@ class _Call:
     on_message: Callable[[bytes], None] | None
     chunks: list[bytes | memoryview]
     received_bytes: int = 0
-    awaited_bytes: int = 0
-    used_window: int = 0
+    awaited_bytes: int = 0  # size of the incomplete message at the start of `chunks`, if known
+    used_window: int = 0  # request bytes sent, minus the server's window updates for this stream
 
 
 class Channel(asyncio.Protocol):

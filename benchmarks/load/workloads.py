@@ -35,7 +35,7 @@ _PAGE_KEYS: Final = 500
 _TXN_PUTS: Final = 100
 _WATCH_STREAMS: Final = 20
 _LEASE_TTL_S: Final = 3_600
-_SCATTER_PRIME: Final = 2_654_435_761
+_SCATTER_PRIME: Final = 2_654_435_761  # multiplying by it modulo n permutes the numbers below n
 _PROBE_INTERVAL_S: Final = 0.01
 _FAILOVER_TIMEOUT_S: Final = 30
 
@@ -63,7 +63,7 @@ class Dataset:
         return random.Random(0).randbytes(self.value_bytes - len(self.key(0)))
 
 
-def run(workload: Callable[["Driver"], Awaitable[T]], cluster: Cluster, settings: Settings) -> T:
+def run(workload: Callable[["Runner"], Awaitable[T]], cluster: Cluster, settings: Settings) -> T:
     """Run one round of a workload against a cluster's leader, and return its result.
 
     Raises:
@@ -71,9 +71,9 @@ def run(workload: Callable[["Driver"], Awaitable[T]], cluster: Cluster, settings
     """
 
     async def connect_and_run() -> T:
-        with Driver(cluster, settings) as driver:
-            driver.channels += [await driver.connect(leader) for _ in range(_CONNECTIONS)]
-            return await asyncio.wait_for(workload(driver), _ROUND_TIMEOUT_S)
+        with Runner(cluster, settings) as runner:
+            runner.channels += [await runner.connect(leader) for _ in range(_CONNECTIONS)]
+            return await asyncio.wait_for(workload(runner), _ROUND_TIMEOUT_S)
 
     leader = cluster.find_leader()
     try:
@@ -84,7 +84,7 @@ def run(workload: Callable[["Driver"], Awaitable[T]], cluster: Cluster, settings
         raise BenchmarkError(f"{cluster.name}: {str(error) or 'timed out'}") from error
 
 
-class Driver(ExitStack):
+class Runner(ExitStack):
     """The connections and measuring loops of one round. `channels` are connections to the leader."""
 
     def __init__(self, cluster: Cluster, settings: Settings) -> None:
@@ -194,10 +194,10 @@ async def _grant(channel: Channel) -> int:
     return response.ID
 
 
-async def _prepare_updates(driver: Driver, data: Dataset) -> Callable[[Channel], Awaitable[None]]:
+async def _prepare_updates(runner: Runner, data: Dataset) -> Callable[[Channel], Awaitable[None]]:
     """Return a function that updates a key as Kubernetes does. Concurrent calls use different keys."""
     request = rpc.RangeRequest(key=data.key(0), range_end=data.key(data.count), keys_only=True)
-    kvs = list((await _range(driver.channels[0], request)).kvs)
+    kvs = list((await _range(runner.channels[0], request)).kvs)
     idle = deque((kv.key, kv.mod_revision) for kv in random.sample(kvs, len(kvs)))
 
     async def update(channel: Channel) -> None:
@@ -213,56 +213,56 @@ async def _prepare_updates(driver: Driver, data: Dataset) -> Callable[[Channel],
     return update
 
 
-async def puts(driver: Driver, *, in_flight: int = 256, keys: int | None = None) -> Json:
+async def puts(runner: Runner, *, in_flight: int = 256, keys: int | None = None) -> Json:
     """Overwrite random keys."""
-    data = await driver.prepare(plain_keys(driver.settings, keys))
-    return await driver.repeat(lambda channel: _put(channel, data), in_flight=in_flight)
+    data = await runner.prepare(plain_keys(runner.settings, keys))
+    return await runner.repeat(lambda channel: _put(channel, data), in_flight=in_flight)
 
 
-async def large_puts(driver: Driver) -> Json:
+async def large_puts(runner: Runner) -> Json:
     """Write values of 100 kB."""
-    data = Dataset(b"large/", driver.settings.keys, 100_000)
-    return await driver.repeat(lambda channel: _put(channel, data), in_flight=8)
+    data = Dataset(b"large/", runner.settings.keys, 100_000)
+    return await runner.repeat(lambda channel: _put(channel, data), in_flight=8)
 
 
-async def transactions(driver: Driver) -> Json:
+async def transactions(runner: Runner) -> Json:
     """Compare a key's revision, then put it or else get it."""
-    data = await driver.prepare(Dataset(b"txn/", driver.settings.keys, _OBJECT_BYTES))
-    return await driver.repeat(await _prepare_updates(driver, data), in_flight=64)
+    data = await runner.prepare(Dataset(b"txn/", runner.settings.keys, _OBJECT_BYTES))
+    return await runner.repeat(await _prepare_updates(runner, data), in_flight=64)
 
 
-async def leased_puts(driver: Driver) -> Json:
+async def leased_puts(runner: Runner) -> Json:
     """Put random keys, each with one of 16 leases."""
-    data = replace(plain_keys(driver.settings), prefix=b"leased/")
-    leases = await asyncio.gather(*(_grant(driver.channels[0]) for _ in range(16)))
-    return await driver.repeat(lambda channel: _put(channel, data, random.choice(leases)), in_flight=64)
+    data = replace(plain_keys(runner.settings), prefix=b"leased/")
+    leases = await asyncio.gather(*(_grant(runner.channels[0]) for _ in range(16)))
+    return await runner.repeat(lambda channel: _put(channel, data, random.choice(leases)), in_flight=64)
 
 
-async def lease_grants(driver: Driver) -> Json:
+async def lease_grants(runner: Runner) -> Json:
     """Grant leases that outlast the run."""
-    return await driver.repeat(_grant, in_flight=64)
+    return await runner.repeat(_grant, in_flight=64)
 
 
-async def _unused_keys(driver: Driver) -> Dataset:
-    return Dataset(b"bulk/%d/" % await driver.wait_applied(), driver.settings.bulk_keys, driver.settings.value_bytes)
+async def _unused_keys(runner: Runner) -> Dataset:
+    return Dataset(b"bulk/%d/" % await runner.wait_applied(), runner.settings.bulk_keys, runner.settings.value_bytes)
 
 
-async def bulk_load(driver: Driver) -> Json:
+async def bulk_load(runner: Runner) -> Json:
     """Create keys under a new prefix."""
-    return await driver.measure(driver.write(await _unused_keys(driver)))
+    return await runner.measure(runner.write(await _unused_keys(runner)))
 
 
-async def range_delete(driver: Driver) -> Json:
+async def range_delete(runner: Runner) -> Json:
     """Delete a prefix with one request."""
-    data = await driver.prepare(await _unused_keys(driver))
+    data = await runner.prepare(await _unused_keys(runner))
 
     async def delete() -> int:
         request = rpc.DeleteRangeRequest(key=data.key(0), range_end=data.key(data.count))
-        response = rpc.DeleteRangeResponse.FromString(await driver.channels[0].call("KV/DeleteRange", request))
+        response = rpc.DeleteRangeResponse.FromString(await runner.channels[0].call("KV/DeleteRange", request))
         _check(response.deleted == data.count, "a range delete")
         return data.count
 
-    return await driver.measure(delete())
+    return await runner.measure(delete())
 
 
 # Reads
@@ -295,53 +295,53 @@ async def _page(channel: Channel, data: Dataset, revision: int = 0) -> None:
     await _list(channel, data, range(first, data.count), limit=_PAGE_KEYS, revision=revision)
 
 
-async def _prepare_objects(driver: Driver) -> Dataset:
-    return await driver.prepare(Dataset(b"objects/", driver.settings.listed_keys, _OBJECT_BYTES))
+async def _prepare_objects(runner: Runner) -> Dataset:
+    return await runner.prepare(Dataset(b"objects/", runner.settings.listed_keys, _OBJECT_BYTES))
 
 
-async def gets(driver: Driver, *, in_flight: int = 256) -> Json:
+async def gets(runner: Runner, *, in_flight: int = 256) -> Json:
     """Read random keys linearizably."""
-    data = await driver.prepare(plain_keys(driver.settings))
-    return await driver.repeat(lambda channel: _get(channel, data), in_flight=in_flight)
+    data = await runner.prepare(plain_keys(runner.settings))
+    return await runner.repeat(lambda channel: _get(channel, data), in_flight=in_flight)
 
 
-async def pages(driver: Driver, *, older: bool = False) -> Json:
+async def pages(runner: Runner, *, older: bool = False) -> Json:
     """Read pages that start at random keys; with `older`, at a revision since which a fifth of the keys changed."""
-    data, revision = await _prepare_objects(driver), 0
+    data, revision = await _prepare_objects(runner), 0
     if older:
-        revision = await driver.wait_applied()
-        await driver.write(data, range(0, data.count, 5))
-    return await driver.repeat(lambda channel: _page(channel, data, revision), in_flight=4)
+        revision = await runner.wait_applied()
+        await runner.write(data, range(0, data.count, 5))
+    return await runner.repeat(lambda channel: _page(channel, data, revision), in_flight=4)
 
 
-async def uncached_pages(driver: Driver) -> Json:
+async def uncached_pages(runner: Runner) -> Json:
     """Read pages from anywhere in the large key space. Ranges are bounded, since etcd counts their keys one by one."""
-    data = await driver.prepare(plain_keys(driver.settings, driver.settings.large_keys))
+    data = await runner.prepare(plain_keys(runner.settings, runner.settings.large_keys))
 
     async def read(channel: Channel) -> None:
-        length = random.randint(_PAGE_KEYS, driver.settings.listed_keys)
+        length = random.randint(_PAGE_KEYS, runner.settings.listed_keys)
         first = random.randint(0, data.count - length)
         await _list(channel, data, range(first, first + length), limit=_PAGE_KEYS)
 
-    return await driver.repeat(read, in_flight=4)
+    return await runner.repeat(read, in_flight=4)
 
 
-async def full_lists(driver: Driver) -> Json:
+async def full_lists(runner: Runner) -> Json:
     """Read a whole prefix in one response."""
-    data = await _prepare_objects(driver)
-    return await driver.repeat(lambda channel: _list(channel, data, range(data.count)), in_flight=1)
+    data = await _prepare_objects(runner)
+    return await runner.repeat(lambda channel: _list(channel, data, range(data.count)), in_flight=1)
 
 
-async def counts(driver: Driver) -> Json:
+async def counts(runner: Runner) -> Json:
     """Count a prefix, starting at one of its first 100 keys."""
-    data = await _prepare_objects(driver)
+    data = await _prepare_objects(runner)
 
     async def count(channel: Channel) -> None:
         first = random.randrange(100)
         request = rpc.RangeRequest(key=data.key(first), range_end=data.key(data.count), count_only=True)
         _check((await _range(channel, request)).count == data.count - first, "a count")
 
-    return await driver.repeat(count, in_flight=4)
+    return await runner.repeat(count, in_flight=4)
 
 
 # Watches
@@ -389,10 +389,11 @@ class _WatchStream:
         self._changed.set()
 
 
-async def watch_fan_out(driver: Driver) -> Json:
+async def watch_fan_out(runner: Runner) -> Json:
     """Put a key that has many watches. Each put waits for the previous one's events, so they cannot be combined."""
-    data, watches = replace(await _unused_keys(driver), count=1), driver.settings.keys // _WATCH_STREAMS
-    streams = [_WatchStream(driver.channels[i % _CONNECTIONS], data, watches=watches) for i in range(_WATCH_STREAMS)]
+    data, watches = replace(await _unused_keys(runner), count=1), runner.settings.keys // _WATCH_STREAMS
+    # The watches are divided evenly among the streams.
+    streams = [_WatchStream(runner.channels[i % _CONNECTIONS], data, watches=watches) for i in range(_WATCH_STREAMS)]
     await asyncio.gather(*(stream.wait(0) for stream in streams))
     put_counts = itertools.count(1)
 
@@ -402,31 +403,31 @@ async def watch_fan_out(driver: Driver) -> Json:
         for stream in streams:
             await stream.wait(count)
 
-    return await driver.repeat(put_and_wait, in_flight=1, weight=watches * _WATCH_STREAMS)
+    return await runner.repeat(put_and_wait, in_flight=1, weight=watches * _WATCH_STREAMS)
 
 
-async def watch_replay(driver: Driver, *, prev_kv: bool = False) -> Json:
+async def watch_replay(runner: Runner, *, prev_kv: bool = False) -> Json:
     """Watch from an old revision: the creation of many keys or, with `prev_kv`, one update of every 2 kB object."""
     if prev_kv:
-        data = await _prepare_objects(driver)
-        start = await driver.wait_applied() + 1
-        await driver.write(data)
+        data = await _prepare_objects(runner)
+        start = await runner.wait_applied() + 1
+        await runner.write(data)
     else:
-        data = await driver.prepare(Dataset(b"replay/", 4 * driver.settings.bulk_keys, driver.settings.value_bytes))
-        first = (await _range(driver.channels[0], rpc.RangeRequest(key=data.key(0)))).kvs[0]
+        data = await runner.prepare(Dataset(b"replay/", 4 * runner.settings.bulk_keys, runner.settings.value_bytes))
+        first = (await _range(runner.channels[0], rpc.RangeRequest(key=data.key(0)))).kvs[0]
         start = max(1, first.create_revision - 100)  # Concurrent batches may have overtaken the first.
 
     async def replay() -> int:
-        return await _WatchStream(driver.channels[0], data, start_revision=start, prev_kv=prev_kv).wait(data.count)
+        return await _WatchStream(runner.channels[0], data, start_revision=start, prev_kv=prev_kv).wait(data.count)
 
-    return await driver.measure(replay())
+    return await runner.measure(replay())
 
 
-async def mixed(driver: Driver) -> Json:
+async def mixed(runner: Runner) -> Json:
     """Send 50% gets, 35% compare-and-puts, 14% leased puts and 1% pages, while four `prev_kv` watches follow."""
-    data, leased = await _prepare_objects(driver), replace(plain_keys(driver.settings), prefix=b"leased/")
-    update, lease, updates = await _prepare_updates(driver, data), await _grant(driver.channels[0]), 0
-    streams = [_WatchStream(channel, data, prev_kv=True) for channel in driver.channels]
+    data, leased = await _prepare_objects(runner), replace(plain_keys(runner.settings), prefix=b"leased/")
+    update, lease, updates = await _prepare_updates(runner, data), await _grant(runner.channels[0]), 0
+    streams = [_WatchStream(channel, data, prev_kv=True) for channel in runner.channels]
     await asyncio.gather(*(stream.wait(0) for stream in streams))
     percentiles = itertools.cycle(random.sample(range(100), 100))
 
@@ -442,22 +443,22 @@ async def mixed(driver: Driver) -> Json:
         else:
             await _page(channel, data)
 
-    result = await driver.repeat(send, in_flight=64)
+    result = await runner.repeat(send, in_flight=64)
     load_end = time.perf_counter()
     await asyncio.gather(*(stream.wait(updates) for stream in streams))
     # A store must not gain by letting its watches fall behind.
-    result["per_second"] /= 1 + (time.perf_counter() - load_end) / driver.settings.seconds
+    result["per_second"] /= 1 + (time.perf_counter() - load_end) / runner.settings.seconds
     return result
 
 
 # Failover
 
 
-async def failover(driver: Driver, *, fault: signal.Signals = signal.SIGKILL) -> Json:
+async def failover(runner: Runner, *, fault: signal.Signals = signal.SIGKILL) -> Json:
     """Send the leader a signal, and measure the time until a new put through another node succeeds."""
-    cluster, data = driver.cluster, plain_keys(driver.settings)
+    cluster, data = runner.cluster, plain_keys(runner.settings)
     leader = cluster.find_leader()
-    channels = [await driver.connect(node_id) for node_id in cluster.node_ids if node_id != leader]
+    channels = [await runner.connect(node_id) for node_id in cluster.node_ids if node_id != leader]
     for channel in channels:
         await _put(channel, data)
     os.kill(cluster.pid(leader), fault)
@@ -469,7 +470,7 @@ async def failover(driver: Driver, *, fault: signal.Signals = signal.SIGKILL) ->
             cluster.kill(leader)
     cluster.restart(leader)
     cluster.wait_serving()
-    await asyncio.sleep(driver.settings.settle_s)
+    await asyncio.sleep(runner.settings.settle_s)
     return {"outage_ms": outage_s * 1000}
 
 

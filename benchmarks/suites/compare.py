@@ -1,4 +1,8 @@
-"""Benchmarks that run the same workload against kvstore and etcd, in alternating rounds."""
+"""Benchmarks that run the same workload against kvstore and etcd, in alternating rounds.
+
+`at_least` and `at_most` are targets for the ratio of kvstore's result to etcd's. A *lone* request is the only one in
+flight.
+"""
 
 import signal
 from collections.abc import Awaitable, Callable, Iterator
@@ -19,7 +23,7 @@ _NETWORK_WORKLOADS: Final = {
 
 
 def compare_workload(
-    label: str, workload: Callable[[workloads.Driver], Awaitable[Json]], at_least: float | None = None
+    label: str, workload: Callable[[workloads.Runner], Awaitable[Json]], at_least: float | None = None
 ) -> Benchmark:
     """Return a benchmark of both stores' throughput, with `at_least` as the target for the ratio."""
     return Benchmark(
@@ -39,7 +43,7 @@ def _compare_libraries(
         result = generator.run(harness.settings.make_workload(operation, in_flight=in_flight))
         if result["errors"]:
             raise BenchmarkError(f"{cluster.name}: requests failed: {result['error_examples']}")
-        workloads.run(workloads.Driver.wait_applied, cluster, harness.settings)
+        workloads.run(workloads.Runner.wait_applied, cluster, harness.settings)
         return result | {"server_cpu_us": (cluster.total_cpu_seconds() - cpu_s) / max(1, result["completed"]) * 1e6}
 
     def measure(harness: Harness) -> Json:
@@ -85,31 +89,33 @@ def _compare_with_delay(round_trip_ms: int) -> Benchmark:
 SUITE: Final = Suite(
     "compare",
     "Compare throughput and latency with etcd.",
-    # These share their clusters, so those that leave much data behind come last. `get` checks values
-    # that the Python libraries overwrite.
+    # These share their clusters, so those that leave much data behind come last. `get` must precede the
+    # Python libraries, which overwrite the values that it checks.
     {
-        "put": compare_workload("Puts, 256 in flight", workloads.puts, 1.5),
-        "get": compare_workload("Gets, 256 in flight", workloads.gets, 1.5),
-        "python-put": _compare_libraries("Puts from Python, 256 in flight", "put", 256, at_least=3.5),
-        "python-threads": _compare_libraries("Puts from Python, 32 threads", "put", 32, blocking=True, at_least=5),
-        "lone-put": _compare_libraries("Latency of a lone put from Python", "put", 1, at_most=1.5),
-        "lone-get": _compare_libraries("Latency of a lone get from Python", "get", 1, at_most=1.5),
-        "txn": compare_workload("Compare-and-put transactions", workloads.transactions, 1),
-        "leased-put": compare_workload("Puts with a lease", workloads.leased_puts, 1),
-        "page": compare_workload("Pages of 500 keys", workloads.pages, 1),
-        "old-page": compare_workload("Pages at an older revision", partial(workloads.pages, older=True), 1),
-        "list": compare_workload("Lists of 10,000 keys", workloads.full_lists, 1),
-        "count": compare_workload("Counts of 10,000 keys", workloads.counts, 2),
+        "put": compare_workload("Puts, 256 in flight", workloads.puts, at_least=1.5),
+        "get": compare_workload("Gets, 256 in flight", workloads.gets, at_least=1.5),
+        "python-put": _compare_libraries("Puts from Python, 256 in flight", "put", in_flight=256, at_least=3.5),
+        "python-threads": _compare_libraries(
+            "Puts from Python, 32 threads", "put", in_flight=32, blocking=True, at_least=5
+        ),
+        "lone-put": _compare_libraries("Latency of a lone put from Python", "put", in_flight=1, at_most=1.5),
+        "lone-get": _compare_libraries("Latency of a lone get from Python", "get", in_flight=1, at_most=1.5),
+        "txn": compare_workload("Compare-and-put transactions", workloads.transactions, at_least=1),
+        "leased-put": compare_workload("Puts with a lease", workloads.leased_puts, at_least=1),
+        "page": compare_workload("Pages of 500 keys", workloads.pages, at_least=1),
+        "old-page": compare_workload("Pages at an older revision", partial(workloads.pages, older=True), at_least=1),
+        "list": compare_workload("Lists of 10,000 keys", workloads.full_lists, at_least=1),
+        "count": compare_workload("Counts of 10,000 keys", workloads.counts, at_least=2),
         "mixed": compare_workload("Mixed reads, writes and watches", workloads.mixed),
-        "fan-out": compare_workload("Watch fan-out, events", workloads.watch_fan_out, 0.8),
-        "replay": compare_workload("Watch replay, events", workloads.watch_replay, 0.8),
+        "fan-out": compare_workload("Watch fan-out, events", workloads.watch_fan_out, at_least=0.8),
+        "replay": compare_workload("Watch replay, events", workloads.watch_replay, at_least=0.8),
         "replay-prev-kv": compare_workload(
             "Watch replay with prev_kv, events", partial(workloads.watch_replay, prev_kv=True)
         ),
-        "bulk-load": compare_workload("Bulk load, keys", workloads.bulk_load, 0.7),
-        "range-delete": compare_workload("Range delete, keys", workloads.range_delete, 1),
-        "lease-grant": compare_workload("Lease grants", workloads.lease_grants, 1),
-        "large-put": compare_workload("Puts of 100 kB", workloads.large_puts, 0.7),
+        "bulk-load": compare_workload("Bulk load, keys", workloads.bulk_load, at_least=0.7),
+        "range-delete": compare_workload("Range delete, keys", workloads.range_delete, at_least=1),
+        "lease-grant": compare_workload("Lease grants", workloads.lease_grants, at_least=1),
+        "large-put": compare_workload("Puts of 100 kB", workloads.large_puts, at_least=0.7),
     },
 )
 NETWORK_SUITE: Final = Suite(
@@ -121,7 +127,7 @@ FAILOVER_SUITE: Final = Suite(
     "failover",
     "Compare the write outage after a leader failure with etcd.",
     {
-        "killed-leader": _compare_failover("Write outage, leader killed", signal.SIGKILL, 0.4),
+        "killed-leader": _compare_failover("Write outage, leader killed", signal.SIGKILL, at_most=0.4),
         "frozen-leader": _compare_failover("Write outage, leader frozen", signal.SIGSTOP),
     },
 )

@@ -1,4 +1,7 @@
-"""Benchmarks of large key spaces: reads, memory and restart time against etcd, and puts as the key space grows."""
+"""Benchmarks of large key spaces: reads, memory and restart time against etcd, and puts as the key space grows.
+
+`at_least` and `at_most` are targets for the ratio of a result to its baseline.
+"""
 
 import time
 from collections.abc import Iterator
@@ -16,7 +19,7 @@ def _measure_footprint(harness: Harness) -> Json:
     settings, stores = harness.settings, harness.shared_stores()
     data = workloads.plain_keys(settings, settings.large_keys)
     for cluster in stores.values():
-        workloads.run(lambda driver: driver.prepare(data), cluster, settings)
+        workloads.run(lambda runner: runner.prepare(data), cluster, settings)
     time.sleep(settings.settle_s)
     return {
         "keys": data.count,
@@ -74,11 +77,11 @@ SUITE: Final = Suite(
     "keys",
     "Measure key spaces of up to 5,000,000 keys.",
     {
-        "uncached-page": compare_workload("Pages over 1,000,000 keys", workloads.uncached_pages, 0.5),
+        "uncached-page": compare_workload("Pages over 1,000,000 keys", workloads.uncached_pages, at_least=0.5),
         "footprint": Benchmark(_measure_footprint, _summarize_footprint, ("etcd",)),
         "keys-10k": _compare_sizes(0.01),
         "keys-100k": _compare_sizes(0.1),
-        "keys-1m": _compare_sizes(1, 0.7),
+        "keys-1m": _compare_sizes(1, at_least=0.7),
         "keys-5m": _compare_sizes(5),
     },
 )

@@ -14,7 +14,7 @@ def _clusters(harness: Harness) -> dict[str, Cluster]:
 
 
 def _compare(
-    label: str, workload: Callable[[workloads.Driver], Awaitable[Json]], field: str, **target: float
+    label: str, workload: Callable[[workloads.Runner], Awaitable[Json]], field: str, **target: float
 ) -> Benchmark:
     return Benchmark(
         lambda harness: harness.compare_clusters(_clusters(harness), workload),

@@ -1,4 +1,7 @@
-"""Benchmarks of file growth, snapshots and the cost of integrity checks."""
+"""Benchmarks of file growth, snapshots and the cost of integrity checks.
+
+Each node has two SQLite files: acceptor.db, the Paxos log, and state.db, the key-value database.
+"""
 
 import math
 import time
@@ -134,7 +137,7 @@ def _summarize_scrub(data: Json) -> Iterator[Row]:
 
 
 def _measure_high_water(harness: Harness) -> Json:
-    """Measure the cost of the high-water file, which detects a rollback of the acceptor log."""
+    """Measure the cost of the high-water file, a separate record of the log's end that reveals a rolled-back log."""
     generators = {
         "with": harness.start_generator(harness.start_cluster()),
         "without": harness.start_generator(harness.start_cluster(module="benchmarks.no_high_water")),

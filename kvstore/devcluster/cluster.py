@@ -185,7 +185,7 @@ class LocalCluster:
 
     def process(self, node_id: int) -> Process | None:
         """Return a node's current or last process."""
-        self._node(node_id)
+        self._node(node_id)  # raises for an unknown id
         node = self._state().nodes.get(node_id)
         return None if node is None else node.process
 
@@ -292,6 +292,7 @@ class LocalCluster:
     def remove(self, node_id: int) -> None:
         """Remove a running or dead node from the cluster, and delete its data."""
         own = self.endpoint(node_id)
+        # Ask the other nodes first, because this one exits when it is removed.
         remove_member(node_id, sorted(self.endpoints, key=lambda endpoint: endpoint == own), self.certs)
         with self._lock_node(node_id) as node:
             if (process := node.process) is not None and not is_paused(process):
@@ -480,7 +481,7 @@ class LocalCluster:
     def _lock_node(self, node_id: int) -> Iterator[NodeState]:
         with self._file.locked():
             self.refresh()
-            self._node(node_id)
+            self._node(node_id)  # raises for an unknown id
             yield self._state().nodes[node_id]
 
     def _signal(self, node: NodeState, number: signal.Signals) -> Process:

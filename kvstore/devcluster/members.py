@@ -52,7 +52,7 @@ def next_node_id(node_ids: Collection[int]) -> int:
 
 
 def has_joined(node_id: int, endpoint: str, certs: CertsDirectory | None) -> bool:
-    """Return whether the node at `endpoint` has its final role and has published its client address."""
+    """Return whether the node is now a voter (or learner, if added as one) and has published its client address."""
     with Client(endpoint, timeout=_POLL_TIMEOUT_S, pipelined=False, **root_options(certs)) as client, suppress(KvError):
         return any(m.member_id == node_id and m.role != "joining" and m.client_urls for m in client.members())
     return False

@@ -4,7 +4,7 @@ A connection counts from the moment it is accepted, before any TLS handshake. `l
 may accept a whole backlog before any of our code runs, so the accept loop is our own. At the limit, a new connection
 replaces an idle one, and is closed if all others are in use.
 
-Unfinished TLS handshakes are limited in number and in CPU time, and they displace each other before any established
+Unfinished TLS handshakes are limited in number and in CPU time, and they are evicted before any established
 connection. A flood of them therefore delays neither heartbeats nor connected clients.
 """
 
@@ -196,7 +196,7 @@ class Listener:
         self._sockets: dict[socket.socket, Credentials | None] = {}
         self._tls_handshakes: dict[_Connection, None] = {}  # oldest first
         self._accept_loops: list[asyncio.Task[None]] = []
-        self._handshakes: dict[_Connection, asyncio.Task[None]] = {}
+        self._establishing: dict[_Connection, asyncio.Task[None]] = {}
         self._connections: OrderedDict[_Connection, None] = OrderedDict()
         self._by_host: dict[str, OrderedDict[_Connection, None]] = {}
 
@@ -237,9 +237,9 @@ class Listener:
         await asyncio.gather(*self._accept_loops, return_exceptions=True)
         for listening in self._sockets:
             listening.close()
-        for connection in self._handshakes:
+        for connection in self._establishing:
             self._evict(connection)
-        await asyncio.gather(*self._handshakes.values(), return_exceptions=True)
+        await asyncio.gather(*self._establishing.values(), return_exceptions=True)
 
     async def _accept_loop(self, listening: socket.socket) -> None:
         while True:
@@ -269,7 +269,7 @@ class Listener:
         self._by_host.setdefault(host, OrderedDict())[connection] = None
         if (tls := self._sockets[listening]) is not None:
             self._tls_handshakes[connection] = None
-        self._handshakes[connection] = asyncio.create_task(self._establish(connection, tls))
+        self._establishing[connection] = asyncio.create_task(self._establish(connection, tls))
 
     async def _admit(self, host: str, *, port: int) -> bool:
         """Return whether another connection from `host` fits, evicting an idle one if necessary."""
@@ -336,7 +336,7 @@ class Listener:
         except OSError as error:
             logger.debug("connection ended early", extra={"remote": connection.host, "reason": error})
         finally:
-            del self._handshakes[connection]
+            del self._establishing[connection]
             self._tls_handshakes.pop(connection, None)
             if connection.transport is None:
                 self._release(connection)

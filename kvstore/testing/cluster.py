@@ -184,7 +184,7 @@ class InProcessCluster:
     @property
     def endpoints(self) -> list[str]:
         """Every node's client address, in the order of their ids."""
-        return [str(member.config.listen_client) for member in self._running_members().values()]
+        return [str(member.config.listen_client) for member in self._require_members().values()]
 
     @property
     def certs(self) -> CertsDirectory | None:
@@ -216,7 +216,7 @@ class InProcessCluster:
 
     def add(self, *, learner: bool = False) -> int:
         """Add a voter, or with `learner` a read replica. Wait until it has joined, and return its id."""
-        node_id = NodeId(next_node_id(self._running_members()))
+        node_id = NodeId(next_node_id(self._require_members()))
         self._join(node_id, learner=learner)
         return node_id
 
@@ -238,6 +238,7 @@ class InProcessCluster:
             ClusterError: If the node is the last voter, or the running nodes would not be a quorum.
         """
         member, own = self._member(node_id), self.endpoint(node_id)
+        # Ask the other nodes first, because this one exits when it is removed.
         remove_member(node_id, sorted(self.endpoints, key=lambda endpoint: endpoint == own), self.certs)
         self._run(self._destroy(member, gracefully=True))
         self._set_members({i: other for i, other in self._members.items() if i != node_id})
@@ -469,13 +470,13 @@ class InProcessCluster:
                 shutil.rmtree(self._temp_dir, ignore_errors=True)
                 self._temp_dir = self._base_port = None
 
-    def _running_members(self) -> dict[NodeId, _Member]:
+    def _require_members(self) -> dict[NodeId, _Member]:
         if not self._members:
             raise ClusterError("the cluster is not running")
         return self._members
 
     def _member(self, node_id: int) -> _Member:
-        members = self._running_members()
+        members = self._require_members()
         if NodeId(node_id) not in members:
             known = ", ".join(map(str, members))
             raise ClusterError(f"there is no node {node_id}: this cluster has nodes {known}")

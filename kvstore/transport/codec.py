@@ -1,9 +1,12 @@
 """Conversion between the message dataclasses of `kvstore.paxos` and `kvstore.replica` and their protobuf form.
 
 Decoding checks required fields, number ranges and the order of lists, so that a peer cannot trigger an assertion in the
-Paxos core. The core itself checks ballots and senders.
+Paxos algorithm (`kvstore.paxos`), which itself checks ballots and senders.
 
 Encoding fills protobufs in place, because constructors copy submessages and an Accept can be large.
+
+The message classes document their fields. `decided_end` is the first slot that the sender does not know to be decided,
+and a configuration's `epoch` counts membership changes.
 """
 
 import itertools

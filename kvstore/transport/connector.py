@@ -1,7 +1,8 @@
 """Outgoing connections to other nodes. All are opened here, so all get the same certificate checks.
 
-grpcio makes the `Hello`, `Join` and `Snapshot` calls. Its own TLS cannot check a revocation list or a node id, so it
-connects to a private Unix socket whose bytes are relayed over a connection that has already been verified.
+grpcio makes the calls `Hello` (ask for a node's identity), `Join` (ask to become a member) and `Snapshot`.
+Its own TLS cannot check a revocation list or a node id, so it connects to a private Unix socket whose bytes are
+relayed over a connection that has already been verified.
 """
 
 import asyncio
@@ -91,7 +92,7 @@ class Connector:
         """Open a grpcio channel on a new connection, so that no earlier stalled connection can affect it.
 
         Raises:
-            ConnectionError: As for `connect`. A `TlsError` also replaces the error of a call that TLS made fail.
+            ConnectionError: As for `connect`. A call that fails because of TLS raises `TlsError`, not a gRPC error.
         """
         remote = _Relay()
         with contextlib.closing(remote), contextlib.closing(remote.other):

@@ -1,12 +1,15 @@
 """The handshake that opens every peer stream, and its verification. Free of I/O, so that the simulator runs it too.
 
 A node whose data directory was wiped or restored from an old copy may have lost promises, so its peers reject it (the
-Log integrity invariant). A wiped node has a new storage id. A restored node shows a lower log sequence than before:
-each node reports its sequence periodically, and its peers persist the highest value. A node's *incarnation* counts its
-starts.
+Log integrity invariant). A wiped node has a new *storage id*, the random id of its data directory. A restored node
+shows a lower *log sequence*, the number of its last durable log record: each node reports it periodically, and its
+peers persist the highest value. A node's *incarnation* counts its starts.
 
-Each side brings the newest configuration that it knows to be decided, and the higher epoch says who is a member. A
-lagging node thus admits a leader that it has never heard of, and a removed node learns of its removal when it dials.
+Each side brings the newest configuration (member list) that it knows to be decided. The one with the higher *epoch*,
+which counts membership changes, says who is a member. A lagging node thus admits a leader that it has never heard of,
+and a removed node learns of its removal when it dials.
+
+A `NodeId` combines the operator's `--id` (the *node number*) with a *generation* that grows with each replacement.
 """
 
 import enum

@@ -5,6 +5,9 @@ address. That address comes from this node's own member list or flags, never fro
 
 The exception is a node id that is not in the list: a node that is joining, or a new member that this node has not heard
 of yet. It is checked against the address that it gives. This grants nothing extra, since any peer certificate may join.
+
+Peers make four calls: `Link` streams messages, `Snapshot` downloads the database, `Hello` asks for a node's identity,
+and `Join` asks to become a member. A node's *number* is its `--id`, and its *storage id* identifies its data directory.
 """
 
 from collections.abc import Mapping

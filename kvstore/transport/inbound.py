@@ -106,7 +106,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         return f"{host}:{port}"
 
     def idle_since(self) -> float | None:
-        """Return None while a call is open whose handshake was accepted: only that protects against eviction."""
+        """Return None while a call is being served, and otherwise 0, so that the connection may be evicted."""
         return None if self._handlers else 0.0
 
     def disable_flood_protection(self) -> None:

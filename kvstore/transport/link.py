@@ -113,7 +113,7 @@ class LinkStats:
 
 
 class _LinkCall(asyncio.Protocol):
-    """The socket of one `Link` call.
+    """The socket of one `Link` call, the streaming RPC that carries peer messages.
 
     Attributes:
         reply: Completes with the handshake reply, or with None if the call ends first.
@@ -426,8 +426,8 @@ class PeerLink:
         """Return a handshake if it is time to report the log sequence, from which the peer detects a later rollback."""
         if self._channel is not Channel.PROTOCOL or time.monotonic() - stream.refreshed_at < _HANDSHAKE_REFRESH_S:
             return None
-        # Send the value from the previous refresh: a bulk handshake may be in flight, and must not look like a
-        # rollback when it arrives.
+        # Report the sequence as of the previous refresh. The current one could overtake a slightly older handshake on
+        # the bulk channel, which the peer would then mistake for a log restored from an old copy.
         due, stream.next_handshake = stream.next_handshake, self._make_handshake()
         stream.refreshed_at = time.monotonic()
         if due.log_sequence <= stream.last_handshake.log_sequence:

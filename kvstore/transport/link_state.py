@@ -2,6 +2,8 @@
 
 Each node dials each peer once per channel, so a pair of nodes has four connections, which fail independently. The
 replica only needs to know whether a peer is usable. This module derives that from the individual connections.
+
+The *protocol* channel carries votes and heartbeats; the *bulk* channel carries catch-up data and forwarded writes.
 """
 
 import enum
@@ -57,6 +59,7 @@ class LinkState:
         missing, connection = self._missing[peer], (direction, channel)
         if connection in _REQUIRED - missing:
             missing.add(connection)
-            # A dead leader's last heartbeat can arrive after the first report and cancel the early election.
+            # A follower that loses its leader starts an election early, but a heartbeat still in flight cancels that.
+            # So report the loss again when the connection that carries heartbeats closes.
             if len(missing) == 1 or connection == _HEARTBEATS:
                 self._on_lost(peer)

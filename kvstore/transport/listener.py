@@ -1,5 +1,8 @@
 """The peer port, which serves the `Link`, `Hello`, `Join` and `Snapshot` methods.
 
+`Link` streams Paxos messages, `Hello` returns this node's identity, `Join` adds the caller to the cluster, and
+`Snapshot` sends the database.
+
 A `Link` stream delivers messages only after its handshake is accepted. It replaces the peer's previous stream on the
 same channel and all streams of older incarnations, so messages from before a restart never follow newer ones. Invalid
 input ends only the call that sent it.
@@ -164,7 +167,7 @@ class PeerListener:
             return HandshakeRejection(_SHUTTING_DOWN)
         if not self._accepts_streams:
             return HandshakeRejection(_STILL_STARTING)
-        # `verify` only reads. It comes first because its rejection tells a replaced node why it must exit.
+        # `verify` has no side effects, so it can precede the certificate check and tell a replaced node why to exit.
         rejection = self._verify(handshake)
         if rejection is None and certificate is not None:
             return self._identities.check_handshake(certificate, handshake)

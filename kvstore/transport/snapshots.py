@@ -141,7 +141,7 @@ class SnapshotSender:
                 logger.info("sending snapshot", extra=fields)
                 await self._send(source, reply, offset=offset)
         except TimeoutError:
-            # Otherwise a black-holed transfer would pin the snapshot, and the log after it, for ever.
+            # Otherwise a black-holed transfer would keep the snapshot open and block log truncation for ever.
             logger.warning("snapshot receiver stopped reading", extra={"peer": peer, "timeout_s": _CHUNK_TIMEOUT_S})
             reply.connection.abort()
         except Exception as error:
@@ -241,7 +241,7 @@ async def _receive(call: Any, destination: SnapshotDestination, watchdog: Watchd
         timeout_s = _CREATE_TIMEOUT_S if size_bytes is None else _CHUNK_TIMEOUT_S
         try:
             async with asyncio.timeout(timeout_s):
-                while (raw := await call.read()) == b"":
+                while (raw := await call.read()) == b"":  # a keepalive
                     watchdog.progress()
                     received_at = loop.time()
         except TimeoutError as error:

@@ -5,7 +5,8 @@ handshake. Links try both, so a peer stays reachable if it has moved or its conf
 that is dialed never matters for safety: the certificate and the handshake verify who is at the other end.
 
 The *channels* are protocol (votes, heartbeats) and bulk (catch-up, forwarded writes). The *incarnation* counts a node's
-starts. Its *log sequence* is the number of its last durable log record.
+starts. Its *log sequence* is the number of its last durable log record. A *node number* is the operator's `--id`; a
+`NodeId` also distinguishes a node from its replacements.
 """
 
 import asyncio
@@ -49,10 +50,14 @@ class PeerTransport:
     """Sends messages to peers and delivers theirs. The callbacks run on the event loop and must not raise.
 
     Args:
+        listen: The comma-separated addresses of the peer port.
         connector: Opens outgoing connections. The listener uses the same TLS credentials.
         initial_peers: Addresses by node number, against which certificates are checked until the members are known.
         addresses: Addresses to dial instead of the configured ones, by node number, until that peer has connected.
+        history: The highest incarnation and log sequence seen from each peer.
         make_handshake: Builds this node's handshake for a peer and channel.
+        handle_hello: Answers `Hello`, a request for this node's identity.
+        handle_join: Answers `Join`, a request to become a member.
         on_configuration: Called with the newest configuration that a peer knows, which may be an old one.
         on_up: Called when a peer becomes usable, as defined by `LinkState`.
         on_lost: Called when a peer stops being usable.
@@ -160,7 +165,7 @@ class PeerTransport:
     @property
     def peers(self) -> list[NodeId]:
         """The other members, voters first, except those that were added but have never started."""
-        started = self._configuration.storage_ids
+        started = self._configuration.storage_ids  # a member's data directory gets its id at the first start
         return [peer for peer in self._configuration.members if peer != self._node_id and peer in started]
 
     @property
@@ -186,7 +191,7 @@ class PeerTransport:
         self._unflushed[link] = None
 
     def flush(self) -> None:
-        """Write the queued messages to the sockets, without blocking. What does not fit follows by itself."""
+        """Write the queued messages to the sockets, without blocking. The rest is sent as the sockets drain."""
         for link in self._unflushed:
             link.flush()
         self._unflushed.clear()

@@ -17,7 +17,7 @@ from kvstore.transport.handshake import PROTOCOL_VERSION
 from kvstore.transport.wire import HELLO_TIMEOUT_S, IDLE_TIMEOUT_S, KEEPALIVE_S
 
 _PROBE_AFTER_S: Final = 2.5 * KEEPALIVE_S
-"""Reached on the third tick. A stall is reported on the fourth, before the default election timeout."""
+"""Reached after three keepalive intervals. A stall is reported after four, before the default election timeout."""
 
 
 class ConnectionStalled(Exception):
@@ -40,7 +40,7 @@ class Watchdog:
         self.address = address
         self._send_keepalive = send_keepalive
         self._silent_s = 0.0
-        """Summed from ticks, not read from the clock, so that a pause of this process does not count."""
+        """Summed from intervals, not read from the clock, so that a pause of this process does not count."""
         self._probe_answered = False
         self._progressed = False
 

@@ -1,4 +1,7 @@
-"""The peer protocol's method paths, limits and framing."""
+"""The peer protocol's method paths, limits and framing.
+
+A *frame* here is one gRPC message of the `Link` stream, holding a batch of peer messages. It is not an HTTP/2 frame.
+"""
 
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
@@ -33,7 +36,7 @@ GRPC_OPTIONS: Final = (
     ("grpc.enable_retries", 0),
 )
 NUMBER_MAX: Final = 2**63 - 1
-"""Limit of slots, rounds and epochs, which are stored as signed SQLite integers."""
+"""Limit of slots, ballot rounds and other counters, which are stored as signed SQLite integers."""
 
 HELLO_TIMEOUT_S: Final = 1.0
 _MESSAGES_TAG: Final = bytes([pb.Frame.MESSAGES_FIELD_NUMBER << 3 | 2])  # wire type 2: length-delimited

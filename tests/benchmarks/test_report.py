@@ -13,7 +13,8 @@ from benchmarks.suites import scaling
 
 
 def test_targets_apply_to_the_ratio_of_medians() -> None:
-    arguments = ("Puts", [20, 30, 90], [10, 10, 20], "/s")
+    samples, baseline = [20, 30, 90], [10, 10, 20]
+    arguments = ("Puts", samples, baseline, "/s")
     assert compare_samples(*arguments).value == "30.0/s vs 10.0/s: 3.00× (2.00–4.50)"
     assert [compare_samples(*arguments, at_least=target).meets_target for target in (3, 3.1)] == [True, False]
     assert [compare_samples(*arguments, at_most=target).meets_target for target in (3, 2.9)] == [True, False]
@@ -40,7 +41,8 @@ def test_only_full_runs_are_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(report, "PAGE", Path(shutil.copy(report.PAGE, tmp_path)))
     monkeypatch.setattr(report, "draw_charts", lambda *_: None)
     fake = Benchmark(
-        lambda harness: {"n": harness.settings.rounds}, lambda data: [Row("Fake", str(data["n"]), "9", False)]
+        lambda harness: {"n": harness.settings.rounds},
+        lambda data: [Row("Fake", str(data["n"]), target="9", meets_target=False)],
     )
     monkeypatch.setitem(scaling.SUITE.benchmarks, "idle", fake)
 

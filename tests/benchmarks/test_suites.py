@@ -28,6 +28,7 @@ TINY = Settings(
     overload_in_flight=(32, 64),
     overload_factor=2,
 )
+# Only one cheap benchmark runs in CI.
 BENCHMARKS = [
     pytest.param(benchmark, id=name, marks=() if name == "commits" else pytest.mark.long)
     for suite in SUITES
@@ -56,15 +57,19 @@ def test_workloads_accept_right_and_reject_wrong_responses(tmp_path: Path) -> No
         for workload in (workloads.gets, workloads.mixed, workloads.watch_replay, workloads.large_puts):
             assert workloads.run(workload, cluster, TINY)["per_second"] > 0
         with Client(cluster.endpoint(1)) as client:
+            # Delete keys that the read workloads expect to find.
             client.delete_prefix("key-")
             client.delete("objects/000000599")
         for workload in (workloads.gets, workloads.pages, workloads.counts):
             with pytest.raises(BenchmarkError, match="wrong response"):
                 workloads.run(workload, cluster, TINY)
         with pytest.raises(BenchmarkError, match="key is not provided"):
-            workloads.run(lambda driver: driver.channels[0].call("KV/Put", PutRequest()), cluster, TINY)
+            workloads.run(lambda runner: runner.channels[0].call("KV/Put", PutRequest()), cluster, TINY)
 
 
 def test_saturation_is_the_lowest_concurrency_near_the_peak() -> None:
-    rates = {64: 50, 128: 96, 256: 80, 512: 100}
-    assert find_saturation([{"in_flight": level, "per_second": rate} for level, rate in rates.items()]) == 128
+    rate_by_concurrency = {64: 50, 128: 96, 256: 80, 512: 100}
+    assert (
+        find_saturation([{"in_flight": level, "per_second": rate} for level, rate in rate_by_concurrency.items()])
+        == 128
+    )

@@ -115,6 +115,7 @@ class Network:
             "echo ready; exec cat",
         ]
         command = ["unshare", "--net", "--mount", "sh", "-ec", "\n".join(script)]
+        # This idle process keeps the namespaces alive.
         holder = self._cleanup.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
         assert holder.stdout.readline() == b"ready\n"
         subprocess.run(["ip", "link", "set", root.name, "master", "bridge0", "up"], check=True)

@@ -133,6 +133,7 @@ class Kubelet:
         return env
 
     def _report(self, pod: Pod, reported: dict) -> None:
+        """Probe a pod, and update its status in the apiserver if that differs from `reported`."""
         name, exit_status = pod.metadata["name"], pod.host.process.poll()
         if pod.spec["restartPolicy"] == "Never":
             assert not exit_status, f"{name} has failed"
@@ -141,7 +142,7 @@ class Kubelet:
             pod.has_started = pod.has_started or pod.probe("startup").startswith("200")
             pod.is_ready = pod.has_started and pod.probe("readiness").startswith("200")
             pod.has_been_ready |= pod.is_ready
-            # The port closes for a moment when a node turns to joining or idling.
+            # No answer is tolerated: a node reopens its port when it starts to join, or to wait after its removal.
             assert pod.probe("liveness")[:3] in ("200", ""), f"{name} is not live"
         phase, ready = "Running" if exit_status is None else "Succeeded", str(pod.is_ready)
         if (reported["phase"], [each["status"] for each in reported.get("conditions", ())]) != (phase, [ready]):

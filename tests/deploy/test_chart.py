@@ -66,7 +66,10 @@ class Release:
         return response
 
     def wait_rollout(self, replicas: int, *, ready_min: int = 0) -> None:
-        """Keep writing until all pods are up to date and ready. Then check each one's members and data."""
+        """Keep writing until all pods are up to date and ready. Then check each one's members and data.
+
+        At least `ready_min` of the running pods must have become ready, at any time during the rollout.
+        """
         ids = [str(number + 1) for number in range(replicas)]
 
         def is_done() -> bool:
@@ -82,13 +85,14 @@ class Release:
             revisions = [pod.metadata["labels"]["controller-revision-hash"] for pod in ready.values()]
             return (
                 status.get("observedGeneration") == found["metadata"]["generation"]
+                # Only the StatefulSet's pods have a hostname; those of backup jobs do not.
                 and sum("hostname" in pod.spec for pod in self.pods.values()) == replicas
                 and revisions == [status["updateRevision"]] * replicas
             )
 
         self.kubelet.run_until(is_done)
         for name in (f"kv-{node_id}" for node_id in ids):
-            pairs = self.call(name, "kv/range", key="AA==", range_end="AA==")["kvs"]
+            pairs = self.call(name, "kv/range", key="AA==", range_end="AA==")["kvs"]  # all keys
             assert {pair["key"] for pair in pairs if pair["key"] == pair["value"]} >= self.keys
             members = self.call(name, "cluster/member/list")["members"]
             assert [member["ID"] for member in members] == ids

@@ -16,8 +16,9 @@ from tests.waiting import until_blocking
 pytestmark = NEEDS_NAMESPACES
 
 INSTRUCTIONS = re.findall(r"^([A-Z]+) (.*)", (ROOT / "deploy/Dockerfile").read_text().replace("\\\n", ""), re.MULTILINE)
-IMAGE = dict(INSTRUCTIONS)  # the last of each kind
+IMAGE = dict(INSTRUCTIONS)  # the arguments of the last ENV, RUN, USER and so on
 IMAGE_ENV = dict(pair.split("=") for pair in IMAGE["ENV"].split())
+METRICS_PORT = 2381
 
 
 def is_healthy(host: Host) -> bool:
@@ -28,7 +29,7 @@ def is_healthy(host: Host) -> bool:
 
 
 def wait_healthy(host: Host) -> None:
-    until_blocking(lambda: host.http(2381, "/readyz").startswith("200") and is_healthy(host))
+    until_blocking(lambda: host.http(METRICS_PORT, "/readyz").startswith("200") and is_healthy(host))
 
 
 def run_instruction(command: str, root: Path) -> None:
@@ -61,7 +62,7 @@ def test_compose_cluster_survives_a_lost_volume(tmp_path: Path) -> None:
 
         assert up("certs").process.wait() == 0
         first = up("kv1")
-        until_blocking(lambda: "waiting for initial members" in first.http(2381, "/readyz"))
+        until_blocking(lambda: "waiting for initial members" in first.http(METRICS_PORT, "/readyz"))
         assert not is_healthy(first)
         for host in (first, up("kv2"), up("kv3")):
             wait_healthy(host)

@@ -84,6 +84,7 @@ class Shell:
             assert process.wait(timeout=WAIT_S) == 0
 
     def _replace_ports(self, text: str) -> str:
+        """Shift the ports that the pages use, 2370 to 2459, into this test's block of free ports."""
         return re.sub(r"(?<=:)(23[789]\d|24[0-5]\d)\b", lambda port: str(self._base_port + int(port[0]) - 2379), text)
 
 
@@ -122,7 +123,7 @@ def test_security_guide_then_other_clients_survive_rotation_and_leader_kill(shel
         shell.run(f"{etcdctl} get invoices/2 --print-value-only", f"{value}\n")
         shell.run(f"{etcdctl} get greeting 2>&1 | grep 'permission denied'")
         curl = f"curl -s -o /dev/null -w '%{{http_code}}' {flags} {urls[node_id]}/v3/kv/range"
-        for encoded_key, status in (("aW52b2ljZXMvMg==", "200"), ("Z3JlZXRpbmc=", "403")):  # the same two keys
+        for encoded_key, status in (("aW52b2ljZXMvMg==", "200"), ("Z3JlZXRpbmc=", "403")):  # the keys in base64
             shell.run(f"""{curl} -d '{{"key": "{encoded_key}"}}'""", status)
 
     def serves_newest_certificate(node_id: int) -> bool:

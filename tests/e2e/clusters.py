@@ -22,7 +22,7 @@ KV_SERVER = (sys.executable, "-m", "kvstore.cli.server")
 STABLE_LEADER = ("--election-timeout-ms", "5000")  # no spurious elections on a busy machine
 FULL_LOG = ("--log-retention-slots", "1000000000", "--log-retention-mib", "1000000")  # never truncated
 SHORT_LOG = ("--log-retention-slots", "100", "--log-retention-mib", "1")  # a lagging node soon needs a snapshot
-PROMOTED_TO_VOTER = "promoted to voter"
+PROMOTED_TO_VOTER = "promoted to voter"  # logged by a node that has joined or rejoined, once it votes
 KEY_COUNT = 50
 
 T = TypeVar("T")
@@ -67,7 +67,7 @@ def run_cluster(
 
 
 def connect(cluster: LocalCluster, *node_ids: int, pipelined: bool = True) -> Client:
-    """Return a client for the given nodes (default: all)."""
+    """Return a client for the given nodes (default: all). A pipelined client uses one stream, not unary RPCs."""
     return Client([cluster.endpoint(i) for i in node_ids or cluster.node_ids], timeout=WAIT_S, pipelined=pipelined)
 
 
@@ -146,7 +146,7 @@ def followers_of(cluster: LocalCluster) -> list[int]:
 
 
 def write_keys(cluster: LocalCluster, *values: int) -> None:
-    """Set `KEY_COUNT` keys under `key/` to each value in order, using one log slot per put."""
+    """Set `KEY_COUNT` keys under `key/` to each value in order, using one log entry per put."""
     with connect(cluster) as client:
         for value in values:
             for number in range(KEY_COUNT):
@@ -206,7 +206,7 @@ def count_installed_snapshots(cluster: LocalCluster, node_id: int) -> int:
     return read_log(cluster, node_id).count("installed snapshot")
 
 
-def fill(file: Path) -> None:
+def fill_disk(file: Path) -> None:
     """Grow `file` until the file system has no free block."""
     with file.open("ab", buffering=0) as output:
         for size in (1 << 20, 1 << 12):

@@ -1,4 +1,8 @@
-"""Runs `kv-server`, but blocks the verification of state.db while the data directory has a file named `hold`."""
+"""Runs `kv-server`, but blocks the verification of state.db while the data directory has a file named `hold`.
+
+A starting node verifies the checksums in state.db, its key-value database, before it serves clients. The file lets a
+test keep the node in that phase.
+"""
 
 from math import inf
 from pathlib import Path
@@ -11,10 +15,10 @@ from kvstore.state.verification import Verification
 verify_step = integrity._verify_step
 
 
-def check_after_hold(state: Path, verification: Verification, rows_max: int) -> bool:
+def verify_once_released(state: Path, verification: Verification, rows_max: int) -> bool:
     wait_until(lambda: not state.with_name("hold").exists(), timeout_s=inf)
     return verify_step(state, verification, rows_max)
 
 
-integrity._verify_step = check_after_hold
+integrity._verify_step = verify_once_released
 main()

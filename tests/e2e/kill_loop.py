@@ -1,10 +1,12 @@
 """Kills nodes repeatedly under write load, then checks that no acknowledged write was lost.
 
-A node gets SIGKILL either from this process or from itself at a failpoint (`KV_FAILPOINTS`). A node that was started
-with a failpoint is called *armed*. Each cycle of 20 kills, half of them at failpoints, shuffles three patterns:
+A node gets SIGKILL either from this process or from itself at a failpoint (`KV_FAILPOINTS`), a named place in
+the code. A node that was started with a failpoint is called *armed*.
+
+Each cycle of 20 kills, half of them at failpoints, shuffles three patterns:
 
 - Kill one node, usually the leader, and restart it armed.
-- Kill the leader and then its successor, and restart both armed. If they crash together, the quorum is lost.
+- Kill the leader and then the next leader, and restart both armed. If they crash together, the quorum is lost.
 - Kill all nodes at once, and restart one of them armed.
 
 Run it by hand with `python -m tests.e2e.kill_loop --kills 200 --dir DIR`.
@@ -31,9 +33,11 @@ from tests.e2e.verify import check_cluster
 from tests.waiting import WAIT_S, until_blocking
 
 # Join, truncation and snapshot failpoints are left out: no node joins, and the logs are never truncated.
-POINTS = tuple(point for point in ALL_POINTS if point.split(".")[0] in {"commit", "send", "apply"})
+FAILPOINTS = tuple(point for point in ALL_POINTS if point.split(".")[0] in {"commit", "send", "apply"})
 _FAILPOINT_TIMEOUT_S = 20.0
 _WRITES_AFTER_RESTART = 20
+KILLS_PER_CYCLE = 20
+IN_FLIGHT_MIN = 64  # writes that must be in flight at every kill
 
 
 @dataclass(slots=True)
@@ -44,7 +48,7 @@ class Report:
     leader_kills: int = 0
     whole_cluster_kills: int = 0
     failpoint_kills: Counter[str] = field(default_factory=Counter)
-    failpoints_missed: int = 0
+    failpoints_missed: int = 0  # armed nodes that this process killed before they reached their failpoint
     in_flight_min: int = sys.maxsize
     acknowledged: int = 0
     errors: Counter[str] = field(default_factory=Counter)
@@ -52,11 +56,11 @@ class Report:
 
 def run_kill_loop(directory: Path, *, kills: int, seed: int) -> Report:
     """Run the loop on a new cluster in `directory`, logging to `kill-loop.log`, and check the cluster's data."""
-    assert kills % 20 == 0, f"kills must be a multiple of 20, not {kills}"
+    assert kills % KILLS_PER_CYCLE == 0, f"kills must be a multiple of {KILLS_PER_CYCLE}, not {kills}"
     with run_cluster(directory / "cluster") as cluster:
         with WriteLoad(cluster) as load:
             loop = _KillLoop(cluster, load, seed=seed, log_path=directory / "kill-loop.log")
-            for _ in range(kills // 20):
+            for _ in range(kills // KILLS_PER_CYCLE):
                 loop.run_cycle()
         check_cluster(cluster, load.writes)
     loop.report.acknowledged, loop.report.errors = load.acknowledged, load.errors
@@ -85,16 +89,16 @@ class _KillLoop:
     def _kill_one(self) -> None:
         victim = self._pick_leader() if self._rng.random() < 0.6 else self._rng.choice(self._cluster.node_ids)
         self._kill(victim)
-        self._start(victim, crash_after=self._rng.randint(1, 120))
+        self._start(victim, crash_at_hit=self._rng.randint(1, 120))
         self._wait_for_failpoints()
 
     def _kill_two_leaders(self) -> None:
         first = self._pick_leader()
         self._kill(first)
-        self._start(first, crash_after=self._rng.randint(150, 400))
+        self._start(first, crash_at_hit=self._rng.randint(150, 400))
         second = self._pick_leader(exclude=first)
         self._kill(second)
-        self._start(second, crash_after=self._rng.randint(1, 120))
+        self._start(second, crash_at_hit=self._rng.randint(1, 120))
         self._wait_for_failpoints()
 
     def _kill_all(self) -> None:
@@ -107,24 +111,25 @@ class _KillLoop:
         self._record_kill("the whole cluster", was_leader=True)
         armed = self._rng.choice(self._cluster.node_ids)
         for node_id in self._cluster.node_ids:
-            self._start(node_id, crash_after=self._rng.randint(1, 120) if node_id == armed else None, wait=False)
+            self._start(node_id, crash_at_hit=self._rng.randint(1, 120) if node_id == armed else None, wait=False)
         self._wait_for_failpoints()
 
     def _kill(self, node_id: int) -> None:
         if node_id in self._armed and self._reap(node_id):
             return  # it has already crashed at its failpoint
-        assert self._load.in_flight >= 64, f"only {self._load.in_flight} writes in flight"
+        assert self._load.in_flight >= IN_FLIGHT_MIN, f"only {self._load.in_flight} writes in flight"
         self._cluster.kill(node_id)
         if node_id in self._armed:
             self.report.failpoints_missed += 1
             del self._armed[node_id]
         self._record_kill(f"node {node_id}", was_leader=self._was_leader(node_id))
 
-    def _start(self, node_id: int, *, crash_after: int | None, wait: bool = True) -> None:
+    def _start(self, node_id: int, *, crash_at_hit: int | None, wait: bool = True) -> None:
+        """Start a node. With `crash_at_hit`, it crashes on reaching its failpoint that many times."""
         environment = {}
-        if crash_after is not None:
+        if crash_at_hit is not None:
             point = next(self._points)
-            environment[ENV_VAR] = f"{point}={crash_after}"
+            environment[ENV_VAR] = f"{point}={crash_at_hit}"
             self._armed[node_id] = point
         self._log(f"starting node {node_id} {environment or ''}")
         self._cluster.restart(node_id, environment=environment)
@@ -137,10 +142,10 @@ class _KillLoop:
         while self._armed:
             for node_id in list(self._armed):
                 if self._reap(node_id):
-                    self._start(node_id, crash_after=None, wait=False)
+                    self._start(node_id, crash_at_hit=None, wait=False)
                 elif time.monotonic() > deadline:
                     self._kill(node_id)
-                    self._start(node_id, crash_after=None, wait=False)
+                    self._start(node_id, crash_at_hit=None, wait=False)
             wait_until(lambda: any(map(self._has_crashed, self._armed)), timeout_s=0.2)
         self._wait_for_writes(*self._cluster.node_ids)
 
@@ -194,7 +199,7 @@ class _KillLoop:
 
     def _cycle_failpoints(self) -> Iterator[str]:
         while True:
-            yield from self._rng.sample(POINTS, k=len(POINTS))
+            yield from self._rng.sample(FAILPOINTS, k=len(FAILPOINTS))
 
     def _log(self, line: str) -> None:
         with self._log_path.open("a", encoding="utf-8") as log:

@@ -108,10 +108,11 @@ async def _send(client: AsyncClient, action: Action, lease: int) -> Response:
 
 
 def to_logged_slots(decided: list[Value]) -> list[linearizability.LoggedSlot]:
-    """Convert a node's decided values to the checker's log format.
+    """Convert a node's committed log entries to the checker's log format.
 
-    A retried request can appear in the log more than once. The history has no session ids for the checker to
-    deduplicate by, so every copy after the first becomes an opaque command.
+    A retried request can appear in the log more than once. Nodes recognize the copies by the client's session id and
+    the request's sequence number. The checker does not know those, so every copy after the first becomes an `Opaque`
+    command, which it compares between nodes but does not execute.
     """
     slots = []
     seen: set[tuple[int, int]] = set()

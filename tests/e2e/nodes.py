@@ -30,8 +30,8 @@ class Node:
     def start(self, *flags: object, **environment: str) -> "Node":
         return self.run((*KV_SERVER, f"--data-dir={self.directory}", *map(str, flags)), **environment)
 
-    def join(self, node_id: int, member: "Node", *flags: str, **environment: str) -> "Node":
-        return self.start("--id", node_id, "--listen-peer", self.peer, "--join", member.client, *flags, **environment)
+    def join(self, node_id: int, via: "Node", *flags: str, **environment: str) -> "Node":
+        return self.start("--id", node_id, "--listen-peer", self.peer, "--join", via.client, *flags, **environment)
 
     def run(self, command: Sequence[str], **environment: str) -> "Node":
         """Kill the current process, and start `command` with an empty log."""
@@ -58,11 +58,14 @@ class Node:
         return self._log.read_text()
 
     def wait_exit(self, status: int) -> str:
+        """Check that the process exits with `status`, and return its log."""
         assert self.process.wait(WAIT_S) == status
         assert "Traceback" not in self.log
         return self.log
 
     def wait_probe(self, text: str, path: str = "/readyz") -> None:
+        """Wait until the response of a health endpoint contains `text`."""
+
         def has_text() -> bool:
             assert self.process.poll() is None, "the node has exited"
             return text in self.http(path)
@@ -70,6 +73,7 @@ class Node:
         until_blocking(has_text)
 
     def wait_voting(self) -> "Node":
+        """Wait until `/readyz` succeeds, which means that the node has caught up and votes."""
         self.wait_probe("200 ok")
         return self
 
@@ -88,12 +92,13 @@ class Node:
         with grpc.insecure_channel(self.client, options=[("grpc.use_local_subchannel_pool", 1)]) as channel:
             return call(channel, method, request, timeout_s=WAIT_S)
 
-    def member(self, verb: str, **fields: Any) -> Any:
+    def member_rpc(self, verb: str, **fields: Any) -> Any:
         """Call a method of the Cluster service, such as MemberAdd for the verb `Add`."""
         return self.call(f"Cluster/Member{verb}", getattr(rpc, f"Member{verb}Request")(**fields))
 
     def peers(self) -> dict[int, str]:
-        return {m.ID: m.peerURLs[0].removeprefix("http://") for m in self.member("List").members}
+        """Return the peer address of every member, by member id."""
+        return {m.ID: m.peerURLs[0].removeprefix("http://") for m in self.member_rpc("List").members}
 
     def put(self, value: str) -> None:
         self.call("KV/Put", rpc.PutRequest(key=b"key", value=value.encode()))

@@ -15,6 +15,7 @@ from tests.waiting import WAIT_S, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl")]
 
+# All passwords start with "hunter", so that one search finds any that has leaked into a file.
 ROOT, APP = "--user=root:hunter-root", "--user=app:hunter-app"
 
 
@@ -26,7 +27,7 @@ def post(endpoint: str, path: str, token: str = "", **body: str) -> dict:
         return json.load(response)
 
 
-def test_life_of_a_cluster_with_passwords(cluster, tmp_path):
+def test_auth_survives_failover_password_reset_and_restore(cluster, tmp_path):
     leader = leader_of(cluster)
     etcdctl = Etcdctl(*map(cluster.endpoint, peers_of(cluster, leader)))
     etcdctl("--user=a:b", "put", "app/1", "one")  # credentials are harmless while authentication is disabled
@@ -57,7 +58,7 @@ def test_life_of_a_cluster_with_passwords(cluster, tmp_path):
         assert post(cluster.endpoint(node_id), "kv/range", token, key="YXBwLzE=")["count"] == "1"  # app/1
     cluster.stop()
 
-    assert "argon2" not in kv_admin("dump-log", tmp_path / "cluster" / "1")
+    assert "argon2" not in kv_admin("dump-log", tmp_path / "cluster" / "1")  # password hashes are redacted
     assert "ResetRootPassword" in (tmp_path / "cluster" / str(leader) / "audit.log").read_text()
     for path in tmp_path.rglob("*"):
         content = path.read_bytes() if path.is_file() else b""
@@ -88,7 +89,7 @@ def test_clients_keep_and_add_watches_after_their_tokens_expire(tmp_path):
             old = client.watch("a", start_revision=1)
             client.put("a", "first")
             until_blocking(lambda: "first" in output.read_text())
-            time.sleep(4.1)  # polling a token would keep it alive
+            time.sleep(4.1)  # twice the token TTL; polling for the expiry would keep the token alive
             print("watch --rev=1 b", file=etcdctl.stdin, flush=True)
             new = client.watch("b", start_revision=1)
             client.put("b", "second")

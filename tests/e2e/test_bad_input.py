@@ -166,6 +166,10 @@ def peer_channel(request: pytest.FixtureRequest, shared_cluster: LocalCluster) -
 
 
 def handshake(**fields: Any) -> pb.Handshake:
+    """Return the first message of a peer stream, by default from node 2 of another cluster.
+
+    A storage id identifies a node's data directory, and the incarnation counts the node's starts.
+    """
     defaults = {
         "protocol_version": PROTOCOL_VERSION,
         "cluster_id": b"another!",
@@ -203,24 +207,28 @@ def test_handshake_from_another_cluster(peer_channel: tuple[int, grpc.Channel]) 
 def test_invalid_handshake_fields(peer_channel: tuple[int, grpc.Channel]) -> None:
     node_id, channel = peer_channel
     other = node_id % 3 + 1
+    # The Hello RPC reveals the ids that a valid handshake needs.
     hello = channel.unary_unary("/kvstore.paxos.v1.Peer/Hello", None, pb.HelloReply.FromString)
     info = hello(pb.HelloRequest(protocol_version=PROTOCOL_VERSION, node_id=other).SerializeToString(), timeout=30)
     storage_ids = {member.node_id: member.storage_id for member in info.known}
     valid = {"cluster_id": info.cluster_id, "node_id": other, "storage_id": storage_ids[other], "to_node_id": node_id}
 
-    def reason(**fields: Any) -> str:
+    def rejection_reason(**fields: Any) -> str:
         (reply,) = send_frames(channel, pb.Frame(handshake=handshake(**valid | fields)).SerializeToString())
         assert not reply.accepted
         return reply.reason
 
-    assert "an earlier release with peer protocol 1" in reason(protocol_version=1)
-    assert reason(to_node_id=9) == f"node {other} dialed node 9, but reached node {node_id}"
-    assert reason(node_id=9) == "node 9 is not a member: the configuration has nodes 1, 2, 3"
-    assert reason(node_id=node_id, storage_id=storage_ids[node_id]) == f"two nodes are running with node id {node_id}"
-    wiped = reason(storage_id=b"\x01" * 16)
+    assert "an earlier release with peer protocol 1" in rejection_reason(protocol_version=1)
+    assert rejection_reason(to_node_id=9) == f"node {other} dialed node 9, but reached node {node_id}"
+    assert rejection_reason(node_id=9) == "node 9 is not a member: the configuration has nodes 1, 2, 3"
+    assert (
+        rejection_reason(node_id=node_id, storage_id=storage_ids[node_id])
+        == f"two nodes are running with node id {node_id}"
+    )
+    wiped = rejection_reason(storage_id=b"\x01" * 16)
     assert storage_ids[other].hex() in wiped
     assert (b"\x01" * 16).hex() in wiped
-    assert reason(incarnation=0).startswith(f"node {other} has incarnation 0, below the last seen")
+    assert rejection_reason(incarnation=0).startswith(f"node {other} has incarnation 0, below the last seen")
 
 
 @pytest.mark.parametrize("method", ["Hello", "Join"])

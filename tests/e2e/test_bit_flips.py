@@ -36,10 +36,10 @@ class BitFlipScenario:
                 client.put(key, value)
                 self._expected[key.encode()] = value.encode()
             client.put("temporary", "value")
-            client.delete("temporary")  # adds a row to the response cache, so that flips can hit that table too
+            client.delete("temporary")  # its response is stored for retries, so flips can hit that table too
 
     def corrupt(self, node_id: int) -> str:
-        """Stop or crash a node, which leave different files, then flip a random bit and return the file's name."""
+        """Stop or crash a node (a crash leaves WAL files behind), flip a random bit, and return the file's name."""
         (self._cluster.terminate if self._rng.random() < 0.5 else self._cluster.kill)(node_id)
         candidates = []
         for file in sorted(self._cluster.node_dir(node_id).iterdir()):
@@ -69,6 +69,7 @@ class BitFlipScenario:
         log, directory = read_log(self._cluster, node_id), self._cluster.node_dir(node_id)
         return (
             entries == self._expected
+            # A node that discards its corrupt Paxos log rejoins without a vote, and is promoted later.
             and log.count("reset the acceptor log; ") == log.count(PROMOTED_TO_VOTER)
             and all(finding.ok for finding in (check_log(directory), *check_state(directory)))
         )

@@ -152,7 +152,7 @@ def test_rolling_restart_causes_no_write_errors(stable_cluster: LocalCluster) ->
 
 
 def test_leadership_transfer_causes_no_client_errors(stable_cluster: LocalCluster) -> None:
-    """Covers both session clients and plain gRPC clients, which never retry."""
+    """Covers both kvclient, which retries writes, and plain gRPC clients, which never do."""
     moves = 6
     stop = threading.Event()
 

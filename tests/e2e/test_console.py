@@ -66,7 +66,7 @@ def sign_in(page: Page, user: str, password: str) -> None:
     page.keyboard.press("Enter")
 
 
-def fill(client: Client, count: int) -> None:
+def put_keys(client: Client, count: int) -> None:
     def put_hundred(start: int) -> None:
         client.txn().then(*(Put(f"many/{number:07}", "v") for number in range(start, start + 100))).commit()
 
@@ -117,6 +117,7 @@ def test_charts_and_alarms(page, client):
         return all(re.search(r"[1-9]", text) for text in page.locator(".chart b").all_inner_texts())
 
     until_blocking(shows_traffic)
+    # The pairs are histogram buckets: [upper bound, cumulative count].
     median = "import('./charts.js').then(charts => charts.quantile(0.5, [[1, 2], [3, 6], [Infinity, 10]]))"
     assert page.evaluate(median) == 2.5
     post(page, client, "maintenance/alarm", action="ACTIVATE", alarm="NOSPACE")
@@ -165,12 +166,12 @@ def test_history_and_live_changes(page, client):
 def test_many_keys_and_a_high_write_rate(page, client, count):
     visit(page, client, "keys")
     expect(page.locator("#watch-state")).to_contain_text("Watching")
-    fill(client, count)
+    put_keys(client, count)
     client.put("next", "")
-    expect(page.locator("#watch-state")).to_contain_text("sample")
+    expect(page.locator("#watch-state")).to_contain_text("sample")  # too many events to show them all
     expect(page.locator("#key-count")).to_contain_text(f"{count + 1:,}")
     expect(page.locator("#keys td a")).to_have_text(["many/", "next"])
-    assert page.locator("*").count() < 1000
+    assert page.locator("*").count() < 1000  # the page's size does not grow with the number of keys
     page.evaluate("performance.clearResourceTimings()")
     click(page, "many/")
     click(page, "Next page")
@@ -183,10 +184,11 @@ def test_leases_and_lock_holders(page, client):
     for lease in (LARGEST_ID, 1, 2):
         post(page, client, "lease/grant", ID=str(lease), TTL=900)
     post(page, client, "lock/lock", name=b64encode(b"jobs").decode(), lease=str(LARGEST_ID))
-    client.put("jobs/1", "", lease=1)  # sorts first, but came second
+    client.put("jobs/1", "", lease=1)  # a waiter: its key sorts before the holder's, but is newer
     for number in range(100):
         client.put(f"{number:03000}", "", lease=2)
     visit(page, client, "leases")
+    # Columns: name, holder's lease, value, fencing token (the key's create revision), number of waiters.
     expect(page.locator("#locks td")).to_have_text(["jobs", f"{LARGEST_ID:x}", "", "2", "1"])
     expect(page.locator("#lease-list tbody tr")).to_contain_text(["jobs/1", "too many to list", "of 900 s"])
     client.leases.revoke(LARGEST_ID)

@@ -1,4 +1,9 @@
-"""A node whose acceptor log is corrupt, missing or rolled back replaces itself and votes again without data loss."""
+"""A node whose acceptor log is corrupt, missing or rolled back replaces itself and votes again without data loss.
+
+The acceptor log, acceptor.db, holds the node's Paxos promises and votes. A node that cannot trust it discards it and
+rejoins the cluster as its own replacement. In its handshakes with peers, a node reports its *log sequence* (the number
+of its last log record) and its *incarnation* (how often it has started), so that they notice if either decreases.
+"""
 
 import shutil
 import time

@@ -1,4 +1,8 @@
-"""A node with a corrupt state.db stops serving, raises the CORRUPT alarm and rebuilds the database."""
+"""A node with a corrupt state.db stops serving, raises the CORRUPT alarm and rebuilds the database.
+
+state.db is the node's key-value database. Its *state hash* is a running hash of all applied changes, which the nodes
+compare every `CHECK_INTERVAL_SLOTS` log entries.
+"""
 
 import json
 import sqlite3
@@ -60,6 +64,7 @@ def test_flipped_value_is_repaired_from_snapshot(short_log_cluster: LocalCluster
     wait_for_value(cluster, victim, 5)
     cluster.terminate(victim)
     state = cluster.node_dir(victim) / "state.db"
+    # 0x10 is the protobuf tag that follows the key in a stored KeyValue.
     flip(state, state.read_bytes().rindex(b"key/25\x10") + len(b"key/25"))
     cluster.restart(victim)
     check_rebuilt(cluster, victim, value=5)
@@ -97,10 +102,10 @@ def test_clients_fail_over_during_verification(tmp_path: Path) -> None:
         until_blocking(lambda: count_rows(state) == KEY_COUNT)
         cluster.kill(victim)
         with closing(sqlite3.connect(state)) as connection:
-            connection.execute("INSERT INTO leases VALUES (1, 60, 0, 0)")
+            connection.execute("INSERT INTO leases VALUES (1, 60, 0, 0)")  # the last column is the checksum
             connection.commit()
         hold = state.with_name("hold")
-        hold.touch()
+        hold.touch()  # DELAYED_VERIFY_SERVER does not finish verifying state.db while this file exists
 
         cluster.restart(victim)
         wait_for_log(cluster, victim, "verifying state.db")

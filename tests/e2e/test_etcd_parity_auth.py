@@ -17,7 +17,7 @@ def random_request(rng: Random) -> tuple[str, dict]:
     user, role = rng.choice(["root", "u", "v", ""]), rng.choice(["root", "r", "s", ""])
     key, range_end = rng.choice([(b"a", b""), (b"b", b"c"), (b"c", b"\0"), (b"d", b"a"), (b"", b"")])
     keys = {"key": key, "range_end": range_end}
-    growing = [
+    additions = [
         ("UserAdd", {"name": user, "options": {"no_password": True}}),
         ("UserGrantRole", {"user": user, "role": role}),
         ("RoleAdd", {"name": role}),
@@ -27,10 +27,12 @@ def random_request(rng: Random) -> tuple[str, dict]:
     others += [(name, {"name": user}) for name in ("UserGet", "UserDelete")]
     others += [(name, {"role": role}) for name in ("RoleGet", "RoleDelete")]
     others += [(name, {}) for name in ("UserList", "RoleList", "AuthStatus", "Authenticate", "RoleGrantPermission")]
-    return rng.choice(2 * growing + others)
+    return rng.choice(2 * additions + others)
 
 
 class Administrator:
+    """A client of one server's Auth service."""
+
     def __init__(self, channel: grpc.Channel) -> None:
         self.channel = channel
         self.metadata = []
@@ -53,11 +55,14 @@ def test_administration_matches_etcd(tmp_path):
     rng, root, other = Random(1), {"name": "root", "password": "p"}, {"name": "w", "password": ""}
     enable = ("AuthEnable", {})
     script = [random_request(rng) for _ in range(200)]
+    # Enabling authentication fails until the user root exists and has the root role.
     script += [("UserDelete", {"name": "root"}), enable, ("UserAdd", root), enable, ("UserAdd", other)]
     script += [("UserGrantRole", {"user": "root", "role": "root"}), enable, ("UserList", {}), ("Authenticate", root)]
     script += [random_request(rng) for _ in range(300)]
+    # Continue as a user without the root role.
     script += [("RoleAdd", {"name": "r"}), ("UserGrantRole", {"user": "w", "role": "r"}), ("Authenticate", other)]
     script += [("UserGet", {"name": "w"}), ("RoleGet", {"role": "r"}), *(random_request(rng) for _ in range(60))]
+    # Change passwords, including the caller's own, and disable authentication.
     script += [("Authenticate", root), ("UserChangePassword", other), ("Authenticate", other)]
     script += [("UserChangePassword", root), enable, ("Authenticate", root), ("AuthDisable", {}), ("AuthStatus", {})]
     # We follow etcd 3.6 in listing all keys for the root role.

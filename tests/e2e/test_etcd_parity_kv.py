@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
 BATCH_SIZE = 500
 EDGE_CASE_KEYS = [b"a", b"a\0", b"aa", b"ab", b"\0", b"\xff", b"\xff\xff"]
 KEYS = [*EDGE_CASE_KEYS * 2, *(b"k%02d" % number for number in range(50))]
-ENDS = [b"\0", *KEYS]
+RANGE_ENDS = [b"\0", *KEYS]
 VALUES = [b"", b"1", b"2", b"10", b"\xff\0"]
 LEASES = [1, 2, 3, -4, 2**62]
 SORTED_BY = ["key", "version", "create_revision", "mod_revision", "value"]  # indexed by SortTarget
@@ -65,6 +65,7 @@ class RequestGenerator:
             request.limit = rng.choice([1, 2, 3, -1])
         if self._one_in(2):
             request.sort_order = rng.choice([request.NONE, request.ASCEND, request.DESCEND])
+            # With a limit but no sort order, etcd sorts only the first keys that it reads, so sort by key then.
             request.sort_target = rng.randrange(5) if request.sort_order or not request.limit else request.KEY
         if self._one_in(4):
             bound = rng.choice(["min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision"])
@@ -111,6 +112,7 @@ class RequestGenerator:
         lease = rng.choice(LEASES)
         match rng.randrange(8):
             case 0 | 1 | 2:
+                # No lease expires during the test. The last TTL exceeds etcd's maximum.
                 return rpc.LeaseGrantRequest(ID=lease, TTL=rng.choice([100_000, 200_000, 9_000_000_001]))
             case 3 | 4:
                 return rpc.LeaseRevokeRequest(ID=lease)
@@ -141,7 +143,7 @@ class RequestGenerator:
         return b"" if self._one_in(2000) else self._rng.choice(KEYS)
 
     def _range_end(self) -> bytes:
-        return self._rng.choice(ENDS) if self._one_in(3) else b""
+        return self._rng.choice(RANGE_ENDS) if self._one_in(3) else b""
 
     def _any_revision(self) -> int:
         near = self._revision + self._rng.randint(-2 * BATCH_SIZE, BATCH_SIZE)

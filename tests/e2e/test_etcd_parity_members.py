@@ -17,7 +17,8 @@ from tests.waiting import until_blocking
 
 pytestmark = pytest.mark.e2e
 
-KVSTORE_ETCD = (sys.executable, "-m", "kvstore.cli.etcd")
+KVSTORE_ETCD = (sys.executable, "-m", "kvstore.cli.etcd")  # kvstore with etcd's command line
+UNKNOWN_ID = 99
 
 
 def start(program: Sequence[str], node: Node, **environment: str) -> Node:
@@ -27,7 +28,7 @@ def start(program: Sequence[str], node: Node, **environment: str) -> Node:
     )
 
 
-def start_founder(program: Sequence[str], node: Node) -> None:
+def start_first_member(program: Sequence[str], node: Node) -> None:
     url = f"http://{node.peer}"
     start(program, node, ETCD_NAME="b", ETCD_INITIAL_CLUSTER=f"b={url}", ETCD_INITIAL_ADVERTISE_PEER_URLS=url)
     wait_started(node, "b")
@@ -35,7 +36,7 @@ def start_founder(program: Sequence[str], node: Node) -> None:
 
 def wait_started(node: Node, *names: str) -> None:
     node.wait_probe('"health":"true"', "/health")
-    until_blocking(lambda: {member.name for member in node.member("List").members} == set(names))
+    until_blocking(lambda: {member.name for member in node.member_rpc("List").members} == set(names))
 
 
 def add_member(member: Node, name: str, node: Node) -> dict[str, str]:
@@ -70,7 +71,10 @@ def run_requests(node: Node, protocol: str) -> list[Any]:
             response.pop("error", None)  # a copy of the message, which some etcd builds omit
         else:
             try:
-                status, response = "OK", MessageToDict(node.member(verb, **fields), preserving_proto_field_name=True)
+                status, response = (
+                    "OK",
+                    MessageToDict(node.member_rpc(verb, **fields), preserving_proto_field_name=True),
+                )
             except grpc.RpcError as error:
                 status, response = error.code().name, error.details()
         outcomes.append((protocol, verb, status, normalize(response)))
@@ -79,18 +83,18 @@ def run_requests(node: Node, protocol: str) -> list[Any]:
     # etcd derives ids from the URL and the current second, so each protocol needs URLs of its own.
     own, host = f"http://{node.peer}", "127.0.0.2" if protocol == "json" else "127.0.0.3"
     taken, free, other = (f"http://{host}:{port}" for port in (1, 2, 3))
-    founder = int(send("List")["members"][0]["ID"])
+    first_member = int(send("List")["members"][0]["ID"])
     for urls in ([], ["no scheme"], ["http://no-port"], [f"{free}/path"], [own]):
         send("Add", peerURLs=urls, isLearner=True)
     learner = int(send("Add", peerURLs=[taken], isLearner=True)["member"]["ID"])
-    for member in (founder, learner, 99):
+    for member in (first_member, learner, UNKNOWN_ID):
         send("Promote", ID=member)
     # No learner is updated, because etcd then lists it as a voter.
-    for member, url in ((founder, taken), (founder, free), (founder, own), (99, other)):
+    for member, url in ((first_member, taken), (first_member, free), (first_member, own), (UNKNOWN_ID, other)):
         send("Update", ID=member, peerURLs=[url])
     send("Remove", ID=learner)
-    error = send("Remove", ID=founder)
-    outcomes[-1] = error["message"] if protocol == "json" else error  # etcd's code is UNKNOWN
+    error = send("Remove", ID=first_member)
+    outcomes[-1] = error["message"] if protocol == "json" else error  # only the text: etcd's code is UNKNOWN
     return outcomes
 
 
@@ -99,7 +103,7 @@ def test_responses_and_errors_match_etcd(tmp_path: Path) -> None:
     outcomes = []
     with machines(tmp_path, 1) as nodes:
         for program in (("etcd",), KVSTORE_ETCD):
-            start_founder(program, nodes[1])
+            start_first_member(program, nodes[1])
             outcomes.append(run_requests(nodes[1], "grpc") + run_requests(nodes[1], "json"))
             nodes[1].wipe()
     for expected, actual in zip(*outcomes, strict=True):
@@ -111,17 +115,17 @@ def test_responses_and_errors_match_etcd(tmp_path: Path) -> None:
     "program", [KVSTORE_ETCD, pytest.param(("etcd",), marks=pytest.mark.needs("etcd"))], ids=["kvstore", "etcd"]
 )
 def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> None:
-    """The new member's name sorts first, which must not renumber the founder."""
+    """The new member's name sorts first, which must not renumber the first member."""
     with machines(tmp_path, 2) as nodes:
         one, two = nodes.values()
-        start_founder(program, one)
+        start_first_member(program, one)
         one.put("value")
-        (founder,) = one.peers()
+        (first_member,) = one.peers()
 
         environment = add_member(one, "a", two)
         assert environment["ETCD_INITIAL_CLUSTER_STATE"] == "existing"
         # `etcdctl member list` is linearizable, and etcd has no quorum now.
-        unstarted = [(m.peerURLs, m.clientURLs, m.isLearner) for m in one.member("List").members if not m.name]
+        unstarted = [(m.peerURLs, m.clientURLs, m.isLearner) for m in one.member_rpc("List").members if not m.name]
         assert unstarted == [([f"http://{two.peer}"], [], False)]
         wait_started(start(program, two, **environment), "a", "b")
         assert two.get() == "value"
@@ -129,7 +133,7 @@ def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> 
         one.restart(**environment | {"ETCD_NAME": "b", "ETCD_INITIAL_ADVERTISE_PEER_URLS": f"http://{one.peer}"})
         wait_started(one, "a", "b")
         # etcd refuses changes during the first seconds of a connection.
-        until_blocking(lambda: Etcdctl(two.client).run("member", "remove", f"{founder:x}").returncode == 0)
+        until_blocking(lambda: Etcdctl(two.client).run("member", "remove", f"{first_member:x}").returncode == 0)
         one.wait_exit(0)
         # A write also makes the removal durable in etcd.
         until_blocking(lambda: Etcdctl(two.client).run("put", "other", "value").returncode == 0)
@@ -139,10 +143,10 @@ def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> 
 
 @pytest.mark.needs("etcdctl")
 def test_mistyped_url_and_wiped_member(tmp_path: Path) -> None:
-    """The mistyped URL would cost etcd its quorum."""
+    """Runs on kvstore only: in etcd, adding a second member with a mistyped URL loses the quorum."""
     with machines(tmp_path, 3) as nodes:
         one, two, mistyped = nodes.values()
-        start_founder(KVSTORE_ETCD, one)
+        start_first_member(KVSTORE_ETCD, one)
         environment = {
             key: text.replace(mistyped.peer, two.peer) for key, text in add_member(one, "a", mistyped).items()
         }

@@ -19,7 +19,7 @@ from tests.waiting import until
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
 
 KEYS = [b"a", b"aa", b"b", b"\xff", b"\0"]
-ENDS = [b"", b"", b"\0", b"aa", b"b", b"c", b"a", b"\xff\xff"]
+RANGE_ENDS = [b"", b"", b"\0", b"aa", b"b", b"c", b"a", b"\xff\xff"]
 NOPUT, NODELETE = rpc.WatchCreateRequest.NOPUT, rpc.WatchCreateRequest.NODELETE
 
 CANCELS = [rpc.WatchRequest(cancel_request=rpc.WatchCancelRequest(watch_id=watch_id)) for watch_id in range(10)]
@@ -86,7 +86,7 @@ def random_requests(rng: Random, *, revision: int) -> list[Message]:
         if draw < 0.35:
             requests.append(put(rng.choice(KEYS), b"%d" % number))
         elif draw < 0.5:
-            requests.append(delete(rng.choice(KEYS), rng.choice(ENDS)))
+            requests.append(delete(rng.choice(KEYS), rng.choice(RANGE_ENDS)))
         elif draw < 0.6:
             requests.append(txn(success=[put(key, b"%d" % number) for key in rng.sample(KEYS, 2)]))
         elif draw < 0.62:
@@ -94,7 +94,7 @@ def random_requests(rng: Random, *, revision: int) -> list[Message]:
         elif draw < 0.95:
             create = rpc.WatchCreateRequest(
                 key=rng.choice([*KEYS, b""]),
-                range_end=rng.choice(ENDS),
+                range_end=rng.choice(RANGE_ENDS),
                 start_revision=rng.choice([0, 0, max(1, revision - 50), revision + rng.randint(0, 60), revision + 80]),
                 filters=rng.choice([[], [], [NOPUT], [NODELETE]]),
                 prev_kv=rng.random() < 0.5,
@@ -143,6 +143,7 @@ async def check_requested_progress(endpoint: str) -> None:
     for key in (b"watched", b"watched", b"other"):
         await server.write(put(key))
     await server.send(rpc.WatchRequest(create_request={"key": b"watched", "start_revision": start}))
+    # A progress response has watch id -1.
     while server.control_responses[-1].watch_id != -1:  # etcd drops the request while a watch is catching up
         await server.call.write(rpc.WatchRequest(progress_request={}).SerializeToString())
         await asyncio.sleep(0.02)

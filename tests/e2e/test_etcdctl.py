@@ -182,8 +182,9 @@ def test_endpoint_status(etcdctl: Etcdctl, shared_cluster: LocalCluster) -> None
     assert "IS LEADER" in table
     assert table.count(" true ") == 1
     assert all(endpoint in table for endpoint in shared_cluster.endpoints)
+    is_leader_column = 4
     simple = etcdctl("endpoint", "status", "--cluster").splitlines()
-    assert [line.split(", ")[4] for line in simple] == [str(i == leader).lower() for i in (1, 2, 3)]
+    assert [line.split(", ")[is_leader_column] for line in simple] == [str(i == leader).lower() for i in (1, 2, 3)]
 
 
 def test_endpoint_health(etcdctl: Etcdctl, shared_cluster: LocalCluster) -> None:

@@ -21,7 +21,10 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 def check_rejected(endpoint: str, prefix: bytes, limit: str) -> None:
-    """Send a put and 127 ranges as a unary call, as JSON and on a session stream."""
+    """Check that a transaction that reads `prefix` 127 times fails with an error that names `limit`.
+
+    It is sent over gRPC, as JSON and through kvclient. It also puts the key `marker`, which must never appear.
+    """
     request = txn(success=[put(b"marker"), *[get(prefix, prefix + b"\xff")] * 127])
     with grpc.insecure_channel(endpoint) as channel, pytest.raises(grpc.RpcError, match=limit) as caught:
         call(channel, "KV/Txn", request)
@@ -54,7 +57,7 @@ def test_cluster_survives_expensive_requests(tmp_path: Path) -> None:
                 call(channel, "KV/Put", put(b"big/%d" % n, bytes(1_000_000)))
             for n in range(100):
                 call(channel, "KV/Txn", txn(success=[put(b"small/%d.%d" % (n, i), bytes(100)) for i in range(100)]))
-            for depth in (98, 99, 100):  # unknown groups, nested up to protobuf's recursion limit
+            for depth in (98, 99, 100):  # around protobuf's recursion limit; 0x7b and 0x7c open and close a group
                 request = put(b"deep").SerializeToString() + b"\x7b" * depth + b"\x7c" * depth
                 channel.unary_unary("/etcdserverpb.KV/Put")(request, timeout=WAIT_S)
 

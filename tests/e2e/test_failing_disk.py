@@ -1,4 +1,8 @@
-"""A node exits on a disk I/O error, and restarts without losing acknowledged writes."""
+"""A node exits on a disk I/O error, and restarts without losing acknowledged writes.
+
+A data directory has acceptor.db (the Paxos log), state.db (the key-value database) and high-water (a separate record of
+where the log ends). The exit status is 2 for an error during start-up, and 1 for a later one.
+"""
 
 import shutil
 from collections.abc import Mapping
@@ -117,7 +121,7 @@ def test_io_error_at_startup_names_the_file(tmp_path: Path, disk: FailingDisk) -
 
 
 def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: FailingDisk) -> None:
-    """Interrupting the log reset or the state.db rebuild at any step loses neither the node's identity nor data."""
+    """A node replaces its damaged log and state.db. Failing each rename on the way loses neither identity nor data."""
     write_keys(cluster, 0)
     victim = followers_of(cluster)[0]
     cluster.kill(victim)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from kvclient import Client, KvError
 
-from tests.e2e.clusters import connect, fill, get_value, run_cluster, wait_for_log
+from tests.e2e.clusters import connect, fill_disk, get_value, run_cluster, wait_for_log
 from tests.waiting import until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("mount")]
@@ -26,15 +26,16 @@ def test_full_disk_rejects_puts_until_space_is_freed(small_disk: Path) -> None:
     flags = ("--disk-free-min-mib", "8", "--log-retention-mib", "4")
     with run_cluster(small_disk / "cluster", nodes=1, flags=flags) as cluster, connect(cluster) as client:
         process = cluster.process(1)
+        # The node sets disk space aside in this file, and releases it to keep running when the disk fills up.
         until_blocking((small_disk / "cluster" / "1" / "reserve").exists)
         for number in range(3):
             client.put("kept", str(number))
             client.put("deleted", str(number))
-            fill(small_disk / "ballast")
+            fill_disk(small_disk / "filler")
             until_blocking(lambda: rejects_put(client))
             assert get_value(client, "kept") == b"%d" % number
             assert client.delete("deleted")
-            (small_disk / "ballast").unlink()
+            (small_disk / "filler").unlink()
             until_blocking(lambda: not rejects_put(client))
         assert cluster.process(1) == process
 
@@ -45,12 +46,12 @@ def test_startup_waits_for_free_space(small_disk: Path) -> None:
             client.put("key", "value")
         cluster.kill(1)
         (small_disk / "cluster" / "1" / "reserve").unlink(missing_ok=True)
-        ballast = small_disk / "ballast"
-        fill(ballast)
-        os.truncate(ballast, ballast.stat().st_size - (1 << 20))  # leave space for the node's log output
+        filler = small_disk / "filler"
+        fill_disk(filler)
+        os.truncate(filler, filler.stat().st_size - (1 << 20))  # leave space for the node's log output
         cluster.restart(1)
         wait_for_log(cluster, 1, "waiting for free disk space")
-        (small_disk / "ballast").unlink()
+        (small_disk / "filler").unlink()
         cluster.wait_serving()
         with connect(cluster, 1) as client:
             assert get_value(client, "key") == b"value"

@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
 def server_with_prelude(prelude: str) -> tuple[str, ...]:
+    """Return a command that runs the Python code `prelude` and then `kv-server`."""
     return (sys.executable, "-c", f"{prelude}\nfrom kvstore.cli.server import main\nmain()")
 
 
@@ -40,10 +41,15 @@ def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Pa
             log = read_log(cluster, node_id)
             assert "Too many open files" not in log
             assert "Traceback" not in log
+            # The warning is rate-limited. The killed leader may have had no time to log it.
             assert 0 < log.count("connection limit reached") < 150 or node_id == leader
 
 
 def test_read_lease_expires_during_suspend(tmp_path: Path) -> None:
+    """With `--read-mode=lease`, the leader serves reads alone for a while after a quorum has answered a heartbeat.
+
+    That time must include a suspend, which is simulated by advancing CLOCK_BOOTTIME an hour once `resumed` exists.
+    """
     resumed = tmp_path / "resumed"
     command = server_with_prelude(
         "import os, time; real = time.clock_gettime\n"

@@ -1,10 +1,14 @@
-"""No acknowledged write is lost when nodes are killed repeatedly under load."""
+"""No acknowledged write is lost when nodes are killed repeatedly under load.
+
+Half of the kills happen at failpoints, named places in the code at which a node crashes itself. Each cycle of kills
+includes one of the whole cluster.
+"""
 
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.kill_loop import POINTS, run_kill_loop
+from tests.e2e.kill_loop import FAILPOINTS, IN_FLIGHT_MIN, KILLS_PER_CYCLE, run_kill_loop
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -18,8 +22,8 @@ def test_acknowledged_writes_survive_kills(tmp_path: Path, kills: int) -> None:
     assert report.kills == kills
     assert report.leader_kills * 3 >= kills
     assert report.failpoint_kills.total() + report.failpoints_missed == kills // 2
-    assert report.failpoints_missed <= kills // 20
-    assert set(report.failpoint_kills) == set(POINTS)
-    assert report.whole_cluster_kills == kills // 20
-    assert report.in_flight_min >= 64
+    assert report.failpoints_missed <= kills // KILLS_PER_CYCLE
+    assert set(report.failpoint_kills) == set(FAILPOINTS)
+    assert report.whole_cluster_kills == kills // KILLS_PER_CYCLE
+    assert report.in_flight_min >= IN_FLIGHT_MIN
     assert report.acknowledged > 100 * kills

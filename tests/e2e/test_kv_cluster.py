@@ -124,13 +124,13 @@ def test_ctrl_c_stops_nodes_and_keeps_data(cluster: RunningCluster, tmp_path: Pa
 
 def test_membership_changes_are_kept_for_the_next_run(tmp_path: Path) -> None:
     base_port = free_base_port(nodes=4)
-    with cluster_up(tmp_path, base_port) as session:
-        session.client("put", "key", "value")
-        assert session.run("add") == f"node 4 has joined on 127.0.0.1:{base_port + 30}\n"
-        session.run("remove", "1")
-        assert session.wait_for_output("node 1 was removed")
-        session.run("replace", "2")
-    assert f"has base port {base_port}" in session.attempt("up", "--base-port", str(base_port + 50)).stderr
-    with cluster_up(tmp_path, base_port) as session:
-        assert " serving " in session.status_row(4)
-        assert session.client("get", "key") == "value\n"
+    with cluster_up(tmp_path, base_port) as cluster:
+        cluster.client("put", "key", "value")
+        assert cluster.run("add") == f"node 4 has joined on 127.0.0.1:{base_port + 30}\n"
+        cluster.run("remove", "1")
+        assert cluster.wait_for_output("node 1 was removed")
+        cluster.run("replace", "2")
+    assert f"has base port {base_port}" in cluster.attempt("up", "--base-port", str(base_port + 50)).stderr
+    with cluster_up(tmp_path, base_port) as cluster:
+        assert " serving " in cluster.status_row(4)
+        assert cluster.client("get", "key") == "value\n"

@@ -16,7 +16,7 @@ from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.e2e
 
-READS = 32
+CONCURRENT_READS = 32
 
 
 def test_history_is_linearizable_under_kills_and_pauses(cluster: LocalCluster, tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_history_is_linearizable_under_kills_and_pauses(cluster: LocalCluster, t
 
 @pytest.mark.slow
 def test_paused_leader_serves_no_stale_reads(cluster: LocalCluster) -> None:
-    """A resumed leader does not yet know that it was deposed, but its reads must see its successor's writes."""
+    """A resumed leader does not yet know that it was deposed, but its reads must see the new leader's writes."""
     with connect(cluster) as client:
         retry(client.put, "key", "old")
 
@@ -69,17 +69,17 @@ async def pause_leader_during_reads(cluster: LocalCluster, leader: int) -> None:
         AsyncClient(others) as majority_client,
     ):
         stop = asyncio.Event()
-        readers = [asyncio.create_task(read_repeatedly(leader_client, until=stop)) for _ in range(READS)]
+        readers = [asyncio.create_task(read_repeatedly(leader_client, until=stop)) for _ in range(CONCURRENT_READS)]
         await asyncio.to_thread(cluster.pause, leader)
         stop.set()  # each reader's last read is still in flight
 
         acknowledged = await put_until_acknowledged(majority_client)
-        late = [asyncio.create_task(leader_client.get("key")) for _ in range(READS)]
+        late = [asyncio.create_task(leader_client.get("key")) for _ in range(CONCURRENT_READS)]
         await put_until_acknowledged(majority_client)  # the late reads are sent during this round trip
         await asyncio.to_thread(cluster.resume, leader)
 
         early = [result for results in await asyncio.gather(*readers) for result in results]
-        assert len(early) >= READS
+        assert len(early) >= CONCURRENT_READS
         for result in await asyncio.gather(*late, return_exceptions=True):
             assert isinstance(result, KvError) or is_fresh(result, acknowledged), f"stale: {result}"
         assert is_fresh(await leader_client.get("key"), acknowledged)

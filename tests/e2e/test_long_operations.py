@@ -17,8 +17,8 @@ from tests.state.helpers import compact, delete, get, grant, put, revoke, txn
 pytestmark = pytest.mark.e2e
 
 KEYS = 200_000
-ALL = (b"k/", b"k0")
-LEASE = 7
+KEY_RANGE = (b"k/", b"k0")
+LEASE_ID = 7
 TIMEOUT_S = 300
 
 
@@ -26,7 +26,9 @@ def watch(channel: grpc.Channel, **options: Any) -> Iterator[rpc.WatchResponse]:
     stub = channel.stream_stream(
         "/etcdserverpb.Watch/Watch", rpc.WatchRequest.SerializeToString, rpc.WatchResponse.FromString
     )
-    request = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=ALL[0], range_end=ALL[1], **options))
+    request = rpc.WatchRequest(
+        create_request=rpc.WatchCreateRequest(key=KEY_RANGE[0], range_end=KEY_RANGE[1], **options)
+    )
     responses: Iterator[rpc.WatchResponse] = stub(iter([request]), timeout=TIMEOUT_S)
     assert next(responses).created
     return responses
@@ -36,7 +38,10 @@ def watch(channel: grpc.Channel, **options: Any) -> Iterator[rpc.WatchResponse]:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("method", "command"),
-    [("KV/DeleteRange", delete(*ALL)), pytest.param("Lease/LeaseRevoke", revoke(LEASE), marks=pytest.mark.long)],
+    [
+        ("KV/DeleteRange", delete(*KEY_RANGE)),
+        pytest.param("Lease/LeaseRevoke", revoke(LEASE_ID), marks=pytest.mark.long),
+    ],
     ids=["delete", "revoke"],
 )
 def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: Any) -> None:
@@ -45,14 +50,15 @@ def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: A
         channels = {
             n: stack.enter_context(grpc.insecure_channel(cluster.endpoint(n), options)) for n in cluster.node_ids
         }
-        lease = call(channels[1], "Lease/LeaseGrant", grant(LEASE, 3600)).ID if command == revoke(LEASE) else 0
+        # The keys get a lease only if its revocation is what deletes them.
+        lease = call(channels[1], "Lease/LeaseGrant", grant(LEASE_ID, 3600)).ID if command == revoke(LEASE_ID) else 0
         for first in range(0, KEYS, 2000):
             groups = [
                 [put(b"k/%06d" % (n + i), b"v", lease=lease) for i in range(100)]
                 for n in range(first, first + 2000, 100)
             ]
             call(channels[1], "KV/Txn", txn(success=[txn(success=group) for group in groups]))
-        count = get(*ALL, count_only=True)
+        count = get(*KEY_RANGE, count_only=True)
         assert [call(channel, "KV/Range", count).count for channel in channels.values()] == [KEYS] * 3
 
         leader_id = leader_of(cluster)
@@ -74,11 +80,12 @@ def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: A
             request = rpc.LeaseTimeToLiveRequest(ID=lease, keys=True)
             assert len(call(leader, "Lease/LeaseTimeToLive", request).keys) == KEYS
         else:
-            assert len(call(leader, "KV/Range", get(*ALL, sort_target=rpc.RangeRequest.MOD)).kvs) == KEYS
+            assert len(call(leader, "KV/Range", get(*KEY_RANGE, sort_target=rpc.RangeRequest.MOD)).kvs) == KEYS
         live_watch = watch(leader) if lease else None
         deletion = stack.enter_context(ThreadPoolExecutor(1)).submit(call, follower, method, command)
         count.serializable = True
         while not wait([deletion], timeout=1).done:
+            # The deletion takes seconds, but is atomic.
             assert call(leader, "KV/Range", count).count in (0, KEYS)
         revision = deletion.result().header.revision
         assert len(next(live_watch or watch(leader, start_revision=revision)).events) == KEYS

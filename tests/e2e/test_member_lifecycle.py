@@ -1,4 +1,7 @@
-"""Real `kv-server` processes join, leave, move and replace each other, and refuse the operator's mistakes."""
+"""Real `kv-server` processes join, leave, move and replace each other, and refuse the operator's mistakes.
+
+`wait_exit` checks the exit status: 0 after a removal or a clean stop, and 2 if the node refuses to start.
+"""
 
 import shlex
 import shutil
@@ -33,6 +36,7 @@ def peer_list(*members: Node) -> str:
 
 
 def bootstrap(*members: Node) -> None:
+    """Start a new cluster, and write "first" to the one key that `Node.put` and `Node.get` use."""
     for number, node in enumerate(members, 1):
         node.start("--id", number, "--peers", peer_list(*members))
     for node in members:
@@ -45,32 +49,33 @@ def leader_of(node: Node) -> int:
 
 
 def details_of(node: Node, member_id: int) -> rpc.MemberDetails:
-    return next(m.details for m in node.member("List", with_details=True).members if member_id == m.ID)
+    return next(m.details for m in node.member_rpc("List", with_details=True).members if member_id == m.ID)
 
 
-def refusal(node: Node, verb: str, **fields: object) -> str:
+def rejected_change(node: Node, verb: str, **fields: object) -> str:
     """Return the error of a change, which must leave the members as they were."""
     before = node.peers()
     with pytest.raises(grpc.RpcError) as caught:
-        node.member(verb, **fields)
+        node.member_rpc(verb, **fields)
     assert node.peers() == before
     return caught.value.details()
 
 
 @pytest.mark.slow
-def test_joined_node_outlives_the_founder(nodes: Nodes) -> None:
+def test_joined_node_outlives_the_initial_member(nodes: Nodes) -> None:
     one, two = nodes[1], nodes[2]
     bootstrap(one)
     two.join(2, one).wait_voting()
     assert "receiving snapshot percent=100" in two.log
 
-    assert [member.ID for member in one.member("Remove", ID=1).members] == [2]
+    assert [member.ID for member in one.member_rpc("Remove", ID=1).members] == [2]
     assert "node 1 was removed" in one.wait_exit(0).splitlines()[-1]
     assert two.restart().wait_voting().get() == "first"
 
 
 @pytest.mark.slow
 def test_join_survives_a_crash_at_every_step(nodes: Nodes) -> None:
+    """`KV_FAILPOINTS=NAME=1` makes a node kill itself when it first reaches the named place in the code."""
     one, two = nodes[1], nodes[2]
     two.join(2, one, KV_FAILPOINTS="join.replied=1").wait_probe(f"--join to answer: {one.client}")
     bootstrap(one)
@@ -97,10 +102,10 @@ def test_learner_serves_reads_and_votes_only_once_promoted(nodes: Nodes) -> None
     one.put("second")
     until_blocking(lambda: not details_of(one, 2).is_reachable)
     assert details_of(one, 2).lag_slots > 0
-    assert "in sync with leader" in refusal(one, "Promote", ID=2)
+    assert "in sync with leader" in rejected_change(one, "Promote", ID=2)
 
     two.restart().wait_probe("200 ok", "/readyz?exclude=non_learner")
-    assert not any(member.isLearner for member in two.member("Promote", ID=2).members)
+    assert not any(member.isLearner for member in two.member_rpc("Promote", ID=2).members)
     assert two.wait_voting().get() == "second"
 
 
@@ -127,12 +132,12 @@ def test_wiped_node_prints_the_command_that_replaces_it(nodes: Nodes) -> None:
 
 
 @pytest.mark.slow
-def test_founder_with_a_corrupt_log_replaces_itself_after_the_cluster_grew(nodes: Nodes) -> None:
+def test_initial_member_with_a_corrupt_log_replaces_itself_after_the_cluster_grew(nodes: Nodes) -> None:
     one, two, three, *_ = nodes.values()
     bootstrap(one)
     for node in (two.join(2, one), three.join(3, one)):  # at the same time, so one has to wait for the other
         node.wait_voting()
-    one.member("Update", ID=1, peerURLs=[f"http://{nodes[4].peer}"])  # so --peers is outdated in every respect
+    one.member_rpc("Update", ID=1, peerURLs=[f"http://{nodes[4].peer}"])  # so --peers is outdated in every respect
     one.put("second")
     one.process.terminate()
     one.wait_exit(0)
@@ -148,26 +153,26 @@ def test_node_removed_while_offline_exits_when_it_returns(nodes: Nodes) -> None:
     one, two, three, *_ = nodes.values()
     bootstrap(one, two, three)
     three.kill()
-    assert refusal(one.wait_voting(), "Remove", ID=2) == "etcdserver: unhealthy cluster"
-    one.member("Remove", ID=3)
+    assert rejected_change(one.wait_voting(), "Remove", ID=2) == "etcdserver: unhealthy cluster"
+    one.member_rpc("Remove", ID=3)
 
     assert "node 3 was removed" in three.restart().wait_exit(0)
     assert "node 3 was removed" in three.restart().wait_exit(2)
 
-    one.member("Remove", ID=2)
+    one.member_rpc("Remove", ID=2)
     two.kill()  # an acknowledged change is in effect
     one.put("second")
 
 
 @pytest.mark.slow
 def test_bad_joins_change_nothing(nodes: Nodes) -> None:
-    one, stranger, same_id, same_address, unknown, unstarted = nodes.values()
+    one, foreign, same_id, same_address, unknown, unstarted = nodes.values()
     bootstrap(one)
-    stranger.start("--id=2", f"--peers=2={stranger.peer}").wait_voting()
-    one.member("Add", peerURLs=[f"http://{unstarted.peer}"], ID=6)
+    foreign.start("--id=2", f"--peers=2={foreign.peer}").wait_voting()
+    one.member_rpc("Add", peerURLs=[f"http://{unstarted.peer}"], ID=6)
 
     for node, message in {
-        stranger.join(2, one): "data directory of another cluster",
+        foreign.join(2, one): "data directory of another cluster",
         same_id.join(1, one): "node 1 is already a member",
         same_address.join(4, one, "--advertise-peer", unstarted.peer): "already the peer address of node 6",
         unknown.join(5, one, "--replace"): "node 5 is not a member",
@@ -190,7 +195,7 @@ def test_overlapping_change_is_refused(nodes: Nodes) -> None:
         added = calls.keys() - errors.keys()
         assert one.peers().keys() == {1, *added}
         for number in added:
-            one.member("Remove", ID=number)
+            one.member_rpc("Remove", ID=number)
         return bool(errors)
 
     until_blocking(changes_overlap)
@@ -216,7 +221,7 @@ def test_members_move_one_by_one_and_all_at_once(nodes: Nodes) -> None:
     until_blocking(lambda: all("updated this node's peer address" in node.log for node in (one, two)))
     until_blocking(lambda: one.peers() == {1: nodes[5].peer, 2: nodes[6].peer})
 
-    two.wait_voting().member("Update", ID=1, peerURLs=[f"http://{one.peer}"])  # etcd's procedure
+    two.wait_voting().member_rpc("Update", ID=1, peerURLs=[f"http://{one.peer}"])  # etcd's procedure
     two.put("second")
     assert one.run(first).wait_voting().get() == "second"
 
@@ -225,13 +230,13 @@ def test_members_move_one_by_one_and_all_at_once(nodes: Nodes) -> None:
 def test_mistyped_address_of_a_needed_voter_does_not_stop_the_cluster(nodes: Nodes) -> None:
     one, two, typo, *_ = nodes.values()
     bootstrap(one, two)
-    one.member("Update", ID=2, peerURLs=[f"http://{typo.peer}"])
+    one.member_rpc("Update", ID=2, peerURLs=[f"http://{typo.peer}"])
     one.restart().wait_voting().put("second")
 
     one.kill()
     two.restart()
     assert one.restart().wait_voting().get() == "second"
-    one.member("Update", ID=2, peerURLs=[f"http://{two.peer}"])
+    one.member_rpc("Update", ID=2, peerURLs=[f"http://{two.peer}"])
 
 
 @pytest.mark.slow

@@ -19,7 +19,8 @@ from tests.waiting import WAIT_S, until_blocking
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 FAST_FAILOVER = ("--heartbeat-ms", "50", "--election-timeout-ms", "400")
-# The highest hit count at which each failpoint is armed.
+# A node with `KV_FAILPOINTS=NAME=N` kills itself on reaching that place in the code for the Nth time.
+# The values are the highest N to use.
 FAILPOINTS = {
     "join.replied": 1,
     "snapshot.fetched": 1,
@@ -30,11 +31,12 @@ FAILPOINTS = {
     "apply.after": 20,
     "send.after": 20,
 }
-MILESTONES = ("", "joined the cluster", "ready to serve")  # in the joiner's log
+MILESTONES = ("", "joined the cluster", "ready to serve")  # log lines of the new node after which to kill
+# "joiner" is the new node, "peer" any other, and "failpoint" lets the new node kill itself.
 VICTIMS = ("failpoint", "leader", "joiner", "peer", "failpoint", "all")
 
 
-class FollowingLoad(MixedLoad):
+class MembershipAwareLoad(MixedLoad):
     """A load whose clients start on a random current node and follow the member list."""
 
     def _connect(self, node_id: int) -> AsyncClient:
@@ -76,7 +78,7 @@ def test_cluster_grows_and_shrinks_until_no_original_node_is_left(tmp_path: Path
         client.lock("lock", ttl=6) as lock,
         client.watch("mixed/", prefix=True) as watch,
     ):
-        load = FollowingLoad(cluster, pause_s=0.01)
+        load = MembershipAwareLoad(cluster, pause_s=0.01)
         (holder,) = client.get_prefix("lock/")  # the checker must know the write behind every revision
         operation = load.recorder.record_invocation("lock", Put(holder.key, holder.value), at=time.monotonic())
         load.recorder.record_return(operation, Response(holder.mod_revision), at=time.monotonic())
@@ -139,7 +141,7 @@ def replace_with_kill(cluster: LocalCluster, node_id: int, victim: str, rng: Ran
 def test_replacements_survive_kills(tmp_path: Path, count: int) -> None:
     rng, kills = Random(count), Counter[str]()
     with run_cluster(tmp_path, flags=FAST_FAILOVER) as cluster:
-        with FollowingLoad(cluster, pause_s=0.1) as load:
+        with MembershipAwareLoad(cluster, pause_s=0.1) as load:
             for number in range(count):
                 load.wait_for_progress(30)
                 node_id = rng.choice(cluster.node_ids)

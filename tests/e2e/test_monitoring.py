@@ -16,7 +16,7 @@ from kvclient import Client
 from kvstore.devcluster.state import wait_until
 from kvstore.net.ports import free_base_port
 from tests.docs.pages import ROOT, Page
-from tests.e2e.clusters import fill, kv_admin, run_cluster
+from tests.e2e.clusters import fill_disk, kv_admin, run_cluster
 from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("prometheus", "promtool", "mount")]
@@ -43,10 +43,11 @@ ETCD_QUERIES = """
 
 
 def slow_histogram(name, labels=""):
+    """Return the series of a histogram in which every observation exceeds one second."""
     return {f'{name}_bucket{{le="1",{labels}}}': "0", f'{name}_bucket{{le="+Inf",{labels}}}': "0+9"}
 
 
-# Series on which an alert, or none, must fire. "a+b" starts at a and grows by b per minute.
+# Pairs of the alerts that must fire and the input series. "a+b" starts at a and grows by b per minute.
 SCENARIOS = [
     ("NodeDown NoLeader", {"up{}": "0"}),
     ("NoLeader", {"up{}": "1", "etcd_server_is_leader{}": "0"}),
@@ -62,6 +63,7 @@ SCENARIOS = [
         {"etcd_mvcc_db_total_size_in_use_in_bytes{}": "9", "etcd_server_quota_backend_bytes{}": "10"},
     ),
     ("IndexQuotaNear", {"kvstore_index_size_bytes{}": "9", "kvstore_index_quota_bytes{}": "10"}),
+    # A node is "quarantined" when it has stopped serving because its data may be corrupt.
     ("Corruption", {'kvstore_alarm_active{alarm="CORRUPT"}': "0", 'kvstore_node_state{state="quarantined"}': "1"}),
     ("Corruption", {'kvstore_alarm_active{alarm="CORRUPT"}': "0", "kvstore_corruption_alarms_total{}": "0 0 1"}),
     ("DiskSlow", slow_histogram("etcd_disk_wal_fsync_duration_seconds")),
@@ -174,10 +176,10 @@ def test_prometheus_answers_every_query_and_fires_on_killed_node_and_full_disk(t
         assert poll(all_are_answered), f"no data for {unanswered[-1]}"
         wait_for_alerts()
 
-        fill(small_disk / "ballast")
+        fill_disk(small_disk / "filler")
         wait_for_alerts("NoSpace", "DiskSpaceLow")
         assert [row["instance"] for row in query('ALERTS{alertname="KvstoreDiskSpaceLow"}')] == [cluster.endpoint(1)]
-        (small_disk / "ballast").unlink()
+        (small_disk / "filler").unlink()
         wait_for_alerts()
 
         cluster.kill(3)

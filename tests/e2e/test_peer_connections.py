@@ -1,4 +1,8 @@
-"""Real nodes behind TCP proxies: every node serves within two seconds of a fault on individual peer connections."""
+"""Real nodes behind TCP proxies: every node serves within two seconds of a fault on individual peer connections.
+
+Each node dials each peer twice: a *protocol* connection for votes and heartbeats, and a *bulk* connection for catch-up
+data and forwarded writes. A black hole passes no data at all; *upstream* is the direction away from the dialer.
+"""
 
 import asyncio
 import contextlib
@@ -21,9 +25,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 _RECOVERY_S = 2.0
 _TICK_S = 0.005
-_EACH = [[0], [1], [2], [3]]
-_ALL = [0, 1, 2, 3]
-"""Connections by index: protocol and bulk from leader to follower, then the same from follower to leader."""
+_ALL = _PROTOCOL_TO_FOLLOWER, _BULK_TO_FOLLOWER, _PROTOCOL_TO_LEADER, _BULK_TO_LEADER = range(4)
 
 
 class ProxiedCluster:
@@ -47,7 +49,7 @@ class ProxiedCluster:
             for connection in self._live_connections(sender, to, channel):
                 self._failed.append(connection)
                 if fault == "stall_handshake":
-                    self._proxies[to].black_hole_next += 1
+                    self._proxies[to].black_hole_next += 1  # the next connection is dead from its first byte
                     connection.reset()
                 else:
                     getattr(connection, fault)()
@@ -101,8 +103,8 @@ async def proxied_cluster(data_dir: Path) -> AsyncIterator[ProxiedCluster]:
 async def test_nodes_recover_quickly_from_connection_faults(tmp_path: Path) -> None:
     async with proxied_cluster(tmp_path / "cluster") as cluster:
         for fault in ("reset", "black_hole", "stall_upstream"):
-            for indexes in (*_EACH, _ALL):
+            for indexes in (*([index] for index in _ALL), _ALL):
                 await cluster.check(fault, indexes)
         for fault in ("half_close", "stall_downstream", "stall_handshake"):
-            for indexes in ([0], _ALL):
+            for indexes in ([_PROTOCOL_TO_FOLLOWER], _ALL):
                 await cluster.check(fault, indexes)

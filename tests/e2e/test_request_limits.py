@@ -16,7 +16,7 @@ from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
-HIGH, DEFAULT, LOW = 1, 2, 3
+HIGH, DEFAULT, LOW = 1, 2, 3  # node ids, named after each node's limits
 FLAGS = {
     HIGH: (f"--max-request-bytes={32 << 20}", "--max-txn-ops=1000"),
     DEFAULT: (),
@@ -34,7 +34,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, Node]]
 
 
 def make_leader(nodes: dict[int, Node], number: int) -> None:
-    """Keep pipelined clients on a node: they follow the leader."""
+    """Make the node under test the leader, because a pipelined (streaming) client always moves to the leader."""
     nodes[number].call("KV/Range", rpc.RangeRequest(key=b"catch up"))
     leader = nodes[number].call("Maintenance/Status", rpc.StatusRequest()).leader
     nodes[leader].call("Maintenance/MoveLeader", rpc.MoveLeaderRequest(targetID=number))
@@ -69,6 +69,7 @@ async def test_lowered_size_limit_applies_to_each_put_of_a_batch(nodes: dict[int
 
 
 def test_nospace_alarm_for_member_zero(nodes: dict[int, Node]) -> None:
+    """As in etcd, an alarm request may omit the member id. The alarm still blocks writes on every node."""
     node, alarms = nodes[DEFAULT], [rpc.AlarmMember(memberID=0, alarm="NOSPACE")]
     for action in ("ACTIVATE", "ACTIVATE", "GET"):
         assert node.call("Maintenance/Alarm", rpc.AlarmRequest(action=action, alarm="NOSPACE")).alarms == alarms

@@ -1,4 +1,8 @@
-"""Restoring real nodes from a backup, and its effect on clients that stay connected to the same addresses."""
+"""Restoring real nodes from a backup, and its effect on clients that stay connected to the same addresses.
+
+A *session* here is the server-side record by which retried writes are applied only once, not a lease. A pipelined
+client opens its own; a node opens one for the writes that it receives through etcd's unary RPCs.
+"""
 
 import asyncio
 import shutil
@@ -12,6 +16,7 @@ import grpc
 import pytest
 from kvclient import AsyncClient, Client, ClusterChanged, ClusterChangedLeaseLost, Compacted, UnknownOutcome, lease
 from kvclient._session.pipeline import STREAM_METHOD
+from kvclient.cli.common import ExitCode
 from kvproto.session_pb2 import ClientBatch, Open
 
 from kvstore.admin.restore import restore
@@ -68,7 +73,7 @@ def test_restored_cluster_keeps_history_and_revisions(tmp_path: Path) -> None:
 def test_client_cannot_resume_node_owned_session(single_node: LocalCluster) -> None:
     with connect(single_node, pipelined=False) as client, grpc.insecure_channel(single_node.endpoint(1)) as channel:
         client.put("key", "before")
-        request = ClientBatch(open=Open(session=1)).SerializeToString()
+        request = ClientBatch(open=Open(session=1)).SerializeToString()  # the node's own, opened for that put
         with pytest.raises(grpc.RpcError, match="cannot resume session 1"):
             list(channel.stream_stream(STREAM_METHOD)(iter([request]), timeout=WAIT_S))
         client.put("key", "after")
@@ -168,7 +173,7 @@ def test_restore_ends_leases_locks_and_elections(single_node: LocalCluster, monk
         with pytest.raises(ClusterChanged):
             clients[4].leases.keep_alive(manual)
         assert "cluster id changed" in waiter.communicate(timeout=WAIT_S)[1]
-        assert waiter.returncode == 3
+        assert waiter.returncode == ExitCode.FAILED
         for client in clients:
             client.put("key", "value", ttl=TTL_S)
 
@@ -214,6 +219,7 @@ def test_manually_copied_backup_is_rejected(single_node: LocalCluster) -> None:
 
 @pytest.mark.slow
 def test_mirror_rolls_back_with_the_cluster(single_node: LocalCluster) -> None:
+    """A mirror is the client's local copy of a prefix, kept current by a watch."""
     backup = back_up(single_node)
     with connect(single_node) as client, client.mirror("") as mirror:
         assert mirror.wait_for(client.put("lost", "soon").revision)

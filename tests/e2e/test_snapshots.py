@@ -1,4 +1,8 @@
-"""Log truncation on real nodes, and catching up from a snapshot when the missing slots have been truncated."""
+"""Log truncation on real nodes, and catching up from a snapshot when the missing slots have been truncated.
+
+`write_keys(cluster, n)` sets a fixed group of keys to n, and `check_converged(cluster, n)` expects that on every node.
+`KV_FAILPOINTS=NAME=N` makes a node kill itself on reaching the named place in the code for the Nth time.
+"""
 
 import re
 from pathlib import Path
@@ -50,7 +54,7 @@ def test_node_catches_up_after_admin_rebuild(cluster: LocalCluster) -> None:
     write_keys(cluster, *range(6))
     victim = followers_of(cluster)[0]
     cluster.kill(victim)
-    kv_admin("rebuild", cluster.node_dir(victim))
+    kv_admin("rebuild", cluster.node_dir(victim))  # discards the node's key-value database
     drop_queued_messages(cluster)
     write_keys(cluster, 6)
     cluster.restart(victim)

@@ -1,4 +1,8 @@
-"""`kv-server` exits with status 2 and a one-line error if it cannot start safely, and with status 0 on a signal."""
+"""`kv-server` exits with status 2 and a one-line error if it cannot start safely, and with status 0 on a signal.
+
+In a data directory, acceptor.db is the Paxos log and high-water is a separate record of where that log ends. Both carry
+the node's identity: its id and the directory's random *storage id*. A peer port is the client port plus 1.
+"""
 
 import hashlib
 import re

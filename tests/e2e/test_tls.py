@@ -59,6 +59,7 @@ def test_handshake_flood_causes_no_election_and_spares_connected_clients(running
         port, log = running.base_port + 10 * (leader - 1), cluster.log_path(leader)
         log_offset = len(log.read_text())
         for number in range(800):
+            # Alternate between the client port and the peer port.
             sock = stack.enter_context(socket.create_connection(("127.0.0.1", port + number % 2)))
             with contextlib.suppress(ConnectionError):
                 sock.sendall(client_hello)
@@ -88,6 +89,7 @@ def test_clients_work_through_ca_rotation_and_leader_kill(running, tmp_path):
         until_blocking(lambda: all(log.read_text().count("reloaded TLS") >= 2 * count for log in logs))
 
     use_clients(cluster.endpoint(1))
+    # Rotate in three steps: trust both CAs, switch to the new certificates, stop trusting the old CA.
     certs.ca.cert.write_bytes(certs.ca.cert.read_bytes() + new.ca.cert.read_bytes())
     wait_for_reloads(1)
     shutil.copytree(new.path, certs.path, ignore=shutil.ignore_patterns("ca.crt"), dirs_exist_ok=True)
@@ -103,6 +105,7 @@ def test_clients_work_through_ca_rotation_and_leader_kill(running, tmp_path):
     running.run("replace", str(leader))
     assert "failover" in run(running, installed("kv-client"), "get", "after")
     metrics = run(running, *curl, f"https://{cluster.endpoint(leader)}/metrics")
+    # a certificate and a CA for each port
     assert metrics.count("kvstore_tls_certificate_expiry_timestamp_seconds{") == 4
 
 

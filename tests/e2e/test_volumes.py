@@ -30,7 +30,7 @@ def make_volume(path: Path, mode: int) -> None:
     path.chmod(mode)
 
 
-def shared_files(volume: Path) -> list[str]:
+def files_open_to_others(volume: Path) -> list[str]:
     return [path.name for path in volume.iterdir() if path.is_file() and path.stat().st_mode & 0o077]
 
 
@@ -45,16 +45,16 @@ def test_start_and_restore_on_a_volume(tmp_path: Path, mode: int, user: tuple[st
         one.restart().wait_voting().put("value")
         kv_admin("backup", one.client, tmp_path / "backup.db")
         one.kill()
-        assert shared_files(one.directory) == []
+        assert files_open_to_others(one.directory) == []
 
         subprocess.run(["chmod", "g+rw", *one.directory.iterdir()], check=True)  # as the kubelet does at every mount
         assert one.restart().wait_voting().get() == "value"
         one.kill()
-        assert shared_files(one.directory) == []
+        assert files_open_to_others(one.directory) == []
 
         subprocess.run(
             [*user, installed("kv-admin"), "restore", tmp_path / "backup.db", "--data-dir", two.directory], check=True
         )
-        assert shared_files(two.directory) == []
+        assert files_open_to_others(two.directory) == []
         assert two.restart().wait_voting().get() == "value"
         assert two.directory.stat().st_mode & 0o7777 == mode

@@ -23,7 +23,7 @@ from tests.e2e.load import Outcome, Write
 from tests.waiting import WAIT_S
 
 _OPS_MAX = 128
-_HISTORY_PER_TXN = 8_000_000  # reads times revisions; about half of what `kvstore.state.budget` allows
+_HISTORY_PER_TXN = 8_000_000  # reads times revisions; keeps a transaction within the server's read limits
 _LOG_PAGE_BYTES = 1 << 24
 
 
@@ -43,10 +43,17 @@ def check_cluster(cluster: LocalCluster, writes: Sequence[Write]) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeDisk:
-    """A stopped node's data. `decided` has the slots below `applied_end`; `rows` are (revision, key, value)."""
+    """A stopped node's data.
+
+    Attributes:
+        applied_slots: The number of log entries applied to state.db, the key-value database.
+        state_hash: A running hash of all applied changes.
+        decided: The applied log entries.
+        rows: Every put in the history, as (revision, key, value).
+    """
 
     node_id: int
-    applied_end: int
+    applied_slots: int
     state_hash: bytes
     decided: list[Value]
     rows: list[tuple[int, bytes, bytes]]
@@ -63,7 +70,7 @@ def kill_and_read_disks(cluster: LocalCluster) -> list[NodeDisk]:
     applied = max(status_of(cluster, node_id).raftAppliedIndex for node_id in cluster.node_ids)
 
     def committed() -> list[int]:
-        return [_committed_end(cluster.node_dir(node_id)) for node_id in cluster.node_ids]
+        return [_slots_saved_in_state_db(cluster.node_dir(node_id)) for node_id in cluster.node_ids]
 
     assert wait_until(lambda: min(committed()) >= applied, timeout_s=WAIT_S), f"committed {committed()} of {applied}"
     for node_id in cluster.node_ids:
@@ -71,7 +78,7 @@ def kill_and_read_disks(cluster: LocalCluster) -> list[NodeDisk]:
     return [read_disk(cluster.node_dir(node_id), node_id) for node_id in cluster.node_ids]
 
 
-def _committed_end(directory: Path) -> int:
+def _slots_saved_in_state_db(directory: Path) -> int:
     with closing(sqlite3.connect(f"{(directory / 'state.db').as_uri()}?mode=ro", uri=True)) as connection:
         return read_progress(connection).applied_end
 
@@ -80,29 +87,29 @@ def read_disk(directory: Path, node_id: int) -> NodeDisk:
     """Read a stopped node's state database and acceptor log. Opening the log also verifies it."""
     with closing(open_state(directory / "state.db")) as connection:
         store = Store(connection)
-        applied_end, state_hash = store.applied_end, store.state_hash
+        applied_slots, state_hash = store.applied_end, store.state_hash
         rows = connection.execute(
             "SELECT revision, CAST(key AS BLOB), CAST(value AS BLOB) FROM history WHERE version > 0"
         ).fetchall()
     with closing(SqliteAcceptorLog.open(directory, node_id=NodeId(node_id))) as log:
         decided: list[Value] = []
-        while len(decided) < applied_end:
-            page = log.read_decided(Slot(len(decided)), Slot(applied_end), bytes_max=_LOG_PAGE_BYTES)
+        while len(decided) < applied_slots:
+            page = log.read_decided(Slot(len(decided)), Slot(applied_slots), bytes_max=_LOG_PAGE_BYTES)
             assert page, f"node {node_id} applied slot {len(decided)} and its log does not have it"
             decided += [entry.value for entry in page]
-    return NodeDisk(node_id=node_id, applied_end=applied_end, state_hash=state_hash, decided=decided, rows=rows)
+    return NodeDisk(node_id=node_id, applied_slots=applied_slots, state_hash=state_hash, decided=decided, rows=rows)
 
 
 def check_disks_agree(disks: Sequence[NodeDisk]) -> None:
     """Check the Agreement and Determinism invariants: the logs match, and each state equals a replay of the log."""
-    reference = max(disks, key=lambda disk: disk.applied_end)
+    reference = max(disks, key=lambda disk: disk.applied_slots)
     for disk in disks:
         for slot, (expected, actual) in enumerate(zip(reference.decided, disk.decided, strict=False)):
             assert actual == expected, f"slot {slot}: node {disk.node_id} decided {actual}, expected {expected}"
-    hashes = {end: _replay_hash(reference.decided[:end]) for end in {disk.applied_end for disk in disks}}
+    hashes = {end: _replay_hash(reference.decided[:end]) for end in {disk.applied_slots for disk in disks}}
     for disk in disks:
-        assert disk.state_hash == hashes[disk.applied_end], (
-            f"the state of node {disk.node_id} differs from a replay of the first {disk.applied_end} slots"
+        assert disk.state_hash == hashes[disk.applied_slots], (
+            f"the state of node {disk.node_id} differs from a replay of the first {disk.applied_slots} slots"
         )
 
 
@@ -136,7 +143,7 @@ def check_order(writes: Sequence[Write]) -> None:
 def check_read_back(endpoint: str, writes: Sequence[Write]) -> None:
     """Check that a node returns every acknowledged write when it is read at its revision."""
     reads = [(write, key) for write in writes if write.outcome is Outcome.ACKNOWLEDGED for key in write.keys]
-    # A transaction's read budget charges each historical read in proportion to the number of newer revisions.
+    # The server limits a transaction's cost, and a read at an old revision costs more the longer the history is.
     batch_size = min(_OPS_MAX, 1 + _HISTORY_PER_TXN // max(write.revision for write in writes))
     with grpc.insecure_channel(endpoint) as channel:
         for start in range(0, len(reads), batch_size):

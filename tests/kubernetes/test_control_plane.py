@@ -77,7 +77,7 @@ def test_control_plane_survives_leader_kill_replacement_and_compaction(members: 
         until_blocking(lambda: reads_consistently_from_cache(plane, objects))
         before = objects.read_all()
 
-        # A new apiserver finds the same objects. Its compaction ends the list that began above.
+        # A new apiserver finds the same objects. Its compaction expires the continue token of `first_page`.
         plane.stop()
         flags = ("--etcd-compaction-interval=2s", "--delete-collection-workers=32")
         plane.start_apiserver(members.urls.values(), *members.apiserver_flags, *flags)
@@ -146,7 +146,7 @@ def test_control_plane_moves_from_etcd(members: Members, tmp_path: Path) -> None
             assert plane.request("PATCH", f"{objects.path}/c0001", change) == next(events)["object"]
         scale_deployment(plane, 5)
 
-    # Go back.
+    # Roll back to etcd, on its old data directories.
     for name, host in members.hosts.items():
         host.kill()
         shutil.rmtree(data_dir := members.data_dir(name))

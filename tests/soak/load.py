@@ -22,7 +22,7 @@ from tests.waiting import WAIT_S
 
 _TICK_S = 0.25  # each client starts one operation per tick, all at the same moment so that they conflict
 _LEASE_TTL_S = 3
-_LEASED = b"mixed/leased/"
+_LEASED_PREFIX = b"mixed/leased/"
 
 
 class Load:
@@ -47,7 +47,7 @@ class Load:
             await asyncio.wait([group.create_task(client) for client in (*clients, self._use_leases())])
 
             async def is_complete() -> bool:
-                leased = await client.get_prefix(_LEASED)
+                leased = await client.get_prefix(_LEASED_PREFIX)
                 return not leased.count and set(self._watched.values()) == {leased.revision}
 
             async with self._cluster.connect("app") as client:
@@ -62,8 +62,12 @@ class Load:
         return self._cluster.connect("app", sorted(NODE_IDS, key=lambda i: i != first), **options)
 
     async def _read_and_write(self, node_id: int, *, pipelined: bool) -> None:
-        """Use a session that fails over, or else etcd's RPCs with a password on one node, even if that is cut off."""
-        name = f"{'session' if pipelined else 'unary'}{node_id}"
+        """Send random operations.
+
+        A pipelined client uses kvstore's streaming API and fails over. Otherwise the client uses etcd's unary RPCs
+        with a password, and stays with its node even while that is partitioned.
+        """
+        name = f"{'pipelined' if pipelined else 'unary'}{node_id}"
         rng, numbers = Random(name), itertools.count()
         last_read: dict[bytes, bytes | None] = {}
         while not self._is_stopping:
@@ -89,7 +93,7 @@ class Load:
                 await asyncio.sleep(1)
                 if self._is_stopping:
                     return
-                key = b"%s%d" % (_LEASED, number)
+                key = b"%s%d" % (_LEASED_PREFIX, number)
                 with suppress(KvError):
                     self._lease_ends[key] = time.monotonic() + _LEASE_TTL_S
                     lease_id = (await client.leases.grant(_LEASE_TTL_S)).lease_id
@@ -117,7 +121,8 @@ class Load:
         key, kv, revision = event.key, event.kv, event.revision
         # Every revision of this load changes exactly one key.
         assert revision == self._watched[name] + 1, f"the {name} got {event} after revision {self._watched[name]}"
-        if kv is None and key.startswith(_LEASED) and revision > max(self._watched.values()):
+        # Only the first watcher to see a lease's delete records it.
+        if kv is None and key.startswith(_LEASED_PREFIX) and revision > max(self._watched.values()):
             assert self._lease_ends[key] <= time.monotonic(), f"the lease of {key!r} ended early"
             self._record("leases", Delete(key), Response(revision, count=1), invoked_at=self._lease_ends[key])
             self.counts["leases"] += 1

@@ -1,4 +1,4 @@
-"""A secured cluster stays linearizable and does not grow under kills, partitions and node replacements.
+"""A secured cluster stays linearizable and leaks no resources under kills, partitions and node replacements.
 
 Node 1 is partitioned but never killed, so that a leak has the whole run to show. To follow a run and keep its history,
 resource samples and logs in DIR, which pytest empties first:
@@ -25,7 +25,7 @@ from tests.soak.load import Load
 
 pytestmark = NEEDS_NAMESPACES
 
-# The history, the log and the tokens reach their final sizes within about seven minutes.
+# With these flags, the MVCC history, the log and the table of auth tokens reach their final sizes in about 7 minutes.
 FLAGS = (
     "--auto-compaction-mode=revision",
     "--auto-compaction-retention=2000",
@@ -51,7 +51,10 @@ async def test_each_fault_once_is_linearizable(tmp_path: Path) -> None:
 
 
 async def soak(directory: Path, *, duration_s: float, fault_s: float, operations_between_faults: int) -> None:
-    """Inject faults of up to `fault_s` for `duration_s`, and each at least once. Check for growth unless that is 0."""
+    """Inject faults for `duration_s`, and each kind at least once. A fault lasts up to `fault_s`.
+
+    Resource usage is checked for growth only if `duration_s` is not 0.
+    """
     rng, faults, samples = Random(0), Counter(), []
     with private_network(directory) as network:
         cluster = Cluster(directory / "cluster", network, FLAGS)
@@ -157,8 +160,8 @@ async def take_samples(cluster: Cluster, samples: list[Sample], path: Path) -> N
 def find_growth(samples: list[Sample]) -> list[str]:
     """Print the median usage in each quarter of the run, and return the lines that show growth.
 
-    The first quarter is warm-up. The last is compared with the second: with that of node 1, if that is higher, because
-    the usage of the other nodes depends on how recently they were restarted.
+    The first quarter is warm-up, so the last quarter is compared with the second. A node that was restarted recently
+    uses less, so its baseline is at least that of node 1, which never restarts.
     """
     quarters = [samples[len(samples) * n // 4 : len(samples) * (n + 1) // 4] for n in range(4)]
     growing = []

@@ -5,7 +5,7 @@ import socket
 import sqlite3
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.errors import DirectoryLocked
 from kvstore.testing import cluster as cluster_module
 from kvstore.testing.cluster import ClusterError, InProcessCluster, NodeFailed
+from tests.e2e.clusters import get_value, retry
 from tests.waiting import WAIT_S, until_blocking
 
 
@@ -32,24 +33,6 @@ def client_of(cluster: InProcessCluster, *node_ids: int, timeout: float = WAIT_S
     """Connect to all nodes, or only to `node_ids`. The latter disables pipelining, which would follow the leader."""
     endpoints = [cluster.endpoint(i) for i in node_ids or cluster.node_ids]
     return Client(endpoints, timeout=timeout, pipelined=not node_ids)
-
-
-def eventually(operation: Callable[[], object]) -> None:
-    """Retry an idempotent operation until it raises no `KvError`."""
-    deadline = time.monotonic() + WAIT_S
-    while True:
-        try:
-            operation()
-        except KvError:
-            if time.monotonic() > deadline:
-                raise
-        else:
-            return
-
-
-def get_value(client: Client, key: str, *, serializable: bool = False) -> bytes | None:
-    entry = client.get(key, serializable=serializable)
-    return entry and entry.value
 
 
 def open_files() -> set[object]:
@@ -108,7 +91,7 @@ def test_failed_start_releases_resources(tmp_path: Path, monkeypatch: pytest.Mon
 def test_start_retries_on_port_conflict(monkeypatch: pytest.MonkeyPatch) -> None:
     find = cluster_module.free_base_port
     with socket.create_server(("127.0.0.1", 0)) as blocker:
-        bases = [blocker.getsockname()[1] - 10]
+        bases = [blocker.getsockname()[1] - 10]  # the first attempt gives node 2 the occupied port
         monkeypatch.setattr(cluster_module, "free_base_port", lambda *, nodes: (bases or [find(nodes=nodes)]).pop())
         with InProcessCluster() as cluster, client_of(cluster) as client:
             assert client.put("key", "value").revision == 2
@@ -142,7 +125,7 @@ def test_crash_with_open_streams_leaks_no_tasks(caplog: pytest.LogCaptureFixture
     with InProcessCluster() as cluster, client_of(cluster) as client:
         client.put("key", "value")
         cluster.kill(cluster.leader())
-        eventually(lambda: client.put("key", "another"))
+        retry(client.put, "key", "another")
         cluster.stop()
     assert not [record for record in caplog.records if record.name == "asyncio"]
 
@@ -159,7 +142,7 @@ def test_acknowledged_write_survives_leader_crash(cluster: InProcessCluster) -> 
         second = cluster.leader()
         assert second != first
         assert get_value(client, "key") == b"before"
-        eventually(lambda: client.put("key", "after"))
+        retry(client.put, "key", "after")
         cluster.restart(first)
         cluster.wait_serving(first)
     with client_of(cluster, first) as client:
@@ -188,8 +171,8 @@ def test_kill_releases_log_lock(cluster: InProcessCluster) -> None:
     cluster.kill(1)
     log = SqliteAcceptorLog.open(directory, node_id=NodeId(1))
     try:
-        assert log.identity.incarnation == 2
-        assert log.sequence > 0
+        assert log.identity.incarnation == 2  # counts how often the log was opened
+        assert log.sequence > 0  # the log has records
     finally:
         log.close()
 
@@ -225,7 +208,7 @@ def test_pending_write_fails_when_node_crashes(cluster: InProcessCluster) -> Non
     assert len(outcomes) == 1
 
 
-def test_session_writes_apply_once_across_failover(cluster: InProcessCluster) -> None:
+def test_writes_apply_once_across_failover(cluster: InProcessCluster) -> None:
     with client_of(cluster) as client:
         client.put("counter", "0")
         cluster.kill(cluster.leader())
@@ -240,7 +223,7 @@ def test_restart_of_running_leader(cluster: InProcessCluster) -> None:
     cluster.wait_serving()
     assert cluster.is_alive(leader)
     with client_of(cluster) as client:
-        eventually(lambda: client.put("key", "value"))
+        retry(client.put, "key", "value")
 
 
 def test_leader_requires_quorum(cluster: InProcessCluster) -> None:
@@ -262,7 +245,7 @@ def test_isolated_leader_is_replaced_and_catches_up(cluster: InProcessCluster) -
     new = cluster.leader()
     assert new in others
     with client_of(cluster, *others) as client:
-        eventually(lambda: client.put("key", "value"))
+        retry(client.put, "key", "value")
     with client_of(cluster, old) as client:
         with pytest.raises(KvError):
             client.get("key", timeout=0.5)
@@ -281,7 +264,7 @@ def test_minority_cannot_read_or_write() -> None:
             with pytest.raises(KvError):
                 client.get("key", timeout=0.5)
         with client_of(cluster, 3, 4, 5) as client:
-            eventually(lambda: client.put("key", "majority"))
+            retry(client.put, "key", "majority")
         cluster.heal()
         with client_of(cluster, 1, 2) as client:
             assert get_value(client, "key") == b"majority"
@@ -293,7 +276,7 @@ def test_one_way_partition(cluster: InProcessCluster) -> None:
     others = set(cluster.node_ids) - {follower}
     cluster.partition(others, follower, one_way=True)
     with client_of(cluster, *others) as client:
-        eventually(lambda: client.put("key", "value"))
+        retry(client.put, "key", "value")
     with client_of(cluster, follower) as client:
         assert get_value(client, "key", serializable=True) is None
         cluster.heal()
@@ -305,7 +288,7 @@ def test_partition_between_followers_is_harmless(cluster: InProcessCluster) -> N
     cluster.partition(one, other)
     for node_id in (one, other):
         with client_of(cluster, node_id) as client:
-            eventually(lambda client=client, n=node_id: client.put(f"through {n}", "value"))  # type: ignore[misc]
+            retry(client.put, f"through {node_id}", "value")
             assert get_value(client, f"through {node_id}") == b"value"
 
 
@@ -357,7 +340,7 @@ def test_fatal_node_error_raises_node_failed() -> None:
             log.execute("CREATE TRIGGER broken BEFORE INSERT ON records BEGIN SELECT RAISE(FAIL, 'out of order'); END")
         cluster.restart(victim)
         with client_of(cluster, *(i for i in cluster.node_ids if i != victim)) as client:
-            eventually(lambda: client.put("key", "value"))
+            retry(client.put, "key", "value")
         until_blocking(lambda: not cluster.is_alive(victim))
         with pytest.raises(NodeFailed, match=f"node {victim} failed: .*out of order"):
             cluster.leader()

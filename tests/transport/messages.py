@@ -59,6 +59,7 @@ VERSIONS = st.integers(0, 2**32 - 1)
 LEASE_IDS = st.integers(-(2**63), 2**63 - 1)
 SECONDS = st.floats(allow_nan=False, allow_infinity=False)
 ADDRESSES = st.text("az09.:-[]é\N{SNOWMAN}", max_size=20)
+CHANGE_IDS = st.just("1.2.3")  # identifies a membership change; opaque to the codec
 BALLOTS = st.builds(Ballot, st.integers(1, NUMBER_MAX), NODE_IDS)
 
 
@@ -68,10 +69,10 @@ def _configurations(draw: st.DrawFn) -> Configuration:
     voters = draw(st.integers(1, len(members)))
     addresses = {member: draw(ADDRESSES) for member in sorted(draw(st.sets(st.sampled_from(members))))}
     return Configuration(
-        draw(st.integers(0, NUMBER_MAX)),
-        tuple(sorted(members[:voters])),
-        tuple(members[voters:]),
-        addresses,
+        epoch=draw(st.integers(0, NUMBER_MAX)),
+        voters=tuple(sorted(members[:voters])),
+        learners=tuple(members[voters:]),
+        addresses=addresses,
         lease_ms=draw(st.integers(0, 2**32 - 1)),
         storage_ids={member: draw(st.binary(max_size=16)) for member in addresses},
         promoting=tuple(members[voters::2]),
@@ -162,8 +163,8 @@ BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage]] = {
     ReadIndexReply: st.builds(ReadIndexReply, NUMBERS, st.booleans(), SLOTS),
     LeaseTtl: st.builds(LeaseTtl, NUMBERS, st.booleans(), st.lists(LEASE_IDS, max_size=5).map(tuple)),
     LeaseTtlReply: st.builds(LeaseTtlReply, NUMBERS, st.dictionaries(LEASE_IDS, st.integers(-1, 10**10))),
-    ChangeRequest: st.builds(ChangeRequest, st.just("1.2.3"), NUMBERS, CHANGES),
-    ChangeReply: st.builds(ChangeReply, st.just("1.2.3"), OUTCOMES),
+    ChangeRequest: st.builds(ChangeRequest, CHANGE_IDS, NUMBERS, CHANGES),
+    ChangeReply: st.builds(ChangeReply, CHANGE_IDS, OUTCOMES),
 }
 
 MESSAGES = st.one_of(*BY_TYPE.values())

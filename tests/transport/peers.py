@@ -1,4 +1,9 @@
-"""Test harness for the peer transport: a recording listener, a recording link and a scriptable fake peer."""
+"""Test harness for the peer transport: a recording listener, a recording link and a scriptable fake peer.
+
+A *link* is an outbound connection to a peer, which makes the streaming `Link` call. Its handshake has the dialer's
+storage id (the id of its data directory), incarnation (number of starts) and log sequence (number of its last log
+record).
+"""
 
 import asyncio
 import contextlib
@@ -34,7 +39,7 @@ from kvstore.transport.listener import PeerListener
 from kvstore.transport.wire import GRPC_OPTIONS, LINK_METHOD, SERVICE, encode_frame
 
 LISTENER, DIALER, OTHER_PEER = NodeId(1), NodeId(2), NodeId(3)
-CLUSTER = b"\xc1" * 8
+CLUSTER_ID = b"\xc1" * 8
 STORAGE_IDS = {node_id: bytes([node_id]) * 16 for node_id in (LISTENER, DIALER, OTHER_PEER)}
 CONFIGURATION = Configuration(epoch=1, voters=tuple(STORAGE_IDS), storage_ids=STORAGE_IDS)
 DEADLINE_S = 20.0
@@ -48,6 +53,7 @@ def port_of(address: str) -> int:
 
 
 def numbered(number: int) -> CatchUp:
+    """Return a small message that carries `number`. Its type does not matter to the transport."""
     return CatchUp(Slot(number))
 
 
@@ -59,7 +65,7 @@ def forward(value: bytes) -> Forward:
 def make_handshake(**changes: Any) -> Handshake:
     """Return the handshake of node 2 dialing node 1, with `changes` applied."""
     handshake = Handshake(
-        cluster_id=CLUSTER,
+        cluster_id=CLUSTER_ID,
         node_id=DIALER,
         storage_id=STORAGE_IDS[DIALER],
         incarnation=1,
@@ -88,7 +94,7 @@ class Receiver:
             handshake,
             HandshakeContext(
                 node_id=LISTENER,
-                cluster_id=CLUSTER,
+                cluster_id=CLUSTER_ID,
                 configuration=CONFIGURATION,
                 incarnation_seen=self.incarnations.get(handshake.node_id, 0),
                 log_sequence_seen=self.sequences.get(handshake.node_id, 0),
@@ -104,7 +110,7 @@ class Receiver:
         self.batches += 1
         self.messages += [(sender, message) for message in messages]
 
-    def slots(self, sender: NodeId = DIALER) -> list[int]:
+    def received_numbers(self, sender: NodeId = DIALER) -> list[int]:
         return [message.from_slot for node_id, message in self.messages if node_id == sender]
 
 

@@ -1,4 +1,8 @@
-"""Both ends of every peer call check that the certificate belongs to the member. Node 2 calls node 1 throughout."""
+"""Both ends of every peer call check that the certificate belongs to the member. Node 2 calls node 1 throughout.
+
+The calls are `Hello` (ask for a node's identity), `Join` (ask to become a member), `Snapshot` and `Link` (the stream of
+Paxos messages). A storage id identifies a node's data directory.
+"""
 
 import asyncio
 import logging
@@ -22,6 +26,7 @@ from tests.waiting import WAIT_S, until
 
 MEMBERS = replace(CONFIGURATION, addresses={n: f"db{n}.db.example:2380" for n in (1, 2, 3)})
 NEW_ADDRESS = "db3.db.example:9"
+# a newer member list, in which node 2 has moved to node 3's host
 MOVED = replace(MEMBERS, epoch=9, addresses={**MEMBERS.addresses, 2: NEW_ADDRESS})
 
 
@@ -79,11 +84,13 @@ async def test_own_certificates_are_accepted(certs, host, caplog):
     assert await try_every_call(*(presenting(certs, pair) for pair in files), caplog) == [None] * 4
 
 
+# By expected error text: a function that returns the certificate to present in place of a node's own.
 IMPOSTORS = {
     "belongs to node 3": lambda certs, _: certs.node(3),
     "wrong host name": lambda certs, _: issue_for_host(certs, "db3.db.example"),
     "serverAuth": lambda certs, _: certs.client("root"),
     "expired": lambda certs, _: Authority(certs.path).issue_node(3, days=-1),
+    # Matches both "not signed by a trusted CA" and the TLS alert "unknown ca".
     " ca": lambda certs, node_id: Authority.create(certs.path / "other").issue_node(node_id),
 }
 
@@ -100,7 +107,7 @@ async def test_impostor_is_refused_whatever_it_claims(certs, cause, impostor, ca
 @pytest.mark.parametrize("cause", ["revoked", "allowed common name", "wrong host name"])
 async def test_restrictions_apply_at_both_ends(certs, cause, enforcer, caplog):
     settings = {
-        "revoked": {"crl_file": write_crl(certs, certs.node(3 - enforcer).cert)},
+        "revoked": {"crl_file": write_crl(certs, certs.node(2 if enforcer == 1 else 1).cert)},
         "allowed common name": {"allowed_cns": ("other",)},
         "wrong host name": {"allowed_hostnames": ("other",)},
     }[cause]

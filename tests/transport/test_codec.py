@@ -1,4 +1,7 @@
-"""Round trips of peer messages and frames, and rejection of malformed input."""
+"""Round trips of peer messages and frames, and rejection of malformed input.
+
+A frame is a batch of messages, with an optional handshake. `decided_end` is the first slot not known to be decided.
+"""
 
 import contextlib
 import typing
@@ -108,7 +111,7 @@ def test_frame_round_trip_matches_protobuf(messages: list[PeerMessage], has_hand
 @pytest.mark.parametrize("size", [0, 1, 127, 128, 16_383, 16_384, 300_000])
 def test_frame_length_prefix_boundaries(size: int) -> None:
     large = Accept(Ballot(1, NodeId(1)), Slot(0), Payload(b"x" * size), Slot(0))
-    small = Heartbeat(Ballot(1, NodeId(1)), Slot(0), 0, 0.0)
+    small = Heartbeat(Ballot(1, NodeId(1)), decided_end=Slot(0), read_round=0, sent_at=0.0)
 
     assert decode_messages(parse_frame(encode_frame([encode(large), encode(small)]))) == [large, small]
 
@@ -197,7 +200,13 @@ def test_malformed_message_is_rejected(wire: dict[str, object], error: str) -> N
     with pytest.raises(MalformedMessage, match=error):
         decode(raw)
     with pytest.raises(MalformedMessage, match=error):
-        decode_messages(parse_frame(encode_frame([encode(Heartbeat(Ballot(1, NodeId(1)), Slot(0), 0, 0.0)), raw])))
+        decode_messages(
+            parse_frame(
+                encode_frame(
+                    [encode(Heartbeat(Ballot(1, NodeId(1)), decided_end=Slot(0), read_round=0, sent_at=0.0)), raw]
+                )
+            )
+        )
 
 
 @pytest.mark.parametrize(
@@ -223,7 +232,7 @@ def test_invalid_configuration_is_rejected(configuration: dict[str, object], err
 
 
 def test_addresses_are_decoded_in_node_order() -> None:
-    configuration = Configuration(1, (NodeId(1), NodeId(2)), (), {NodeId(2): "b", NodeId(1): "a"})
+    configuration = Configuration(epoch=1, voters=(NodeId(1), NodeId(2)), addresses={NodeId(2): "b", NodeId(1): "a"})
 
     decoded = decode(encode(Accept(Ballot(1, NodeId(1)), Slot(0), configuration, Slot(0))))
 
@@ -236,10 +245,11 @@ def test_addresses_are_decoded_in_node_order() -> None:
 @pytest.mark.parametrize("number", [-1, 2**64])
 def test_encoding_out_of_range_number_raises(number: int) -> None:
     with pytest.raises(ValueError, match="out of range"):
-        encode(Heartbeat(Ballot(1, NodeId(1)), Slot(number), 0, 0.0))
+        encode(Heartbeat(Ballot(1, NodeId(1)), decided_end=Slot(number), read_round=0, sent_at=0.0))
 
 
 @pytest.mark.parametrize("size", [2**15, 2**15 + 1, 2**21 - 1, 2**21])
 def test_large_accept_round_trips(size: int) -> None:
-    accept = Accept(Ballot(3, 2), 7, Payload(b"x" * size), 5)
+    """Payloads above 32 KiB have their own encoder, and a length prefix grows by a byte at 2 MiB."""
+    accept = Accept(Ballot(3, 2), slot=7, value=Payload(b"x" * size), decided_end=5)
     assert decode(encode(accept)) == accept

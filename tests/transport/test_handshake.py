@@ -1,4 +1,8 @@
-"""Handshake verification and encoding."""
+"""Handshake verification and encoding.
+
+Node 2 dials node 1, and presents its storage id (the id of its data directory), incarnation (number of starts) and log
+sequence (number of its last log record). A configuration is a member list, and its epoch counts membership changes.
+"""
 
 import dataclasses
 
@@ -19,13 +23,13 @@ from kvstore.transport.handshake import (
 )
 from kvstore.transport.wire import NUMBER_MAX, MalformedMessage, encode_frame, parse_frame
 from tests.transport.messages import CONFIGURATIONS, HYPOTHESIS_SETTINGS, NODE_IDS
-from tests.transport.peers import CLUSTER, DIALER, LISTENER, STORAGE_IDS, make_handshake
+from tests.transport.peers import CLUSTER_ID, DIALER, LISTENER, STORAGE_IDS, make_handshake
 
-MEMBERS = Configuration(1, (LISTENER, DIALER), storage_ids=STORAGE_IDS)
+MEMBERS = Configuration(epoch=1, voters=(LISTENER, DIALER), storage_ids=STORAGE_IDS)
 HANDSHAKE = make_handshake(configuration=MEMBERS, incarnation=4, log_sequence=1_000)
 CONTEXT = HandshakeContext(
     node_id=LISTENER,
-    cluster_id=CLUSTER,
+    cluster_id=CLUSTER_ID,
     configuration=MEMBERS,
     incarnation_seen=4,
     log_sequence_seen=1_000,
@@ -34,7 +38,7 @@ CONTEXT = HandshakeContext(
 MISMATCHES = [
     ({"version": 2, "configuration": None}, "node 2 runs an earlier release with peer protocol 2"),
     ({"version": 99, "configuration": dataclasses.replace(MEMBERS, epoch=2, version=99)}, "node 1 supports version"),
-    ({"cluster_id": b"\xdd" * 8}, f"cluster {'dd' * 8}, this node to cluster {CLUSTER.hex()}"),
+    ({"cluster_id": b"\xdd" * 8}, f"cluster {'dd' * 8}, this node to cluster {CLUSTER_ID.hex()}"),
     ({"cluster_id": b""}, "belongs to cluster none"),
     ({"to_node_id": NodeId(3)}, "dialed node 3, but reached node 1"),
     ({"node_id": LISTENER, "storage_id": STORAGE_IDS[LISTENER]}, "two nodes are running with node id 1"),

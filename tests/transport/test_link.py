@@ -1,4 +1,9 @@
-"""`PeerLink` over real sockets: ordering, reconnection, handshake refresh, closing and overload."""
+"""`PeerLink` over real sockets: ordering, reconnection, handshake refresh, closing and overload.
+
+A link is the outbound connection to a peer on one channel: *protocol* for votes and heartbeats, or *bulk* for large
+transfers. It repeats its handshake to report the *log sequence*, the number of the node's last log record, by which the
+peer detects a rolled-back log. `dialer.send(1, 2)` sends small numbered messages.
+"""
 
 import asyncio
 import dataclasses
@@ -55,14 +60,14 @@ async def test_messages_arrive_once_in_order_and_batched(channel: Channel) -> No
 async def test_link_reconnects_and_sends_queued_messages() -> None:
     async with listening() as (receiver, address), dialing(address) as dialer:
         dialer.send(1)
-        await until(lambda: receiver.slots() == [1])
+        await until(lambda: receiver.received_numbers() == [1])
 
         await receiver.listener.close(0)
         await until(lambda: dialer.events == [("up", LISTENER), ("lost", LISTENER)])
         assert not dialer.link.up
         dialer.send(2, 3)
         async with listening(port=port_of(address)) as (restarted, _):
-            await until(lambda: restarted.slots() == [2, 3])
+            await until(lambda: restarted.received_numbers() == [2, 3])
             assert dialer.events == [("up", LISTENER), ("lost", LISTENER), ("up", LISTENER)]
             assert dialer.rejections == []
 
@@ -120,7 +125,7 @@ async def test_rejection_is_reported_once_and_dialing_continues() -> None:
 
         dialer.handshake = make_handshake()
         dialer.send(1)
-        await until(lambda: receiver.slots() == [1])
+        await until(lambda: receiver.received_numbers() == [1])
         assert dialer.events == [("up", LISTENER)]
 
 
@@ -220,10 +225,10 @@ async def test_delayed_bulk_handshake_is_not_mistaken_for_rollback(monkeypatch: 
         in_flight = make_handshake(channel=Channel.BULK, log_sequence=6)
         protocol.handshake = make_handshake(log_sequence=6)
         protocol.send(1)
-        await until(lambda: receiver.slots() == [1])
+        await until(lambda: receiver.received_numbers() == [1])
         protocol.handshake = make_handshake(log_sequence=7)
         protocol.send(2)
-        await until(lambda: receiver.slots() == [1, 2])
+        await until(lambda: receiver.received_numbers() == [1, 2])
 
         assert receiver.verify(in_flight) is None
 
@@ -239,9 +244,9 @@ async def test_blocked_bulk_channel_does_not_delay_protocol_channel() -> None:
             await bulk_stopped.wait()
             return
         while (raw := await context.read()) is not EOF:
-            slots.extend(message.catch_up.from_slot for message in pb.Frame.FromString(raw).messages)
+            numbers.extend(message.catch_up.from_slot for message in pb.Frame.FromString(raw).messages)
 
-    slots: list[int] = []
+    numbers: list[int] = []
     connections: set[str] = set()
     async with (
         fake_peer(script) as address,
@@ -254,7 +259,7 @@ async def test_blocked_bulk_channel_does_not_delay_protocol_channel() -> None:
         bulk.link.flush()
         await until(lambda: bulk.link.stats().queued_messages < 10)
         protocol.send(1, 2, 3)
-        await until(lambda: slots == [1, 2, 3])
+        await until(lambda: numbers == [1, 2, 3])
         assert bulk.link.stats().queued_messages > 0
         assert len(connections) == 2
         bulk_stopped.set()
@@ -269,7 +274,7 @@ async def test_link_survives_unexpected_exception(caplog: pytest.LogCaptureFixtu
             await until(lambda: "unexpected error" in caplog.text)
             dialer.handshake = good
             dialer.send(1)
-            await until(lambda: restarted.slots() == [1])
+            await until(lambda: restarted.received_numbers() == [1])
 
 
 async def test_graceful_close_flushes_queue() -> None:
@@ -338,7 +343,7 @@ async def test_queue_overflow_is_dropped_and_counted(channel: Channel, expected:
             assert stats.queued_bytes == sum(len(encode(numbered(number))) for number in expected)
             async with listening(port=port_of(address)) as (restarted, _):
                 await until(lambda: len(restarted.messages) == 10)
-                assert restarted.slots() == expected
+                assert restarted.received_numbers() == expected
                 assert dialer.link.stats().dropped_messages == 90
 
 
@@ -377,7 +382,7 @@ async def test_oversized_message_is_dropped_and_link_stays_up(caplog: pytest.Log
         await until(lambda: dialer.link.up)
         dialer.link.send(b"x" * FRAME_BYTES_MAX)
         dialer.send(1)
-        await until(lambda: receiver.slots() == [1])
+        await until(lambda: receiver.received_numbers() == [1])
         assert dialer.link.stats().dropped_messages == 1
         assert dialer.events == [("up", LISTENER)]
     assert "dropped oversized peer message" in caplog.text

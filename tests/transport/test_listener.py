@@ -1,4 +1,9 @@
-"""`PeerListener`: handshakes, stream replacement, and isolation from misbehaving callers."""
+"""`PeerListener`: handshakes, stream replacement, and isolation from misbehaving callers.
+
+A peer opens one stream per channel: *protocol* for votes and heartbeats, and *bulk* for large transfers. Its handshake
+has its incarnation (number of starts) and log sequence (number of its last log record), neither of which may decrease.
+`receiver.lost` lists the peers that the listener has reported as disconnected.
+"""
 
 import asyncio
 import contextlib
@@ -15,7 +20,7 @@ from kvstore.transport.codec import encode
 from kvstore.transport.handshake import Channel
 from kvstore.transport.wire import EOF, HELLO_METHOD, encode_frame
 from tests.transport.peers import (
-    CLUSTER,
+    CLUSTER_ID,
     DIALER,
     LISTENER,
     OTHER_PEER,
@@ -39,7 +44,7 @@ async def assert_still_serving(receiver: Receiver, address: str) -> None:
     """Check that a well-behaved peer can still connect and deliver a message."""
     async with dialing(address, node_id=OTHER_PEER, storage_id=bytes([OTHER_PEER]) * 16) as third:
         third.send(77)
-        await until(lambda: receiver.slots(OTHER_PEER)[-1:] == [77])
+        await until(lambda: receiver.received_numbers(OTHER_PEER)[-1:] == [77])
 
 
 async def test_messages_are_delivered_in_order_with_sender() -> None:
@@ -78,12 +83,12 @@ async def test_rejected_peer_gets_reason_and_delivers_nothing() -> None:
             reply = pb.HandshakeReply.FromString(await call.read())
             assert not reply.accepted
             assert "belongs to cluster" in reply.reason
-            assert reply.cluster_id == CLUSTER
+            assert reply.cluster_id == CLUSTER_ID
             assert await call.read() is EOF
             with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
                 await call.write(encode_frame([encode(numbered(1))]))
         await assert_still_serving(receiver, address)
-        assert receiver.slots() == []
+        assert receiver.received_numbers() == []
         assert [handshake.node_id for handshake in receiver.handshakes] == [OTHER_PEER]
         assert DIALER not in receiver.lost
 
@@ -119,7 +124,7 @@ async def test_malformed_first_frame_closes_stream(raw: bytes, error: str) -> No
             assert code is grpc.StatusCode.INVALID_ARGUMENT
             assert error in details
         await assert_still_serving(receiver, address)
-        assert receiver.slots() == []
+        assert receiver.received_numbers() == []
 
 
 BAD_LATER_FRAMES = {
@@ -127,7 +132,7 @@ BAD_LATER_FRAMES = {
     "unknown kind": (encode_frame([b""]), "unknown message kind"),
     "valid then invalid message": (encode_frame([encode(numbered(2)), b""]), "unknown message kind"),
     "node id": (handshake_frame(node_id=OTHER_PEER), "node_id changed from 2 to 3"),
-    "cluster id": (handshake_frame(cluster_id=b"\xdd" * 8), f"cluster_id changed from {CLUSTER.hex()} to dddd"),
+    "cluster id": (handshake_frame(cluster_id=b"\xdd" * 8), f"cluster_id changed from {CLUSTER_ID.hex()} to dddd"),
     "incarnation": (handshake_frame(incarnation=2), "incarnation changed from 1 to 2"),
     "log rollback": (handshake_frame(log_sequence=9), "log sequence decreased from 10 to 9"),
 }
@@ -139,12 +144,12 @@ async def test_malformed_later_frame_is_discarded_and_closes_stream(raw: bytes, 
         async with raw_stream(address) as call:
             assert (await send_handshake(call, log_sequence=10)).accepted
             await call.write(encode_frame([encode(numbered(1))]))
-            await until(lambda: receiver.slots() == [1])
+            await until(lambda: receiver.received_numbers() == [1])
             await call.write(raw)
             code, details = await final_status(call)
             assert code is grpc.StatusCode.INVALID_ARGUMENT
             assert error in details
-        assert receiver.slots() == [1]
+        assert receiver.received_numbers() == [1]
         await until(lambda: receiver.lost == [DIALER])
         await assert_still_serving(receiver, address)
         async with raw_stream(address) as call:
@@ -199,7 +204,7 @@ async def test_connection_limit_protects_established_streams(
                 await until(lambda: third.link.stats().dials > 1)
                 assert receiver.lost == []
                 await call.write(encode_frame([encode(numbered(1))]))
-                await until(lambda: receiver.slots() == [1])
+                await until(lambda: receiver.received_numbers() == [1])
         await assert_still_serving(receiver, address)
     assert "refusing a connection" in caplog.text
 
@@ -222,7 +227,7 @@ async def test_new_stream_replaces_old_without_reporting_loss() -> None:
             assert code is grpc.StatusCode.ABORTED
             assert details == "replaced by a newer stream of incarnation 1"
             await new.write(encode_frame([encode(numbered(1))]))
-            await until(lambda: receiver.slots() == [1])
+            await until(lambda: receiver.received_numbers() == [1])
             assert receiver.lost == []
         await until(lambda: receiver.lost == [DIALER])
 
@@ -238,7 +243,7 @@ async def test_exactly_one_concurrent_stream_survives() -> None:
         assert [each.result() for each in statuses if each.done()] == [replaced] * (len(calls) - 1)
         newest = calls[[each.done() for each in statuses].index(False)]
         await newest.write(encode_frame([encode(numbered(1))]))
-        await until(lambda: receiver.slots() == [1])
+        await until(lambda: receiver.received_numbers() == [1])
         assert receiver.lost == []
         await newest.done_writing()
         await asyncio.gather(*statuses)
@@ -250,14 +255,14 @@ async def test_channels_are_independent() -> None:
         async with raw_stream(address) as bulk:
             assert (await send_handshake(bulk, channel=Channel.BULK)).accepted
             await bulk.write(encode_frame([encode(numbered(1))]))
-            await until(lambda: receiver.slots() == [1])
+            await until(lambda: receiver.received_numbers() == [1])
             await protocol.write(encode_frame([encode(numbered(2))]))
-            await until(lambda: receiver.slots() == [1, 2])
+            await until(lambda: receiver.received_numbers() == [1, 2])
             await bulk.done_writing()
             assert await final_status(bulk) == (grpc.StatusCode.OK, "")
         assert receiver.lost == []
         await protocol.write(encode_frame([encode(numbered(3))]))
-        await until(lambda: receiver.slots() == [1, 2, 3])
+        await until(lambda: receiver.received_numbers() == [1, 2, 3])
 
 
 async def test_new_incarnation_replaces_streams_on_both_channels() -> None:

@@ -1,4 +1,8 @@
-"""`OutboundQueue`: limits and the drop policy of each channel."""
+"""`OutboundQueue`: limits and the drop policy of each channel.
+
+The *protocol* channel to a peer carries votes and heartbeats, of which the newest matter most. The *bulk* channel
+carries catch-up data, in which later messages build on earlier ones.
+"""
 
 from collections import deque
 

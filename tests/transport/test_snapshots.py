@@ -91,6 +91,7 @@ async def test_different_snapshot_restarts_at_offset_zero() -> None:
 
 
 async def test_rejected_handshake_gets_no_snapshot() -> None:
+    """The caller's storage id, which identifies its data directory, is not the one in the member list."""
     source = FakeSource()
     async with listening(open_snapshot=source.provide) as (_, address):
         with pytest.raises(SnapshotTransferError, match=r"PERMISSION_DENIED: node 2 has storage id"):

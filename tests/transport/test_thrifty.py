@@ -1,4 +1,8 @@
-"""Which heartbeats a leader, node 1, withholds from the members that it does not need to confirm a read."""
+"""Which heartbeats a leader, node 1, withholds from the members that it does not need to confirm a read.
+
+Linearizable reads wait for a majority to answer a heartbeat. `read_round` numbers the heartbeats, and `decided_end` is
+the leader's commit position.
+"""
 
 from dataclasses import replace
 from math import inf
@@ -15,16 +19,16 @@ PEERS = [2, 3, 4, 5, LEARNER]
 
 
 def heartbeat(read_round: int, now: float = 0.0) -> Heartbeat:
-    return Heartbeat(BALLOT, 10, read_round, now, 0.0)
+    return Heartbeat(BALLOT, decided_end=10, read_round=read_round, sent_at=now)
 
 
 def recipients(thrifty: ThriftyHeartbeats, message, now: float = 0.0) -> list[int]:
     return [envelope.to for envelope in thrifty.select([Envelope(peer, message) for peer in PEERS], now)]
 
 
-def answer(thrifty: ThriftyHeartbeats, read_round: int, *senders: int) -> None:
+def answer(thrifty: ThriftyHeartbeats, *, read_round: int, senders: list[int]) -> None:
     for sender in senders:
-        thrifty.on_reply(sender, HeartbeatReply(BALLOT, read_round, 0.0, 10, 0.0, 1, 1), VOTERS)
+        thrifty.on_reply(sender, HeartbeatReply(BALLOT, read_round, sent_at=0.0, decided_end=10), VOTERS)
 
 
 @pytest.fixture
@@ -32,7 +36,7 @@ def thrifty() -> ThriftyHeartbeats:
     """Return a filter for which nodes 3 and 5 are the fastest voters."""
     thrifty = ThriftyHeartbeats()
     assert recipients(thrifty, heartbeat(1)) == PEERS
-    answer(thrifty, 1, LEARNER, 5, 3, 2, 4)
+    answer(thrifty, read_round=1, senders=[LEARNER, 5, 3, 2, 4])
     return thrifty
 
 
@@ -45,9 +49,9 @@ def test_others_get_only_the_newest_heartbeat_at_the_deadline(thrifty: ThriftyHe
 
 
 def test_stalled_voter_is_replaced(thrifty: ThriftyHeartbeats) -> None:
-    answer(thrifty, 2, 3)
-    answer(thrifty, 1, 5)
-    answer(thrifty, 2, 4, 2)
+    answer(thrifty, read_round=2, senders=[3])
+    answer(thrifty, read_round=1, senders=[5])  # a late reply does not count
+    answer(thrifty, read_round=2, senders=[4, 2])
     assert recipients(thrifty, heartbeat(3)) == [3, 4]
 
 
@@ -57,8 +61,8 @@ def test_stalled_voter_is_replaced(thrifty: ThriftyHeartbeats) -> None:
         heartbeat(2, DELAY_MAX_S),
         replace(heartbeat(2), decided_end=11),
         replace(heartbeat(2), ballot=Ballot(2, 1)),
-        Accept(BALLOT, 10, Noop(), 10),
+        Accept(BALLOT, slot=10, value=Noop(), decided_end=10),
     ],
 )
-def test_news_and_infrequent_heartbeats_go_to_everyone(thrifty: ThriftyHeartbeats, message) -> None:
+def test_new_information_and_infrequent_heartbeats_go_to_everyone(thrifty: ThriftyHeartbeats, message) -> None:
     assert recipients(thrifty, message) == PEERS

@@ -1,4 +1,8 @@
-"""How `PeerTransport` interprets handshake rejections."""
+"""How `PeerTransport` interprets handshake rejections.
+
+A handshake reports the node's log sequence (number of its last log record) and incarnation (number of starts). A peer
+that has seen higher values rejects it. Each peer is dialed twice, once per channel (protocol and bulk).
+"""
 
 from random import Random
 from typing import Any
@@ -12,7 +16,7 @@ from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import PeerHistory
 from kvstore.transport.transport import PeerTransport
 from tests.transport.peers import (
-    CLUSTER,
+    CLUSTER_ID,
     DIALER,
     LISTENER,
     STORAGE_IDS,
@@ -58,7 +62,7 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
         )
         addresses = {NodeId(n): address if n == LISTENER else "127.0.0.1:1" for n in range(1, nodes + 1)}
         storage_ids = {node_id: STORAGE_IDS[node_id] for node_id in addresses}
-        transport.connect(CLUSTER, Configuration(1, tuple(addresses), addresses=addresses, storage_ids=storage_ids))
+        transport.connect(CLUSTER_ID, Configuration(1, tuple(addresses), addresses=addresses, storage_ids=storage_ids))
         await until(lambda: min(attempts.values()) >= 3)
         await transport.close(0)
     return events

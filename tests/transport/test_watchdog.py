@@ -1,4 +1,8 @@
-"""Stalled connections are replaced; slow links and busy peers keep theirs."""
+"""Stalled connections are replaced; slow links and busy peers keep theirs.
+
+The watchdog probes a silent peer on a new connection, and gives up the old one if the probe is answered. A black-holed
+connection stays open but passes no data; `black_hole_next` is the number of future connections to treat that way.
+"""
 
 import asyncio
 import contextlib
@@ -40,7 +44,7 @@ async def test_black_holed_link_is_replaced(size_bytes: int, caplog: pytest.LogC
             dialer.link.flush()
         await until(lambda: dialer.events == [("up", LISTENER), ("lost", LISTENER), ("up", LISTENER)])
         dialer.send(1)
-        await until(lambda: receiver.slots() == [1])
+        await until(lambda: receiver.received_numbers() == [1])
     assert any(_STALL_REASON in getattr(record, "reason", "") for record in caplog.records)
 
 

@@ -72,7 +72,7 @@ class Calls:
     # Called by the application
 
     def respond(self, stream_id: int, message: bytes | list[bytes]) -> None:
-        """Send a unary response with status OK."""
+        """Send a unary response, whole or as a list of its parts, with status OK."""
         stream = self.open.get(stream_id)
         if stream is None:
             return
@@ -172,6 +172,7 @@ class Calls:
         RFC 9113, section 6.4, forbids resetting an idle stream. It is tolerated because grpcio does so for a call that
         is cancelled immediately.
         """
+        # Clients use odd ids, so an even one is still an error.
         if not stream_id & 1:
             self._check_not_idle(stream_id)
         self._flood_limiter.spend(_RESET_COST)

@@ -29,7 +29,7 @@ def goaway_text(data: bytes) -> str | None:
 
 
 class ClientCall:
-    """One bidirectional call. The driver passes incoming bytes to `receive` and writes the result of `take_output`.
+    """One bidirectional call. The caller passes incoming bytes to `receive` and writes the result of `take_output`.
 
     Args:
         path: The method, as `/package.Service/Name`.

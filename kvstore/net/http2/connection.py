@@ -1,6 +1,6 @@
 """The server side of one connection: the subset of HTTP/2 (RFC 9113) that gRPC needs, without I/O or a clock.
 
-The driver passes incoming bytes to `receive`, handles the returned events, responds through `calls` in any order, and
+The caller passes incoming bytes to `receive`, handles the returned events, responds through `calls` in any order, and
 writes the result of `take_output` to the socket.
 
 Most calls consist of a cached header block and one DATA frame with a single message. The frame loop has a fast path for
@@ -177,7 +177,7 @@ class Connection:
             if offset > end:
                 return begin - FRAME_HEADER_BYTES
             if self._block is not None:
-                pass
+                pass  # only CONTINUATION may follow, so no fast path applies
             elif kind == DATA and flags == END_STREAM:
                 stream = calls.open.get(stream_id)
                 if (
@@ -185,7 +185,7 @@ class Connection:
                     and stream.is_new
                     and stream.reader is None
                     and size >= PREFIX_BYTES
-                    and not data[begin]
+                    and not data[begin]  # the message is not compressed
                     and int.from_bytes(data[begin + 1 : begin + PREFIX_BYTES], "big") == size - PREFIX_BYTES
                 ):
                     stream.is_new, stream.half_closed = False, True
@@ -197,7 +197,7 @@ class Connection:
                 if (
                     headers is not None
                     and stream_id > calls.last_id
-                    and stream_id & 0x80000001 == 1
+                    and stream_id & 0x80000001 == 1  # odd, and without the reserved bit
                     and len(calls.open) < STREAMS_MAX
                 ):
                     calls.last_id = stream_id

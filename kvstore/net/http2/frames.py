@@ -80,7 +80,7 @@ class Http2StreamError(Exception):
 
 
 def frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
-    """Encode a frame. The caller must respect the client's maximum frame size."""
+    """Encode a frame. The caller must respect the receiver's maximum frame size."""
     return b"%b%c%c%b%b" % (len(payload).to_bytes(3, "big"), kind, flags, stream_id.to_bytes(4, "big"), payload)
 
 
@@ -109,7 +109,7 @@ def encode_settings(*, streams_max: int, stream_window: int, header_list_bytes_m
 
 
 class PeerSettings:
-    """The client's settings that matter to a server without push or a dynamic HPACK table."""
+    """The other side's settings that matter to a sender without push or a dynamic HPACK table."""
 
     __slots__ = ("frame_bytes_max", "stream_window")
 

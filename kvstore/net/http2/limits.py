@@ -6,7 +6,7 @@ from typing import Final
 from kvstore.net.http2.frames import ErrorCode, Http2ConnectionError
 
 BUFFERED_BYTES_MAX: Final = 640 << 20
-"""Higher than the limit in `kvstore.frontend.admission`, so that the frontend evicts a connection first."""
+"""For all connections of a port. A last resort: `kvstore.frontend.admission` disconnects clients at a lower total."""
 
 CONNECTION_BUFFERED_BYTES_MAX: Final = 128 << 20
 
@@ -60,6 +60,7 @@ class FloodLimiter:
     def spend(self, cost: int) -> None:
         """Take `cost` tokens, or raise `Http2ConnectionError` if the bucket is empty."""
         self._tokens -= cost
+        # Refill lazily, to keep the common case cheap.
         if self._tokens >= TOKENS_MAX / 2:
             return
         refill: float = (self.data_frames_sent - self._frames_at_refill) * _TOKENS_PER_DATA_FRAME

@@ -28,12 +28,13 @@ from kvstore.net.http2.stream import PREFIX_BYTES, Stream
 _WRITE_BYTES: Final = 1 << 20
 """Messages larger than this are not copied as a whole, and reach the socket in pieces of about this size."""
 
-_OK: Final = trailers_block(0, "")
-_HEADERS_HEAD: Final = len(RESPONSE_HEADERS).to_bytes(3, "big") + bytes((HEADERS, END_HEADERS))
-_TRAILERS_HEAD: Final = len(_OK).to_bytes(3, "big") + bytes((HEADERS, END_HEADERS | END_STREAM))
+_OK_TRAILERS: Final = trailers_block(0, "")
+# The length, type and flags of a frame. The stream id follows.
+_HEADERS_FRAME_START: Final = len(RESPONSE_HEADERS).to_bytes(3, "big") + bytes((HEADERS, END_HEADERS))
+_TRAILERS_FRAME_START: Final = len(_OK_TRAILERS).to_bytes(3, "big") + bytes((HEADERS, END_HEADERS | END_STREAM))
 _pack_response_start: Final = Struct(f">5sL{len(RESPONSE_HEADERS)}sHBHLBL").pack
 """Packs the HEADERS frame, the DATA frame's header and the gRPC message prefix."""
-_pack_response_end: Final = Struct(f">5sL{len(_OK)}s").pack
+_pack_response_end: Final = Struct(f">5sL{len(_OK_TRAILERS)}s").pack
 
 
 class Sender:
@@ -59,8 +60,8 @@ class Sender:
         """The size of the data that has moved from the streams' queues to the output buffer."""
         self.data_frames_sent = 0
         self._parts: list[bytes | memoryview] = []
-        self._ready: dict[int, Stream] = {}
-        self._table_size_update = NO_TABLE
+        self._ready: dict[int, Stream] = {}  # streams with queued data that wait only for the connection's window
+        self._table_size_update = NO_TABLE  # precedes the first header block; empty afterwards
 
     def take(self, *, partial: bool = False) -> bytes:
         """Remove and return the output buffer, or with `partial` only the start of a large one."""
@@ -99,10 +100,18 @@ class Sender:
         self.data_frames_sent += 1
         self._parts += (
             _pack_response_start(
-                _HEADERS_HEAD, stream_id, RESPONSE_HEADERS, size >> 8, size & 255, DATA << 8, stream_id, 0, len(message)
+                _HEADERS_FRAME_START,
+                stream_id,
+                RESPONSE_HEADERS,
+                size >> 8,
+                size & 255,
+                DATA << 8,
+                stream_id,
+                0,
+                len(message),
             ),
             message,
-            _pack_response_end(_TRAILERS_HEAD, stream_id, _OK),
+            _pack_response_end(_TRAILERS_FRAME_START, stream_id, _OK_TRAILERS),
         )
         return True
 
@@ -186,7 +195,10 @@ class Sender:
         return bool(stream.queue) and self._drain_stream(stream_id, stream)
 
     def _drain_stream(self, stream_id: int, stream: Stream) -> bool:
-        """Return whether the stream drained. No other can: if any is ready, the connection's window is exhausted."""
+        """Send what the windows allow of one stream's queue, and return whether it is now empty.
+
+        No other stream can drain here: if one is waiting in `_ready`, the connection's window is exhausted.
+        """
         if stream.window > 0:
             self._ready[stream_id] = stream
             self._drain()

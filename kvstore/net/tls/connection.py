@@ -243,7 +243,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def close(self) -> None:
         """Send TLS's close_notify, and close the socket once its buffer is written."""
-        with contextlib.suppress(ssl.SSLError):  # there is no need to wait for the other side's
+        with contextlib.suppress(ssl.SSLError):  # raised because the other side's close_notify has not arrived
             self._ssl.unwrap()
         self._send_records()
         self._socket.close()

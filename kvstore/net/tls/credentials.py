@@ -114,7 +114,7 @@ class Credentials:
     async def reload(self) -> None:
         """Adopt the files on disk if they have changed and are usable. Otherwise log why they are not."""
         revoked, failure = self._revoked, None
-        for load in (self._load_revocations, self._reload_certificates):  # neither may hold up the other
+        for load in (self._load_revocations, self._reload_certificates):  # one may fail without the other
             try:
                 await asyncio.to_thread(load)
             except TlsConfigError as error:
@@ -153,7 +153,8 @@ class Credentials:
         ]
         if self.config.verify_own_certificate:  # the certificate is also presented to nodes with the same settings
             checks.append(lambda files: self.check_allowed(files.certificate))
-        if loaded.authorities == self.current.authorities:  # nothing may hold up the removal of a client CA
+        # Skipped if the CA file has changed: removing a CA must take effect even if it signed this node's certificate.
+        if loaded.authorities == self.current.authorities:
             checks.append(lambda files: files.trust_problem)
         return next((problem for check in checks if (problem := check(loaded)) and not check(self.current)), None)
 
@@ -210,8 +211,9 @@ def _parse(parse: Callable[[bytes], T], content: bytes, problem: str) -> T:
 
 def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
     path, ca_path = config.cert_file, config.trusted_ca_file
-    certificate, *intermediates = _parse(parse_certificates, content[0], f"{path} is not a PEM certificate")
-    authorities = _parse(parse_certificates, content[2], f"{ca_path} is not a PEM certificate") if ca_path else []
+    cert_pem, _, ca_pem = content
+    certificate, *intermediates = _parse(parse_certificates, cert_pem, f"{path} is not a PEM certificate")
+    authorities = _parse(parse_certificates, ca_pem, f"{ca_path} is not a PEM certificate") if ca_path else []
     if certificate.not_after < datetime.now(UTC):
         raise TlsConfigError(f"{path} expired on {certificate.not_after}; renew it")
     if certificate.not_before > datetime.now(UTC):

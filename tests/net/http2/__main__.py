@@ -14,6 +14,7 @@ def main() -> None:
         if not corpus.startswith("-"):
             Path(corpus).mkdir(exist_ok=True)
             for number, seed in enumerate(SEEDS):
+                # The first byte selects the size of the chunks in which the rest is fed.
                 Path(corpus, f"seed-{number}").write_bytes(b"\xff" + seed)
     atheris.Setup(sys.argv, fuzz_connection)
     atheris.Fuzz()

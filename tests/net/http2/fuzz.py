@@ -1,4 +1,4 @@
-"""The fuzz target: for any input, the connection raises nothing, leaks no quota and emits well-formed frames."""
+"""The fuzz target: for any input, the connection raises nothing, leaks no buffers and emits well-formed frames."""
 
 from kvproto.status import Code
 
@@ -27,6 +27,7 @@ SEEDS = (
     frame(HEADERS, END_HEADERS, 1, header_block())
     + frame(DATA, 0, 1, message(b"a") * 2)
     + frame(RST_STREAM, 0, 1, bytes(4)),
+    # Sets INITIAL_WINDOW_SIZE to 1.
     frame(SETTINGS, 0, 0, b"\0\4\0\0\0\1") + frame(HEADERS, END_HEADERS | END_STREAM, 1, header_block()),
     frame(WINDOW_UPDATE, 0, 0, b"\0\0\1\0") + frame(PING, 0, 0, bytes(8)) + frame(GOAWAY, 0, 0, bytes(8)),
 )

@@ -40,6 +40,7 @@ def header_block(*fields: tuple[str, str]) -> bytes:
 
 
 def message(data: bytes) -> bytes:
+    """Prefix `data` with gRPC's compression flag and length."""
     return b"\0" + len(data).to_bytes(4, "big") + data
 
 

@@ -20,6 +20,7 @@ from kvstore.net.http2 import (
     RequestHeaders,
     stream,
 )
+from kvstore.net.http2.frames import WINDOW_DEFAULT
 from kvstore.net.http2.stream import PREFIX_BYTES, MessageReader
 from tests.net.http2.peer import HEADERS, MESSAGE_BYTES_MAX, Peer, expand_events, message
 
@@ -61,7 +62,7 @@ def test_timeout_and_metadata_are_parsed():
     peer.call(b"")
     peer.exchange()
     parsed = [event.headers for event in peer.events]
-    assert parsed[0].timeout_s == 0.25
+    assert parsed[0].timeout_s == 0.25  # 259 ms, rounded down to two significant digits
     assert parsed[0].metadata == (
         ("hasleader", "true"),
         ("some-bin", b"\x00\x01\xff"),
@@ -160,7 +161,7 @@ def test_large_message_spans_frames(encoding):
 
 
 @pytest.mark.parametrize(
-    ("prefix", "data", "status"),
+    ("compressed_flag", "data", "status"),
     [
         (0, b"x" * (MESSAGE_BYTES_MAX + 1), Code.RESOURCE_EXHAUSTED),
         (1, gzip.compress(bytes(50 * MESSAGE_BYTES_MAX)), Code.RESOURCE_EXHAUSTED),
@@ -169,10 +170,12 @@ def test_large_message_spans_frames(encoding):
     ],
     ids=["too large", "compression bomb", "not gzip", "truncated gzip"],
 )
-def test_invalid_message_fails_only_its_call(prefix, data, status):
+def test_invalid_message_fails_only_its_call(compressed_flag, data, status):
     peer = Peer()
     bad = peer.call(headers=(*HEADERS, ("grpc-encoding", "gzip")), end=False)
-    peer.client.send_data(bad, (bytes([prefix]) + len(data).to_bytes(4, "big") + data)[:10_000], end_stream=False)
+    peer.client.send_data(
+        bad, (bytes([compressed_flag]) + len(data).to_bytes(4, "big") + data)[:10_000], end_stream=False
+    )
     good = peer.call(b"good")
     peer.exchange()
     assert peer.headers[bad]["grpc-status"] == str(status.value)
@@ -186,11 +189,11 @@ def test_small_response_overtakes_blocked_large_one():
     response = bytes(range(250)) * 1000
     peer.server.calls.respond(long, response)
     peer.exchange(acknowledge_data=False)
-    assert len(peer.data[long]) == 65535
-    assert peer.server.queued_bytes == len(response) + 5 - 65535
+    assert len(peer.data[long]) == WINDOW_DEFAULT
+    assert peer.server.queued_bytes == len(response) + PREFIX_BYTES - WINDOW_DEFAULT
 
     peer.server.calls.respond(short, b"waits for the connection's window")
-    peer.client.acknowledge_received_data(65535, long)
+    peer.client.acknowledge_received_data(WINDOW_DEFAULT, long)
     peer.exchange()
     assert peer.ended == [short, long], "streams are served round-robin"
     assert peer.messages(long) == [response]
@@ -236,6 +239,7 @@ def test_receive_window_is_replenished_only_by_consume():
             peer.server.calls.consume(call, len(event.message))
     assert consumed == sent == 100
 
+    # Without `consume`, the window runs out within 20 more messages.
     while peer.client.local_flow_control_window(call) > 10_005:
         peer.client.send_data(call, message(bytes(10_000)))
         peer.exchange()

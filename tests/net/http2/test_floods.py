@@ -1,4 +1,7 @@
-"""Flood protection and buffer quotas stop abusive clients and leave normal ones alone."""
+"""Flood protection and buffer quotas stop abusive clients and leave normal ones alone.
+
+Each connection has a bucket of `TOKENS_MAX` tokens. Most control frames cost one, and a stream reset costs ten.
+"""
 
 import pytest
 
@@ -24,8 +27,8 @@ from tests.net.http2.peer import HEADERS as HEADER_FIELDS
 from tests.net.http2.peer import Peer, established_connection, header_block, message
 from tests.net.http2.test_protocol_errors import last_frame
 
-OPEN = frame(HEADERS, END_HEADERS, 1, header_block())
-PRIORITY = 2
+OPEN_STREAM_1 = frame(HEADERS, END_HEADERS, 1, header_block())
+PRIORITY = 2  # the frame type
 
 
 def ends_with_enhance_your_calm(output: bytes) -> bool:
@@ -45,9 +48,9 @@ def large_block(number: int, size: int = 11_000) -> bytes:
         pytest.param(b"", frame(WINDOW_UPDATE, 0, 0, b"\0\0\0\1"), id="window updates"),
         pytest.param(b"", frame(PRIORITY, 0, 1, bytes(5)), id="priorities"),
         pytest.param(b"", frame(99, 0, 0), id="unknown frame type"),
-        pytest.param(OPEN, frame(DATA, 0, 1), id="empty data"),
-        pytest.param(OPEN, frame(WINDOW_UPDATE, 0, 1, b"\0\0\0\1"), id="stream window updates"),
-        pytest.param(OPEN + frame(RST_STREAM, 0, 1, bytes(4)), frame(DATA, 0, 1), id="data on closed stream"),
+        pytest.param(OPEN_STREAM_1, frame(DATA, 0, 1), id="empty data"),
+        pytest.param(OPEN_STREAM_1, frame(WINDOW_UPDATE, 0, 1, b"\0\0\0\1"), id="stream window updates"),
+        pytest.param(OPEN_STREAM_1 + frame(RST_STREAM, 0, 1, bytes(4)), frame(DATA, 0, 1), id="data on closed stream"),
         pytest.param(frame(HEADERS, 0, 1, header_block()), frame(CONTINUATION, 0, 1), id="empty continuations"),
     ],
 )
@@ -66,7 +69,7 @@ def test_flood_limit_can_be_disabled():
     """Peer streams carry many small messages and no responses."""
     connection = established_connection()
     connection.disable_flood_limit()
-    connection.receive(OPEN, 0.0)
+    connection.receive(OPEN_STREAM_1, 0.0)
     for _ in range(2 * TOKENS_MAX // 1000):
         assert len(connection.receive(frame(DATA, 0, 1, message(b"a")) * 1000, 0.0)) >= 1000
         connection.calls.consume(1, 1000)
@@ -103,7 +106,7 @@ def test_provoked_resets_count_toward_flood_limit(bad_frame):
 
 
 def test_many_header_fields_count_toward_flood_limit():
-    """They take milliseconds to read, and a few hundred bytes to send."""
+    """Many fields are cheap to send but slow to decode. Each byte 0x90 is one field of HPACK's static table."""
     connection = established_connection()
     connection.receive(frame(PING, 0, 0, bytes(8)) * (TOKENS_MAX - 100), 0.0)
     for call in range(1, 100, 2):
@@ -174,8 +177,9 @@ def test_periodic_pings_are_allowed():
         assert len(connection.take_output()) == len(ping)
 
 
-def test_pings_with_every_response_are_allowed():
+def test_pings_with_every_response_are_allowed(monkeypatch):
     """gRPC clients do this to estimate bandwidth."""
+    monkeypatch.setattr("kvstore.net.http2.limits.TOKENS_MAX", 100)  # far fewer than the pings below
     peer = Peer()
     for _ in range(200):
         call = peer.call(b"a")

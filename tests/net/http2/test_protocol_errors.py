@@ -1,4 +1,7 @@
-"""Protocol violations cause the stream or connection error that RFC 9113 prescribes, and never an exception."""
+"""Protocol violations cause the stream or connection error that RFC 9113 prescribes, and never an exception.
+
+Frames are written as `frame(type, flags, stream id, payload)`.
+"""
 
 import pytest
 
@@ -7,10 +10,10 @@ from kvstore.net.http2.frames import RST_STREAM, frame
 from tests.net.http2.peer import HEADERS as REQUEST_HEADERS
 from tests.net.http2.peer import established_connection, header_block, message, new_connection
 
-DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW, CONTINUATION = range(10)
-END_STREAM, END_HEADERS, PADDED = 1, 4, 8
+DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
+END_STREAM, END_HEADERS, PADDED, HAS_PRIORITY, ACK = 1, 4, 8, 0x20, 1
 PROTOCOL_ERROR, FLOW_CONTROL_ERROR, STREAM_CLOSED, FRAME_SIZE_ERROR, COMPRESSION_ERROR = 1, 3, 5, 6, 9
-OPEN = frame(HEADERS, END_HEADERS, 1, header_block())
+OPEN_STREAM_1 = frame(HEADERS, END_HEADERS, 1, header_block())
 UNARY_CALL = frame(HEADERS, END_HEADERS, 1, header_block()) + frame(DATA, END_STREAM, 1, message(b"a"))
 
 
@@ -35,22 +38,22 @@ def last_frame(output: bytes) -> tuple[int, int, bytes]:
     [
         pytest.param(frame(DATA, 0, 0, b"a"), PROTOCOL_ERROR, id="data on stream 0"),
         pytest.param(frame(DATA, 0, 1, b"a"), PROTOCOL_ERROR, id="data on idle stream"),
-        pytest.param(OPEN + frame(DATA, PADDED, 1, b"\x01"), PROTOCOL_ERROR, id="more padding than data"),
-        pytest.param(OPEN + frame(DATA, PADDED, 1), PROTOCOL_ERROR, id="missing pad length"),
+        pytest.param(OPEN_STREAM_1 + frame(DATA, PADDED, 1, b"\x01"), PROTOCOL_ERROR, id="more padding than data"),
+        pytest.param(OPEN_STREAM_1 + frame(DATA, PADDED, 1), PROTOCOL_ERROR, id="missing pad length"),
         pytest.param(frame(HEADERS, END_HEADERS, 0, header_block()), PROTOCOL_ERROR, id="headers on stream 0"),
         pytest.param(frame(HEADERS, END_HEADERS, 2, header_block()), PROTOCOL_ERROR, id="even stream id"),
-        pytest.param(frame(HEADERS, 0x24, 1, b"abc"), FRAME_SIZE_ERROR, id="truncated priority"),
+        pytest.param(frame(HEADERS, END_HEADERS | HAS_PRIORITY, 1, b"abc"), FRAME_SIZE_ERROR, id="truncated priority"),
         pytest.param(frame(HEADERS, END_HEADERS, 1, b"\xff"), COMPRESSION_ERROR, id="truncated block"),
         pytest.param(frame(HEADERS, END_HEADERS, 1, b"\xbe"), COMPRESSION_ERROR, id="bad table index"),
         pytest.param(frame(HEADERS, END_HEADERS, 1, b"\x3f\xe1\xff\x03"), COMPRESSION_ERROR, id="oversized table"),
-        pytest.param(frame(HEADERS, 4, 1, b" ?\0 "), COMPRESSION_ERROR, id="three table resizes"),
+        pytest.param(frame(HEADERS, END_HEADERS, 1, b" ?\0 "), COMPRESSION_ERROR, id="three table resizes"),
         pytest.param(frame(PRIORITY, 0, 0, bytes(5)), PROTOCOL_ERROR, id="priority on stream 0"),
         pytest.param(frame(RESET, 0, 2, bytes(4)), PROTOCOL_ERROR, id="reset of even stream"),
         pytest.param(frame(RESET, 0, 0, bytes(4)), PROTOCOL_ERROR, id="reset of stream 0"),
-        pytest.param(OPEN + frame(RESET, 0, 1, bytes(3)), FRAME_SIZE_ERROR, id="a short reset"),
+        pytest.param(OPEN_STREAM_1 + frame(RESET, 0, 1, bytes(3)), FRAME_SIZE_ERROR, id="a short reset"),
         pytest.param(frame(SETTINGS, 0, 1), PROTOCOL_ERROR, id="settings on a stream"),
         pytest.param(frame(SETTINGS, 0, 0, bytes(5)), FRAME_SIZE_ERROR, id="truncated settings"),
-        pytest.param(frame(SETTINGS, 1, 0, bytes(6)), FRAME_SIZE_ERROR, id="settings ack with payload"),
+        pytest.param(frame(SETTINGS, ACK, 0, bytes(6)), FRAME_SIZE_ERROR, id="settings ack with payload"),
         pytest.param(frame(SETTINGS, 0, 0, b"\0\2\0\0\0\2"), PROTOCOL_ERROR, id="invalid ENABLE_PUSH"),
         pytest.param(frame(SETTINGS, 0, 0, b"\0\4\x80\0\0\0"), FLOW_CONTROL_ERROR, id="oversized window"),
         pytest.param(frame(SETTINGS, 0, 0, b"\0\5\0\0\0\0"), PROTOCOL_ERROR, id="zero MAX_FRAME_SIZE"),
@@ -58,15 +61,17 @@ def last_frame(output: bytes) -> tuple[int, int, bytes]:
         pytest.param(frame(PING, 0, 0, bytes(7)), FRAME_SIZE_ERROR, id="a short ping"),
         pytest.param(frame(PING, 0, 1, bytes(8)), PROTOCOL_ERROR, id="ping on a stream"),
         pytest.param(frame(GOAWAY, 0, 1, bytes(8)), PROTOCOL_ERROR, id="goaway on a stream"),
-        pytest.param(frame(WINDOW, 0, 0, bytes(4)), PROTOCOL_ERROR, id="zero window update"),
-        pytest.param(frame(WINDOW, 0, 0, bytes(3)), FRAME_SIZE_ERROR, id="a short window update"),
-        pytest.param(frame(WINDOW, 0, 1, b"\0\0\0\1"), PROTOCOL_ERROR, id="window of idle stream"),
-        pytest.param(frame(WINDOW, 0, 0, b"\x7f\xff\xff\xff"), FLOW_CONTROL_ERROR, id="window overflow"),
+        pytest.param(frame(WINDOW_UPDATE, 0, 0, bytes(4)), PROTOCOL_ERROR, id="zero window update"),
+        pytest.param(frame(WINDOW_UPDATE, 0, 0, bytes(3)), FRAME_SIZE_ERROR, id="a short window update"),
+        pytest.param(frame(WINDOW_UPDATE, 0, 1, b"\0\0\0\1"), PROTOCOL_ERROR, id="window of idle stream"),
+        pytest.param(frame(WINDOW_UPDATE, 0, 0, b"\x7f\xff\xff\xff"), FLOW_CONTROL_ERROR, id="window overflow"),
         pytest.param(frame(CONTINUATION, END_HEADERS, 1), PROTOCOL_ERROR, id="stray continuation"),
         pytest.param(frame(HEADERS, 0, 1) + frame(PING, 0, 0, bytes(8)), PROTOCOL_ERROR, id="ping inside headers"),
         pytest.param(frame(HEADERS, 0, 1) + frame(99, 0, 1), PROTOCOL_ERROR, id="unknown frame inside headers"),
         pytest.param(
-            frame(HEADERS, 0, 1) + frame(CONTINUATION, 4, 3), PROTOCOL_ERROR, id="continuation on wrong stream"
+            frame(HEADERS, 0, 1) + frame(CONTINUATION, END_HEADERS, 3),
+            PROTOCOL_ERROR,
+            id="continuation on wrong stream",
         ),
         pytest.param(b"\0\x40\1" + bytes(6), FRAME_SIZE_ERROR, id="a frame too large"),
         pytest.param(b"\xff" * 9, FRAME_SIZE_ERROR, id="garbage"),
@@ -86,11 +91,21 @@ def test_connection_error_sends_goaway(sent, code):
     ("sent", "code"),
     [
         pytest.param(UNARY_CALL + frame(DATA, 0, 1, b"a"), STREAM_CLOSED, id="data after the end"),
-        pytest.param(UNARY_CALL + frame(HEADERS, 5, 1, header_block()), STREAM_CLOSED, id="headers after the end"),
-        pytest.param(OPEN + frame(HEADERS, 4, 1, header_block()), PROTOCOL_ERROR, id="trailers without END_STREAM"),
-        pytest.param(OPEN + frame(WINDOW, 0, 1, bytes(4)), PROTOCOL_ERROR, id="zero window update"),
-        pytest.param(OPEN + frame(WINDOW, 0, 1, b"\x7f\xff\xff\xff"), FLOW_CONTROL_ERROR, id="overflow"),
-        pytest.param(OPEN + frame(PRIORITY, 0, 1, bytes(4)), FRAME_SIZE_ERROR, id="a short priority"),
+        pytest.param(
+            UNARY_CALL + frame(HEADERS, END_HEADERS | END_STREAM, 1, header_block()),
+            STREAM_CLOSED,
+            id="headers after the end",
+        ),
+        pytest.param(
+            OPEN_STREAM_1 + frame(HEADERS, END_HEADERS, 1, header_block()),
+            PROTOCOL_ERROR,
+            id="trailers without END_STREAM",
+        ),
+        pytest.param(OPEN_STREAM_1 + frame(WINDOW_UPDATE, 0, 1, bytes(4)), PROTOCOL_ERROR, id="zero window update"),
+        pytest.param(
+            OPEN_STREAM_1 + frame(WINDOW_UPDATE, 0, 1, b"\x7f\xff\xff\xff"), FLOW_CONTROL_ERROR, id="overflow"
+        ),
+        pytest.param(OPEN_STREAM_1 + frame(PRIORITY, 0, 1, bytes(4)), FRAME_SIZE_ERROR, id="a short priority"),
         *(
             pytest.param(frame(HEADERS, END_HEADERS, 1, fields), PROTOCOL_ERROR, id=name)
             for name, fields in (

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 
 import pytest
+from h2.settings import SettingCodes
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, rule
@@ -96,7 +97,7 @@ class ConnectionMachine(RuleBasedStateMachine):
 
     @rule(window=st.sampled_from([0, 1, 5, 70_000]))
     def change_windows(self, window: int) -> None:
-        self.peer.client.update_settings({4: window})
+        self.peer.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: window})
         self._exchange()
 
     @rule(chunk_size=CHUNK_SIZES)
@@ -108,7 +109,7 @@ class ConnectionMachine(RuleBasedStateMachine):
         assert not self.peer.server.closed
 
     def teardown(self) -> None:
-        self.peer.client.update_settings({4: 1 << 24})
+        self.peer.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 1 << 24})
         self._exchange()
         for stream_id, call in self.calls.items():
             self.peer.server.calls.end(stream_id)

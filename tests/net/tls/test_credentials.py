@@ -18,16 +18,19 @@ def certs(tmp_path):
     return ensure_certificates(tmp_path, nodes=[1, 2])
 
 
-def install(files, certs) -> None:
+def install_on_node_1(files, certs) -> None:
     for source, target in zip(files, certs.node(1), strict=True):
         shutil.copy(source, target)
 
 
+# By expected error text: a function that damages node 1's files.
 MISTAKES = {
     "key mismatch": lambda certs: shutil.copy(certs.node(2).key, certs.node(1).key),
     "expired on": lambda certs: Authority(certs.path).issue_node(1, days=-1),
-    "not signed by a trusted CA": lambda certs: install(Authority.create(certs.path / "other").issue_node(1), certs),
-    "is a client certificate": lambda certs: install(certs.client("root"), certs),
+    "not signed by a trusted CA": lambda certs: install_on_node_1(
+        Authority.create(certs.path / "other").issue_node(1), certs
+    ),
+    "is a client certificate": lambda certs: install_on_node_1(certs.client("root"), certs),
     "not a PEM certificate": lambda certs: certs.node(1).cert.write_bytes(certs.node(2).cert.read_bytes()[:200]),
     "unencrypted PEM private key": lambda certs: certs.node(1).key.write_bytes(b""),
     "No such file": lambda certs: certs.node(1).key.unlink(),
@@ -54,7 +57,7 @@ async def test_bad_files_prevent_a_start_and_are_ignored_at_reload(certs, cause,
 
 async def test_another_nodes_certificate_is_ignored_at_reload(certs):
     tls = Credentials(certs.node_config(1), check_own=lambda certificate: certificate.check_node(1, ()))
-    install(certs.node(2), certs)
+    install_on_node_1(certs.node(2), certs)
     await tls.reload()
     assert "belongs to node 2" in tls.reload_error
     assert tls.current.certificate.node_ids == ("1",)
@@ -65,19 +68,20 @@ def append_expired_ca(certs) -> None:
     certs.node(1).cert.write_bytes(certs.node(1).cert.read_bytes() + expired.read_bytes())
 
 
+# By expected error text: node 1's settings, and a change to its files. Node 2's certificate is revoked.
 REJECTED_BY_OTHERS = {
     "not signed by a trusted CA": ({"verify_own_certificate": False}, MISTAKES["not signed by a trusted CA"]),
     "allowed common name": (
         {"allowed_cns": ("kvstore node 1",)},
-        lambda certs: install(issue_for_host(certs, "localhost"), certs),
+        lambda certs: install_on_node_1(issue_for_host(certs, "localhost"), certs),
     ),
-    "has been revoked": ({}, lambda certs: install(certs.node(2), certs)),
+    "has been revoked": ({}, lambda certs: install_on_node_1(certs.node(2), certs)),
     "the intermediate": ({"verify_own_certificate": False, "trusted_ca_file": None}, append_expired_ca),
 }
 
 
 @pytest.mark.parametrize("cause", REJECTED_BY_OTHERS)
-async def test_certificate_that_others_would_reject_takes_a_restart(certs, cause):
+async def test_certificate_that_others_would_reject_is_loaded_only_by_a_restart(certs, cause):
     settings, make_mistake = REJECTED_BY_OTHERS[cause]
     config = replace(certs.node_config(1), crl_file=write_crl(certs, certs.node(2).cert), **settings)
     tls = Credentials(config)

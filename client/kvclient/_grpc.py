@@ -6,29 +6,34 @@ as values, and say whether the server can have seen the request.
 
 import asyncio
 import io
+import logging
 import os
 import socket
 import ssl
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import cache
 from typing import Any, Final, Self, TypeAlias, cast
 from urllib.parse import unquote
 
 from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.exceptions import H2Error, ProtocolError
+from h2.settings import SettingCodes
 
 from kvclient._credentials import Credentials, explain_tls_error
-from kvclient._http2 import CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, STREAM_WINDOW_BYTES, Http2
 from kvclient._process import closed_in_child, start_task
 from kvclient._retry import CLOSED_DURING_CALL, TLS_FAILED, Failure, to_error_code
 from kvclient.errors import Code
 
 Metadata: TypeAlias = Sequence[tuple[str, str]]
 
-STREAMS_MAX: Final = 128  # per connection, because h2 regularly visits all streams
+STREAM_WINDOW_BYTES: Final = 2 << 20  # how far a server can get ahead of a slow reader
+CONNECTION_WINDOW_BYTES: Final = 1 << 30
+FRAME_BYTES_MAX: Final = 120 << 10  # h2 copies each frame repeatedly, and malloc maps fresh pages for larger copies
+STREAMS_MAX: Final = 128  # per connection, because h2 visits all streams whenever it opens one
 
 # A silent server is sent a probe, sooner if a response or event is awaited.
 TICK_S: Final = 0.25
@@ -45,6 +50,10 @@ _STREAM_ID_MAX: Final = 2**31 - 1
 _HTTP_STATUSES: Final = {b"401": Code.UNAUTHENTICATED, b"404": Code.UNIMPLEMENTED} | dict.fromkeys(
     (b"429", b"502", b"503", b"504"), Code.UNAVAILABLE
 )
+
+# hpack logs every header at DEBUG level, which would put authentication tokens into the application's log.
+if logging.getLogger("hpack").level == logging.NOTSET:
+    logging.getLogger("hpack").setLevel(logging.INFO)
 
 
 class Stream:
@@ -143,8 +152,6 @@ class Stream:
             if start > len(data):
                 break
             message, self._header, self._body = self._body.getvalue(), b"", io.BytesIO()
-            if len(message) > FRAME_BYTES_MAX:
-                _raise_malloc_thresholds()
             if self.on_message is not None:
                 self.on_message(message)
             else:
@@ -209,7 +216,7 @@ class Connection(asyncio.BufferedProtocol):
         self._tls = tls
         self._transport: asyncio.Transport | None = None
         self._closed: asyncio.Future[None] = self.loop.create_future()
-        self._h2 = Http2()
+        self._h2 = _new_http2()
         self._read_buffer = memoryview(bytearray(2 * (_FRAME_HEADER_BYTES + FRAME_BYTES_MAX)))
         self._unparsed_bytes = 0  # an incomplete frame at the start of the buffer
         self._streams: dict[int, Stream] = {}
@@ -458,13 +465,23 @@ class Connection(asyncio.BufferedProtocol):
             case events.StreamReset() if stream:
                 message = f"the server reset the stream with HTTP/2 error {int(event.error_code or 0)}"
                 stream.fail(Code.UNAVAILABLE, message, was_sent=event.error_code != ErrorCodes.REFUSED_STREAM)
-            case events.WindowUpdated() | events.RemoteSettingsChanged():
-                self._streams_max = min(STREAMS_MAX, self._h2.remote_settings.max_concurrent_streams)
-                if not self.handshake.done():
-                    self._handshake_s = self.loop.time() - self.started_at
-                    self.handshake.set_result(None)
-                for blocked in [stream for stream in self._streams.values() if stream.unsent]:
-                    self.send(blocked)
+            case events.RemoteSettingsChanged():
+                self._on_settings(event)
+            case events.WindowUpdated():
+                self._resume_sending()
+
+    def _on_settings(self, event: events.RemoteSettingsChanged) -> None:
+        if not self.handshake.done():
+            self._streams_max = STREAMS_MAX
+            self._handshake_s = self.loop.time() - self.started_at
+            self.handshake.set_result(None)
+        if limit := event.changed_settings.get(SettingCodes.MAX_CONCURRENT_STREAMS):
+            self._streams_max = min(STREAMS_MAX, limit.new_value)
+        self._resume_sending()  # the settings may have enlarged the flow control windows
+
+    def _resume_sending(self) -> None:
+        for blocked in [stream for stream in self._streams.values() if stream.unsent]:
+            self.send(blocked)
 
 
 def split_endpoint(endpoint: str) -> tuple[str, int]:
@@ -504,14 +521,27 @@ def _split_frames(data: memoryview) -> tuple[bytearray, list[bytes], int]:
     return frames, goaways, start
 
 
-@cache
-def _raise_malloc_thresholds() -> None:
-    """Make glibc reuse the memory of large messages, since faulting it in again triples the cost of a 1 MB read.
-
-    glibc keeps up to twice the largest block freed so far (mallopt(3), M_MMAP_THRESHOLD), but decoding a message takes
-    three times its size. This block is never touched, and thresholds that the application has set stay as they are.
-    """
-    bytes(4 << 20)
+def _new_http2() -> H2Connection:
+    """Create the HTTP/2 state, with the preface ready to send."""
+    h2 = H2Connection(
+        H2Configuration(  # header checks are slow, and gRPC needs none of them
+            validate_outbound_headers=False,
+            normalize_outbound_headers=False,
+            validate_inbound_headers=False,
+            normalize_inbound_headers=False,
+        )
+    )
+    h2.initiate_connection()
+    h2.update_settings(
+        {
+            SettingCodes.ENABLE_PUSH: 0,
+            SettingCodes.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
+            SettingCodes.MAX_FRAME_SIZE: FRAME_BYTES_MAX,
+        }
+    )
+    h2.max_inbound_frame_size = FRAME_BYTES_MAX  # a large frame may arrive together with the settings' acknowledgement
+    h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
+    return h2
 
 
 def _describe(error: Exception) -> str:

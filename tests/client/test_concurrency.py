@@ -168,6 +168,12 @@ def test_acquire_and_release_follow_threading(client):
         held.release()
 
 
+def test_zero_timeout_takes_a_free_lock_like_a_non_blocking_call(client):
+    lock = client.lock("job")
+    assert lock.acquire(timeout=0) is True
+    assert lock.is_held
+
+
 def test_threads_share_one_lock_object(client):
     lock = client.lock("job")
 

@@ -106,6 +106,12 @@ async def _download_from(
     return size if result is None else pool.recover(stream, result)
 
 
+def _create_private(path: Path) -> BinaryIO:
+    """Create a file that only its owner can read, because a backup holds every key and password hash."""
+    path.unlink(missing_ok=True)  # a leftover file would keep its permissions
+    return open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))
+
+
 def _sync(file: BinaryIO) -> None:
     file.flush()
     os.fsync(file.fileno())
@@ -178,7 +184,7 @@ class AsyncMaintenance:
         """Save a backup to `path` and return its size in bytes. See `Maintenance.snapshot`."""
         target = Path(path)
         part = target.with_name(f"{target.name}.part")
-        with await run_in_thread(lambda: part.open("wb")) as file:
+        with await run_in_thread(_create_private, part) as file:
             try:
                 size = await _download(self._connections, file, progress)
                 await run_in_thread(_sync, file)
@@ -255,7 +261,7 @@ class Maintenance:
         """Save a consistent backup from the first endpoint that can provide one.
 
         Args:
-            path: The file to write. It appears only after its checksum has been verified.
+            path: The file to write, readable only by its owner. It appears only after its checksum has been verified.
             progress: Called on the client's event loop with the bytes received and the bytes remaining.
 
         Returns:

@@ -41,6 +41,14 @@ def test_defragment_preserves_data(client):
     assert client.get("a").value == b"1"
 
 
+def test_snapshot_is_private_even_after_an_interrupted_download(client, tmp_path):
+    leftover, path = tmp_path / "backup.db.part", tmp_path / "backup.db"
+    leftover.touch()
+    leftover.chmod(0o644)
+    client.maintenance.snapshot(path)
+    assert path.stat().st_mode & 0o777 == 0o600
+
+
 def test_snapshot_has_valid_checksum(client, tmp_path):
     client.put("a", "1")
     steps = []

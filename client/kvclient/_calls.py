@@ -96,7 +96,9 @@ class RangeOptions(TypedDict, total=False):
 
 
 def range_(key_range: KeyRange, **options: Unpack[RangeOptions]) -> Call[RangeResult]:
-    """Build a Range call."""
+    """Build a Range call, raising TypeError for an unknown option."""
+    if unknown := options.keys() - RangeOptions.__optional_keys__:
+        raise TypeError(f"unexpected keyword argument {min(unknown)!r}; see kvclient.RangeOptions")
     request = _range_request(key_range)
     request.limit = options.get("limit", 0)
     request.revision = options.get("revision", 0)

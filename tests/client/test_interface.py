@@ -183,6 +183,7 @@ def test_rejections_preserve_the_server_message(client, server):
         (lambda client: client.get("a", timeout=float("nan")), ValueError),
         (lambda client: client.put("a", "1", timeout=float("inf")), ValueError),
         (lambda client: client.status(timeout=-1), ValueError),
+        (lambda client: client.get_prefix("a", rev=2), TypeError),
         (lambda client: client.range("a", ""), ValueError),
         (lambda client: client.range("a", b"\0"), ValueError),
         (lambda client: client.delete_range("a", ""), ValueError),

@@ -2,6 +2,8 @@
 
 The thread starts with the client's first call, and again with its first call in a forked child. A caller may be a
 thread or a gevent greenlet.
+
+Key-value calls go to the `Pipeline`, which sends them on the session stream, kvstore's RPC for batched calls.
 """
 
 import asyncio
@@ -239,7 +241,10 @@ class Bridge:
 
 
 class _Selector(getattr(selectors, "PollSelector", selectors.SelectSelector)):  # type: ignore[misc]
-    """Waits with `poll`, which unlike epoll has no kernel state for a child to inherit, and allows a fork meanwhile."""
+    """Waits with `poll`, which unlike epoll has no kernel state for a child to inherit.
+
+    The loop's thread holds `fork_lock` except while it waits. A fork takes that lock, so it finds the thread idle.
+    """
 
     if hasattr(selectors, "PollSelector"):
         _selector_cls = unpatched("select", "poll")
@@ -261,7 +266,7 @@ class _GreenletLock:
 
     def __init__(self) -> None:
         self._event = importlib.import_module("gevent.event").Event()
-        self._hub = sys.modules["gevent"].get_hub()
+        self._hub = sys.modules["gevent"].get_hub()  # gevent's event loop for this thread
 
     def acquire(self, _blocking: bool, timeout_s: float) -> bool:
         return bool(self._event.wait(timeout_s))

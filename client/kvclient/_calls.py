@@ -132,7 +132,7 @@ def status(endpoint: str) -> Call[EndpointStatus]:
 
 
 def members(*, serializable: bool = False, with_details: bool = True) -> Call[tuple[Member, ...]]:
-    """Build a MemberList call. etcd ignores `with_details`."""
+    """Build a MemberList call. `with_details` asks for each member's role, reachability and lag; etcd ignores it."""
 
     def parse(response: rpc.MemberListResponse) -> tuple[Member, ...]:
         return tuple(map(parse_member, response.members))

@@ -18,12 +18,12 @@ from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse
 
 from kvclient import _calls
 from kvclient._calls import Call
+from kvclient._context import ClientContext, remaining_s
 from kvclient._pool import ConnectionPool, timeout_header
 from kvclient._process import reset_in_child, start_task
 from kvclient._retry import Attempt, Failure, is_stale_token, parse_new_cluster_id, to_error
 from kvclient._session.pending import PendingCall, can_pipeline
 from kvclient._session.pipeline import Pipeline, StreamUnsupported
-from kvclient._transport import ClientContext, remaining_s
 from kvclient.errors import ClientClosed, Code, KvError
 from kvclient.results import EndpointStatus
 
@@ -56,7 +56,7 @@ class ConnectionManager:
             self._pool.is_closed = True
         self._pool, self._pipeline, self._tasks = None, None, set()
         self.context.cluster.listeners.clear()
-        self.context.rng.seed()  # otherwise all children would retry in step
+        self.context.rng.seed()  # otherwise all children would retry at the same moments
         return inherited
 
     def pool(self) -> ConnectionPool:
@@ -67,7 +67,7 @@ class ConnectionManager:
         if self._pool is None:
             self._pool = ConnectionPool(self.context)
             if self.context.refresh_interval_s is not None:
-                self.spawn(self._follow_members(self.context.refresh_interval_s))
+                self.spawn(self._refresh_endpoints(self.context.refresh_interval_s))
         return self._pool
 
     def _check_loop(self) -> None:
@@ -151,8 +151,10 @@ class ConnectionManager:
                 if attempt.backoff_s:
                     await asyncio.sleep(attempt.backoff_s)
                 if hedge:
-                    patient = replace(attempt, timeout_s=remaining_s(retries.deadline, time.monotonic()))
-                    running[asyncio.create_task(self._send(call, patient, cluster_id=required_id))] = attempt.endpoint
+                    until_deadline = replace(attempt, timeout_s=remaining_s(retries.deadline, time.monotonic()))
+                    running[asyncio.create_task(self._send(call, until_deadline, cluster_id=required_id))] = (
+                        attempt.endpoint
+                    )
                     response, attempt = await _first_response(running, attempt)
                 else:
                     response = await self._send(
@@ -224,14 +226,14 @@ class ConnectionManager:
         if isinstance(stream, Failure):
             return stream
         response = await stream.call(call.request.SerializeToString(), deadline - time.monotonic())
-        return pool.recover(stream, response) if isinstance(response, Failure) else response
+        return pool.prepare_retry(stream, response) if isinstance(response, Failure) else response
 
-    async def _follow_members(self, interval_s: float) -> None:
+    async def _refresh_endpoints(self, interval_s: float) -> None:
         """Refresh the endpoints until `close`. The read is linearizable, so a lagging node cannot undo an update."""
         with suppress(asyncio.CancelledError):  # a stored traceback would keep connections alive
             while not self._closed:
                 with suppress(KvError):
-                    self.context.follow(await self.run_unary(_calls.members(with_details=False), None))
+                    self.context.update_endpoints(await self.run_unary(_calls.members(with_details=False), None))
                 await asyncio.sleep(interval_s)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":

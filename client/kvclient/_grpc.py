@@ -43,9 +43,11 @@ PROBE_TIMEOUT_S: Final = 1.0  # then calls that are safe to repeat move to anoth
 DEAD_AFTER_S: Final = 10.0  # then the others fail too
 SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe gets extra time for the data ahead of it
 
-_FRAME_HEADER_BYTES: Final = 9
-_MESSAGE_HEADER_BYTES: Final = 5
+_FRAME_HEADER_BYTES: Final = 9  # length (3 bytes), type, flags, stream id (4 bytes)
+_MESSAGE_HEADER_BYTES: Final = 5  # compression flag, length (4 bytes)
 _DATA, _SETTINGS, _GOAWAY = 0, 4, 7  # frame types
+_GOAWAY_TEXT: Final = slice(8, 300)  # of the payload: follows the last stream id and the error code
+_TLS_ALERT: Final = b"\x15\x03"  # the first bytes of a TLS alert record
 _STREAM_ID_MAX: Final = 2**31 - 1
 _HTTP_STATUSES: Final = {b"401": Code.UNAUTHENTICATED, b"404": Code.UNIMPLEMENTED} | dict.fromkeys(
     (b"429", b"502", b"503", b"504"), Code.UNAVAILABLE
@@ -325,7 +327,7 @@ class Connection(asyncio.BufferedProtocol):
             if self._silent_s >= (PROBE_AFTER_S if is_waiting else IDLE_PROBE_AFTER_S):
                 delay_s = min(self._handshake_s, PROBE_TIMEOUT_S) + self._unanswered_bytes / SLOW_LINK_BYTES_PER_S
                 self._probe_timeout_at_s = self._silent_s + PROBE_TIMEOUT_S + delay_s // TICK_S * TICK_S
-                # Empty settings are acknowledged like a PING, for which etcd would disconnect a client at this rate.
+                # Servers must acknowledge even empty settings. etcd would disconnect a client that sent PINGs so often.
                 self._h2.update_settings({})
                 self._flush()
         elif self._silent_s >= self._probe_timeout_at_s:
@@ -377,7 +379,7 @@ class Connection(asyncio.BufferedProtocol):
                 if unflushed_bytes >= FRAME_BYTES_MAX:  # small buffers are reused, and stay in the CPU's cache
                     unflushed_bytes = 0
                     self._flush()
-        if stream.on_message or len(self._streams) <= 2:
+        if stream.on_message or len(self._streams) <= 2:  # the caller batches by itself, or few calls are running
             self._flush()
         elif not self._flush_scheduled:  # concurrent calls share a system call
             self._flush_scheduled = True
@@ -390,7 +392,7 @@ class Connection(asyncio.BufferedProtocol):
         self._flush()
 
     def remove(self, stream: Stream, *, reset: bool) -> None:
-        """Forget a stream that has ended. With `reset`, tell the server, unless it knows."""
+        """Forget a stream that has ended. With `reset`, send RST_STREAM if the stream is still open."""
         del self._streams[stream.id]
         if reset:
             with suppress(H2Error):
@@ -418,8 +420,8 @@ class Connection(asyncio.BufferedProtocol):
         if not self.handshake.done() and len(received) > 3 and received[3] != _SETTINGS:
             reply = bytes(received)
             if self._tls and reply[3] == _GOAWAY:  # kvstore's reason for refusing a verified certificate
-                self.close(TLS_FAILED + reply[17:300].decode(errors="replace"))
-            elif reply.startswith(b"\x15\x03") or b"TLS" in reply or b"HTTPS" in reply:
+                self.close(TLS_FAILED + reply[_FRAME_HEADER_BYTES:][_GOAWAY_TEXT].decode(errors="replace"))
+            elif reply.startswith(_TLS_ALERT) or b"TLS" in reply or b"HTTPS" in reply:
                 self.close(f"{TLS_FAILED}the server requires TLS; use https:// and its CA certificate")
             else:
                 self.close("the server does not speak gRPC; check the port")
@@ -437,7 +439,9 @@ class Connection(asyncio.BufferedProtocol):
         for event in self._h2.receive_data(frames):
             self._on_event(event)
         for payload in goaways:
-            self._on_goaway(int.from_bytes(payload[:4]) & _STREAM_ID_MAX, payload[8:200].decode(errors="replace"))
+            self._on_goaway(
+                int.from_bytes(payload[:4]) & _STREAM_ID_MAX, payload[_GOAWAY_TEXT].decode(errors="replace")
+            )
 
     def _on_goaway(self, last_stream_id: int, detail: str) -> None:
         """Drain the connection. The server guarantees that it ignores later streams (RFC 9113, section 8.7)."""
@@ -505,7 +509,7 @@ def _split_frames(data: memoryview) -> tuple[bytearray, list[bytes], int]:
         if (end := body + size) > len(data):
             break
         kind, flags = data[start + 3], data[start + 4]
-        if kind == _GOAWAY and size >= 8:
+        if kind == _GOAWAY and size >= _GOAWAY_TEXT.start:
             goaways.append(bytes(data[body:end]))
         elif (
             (kind, flags) == (_DATA, 0)

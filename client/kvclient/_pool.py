@@ -12,11 +12,11 @@ from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._calls import REQUIRE_LEADER
+from kvclient._context import ClientContext, is_host_name
 from kvclient._credentials import Credentials
 from kvclient._grpc import Connection, Metadata, Stream, split_endpoint
 from kvclient._process import run_in_thread, start_task, unpatched
 from kvclient._retry import AUTH_DISABLED, AUTH_FAILED, CLOSED_DURING_CALL, TLS_FAILED, Failure, is_stale_token
-from kvclient._transport import ClientContext, is_host_name
 from kvclient.errors import ClientClosed, Code
 
 NEXT_ADDRESS_AFTER_S: Final = 0.25  # RFC 8305's delay between the addresses of one name
@@ -102,7 +102,7 @@ class Channel:
             records = await run_in_thread(unpatched("socket", "getaddrinfo"), host, port, 0, socket.SOCK_STREAM)
             self._addresses = list(dict.fromkeys((record[0], record[4]) for record in records))
         except OSError:
-            if not self._addresses:  # otherwise ride out a DNS outage on the previous answer
+            if not self._addresses:  # otherwise keep using the previous addresses during a DNS outage
                 raise
         addresses = self._addresses
         first = next((index + 1 for index, entry in enumerate(addresses) if entry[1] == self._last_address), 0)
@@ -160,8 +160,8 @@ class ConnectionPool:
             if failure := login.result():
                 return replace(failure, was_sent=False)
 
-    def recover(self, stream: Stream, failure: Failure) -> Failure:
-        """Prepare for the retry of a failed RPC, and return the failure, as a retryable one if a login can cure it."""
+    def prepare_retry(self, stream: Stream, failure: Failure) -> Failure:
+        """Discard a stale token or suspect connection. Return `failure`, made retryable if the token caused it."""
         if self._context.credentials.user and is_stale_token(failure):
             if dict(stream.metadata).get("token", "") == self._token:
                 self._token = None
@@ -202,7 +202,7 @@ class ConnectionPool:
         elif response.code in (Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED):  # too many logins at once
             return replace(response, code=Code.UNAVAILABLE)
         else:
-            return self.recover(stream, response)
+            return self.prepare_retry(stream, response)
         return None
 
 

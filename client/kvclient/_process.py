@@ -1,6 +1,6 @@
 """What the client needs to survive `fork` and gevent's monkey patching.
 
-A forked child inherits the parent's sockets and the state of its sessions, but not its threads. The child gives up the
+A forked child inherits the parent's sockets and the state of its clients, but not its threads. The child gives up the
 sockets without sending anything on them, and each client starts afresh.
 
 gevent turns threads into greenlets. The client's background work stays on threads of the operating system, where a

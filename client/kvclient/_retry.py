@@ -37,6 +37,7 @@ STALE_TOKEN = (
     "etcdserver: user name is empty",
     "etcdserver: revision of auth store is old",
 )
+COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 NO_LEADER = "etcdserver: no leader"
 NOT_PROPOSED = "etcdserver: not proposed"
 NO_QUORUM_AFTER_CHANGE = "etcdserver: unhealthy cluster"
@@ -45,7 +46,7 @@ TOO_EXPENSIVE = "etcdserver: request is too expensive"
 _CLUSTER_CHANGED = re.compile(r"kvstore: cluster id changed from [0-9a-f]+ to ([0-9a-f]{1,16})")
 
 _ERRORS_BY_MESSAGE: dict[str, type[KvError]] = {
-    "etcdserver: mvcc: required revision has been compacted": errors.Compacted,
+    COMPACTED: errors.Compacted,
     "etcdserver: mvcc: required revision is a future revision": errors.FutureRevision,
     **dict.fromkeys(STALE_TOKEN, errors.Unauthenticated),
 }
@@ -190,7 +191,7 @@ def _not_proposed(failure: Failure) -> bool:
 def _is_rejection(failure: Failure) -> bool:
     if failure.code in (Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED):  # proxies use them too
         # The server's gRPC layer discards oversized requests. The client has no receive limit, so the size error
-        # cannot refer to the response to an applied write.
+        # cannot refer to the response to an applied write. gRPC libraries differ in whether they capitalize "received".
         return failure.message.startswith("etcdserver: ") or "eceived message larger than max" in failure.message
     if failure.code is Code.UNAVAILABLE:
         return failure.message.startswith(NO_QUORUM_AFTER_CHANGE)

@@ -21,7 +21,7 @@ AsyncUpdater = Callable[[bytes | None], Text | Awaitable[Text | None] | None]
 _Transaction = TypeVar("_Transaction", bound=TransactionBuilder)
 
 # A failed transaction returns the current value. Retrying with it at once takes one round trip where a new update takes
-# two, so a client that updates in a loop cannot starve the others. Random pauses then thin out the contenders.
+# two, so a client that updates in a loop cannot starve the others. A random backoff then reduces contention.
 _ATTEMPTS_PER_READ: Final = 2
 _BACKOFF_STEP_S: Final = 0.01
 _BACKOFF_MAX_S: Final = 0.1
@@ -33,8 +33,8 @@ def update(client: "Client", key: Text, function: Updater, timeout_s: float) -> 
     while True:
         state.current = client.get(key, timeout=state.remaining_s())
         for _ in range(_ATTEMPTS_PER_READ):
-            txn = state.prepare(client.txn(), function(state.value))
-            if state.finish(txn.commit(timeout=state.remaining_s())):
+            txn = state.build_txn(client.txn(), function(state.value))
+            if state.record_result(txn.commit(timeout=state.remaining_s())):
                 return state.new_value
         time.sleep(state.backoff_s())
 
@@ -46,8 +46,8 @@ async def update_async(client: "AsyncClient", key: Text, function: AsyncUpdater,
         state.current = await client.get(key, timeout=state.remaining_s())
         for _ in range(_ATTEMPTS_PER_READ):
             value = function(state.value)
-            txn = state.prepare(client.txn(), await state.wait_for(value) if inspect.isawaitable(value) else value)
-            if state.finish(await txn.commit(timeout=state.remaining_s())):
+            txn = state.build_txn(client.txn(), await state.wait_for(value) if inspect.isawaitable(value) else value)
+            if state.record_result(await txn.commit(timeout=state.remaining_s())):
                 return state.new_value
         await asyncio.sleep(state.backoff_s())
 
@@ -77,13 +77,13 @@ class _Update:
                 raise self._timeout_error() from None
             raise
 
-    def prepare(self, txn: _Transaction, value: Text | None) -> _Transaction:
+    def build_txn(self, txn: _Transaction, value: Text | None) -> _Transaction:
         revision, lease = (0, 0) if self.current is None else (self.current.mod_revision, self.current.lease)
         self.new_value = None if value is None else to_bytes(value)
         write = Delete(self._key) if self.new_value is None else Put(self._key, self.new_value, lease)
         return txn.when(Compare.mod(self._key) == revision).then(write).otherwise(Get(self._key))
 
-    def finish(self, result: TxnResult) -> bool:
+    def record_result(self, result: TxnResult) -> bool:
         if not result.succeeded:
             (read,) = result.results
             assert isinstance(read, RangeResult)

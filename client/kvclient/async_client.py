@@ -3,14 +3,14 @@
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from os import PathLike
-from typing import Self, TypeVar, Unpack
+from typing import Self, Unpack
 
 from kvclient import _calls
 from kvclient._calls import RangeOptions, Scan
 from kvclient._connection import ConnectionManager
+from kvclient._context import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext
 from kvclient._credentials import Credentials
 from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall
-from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext
 from kvclient._update import AsyncUpdater, update_async
 from kvclient.auth import AsyncAuth
 from kvclient.concurrency import AsyncElection, AsyncLock
@@ -18,7 +18,7 @@ from kvclient.keys import Text, bounded_range, prefix_range, single_key, to_byte
 from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, write_with_ttl
 from kvclient.maintenance import AsyncMaintenance
 from kvclient.membership import AsyncMembership
-from kvclient.mirror import CHECK_INTERVAL_S, AsyncMirror, PrefixFollower
+from kvclient.mirror import CHECK_INTERVAL_S, AsyncMirror, MirrorUpdater
 from kvclient.namespace import AsyncNamespace
 from kvclient.options import ClientOptions, parse_environment, parse_url
 from kvclient.results import DeleteResult, EndpointStatus, KeyValue, Member, PutResult, RangeResult, TxnResult
@@ -26,8 +26,6 @@ from kvclient.transaction import TransactionBuilder
 from kvclient.watch import AsyncWatch, WatchCursor
 
 __all__ = ["AsyncClient", "AsyncTransaction"]
-
-T = TypeVar("T")
 
 
 class AsyncClient:
@@ -43,7 +41,7 @@ class AsyncClient:
     Args:
         endpoints: Servers as `host:port`, in a comma-separated string or an iterable.
         timeout: Default time limit per call in seconds, including retries.
-        pipelined: Whether to batch calls on a session stream. See `Client`.
+        pipelined: Whether to batch calls on one stream, a kvstore extension. See `Client`.
         refresh_members: Seconds between updates of the endpoints from the member list. See `Client`.
         ca_cert: PEM file with the CAs that sign the servers' certificates. Turns TLS on. Without it, `https://`
             endpoints are verified against the system's CAs.
@@ -157,8 +155,8 @@ class AsyncClient:
     ) -> AsyncMirror:
         """Create a local, read-only mapping of a prefix, kept current by a watch. See `Client.mirror`."""
         timeout_s = self._context.timeout(timeout)
-        follower = PrefixFollower(self._connections, prefix, interval_s=check_interval, timeout_s=timeout_s)
-        return AsyncMirror(follower)
+        updater = MirrorUpdater(self._connections, prefix, interval_s=check_interval, timeout_s=timeout_s)
+        return AsyncMirror(updater)
 
     # Writes
 

@@ -2,7 +2,8 @@
 
 Each contender creates the key `NAME/<lease id in hex>`, attached to its lease, so a crashed contender leaves the queue
 when the lease expires. The key with the lowest create revision holds the lock, and that revision is the fencing token.
-A waiter watches only its predecessor, so a release wakes one waiter. An election is a lock whose key carries a value.
+A waiter watches only its predecessor, the key just ahead of its own, so a release wakes one waiter.
+An election is a lock whose key carries a value.
 """
 
 import asyncio
@@ -17,8 +18,8 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._bridge import Runner
 from kvclient._calls import Call, parse_key_value, strip_key
 from kvclient._connection import ConnectionManager
+from kvclient._context import remaining_s
 from kvclient._retry import TIMEOUT_MAX_S
-from kvclient._transport import remaining_s
 from kvclient.errors import (
     ClientClosed,
     ClusterChanged,
@@ -48,8 +49,8 @@ __all__ = [
 ]
 
 _TXN_METHOD = "/etcdserverpb.KV/Txn"
-_OUTAGE_MIN_S = 0.5  # a request that times out sooner may just have been slow
-_LEAVE_QUEUE_S = 0.1  # reserved at the end of a time limit, because the process may exit right afterwards
+_OUTAGE_MIN_S = 0.5  # with less time than this, an unanswered `acquire` returns False instead of reporting an outage
+_LEAVE_QUEUE_S = 0.1  # time reserved for deleting the key of a waiter that gives up, since its process may then exit
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,6 +207,7 @@ class AsyncLock(AsyncLeaseHolder):
             raise ValueError("cannot specify a timeout for a non-blocking call")
         elif not wait_s >= 0:
             raise ValueError(f"timeout must be non-negative or -1, not {wait_s}")
+        # A wait of 0 only rules out waiting for another holder. The requests still get the usual timeout.
         timeout_s = wait_s if 0 < wait_s < TIMEOUT_MAX_S else self._timeout_s
         try:
             await self._join_queue(owner, wait_s=wait_s, timeout_s=timeout_s)
@@ -238,7 +240,7 @@ class AsyncLock(AsyncLeaseHolder):
             await keep_alive.run_while_held(self._wait_until_first(create_revision, wait_until, deadline))
         except BaseException as error:
             is_outage = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome)
-            self._require_lease().limit_stop(type(error), deadline=enqueue_by if is_outage else deadline)
+            self._require_lease().limit_revocation_wait(type(error), deadline=enqueue_by if is_outage else deadline)
             await self._leave_queue(owner)
             if is_short_of_time and isinstance(error, KvError) and error.message.startswith("timed out"):
                 raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, f"not acquired within {wait_s} s") from error

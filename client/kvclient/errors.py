@@ -91,7 +91,7 @@ class UnknownOutcome(KvError):
 
 
 class SessionExpired(UnknownOutcome):
-    """The session that deduplicates retries expired before the outcome of a write was known."""
+    """The server's record of this client's writes, which makes retries safe, expired while a write was unanswered."""
 
 
 class RequestRejected(KvError):

@@ -20,8 +20,8 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._bridge import Runner
 from kvclient._calls import Call
 from kvclient._connection import ConnectionManager
+from kvclient._context import remaining_s
 from kvclient._retry import Failure, parse_new_cluster_id
-from kvclient._transport import remaining_s
 from kvclient.errors import (
     ClientClosed,
     ClusterChanged,
@@ -236,8 +236,8 @@ class KeepAlive:
         if self._revocation is not None:
             await asyncio.wait([self._revocation], timeout=min(timeout_s, self._stop_waits_until - clock()))
 
-    def limit_stop(self, exc_type: type[BaseException] | None, *, deadline: float = math.inf) -> None:
-        """Make `stop` return soon if `exc_type` is an interrupt, else by `deadline`. The revocation goes on."""
+    def limit_revocation_wait(self, exc_type: type[BaseException] | None, *, deadline: float = math.inf) -> None:
+        """Let `stop` wait for the revocation until `deadline`, and only briefly if `exc_type` is an interrupt."""
         if exc_type is not None and not issubclass(exc_type, Exception):
             deadline = min(deadline, clock() + INTERRUPTED_WAIT_S)
         self._stop_waits_until = deadline
@@ -377,7 +377,7 @@ class AsyncLeaseHolder:
         keep_alive = self._require_lease()
         was_lost = keep_alive.is_lost
         was_cancelled = await keep_alive.exit_scope(exc_type)
-        keep_alive.limit_stop(exc_type)
+        keep_alive.limit_revocation_wait(exc_type)
         await self._release()
         if was_cancelled or (was_lost and exc_type is None):
             raise keep_alive.error() from None
@@ -458,7 +458,7 @@ class LeaseHolder:
 
     def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
         loss_error = self._inner.loss_error()
-        self._inner._require_lease().limit_stop(exc_type)  # noqa: SLF001  # same module
+        self._inner._require_lease().limit_revocation_wait(exc_type)  # noqa: SLF001  # same module
         with suppress(ClientClosed):
             self._run(self._inner._release())  # noqa: SLF001  # same module
         if loss_error is not None and exc_type is None:

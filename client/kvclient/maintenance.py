@@ -14,9 +14,9 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._bridge import Runner
 from kvclient._calls import REQUIRE_LEADER, Call, range_
 from kvclient._connection import ConnectionManager
+from kvclient._context import EndpointSelector, remaining_s
 from kvclient._process import run_in_thread
 from kvclient._retry import Failure, decide_retry, more_informative, to_error
-from kvclient._transport import EndpointSelector, remaining_s
 from kvclient.errors import Code, FutureRevision, NoLeader
 from kvclient.keys import single_key
 from kvclient.results import Alarm, EndpointHash
@@ -103,7 +103,7 @@ async def _download_from(
                 progress(size, response.remaining_bytes)
     if result is None and not digest.is_valid:
         return Failure(Code.DATA_LOSS, "snapshot SHA-256 checksum mismatch", endpoint)
-    return size if result is None else pool.recover(stream, result)
+    return size if result is None else pool.prepare_retry(stream, result)
 
 
 def _create_private(path: Path) -> BinaryIO:
@@ -163,7 +163,7 @@ class AsyncMaintenance:
         """Transfer leadership to another member. See `Maintenance.move_leader`."""
         timeout_s = self._connections.context.timeout(timeout)
         deadline = time.monotonic() + timeout_s
-        statuses = await self._connections.fetch_statuses(timeout_s / 2)  # a frozen node uses up all that it is given
+        statuses = await self._connections.fetch_statuses(timeout_s / 2)  # an unresponsive node takes this long
         leaders = [status for status in statuses if status.member_id == status.leader != 0]
         if not leaders:
             text = "the leader is not among the endpoints"

@@ -15,7 +15,7 @@ from typing import Final, Self
 from kvclient import _calls
 from kvclient._bridge import Runner
 from kvclient._connection import ConnectionManager
-from kvclient._transport import remaining_s
+from kvclient._context import remaining_s
 from kvclient.errors import ClientClosed, DeadlineExceeded, KvError, Unavailable
 from kvclient.keys import Text, prefix_range, single_key, to_bytes
 from kvclient.lease import clock
@@ -54,7 +54,7 @@ def _decode(key: bytes) -> str:
     return key.decode("utf-8", "surrogateescape")
 
 
-class PrefixFollower:
+class MirrorUpdater:
     """Maintains a mirror's contents on the client's event loop. Other threads may read its attributes.
 
     Attributes:
@@ -106,7 +106,7 @@ class PrefixFollower:
             await asyncio.wait([self._task])
 
     async def wait_for(self, revision: int, timeout_s: float | None) -> bool:
-        """Return whether the contents reach `revision` in time. This polls, because an event cannot survive a fork."""
+        """Return whether the contents reach `revision` in time. Polls, as an `asyncio.Event` breaks after a fork."""
         with suppress(TimeoutError):
             async with asyncio.timeout(self._timeout_s if timeout_s is None else timeout_s):
                 await self.start()
@@ -125,7 +125,7 @@ class PrefixFollower:
                 except ClientClosed:
                     raise
                 except KvError as error:  # such as Compacted, or ClusterChanged after a restore
-                    self._record(error)
+                    self._record_error(error)
                 must_list = True
                 await asyncio.sleep(self._connections.context.rng.uniform(*_RELIST_DELAY_S))
 
@@ -158,7 +158,7 @@ class PrefixFollower:
                 try:
                     result = await self._connections.run_unary(call, self._timeout_s, cluster_id=self._cluster_id)
                 except (Unavailable, DeadlineExceeded) as error:  # the watch reconnects by itself
-                    self._record(error)
+                    self._record_error(error)
                     continue
                 if not await self._catch_up(watch, result.revision):
                     return
@@ -200,7 +200,7 @@ class PrefixFollower:
     def _name(self, key: bytes) -> str:
         return _decode(key.removeprefix(self._prefix))
 
-    def _record(self, error: KvError) -> None:
+    def _record_error(self, error: KvError) -> None:
         if type(error) is not type(self.error):
             logger.info("mirror is out of date; retrying", extra={"prefix": self._prefix, "reason": str(error)})
         self.error = copy(error)  # without the traceback
@@ -209,16 +209,16 @@ class PrefixFollower:
 class _MirrorBase(Mapping[str, bytes]):
     """The methods that `Mirror` and `AsyncMirror` share."""
 
-    def __init__(self, follower: PrefixFollower) -> None:
-        self._follower = follower
+    def __init__(self, updater: MirrorUpdater) -> None:
+        self._updater = updater
 
     def snapshot(self) -> MirrorSnapshot:
         """Return the current contents, for reading several keys at one revision. Nothing is copied."""
-        if self._follower.needs_start:
+        if self._updater.needs_start:
             self._start()
-        if self._follower.snapshot is None:
+        if self._updater.snapshot is None:
             raise RuntimeError("the mirror has not been started; use it in a with block")
-        return self._follower.snapshot
+        return self._updater.snapshot
 
     @property
     def revision(self) -> int:
@@ -232,13 +232,13 @@ class _MirrorBase(Mapping[str, bytes]):
         It normally stays below twice `check_interval`, and grows while the mirror cannot reach a quorum or is closed.
         """
         self.snapshot()
-        confirmed_at = self._follower.confirmed_at
+        confirmed_at = self._updater.confirmed_at
         return clock() - confirmed_at
 
     @property
     def error(self) -> KvError | None:
         """Why the mirror is failing to update itself, or None. It keeps trying."""
-        return self._follower.error
+        return self._updater.error
 
     def __getitem__(self, key: Text) -> bytes:
         return self.snapshot()[key]
@@ -273,21 +273,21 @@ class AsyncMirror(_MirrorBase):
 
     async def start(self) -> None:
         """Load the keys and keep them current."""
-        await self._follower.start()
+        await self._updater.start()
 
     async def wait_for(self, revision: int, *, timeout: float | None = None) -> bool:
         """Wait until the mirror reflects `revision`. See `Mirror.wait_for`."""
-        return await self._follower.wait_for(revision, timeout)
+        return await self._updater.wait_for(revision, timeout)
 
     async def close(self) -> None:
         """Stop updating. The last contents stay readable."""
-        await self._follower.close()
+        await self._updater.close()
 
     def _start(self) -> None:
-        if self._follower.snapshot is not None:
+        if self._updater.snapshot is not None:
             with suppress(RuntimeError):  # this thread has no event loop
                 asyncio.get_running_loop()
-                self._follower.resume()
+                self._updater.resume()
 
 
 class Mirror(_MirrorBase):
@@ -304,8 +304,8 @@ class Mirror(_MirrorBase):
     parent's contents and resumes updating at the first read. It runs until it or its client is closed.
     """
 
-    def __init__(self, follower: PrefixFollower, run: Runner) -> None:
-        super().__init__(follower)
+    def __init__(self, updater: MirrorUpdater, run: Runner) -> None:
+        super().__init__(updater)
         self._run = run
 
     def __enter__(self) -> Self:
@@ -325,16 +325,16 @@ class Mirror(_MirrorBase):
         Returns:
             Whether the revision was reached.
         """
-        return self._run(self._follower.wait_for(revision, timeout))
+        return self._run(self._updater.wait_for(revision, timeout))
 
     def close(self) -> None:
         """Stop updating. The last contents stay readable."""
         with suppress(ClientClosed):
-            self._run(self._follower.close())
+            self._run(self._updater.close())
 
     def _start(self) -> None:
         try:
-            self._run(self._follower.start())
+            self._run(self._updater.start())
         except ClientClosed:
-            if self._follower.snapshot is None:
+            if self._updater.snapshot is None:
                 raise

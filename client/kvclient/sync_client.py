@@ -1,4 +1,8 @@
-"""The blocking client. Its I/O runs on a background event loop, using the same code as the asyncio client."""
+"""The blocking client. Its I/O runs on a background event loop, using the same code as the asyncio client.
+
+The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
+recognize a retried write by its sequence number.
+"""
 
 import time
 import weakref
@@ -11,10 +15,10 @@ from kvclient import _calls
 from kvclient._bridge import Bridge
 from kvclient._calls import Call, RangeOptions, Scan
 from kvclient._connection import ConnectionManager
+from kvclient._context import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext, remaining_s
 from kvclient._credentials import Credentials
 from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall, can_pipeline
 from kvclient._session.pipeline import StreamUnsupported
-from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext, remaining_s
 from kvclient._update import Updater, update
 from kvclient.auth import AsyncAuth, Auth
 from kvclient.concurrency import AsyncElection, AsyncLock, Election, Lock
@@ -22,7 +26,7 @@ from kvclient.keys import Text, bounded_range, prefix_range, single_key, to_byte
 from kvclient.lease import DEFAULT_TTL_S, AsyncLease, AsyncLeases, Lease, Leases, write_with_ttl
 from kvclient.maintenance import AsyncMaintenance, Maintenance
 from kvclient.membership import AsyncMembership, Membership
-from kvclient.mirror import CHECK_INTERVAL_S, Mirror, PrefixFollower
+from kvclient.mirror import CHECK_INTERVAL_S, Mirror, MirrorUpdater
 from kvclient.namespace import Namespace
 from kvclient.options import ClientOptions, parse_environment, parse_url
 from kvclient.results import DeleteResult, EndpointStatus, KeyValue, Member, PutResult, RangeResult, TxnResult
@@ -46,7 +50,7 @@ class Client:
     Any call can raise a `KvError`, such as `Unavailable` if no server accepts it or `DeadlineExceeded` if a read times
     out. A write that raises `UnknownOutcome` may have been applied; after any other error it was not.
 
-    A client may be created at import time and used before a fork. The child reconnects with a session of its own, and
+    A client may be created at import time and used before a fork. The child opens connections of its own, and
     leaves the parent's leases and locks alone. Under gevent, a call blocks only its greenlet.
 
     Args:
@@ -250,8 +254,8 @@ class Client:
             timeout: Time limit for loading the keys, in seconds.
         """
         timeout_s = self._context.timeout(timeout)
-        follower = PrefixFollower(self._connections, prefix, interval_s=check_interval, timeout_s=timeout_s)
-        return Mirror(follower, self._await)
+        updater = MirrorUpdater(self._connections, prefix, interval_s=check_interval, timeout_s=timeout_s)
+        return Mirror(updater, self._await)
 
     # Writes
 

@@ -20,8 +20,10 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._bridge import Runner
 from kvclient._calls import REQUIRE_LEADER, parse_key_value, status
 from kvclient._connection import ConnectionManager
+from kvclient._context import EndpointSelector
 from kvclient._grpc import Stream
 from kvclient._retry import (
+    COMPACTED,
     PERMISSION_DENIED,
     STALE_TOKEN,
     TOO_EXPENSIVE,
@@ -32,14 +34,12 @@ from kvclient._retry import (
     more_informative,
     to_error,
 )
-from kvclient._transport import EndpointSelector
 from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected, ResourceExhausted
 from kvclient.keys import KeyRange
 from kvclient.results import Event
 
 __all__ = ["AsyncWatch", "Watch"]
 
-COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 _WATCH_METHOD: Final = "/etcdserverpb.Watch/Watch"
 _STABLE_STREAM_S: Final = 1.0  # only a stream that lasts this long resets the reconnect backoff
 
@@ -166,7 +166,11 @@ def _parse_event(message: rpc.Event, namespace: bytes) -> Event:
 
 
 def _has_reliable_progress(version: str) -> bool:
-    """Return whether a server version never reports progress ahead of its events, as older etcd releases can."""
+    """Return whether a server version answers progress requests correctly. Kubernetes requires the same versions.
+
+    Older etcd releases can report progress ahead of their events (https://github.com/etcd-io/etcd/issues/15220), or
+    stop answering on a watch without events (https://github.com/etcd-io/etcd/issues/17507).
+    """
     numbers = tuple(map(int, re.findall(r"[0-9]{1,9}", version)))
     return numbers >= (3, 5, 13) or (3, 4, 31) <= numbers < (3, 5)
 
@@ -184,7 +188,7 @@ class _WatchTask:
         self._batch: tuple[tuple[Event, ...], int] | None = None
         self._error: KvError | None = None
         self._reported: Failure | None = None
-        self._created_at = 0  # the cursor may move on before `wait_created` wakes
+        self._created_revision = 0  # the cursor may move on before `wait_created` wakes
         self._is_stopped = False
         self._state_changed = asyncio.Event()  # set on creation, on each batch and on termination
         self._batch_consumed = asyncio.Event()
@@ -204,7 +208,7 @@ class _WatchTask:
             if self._error is not None:
                 raise copy(self._error)
             await self._wait_for_change()
-        return self._created_at
+        return self._created_revision
 
     async def fill(self, buffer: EventBuffer) -> bool:
         """Add the next response to `buffer`. Return False if the watch was stopped; raise if it failed."""
@@ -233,7 +237,7 @@ class _WatchTask:
         if _has_reliable_progress(self._server_version):
             stream.send(rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()).SerializeToString())
 
-    def hand_over(self, buffer: EventBuffer) -> None:
+    def copy_read_ahead(self, buffer: EventBuffer) -> None:
         """Add to `buffer` the response, if any, that had been read ahead at the time of the fork."""
         if self._batch is not None:
             buffer.add(self._batch[0], complete_revision=self._batch[1])
@@ -296,7 +300,7 @@ class _WatchTask:
             return stream
         with stream:
             stream.send(self._cursor.request())  # not marked as the last, which a server may treat as the watch's end
-            return pool.recover(stream, await self._read_responses(stream, endpoint))
+            return pool.prepare_retry(stream, await self._read_responses(stream, endpoint))
 
     async def _read_responses(self, stream: Stream, endpoint: str) -> Failure:
         try:
@@ -320,7 +324,7 @@ class _WatchTask:
                 return events
             if response.created:
                 self._stream, self._server_version = (stream, endpoint), None
-                self._created_at = self._cursor.next_revision - 1
+                self._created_revision = self._cursor.next_revision - 1
                 self._state_changed.set()
             else:
                 await self._deliver(events)
@@ -398,7 +402,7 @@ class AsyncWatch:
     async def start(self) -> None:
         """Start the watch if necessary and wait until a server accepts it. Entering or iterating also does this."""
         if self._task is not None and self._task.is_inherited:
-            self._task.hand_over(self._buffer)
+            self._task.copy_read_ahead(self._buffer)
             self._task = None
         if self._task is None and not self._is_closed:
             self._task = _WatchTask(self._connections, self._cursor, timeout_s=self._timeout_s)

@@ -6,6 +6,9 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
+from h2.errors import ErrorCodes
+
+STREAM_ID_MAX = 2**31 - 1
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY = 0, 1, 3, 4, 6, 7
 END_STREAM, ACK, END_HEADERS = 0x1, 0x1, 0x4
@@ -18,7 +21,7 @@ def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
 
 
 def header_block(*headers: tuple[str, str]) -> bytes:
-    """Encode headers as HPACK literals without indexing."""
+    """Encode headers as HPACK literals without indexing. Only lengths below 127 fit the one-byte form."""
     block = b""
     for name, value in headers:
         assert len(name) < 127, name
@@ -65,7 +68,9 @@ def go_away(last_stream: int) -> Fault:
 
 
 def go_away_with_error(connection: socket.socket, stream: int) -> None:
-    connection.sendall(frame(GOAWAY, 0, 0, struct.pack(">II", 2**31 - 1, 0x2) + b"debug text"))
+    connection.sendall(
+        frame(GOAWAY, 0, 0, struct.pack(">II", STREAM_ID_MAX, ErrorCodes.INTERNAL_ERROR) + b"debug text")
+    )
     close(connection, stream)
 
 

@@ -17,8 +17,7 @@ from kvclient import DeadlineExceeded, KvError, Unavailable
 from kvstore.api import etcd_methods
 from kvstore.frontend import Frontend
 from tests.api.fake_replica import FakeReplica
-
-WAIT_S = 60.0
+from tests.waiting import WAIT_S
 
 
 def assert_no_grpc_cause(operation: Callable[[], object]) -> None:
@@ -83,7 +82,7 @@ def shared_loop() -> EventLoop:
 
 
 class ApiServer:
-    """The production frontend over a fake replica, without the session API. A restart keeps its port and data."""
+    """The real etcd API over a fake replica, without kvstore's batching RPC. A restart keeps its port and data."""
 
     def __init__(self, port: int = 0) -> None:
         self.loop = shared_loop()
@@ -194,7 +193,7 @@ class _CatchAllHandler(grpc.GenericRpcHandler):
 
     def service(self, handler_call_details):
         if handler_call_details.method.startswith("/kvstore."):
-            return None  # like etcd, offer no session API
+            return None  # like etcd, offer none of kvstore's own RPCs
 
         async def handle(request, context):
             return await self._script.handle(handler_call_details.method, request, context)

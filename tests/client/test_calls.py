@@ -141,7 +141,7 @@ def test_scan_continues_after_last_key_at_first_revision():
     scan = Scan(prefix_range("k"), revision=0, keys_only=True)
     first = scan.call.request
     assert (first.key, first.range_end, first.revision, first.keys_only) == (b"k", b"l", 0, True)
-    item = KeyValue(b"k/1", b"", 2, 2, 1, lease=0)
+    item = KeyValue(b"k/1", b"", create_revision=2, mod_revision=2, version=1, lease=0)
     assert scan.advance(page(item, more=True)) == (item,)
     second = scan.call.request
     assert (second.key, second.range_end, second.revision, second.keys_only) == (b"k/1\0", b"l", 7, True)
@@ -153,8 +153,14 @@ def test_scan_continues_after_last_key_at_first_revision():
     ("value_bytes", "limit"), [(0, PAGE_KEYS_MAX), (1021, 1024), (1 << 20, 1), (1 << 24, 1)], ids="{} bytes".format
 )
 def test_scan_page_size_adapts_to_value_size(value_bytes, limit):
+    """A page aims at 1 MiB, which is 1024 pairs of a 3-byte key and a 1021-byte value."""
     scan = Scan(prefix_range("k"), revision=0, keys_only=False)
-    scan.advance(page(*[KeyValue(b"k/1", bytes(value_bytes), 2, 2, 1, lease=0)] * 2, more=True))
+    scan.advance(
+        page(
+            *[KeyValue(b"k/1", bytes(value_bytes), create_revision=2, mod_revision=2, version=1, lease=0)] * 2,
+            more=True,
+        )
+    )
     assert scan.call.request.limit == limit
 
 
@@ -180,7 +186,7 @@ def test_unexpected_operation_response_is_rejected():
 
 
 def test_results_are_immutable_hashable_and_picklable():
-    item = KeyValue(b"a", b"1", 2, 3, 2, 0)
+    item = KeyValue(b"a", b"1", create_revision=2, mod_revision=3, version=2, lease=0)
     page = RangeResult((item,), count=1, more=False, revision=3)
     assert list(page) == [item]
     assert pickle.loads(pickle.dumps(page)) == page

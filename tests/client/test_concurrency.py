@@ -147,7 +147,7 @@ def test_lock_cancelled_while_enqueuing_leaves_no_key(loop, store, monkeypatch, 
     loop.run(scenario())
 
 
-def test_acquire_and_release_follow_threading(client):
+def test_acquire_and_release_behave_like_threading_lock(client):
     held, other = client.lock("job"), client.lock("job")
     assert held.acquire(blocking=False) is True
     for lock in (held, other):

@@ -16,9 +16,10 @@ from kvstore.frontend import Frontend
 from kvstore.net.ports import free_base_port
 from kvstore.testing.cluster import InProcessCluster
 from tests.client.etcd import etcd
-from tests.client.servers import WAIT_S, api_server, scripted_server, unused_endpoint
+from tests.client.servers import api_server, scripted_server, unused_endpoint
 from tests.client.test_faults import NO_LEADER
 from tests.tcp_proxy import TcpProxy
+from tests.waiting import WAIT_S
 
 
 def enter(manager) -> None:
@@ -54,7 +55,7 @@ def test_every_call_outlasts_a_frozen_cluster(tmp_path):
             cluster.pause(node_id)
         calls = [pool.submit(with_new_client, call) for call in CALLS.values()]
         calls += [pool.submit(call, connected) for name, call in CALLS.items() if name != "grant"]  # not idempotent
-        time.sleep(2.5)
+        time.sleep(2.5)  # the outage: longer than the shortest lease, shorter than the clients' timeout
         for node_id in cluster.node_ids:
             cluster.resume(node_id)
         for call in calls:
@@ -88,7 +89,7 @@ def test_interrupt_does_not_wait_for_an_unreachable_cluster_to_release_a_lock():
 
 @pytest.mark.slow
 def test_calls_and_watches_leave_a_connection_that_drops_all_packets(monkeypatch):
-    monkeypatch.setattr(_grpc, "DEAD_AFTER_S", 10 * WAIT_S)  # leaves only the fast ways to recover
+    monkeypatch.setattr(_grpc, "DEAD_AFTER_S", 10 * WAIT_S)  # recovery must not wait for the connection to time out
 
     async def scenario(proxy: TcpProxy) -> None:
         async with (
@@ -98,7 +99,7 @@ def test_calls_and_watches_leave_a_connection_that_drops_all_packets(monkeypatch
         ):
             await client.put("b", "1")
             proxy.connections[-1].stall_downstream()
-            proxy.black_hole_next = 1
+            proxy.black_hole_next = 1  # the first new connection gets no answer either
             await asyncio.gather(client.put("a", "1"), client.members(), client.put("c", "1", ttl=60))
             assert (await watch.next(timeout=WAIT_S)).value == b"1"
             assert ((await client.get("a")).version, len(await client.leases.all())) == (1, 1)
@@ -159,7 +160,7 @@ def test_ipv6(server, loop):
     assert server.writes == 1
 
 
-def test_large_messages_pass_a_watch_that_is_not_read(client):
+def test_unread_watch_does_not_block_large_messages(client):
     values = [os.urandom(1_000_000) for _ in range(6)]
     with client.watch("", prefix=True) as watch:
         for number, value in enumerate(values):
@@ -170,6 +171,8 @@ def test_large_messages_pass_a_watch_that_is_not_read(client):
 
 @pytest.mark.needs("etcd")
 def test_etcd_stream_limit_and_ping_policy(monkeypatch):
+    """Ten watches at four streams per connection need three connections, and liveness probes must break none."""
+
     async def scenario(endpoint: str) -> None:
         async with AsyncClient(endpoint, timeout=WAIT_S) as client, AsyncExitStack() as stack:
             watches = [await stack.enter_async_context(client.watch("a")) for _ in range(10)]

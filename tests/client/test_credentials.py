@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 from kvclient import AsyncClient, AuthenticationFailed, Client, PermissionDenied, TlsError, Unauthenticated, Unavailable
+from kvclient._context import ClientContext
 from kvclient._credentials import Credentials
-from kvclient._transport import ClientContext
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
@@ -29,7 +29,7 @@ def certs(tmp_path_factory) -> Path:
     return tmp_path_factory.mktemp("certs")
 
 
-def files(directory: Path, user: str = "root", *, days: int = 1) -> dict[str, Path]:
+def tls_options(directory: Path, user: str = "root", *, days: int = 1) -> dict[str, Path]:
     """Issue a client certificate from the CA in `directory`, and return the arguments for a `Client`."""
     ca_cert = ensure_certificates(directory, nodes=[1]).ca.cert
     pair = Authority(directory).issue_client(user, days=days)
@@ -40,7 +40,7 @@ def files(directory: Path, user: str = "root", *, days: int = 1) -> dict[str, Pa
     scope="module",
     params=[pytest.param("kvstore", marks=pytest.mark.slow), pytest.param("etcd", marks=pytest.mark.needs("etcd"))],
 )
-def secured(request, certs, tmp_path_factory) -> Iterator[str]:
+def tls_endpoint(request, certs, tmp_path_factory) -> Iterator[str]:
     """Start a server that requires client certificates, and return its endpoint."""
     directory = ensure_certificates(certs, nodes=[1])
     flags = [
@@ -50,7 +50,7 @@ def secured(request, certs, tmp_path_factory) -> Iterator[str]:
         "--client-cert-auth",
     ]
     if request.param == "etcd":
-        with etcd(*flags, **files(certs)) as process:
+        with etcd(*flags, **tls_options(certs)) as process:
             yield process.endpoint
         return
     cluster = LocalCluster(
@@ -58,7 +58,7 @@ def secured(request, certs, tmp_path_factory) -> Iterator[str]:
     )
     cluster.start()
     try:
-        with Client(cluster.endpoints, timeout=WAIT_S, **files(certs)) as client:
+        with Client(cluster.endpoints, timeout=WAIT_S, **tls_options(certs)) as client:
             client.get("a")
         yield cluster.endpoints[0]
     finally:
@@ -78,16 +78,16 @@ def error_of(client: Client) -> str:
 
 
 @pytest.mark.parametrize("pipelined", [True, False])
-def test_errors_name_the_cause(secured, certs, tmp_path, server, pipelined):
-    ours, foreign = files(certs), files(tmp_path)
+def test_errors_name_the_cause(tls_endpoint, certs, tmp_path, server, pipelined):
+    ours, foreign = tls_options(certs), tls_options(tmp_path)
     for endpoint, options, cause in [
-        (secured, {**ours, "ca_cert": foreign["ca_cert"]}, "not signed by a trusted CA"),
-        (f"https://{secured}", {}, "not signed by a trusted CA"),
-        (secured.replace("127.0.0.1", "0x7f000001"), ours, "not valid for '0x7f000001'"),  # the same address
-        (secured, {"ca_cert": ours["ca_cert"]}, "client certificate"),
-        (secured, {**foreign, "ca_cert": ours["ca_cert"]}, "client certificate"),
-        (secured, files(certs, "late", days=-1), "expir"),
-        (secured, {}, "use https://"),
+        (tls_endpoint, {**ours, "ca_cert": foreign["ca_cert"]}, "not signed by a trusted CA"),
+        (f"https://{tls_endpoint}", {}, "not signed by a trusted CA"),
+        (tls_endpoint.replace("127.0.0.1", "0x7f000001"), ours, "not valid for '0x7f000001'"),  # the same address
+        (tls_endpoint, {"ca_cert": ours["ca_cert"]}, "client certificate"),
+        (tls_endpoint, {**foreign, "ca_cert": ours["ca_cert"]}, "client certificate"),
+        (tls_endpoint, tls_options(certs, "late", days=-1), "expir"),  # "expired" or "expiry"
+        (tls_endpoint, {}, "use https://"),
         (server.endpoint, ours, "not use TLS"),
     ]:
         with Client(endpoint, pipelined=pipelined, **options) as client:
@@ -95,7 +95,7 @@ def test_errors_name_the_cause(secured, certs, tmp_path, server, pipelined):
 
 
 def test_expired_server_certificate_is_reported_although_another_server_is_down(tmp_path):
-    options, expired = files(tmp_path), Authority(tmp_path).issue_node(1, days=-1)
+    options, expired = tls_options(tmp_path), Authority(tmp_path).issue_node(1, days=-1)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(expired.cert, expired.key)
     loop = shared_loop()
@@ -108,9 +108,9 @@ def test_expired_server_certificate_is_reported_although_another_server_is_down(
 
 
 def test_invalid_arguments(certs):
-    ours = files(certs)
+    ours = tls_options(certs)
     for options, message in [
-        ({**ours, "key": files(certs, "other")["key"]}, "key does not match"),
+        ({**ours, "key": tls_options(certs, "other")["key"]}, "key does not match"),
         ({"ca_cert": certs / "missing"}, "missing: No such file"),
         ({"ca_cert": ours["key"]}, "no certificate"),
         ({"key": ours["key"]}, "without its certificate"),
@@ -124,14 +124,14 @@ def test_invalid_arguments(certs):
             Client(**options)
 
 
-def test_rotated_files_are_used_unless_they_are_invalid(secured, certs, tmp_path, caplog):
-    paths = files(tmp_path)
-    with Client(secured, timeout=WAIT_S, **paths) as client:
+def test_rotated_files_are_used_unless_they_are_invalid(tls_endpoint, certs, tmp_path, caplog):
+    paths = tls_options(tmp_path)
+    with Client(tls_endpoint, timeout=WAIT_S, **paths) as client:
         assert "trusted CA" in error_of(client)
-        for name, path in files(certs).items():
+        for name, path in tls_options(certs).items():
             shutil.copy(path, paths[name])
         client.put("a", "1")
-    with Client(secured, timeout=WAIT_S, **paths) as client:
+    with Client(tls_endpoint, timeout=WAIT_S, **paths) as client:
         paths["key"].write_text("half written")
         client.put("a", "2")
     assert "keeping the previous" in caplog.text
@@ -152,13 +152,13 @@ else:
 """
 
 
-def test_tls_in_a_child_that_patches_for_gevent(secured, certs):
+def test_tls_in_a_child_that_patches_for_gevent(tls_endpoint, certs):
     command = [
         sys.executable,
         "-c",
         FORK_THEN_PATCH_SCRIPT,
-        secured.replace("127.0.0.1", "localhost"),
-        *files(certs).values(),
+        tls_endpoint.replace("127.0.0.1", "localhost"),
+        *tls_options(certs).values(),
     ]
     result = subprocess.run(command, capture_output=True, text=True, timeout=2 * WAIT_S, check=False)
     assert (result.returncode, result.stderr) == (0, "")

@@ -54,7 +54,7 @@ async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
             timeouts.clear()
             await operation()
             assert len(timeouts) > 1
-            assert timeouts == sorted(set(timeouts), reverse=True)
+            assert timeouts == sorted(set(timeouts), reverse=True), "the timeouts strictly decrease"
 
 
 async def test_acquire_gives_up_at_any_step(client, monkeypatch):

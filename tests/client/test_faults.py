@@ -1,10 +1,14 @@
-"""Unary RPCs against faulty servers: reads fail over, and writes are retried only if definitely not applied."""
+"""Unary RPCs against faulty servers: reads fail over, and writes are retried only if definitely not applied.
+
+`read_barriers` counts the linearizable reads that a server has received.
+"""
 
 import time
 from functools import partial
 
 import pytest
 from grpc import StatusCode
+from h2.errors import ErrorCodes
 from kvclient import (
     Client,
     ClientClosed,
@@ -26,7 +30,6 @@ from kvproto.etcd import rpc_pb2 as rpc
 from tests.client import raw_server as raw
 from tests.client.raw_server import raw_server
 from tests.client.servers import (
-    WAIT_S,
     Hang,
     Reject,
     Respond,
@@ -36,7 +39,7 @@ from tests.client.servers import (
     scripted_server,
     unused_endpoint,
 )
-from tests.waiting import until_blocking
+from tests.waiting import WAIT_S, until_blocking
 
 NO_LEADER = Reject(StatusCode.UNAVAILABLE, "etcdserver: no leader")
 NOT_PROPOSED = Reject(StatusCode.UNAVAILABLE, "etcdserver: not proposed: the leader could not be reached in time")
@@ -58,12 +61,12 @@ FAULTS = {  # injected after the whole request has been received
     "TCP reset": raw.reset,
     "TCP close": raw.close,
     "no HTTP/2": raw.garbage,
-    "NO_ERROR": raw.reset_stream(0x0),
-    "INTERNAL_ERROR": raw.reset_stream(0x2),
-    "CANCEL": raw.reset_stream(0x8),
-    "ENHANCE_YOUR_CALM": raw.reset_stream(0xB),
-    "INADEQUATE_SECURITY": raw.reset_stream(0xC),
-    "GOAWAY, stream seen": raw.go_away(2**31 - 1),
+    "NO_ERROR": raw.reset_stream(ErrorCodes.NO_ERROR),
+    "INTERNAL_ERROR": raw.reset_stream(ErrorCodes.INTERNAL_ERROR),
+    "CANCEL": raw.reset_stream(ErrorCodes.CANCEL),
+    "ENHANCE_YOUR_CALM": raw.reset_stream(ErrorCodes.ENHANCE_YOUR_CALM),
+    "INADEQUATE_SECURITY": raw.reset_stream(ErrorCodes.INADEQUATE_SECURITY),
+    "GOAWAY, stream seen": raw.go_away(last_stream=raw.STREAM_ID_MAX),
     "HTTP 502": raw.http_status(502),
     "HTTP 503": raw.http_status(503),
     "HTTP 429": raw.http_status(429),
@@ -77,7 +80,7 @@ FAULTS = {  # injected after the whole request has been received
 
 @pytest.fixture
 def connect(connect):
-    """Force unary RPCs. The session stream is tested in tests/client/session."""
+    """Force unary RPCs. Batched calls are tested in tests/client/session."""
     return partial(connect, pipelined=False)
 
 
@@ -102,7 +105,9 @@ def test_write_is_not_retried_after_transport_fault(connect, server):
             assert (broken.requests, server.writes) == (1, 0), name
 
 
-@pytest.mark.parametrize("fault", [raw.reset_stream(0x7), raw.go_away(0)], ids=["REFUSED_STREAM", "GOAWAY"])
+@pytest.mark.parametrize(
+    "fault", [raw.reset_stream(ErrorCodes.REFUSED_STREAM), raw.go_away(last_stream=0)], ids=["REFUSED_STREAM", "GOAWAY"]
+)
 def test_write_is_retried_if_http2_guarantees_that_it_was_ignored(connect, server, fault):
     with raw_server(fault) as broken:
         connect([broken.endpoint, server.endpoint]).put("a", "1")
@@ -120,7 +125,7 @@ def test_response_after_graceful_goaway_is_accepted_and_next_call_reconnects(con
     with raw_server(go_away_and_respond) as closing:
         client = connect(closing.endpoint)
         assert [client.put("a", "1").revision for _ in range(3)] == [2, 2, 2]
-    assert streams == [1, 1, 1]
+    assert streams == [1, 1, 1], "each call is the first stream of a new connection"
 
 
 def test_read_fails_over_after_transport_fault(connect, server):

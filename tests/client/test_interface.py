@@ -1,4 +1,8 @@
-"""The public interface of both clients: the requests that they send, argument checks, and sync/async parity."""
+"""The public interface of both clients: the requests that they send, argument checks, and sync/async parity.
+
+`server` is the real etcd API on top of a fake replica: node 1, the leader in ballot round 7 (etcd's term).
+`read_barriers` counts the linearizable reads that a server has received.
+"""
 
 import inspect
 

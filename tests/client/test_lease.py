@@ -202,10 +202,11 @@ def test_cancel_scope_propagates_external_cancellation(cancels):
 
 @pytest.mark.slow
 async def test_slow_renewal_still_counts_after_the_next_endpoint_is_tried():
+    """Both servers withhold their answers until the renewal has reached the second. Then only the first answers."""
     async with serve() as slow, serve() as silent:
         endpoints = [f"127.0.0.1:{server.port}" for server in (slow, silent)]
         async with AsyncClient(endpoints) as client, client.lease(6) as lease:
-            if not slow.replica.store.leases():
+            if not slow.replica.store.leases():  # the renewal goes first to the server that granted the lease
                 slow, silent = silent, slow  # noqa: PLW2901
             slow.replica.quorum.clear()
             silent.replica.quorum.clear()

@@ -1,4 +1,7 @@
-"""Sharing a client between threads and tasks, and its behaviour on close, cancellation, signals and exit."""
+"""Sharing a client between threads and tasks, and its behaviour on close, cancellation, signals and exit.
+
+`server.pause()` blocks requests as if there were no quorum, and `server.replica.waiting` counts the blocked ones.
+"""
 
 import asyncio
 import subprocess
@@ -9,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from kvclient import AsyncClient, Client, ClientClosed, KvError, UnknownOutcome
 
-from tests.client.servers import WAIT_S, Hang, scripted_server, unused_endpoint
+from tests.client.servers import Hang, scripted_server, unused_endpoint
 from tests.client.session.stream_servers import ignore_batch, stream_server
-from tests.waiting import until, until_blocking
+from tests.waiting import WAIT_S, until, until_blocking
 
 
 def test_threads_share_a_client(server, close_later):
@@ -162,12 +165,12 @@ def test_cancellation_takes_precedence_over_close(server, loop):
     loop.run(scenario())
 
 
-def run_python(program: str, *arguments: str, warnings_allowed: bool = False) -> str:
+def run_python(program: str, *arguments: str) -> str:
     """Run `program` in a subprocess, check that it exits cleanly, and return its output."""
     command = [sys.executable, "-W", "error", "-c", program, *arguments]
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert result.returncode == 0, result.stderr
-    assert warnings_allowed or result.stderr == ""
+    assert result.stderr == ""
     return result.stdout
 
 
@@ -289,6 +292,7 @@ def test_garbage_collection_closes_the_client(server):
 
 
 def test_thread_blocking_after_its_call_does_not_stall_wakeups(close_later):
+    """Threads whose responses arrive together wake one another, so each must wake the next before it returns."""
     with stream_server() as server, ThreadPoolExecutor(8) as pool:
         client = Client(server.endpoint, timeout=WAIT_S)
         barrier = threading.Barrier(8)
@@ -333,5 +337,6 @@ with kvclient.Client(sys.argv[1], timeout=100) as client:
 
 @pytest.mark.slow
 def test_interrupting_main_thread_does_not_stall_wakeups():
+    """Threads whose responses arrive together wake one another. KeyboardInterrupt must not break that chain."""
     with stream_server() as server:
         assert run_python(REPEATED_INTERRUPT_SCRIPT, server.endpoint) == "True True\n"

@@ -4,7 +4,7 @@ import json
 
 import pytest
 from kvclient import Client, FailedPrecondition, InvalidArgument, Member, NotFound, Unavailable
-from kvclient._transport import ClientContext, EndpointSelector
+from kvclient._context import ClientContext, EndpointSelector
 
 from tests.client.cli.runner import CliRunner, error_line
 from tests.waiting import WAIT_S, until_blocking
@@ -45,7 +45,7 @@ def test_change_without_a_quorum_is_a_definite_failure(kv_cluster, kv_client):
 @pytest.mark.kv_cluster(nodes=1)
 def test_member_commands(kv_cluster, monkeypatch):
     kv = CliRunner(monkeypatch, KV_ENDPOINTS=kv_cluster.endpoint(1), KV_TIMEOUT=str(WAIT_S))
-    assert "2147483647" in kv.ok("member", "add", "--help").decode()
+    assert str(2**31 - 1) in kv.ok("member", "add", "--help").decode(), "the help shows the highest id"
     assert kv.ok("member", "add", "127.0.0.1:1", "--id", "7") == b"7\n"
     assert json.loads(kv.ok("-o", "json", "member", "add", "127.0.0.1:2", "--learner"))["member"]["ID"] == 8
     kv.ok("member", "update", "7", "127.0.0.1:3")
@@ -74,12 +74,14 @@ def test_client_outlives_its_configured_node(connect, kv_cluster):
 
 def test_following_keeps_proxies_and_drops_departed_members():
     context = ClientContext("a:1,proxy:1", timeout_s=1, refresh_interval_s=1)
-    context.follow([member_at("a:1"), member_at("b:1"), member_at("learner:1", is_learner=True), member_at("bad:url")])
+    context.update_endpoints(
+        [member_at("a:1"), member_at("b:1"), member_at("learner:1", is_learner=True), member_at("bad:url")]
+    )
     assert context.endpoints == ["a:1", "proxy:1", "b:1"]
     context.preferred = 2
     selector = EndpointSelector(context.endpoints, first=2, rng=context.rng)
-    context.follow([member_at("b:1")])
-    context.follow([])
+    context.update_endpoints([member_at("b:1")])
+    context.update_endpoints([])
     assert (context.endpoints, context.preferred) == (["proxy:1", "b:1"], 1)
     assert selector.endpoint in context.endpoints
 

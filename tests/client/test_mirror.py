@@ -36,6 +36,7 @@ def test_follows_whole_transactions(client):
         revision = client.txn().then(Delete("c/1", prefix=True), Put(b"c/\xff", "new")).commit().revision
         while (snapshot := mirror.snapshot()).revision < revision:
             assert len(snapshot) == 120
+        # The transaction added one key and deleted 31: c/1, c/10 to c/19, and c/100 to c/119.
         assert (len(before), len(snapshot), mirror.get(b"\xff"), mirror.get("1")) == (120, 90, b"new", None)
         assert not mirror.wait_for(revision + 1, timeout=0.03)
         assert mirror.wait_for(client.put("elsewhere", "").revision, timeout=WAIT_S)

@@ -151,6 +151,7 @@ NO_LEADER = "etcdserver: no leader"
 
 
 def retry_state(is_read, *, first=0, endpoints=ENDPOINTS, timeout_s=6.0, now=100.0):
+    """Start a call. By default it begins at time 100 and has its deadline at 106."""
     return RetryState(is_read=is_read, endpoints=endpoints, first=first, timeout_s=timeout_s, now=now, rng=Random(7))
 
 

@@ -23,7 +23,9 @@ def test_events_arrive_in_order_from_watch_start(client):
         client.put("elsewhere", "not this")
         client.delete("config/a")
         assert [watch.next(timeout=20.0) for _ in range(2)] == [
-            Event(b"config/a", 3, kv=KeyValue(b"config/a", b"1", 2, 3, 2, lease=0)),
+            Event(
+                b"config/a", 3, kv=KeyValue(b"config/a", b"1", create_revision=2, mod_revision=3, version=2, lease=0)
+            ),
             Event(b"config/a", 5, kv=None),
         ]
         assert watch.revision == 5
@@ -179,8 +181,12 @@ def test_cursor_parses_put_and_delete_events():
     before = rpc.KeyValue(key=b"k", value=b"old", create_revision=2, mod_revision=2, version=1, lease=9)
     deleted = rpc.Event(type=rpc.Event.DELETE, kv=rpc.KeyValue(key=b"k", mod_revision=4), prev_kv=before)
     first, second = cursor(2).advance(response(4, put(3), deleted), endpoint="a:1")
-    assert first == Event(b"k", 3, kv=KeyValue(b"k", b"v", 3, 3, 1, lease=0), prev_kv=None)
-    assert second == Event(b"k", 4, kv=None, prev_kv=KeyValue(b"k", b"old", 2, 2, 1, lease=9))
+    assert first == Event(
+        b"k", 3, kv=KeyValue(b"k", b"v", create_revision=3, mod_revision=3, version=1, lease=0), prev_kv=None
+    )
+    assert second == Event(
+        b"k", 4, kv=None, prev_kv=KeyValue(b"k", b"old", create_revision=2, mod_revision=2, version=1, lease=9)
+    )
     assert (first.value, second.value) == (b"v", None)
 
 

@@ -35,7 +35,7 @@ def make_kv(key: str, value: str, revision: int) -> KeyValue:
     ("example", "arguments", "expected_output"),
     [
         pytest.param(demo, [], "SIGKILL", id="demo"),
-        pytest.param(fibonacci, ["--terms", "100"], "218922995834555169026", id="fibonacci"),
+        pytest.param(fibonacci, ["--terms", "100"], "218922995834555169026", id="fibonacci"),  # the last term
         pytest.param(leader_election, [], "was lost: ", id="leader_election"),
     ],
 )
@@ -83,8 +83,8 @@ def test_fibonacci_workers_agree_after_leader_failure(
 
 
 def test_fibonacci_verification_detects_errors() -> None:
-    *head, last = (make_kv(fibonacci.term_key(i), f"{term} by Ada", 2 + i) for i, term in enumerate([0, 1, 1, 2, 3]))
-    assert fibonacci.verify_sequence([*head, last], terms=5) == {"Ada": 5}
+    *earlier, last = (make_kv(fibonacci.term_key(i), f"{term} by Ada", 2 + i) for i, term in enumerate([0, 1, 1, 2, 3]))
+    assert fibonacci.verify_sequence([*earlier, last], terms=5) == {"Ada": 5}
     for tail, message in (
         ([], "found 4 terms"),
         ([replace(last, key=fibonacci.term_key(5).encode())], "term 4 is missing"),
@@ -93,7 +93,7 @@ def test_fibonacci_verification_detects_errors() -> None:
         ([replace(last, create_revision=3)], "before its predecessor"),
     ):
         with pytest.raises(SystemExit, match=message):
-            fibonacci.verify_sequence(head + tail, terms=5)
+            fibonacci.verify_sequence(earlier + tail, terms=5)
 
 
 @pytest.mark.kv_cluster(nodes=1)

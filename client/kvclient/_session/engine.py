@@ -1,5 +1,7 @@
 """The client side of the session protocol, as a state machine without I/O.
 
+The protocol is a kvstore extension. Its session, unlike etcd's lease-based one, exists to deduplicate retried writes.
+
 Submitted calls are queued until `take_batch` packs as many as the send window allows into one message. Responses may
 arrive in any order. After a stream is lost, outstanding calls are resent on the next one; writes keep their session
 and sequence number so that the server can deduplicate them. A write is *in doubt* if an earlier attempt may have been
@@ -32,7 +34,7 @@ QUEUED_CALLS_MAX: Final = 100_000
 BATCH_BYTES_MAX: Final = 3 * 512 * 1024  # servers reject messages above about 2 MiB
 DEADLINE_RESOLUTION_S: Final = 0.01
 
-_SENT, _DONE, _QUEUED, _RETRY = State.SENT, State.DONE, State.QUEUED, State.RETRY
+_SENT, _DONE, _QUEUED, _RETRY = State.SENT, State.DONE, State.QUEUED, State.RETRY  # faster to look up
 
 
 class DisconnectReason(enum.Enum):
@@ -220,7 +222,7 @@ class SessionEngine:
         if window.is_paused:
             return None
         batch = BatchBuilder(writes.session)
-        batch.message.new_from = writes.next_sequence
+        batch.message.new_from = writes.next_sequence  # writes with lower sequence numbers are retries
         requests = window.requests
         self._fill(batch, writes.retries)
         if not writes.retries:
@@ -284,7 +286,7 @@ class SessionEngine:
         by_sequence, next_sequence = writes.by_sequence, writes.next_sequence
         requests, size, requests_max = window.requests, window.size, window.requests_max
         size_max = min(window.bytes_max, size + BATCH_BYTES_MAX)
-        sequence_end = writes.first_unacknowledged() + requests_max
+        sequence_limit = writes.first_unacknowledged() + requests_max
         while source and requests < requests_max:
             call = source[0]
             if call.state is _DONE:
@@ -305,7 +307,7 @@ class SessionEngine:
                     batch.add_read(call)
             else:
                 if not call.number:
-                    if next_sequence >= sequence_end:
+                    if next_sequence >= sequence_limit:
                         break
                     call.number = number = next_sequence
                     next_sequence = number + 1

@@ -1,6 +1,9 @@
 """Bookkeeping for `SessionEngine`: the send window, outstanding reads and writes, and retry backoff.
 
 For speed, the engine updates the public counters of these classes directly in its per-batch loops.
+
+The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
+recognize a retried write by its sequence number.
 """
 
 import math
@@ -126,7 +129,7 @@ class InFlightReads:
             if call.state is State.DONE:
                 continue
             call.state = State.DONE
-            if version:
+            if version:  # 0 means that the key does not exist
                 results.append((call, KeyValue(call.key, value, create_revision, mod_revision, version, lease)))
             else:
                 results.append((call, None))

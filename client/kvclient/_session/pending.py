@@ -190,7 +190,7 @@ class BatchBuilder:
     def __init__(self, session: int) -> None:
         self.message = ClientBatch()
         self._session = session
-        self._put_start = self._put_end = 0  # sequence range of the buffered puts
+        self._put_start = self._put_end = 0  # the buffered puts have the sequence numbers [start, end)
         self._put_keys: list[bytes] = []
         self._put_values: list[bytes] = []
         self._get_numbers: list[int] = []

@@ -1,10 +1,13 @@
-"""The asyncio driver that connects a `SessionEngine` (batching and exactly-once retries) to gRPC streams.
+"""Connects a `SessionEngine` (batching and exactly-once retries) to gRPC streams.
 
 A batch is sent after the other tasks of the current loop iteration have run, so that their calls share it. Calls have
 no task or timer of their own: one timer tracks the earliest deadline.
 
 The pipeline connects on the first call. To switch to the leader it opens a second stream, drains the first and then
 closes it. If the leader is unreachable, it keeps the current stream.
+
+The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
+recognize a retried write by its sequence number.
 """
 
 import asyncio
@@ -16,13 +19,13 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from kvproto.session_pb2 import ClientBatch, Leader, ServerBatch
 
+from kvclient._context import ClientContext, EndpointSelector, is_host_name
 from kvclient._grpc import Stream
 from kvclient._pool import ConnectionPool
 from kvclient._process import start_task
 from kvclient._retry import CLOSED_DURING_CALL, STALE_TOKEN, Failure, is_access_denied, parse_new_cluster_id
 from kvclient._session.engine import DisconnectReason, SessionEngine
 from kvclient._session.pending import PendingCall
-from kvclient._transport import ClientContext, EndpointSelector, is_host_name
 from kvclient.errors import ClientClosed, Code, KvError
 
 logger = logging.getLogger(__name__)
@@ -267,7 +270,7 @@ class Pipeline:
             case DisconnectReason() as reason:
                 assert self._stream is not None, "the engine is open without a stream"
                 message = STALE_TOKEN[0] if reason is DisconnectReason.LOG_IN else reason.value
-                self._fail_over(self._stream.recover(Failure(Code.UNAVAILABLE, message, engine.endpoint)))
+                self._fail_over(self._stream.prepare_retry(Failure(Code.UNAVAILABLE, message, engine.endpoint)))
         if self._leader_stream is not None and self._leader_stream.first_batch is not None and engine.is_drained(now):
             self._switch_to(self._leader_stream)
         self._resolve_futures()
@@ -322,8 +325,8 @@ class _Stream:
     def send(self, batch: ClientBatch) -> None:
         self._rpc.send(batch.SerializeToString())
 
-    def recover(self, failure: Failure) -> Failure:
-        return self._pool.recover(self._rpc, failure)
+    def prepare_retry(self, failure: Failure) -> Failure:
+        return self._pool.prepare_retry(self._rpc, failure)
 
     def stop(self) -> "asyncio.Task[None]":
         """Cancel the RPC and return its task, which will finish shortly."""
@@ -349,7 +352,7 @@ class _Stream:
                 status = await rpc.read()
             if not isinstance(status, Failure):
                 status = Failure(Code.UNAVAILABLE, "the server ended the stream", self.endpoint)
-            self._pipeline.on_failure(self, self.recover(status))
+            self._pipeline.on_failure(self, self.prepare_retry(status))
 
     def _check_opened(self) -> None:
         if self.first_batch is None:

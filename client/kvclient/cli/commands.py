@@ -5,7 +5,7 @@ from typing import BinaryIO
 
 import click
 
-from kvclient._transport import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S
+from kvclient._context import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S
 from kvclient.cli import render
 from kvclient.cli.auth import auth, role, user
 from kvclient.cli.bench import bench

@@ -14,8 +14,8 @@ from typing import Any, Final, NoReturn
 
 import click
 
+from kvclient._context import parse_endpoints
 from kvclient._retry import validate_timeout
-from kvclient._transport import parse_endpoints
 from kvclient.cli.credentials import Credentials
 from kvclient.errors import KvError, UnknownOutcome
 from kvclient.keys import to_printable
@@ -49,7 +49,7 @@ class Settings:
     credentials: Credentials
 
     def client(self) -> Client:
-        """Create a client for one command, skipping the cost of opening a session."""
+        """Create a client for one command, which makes too few calls to gain from batching."""
         return self.credentials.connect(Client, self.endpoints, timeout=self.timeout_s, pipelined=False)
 
 

@@ -128,7 +128,7 @@ def keep_alive(ctx: click.Context, lease_id: int, *, once: bool) -> None:
             while ttl_s := client.leases.keep_alive(lease_id, timeout=timeout_s):
                 if once:
                     return
-                timeout_s = max(settings.timeout_s, ttl_s * 2 / 3)
+                timeout_s = max(settings.timeout_s, ttl_s * 2 / 3)  # keep retrying for as long as the lease can last
                 time.sleep(ttl_s / 3)
         except KeyboardInterrupt:
             ctx.exit(ExitCode.INTERRUPTED)

@@ -29,8 +29,8 @@ def member() -> None:
 def list_members(settings: Settings) -> None:
     """List the members with their role, reachability and lag.
 
-    Reachability and lag (in log slots) are the leader's view. If the endpoint has no leader, they are shown as "-" and
-    the list may be out of date.
+    Reachability and lag (in log entries) are the leader's view. If the endpoint has no leader, they are shown as "-"
+    and the list may be out of date.
 
     \b
     Examples:

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
 PIPE_WIDTH = 10_000  # in characters; wide enough that piped tables are not wrapped
 KEY_COLUMNS = ("key", "value", "version", "created", "modified", "lease")
+# "ballot", "decided" and "applied" correspond to etcdctl's raft term, raft index and raft applied index.
 STATUS_COLUMNS = ("endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version")
 ALARM_COLUMNS = ("id", "alarm")
 HASH_COLUMNS = ("endpoint", "hash", "revision", "compacted")
@@ -162,7 +163,7 @@ def print_permissions(permissions: Sequence[Permission], output: str | None) -> 
 
 
 def _permission_json(permission: Permission) -> dict[str, str]:
-    key, end = (base64.b64encode(raw).decode() for raw in (permission.key, permission.range_end))
+    key, end = _base64(permission.key), _base64(permission.range_end)
     return {"permType": permission.access.upper(), "key": key, "range_end": end}
 
 

@@ -29,7 +29,7 @@ class CliRunner:
     def __call__(self, *arguments: str, stdin: bytes = b"") -> CliResult:
         out, err = io.BytesIO(), io.BytesIO()
         with self._monkeypatch.context() as patch:
-            for name, value in {"COLUMNS": "120", "GRPC_VERBOSITY": "NONE", **self.environment}.items():
+            for name, value in {"COLUMNS": "120", **self.environment}.items():
                 patch.setenv(name, value)
             patch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin)))
             patch.setattr(sys, "stdout", io.TextIOWrapper(out, write_through=True))

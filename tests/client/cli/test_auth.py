@@ -8,6 +8,7 @@ from urllib.parse import urlencode
 
 import pytest
 from kvclient import Client, PermissionDenied
+from kvclient.cli.common import ExitCode
 
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
 from tests.e2e.clusters import kv_admin
@@ -57,7 +58,7 @@ def test_users_roles_and_permissions(kv):
 )
 def test_usage_errors(monkeypatch, arguments, reason):
     result = CliRunner(monkeypatch)(*arguments.split())
-    assert result.code == 2
+    assert result.code == ExitCode.USAGE
     assert reason in error_line(result.err)
 
 
@@ -65,7 +66,7 @@ def test_usage_errors(monkeypatch, arguments, reason):
 def test_every_source_of_a_password(kv, store, tmp_path):
     kv.ok("user", "add", "root:old")
     kv.ok("auth", "enable")
-    assert kv("put", "k", "v").code == 3
+    assert kv("put", "k", "v").code == ExitCode.FAILED
     kv.ok("--user", "root:old", "user", "passwd", "root", stdin=b"new\n")
     assert "authentication failed" in error_line(kv("--user", "root:old", "get", "k").err)
 

@@ -1,11 +1,17 @@
-"""`kv-client bench` and its latency histogram."""
+"""`kv-client bench` and its latency histogram.
+
+The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
+recognize a retried write by its sequence number.
+"""
 
 import json
 import re
 from itertools import pairwise
 
 import pytest
+from kvclient import Code
 from kvclient.cli.bench import KINDS, Histogram
+from kvclient.cli.common import ExitCode
 from kvproto.session_pb2 import ClientBatch
 
 from tests.client.cli.runner import CliRunner, error_line
@@ -39,7 +45,7 @@ def test_report_matches_the_load_on_the_server(bench, session_server, kind, conn
     assert 0 < latency["p50"] <= latency["p90"] <= latency["p99"] <= latency["p99.9"] <= latency["max"]
     assert 0 < latency["mean"] <= latency["max"]
     assert document["errors"] == {}
-    writes = {"put": calls, "get": 20, "txn": calls + 20}.get(kind)
+    writes = {"put": calls, "get": 20, "txn": calls + 20}.get(kind)  # all but "put" first write the 20 keys
     assert writes is None or session_server.store.applied == writes
     keys = {b"bench/%08d" % number for number in range(20)}
     assert set(session_server.store.values) <= keys if kind == "put" else set(session_server.store.values) == keys
@@ -70,7 +76,7 @@ def test_unreachable_server(monkeypatch):
         bench = CliRunner(monkeypatch, KV_ENDPOINTS=unreachable)
         for kind in ("put", "get"):
             result = bench("--timeout", "0.2", "bench", kind, *QUICK)
-            assert (result.code, result.out) == (3, b"")
+            assert (result.code, result.out) == (ExitCode.FAILED, b"")
             assert unreachable in error_line(result.err)
 
 
@@ -82,13 +88,13 @@ def test_partial_errors_are_reported_with_exit_code_3(monkeypatch):
         for entry in batch.entries:
             if not entry.sequence % 2:
                 rejection = responses.writes.add(sequence=entry.sequence).error
-                rejection.code, rejection.message = 8, "etcdserver: too many requests"
+                rejection.code, rejection.message = Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests"
         return responses
 
     with stream_server(None, reject_even_sequences, repeat=True) as server:
         result = CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint)("-o", "json", "bench", "put", *QUICK)
     document = json.loads(result.out)
-    assert result.code == 3
+    assert result.code == ExitCode.FAILED
     assert document["calls"] > 0
     assert document["errors"]["ResourceExhausted"] > 0
     assert "ResourceExhausted" in error_line(result.err)
@@ -99,7 +105,7 @@ def test_partial_errors_are_reported_with_exit_code_3(monkeypatch):
 )
 def test_usage_errors(bench, session_server, arguments):
     result = bench("bench", *arguments)
-    assert (result.code, result.out) == (2, b"")
+    assert (result.code, result.out) == (ExitCode.USAGE, b"")
     assert error_line(result.err)
     assert session_server.opens == []
 

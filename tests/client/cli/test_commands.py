@@ -1,4 +1,8 @@
-"""The key-value and status commands of `kv-client`, their output formats, and the help texts."""
+"""The key-value and status commands of `kv-client`, their output formats, and the help texts.
+
+`kv` runs the command against `server`. `server` is the real etcd API on top of a fake replica: node 1, the leader in
+ballot round 7 (etcd's term).
+"""
 
 import base64
 import json
@@ -9,11 +13,12 @@ from importlib import metadata
 import click
 import pytest
 from kvclient.cli import main
+from kvclient.cli.common import ExitCode
 from kvproto.command_pb2 import Entry, PublishMember
 
 from tests.client.cli.runner import error_line
 
-EVERY_BYTE = bytes(range(1, 256))
+NONZERO_BYTES = bytes(range(1, 256))
 
 
 def fill(kv, *keys: str) -> None:
@@ -38,7 +43,7 @@ def test_put_and_get(kv):
 
 
 def test_put_reads_value_from_stdin(kv):
-    value = b"\0" + EVERY_BYTE + b"\r\n\n"
+    value = b"\0" + NONZERO_BYTES + b"\r\n\n"
     assert kv.ok("put", "photo", "-", stdin=value) == b"OK\n"
     assert kv.ok("get", "photo") == value + b"\n"
     kv.ok("put", "nothing", "-", stdin=b"")
@@ -54,9 +59,9 @@ def test_double_dash_ends_options(kv):
 
 def test_missing_key_exits_with_1(kv):
     result = kv("get", "missing")
-    assert (result.code, result.out, error_line(result.err)) == (1, b"", "key not found: missing")
+    assert (result.code, result.out, error_line(result.err)) == (ExitCode.NEGATIVE, b"", "key not found: missing")
     result = kv("get", "--keys-only", "missing")
-    assert (result.code, result.out, error_line(result.err)) == (1, b"", "key not found: missing")
+    assert (result.code, result.out, error_line(result.err)) == (ExitCode.NEGATIVE, b"", "key not found: missing")
     result = kv("get", "caf\udce9\n\x1b[31m☃")
     assert error_line(result.err) == r"key not found: caf\xe9\n\x1b[31m☃"
 
@@ -84,7 +89,7 @@ def test_get_serializable_needs_no_quorum(kv, server):
     fill(kv, "a")
     server.pause()
     assert kv.ok("get", "a", "--serializable") == b"value of a\n"
-    assert kv("--timeout", "0.1", "get", "a").code == 3
+    assert kv("--timeout", "0.1", "get", "a").code == ExitCode.FAILED
 
 
 def test_get_json_and_table(kv):
@@ -109,7 +114,7 @@ def test_get_json_and_table(kv):
     assert heading == ["key", "value", "version", "created", "modified", "lease"]
     assert row == [r"caf\xe9", r"x\ny", "2", "2", "3", "0"]
     result = kv("-o", "json", "get", "missing")
-    assert (result.code, json.loads(result.out)["kvs"]) == (1, [])
+    assert (result.code, json.loads(result.out)["kvs"]) == (ExitCode.NEGATIVE, [])
 
 
 # del, cas
@@ -128,16 +133,20 @@ def test_cas_swaps_or_reports_current_value(kv):
     kv.ok("put", "leader", "alice")
     assert kv.ok("cas", "leader", "alice", "bob") == b"OK\n"
     result = kv("cas", "leader", "alice", "carol")
-    assert (result.code, result.out, error_line(result.err)) == (1, b"", "comparison failed: leader is bob")
+    assert (result.code, result.out, error_line(result.err)) == (
+        ExitCode.NEGATIVE,
+        b"",
+        "comparison failed: leader is bob",
+    )
     assert kv.ok("get", "leader") == b"bob\n"
     result = kv("cas", "missing", "", "x")
-    assert (result.code, result.out, error_line(result.err)) == (1, b"", "key not found: missing")
+    assert (result.code, result.out, error_line(result.err)) == (ExitCode.NEGATIVE, b"", "key not found: missing")
 
 
 def test_cas_absent(kv):
     assert kv.ok("cas", "--absent", "leader", "alice") == b"OK\n"
     result = kv("cas", "--absent", "leader", "bob")
-    assert (result.code, error_line(result.err)) == (1, "comparison failed: leader is alice")
+    assert (result.code, error_line(result.err)) == (ExitCode.NEGATIVE, "comparison failed: leader is alice")
     document = json.loads(kv.ok("-o", "json", "cas", "leader", "alice", "bob"))
     assert (document["succeeded"], document["responses"]) == (True, [{"response_put": {"header": {"revision": 3}}}])
     assert json.loads(kv("-o", "json", "cas", "leader", "alice", "bob").out)["succeeded"] is False
@@ -151,7 +160,7 @@ def test_cas_truncates_long_values_in_errors(kv):
 
 # txn
 
-LOCK = b"""\
+LOCK_TXN = b"""\
 # take the lock if it is free
 version("lock") = 0
 
@@ -164,13 +173,13 @@ del --prefix temporary/
 
 
 def test_txn_from_standard_input(kv):
-    assert kv.ok("txn", stdin=LOCK) == b"SUCCESS\nOK\nlock\nme and you\n"
-    assert kv.ok("txn", "-", stdin=LOCK) == b"FAILURE\nlock\nme and you\n0\n"
+    assert kv.ok("txn", stdin=LOCK_TXN) == b"SUCCESS\nOK\nlock\nme and you\n"
+    assert kv.ok("txn", "-", stdin=LOCK_TXN) == b"FAILURE\nlock\nme and you\n0\n"
 
 
 def test_txn_from_a_file(kv, tmp_path):
     path = tmp_path / "lock.txn"
-    path.write_bytes(LOCK)
+    path.write_bytes(LOCK_TXN)
     assert kv.ok("txn", str(path)) == b"SUCCESS\nOK\nlock\nme and you\n"
 
 
@@ -203,7 +212,8 @@ def test_status_plain_and_json(kv, server):
     plain = kv.ok("-o", "plain", "status").decode()
     assert plain.count("\n") == 1
     endpoint, member_id, leader, ballot, decided, applied, size, version = plain.rstrip("\n").split("\t")
-    assert [endpoint, member_id, leader, ballot, decided, applied, version] == [server.endpoint, *"1170", "0", "3.6.0"]
+    assert (endpoint, member_id, leader, version) == (server.endpoint, "1", "1", "3.6.0")
+    assert (ballot, decided, applied) == ("7", "0", "0")
     assert int(size) > 0
     (document,) = json.loads(kv.ok("-o", "json", "status"))
     assert document == {

@@ -1,4 +1,7 @@
-"""Error messages and exit codes of `kv-client`."""
+"""Error messages and exit codes of `kv-client`.
+
+`read_barriers` counts the linearizable reads that a server has received.
+"""
 
 import os
 import signal
@@ -6,14 +9,14 @@ import subprocess
 
 import pytest
 from grpc import StatusCode
+from kvclient.cli.common import INT64_MAX
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from tests.client import raw_server as raw
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
 from tests.client.raw_server import raw_server
-from tests.client.servers import WAIT_S, Hang, Reject, scripted_server, unused_endpoint
-
-INT64_MAX = 2**63 - 1
+from tests.client.servers import Hang, Reject, scripted_server, unused_endpoint
+from tests.waiting import WAIT_S
 
 # Usage errors
 
@@ -164,7 +167,7 @@ def test_table_escapes_unencodable_characters(kv):
     assert rb"\u2603" in result.out
 
 
-def test_grpc_logs_stay_off_stderr(kv):
+def test_http2_error_prints_only_one_line(kv):
     with raw_server(raw.go_away_with_error) as broken:
         result = kv.run_process("--endpoints", broken.endpoint, "put", "a", "1")
     assert (result.code, result.out) == (4, b"")

@@ -4,9 +4,11 @@ import json
 import signal
 import subprocess
 import sys
+from base64 import b64encode
 
 import pytest
 from kvclient import Client
+from kvclient.cli.common import ExitCode
 
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
 from tests.waiting import WAIT_S
@@ -61,8 +63,8 @@ def test_watch_json(start, client):
     client.delete("a")
     watch = start("-o", "json", "watch", "a", "--rev", "1", "--prev-kv")
     put, deleted = (json.loads(watch.stdout.readline()) for _ in range(2))
-    assert (put["type"], put["kv"]["value"], "prev_kv" in put) == ("PUT", "b25l", False)
-    assert (deleted["type"], deleted["kv"]) == ("DELETE", {"key": "YQ==", "mod_revision": 3})
+    assert (put["type"], put["kv"]["value"], "prev_kv" in put) == ("PUT", b64encode(b"one").decode(), False)
+    assert (deleted["type"], deleted["kv"]) == ("DELETE", {"key": b64encode(b"a").decode(), "mod_revision": 3})
     assert deleted["prev_kv"] == put["kv"]
 
 
@@ -81,7 +83,7 @@ def test_watch_runs_command_per_event_until_it_fails(kv, client, tmp_path):
 def test_missing_executable_is_a_usage_error(kv, client):
     client.put("a", "")
     result = kv("watch", "a", "--rev", "1", "--", "/nowhere/at/all")
-    assert (result.code, "cannot run /nowhere/at/all: No such file" in error_line(result.err)) == (2, True)
+    assert (result.code, "cannot run /nowhere/at/all: No such file" in error_line(result.err)) == (ExitCode.USAGE, True)
 
 
 # lease
@@ -100,8 +102,8 @@ def test_lease_lifecycle(kv, client):
     assert client.get("a") is None
     for command in ("timetolive", "keep-alive"):
         result = kv("lease", command, lease)
-        assert (result.code, error_line(result.err)) == (1, f"lease not found: {lease}")
-    assert kv("lease", "revoke", lease).code == 3
+        assert (result.code, error_line(result.err)) == (ExitCode.NEGATIVE, f"lease not found: {lease}")
+    assert kv("lease", "revoke", lease).code == ExitCode.FAILED
 
 
 def test_invalid_lease_id(kv):
@@ -129,7 +131,7 @@ def test_lock_passes_token_and_exit_code_then_releases(kv, client, tmp_path):
 def test_lock_wait_timeout_exits_with_1(kv, client):
     with client.lock("job") as lock:
         result = kv("lock", "job", "--wait", "0", "--", "false")
-        assert result.code == 1
+        assert result.code == ExitCode.NEGATIVE
         assert error_line(result.err) == f"job: not acquired within 0.0 s; blocked by {lock.key.decode()}"
 
 
@@ -140,7 +142,7 @@ def test_signal_releases_the_lock(start, client, number):
     key = holder.stdout.readline().rstrip("\n")
     assert client.get(key) is not None
     holder.send_signal(number)
-    assert holder.wait(WAIT_S) == 130
+    assert holder.wait(WAIT_S) == ExitCode.INTERRUPTED
     assert client.get(key) is None
 
 
@@ -151,7 +153,7 @@ def test_lock_loss_terminates_the_command(start, client):
     assert holder.stdout.readline() == "started\n"
     (lease,) = client.leases.all()
     client.leases.revoke(lease)
-    assert holder.wait(WAIT_S) == 3
+    assert holder.wait(WAIT_S) == ExitCode.FAILED
     assert "was lost: expired or revoked" in error_line(holder.stderr.read())
 
 
@@ -204,7 +206,7 @@ def test_import_batches_puts_and_last_duplicate_wins(kv, client):
     lines = b"".join(b'{"key": "k%d", "value": "%d"}\n' % (number % 300, number) for number in range(301))
     assert kv.ok("import", stdin=lines) == b"301\n"
     assert client.get("k0").value == b"300"
-    assert client.get("k0").mod_revision < 10
+    assert client.get("k0").mod_revision < 10, "a few transactions carry all 301 puts"
 
 
 def test_import_reports_malformed_line(kv):
@@ -215,13 +217,13 @@ def test_import_reports_malformed_line(kv):
         (b'{"key": "a", "value_base64": "!"}', "Only base64 data"),
     ):
         result = kv("import", stdin=b'\n{"key": "a", "value": "b"}\n' + line)
-        assert result.code == 2
+        assert result.code == ExitCode.USAGE
         assert "line 3: " + reason in error_line(result.err)
 
 
 def test_import_of_missing_file(kv):
     result = kv("import", "/nowhere/at/all")
-    assert (result.code, "No such file" in error_line(result.err)) == (2, True)
+    assert (result.code, "No such file" in error_line(result.err)) == (ExitCode.USAGE, True)
 
 
 # snapshot
@@ -238,7 +240,7 @@ def test_snapshot_save_and_status(kv, client, tmp_path):
     data[size // 2] ^= 1
     file.write_bytes(data)
     result = kv("snapshot", "status", str(file))
-    assert (result.code, "is corrupt or truncated" in error_line(result.err)) == (1, True)
+    assert (result.code, "is corrupt or truncated" in error_line(result.err)) == (ExitCode.NEGATIVE, True)
 
 
 def test_snapshot_save_to_unwritable_path(kv):
@@ -254,4 +256,4 @@ def test_snapshot_restore(kv, client, tmp_path):
     assert (result.code, result.err) == (0, ""), result
     assert (directory / "state.db").exists()
     result = kv.run_process("snapshot", "restore", str(file), "--data-dir", str(directory))
-    assert (result.code, "is not empty" in result.err) == (3, True)
+    assert (result.code, "is not empty" in result.err) == (ExitCode.FAILED, True)

@@ -57,7 +57,7 @@ def new_client_after_fork_and_spawn():
 
 @scenario
 def inherited_client_has_its_own_session():
-    """In a shared session, the processes would reuse sequence numbers, and the server would drop their writes."""
+    """Servers deduplicate writes by session id and sequence number, so processes sharing an id would lose writes."""
 
     def child():
         assert not tcp_connections(), "the child keeps the parent's connection alive"
@@ -167,6 +167,7 @@ def patch_for_gevent() -> None:
 
 
 def check_cooperative(client) -> None:
+    """Check that calls block only their own greenlet, and that forks and timeouts work under gevent."""
     import gevent
     import kvclient
 
@@ -245,7 +246,7 @@ def measure_memory():
     import psutil
 
     async def work(rounds):
-        for _ in range(rounds):
+        for _ in range(rounds):  # 1,000 calls each
             await asyncio.gather(*(client.get("a") for _ in range(890)), *(client.put("a", "1") for _ in range(100)))
             for _ in range(8):
                 blocking.get("a")

@@ -1,15 +1,16 @@
-"""Fixtures for the session tests."""
+"""Fixtures for the tests of the session stream, kvstore's RPC for batched, exactly-once calls."""
 
 import pytest
-from kvclient import _transport
+from kvclient import _context
 from kvclient._session import pipeline
 
-from tests.client.servers import WAIT_S
 from tests.client.session.driver import EngineDriver
+from tests.waiting import WAIT_S
 
 
 @pytest.fixture
 def driver() -> EngineDriver:
+    """Return the client's protocol state machine, with a fake server and clock."""
     return EngineDriver()
 
 
@@ -17,4 +18,4 @@ def driver() -> EngineDriver:
 def no_stall_failover(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a slow test machine from triggering failovers, which would change the request counts."""
     monkeypatch.setattr(pipeline, "OPEN_TIMEOUT_S", WAIT_S)
-    monkeypatch.setattr(_transport, "STALL_TIMEOUT_MAX_S", WAIT_S)
+    monkeypatch.setattr(_context, "STALL_TIMEOUT_MAX_S", WAIT_S)

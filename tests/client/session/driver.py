@@ -1,4 +1,8 @@
-"""A driver for `SessionEngine` with a fake clock, and builders for calls and session messages."""
+"""A fake server and clock for the client's `SessionEngine`, and builders for calls and session messages.
+
+The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
+recognize a retried write by its sequence number.
+"""
 
 from dataclasses import dataclass, field
 from random import Random
@@ -16,38 +20,40 @@ from kvproto.session_pb2 import ClientBatch, Error, Opened, ServerBatch
 from kvstore.sim.workloads.actions import expand_entries
 
 STALL_TIMEOUT_S = 1.0
-LOST = Failure(Code.UNAVAILABLE, "Socket closed", "a:1")
+CONNECTION_LOST = Failure(Code.UNAVAILABLE, "Socket closed", "a:1")
 NO_LEADER = "etcdserver: no leader"
-EXPIRED = Error(code=5, message="kvstore: session expired", session_expired=True, outcome_unknown=True)
+SESSION_EXPIRED = Error(
+    code=Code.NOT_FOUND, message="kvstore: session expired", session_expired=True, outcome_unknown=True
+)
 
 
 @dataclass
-class Outcomes:
+class RecordingFuture:
     """Replaces a call's future and records every result or error delivered to it."""
 
-    all: list[Any] = field(default_factory=list)
+    outcomes: list[Any] = field(default_factory=list)
 
     @property
-    def only(self) -> Any:
-        assert len(self.all) == 1, self.all
-        return self.all[0]
+    def outcome(self) -> Any:
+        assert len(self.outcomes) == 1, self.outcomes
+        return self.outcomes[0]
 
 
 def put(key: str = "k", value: str = "v", *, deadline: float = 100.0) -> PendingCall:
-    return PendingCall.put(key.encode(), value.encode(), deadline=deadline, future=Outcomes())
+    return PendingCall.put(key.encode(), value.encode(), deadline=deadline, future=RecordingFuture())
 
 
 def get(key: str = "k", *, deadline: float = 100.0) -> PendingCall:
-    return PendingCall.get(key.encode(), deadline=deadline, future=Outcomes())
+    return PendingCall.get(key.encode(), deadline=deadline, future=RecordingFuture())
 
 
 def delete(key: str = "k", *, deadline: float = 100.0) -> PendingCall:
-    return PendingCall.from_call(_calls.delete(single_key(key)), deadline=deadline, future=Outcomes())
+    return PendingCall.from_call(_calls.delete(single_key(key)), deadline=deadline, future=RecordingFuture())
 
 
 def txn(key: str = "k", *, deadline: float = 100.0) -> PendingCall:
     parts = TransactionBuilder().when(Compare.exists(key)).then(Put(key, "new"))
-    return PendingCall.from_call(_calls.transaction(parts), deadline=deadline, future=Outcomes())
+    return PendingCall.from_call(_calls.transaction(parts), deadline=deadline, future=RecordingFuture())
 
 
 class EngineDriver:
@@ -60,6 +66,7 @@ class EngineDriver:
         self.now = 1000.0
 
     def submit(self, *pending: PendingCall) -> None:
+        """Queue calls, counting their deadlines from now."""
         for call in pending:
             call.deadline += self.now
             self.engine.submit(call)
@@ -77,19 +84,19 @@ class EngineDriver:
         """Submit `calls`, open session 7 and put them in flight."""
         self.submit(*calls)
         self.open()
-        self.take()
+        self.take_batch()
 
     def disconnect_reason(self) -> DisconnectReason | None:
         return self.engine.disconnect_reason(self.now)
 
-    def take(self) -> ClientBatch | None:
+    def take_batch(self) -> ClientBatch | None:
         """Return the next batch, expanded to one entry per call."""
         batch = self.engine.take_batch(self.now)
         return expand_batch(batch) if batch is not None else None
 
     def take_sequences(self) -> list[int]:
         """Return the sequence numbers in the next batch, which must contain only writes."""
-        batch = self.take()
+        batch = self.take_batch()
         assert batch is not None
         assert not batch.reads
         return [entry.sequence for entry in batch.entries]
@@ -98,19 +105,15 @@ class EngineDriver:
         self.engine.on_batch(batch, self.now)
         self.deliver()
 
-    def ack_puts(self, revisions: dict[int, int]) -> None:
-        """Acknowledge puts, given a map from sequence number to revision."""
+    def ack_put(self, *, sequence: int, revision: int) -> None:
+        self.receive(add_puts(ServerBatch(), sequence, revision))
+
+    def reject(self, *, sequence: int, error: Error) -> None:
         batch = ServerBatch()
-        for sequence, revision in revisions.items():
-            add_puts(batch, sequence, revision)
+        batch.writes.add(sequence=sequence).error.CopyFrom(error)
         self.receive(batch)
 
-    def reject(self, sequence: int, rejection: Error) -> None:
-        batch = ServerBatch()
-        batch.writes.add(sequence=sequence).error.CopyFrom(rejection)
-        self.receive(batch)
-
-    def lose_stream(self, failure: Failure | None = LOST) -> None:
+    def lose_stream(self, failure: Failure | None = CONNECTION_LOST) -> None:
         self.engine.on_stream_lost(failure, self.now)
         self.deliver()
 
@@ -121,11 +124,11 @@ class EngineDriver:
 
     def deliver(self) -> None:
         for call, outcome in (*self.engine.take_results(), *self.engine.take_errors()):
-            call.future.all.append(outcome)
+            call.future.outcomes.append(outcome)
 
 
 def unavailable(text: str = NO_LEADER, *, unknown: bool = False) -> Error:
-    return Error(code=14, message=text, outcome_unknown=unknown)
+    return Error(code=Code.UNAVAILABLE, message=text, outcome_unknown=unknown)
 
 
 def expand_batch(batch: ClientBatch) -> ClientBatch:

@@ -1,4 +1,8 @@
-"""Scripted session servers on loopback ports. Servers that share a `Store` behave like the nodes of one cluster."""
+"""Scripted session servers on loopback ports. Servers that share a `Store` behave like the nodes of one cluster.
+
+The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
+recognize a retried write by its sequence number.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -8,6 +12,7 @@ from dataclasses import dataclass, field
 import grpc
 import grpc.aio
 from kvclient._session.pipeline import STREAM_METHOD
+from kvclient.errors import Code
 from kvproto.command_pb2 import Entry
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.session_pb2 import ClientBatch, Read, ServerBatch
@@ -52,7 +57,11 @@ class Store:
         for entry in reversed(batch.entries):
             if entry.session not in self.sessions:
                 rejection = responses.writes.add(sequence=entry.sequence).error
-                rejection.code, rejection.message, rejection.session_expired = 5, "kvstore: session expired", True
+                rejection.code, rejection.message, rejection.session_expired = (
+                    Code.NOT_FOUND,
+                    "kvstore: session expired",
+                    True,
+                )
                 continue
             response = self._write(entry)
             if isinstance(response, rpc.PutResponse):
@@ -129,7 +138,7 @@ class StreamServer:
     Attributes:
         handlers: One handler for each of the first batches; later batches are served normally.
         repeat: Use the first handler for every batch.
-        first: Merged into the response to Open. A `Reset` replaces that response, and None withholds it.
+        open_reply: Merged into the response to Open. A `Reset` replaces that response, and None withholds it.
         opens: The session id requested by each stream.
         streams: The number of streams currently open.
     """
@@ -137,7 +146,7 @@ class StreamServer:
     store: Store = field(default_factory=Store)
     handlers: list[Handler] = field(default_factory=list)
     repeat: bool = False
-    first: ServerBatch | Reset | None = field(default_factory=ServerBatch)
+    open_reply: ServerBatch | Reset | None = field(default_factory=ServerBatch)
     requests_max: int = 4096
     port: int = 0
     opens: list[int] = field(default_factory=list)
@@ -186,10 +195,10 @@ class StreamServer:
             push_task.cancel()
 
     def _open_response(self, open_request: ClientBatch) -> Reply:
-        if not isinstance(self.first, ServerBatch):
-            return self.first
+        if not isinstance(self.open_reply, ServerBatch):
+            return self.open_reply
         opened = ServerBatch()
-        opened.CopyFrom(self.first)
+        opened.CopyFrom(self.open_reply)
         opened.opened.session = self.store.open(open_request.open.session)
         opened.opened.requests_max = self.requests_max
         opened.opened.bytes_max = 1 << 24

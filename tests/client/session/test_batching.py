@@ -1,4 +1,9 @@
-"""Columnar encoding of plain puts and gets in session batches."""
+"""Plain puts and gets are encoded in columns: parallel lists of keys and values, without a message per call.
+
+The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
+recognize a retried write by its sequence number. `driver` plays the server and the clock for the client's
+`SessionEngine`.
+"""
 
 from kvclient._session.pending import PUT_BATCH_MAX
 from kvclient.results import KeyValue, PutResult
@@ -38,9 +43,13 @@ def test_gets_and_their_results_are_columnar(driver):
     results.mod_revisions.extend([5, 0, 7, 5])
     results.leases.extend([0, 0, 8, 0])
     driver.receive(ServerBatch(get_results=results))
-    assert [call.future.all for call in calls] == [[KeyValue(b"a", b"y", 6, 7, 2, 8)], [None], []]
+    assert [call.future.outcomes for call in calls] == [
+        [KeyValue(b"a", b"y", create_revision=6, mod_revision=7, version=2, lease=8)],
+        [None],
+        [],
+    ]
     driver.submit(get(), get(), get())
-    assert len(driver.take().reads) == 3
+    assert len(driver.take_batch().reads) == 3
 
 
 def test_put_batch_size_is_limited(driver):
@@ -54,7 +63,7 @@ def test_retried_puts_are_regrouped_around_finished_ones(driver):
     driver.submit(*calls)
     driver.open()
     assert take_put_batches(driver) == [(1, 7)]
-    driver.ack_puts({3: 9})
+    driver.ack_put(sequence=3, revision=9)
     driver.engine.abandon(calls[5])
     driver.lose_stream()
     driver.submit(put())
@@ -65,5 +74,6 @@ def test_retried_puts_are_regrouped_around_finished_ones(driver):
 def test_batched_result_gives_each_put_its_revision(driver):
     calls = [put() for _ in range(4)]
     driver.start(*calls)
-    driver.receive(add_puts(add_puts(ServerBatch(), 2, 10, 3), 1, 20))
-    assert [call.future.only for call in calls] == [PutResult(20), PutResult(10), PutResult(11), PutResult(12)]
+    batch = add_puts(ServerBatch(), sequence=2, revision=10, count=3)
+    driver.receive(add_puts(batch, sequence=1, revision=20))
+    assert [call.future.outcome for call in calls] == [PutResult(20), PutResult(10), PutResult(11), PutResult(12)]

@@ -1,4 +1,10 @@
-"""The lifecycle of a call in `SessionEngine`: batching, responses, deadlines, cancellation and shutdown."""
+"""The lifecycle of a call in `SessionEngine`: batching, responses, deadlines, cancellation and shutdown.
+
+The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
+recognize a retried write by its sequence number. `driver` plays the server and the clock for the client's
+`SessionEngine`. A write is in doubt if an unanswered attempt may have been applied. `acknowledged_below` is the lowest
+sequence number whose response the client still awaits.
+"""
 
 import pytest
 from kvclient import errors
@@ -8,14 +14,14 @@ from kvclient.errors import Code
 from kvclient.results import DeleteResult, KeyValue, PutResult
 from kvproto.session_pb2 import ServerBatch
 
-from tests.client.session.driver import LOST, add_puts, delete, get, put, txn, unavailable
+from tests.client.session.driver import CONNECTION_LOST, add_puts, delete, get, put, txn, unavailable
 
 
 def test_queued_calls_share_one_batch(driver):
     driver.submit(put("a", "1"), get("a"), delete("b"), txn("c"), put("d", "2"))
-    assert driver.take() is None, "nothing is sent before a session is opened"
-    assert driver.open(7) == 0, "the engine requests a new session"
-    batch = driver.take()
+    assert driver.take_batch() is None, "nothing is sent before a session is opened"
+    assert driver.open(session=7) == 0, "the engine requests a new session"
+    batch = driver.take_batch()
     assert [(e.session, e.sequence, e.WhichOneof("command")) for e in batch.entries] == [
         (7, 1, "put"),
         (7, 2, "delete_range"),
@@ -25,36 +31,39 @@ def test_queued_calls_share_one_batch(driver):
     assert [(r.number, r.range.key) for r in batch.reads] == [(1, b"a")]
     assert (batch.entries[3].put.key, batch.entries[3].put.value) == (b"d", b"2")
     assert (batch.acknowledged_below, batch.HasField("open")) == (1, False)
-    assert driver.take() is None
+    assert driver.take_batch() is None
 
 
 def test_responses_may_arrive_out_of_order(driver):
     calls = first, second, deletion, read = put(), put(), delete(), get()
     driver.start(*calls)
-    driver.ack_puts({2: 11})
-    assert [call.future.all for call in calls] == [[], [PutResult(11)], [], []]
-    batch = add_puts(ServerBatch(), 1, 10)
+    driver.ack_put(sequence=2, revision=11)
+    assert [call.future.outcomes for call in calls] == [[], [PutResult(11)], [], []]
+    batch = add_puts(ServerBatch(), sequence=1, revision=10)
     batch.writes.add(sequence=3).delete_range.deleted = 1
     batch.reads.add(number=1).range.kvs.add(key=b"k", value=b"v", mod_revision=9)
     driver.receive(batch)
-    assert (first.future.only, second.future.only) == (PutResult(10), PutResult(11))
-    assert deletion.future.only == DeleteResult(deleted=1, revision=0)
-    assert read.future.only == KeyValue(b"k", b"v", 0, 9, 0, 0)
+    assert (first.future.outcome, second.future.outcome) == (PutResult(10), PutResult(11))
+    assert deletion.future.outcome == DeleteResult(deleted=1, revision=0)
+    assert read.future.outcome == KeyValue(b"k", b"v", create_revision=0, mod_revision=9, version=0, lease=0)
     driver.receive(batch)
     driver.wait(200)
-    assert all(len(call.future.all) == 1 for call in calls), "each call completes once"
+    assert all(len(call.future.outcomes) == 1 for call in calls), "each call completes once"
 
 
 def test_unsent_calls_time_out_as_unavailable(driver):
     write, read = put(deadline=3), get(deadline=3)
     driver.submit(write, read)
-    driver.lose_stream(LOST)
+    driver.lose_stream(CONNECTION_LOST)
     driver.wait(4)
-    assert type(write.future.only) is errors.Unavailable
-    assert type(read.future.only) is errors.Unavailable
-    assert (write.future.only.message, write.future.only.endpoint) == (LOST.message, LOST.endpoint)
+    assert type(write.future.outcome) is errors.Unavailable
+    assert type(read.future.outcome) is errors.Unavailable
+    assert (write.future.outcome.message, write.future.outcome.endpoint) == (
+        CONNECTION_LOST.message,
+        CONNECTION_LOST.endpoint,
+    )
     driver.open()
-    assert driver.take() is None
+    assert driver.take_batch() is None
 
 
 def test_timeout_reports_why_open_failed(driver):
@@ -62,7 +71,7 @@ def test_timeout_reports_why_open_failed(driver):
     driver.submit(write)
     driver.lose_stream(Failure(Code.UNAVAILABLE, "etcdserver: no leader", "a:1"))
     driver.wait(4)
-    assert type(write.future.only) is errors.NoLeader
+    assert type(write.future.outcome) is errors.NoLeader
 
 
 def test_in_flight_write_times_out_with_unknown_outcome(driver):
@@ -70,10 +79,10 @@ def test_in_flight_write_times_out_with_unknown_outcome(driver):
     driver.start(write, read)
     assert driver.engine.next_deadline() <= driver.now + 3
     driver.wait(3)
-    assert type(write.future.only) is errors.UnknownOutcome
-    assert type(read.future.only) is errors.DeadlineExceeded
+    assert type(write.future.outcome) is errors.UnknownOutcome
+    assert type(read.future.outcome) is errors.DeadlineExceeded
     driver.submit(put())
-    assert driver.take().acknowledged_below == 2, "the server may discard the first response"
+    assert driver.take_batch().acknowledged_below == 2, "the server may discard the first response"
 
 
 def test_in_doubt_write_times_out_with_unknown_outcome(driver):
@@ -81,9 +90,9 @@ def test_in_doubt_write_times_out_with_unknown_outcome(driver):
     driver.start(write)
     driver.lose_stream()
     driver.wait(3)
-    assert type(write.future.only) is errors.UnknownOutcome
+    assert type(write.future.outcome) is errors.UnknownOutcome
     driver.open()
-    assert driver.take() is None, "a failed write is not retried"
+    assert driver.take_batch() is None, "a failed write is not retried"
 
 
 def test_cancelled_queued_call_is_not_sent(driver):
@@ -94,9 +103,9 @@ def test_cancelled_queued_call_is_not_sent(driver):
     driver.engine.abandon(second)
     assert not driver.engine.needs_stream
     driver.open()
-    assert driver.take() is None
+    assert driver.take_batch() is None
     driver.wait(200)
-    assert first.future.all == []
+    assert first.future.outcomes == []
 
 
 @pytest.mark.parametrize("where", ["on the stream", "on a lost stream", "rejected"])
@@ -107,24 +116,25 @@ def test_cancelled_write_counts_as_acknowledged(driver, where):
         driver.lose_stream()
         driver.open()
     elif where == "rejected":
-        driver.reject(1, unavailable())
+        driver.reject(sequence=1, error=unavailable())
     driver.engine.abandon(call)
     driver.submit(put())
     driver.wait(0.3)
-    batch = driver.take()
+    batch = driver.take_batch()
     assert ([e.sequence for e in batch.entries], batch.acknowledged_below) == ([2], 2)
-    driver.ack_puts({1: 4, 2: 5})
-    assert call.future.all == []
+    driver.ack_put(sequence=1, revision=4)
+    driver.ack_put(sequence=2, revision=5)
+    assert call.future.outcomes == []
 
 
 def test_mismatched_response_type_fails_the_call(driver):
     write, read, deletion = put(), get(), delete()
     driver.start(write, read, deletion)
-    batch = add_puts(ServerBatch(), 2, 4)
+    batch = add_puts(ServerBatch(), sequence=2, revision=4)
     batch.writes.add(sequence=1).txn.succeeded = True
     batch.reads.add(number=1).txn.succeeded = True
     driver.receive(batch)
-    assert [type(call.future.only) for call in (write, read, deletion)] == [
+    assert [type(call.future.outcome) for call in (write, read, deletion)] == [
         errors.UnknownOutcome,
         errors.ServerFailed,
         errors.UnknownOutcome,
@@ -137,11 +147,11 @@ def test_shutdown_reports_unknown_outcome_only_for_sent_writes(driver):
     driver.lose_stream()
     driver.open()
     driver.submit(sent, read)
-    driver.take()
+    driver.take_batch()
     driver.submit(queued_call)
     driver.engine.fail_all(Failure(Code.CANCELLED, CLOSED_DURING_CALL, "a:1"))
     driver.deliver()
-    assert [type(call.future.only) for call in (in_doubt, sent, read, queued_call)] == [
+    assert [type(call.future.outcome) for call in (in_doubt, sent, read, queued_call)] == [
         errors.UnknownOutcome,
         errors.UnknownOutcome,
         errors.ClientClosed,

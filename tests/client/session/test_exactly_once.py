@@ -2,6 +2,10 @@
 
 A batch from a lost stream may still arrive, in any order relative to its retries. Every write must be applied at most
 once: exactly once if it returned a result, and never if it raised anything other than `UnknownOutcome`.
+
+The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
+recognize a retried write by its sequence number. `acknowledged_below` is the lowest sequence number whose response the
+client still awaits.
 """
 
 from collections import Counter
@@ -11,13 +15,14 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from kvclient import errors
+from kvclient.errors import Code
 from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import ClientBatch, Error, ServerBatch, WriteResponse
 
-from tests.client.session.driver import EXPIRED, EngineDriver, add_puts, put, txn, unavailable
+from tests.client.session.driver import SESSION_EXPIRED, EngineDriver, add_puts, put, txn, unavailable
 
 REQUESTS_MAX = 5
-OVERLOAD = Error(code=8, message="etcdserver: too many requests")
+OVERLOAD = Error(code=Code.RESOURCE_EXHAUSTED, message="etcdserver: too many requests")
 
 
 class ServerModel:
@@ -46,11 +51,15 @@ class ServerModel:
         """Apply a write and return its revision. A duplicate gets the cached revision."""
         responses = self.sessions.get(entry.session)
         if responses is None:
-            return EXPIRED
+            return SESSION_EXPIRED
         acknowledged = max(self.acknowledged[entry.session], min(acknowledged_below, entry.sequence) - 1)
         self.acknowledged[entry.session] = acknowledged
         if entry.sequence <= acknowledged:
-            return Error(code=9, message="kvstore: the cached response was discarded", outcome_unknown=True)
+            return Error(
+                code=Code.FAILED_PRECONDITION,
+                message="kvstore: the cached response was discarded",
+                outcome_unknown=True,
+            )
         if entry.sequence not in responses:
             key = entry.put.key if entry.HasField("put") else entry.txn.success[0].request_put.key
             self.revision += 1
@@ -86,7 +95,7 @@ class ExactlyOnce(RuleBasedStateMachine):
     @precondition(lambda self: self.calls)
     def abandon(self, data):
         call = data.draw(st.sampled_from(list(self.calls.values())))
-        if not call.future.all:
+        if not call.future.outcomes:
             self.driver.engine.abandon(call)
             self.abandoned.add(next(key for key, known in self.calls.items() if known is call))
 
@@ -115,7 +124,7 @@ class ExactlyOnce(RuleBasedStateMachine):
         self.send()
         if arrives and len(self.in_transit) > before:
             _, batch = self.in_transit.pop()
-            list(self.execute(batch, 0, OVERLOAD))
+            list(self.execute(batch, rejections=0, rejection=OVERLOAD))
         self.lose_stream()
         self.connect()
 
@@ -133,7 +142,7 @@ class ExactlyOnce(RuleBasedStateMachine):
     @precondition(lambda self: self.stream is not None)
     @rule()
     def send(self):
-        batch = self.driver.take()
+        batch = self.driver.take_batch()
         if batch is None:
             return
         self.in_transit.append((self.stream, batch))
@@ -197,7 +206,7 @@ class ExactlyOnce(RuleBasedStateMachine):
         for key, count in self.servers.applied.items():
             assert count == 1, key
         for key, call in self.calls.items():
-            for outcome in call.future.all:
+            for outcome in call.future.outcomes:
                 self.check(key, outcome)
 
     def check(self, key, outcome):
@@ -225,13 +234,13 @@ class ExactlyOnce(RuleBasedStateMachine):
             self.send()
             while self.in_transit:
                 stream, batch = self.in_transit.pop()
-                stream.responses.extend(self.execute(batch, 0, OVERLOAD))
+                stream.responses.extend(self.execute(batch, rejections=0, rejection=OVERLOAD))
             if self.stream.responses:
                 self.deliver_responses(len(self.stream.responses))
             self.driver.wait(0.001)
         self.outcomes_match_applied_writes()
         for key, call in self.calls.items():
-            assert len(call.future.all) == (key not in self.abandoned), "every call completes once"
+            assert len(call.future.outcomes) == (key not in self.abandoned), "every call completes once"
 
 
 ExactlyOnce.TestCase.settings = settings(

@@ -1,4 +1,10 @@
-"""Both clients against session servers that reorder responses, fail, lose sessions and change leaders."""
+"""Both clients against session servers that reorder responses, fail, lose sessions and change leaders.
+
+The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
+recognize a retried write by its sequence number. A server's `writes` lists the (session id, sequence number) pairs that
+it received. Its `opens` lists the session id that each stream asked to resume, or 0 for a new session. A write is in
+doubt if an unanswered attempt may have been applied.
+"""
 
 import asyncio
 import threading
@@ -24,12 +30,13 @@ from kvclient import (
     Unavailable,
     UnknownOutcome,
 )
+from kvclient.errors import Code
 from kvproto.session_pb2 import ServerBatch
 
-from tests.client.servers import WAIT_S, api_server, assert_no_grpc_cause, expect_error_at_deadline, unused_endpoint
+from tests.client.servers import api_server, assert_no_grpc_cause, expect_error_at_deadline, unused_endpoint
 from tests.client.session.driver import add_puts
 from tests.client.session.stream_servers import Reset, Store, ignore_batch, serve, stream_server, wait_for
-from tests.waiting import start_task, until
+from tests.waiting import WAIT_S, start_task, until
 
 pytestmark = pytest.mark.usefixtures("no_stall_failover")
 
@@ -154,7 +161,7 @@ def test_session_resumes_after_idle_server_stops(connect):
 
 
 def test_rejection_raises_its_error(connect):
-    with stream_server(None, reject_all(3, "etcdserver: key is not provided")) as server:
+    with stream_server(None, reject_all(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")) as server:
         client = connect(server.endpoint, timeout=WAIT_S)
         with pytest.raises(InvalidArgument) as error:
             client.put("", "1")
@@ -163,7 +170,7 @@ def test_rejection_raises_its_error(connect):
 
 
 def test_retries_until_there_is_a_leader(connect):
-    no_leader = reject_all(14, "etcdserver: no leader")
+    no_leader = reject_all(Code.UNAVAILABLE, "etcdserver: no leader")
     with stream_server(None, no_leader, no_leader, no_leader) as server:
         client = connect(server.endpoint, timeout=WAIT_S)
         client.put("a", "1")
@@ -175,7 +182,7 @@ def test_retries_until_there_is_a_leader(connect):
 
 
 def test_fails_over_after_persistent_rejections(connect):
-    store, no_leader = Store(), reject_all(14, "etcdserver: no leader")
+    store, no_leader = Store(), reject_all(Code.UNAVAILABLE, "etcdserver: no leader")
     with stream_server(store, no_leader, repeat=True) as partitioned, stream_server(store) as good:
         client = connect([partitioned.endpoint, good.endpoint], timeout=WAIT_S)
         client.put("a", "1")
@@ -185,14 +192,14 @@ def test_fails_over_after_persistent_rejections(connect):
 def test_fails_over_when_open_fails(connect):
     store = Store()
     for first in (Reset(text="etcdserver: no leader"), Reset(grpc.StatusCode.INTERNAL, "internal error"), None):
-        with stream_server(store, first=first) as bad, stream_server(store) as good:
+        with stream_server(store, open_reply=first) as bad, stream_server(store) as good:
             client = connect([bad.endpoint, good.endpoint], timeout=6.0)  # makes the stall timeout 2 s
             client.put("a", "1")
             assert (len(bad.opens), bad.writes) == (1, [])
 
 
 def test_unavailable_when_no_session_opens(connect):
-    with stream_server(first=Reset(text="etcdserver: no leader")) as server:
+    with stream_server(open_reply=Reset(text="etcdserver: no leader")) as server:
         client = connect(server.endpoint)
         expect_error_at_deadline(lambda timeout_s: client.put("a", "1", timeout=timeout_s), NoLeader)
     with unused_endpoint() as unreachable:
@@ -273,7 +280,7 @@ def test_cancellation_does_not_affect_other_calls(loop):
             other = await start_task(client.put("other", ""))
             sent.cancel()
             queued_call.cancel()
-            server.pushes.put_nowait(add_puts(ServerBatch(), 1, 2))  # frees the window
+            server.pushes.put_nowait(add_puts(ServerBatch(), sequence=1, revision=2))  # frees the window
             await other
             with pytest.raises(asyncio.CancelledError):
                 await sent
@@ -360,8 +367,8 @@ def leader_here() -> ServerBatch:
 def test_client_switches_to_the_leader(connect):
     store, here = Store(), leader_here()
     with (
-        stream_server(store, first=here) as leader,
-        stream_server(store, first=leader_at(leader.endpoint)) as follower,
+        stream_server(store, open_reply=here) as leader,
+        stream_server(store, open_reply=leader_at(leader.endpoint)) as follower,
     ):
         client = connect(follower.endpoint, timeout=WAIT_S)
         client.put("a", "1")
@@ -375,7 +382,10 @@ def test_client_switches_to_the_leader(connect):
 
 def test_client_follows_leader_change(connect):
     store = Store()
-    with stream_server(store, first=leader_here()) as first, stream_server(store, first=leader_here()) as other:
+    with (
+        stream_server(store, open_reply=leader_here()) as first,
+        stream_server(store, open_reply=leader_here()) as other,
+    ):
         client = connect(first.endpoint, timeout=WAIT_S)
         client.put("a", "1")
         first.push(leader_at(other.endpoint))
@@ -385,7 +395,7 @@ def test_client_follows_leader_change(connect):
 
 
 def test_client_stays_when_leader_is_unreachable(connect):
-    with unused_endpoint() as unreachable, stream_server(first=leader_at(unreachable)) as follower:
+    with unused_endpoint() as unreachable, stream_server(open_reply=leader_at(unreachable)) as follower:
         client = connect(follower.endpoint, timeout=WAIT_S)
         for _ in range(5):
             client.put("a", "1")
@@ -395,7 +405,7 @@ def test_client_stays_when_leader_is_unreachable(connect):
 
 def test_wrong_leader_hint_is_tried_once(connect):
     store = Store()
-    with stream_server(store) as other, stream_server(store, first=leader_at(other.endpoint)) as follower:
+    with stream_server(store) as other, stream_server(store, open_reply=leader_at(other.endpoint)) as follower:
         client = connect(follower.endpoint, timeout=WAIT_S)
         client.put("a", "1")
         wait_for(other, lambda: bool(other.opens))

@@ -1,43 +1,54 @@
-"""How `SessionEngine` handles rejections: error mapping, retries with backoff, and failover."""
+"""How `SessionEngine` handles rejections: error mapping, retries with backoff, and failover.
+
+The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
+recognize a retried write by its sequence number. `driver` plays the server and the clock for the client's
+`SessionEngine`. A write is in doubt if an unanswered attempt may have been applied. `acknowledged_below` is the lowest
+sequence number whose response the client still awaits.
+"""
 
 import pytest
 from kvclient import errors
 from kvclient._session.engine import DisconnectReason
 from kvclient._session.in_flight import FAILOVER_AFTER_S, WRITE_RETRY_MARGIN_S
+from kvclient.errors import Code
 from kvclient.results import PutResult
 from kvproto.session_pb2 import Error, ServerBatch
 
-from tests.client.session.driver import EXPIRED, EngineDriver, get, put, unavailable
+from tests.client.session.driver import SESSION_EXPIRED, EngineDriver, get, put, unavailable
 
 
 @pytest.mark.parametrize(
     ("code", "text", "kind"),
     [
-        (3, "etcdserver: key is not provided", errors.InvalidArgument),
-        (5, "etcdserver: requested lease not found", errors.NotFound),
-        (8, "etcdserver: too many requests", errors.ResourceExhausted),
-        (8, "etcdserver: mvcc: database space exceeded", errors.ResourceExhausted),
-        (11, "etcdserver: mvcc: required revision has been compacted", errors.Compacted),
-        (13, "internal error", errors.Unavailable),
+        (Code.INVALID_ARGUMENT, "etcdserver: key is not provided", errors.InvalidArgument),
+        (Code.NOT_FOUND, "etcdserver: requested lease not found", errors.NotFound),
+        (Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests", errors.ResourceExhausted),
+        (Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded", errors.ResourceExhausted),
+        (Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted", errors.Compacted),
+        (Code.INTERNAL, "internal error", errors.Unavailable),
         (99, "unknown code", errors.Unavailable),
     ],
 )
 def test_rejection_maps_to_a_definite_error(driver, code, text, kind):
     call = put()
     driver.start(call)
-    driver.reject(1, Error(code=code, message=text))
-    assert type(call.future.only) is kind
-    assert call.future.only.message == text
+    driver.reject(sequence=1, error=Error(code=code, message=text))
+    assert type(call.future.outcome) is kind
+    assert call.future.outcome.message == text
     driver.submit(put())
-    assert driver.take().acknowledged_below == 2
+    assert driver.take_batch().acknowledged_below == 2
 
 
 @pytest.mark.parametrize(
     ("code", "text", "kind"),
     [
-        (8, "etcdserver: too many requests", errors.UnknownOutcome),
-        (3, "etcdserver: key is not provided", errors.InvalidArgument),
-        (8, "etcdserver: request is too expensive: the response would exceed", errors.ResourceExhausted),
+        (Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests", errors.UnknownOutcome),
+        (Code.INVALID_ARGUMENT, "etcdserver: key is not provided", errors.InvalidArgument),
+        (
+            Code.RESOURCE_EXHAUSTED,
+            "etcdserver: request is too expensive: the response would exceed",
+            errors.ResourceExhausted,
+        ),
     ],
 )
 def test_rejected_retry_is_definite_only_if_it_covers_all_attempts(driver, code, text, kind):
@@ -45,29 +56,32 @@ def test_rejected_retry_is_definite_only_if_it_covers_all_attempts(driver, code,
     driver.start(call)
     driver.lose_stream()
     driver.open()
-    driver.take()
-    driver.reject(1, Error(code=code, message=text))
-    assert type(call.future.only) is kind
+    driver.take_batch()
+    driver.reject(sequence=1, error=Error(code=code, message=text))
+    assert type(call.future.outcome) is kind
 
 
 def test_server_reported_unknown_outcome(driver):
     call = put()
     driver.start(call)
-    driver.reject(1, Error(code=9, message="kvstore: response discarded", outcome_unknown=True))
-    assert type(call.future.only) is errors.UnknownOutcome
+    driver.reject(
+        sequence=1,
+        error=Error(code=Code.FAILED_PRECONDITION, message="kvstore: response discarded", outcome_unknown=True),
+    )
+    assert type(call.future.outcome) is errors.UnknownOutcome
 
 
 @pytest.mark.parametrize("unknown", [False, True])
 def test_unavailable_write_is_retried_with_the_same_sequence(driver, unknown):
     call = put()
     driver.start(call)
-    driver.reject(1, unavailable(unknown=unknown))
-    assert driver.take() is None
+    driver.reject(sequence=1, error=unavailable(unknown=unknown))
+    assert driver.take_batch() is None
     assert driver.now < driver.engine.next_deadline() <= driver.now + 0.02
     driver.wait(0.02)
     assert driver.take_sequences() == [1]
-    driver.ack_puts({1: 5})
-    assert call.future.only == PutResult(5)
+    driver.ack_put(sequence=1, revision=5)
+    assert call.future.outcome == PutResult(5)
 
 
 @pytest.mark.parametrize(("unknown", "kind"), [(False, errors.NoLeader), (True, errors.UnknownOutcome)])
@@ -76,12 +90,12 @@ def test_write_rejected_until_its_deadline(unknown, kind):
     call = put(deadline=2)
     driver.start(call)
     attempts = 1
-    while not call.future.all:
-        driver.reject(1, unavailable(unknown=unknown))
+    while not call.future.outcomes:
+        driver.reject(sequence=1, error=unavailable(unknown=unknown))
         driver.wait(0.25)
-        attempts += driver.take() is not None
+        attempts += driver.take_batch() is not None
     assert attempts > 3
-    assert type(call.future.only) is kind
+    assert type(call.future.outcome) is kind
 
 
 def test_rejected_write_is_not_retried_near_its_deadline():
@@ -90,54 +104,55 @@ def test_rejected_write_is_not_retried_near_its_deadline():
     call = put(deadline=2)
     driver.start(call)
     driver.wait(2 - WRITE_RETRY_MARGIN_S)
-    driver.reject(1, unavailable())
+    driver.reject(sequence=1, error=unavailable())
     driver.wait(WRITE_RETRY_MARGIN_S / 2)
-    assert driver.take() is None
+    assert driver.take_batch() is None
     driver.wait(WRITE_RETRY_MARGIN_S)
-    assert type(call.future.only) is errors.NoLeader
+    assert type(call.future.outcome) is errors.NoLeader
 
 
 def test_no_late_retry_after_stream_loss(driver):
     call, later = put("a", deadline=2), put("b", deadline=3)
     driver.start(call, later)
     driver.wait(2 - WRITE_RETRY_MARGIN_S)
-    driver.reject(1, unavailable())
-    driver.reject(2, unavailable())
+    driver.reject(sequence=1, error=unavailable())
+    driver.reject(sequence=2, error=unavailable())
     driver.lose_stream()
     driver.wait(WRITE_RETRY_MARGIN_S / 2)
     driver.open()
     assert driver.take_sequences() == [2]
     driver.wait(WRITE_RETRY_MARGIN_S)
-    assert type(call.future.only) is errors.NoLeader
-    driver.ack_puts({2: 5})
-    assert later.future.only == PutResult(5)
+    assert type(call.future.outcome) is errors.NoLeader
+    driver.ack_put(sequence=2, revision=5)
+    assert later.future.outcome == PutResult(5)
 
 
 def test_no_late_retry_after_session_renewal(driver):
     call, later = put("a", deadline=2), put("b", deadline=3)
     driver.start(call, later)
     driver.wait(2 - WRITE_RETRY_MARGIN_S)
-    driver.reject(1, EXPIRED)
-    driver.reject(2, EXPIRED)
+    driver.reject(sequence=1, error=SESSION_EXPIRED)
+    driver.reject(sequence=2, error=SESSION_EXPIRED)
     driver.lose_stream(None)
     driver.wait(WRITE_RETRY_MARGIN_S / 2)
-    driver.open(8)
-    assert [(e.session, e.put.key) for e in driver.take().entries] == [(8, b"b")]
+    driver.open(session=8)
+    assert [(e.session, e.put.key) for e in driver.take_batch().entries] == [(8, b"b")]
     driver.wait(WRITE_RETRY_MARGIN_S)
-    assert type(call.future.only) is errors.Unavailable
+    assert type(call.future.outcome) is errors.Unavailable
 
 
 def test_in_doubt_write_is_retried_until_its_deadline(driver):
     on_lost_stream, rejected_call = put(deadline=2), put(deadline=2)
     driver.start(on_lost_stream, rejected_call)
     driver.wait(2 - WRITE_RETRY_MARGIN_S)
-    driver.reject(2, unavailable(unknown=True))
+    driver.reject(sequence=2, error=unavailable(unknown=True))
     driver.lose_stream()
     driver.wait(WRITE_RETRY_MARGIN_S / 2)
     driver.open()
     assert driver.take_sequences() == [1, 2]
-    driver.ack_puts({1: 5, 2: 6})
-    assert (on_lost_stream.future.only, rejected_call.future.only) == (PutResult(5), PutResult(6))
+    driver.ack_put(sequence=1, revision=5)
+    driver.ack_put(sequence=2, revision=6)
+    assert (on_lost_stream.future.outcome, rejected_call.future.outcome) == (PutResult(5), PutResult(6))
 
 
 def test_unavailable_read_is_retried(driver):
@@ -147,11 +162,11 @@ def test_unavailable_read_is_retried(driver):
     batch.reads.add(number=1).error.CopyFrom(unavailable("etcdserver: request timed out"))
     driver.receive(batch)
     driver.wait(0.02)
-    assert [read.number for read in driver.take().reads] == [2]
+    assert [read.number for read in driver.take_batch().reads] == [2]
     batch = ServerBatch()
     batch.reads.add(number=2).range.SetInParent()
     driver.receive(batch)
-    assert call.future.only is None
+    assert call.future.outcome is None
 
 
 def test_failover_from_leaderless_server_needs_another_endpoint():
@@ -160,8 +175,8 @@ def test_failover_from_leaderless_server_needs_another_endpoint():
         driver.start(put())
         started_at = driver.now
         while driver.now < started_at + FAILOVER_AFTER_S:
-            driver.reject(1, unavailable())
+            driver.reject(sequence=1, error=unavailable())
             assert driver.disconnect_reason() is None
             driver.wait(0.25)
-            assert driver.take() is not None
+            assert driver.take_batch() is not None
         assert driver.disconnect_reason() is (None if single_endpoint else DisconnectReason.NO_LEADER)

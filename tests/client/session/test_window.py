@@ -1,4 +1,9 @@
-"""Flow control, stall detection and draining of the session stream."""
+"""Flow control, stall detection and draining of the session stream.
+
+The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
+recognize a retried write by its sequence number. `driver` plays the server and the clock for the client's
+`SessionEngine`. A write is in doubt if an unanswered attempt may have been applied.
+"""
 
 import pytest
 from kvclient import errors
@@ -14,24 +19,25 @@ def test_window_limits_the_sequence_span(driver):
     driver.submit(*(put() for _ in range(10)))
     driver.open(requests_max=4)
     assert driver.take_sequences() == [1, 2, 3, 4]
-    assert driver.take() is None
-    driver.ack_puts({2: 5, 3: 6})
-    assert driver.take() is None, "sequence 1 is still unacknowledged"
-    driver.ack_puts({1: 7})
+    assert driver.take_batch() is None
+    driver.ack_put(sequence=2, revision=5)
+    driver.ack_put(sequence=3, revision=6)
+    assert driver.take_batch() is None, "sequence 1 is still unacknowledged"
+    driver.ack_put(sequence=1, revision=7)
     assert driver.take_sequences() == [5, 6, 7]
 
 
 def test_window_counts_reads_and_bytes(driver):
     driver.submit(get(), get(), put(), put())
     driver.open(requests_max=3)
-    batch = driver.take()
+    batch = driver.take_batch()
     assert (len(batch.reads), len(batch.entries)) == (2, 1)
 
     driver = EngineDriver()
     driver.submit(*(put("k", "v" * 1000) for _ in range(10)))
     driver.open(bytes_max=5000)
     assert driver.take_sequences() == [1, 2, 3, 4]
-    driver.ack_puts({1: 5})
+    driver.ack_put(sequence=1, revision=5)
     assert driver.take_sequences() == [5]
 
 
@@ -47,21 +53,21 @@ def test_request_larger_than_the_window_fails_locally(driver):
     driver.open(bytes_max=4000)
     assert driver.take_sequences() == [1]
     driver.deliver()
-    assert type(large.future.only) is errors.ResourceExhausted
-    driver.ack_puts({1: 5})
-    assert small.future.only == PutResult(5)
+    assert type(large.future.outcome) is errors.ResourceExhausted
+    driver.ack_put(sequence=1, revision=5)
+    assert small.future.outcome == PutResult(5)
 
 
 def test_oversized_in_doubt_write_has_unknown_outcome(driver):
     call = put("k", "v" * 5000)
     driver.submit(call)
     driver.open(bytes_max=8000)
-    driver.take()
+    driver.take_batch()
     driver.lose_stream()
     driver.open(bytes_max=4000)
-    assert driver.take() is None
+    assert driver.take_batch() is None
     driver.deliver()
-    assert type(call.future.only) is errors.UnknownOutcome
+    assert type(call.future.outcome) is errors.UnknownOutcome
 
 
 def test_largest_pipelined_request_fits_a_batch(driver):
@@ -76,10 +82,10 @@ def test_late_response_only_frees_the_window(driver):
     driver.open(requests_max=2)
     assert driver.take_sequences() == [1, 2]
     driver.wait(3)
-    assert driver.take() is None, "both writes are still in flight"
-    driver.ack_puts({1: 5})
+    assert driver.take_batch() is None, "both writes are still in flight"
+    driver.ack_put(sequence=1, revision=5)
     assert driver.take_sequences() == [3]
-    assert type(write.future.only) is errors.UnknownOutcome
+    assert type(write.future.outcome) is errors.UnknownOutcome
 
 
 def test_stalled_server_is_disconnected(driver):
@@ -87,7 +93,7 @@ def test_stalled_server_is_disconnected(driver):
     driver.wait(10 * STALL_TIMEOUT_S)
     assert driver.disconnect_reason() is None, "an idle stream cannot stall"
     driver.submit(put())
-    driver.take()
+    driver.take_batch()
     driver.wait(0.9 * STALL_TIMEOUT_S)
     driver.receive(ServerBatch())
     driver.wait(0.9 * STALL_TIMEOUT_S)
@@ -102,13 +108,13 @@ def test_server_switch_waits_for_drain(driver):
     driver.start(first)
     driver.engine.pause(driver.now)
     driver.submit(second, read)
-    assert driver.take() is None
+    assert driver.take_batch() is None
     assert not driver.engine.is_drained(driver.now)
-    driver.ack_puts({1: 5})
+    driver.ack_put(sequence=1, revision=5)
     assert driver.engine.is_drained(driver.now)
     driver.lose_stream(None)
-    assert driver.open(7) == 7
-    batch = driver.take()
+    assert driver.open(session=7) == 7
+    batch = driver.take_batch()
     assert ([e.sequence for e in batch.entries], len(batch.reads)) == ([2], 1)
     assert not second.in_doubt
 
@@ -117,6 +123,6 @@ def test_sending_resumes_after_aborted_switch(driver):
     driver.open()
     driver.engine.pause(driver.now)
     driver.submit(put())
-    assert driver.take() is None
+    assert driver.take_batch() is None
     driver.engine.resume()
     assert driver.take_sequences() == [1]

@@ -1,4 +1,10 @@
-"""Sequence numbers and acknowledgements across lost streams and session renewals."""
+"""Sequence numbers and acknowledgements across lost streams and session renewals.
+
+The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
+recognize a retried write by its sequence number. `driver` plays the server and the clock for the client's
+`SessionEngine`. A write is in doubt if an unanswered attempt may have been applied. `acknowledged_below` is the lowest
+sequence number whose response the client still awaits.
+"""
 
 import pytest
 from kvclient import errors
@@ -6,32 +12,34 @@ from kvclient._session.engine import DisconnectReason
 from kvclient._session.in_flight import DRAIN_TIMEOUT_S, IDLE_MAX_S
 from kvclient.results import PutResult
 
-from tests.client.session.driver import EXPIRED, get, put, txn, unavailable
+from tests.client.session.driver import SESSION_EXPIRED, get, put, txn, unavailable
 
 
 def test_batch_reports_first_unacknowledged_sequence(driver):
     driver.open()
     driver.submit(put(), put(), put())
-    driver.take()
-    driver.ack_puts({2: 5})
+    driver.take_batch()
+    driver.ack_put(sequence=2, revision=5)
     driver.submit(put())
-    assert driver.take().acknowledged_below == 1
-    driver.ack_puts({1: 6, 3: 7, 4: 8})
+    assert driver.take_batch().acknowledged_below == 1
+    driver.ack_put(sequence=1, revision=6)
+    driver.ack_put(sequence=3, revision=7)
+    driver.ack_put(sequence=4, revision=8)
     driver.submit(put())
-    assert driver.take().acknowledged_below == 5
-    driver.ack_puts({5: 9})
+    assert driver.take_batch().acknowledged_below == 5
+    driver.ack_put(sequence=5, revision=9)
     driver.submit(get())
-    assert driver.take().acknowledged_below == 6
+    assert driver.take_batch().acknowledged_below == 6
 
 
 def test_retries_keep_session_and_sequence(driver):
     calls = [put("a"), put("b"), get("c"), txn("d")]
     driver.start(*calls)
-    driver.ack_puts({1: 5})
+    driver.ack_put(sequence=1, revision=5)
     driver.submit(put("e"))
     driver.lose_stream()
-    assert driver.open(7) == 7, "the session is resumed"
-    batch = driver.take()
+    assert driver.open(session=7) == 7, "the session is resumed"
+    batch = driver.take_batch()
     assert [(e.session, e.sequence, e.WhichOneof("command")) for e in batch.entries] == [
         (7, 2, "put"),
         (7, 3, "txn"),
@@ -44,57 +52,58 @@ def test_retries_keep_session_and_sequence(driver):
 def test_unapplied_writes_move_to_the_renewed_session(driver):
     calls = [put("a"), put("b"), put("c")]
     driver.start(*calls)
-    driver.reject(1, EXPIRED)
+    driver.reject(sequence=1, error=SESSION_EXPIRED)
     assert driver.disconnect_reason() is None, "the stream must drain first"
     driver.submit(put("d"))
-    assert driver.take() is None
-    driver.ack_puts({2: 5})
-    driver.reject(3, EXPIRED)
+    assert driver.take_batch() is None
+    driver.ack_put(sequence=2, revision=5)
+    driver.reject(sequence=3, error=SESSION_EXPIRED)
     assert driver.disconnect_reason() is DisconnectReason.RENEW_SESSION
     driver.lose_stream(None)
-    assert driver.open(8) == 0, "the engine requests a new session"
-    batch = driver.take()
+    assert driver.open(session=8) == 0, "the engine requests a new session"
+    batch = driver.take_batch()
     assert [(e.session, e.sequence, e.put.key) for e in batch.entries] == [(8, 1, b"a"), (8, 2, b"c"), (8, 3, b"d")]
-    assert [call.future.all for call in calls] == [[], [PutResult(5)], []]
+    assert [call.future.outcomes for call in calls] == [[], [PutResult(5)], []]
 
 
 def test_abandoning_expired_write_spares_reused_sequence(driver):
+    """The new session gives sequence number 1 to another write. Cancelling the old write must not remove that one."""
     in_doubt, rejected_call = put("a"), put("b")
     driver.start(in_doubt, rejected_call)
-    driver.reject(2, unavailable())
+    driver.reject(sequence=2, error=unavailable())
     driver.lose_stream()
-    driver.open(8)
-    assert type(in_doubt.future.only) is errors.SessionExpired
+    driver.open(session=8)
+    assert type(in_doubt.future.outcome) is errors.SessionExpired
     driver.engine.abandon(in_doubt)
-    assert [(e.session, e.sequence, e.put.key) for e in driver.take().entries] == [(8, 1, b"b")]
+    assert [(e.session, e.sequence, e.put.key) for e in driver.take_batch().entries] == [(8, 1, b"b")]
     driver.lose_stream()
-    driver.open(8)
+    driver.open(session=8)
     assert driver.take_sequences() == [1]
-    driver.ack_puts({1: 5})
-    assert rejected_call.future.only == PutResult(5)
+    driver.ack_put(sequence=1, revision=5)
+    assert rejected_call.future.outcome == PutResult(5)
 
 
 def test_in_doubt_write_fails_with_session_expired(driver):
     call = put()
     driver.start(call)
     driver.lose_stream()
-    driver.open(7)
-    driver.take()
-    driver.reject(1, EXPIRED)
-    assert type(call.future.only) is errors.SessionExpired
-    assert isinstance(call.future.only, errors.UnknownOutcome)
+    driver.open(session=7)
+    driver.take_batch()
+    driver.reject(sequence=1, error=SESSION_EXPIRED)
+    assert type(call.future.outcome) is errors.SessionExpired
+    assert isinstance(call.future.outcome, errors.UnknownOutcome)
     assert driver.disconnect_reason() is DisconnectReason.RENEW_SESSION
 
 
 def test_renewal_drain_times_out(driver):
     first, second = put("a"), put("b")
     driver.start(first, second)
-    driver.reject(1, EXPIRED)
+    driver.reject(sequence=1, error=SESSION_EXPIRED)
     driver.wait(DRAIN_TIMEOUT_S)
     assert driver.disconnect_reason() is DisconnectReason.RENEW_SESSION
     driver.lose_stream(None)
-    assert type(second.future.only) is errors.SessionExpired
-    driver.open(8)
+    assert type(second.future.outcome) is errors.SessionExpired
+    driver.open(session=8)
     assert driver.take_sequences() == [1]
 
 
@@ -103,31 +112,31 @@ def test_different_session_id_expires_the_old_session(driver):
     driver.start(sent)
     driver.lose_stream()
     driver.submit(queued_call)
-    driver.open(8)
-    assert type(sent.future.only) is errors.SessionExpired
-    assert [(e.session, e.sequence) for e in driver.take().entries] == [(8, 1)]
+    driver.open(session=8)
+    assert type(sent.future.outcome) is errors.SessionExpired
+    assert [(e.session, e.sequence) for e in driver.take_batch().entries] == [(8, 1)]
 
 
 @pytest.mark.parametrize("connected", [True, False])
 def test_idle_session_is_renewed_before_a_write(driver, connected):
     driver.start(put())
-    driver.ack_puts({1: 5})
+    driver.ack_put(sequence=1, revision=5)
     if not connected:
         driver.lose_stream()
     driver.wait(IDLE_MAX_S + 1)
     driver.submit(put("late"))
     if connected:
-        assert driver.take() is None
+        assert driver.take_batch() is None
         assert driver.disconnect_reason() is DisconnectReason.RENEW_SESSION
         driver.lose_stream(None)
-    assert driver.open(8) == 0
-    assert [(e.session, e.sequence, e.put.key) for e in driver.take().entries] == [(8, 1, b"late")]
+    assert driver.open(session=8) == 0
+    assert [(e.session, e.sequence, e.put.key) for e in driver.take_batch().entries] == [(8, 1, b"late")]
 
 
 def test_read_does_not_renew_idle_session(driver):
     driver.start(put())
-    driver.ack_puts({1: 5})
+    driver.ack_put(sequence=1, revision=5)
     driver.wait(IDLE_MAX_S + 1)
     driver.submit(get())
-    assert len(driver.take().reads) == 1
+    assert len(driver.take_batch().reads) == 1
     assert driver.disconnect_reason() is None

@@ -118,7 +118,7 @@ class ClientContext:
     """A client's settings and the state shared by its calls.
 
     Attributes:
-        endpoints: Never empty. `follow` updates the list in place, so that running calls and watches see the change.
+        endpoints: Never empty. The list is updated in place, so that running calls and watches see the change.
         refresh_interval_s: Time between fetches of the member list, or None if the endpoints are fixed.
     """
 
@@ -146,7 +146,7 @@ class ClientContext:
         self.preferred = 0  # index of the endpoint to try first
         self.cluster = ClusterIdentity()
         self.single_endpoint = len(self.endpoints) == 1 and refresh_interval_s is None
-        share_s = timeout_s / (len(self.endpoints) + 1)
+        share_s = timeout_s / (len(self.endpoints) + 1)  # leaves time to try every endpoint, and one of them again
         self.connect_timeout_s = min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, share_s))
         self.stall_timeout_s = (
             STALL_TIMEOUT_SINGLE_S
@@ -155,7 +155,7 @@ class ClientContext:
         )
         self.rng = random.Random()  # noqa: S311  # only for backoff jitter
 
-    def follow(self, members: Iterable[Member]) -> None:
+    def update_endpoints(self, members: Iterable[Member]) -> None:
         """Add the voters' advertised addresses to the endpoints, and drop those that are no longer advertised.
 
         A configured endpoint that was never advertised stays: it may be a proxy, and the only route to the cluster.

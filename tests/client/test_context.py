@@ -3,7 +3,7 @@
 from random import Random
 
 import pytest
-from kvclient._transport import (
+from kvclient._context import (
     BAD_HINT_ENDPOINT_TTL_S,
     BAD_HINT_TTL_S,
     BAD_HINTS_MAX,
@@ -63,6 +63,7 @@ def test_leader_address_selection():
 
 
 def test_bad_hints_are_bounded():
+    """The selector remembers only a limited number of advertised leader addresses that did not work."""
     selector = make_selector("a:1")
     for number in range(10_000):
         selector.mark_bad_hint(f"h{number}:1", now=0.0)

@@ -154,6 +154,7 @@ class StreamServer:
     streams: int = 0
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     pushes: "asyncio.Queue[ServerBatch | Reset]" = field(default_factory=asyncio.Queue)
+    _write_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # grpcio fails a write that overlaps another
 
     @property
     def endpoint(self) -> str:
@@ -211,7 +212,8 @@ class StreamServer:
     async def _send(self, response: Reply, context: "grpc.aio.ServicerContext") -> None:
         match response:
             case ServerBatch():
-                await context.write(response.SerializeToString())
+                async with self._write_lock:
+                    await context.write(response.SerializeToString())
             case Reset(code, text):
                 await context.abort(code, text)
 

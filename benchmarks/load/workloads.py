@@ -92,6 +92,7 @@ class Runner(ExitStack):
         self.cluster = cluster
         self.settings = settings
         self.channels: list[Channel] = []
+        self._node_channels: dict[int, Channel] = {}  # reused, so that no TLS handshake falls into a measurement
 
     async def connect(self, node_id: int) -> Channel:
         """Open a connection that lasts until the end of the round."""
@@ -130,7 +131,9 @@ class Runner(ExitStack):
     async def wait_applied(self) -> int:
         """Wait until every node has applied all writes, and return the revision."""
         for node_id in self.cluster.node_ids:
-            response = await _range(await self.connect(node_id), rpc.RangeRequest(key=b"missing"))
+            if node_id not in self._node_channels:
+                self._node_channels[node_id] = await self.connect(node_id)
+            response = await _range(self._node_channels[node_id], rpc.RangeRequest(key=b"missing"))
         return response.header.revision
 
     async def measure(self, work: Awaitable[int]) -> Json:

@@ -75,7 +75,10 @@ class BatchService(Service):
 
     def _txn_entries(self, requests: Sequence[TxnRequest]) -> list[Entry]:
         limit = self.logged_txn_limit()
-        return [Entry(txn=request, txn_operations_max=limit) for request in requests]
+        entries = [Entry(txn_operations_max=limit) if limit else Entry() for _ in requests]
+        for entry, request in zip(entries, requests, strict=True):
+            entry.txn.CopyFrom(request)  # the constructor would encode and decode it
+        return entries
 
     def _is_cheap_write(self, request: TxnRequest) -> bool:
         if txn_may_be_expensive(request) or txn_is_readonly(request):

@@ -198,8 +198,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._last_request_at = now
         for event in events:
             match event:
-                case CallReceived(stream_id, headers, message):
-                    self._on_complete_call(stream_id, headers, message)
+                case CallReceived():  # the usual event; capturing its fields in the pattern is slower
+                    self._on_complete_call(event.stream_id, event.headers, event.message)
                 case CallStarted(stream_id, headers):
                     self._on_call_started(stream_id, headers)
                 case MessageReceived(stream_id, message):

@@ -8,7 +8,10 @@ from typing import Final
 
 _RELEASE_INTERVAL_MIN_S: Final = 30.0
 _RELEASE_CPU_SHARE_MAX: Final = 0.0005  # a collection blocks the event loop, and takes longer with more keys
-_M_ARENA_MAX: Final = -8  # see mallopt(3)
+# Parameters of mallopt(3).
+_M_TRIM_THRESHOLD: Final = -1
+_M_MMAP_THRESHOLD: Final = -3
+_M_ARENA_MAX: Final = -8
 
 _libc: Final = ctypes.CDLL(None)
 _IS_GLIBC: Final = hasattr(_libc, "gnu_get_libc_version")
@@ -20,10 +23,11 @@ def tune_memory(loop: asyncio.AbstractEventLoop) -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000, 50, 100)
-    # glibc maps fresh pages for every large buffer, until it has seen a larger one freed (see M_MMAP_THRESHOLD in
-    # mallopt(3)). Those page faults cost more than copying a large value does.
-    bytes(8 << 20)
     if _IS_GLIBC:
+        # By default, large buffers go back to the kernel when they are freed. The page faults of the next ones cost
+        # more than copying a large value does.
+        _libc.mallopt(_M_MMAP_THRESHOLD, 32 << 20)
+        _libc.mallopt(_M_TRIM_THRESHOLD, 64 << 20)
         # Otherwise each worker thread has its own heap, which keeps the megabytes that a snapshot once needed.
         _libc.mallopt(_M_ARENA_MAX, 1)
     loop.call_later(_RELEASE_INTERVAL_MIN_S, _release_memory, loop)

@@ -684,8 +684,8 @@ class Node:
 
     def _deliver(self, response: ClientResponse) -> None:
         match response:
-            case WriteApplied(request_id, result):
-                self._writes.resolve(request_id, result)
+            case WriteApplied():  # the usual response; capturing its fields in the pattern is slower
+                self._writes.resolve(response.request_id, response.result)
             case WriteFailed(request_id):
                 self.failed_writes += 1
                 lost = LeadershipLost()

@@ -30,10 +30,26 @@ from kvstore.state.auth import Auth
 from kvstore.state.budget import Budget
 from kvstore.state.cluster import Alarms, Members
 from kvstore.state.errors import LeaseNotFound, RequestRejected, ResponseDropped, UnknownCommand
-from kvstore.state.results import CommandResult, LeasesExpired, PutBatchResult, Rejection, Response, Result
+from kvstore.state.results import (
+    CommandResult,
+    EncodedTxnResponse,
+    LeasesExpired,
+    PutBatchResult,
+    Rejection,
+    Response,
+    Result,
+)
 from kvstore.state.revisions import Revisions
 from kvstore.state.sessions import Sessions, logical_size
-from kvstore.state.txn import check_put_key, check_put_lease, execute_delete_range, execute_put, execute_txn
+from kvstore.state.txn import (
+    check_put_key,
+    check_put_lease,
+    execute_delete_range,
+    execute_put,
+    execute_puts,
+    execute_txn,
+    plan_txn,
+)
 from kvstore.state.validation import Limits, check_delete_range, check_put, check_txn
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
@@ -55,6 +71,10 @@ def decode_batch(data: bytes) -> CommandBatch:
     for entry in entries:
         entry.DiscardUnknownFields()
     return CommandBatch(entries=entries, origin=Origin.FromString(b"".join(parts.values)))
+
+
+def _decoded(result: CommandResult | EncodedTxnResponse) -> CommandResult:
+    return TxnResponse.FromString(result.encoded) if isinstance(result, EncodedTxnResponse) else result
 
 
 class Executor:
@@ -89,14 +109,15 @@ class Executor:
         self, slot: int, entry: Entry, session: int, sequence: int, acknowledged_below: int
     ) -> Work[CommandResult]:
         if not session:
-            return (yield from self._execute(slot, entry))
+            return _decoded((yield from self._execute(slot, entry)))
         try:
             result = self._sessions.lookup(session, sequence, slot, acknowledged_below)
         except RequestRejected as error:
             return Rejection.from_error(error)  # not cached: the command was never executed
         if result is None:
-            result = yield from self._execute(slot, entry)
-            self._sessions.record(session, sequence, result)
+            executed = yield from self._execute(slot, entry)
+            self._sessions.record(session, sequence, executed)
+            result = _decoded(executed)
             if not self._budget.enforced:  # the batch was logged by a release without work limits
                 try:
                     self._budget.count_unmeasured_response(logical_size(result))
@@ -127,7 +148,7 @@ class Executor:
             {index: result for index, result in enumerate(results) if isinstance(result, Rejection)},
         )
 
-    def _execute(self, slot: int, entry: Entry) -> Work[CommandResult]:
+    def _execute(self, slot: int, entry: Entry) -> Work[CommandResult | EncodedTxnResponse]:
         try:
             if self._auth.is_enabled:
                 yield from self._auth.authorize(entry)
@@ -202,10 +223,15 @@ class Executor:
         self._budget.check_response()
         return response
 
-    def _txn(self, request: TxnRequest, operations_max: int) -> Work[TxnResponse]:
-        check_txn(request, self._limits, operations_max=operations_max, limit_total=self._budget.enforced)
+    def _txn(self, request: TxnRequest, operations_max: int) -> Work[TxnResponse | EncodedTxnResponse]:
+        parsed = check_txn(request, self._limits, operations_max=operations_max, limit_total=self._budget.enforced)
         self._budget.begin_command()
-        response = yield from execute_txn(self._revisions, request, self._budget)
+        plan = yield from plan_txn(self._revisions, parsed, self._budget)
+        response: TxnResponse | EncodedTxnResponse
+        if plan.only_puts:
+            response = yield from execute_puts(self._revisions, plan)
+        else:
+            response = yield from execute_txn(self._revisions, plan, self._budget)
         self._revisions.end_write()
         self._budget.check_response()
         return response

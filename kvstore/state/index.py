@@ -213,6 +213,10 @@ class KeyIndex:
         if header[_LEASE] != old_lease:
             self._change_lease(key, old_lease, header[_LEASE])
 
+    def replace(self, key: bytes, header: bytes) -> None:
+        """Do `set` for a live key that stays live and keeps its lease."""
+        self._shards[hash(key) % _SHARDS][key] = header
+
     def add(self, keys: list[bytes], headers: list[bytes]) -> None:
         """Do `set` for puts without leases, whose keys are not in the index and whose rows are consecutive."""
         shards, add = self._shards, self._live.add

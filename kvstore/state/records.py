@@ -6,6 +6,7 @@ response is built by joining records. They are encoded by hand to put the value 
 off without parsing. See https://protobuf.dev/programming-guides/encoding/.
 """
 
+from functools import lru_cache
 from typing import Final
 
 # Varints are looked up 14 bits at a time, which is several times faster than a loop.
@@ -28,17 +29,27 @@ def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
     """Encode a pair, or a tombstone if `version` is 0."""
     if not version:
         return encode_tombstones([key], revision)[0]
-    # The tags are those of key, create_revision, mod_revision, version, lease (0x30) and value (0x2a).
-    fields = b"\x0a%b%b\x10%b\x18%b\x20%b%b%b" % (
+    # Each field is preceded by its tag.
+    fields = (
+        b"\x0a",
         varint(len(key)),
         key,
+        b"\x10",
         varint(create_revision),
+        b"\x18",
         varint(revision),
+        b"\x20",
         varint(version),
-        b"\x30" + varint(lease % (1 << 64)) if lease else b"",
+        _encode_lease(lease) if lease else b"",
         b"\x2a" + varint(len(value)) if value else b"",
     )
-    return b"".join((b"\x12", varint(len(fields) + len(value)), fields, value))
+    encoded = b"".join(fields)
+    return b"".join((b"\x12", varint(len(encoded) + len(value)), encoded, value))
+
+
+@lru_cache(maxsize=1024)  # lease ids are long, and many keys share one
+def _encode_lease(lease: int) -> bytes:
+    return b"\x30" + varint(lease % (1 << 64))
 
 
 def encode_tombstones(keys: list[bytes], revision: int) -> list[bytes]:
@@ -56,7 +67,7 @@ def encode_txn_response(revision: int, puts: int, *, succeeded: bool) -> bytes:
     number = varint(revision)
     header = b"\x0a%c\x18%b" % (len(number) + 1, number)  # header { revision }
     put = b"\x1a%c\x12%c%b" % (len(header) + 2, len(header), header)  # responses { response_put { header } }
-    return b"%b\x10%c%b" % (header, succeeded, put * puts)
+    return header + (b"\x10\x01" if succeeded else b"") + put * puts
 
 
 def value_of(record: bytes, value_length: int) -> bytes:

@@ -92,6 +92,15 @@ class PutBatchResult:
                 yield response
 
 
+@dataclass(slots=True)
+class EncodedTxnResponse:
+    """The response of a transaction that ran only `puts` puts without `prev_kv`. Sessions cache it without parsing."""
+
+    revision: int
+    puts: int
+    encoded: bytes
+
+
 Response = (
     PutResponse
     | DeleteRangeResponse

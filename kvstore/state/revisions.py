@@ -132,8 +132,8 @@ class Revisions:
 
     def live_header(self, key: bytes) -> RowHeader | None:
         """Return the header of the key's newest row, or None if the key is absent or deleted."""
-        header = self.header(key)
-        return header if header is not None and header.version else None
+        packed = self.index.get(key)
+        return header if packed and (header := make_header(_unpack(packed))).version else None
 
     def value(self, header: RowHeader) -> bytes:
         """Return the value stored in a row, or raise `StateCorrupt` if the row is missing or fails its checksum."""
@@ -334,8 +334,9 @@ class Revisions:
 
     def end_write(self) -> None:
         """End the write transaction. The revision advances only if it wrote something."""
-        self.revision = self.visible_revision
-        self._write_start = self.rows.end
+        if self.rows.end > self._write_start:
+            self.revision += 1
+            self._write_start = self.rows.end
 
     def _append(
         self, key: bytes, value: bytes, lease: int, revision: int, given: tuple[int, int] | None = None
@@ -343,16 +344,20 @@ class Revisions:
         """Write a row and return its create revision and version: those of a put, unless they are `given`."""
         old = self.index.get(key)
         if old is None:
-            previous = create_revision = version = milestone = ordinal = 0
+            previous = create_revision = old_version = old_lease = milestone = ordinal = 0
         else:
-            previous, _, create_revision, version, _, _, _, milestone, ordinal = _unpack(old)
+            previous, _, create_revision, old_version, old_lease, _, _, milestone, ordinal = _unpack(old)
             if not ordinal:
                 milestone = previous
-        create_revision, version = written = given or (create_revision or revision, version + 1)
+        create_revision, version = written = given or (create_revision or revision, old_version + 1)
         ordinal = (ordinal + 1) % MILESTONE_EVERY
         header = (self.rows.end, revision, create_revision, version, lease, previous, len(value), milestone, ordinal)
         record = encode_record(key, value, create_revision, revision, version, lease)
-        self.index.set(key, self.rows.append(key, header, record))
+        packed = self.rows.append(key, header, record)
+        if version and old_version and lease == old_lease:
+            self.index.replace(key, packed)
+        else:
+            self.index.set(key, packed)
         return written
 
     def _extend(

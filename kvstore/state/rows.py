@@ -80,6 +80,7 @@ _COLLECTED: Final = "rows_collected"  # in `meta`: the number of rows that garba
 _PENDING_BYTES_MAX = 4 << 20
 _PENDING_ROW_BYTES = 2048  # charged per row, which also limits the number of rows that one flush writes
 _ROWS_PER_INSERT = 64
+_COPIED_BYTES_MAX = 256 << 10  # beyond this, those rows are inserted one by one, so that copies stay in the CPU cache
 _RECORD_CACHE_BYTES = 48 << 20
 _HEADER_CACHE_BYTES = 8 << 20
 _CACHE_ENTRY_BYTES = 130  # an integer, the header of a bytes object and a dict slot
@@ -157,15 +158,17 @@ class RowTable:
         """Write the buffered rows to SQLite, without committing."""
         if not self._pending:
             return
-        columns = self._pending.copy()
-        for blob in range(_WIDTH - 3, _WIDTH):
-            # sqlite3 searches for an adapter for each `bytes`, which takes longer than this copy.
-            columns[blob::_WIDTH] = map(bytearray, columns[blob::_WIDTH])
         step = _WIDTH * _ROWS_PER_INSERT
-        rest = len(columns) - len(columns) % step
-        if rest:
-            self._connection.executemany(_INSERT_MANY, [columns[n : n + step] for n in range(0, rest, step)])
-        self._connection.executemany(_INSERT, [columns[n : n + _WIDTH] for n in range(rest, len(columns), _WIDTH)])
+        for start in range(0, len(self._pending), step):
+            columns = self._pending[start : start + step]
+            if sum(map(len, columns[_WIDTH - 1 :: _WIDTH])) <= _COPIED_BYTES_MAX:
+                # sqlite3 searches for an adapter for each `bytes`, which takes longer than copying a small one.
+                for blob in range(_WIDTH - 3, _WIDTH):
+                    columns[blob::_WIDTH] = map(bytearray, columns[blob::_WIDTH])
+                if len(columns) == step:
+                    self._connection.execute(_INSERT_MANY, columns)
+                    continue
+            self._connection.executemany(_INSERT, [columns[n : n + _WIDTH] for n in range(0, len(columns), _WIDTH)])
         self._pending, self._pending_bytes, self._stored_end = [], 0, self.end
 
     def delete(self, rows: Iterable[int]) -> None:

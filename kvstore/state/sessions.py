@@ -44,6 +44,7 @@ from kvstore.state.checksums import META, RESPONSES, SESSIONS
 from kvstore.state.errors import ResponseEvicted, SequenceInvalid, SessionExpired, StateCorrupt
 from kvstore.state.results import (
     CommandResult,
+    EncodedTxnResponse,
     LeasesExpired,
     MemberPublished,
     Rejection,
@@ -340,7 +341,7 @@ class Sessions:
         self._touch(session, sequence, slot, acknowledged_below)
         return True
 
-    def record(self, session_id: int, sequence: int, result: CommandResult) -> None:
+    def record(self, session_id: int, sequence: int, result: CommandResult | EncodedTxnResponse) -> None:
         """Cache the result of a request that `lookup` found to be new."""
         session = self._sessions.get(session_id)
         if session is None:
@@ -348,6 +349,9 @@ class Sessions:
         size = 0
         if type(result) is PutResponse and not result.HasField("prev_kv"):
             session.puts.add(sequence, result.header.revision)
+        elif isinstance(result, EncodedTxnResponse):
+            size = result.puts * ITEM_BYTES
+            self._unflushed[session_id, sequence] = (_MESSAGE_KINDS[TxnResponse], result.revision, size, result.encoded)
         else:
             size = logical_size(result)
             kind, number, body = encode_result(result)

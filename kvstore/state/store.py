@@ -65,7 +65,7 @@ from kvstore.state.schema import (
 from kvstore.state.sessions import Sessions
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION, StateHash
 from kvstore.state.txn import execute_txn, plan_txn, txn_is_readonly
-from kvstore.state.validation import LIMITS_VERSION, Limits, check_range, check_txn
+from kvstore.state.validation import LIMITS_VERSION, Limits, check_range, check_txn, parse_txn
 from kvstore.state.work import Work, finish
 from kvstore.timing import StageTimers
 
@@ -598,7 +598,8 @@ class Store:
             RequestRejected: If it would be rejected, for example with `LimitExceeded`.
         """
         pin = self.pin(self.revision)
-        yield from self._read(plan_txn(self._revisions, request, Budget(self._revisions), pin.revision))
+        parsed = parse_txn(request, self.limits)
+        yield from self._read(plan_txn(self._revisions, parsed, Budget(self._revisions), pin.revision))
 
     def begin_hash(self, revision: int) -> KvHash:
         """Start a `KvHash` for `hash_in_steps`. Finish garbage collection first, so replicas hash the same rows."""
@@ -628,10 +629,12 @@ class Store:
         Raises:
             RequestRejected: In the same cases as `range_in_steps`.
         """
-        check_txn(request, self.limits, operations_max=operations_max)
+        parsed = check_txn(request, self.limits, operations_max=operations_max)
         assert txn_is_readonly(request), "a transaction that may write must be decided first"
         pin = self.pin(self.revision)
-        return (yield from self._read(execute_txn(self._revisions, request, Budget(self._revisions), at=pin.revision)))
+        budget = Budget(self._revisions)
+        plan = yield from self._read(plan_txn(self._revisions, parsed, budget, pin.revision))
+        return (yield from self._read(execute_txn(self._revisions, plan, budget, pin.revision)))
 
     def pin(self, revision: int) -> Pin:
         """Protect `revision` and later ones from garbage collection while the result is referenced."""

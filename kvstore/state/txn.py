@@ -30,9 +30,10 @@ from kvstore.state.budget import Budget
 from kvstore.state.errors import Compacted, KeyNotFound, LeaseNotFound
 from kvstore.state.ranges import RangeScan
 from kvstore.state.records import as_field_3, encode_txn_response
+from kvstore.state.results import EncodedTxnResponse
 from kvstore.state.revisions import BULK_ROWS_MIN, Revisions
 from kvstore.state.rows import ROW_HEADER, RowHeader, make_header
-from kvstore.state.validation import ITEM_BYTES, SMALL_BYTES, Interval, interval
+from kvstore.state.validation import ITEM_BYTES, SMALL_BYTES, Interval, Operation, ParsedTxn, interval
 from kvstore.state.work import BYTES_PER_UNIT, Work
 
 _COMPARED_KEYS_PER_STEP = 256
@@ -92,10 +93,18 @@ def txn_may_be_expensive(request: TxnRequest) -> bool:
     return reads > _CHEAP_READS_MAX
 
 
-def execute_txn(
-    revisions: Revisions, request: TxnRequest, budget: Budget, *, at: int | None = None
-) -> Work[TxnResponse]:
-    """Run a validated transaction.
+@dataclass(slots=True)
+class Plan:
+    """Which branch a transaction takes, and which branches its nested transactions take, in order."""
+
+    succeeded: bool
+    operations: list[Operation]
+    nested: list["Plan"]
+    only_puts: bool = False  # all operations are puts that do not read the previous pair
+
+
+def plan_txn(revisions: Revisions, request: ParsedTxn, budget: Budget, at: int | None = None) -> Work[Plan]:
+    """Choose the branches of a transaction and raise any rejection, without writing.
 
     Args:
         revisions: The key space.
@@ -110,19 +119,6 @@ def execute_txn(
         FutureRevision: If a range reads a revision that does not exist yet.
         LimitExceeded: If the transaction exceeds `budget`.
     """
-    plan = yield from plan_txn(revisions, request, budget, at)
-    if plan.only_puts:
-        return (yield from _execute_puts(revisions, plan))
-    response = TxnResponse()
-    yield from _execute(revisions, plan, response, budget, at)
-    if at is not None:
-        budget.check_read_only_response()
-    response.header.revision = at or revisions.visible_revision
-    return response
-
-
-def plan_txn(revisions: Revisions, request: TxnRequest, budget: Budget, at: int | None) -> Work["_Plan"]:
-    """Choose the branches and raise any rejection, without writing. The arguments are those of `execute_txn`."""
     plan = yield from _choose_branches(revisions, request, budget, at)
     operations = list(_operations(plan)) if plan.nested else plan.operations
     only_plain_puts = len(operations) * ITEM_BYTES <= SMALL_BYTES  # puts that read nothing are the usual case
@@ -134,9 +130,9 @@ def plan_txn(revisions: Revisions, request: TxnRequest, budget: Budget, at: int 
         if operation.prev_kv or operation.ignore_value or operation.ignore_lease:
             only_plain_puts = False
             check_put_key(revisions, operation)
-        if operation.lease:
+        if lease := operation.lease:
             check_put_lease(revisions, operation)
-        if operation.lease or not only_plain_puts:
+        if lease or not only_plain_puts:
             yield 1
     if not only_plain_puts:
         for kind, operation in operations:
@@ -213,18 +209,8 @@ def _scan(revisions: Revisions, request: RangeRequest, budget: Budget, at: int |
     return scan
 
 
-@dataclass(slots=True)
-class _Plan:
-    """Which branch a transaction takes, and which branches its nested transactions take, in order."""
-
-    succeeded: bool
-    operations: list[tuple[str, Any]]  # the name of a field of `RequestOp`, and the request in it
-    nested: list["_Plan"]
-    only_puts: bool = False  # all operations are puts that do not read the previous pair
-
-
-def _choose_branches(revisions: Revisions, request: TxnRequest, budget: Budget, at: int | None) -> Work[_Plan]:
-    compares = request.compare[:]  # iterating over a repeated field ends with a slow IndexError
+def _choose_branches(revisions: Revisions, request: ParsedTxn, budget: Budget, at: int | None) -> Work[Plan]:
+    compares = request.compares
     for compare in compares:
         if compare.range_end or compare.target == _VALUE:
             yield from budget.charge_compare(compare)
@@ -239,17 +225,15 @@ def _choose_branches(revisions: Revisions, request: TxnRequest, budget: Budget, 
                 yield header.value_length // BYTES_PER_UNIT
         if not succeeded:
             break
-    plan = _Plan(succeeded, [], [])
-    for operation in (request.success if succeeded else request.failure)[:]:
-        kind = operation.WhichOneof("request") or ""
-        plan.operations.append((kind, getattr(operation, kind)))
+    plan = Plan(succeeded, request.success if succeeded else request.failure, [])
+    for kind, operation in plan.operations:
         if kind == "request_txn":
-            plan.nested.append((yield from _choose_branches(revisions, operation.request_txn, budget, at)))
+            plan.nested.append((yield from _choose_branches(revisions, operation, budget, at)))
     yield 1 + (len(compares) + len(plan.operations)) // 4
     return plan
 
 
-def _operations(plan: _Plan) -> Iterator[tuple[str, Any]]:
+def _operations(plan: Plan) -> Iterator[Operation]:
     """Yield the operations that will run, in order. A nested transaction is followed by its own operations."""
     nested = iter(plan.nested)
     for kind, operation in plan.operations:
@@ -265,8 +249,18 @@ def _check_revision(revisions: Revisions, revision: int) -> None:
     revisions.check_readable(revision, current=revisions.revision)
 
 
-def _execute_puts(revisions: Revisions, plan: _Plan) -> Work[TxnResponse]:
-    """Run a branch of puts that read nothing. Their responses are all the same, so only one is encoded."""
+def execute_txn(revisions: Revisions, plan: Plan, budget: Budget, at: int | None = None) -> Work[TxnResponse]:
+    """Run the result of `plan_txn`, with the same arguments. With `at`, this may raise `LimitExceeded`."""
+    response = TxnResponse()
+    yield from _execute(revisions, plan, response, budget, at)
+    if at is not None:
+        budget.check_read_only_response()
+    response.header.revision = at or revisions.visible_revision
+    return response
+
+
+def execute_puts(revisions: Revisions, plan: Plan) -> Work[EncodedTxnResponse]:
+    """Do `execute_txn` for a plan with `only_puts`. Their responses are all the same, so only one is encoded."""
     count = len(plan.operations)
     if count < BULK_ROWS_MIN:
         for _, put in plan.operations:
@@ -279,10 +273,11 @@ def _execute_puts(revisions: Revisions, plan: _Plan) -> Work[TxnResponse]:
             keys, values = [put.key for put in puts], [put.value for put in puts]
             revisions.put_all(keys, values, [put.lease for put in puts])
             yield len(puts) + sum(map(len, keys + values)) // BYTES_PER_UNIT
-    return TxnResponse.FromString(encode_txn_response(revisions.revision + 1, count, succeeded=plan.succeeded))
+    revision = revisions.revision + 1
+    return EncodedTxnResponse(revision, count, encode_txn_response(revision, count, succeeded=plan.succeeded))
 
 
-def _execute(revisions: Revisions, plan: _Plan, response: TxnResponse, budget: Budget, at: int | None) -> Work[None]:
+def _execute(revisions: Revisions, plan: Plan, response: TxnResponse, budget: Budget, at: int | None) -> Work[None]:
     response.header.SetInParent()  # a nested transaction's header stays empty, as in etcd
     response.succeeded = plan.succeeded
     nested = iter(plan.nested)

@@ -11,10 +11,10 @@ applied only once.
 from collections.abc import Iterable
 from dataclasses import dataclass
 from math import inf
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
-from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
+from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 
 from kvstore.state.errors import (
     DuplicateKey,
@@ -154,8 +154,27 @@ def check_delete_range(request: DeleteRangeRequest) -> None:
         raise KeyNotProvided
 
 
-def check_txn(request: TxnRequest, limits: Limits, *, operations_max: int = 0, limit_total: bool = True) -> None:
-    """Check a transaction. Sizes are checked first, which bounds the cost of the search for duplicate keys.
+Operation = tuple[str, Any]
+"""The name of the field that is set in a `RequestOp`, and the request in it: a `ParsedTxn` if it is a transaction."""
+
+
+@dataclass(slots=True)
+class ParsedTxn:
+    """A `TxnRequest` as lists. Protobuf builds a new object at each access to a part, so this is faster to traverse."""
+
+    compares: list[Compare]
+    success: list[Operation]
+    failure: list[Operation]
+    total: int  # compares and operations, nested ones included
+
+
+def parse_txn(request: TxnRequest, limits: Limits) -> ParsedTxn:
+    """Return the parts of a transaction that has already passed `check_txn`."""
+    return _check_shape(request, [], TXN_TOTAL_MAX, limits.txn_depth_max, inf)
+
+
+def check_txn(request: TxnRequest, limits: Limits, *, operations_max: int = 0, limit_total: bool = True) -> ParsedTxn:
+    """Check a transaction and return its parts. Sizes are checked first, which bounds the search for duplicate keys.
 
     Args:
         request: The transaction.
@@ -164,7 +183,7 @@ def check_txn(request: TxnRequest, limits: Limits, *, operations_max: int = 0, l
         limit_total: Whether `TXN_TOTAL_MAX` applies. False for entries logged before that limit existed.
     """
     written: list[bytes | None] = []
-    _check_shape(
+    parsed = _check_shape(
         request,
         written,
         operations_max or limits.txn_operations_max,
@@ -172,54 +191,62 @@ def check_txn(request: TxnRequest, limits: Limits, *, operations_max: int = 0, l
         TXN_TOTAL_MAX if limit_total else inf,
     )
     if len(written) > 1 and (None in written or len(set(written)) < len(written)):
-        _check_writes(request.success)
-        _check_writes(request.failure)
+        _check_writes(parsed.success)
+        _check_writes(parsed.failure)
+    return parsed
 
 
 def _check_shape(
     request: TxnRequest, written: list[bytes | None], operations_max: int, depth_max: int, remaining: float
-) -> float:
-    """Check sizes and operations, and return `remaining` minus the number of compares and operations found.
+) -> ParsedTxn:
+    """Check sizes and operations. At most `remaining` compares and operations are allowed, nested ones included.
 
     The key of each put is added to `written`, and None for each delete.
     """
     compares, success, failure = request.compare, request.success, request.failure
-    lengths = len(compares), len(success), len(failure)
-    operations = max(lengths)
+    compare_count, success_count, failure_count = len(compares), len(success), len(failure)
+    operations = max(compare_count, success_count, failure_count)
     # etcd has no depth limit, and hence no separate error for it.
     if operations > operations_max or depth_max == 0:
         raise TooManyOperations
-    remaining -= sum(lengths)
-    if remaining < 0:
+    total = compare_count + success_count + failure_count
+    if total > remaining:
         raise LimitExceeded(
             f"it has more than the limit of {TXN_TOTAL_MAX} compares and operations, nested ones included",
             "split it into several transactions",
         )
-    for compare in compares[:]:  # iterating over a repeated field ends with a slow IndexError
+    compare_list = compares[:]  # iterating over a repeated field ends with a slow IndexError
+    for compare in compare_list:
         if not compare.key:
             raise KeyNotProvided
         if compare.result not in _COMPARE_RESULTS or compare.target not in _COMPARE_TARGETS:
             raise InvalidCompare
+    parsed: list[Operation] = []
     for operation in success[:] + failure[:]:
         match operation.WhichOneof("request"):
             case "request_put":
-                put = operation.request_put
-                check_put(put)
+                check_put(put := operation.request_put)
                 written.append(put.key)
+                parsed.append(("request_put", put))
             case "request_range":
-                check_range(operation.request_range)
+                check_range(read := operation.request_range)
+                parsed.append(("request_range", read))
             case "request_delete_range":
-                check_delete_range(operation.request_delete_range)
+                check_delete_range(delete := operation.request_delete_range)
                 written.append(None)
+                parsed.append(("request_delete_range", delete))
             case "request_txn":
-                nested = operation.request_txn
-                remaining = _check_shape(nested, written, operations_max - operations, depth_max - 1, remaining)
+                nested = _check_shape(
+                    operation.request_txn, written, operations_max - operations, depth_max - 1, remaining - total
+                )
+                total += nested.total
+                parsed.append(("request_txn", nested))
             case _:
                 raise KeyNotFound  # etcd's error for an empty operation
-    return remaining
+    return ParsedTxn(compare_list, parsed[:success_count], parsed[success_count:], total)
 
 
-def _check_writes(branch: Iterable[RequestOp]) -> tuple[list[bytes], list[Interval]]:
+def _check_writes(branch: Iterable[Operation]) -> tuple[list[bytes], list[Interval]]:
     """Reject a branch that could write a key twice, and return its puts and deletes, nested ones included.
 
     The two branches of a nested transaction do not conflict, since only one runs. Deletes may overlap. etcd misses one
@@ -265,16 +292,16 @@ def _end_sort_key(end: bytes | None) -> tuple[bool, bytes]:
     return (end is None, end or b"")
 
 
-def _writes_of(operation: RequestOp) -> tuple[list[bytes], list[Interval]]:
-    match operation.WhichOneof("request"):
+def _writes_of(operation: Operation) -> tuple[list[bytes], list[Interval]]:
+    kind, request = operation
+    match kind:
         case "request_put":
-            return [operation.request_put.key], []
+            return [request.key], []
         case "request_delete_range":
-            delete = operation.request_delete_range
-            return [], [interval(delete.key, delete.range_end)]
+            return [], [interval(request.key, request.range_end)]
         case "request_txn":
-            success_puts, success_deletes = _check_writes(operation.request_txn.success)
-            failure_puts, failure_deletes = _check_writes(operation.request_txn.failure)
+            success_puts, success_deletes = _check_writes(request.success)
+            failure_puts, failure_deletes = _check_writes(request.failure)
             return success_puts + failure_puts, success_deletes + failure_deletes
         case _:
             return [], []

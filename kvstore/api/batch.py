@@ -23,11 +23,12 @@ from kvproto.etcd.rpc_pb2 import (
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, TooManyRequests, write_error
 from kvstore.api.lease import grant_entry
+from kvstore.paxos.types import VERSION_ENTRY_OPTIONS
 from kvstore.state import PutBatchResult, Rejection, txn_is_readonly
 from kvstore.state.auth import AccessDenied
 from kvstore.state.errors import RequestRejected
 from kvstore.state.txn import txn_may_be_expensive
-from kvstore.state.validation import check_put, check_txn, is_plain_put
+from kvstore.state.validation import check_put, check_txn
 
 BATCH_REQUESTS_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 1 << 20
@@ -57,7 +58,7 @@ class BatchService(Service):
         writer = self._write_handler
         return {
             "/etcdserverpb.KV/Range": BatchHandler(_is_plain_get, self._get),
-            "/etcdserverpb.KV/Put": writer(_put_entries, _is_valid_put),
+            "/etcdserverpb.KV/Put": writer(self._put_entries, _is_valid_put),
             "/etcdserverpb.KV/DeleteRange": writer(lambda batch: [Entry(delete_range=r) for r in batch], _is_one_key),
             "/etcdserverpb.KV/Txn": writer(self._txn_entries, self._is_cheap_write),
             "/etcdserverpb.Lease/LeaseGrant": writer(lambda batch: [grant_entry(r) for r in batch]),
@@ -72,6 +73,22 @@ class BatchService(Service):
             return self._encode_writes(await self._write_all(to_entries(requests), context))
 
         return BatchHandler(accepts, write)
+
+    def _put_entries(self, puts: Sequence[PutRequest]) -> list[Entry]:
+        """Build the log entries for `puts`: a single `put_batch` entry if none needs its key's previous state."""
+        if len(puts) > 1 and not any(put.prev_kv or put.ignore_value or put.ignore_lease for put in puts):
+            leases = [put.lease for put in puts]
+            if not any(leases) or self._backend.configuration().version >= VERSION_ENTRY_OPTIONS:
+                entry = Entry()
+                entry.put_batch.keys.extend([put.key for put in puts])
+                entry.put_batch.values.extend([put.value for put in puts])
+                if any(leases):
+                    entry.put_batch.leases.extend(leases)
+                return [entry]
+        entries = [Entry() for _ in puts]
+        for entry, put in zip(entries, puts, strict=True):
+            entry.put.CopyFrom(put)  # the constructor would copy the value three times
+        return entries
 
     def _txn_entries(self, requests: Sequence[TxnRequest]) -> list[Entry]:
         limit = self.logged_txn_limit()
@@ -153,16 +170,3 @@ def _is_valid_put(request: PutRequest) -> bool:
 
 def _is_one_key(request: DeleteRangeRequest) -> bool:
     return bool(request.key) and not request.range_end
-
-
-def _put_entries(puts: Sequence[PutRequest]) -> list[Entry]:
-    """Build the log entries for `puts`, or a single `put_batch` entry if none has options."""
-    if len(puts) == 1 or not all(map(is_plain_put, puts)):
-        entries = [Entry() for _ in puts]
-        for entry, put in zip(entries, puts, strict=True):
-            entry.put.CopyFrom(put)  # the constructor would copy the value three times
-        return entries
-    entry = Entry()
-    entry.put_batch.keys.extend([put.key for put in puts])
-    entry.put_batch.values.extend([put.value for put in puts])
-    return [entry]

@@ -695,6 +695,8 @@ class _Stream:
         return True
 
     def _put_batch_length(self, entry: Entry) -> int:
+        if entry.put_batch.leases:  # members of an earlier release would ignore them
+            raise ApiError(Code.INVALID_ARGUMENT, "kvstore: a session's put batch cannot have leases; send single puts")
         keys, values = len(entry.put_batch.keys), len(entry.put_batch.values)
         if not 0 < keys == values <= PUT_BATCH_MAX:
             raise ApiError(

@@ -35,7 +35,7 @@ VERSION_MIN: Final = 3
 VERSION_AUTH: Final = 4
 """The version that introduced users, roles and tokens."""
 VERSION_ENTRY_OPTIONS: Final = 4
-"""The version from which a log entry may carry its own --max-txn-ops, or raise an alarm for member 0."""
+"""The version from which a log entry may carry --max-txn-ops, an alarm for member 0, or a batch of leased puts."""
 
 
 def acceptor_id(number: int, generation: int) -> NodeId:

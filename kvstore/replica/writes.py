@@ -7,8 +7,8 @@ therefore simply resent when the leader changes, the link to it is restored, or 
 A node responds when it applies a write itself, regardless of which node proposed it. Responses thus survive leader
 changes, and clients read their own writes on that node.
 
-A *slot* (log position) holds a batch of entries. An entry holds one request or a *put batch*: several *plain* puts,
-that is, puts without a lease or options. A put batch is never split, and limits count each put in it.
+A *slot* (log position) holds a batch of entries. An entry holds one request or a *put batch*: several puts that do
+not read their key. It is never split, and limits count each put in it. A *plain* put has no lease or other option.
 """
 
 from collections import deque

@@ -26,7 +26,7 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
-from kvstore.state.auth import Auth
+from kvstore.state.auth import AccessDenied, Auth
 from kvstore.state.budget import Budget
 from kvstore.state.cluster import Alarms, Members
 from kvstore.state.errors import LeaseNotFound, RequestRejected, ResponseDropped, UnknownCommand
@@ -129,24 +129,37 @@ class Executor:
 
     def _apply_put_batch(self, slot: int, entry: Entry) -> Work[PutBatchResult]:
         """Apply the puts in bulk if all are new and none can fail, otherwise one by one."""
-        keys, values = entry.put_batch.keys[:], entry.put_batch.values[:]
-        assert len(keys) == len(values) > 0, f"slot {slot}: put batch has {len(keys)} keys and {len(values)} values"
+        puts = entry.put_batch
+        keys, values = puts.keys[:], puts.values[:]
+        leases = puts.leases[:] or [0] * len(keys)
+        assert len(keys) == len(values) == len(leases) > 0, f"slot {slot}: malformed put batch of {len(keys)} keys"
         session, sequence, acknowledged_below = entry.session, entry.sequence, entry.acknowledged_below
         cannot_fail = all(keys) and not self._alarms.active and self._auth.may_put(entry.credential, keys)
+        if cannot_fail and any(leases):
+            cannot_fail = yield from self._may_attach(entry.credential, set(leases) - {0})
         if cannot_fail and self._sessions.admit_put_batch(session, sequence, len(keys), slot, acknowledged_below):
-            revisions = self._revisions.put_batch(keys, values)
+            revisions = self._revisions.put_batch(keys, values, leases)
             self._sessions.record_puts(session, sequence, revisions)
             yield len(keys) // 2
             return PutBatchResult(revisions)
         results = []
-        for index, (key, value) in enumerate(zip(keys, values, strict=True)):
-            put = Entry(put=PutRequest(key=key, value=value), credential=entry.credential)
+        for index, (key, value, lease) in enumerate(zip(keys, values, leases, strict=True)):
+            put = Entry(put=PutRequest(key=key, value=value, lease=lease), credential=entry.credential)
             result = yield from self._apply(slot, put, session, sequence + index, 0 if index else acknowledged_below)
             results.append(result)
         return PutBatchResult(
             [result.header.revision if isinstance(result, Message) else 0 for result in results],
             {index: result for index, result in enumerate(results) if isinstance(result, Rejection)},
         )
+
+    def _may_attach(self, credential: int, leases: set[int]) -> Work[bool]:
+        """Return whether all leases exist and the credential permits attaching keys to them."""
+        if self._auth.is_enabled:
+            try:
+                yield from self._auth.authorize_leases(credential, leases)
+            except AccessDenied:
+                return False
+        return all(lease in self._revisions.leases for lease in leases)
 
     def _execute(self, slot: int, entry: Entry) -> Work[CommandResult | EncodedTxnResponse]:
         try:

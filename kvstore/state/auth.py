@@ -214,8 +214,14 @@ class Auth:
                 leases.add(part.lease)
             if not count % 8:
                 yield 1  # the cost so far; lets the caller pause a large transaction
+        if leases:
+            yield from self.authorize_leases(entry.credential, leases)
+
+    def authorize_leases(self, credential: int, leases: set[int]) -> Work[None]:
+        """Raise `AccessDenied` unless the credential may use the leases. Required before attaching keys to them."""
+        permissions = self.permissions(credential)
         for lease_id in sorted(leases):
-            yield from self.check_lease(entry.credential, lease_id)
+            yield from self.check_lease(credential, lease_id)
             if len(self._lease_writers) >= _CACHE_MAX:
                 self._lease_writers.clear()
             self._lease_writers[lease_id] = permissions

@@ -301,14 +301,14 @@ class Revisions:
             for key, header in zip(keys, headers, strict=True):
                 self.index.set(key, header)
 
-    def put_batch(self, keys: Sequence[bytes], values: Sequence[bytes]) -> range:
-        """Append puts without leases, each in its own write transaction, and return their revisions."""
+    def put_batch(self, keys: Sequence[bytes], values: Sequence[bytes], leases: Sequence[int]) -> range:
+        """Append puts, each in its own write transaction, and return their revisions."""
         assert self._write_start == self.rows.end, "a write transaction is in progress"
         revisions = range(self.revision + 1, self.revision + 1 + len(keys))
-        append = self._append
-        written = [
-            append(key, value, 0, revision) for key, value, revision in zip(keys, values, revisions, strict=True)
-        ]
+        puts = zip(keys, values, leases, revisions, strict=True)
+        written = [self._append(key, value, lease, revision) for key, value, lease, revision in puts]
+        if any(leases):
+            self._hash.add_leases(leases)
         self._hash.add_puts(self._write_start, revisions.start, keys, values, *zip(*written, strict=True))
         self._write_start, self.revision = self.rows.end, revisions[-1]
         return revisions

@@ -95,6 +95,10 @@ class StateHash:
             *values,
         )
 
+    def add_leases(self, leases: Sequence[int]) -> None:
+        """Add the lease ids of the puts in the next call of `add_puts`."""
+        self.add_event("leases attached", struct.pack(f"<{len(leases)}q", *leases))
+
     def add_responses(self, session: int, sequence: int, count: int) -> None:
         """Record that the responses to a client's `count` requests from `sequence` on were cached for retries."""
         self._parts.append(_RESPONSES.pack(_RESPONSES_TAG, session, sequence, count))

@@ -109,12 +109,14 @@ class ExpireLeases(_message.Message):
     def __init__(self, ids: _Optional[_Iterable[int]] = ..., applied_end: _Optional[int] = ...) -> None: ...
 
 class PutBatch(_message.Message):
-    __slots__ = ("keys", "values")
+    __slots__ = ("keys", "values", "leases")
     KEYS_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
+    LEASES_FIELD_NUMBER: _ClassVar[int]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     values: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    leases: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., leases: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class AuthCommand(_message.Message):
     __slots__ = ("enable", "disable", "user_add", "user_delete", "user_change_password", "user_grant_role", "user_revoke_role", "role_add", "role_delete", "role_grant_permission", "role_revoke_permission", "store_token", "reset_root_password")

@@ -70,6 +70,14 @@ async def test_malformed_put_batch_ends_stream(keys, values):
             await client.receive()
 
 
+async def test_put_batch_with_leases_ends_stream():
+    async with session_client(FakeReplica()) as client:
+        await client.open()
+        client.send(client.write(1, put_batch=PutBatch(keys=[b"k"], values=[b"v"], leases=[7, 8])))
+        with pytest.raises(ApiError, match="cannot have leases"):
+            await client.receive()
+
+
 async def test_oversized_put_batch_rejects_every_put():
     async with session_client(FakeReplica()) as client:
         await client.open()

@@ -15,6 +15,7 @@ from kvstore.devcluster.cluster import LocalCluster
 from kvstore.paxos.types import Payload, Value
 from kvstore.sim import linearizability
 from kvstore.sim.linearizability import Action, Command, CompareAndSwap, Delete, Opaque, Put, Range, Response
+from kvstore.sim.workloads.actions import expand_entries
 from kvstore.storage.records import encode_value
 from tests.e2e.load import Load
 
@@ -119,22 +120,11 @@ def to_logged_slots(decided: list[Value]) -> list[linearizability.LoggedSlot]:
     for slot, value in enumerate(decided):
         if isinstance(value, Payload):
             batch = CommandBatch.FromString(value.data)
-            commands = tuple(_to_command(entry, seen) for batched in batch.entries for entry in _unbatch(batched))
+            commands = tuple(_to_command(entry, seen) for entry in expand_entries(batch.entries))
         else:
             commands = (Command(Opaque(encode_value(value))),)
         slots.append((slot, commands))
     return slots
-
-
-def _unbatch(entry: Entry) -> list[Entry]:
-    """Expand a put batch into one entry per put."""
-    if not entry.HasField("put_batch"):
-        return [entry]
-    puts = zip(entry.put_batch.keys, entry.put_batch.values, strict=True)
-    return [
-        Entry(session=entry.session, sequence=entry.sequence + index, put=rpc.PutRequest(key=key, value=value))
-        for index, (key, value) in enumerate(puts)
-    ]
 
 
 def _to_command(entry: Entry, seen: set[tuple[int, int]]) -> Command:

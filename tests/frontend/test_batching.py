@@ -5,6 +5,7 @@ A *read barrier* is etcd's ReadIndex wait. It blocks, as writes do, while `repli
 
 import asyncio
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 from kvproto.command_pb2 import PublishMember
@@ -14,6 +15,7 @@ from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, etcd_methods
 from kvstore.frontend.admission import Quota, QuotaShare
+from kvstore.paxos.types import VERSION_ENTRY_OPTIONS
 from kvstore.sim.workloads.actions import expand_entries
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica
 from tests.frontend.helpers import Server, connect, serve
@@ -68,6 +70,18 @@ async def test_batch_shares_one_entry_or_read_barrier():
         ranges = [RangeResponse.FromString(client.messages(call)[0]) for call in gets]
         assert [response.count for response in ranges] == [1, 1, 1, 1, 1, 0]
         assert ranges[4].kvs[0].mod_revision == 6
+
+
+async def test_leased_puts_share_an_entry_once_all_members_are_upgraded():
+    for version, entries in ((VERSION_ENTRY_OPTIONS - 1, 3), (VERSION_ENTRY_OPTIONS, 1)):
+        async with serve() as server, http2_client(server) as client:
+            replica = server.replica
+            replica.members = replace(replica.members, version=version)
+            replica.apply(entry(grant(1)))
+            calls = [client.call(put(b"k%d" % lease, lease=lease).SerializeToString()) for lease in (0, 9, 1)]
+            assert await client.statuses(*calls) == [Code.OK, Code.NOT_FOUND, Code.OK]
+            assert len(replica.proposed) == entries
+            assert [(kv.key, kv.lease) for kv in replica.store.range(get(b"k", b"l")).kvs] == [(b"k0", 0), (b"k1", 1)]
 
 
 # Each list mixes valid and failing requests. Lease 1 exists, and lease 9 does not.

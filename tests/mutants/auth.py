@@ -32,6 +32,11 @@ MUTANTS: Final = (
         test=f"{_PARTITION}[password]",
     ),
     Mutant(
+        "does not authorize the leases of a put batch",
+        Edit(Executor._may_attach, "self._auth.is_enabled", "False"),
+        test=f"{_STATE}::test_put_batch_cannot_use_a_lease_with_a_foreign_key",
+    ),
+    Mutant(
         "authorizes only the first key of a put batch",
         Edit(Executor._apply_put_batch, "entry.credential, keys", "entry.credential, keys[:1]"),
         test=f"{_STATE}::test_put_batch_is_checked_key_by_key",
@@ -48,7 +53,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "trusts an earlier check of a lease's keys",
-        Edit(Auth.authorize, "[lease_id] = permissions", ".setdefault(lease_id, permissions)"),
+        Edit(Auth.authorize_leases, "[lease_id] = permissions", ".setdefault(lease_id, permissions)"),
         test=f"{_STATE}::test_lease_with_a_foreign_key_can_be_neither_used_nor_revoked",
     ),
     Mutant(

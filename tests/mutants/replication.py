@@ -305,7 +305,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "increments the revision for a write that changes nothing",
-        Edit(Revisions.end_write, "self.revision = self.visible_revision", "self.revision += 1"),
+        Edit(Revisions.end_write, "self.rows.end > self._write_start", "True"),
     ),
     Mutant(
         "gives an overwritten key a new create revision",

@@ -6,6 +6,7 @@ Each `Edit(function, old, new)` patches source text. The named test, or else a r
 from typing import Final
 
 from kvstore.api.base import Service
+from kvstore.api.batch import BatchService
 from kvstore.state.apply import Executor
 from kvstore.state.cluster import Alarms
 from tests.mutants.mutant import Edit, Mutant
@@ -27,5 +28,15 @@ MUTANTS: Final = (
         "logs a transaction limit that some members cannot read",
         Edit(Service.logged_txn_limit, "VERSION_ENTRY_OPTIONS", "0"),
         test="tests/api/test_kv.py::test_raised_transaction_limit_waits_for_all_members_to_be_upgraded",
+    ),
+    Mutant(
+        "batches leased puts although some members would ignore the leases",
+        Edit(BatchService._put_entries, "VERSION_ENTRY_OPTIONS", "0"),
+        test="tests/frontend/test_batching.py::test_leased_puts_share_an_entry_once_all_members_are_upgraded",
+    ),
+    Mutant(
+        "ignores the leases of a put batch",
+        Edit(Executor._apply_put_batch, "puts.leases[:] or ", ""),
+        test="tests/sim/test_scenarios.py::test_batched_puts_expire_with_their_lease_after_a_failover",
     ),
 )

@@ -161,6 +161,22 @@ def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
     world.check_histories()
 
 
+def test_batched_puts_expire_with_their_lease_after_a_failover() -> None:
+    world = start_world()
+    leader = elect(world)
+    node, replies = any_follower(world), []
+    puts = {"keys": [b"leased", b"permanent"], "values": [b"1", b"2"], "leases": [7, 0]}
+    for number, entry in enumerate((Entry(lease_grant={"ID": 7, "TTL": 2}), Entry(put_batch=puts)), start=1):
+        world.processes[node].call(Call(number, "client", node, entry, replies.append))
+    wait(world, lambda: len(replies) == 2)
+    assert world.processes[node].store.index.key_count == 2
+    world.crash(leader)
+    world.restart(leader)
+    world.run_for(6.0)
+    catch_up(world)
+    assert [process.store.index.key_count for process in world.processes.values()] == [1, 1, 1]
+
+
 def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
     """An entry without the newer fields, as an earlier release logged it, keeps its outcome."""
     world = start_world()

@@ -97,6 +97,17 @@ def test_put_batch_is_checked_key_by_key():
     assert result.rejections[1].message == DENIED
 
 
+def test_put_batch_cannot_use_a_lease_with_a_foreign_key():
+    store = secured(Entry(open_session=OpenSession()))
+    assert outcome(store, "alice", grant(7)) == "ok"
+    steps = (("alice", b"a/1", [2, 3]), ("root", b"secret", [4, 5]), ("alice", b"a/2", [6, 0]))  # 0: rejected
+    for number, (user, key, revisions) in enumerate(steps):
+        puts = PutBatch(keys=[b"a/0", key], values=[b"", b""], leases=[0, 7])
+        result = run(store, puts, session=1, sequence=1 + 2 * number, credential=store.auth.users[user].id)
+        assert list(result.revisions) == revisions
+    assert result.rejections[1].message == DENIED
+
+
 def test_lease_with_a_foreign_key_can_be_neither_used_nor_revoked():
     store = secured()
     for command in (grant(7), put(b"a/1", lease=7), put(b"a/2", lease=7)):

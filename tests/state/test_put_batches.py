@@ -6,6 +6,8 @@ number whose response was evicted.
 """
 
 import sqlite3
+from collections.abc import Iterable
+from itertools import cycle, islice
 
 import pytest
 from hypothesis import given, settings
@@ -16,14 +18,16 @@ from kvproto.status import Code
 from kvstore.state import Limits, PutBatchResult, Rejection, Store
 from kvstore.state.schema import Progress, read_progress
 from kvstore.state.sessions import PutRevisions
-from tests.state.helpers import apply_batches, batch, dump, entry, get, new_store, put, run, run_all, txn
+from tests.state.helpers import apply_batches, batch, dump, entry, get, grant, new_store, put, run, run_all, txn
 
 LIMITS = Limits(sessions_max=2, responses_per_session_max=5, response_bytes_per_session_max=100)
 SEQUENCES_MAX = 2**64 - 1
 
 
-def put_batch(*puts: tuple[bytes, bytes], session: int, sequence: int, acknowledged_below: int = 0) -> Entry:
-    command = PutBatch(keys=[key for key, _ in puts], values=[value for _, value in puts])
+def put_batch(
+    *puts: tuple[bytes, bytes], session: int, sequence: int, acknowledged_below: int = 0, leases: Iterable[int] = ()
+) -> Entry:
+    command = PutBatch(keys=[key for key, _ in puts], values=[value for _, value in puts], leases=leases)
     return entry(command, session=session, sequence=sequence, acknowledged_below=acknowledged_below)
 
 
@@ -35,6 +39,8 @@ def split_puts(original: Entry) -> list[Entry]:
         entry(put(key, value), session=original.session, sequence=original.sequence + index)
         for index, (key, value) in enumerate(zip(original.put_batch.keys, original.put_batch.values, strict=True))
     ]
+    for single, lease in zip(singles, original.put_batch.leases, strict=False):
+        single.put.lease = lease
     singles[0].acknowledged_below = original.acknowledged_below
     return singles
 
@@ -55,13 +61,18 @@ keys = st.sampled_from((b"a", b"b", b"c", b"c", b"d", b"d", b""))
 sessions = st.sampled_from((1, 1, 1, 2, 3))
 sequences = st.integers(1, 16)
 put_batches = st.builds(
-    lambda session, sequence, puts, acknowledged_below: put_batch(
-        *puts, session=session, sequence=sequence, acknowledged_below=acknowledged_below
+    lambda session, sequence, puts, acknowledged_below, leases: put_batch(
+        *puts,
+        session=session,
+        sequence=sequence,
+        acknowledged_below=acknowledged_below,
+        leases=islice(cycle(leases), len(puts)),
     ),
     sessions,
     sequences,
     st.lists(st.tuples(keys, st.sampled_from((b"x", b"y"))), min_size=1, max_size=8),
     st.one_of(st.just(0), sequences),
+    st.lists(st.sampled_from((0, 7, -8, 9)), max_size=3),  # lease 9 does not exist
 )
 other_entries = st.builds(
     entry,
@@ -83,9 +94,9 @@ def test_batch_is_equivalent_to_single_puts(slots):
     """Covers partial retries, evicted responses, unknown sessions, and a restart after every slot."""
     batched, unbatched = new_store(LIMITS), new_store(LIMITS)
     connection = sqlite3.connect(":memory:")
-    run_all(Store(connection, LIMITS), OpenSession(), OpenSession())
+    run_all(Store(connection, LIMITS), OpenSession(), OpenSession(), grant(7), grant(-8))
     for store in (batched, unbatched):
-        run_all(store, OpenSession(), OpenSession())
+        run_all(store, OpenSession(), OpenSession(), grant(7), grant(-8))
     for entries in slots:
         results = revisions(apply_batches(batched, batch(*entries)))
         assert results == revisions(
@@ -93,6 +104,7 @@ def test_batch_is_equivalent_to_single_puts(slots):
         )
         assert results == revisions(apply_batches(Store(connection, LIMITS), batch(*entries)))
     assert dump_without_hash(batched) == dump_without_hash(unbatched)
+    batched.check_index()
     assert dump(batched) == dump(Store(connection, LIMITS))
 
 
@@ -101,6 +113,16 @@ def test_new_batch_gets_consecutive_revisions(store):
     (result,) = apply_batches(store, batch(put_batch((b"a", b"1"), (b"b", b"2"), (b"a", b"3"), session=1, sequence=1)))
     assert result == PutBatchResult(range(2, 5))
     assert [(kv.value, kv.version) for kv in store.range(get(b"a", b"c")).kvs] == [(b"3", 2), (b"2", 1)]
+
+
+def test_state_hash_covers_leases():
+    hashes = set()
+    for leases in ([], [7, 0], [0, 7]):
+        store = new_store()
+        run_all(store, OpenSession(), grant(7))
+        apply_batches(store, batch(put_batch((b"a", b""), (b"b", b""), session=1, sequence=1, leases=leases)))
+        hashes.add(store.state_hash)
+    assert len(hashes) == 3
 
 
 def test_partial_retry_applies_only_new_puts(store):

@@ -55,6 +55,7 @@ def expand_entries(entries: Iterable[Entry]) -> Iterator[Entry]:
         if not entry.HasField("put_batch"):
             yield entry
             continue
+        leases = entry.put_batch.leases
         for offset, (key, value) in enumerate(zip(entry.put_batch.keys, entry.put_batch.values, strict=True)):
             yield Entry(
                 session=entry.session,
@@ -62,7 +63,7 @@ def expand_entries(entries: Iterable[Entry]) -> Iterator[Entry]:
                 # Only the first put carries the acknowledgement of earlier responses.
                 acknowledged_below=0 if offset else entry.acknowledged_below,
                 credential=entry.credential,
-                put=PutRequest(key=key, value=value),
+                put=PutRequest(key=key, value=value, lease=leases[offset] if leases else 0),
             )
 
 

@@ -1,5 +1,6 @@
 """Allocation of free ports for local clusters."""
 
+import errno
 import os
 import random
 import socket
@@ -54,8 +55,19 @@ def free_base_port(*, nodes: int = 3) -> BasePort:
 
 def is_free(address: str) -> bool:
     """Return whether a server on this machine could listen on `HOST:PORT` now."""
+    return check_bind(address) is None
+
+
+def check_bind(address: str) -> str | None:
+    """Return why a server on this machine could not listen on `HOST:PORT` now, or None if it could."""
     try:
         bind_socket(address).close()
-    except OSError:
-        return False
-    return True
+    except (socket.gaierror, UnicodeError):  # the latter for a name with an empty or overlong label
+        return "the host name does not resolve"
+    except OSError as error:
+        causes: dict[int | None, str] = {
+            errno.EADDRINUSE: "the port is in use",
+            errno.EADDRNOTAVAIL: "the host is not an address of this machine",
+        }
+        return causes.get(error.errno, str(error))
+    return None

@@ -53,7 +53,7 @@ from kvstore.membership.initial_cluster import ClusterBootstrap, ClusterIdentity
 from kvstore.membership.join import join_reply, parse_join
 from kvstore.net import is_wildcard
 from kvstore.net.http2 import CallRejected
-from kvstore.net.ports import is_free
+from kvstore.net.ports import check_bind
 from kvstore.net.tls import Certificate
 from kvstore.paxos.effects import Status
 from kvstore.paxos.membership import UpdateMember
@@ -70,6 +70,7 @@ from kvstore.server.tls import NodeTls
 from kvstore.snapshot.create import SnapshotCache
 from kvstore.snapshot.install import SnapshotFetcher
 from kvstore.state import Store
+from kvstore.state.auth import ROOT
 from kvstore.state.errors import StateCorrupt, StateUnusable
 from kvstore.state.restore import finish_restore, read_origin
 from kvstore.storage import SqliteAcceptorLog
@@ -78,6 +79,7 @@ from kvstore.storage.errors import LogRollbackDetected, StorageError
 from kvstore.timing import StageTimers
 from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import Channel, Handshake, PeerHistory
+from kvstore.transport.identity import PeerIdentities
 from kvstore.transport.snapshots import SnapshotSource
 from kvstore.transport.transport import MessageFilter, PeerTransport
 
@@ -230,8 +232,8 @@ class Server:
         config = self._config
         clients = [("--listen-client", address) for address in (config.listen_client, *config.extra_listen_client)]
         for flag, address in (*clients, ("--listen-peer", config.listen_peer)):
-            if not is_free(str(address)):
-                raise ConfigError(f"{flag}: cannot listen on {address}; is the port in use?")
+            if problem := check_bind(str(address)):
+                raise ConfigError(f"{flag}: cannot listen on {address}; {problem}")
         if exposed := config.exposed_plaintext():
             logger.warning("listening without TLS; traffic can be read and forged", extra={"addresses": exposed})
         self._run_until_stop(self._tls.watch(), name="certificates")
@@ -272,7 +274,7 @@ class Server:
             settings=_describe_shared_settings(config, origin=read_origin(connection)),
             identity=None if cluster is None else ClusterIdentity(cluster.cluster_id, cluster.storage_ids),
         )
-        transport = self._create_transport(log, bootstrap)
+        transport = self._create_transport(log, store, bootstrap)
         self._cleanup.push_async_callback(lambda: transport.close(self._grace_s(_PEER_GRACE_S)))
         with _reporting_bind_errors("--listen-peer"):
             await transport.listen()
@@ -410,18 +412,26 @@ class Server:
             address=str(config.advertise_peer),
         )
 
-    def _create_transport(self, log: SqliteAcceptorLog, bootstrap: ClusterBootstrap) -> PeerTransport:
+    def _create_transport(self, log: SqliteAcceptorLog, store: Store, bootstrap: ClusterBootstrap) -> PeerTransport:
         history = PeerHistory(
             load_sequence=log.peer_log_sequence,
             store_sequence=lambda node_id, sequence: log.record_peer_log_sequence(node_id, log_sequence=sequence),
+        )
+        addresses = {number: str(address) for number, address in self._config.peer_addresses.items()}
+        tls = self._config.peer_tls
+        identities = PeerIdentities(
+            bootstrap.peers,
+            addresses,
+            has_allowed_names=bool(tls and (tls.allowed_cns or tls.allowed_hostnames)),
+            is_unprivileged_user=partial(self._is_unprivileged_user, store),
         )
         return PeerTransport(
             node_id=log.acceptor_id,
             incarnation=log.identity.incarnation,
             listen=",".join(map(str, self._config.peer_listeners)),
             connector=Connector(self._tls.peer),
-            initial_peers=bootstrap.peers,
-            addresses={number: str(address) for number, address in self._config.peer_addresses.items()},
+            identities=identities,
+            addresses=addresses,
             rng=self._rng,
             history=history,
             make_handshake=partial(self._make_handshake, log),
@@ -438,6 +448,10 @@ class Server:
             message_filter=self._message_filter,
             spawn=self._spawn,
         )
+
+    def _is_unprivileged_user(self, store: Store, common_name: str) -> bool:
+        tls, user = self._config.client_tls, store.auth.users.get(common_name)
+        return bool(tls and tls.identifies_users and store.auth.is_enabled and user and ROOT not in user.roles)
 
     async def _handle_join(
         self, log: SqliteAcceptorLog, request: pb.JoinRequest, certificate: Certificate | None

@@ -1,7 +1,6 @@
 """A node's TLS credentials for its client port and for its peers, and their metrics."""
 
 import asyncio
-import logging
 from collections.abc import Iterator
 from functools import partial
 from urllib.parse import urlsplit
@@ -11,8 +10,6 @@ from prometheus_client.registry import Collector
 
 from kvstore.net.tls import Certificate, Credentials, TlsConfigError
 from kvstore.server.config import Address, ServerConfig
-
-logger = logging.getLogger(__name__)
 
 
 class NodeTls(Collector):
@@ -41,11 +38,6 @@ class NodeTls(Collector):
 
     async def watch(self) -> None:
         """Reload changed files and warn about expiring certificates, until cancelled."""
-        if self._clients_may_pass_as_peers():
-            logger.warning(
-                "one CA signs for clients and peers, so a client whose certificate has a host name and is not limited "
-                "to clientAuth can join and read all data; set --peer-cert-allowed-cn or use a separate peer CA"
-            )
         await asyncio.gather(*(tls.watch() for tls in self._by_port.values()))
 
     def collect(self) -> Iterator[Metric]:
@@ -68,13 +60,6 @@ class NodeTls(Collector):
             reload_failed.add_metric([port], tls.reload_error is not None)
             failures.add_metric([port], tls.handshake_failures)
         yield from (expiry, reload_failed, failures)
-
-    def _clients_may_pass_as_peers(self) -> bool:
-        if not (self.client and self.peer) or self.peer.config.allowed_cns or self.peer.config.allowed_hostnames:
-            return False
-        if self.peer.current.certificate.node_ids:
-            return False  # `kv-admin certs` issues no such client certificates
-        return not set(self.client.current.authorities).isdisjoint(self.peer.current.authorities)
 
     def _check_client_port(self, certificate: Certificate) -> str | None:
         urls = [url for url in self._config.advertise_client.split(",") if url.startswith("https://")]

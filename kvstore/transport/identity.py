@@ -3,14 +3,16 @@
 A certificate from `kv-admin certs` names its node id. Any other must be valid for the host of the member's peer
 address. That address comes from this node's own member list or flags, never from the message being checked.
 
-The exception is a node id that is not in the list: a node that is joining, or a new member that this node has not heard
-of yet. It is checked against the address that it gives. This grants nothing extra, since any peer certificate may join.
+A host does not prove that the holder is a node, since a CA may also sign for clients and for other servers. Proof is a
+node id, or a name that `--peer-cert-allowed-cn` or `--peer-cert-allowed-hostname` lists. Only with such proof may a
+caller claim an id that is not in the member list, or replace a member from another host. Without it, an administrator
+adds the member first, and a node that has missed this learns of it from a member that it knows.
 
 Peers make four calls: `Link` streams messages, `Snapshot` downloads the database, `Hello` asks for a node's identity,
 and `Join` asks to become a member. A node's *number* is its `--id`, and its *storage id* identifies its data directory.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from kvproto import paxos_pb2 as pb
 
@@ -25,9 +27,20 @@ class PeerIdentities:
     Args:
         initial: Peer addresses by `--id`, which apply until `set_members`.
         overrides: Addresses from `--peer-addresses`. Each also applies until that member's listed address changes.
+        has_allowed_names: Every connection has already passed one of the `--peer-cert-allowed-` flags.
+        is_unprivileged_user: Returns whether a common name identifies a user without the root role.
     """
 
-    def __init__(self, initial: Mapping[NodeId, str], overrides: Mapping[NodeId, str]) -> None:
+    def __init__(
+        self,
+        initial: Mapping[NodeId, str],
+        overrides: Mapping[NodeId, str],
+        *,
+        has_allowed_names: bool = False,
+        is_unprivileged_user: Callable[[str], bool] = lambda _name: False,
+    ) -> None:
+        self._has_allowed_names = has_allowed_names
+        self._is_unprivileged_user = is_unprivileged_user
         self._listed: dict[int, str] = dict(initial.items())
         self._overrides: dict[int, str] = dict(overrides.items())
         self._configuration: Configuration | None = None
@@ -43,6 +56,14 @@ class PeerIdentities:
     def check_member(self, certificate: Certificate, number: int, *, claimed_address: str = "") -> str | None:
         """Check that `certificate` belongs to the node whose `--id` is `number`."""
         known = [addresses[number] for addresses in (self._listed, self._overrides) if number in addresses]
+        if certificate.is_for_nodes and not self._proves_node(certificate):
+            if self._is_unprivileged_user(certificate.common_name):  # a client may run on a member's host
+                return f"{certificate} belongs to a user; if it is a node's, list all nodes in --peer-cert-allowed-cn"
+            if not known:
+                return (
+                    f"{certificate} is valid only for known members, and node {number} is not one; if the node that "
+                    "refuses it has missed its addition and cannot catch up, give it the address in --peer-addresses"
+                )
         problem = certificate.check_node(number, known or [claimed_address])
         if problem and known and certificate.is_for_nodes and not certificate.node_ids:
             return f"{problem}, the host of node {number}; if that node has moved, run 'kv-client member update'"
@@ -67,6 +88,15 @@ class PeerIdentities:
         if problem := certificate.check_node(join.number, [join.address]):
             return problem
         assert self._configuration is not None, "only members serve Join"
-        if join.replace and join.storage_id not in self._configuration.storage_ids.values():
+        if not self._proves_node(certificate):
+            if join.number not in self._listed:
+                return (
+                    f"{certificate} is valid only for known members, and node {join.number} is not one; "
+                    f"first run 'kv-client member add --id {join.number} {join.address}' as root"
+                )
+        elif join.replace and join.storage_id not in self._configuration.storage_ids.values():
             return None  # a replacement may run on another host; the leader admits it only if the old node is down
         return self.check_member(certificate, join.number, claimed_address=join.address)
+
+    def _proves_node(self, certificate: Certificate) -> bool:
+        return bool(certificate.node_ids) or self._has_allowed_names

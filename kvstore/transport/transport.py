@@ -52,7 +52,7 @@ class PeerTransport:
     Args:
         listen: The comma-separated addresses of the peer port.
         connector: Opens outgoing connections. The listener uses the same TLS credentials.
-        initial_peers: Addresses by node number, against which certificates are checked until the members are known.
+        identities: Matches certificates with members. The transport keeps its member list current.
         addresses: Addresses to dial instead of the configured ones, by node number, until that peer has connected.
         history: The highest incarnation and log sequence seen from each peer.
         make_handshake: Builds this node's handshake for a peer and channel.
@@ -77,7 +77,7 @@ class PeerTransport:
         incarnation: int,
         listen: str,
         connector: Connector,
-        initial_peers: Mapping[NodeId, str],
+        identities: PeerIdentities,
         addresses: Mapping[NodeId, str],
         rng: Random,
         history: PeerHistory,
@@ -97,7 +97,7 @@ class PeerTransport:
     ) -> None:
         self._node_id = node_id
         self._connector = connector
-        self._identities = PeerIdentities(initial_peers, addresses)
+        self._identities = identities
         self._unflushed: dict[PeerLink, None] = {}
         self._rng = rng
         self._history = history

@@ -13,7 +13,6 @@ from kvstore.net.tls.authority import Authority, ensure_certificates
 from kvstore.net.tls.certificate import parse_certificates
 from kvstore.server.config import Address
 from kvstore.server.tls import NodeTls
-from tests.net.tls.certificates import issue_for_host
 
 CERT_AND_KEY = ("--cert-file=a", "--key-file=b")
 
@@ -50,15 +49,6 @@ def start_tls(config) -> NodeTls:
 
     asyncio.run(watch_briefly())
     return tls
-
-
-def test_ca_shared_with_clients_is_a_warning_unless_peers_are_restricted(run_main, capfd):
-    cert, key = issue_for_host(ensure_certificates(Path("certs"), nodes=[1]), "127.0.0.1")
-    Authority.create(Path("clients"))
-    by_host = (f"--peer-cert-file={cert}", f"--peer-key-file={key}")
-    for flags in ((), (*by_host, "--peer-cert-allowed-cn=db"), (*by_host, "--trusted-ca-file=clients/ca.crt"), by_host):
-        start_tls(run_main(server.main, "--certs-dir=certs", *flags))
-        assert ("one CA signs for clients and peers" in capfd.readouterr().err) == (flags == by_host)
 
 
 def test_expiry_of_an_intermediate_ca_is_a_warning_and_a_metric(run_main, capfd):

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,7 @@ from kvclient import AsyncClient, KvError
 from kvstore.devcluster.state import wait_until
 from kvstore.net.ports import free_base_port, is_free
 from kvstore.server import server as server_module
-from kvstore.server.config import ConfigError, ServerConfig
+from kvstore.server.config import Address, ConfigError, ServerConfig
 from kvstore.server.server import Server, serve
 from tests.storage.helpers import hide_rows
 
@@ -56,7 +57,7 @@ async def test_node_publishes_itself_and_stop_is_idempotent(config: ServerConfig
 
 @pytest.mark.parametrize("flag", ["--listen-client", "--listen-peer"])
 def test_bind_failure_names_the_flag(config: ServerConfig, monkeypatch: pytest.MonkeyPatch, flag: str) -> None:
-    monkeypatch.setattr(server_module, "is_free", lambda _address: True)
+    monkeypatch.setattr(server_module, "check_bind", lambda _address: None)
     address = config.listen_client if flag == "--listen-client" else config.listen_peer
 
     async def scenario() -> None:
@@ -67,6 +68,23 @@ def test_bind_failure_names_the_flag(config: ServerConfig, monkeypatch: pytest.M
 
     with socket.create_server((address.host, address.port)):
         asyncio.run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("host", "cause"),
+    [
+        ("no.such.host.invalid", "does not resolve"),
+        ("empty..label", "does not resolve"),
+        ("192.0.2.1", "not an address of this machine"),
+        ("127.0.0.1", "port is in use"),
+    ],
+)
+async def test_bind_failure_names_the_cause(config: ServerConfig, host: str, cause: str) -> None:
+    port = config.listen_client.port
+    server = Server(replace(config, listen_client=Address(host, port)))
+    with socket.create_server(("127.0.0.1", port)), pytest.raises(ConfigError, match=f"^--listen-client: .*{cause}"):
+        await server.start()
+    await server.stop()
 
 
 async def test_serve_returns_on_sigterm(config: ServerConfig) -> None:

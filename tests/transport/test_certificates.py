@@ -35,8 +35,8 @@ def certs(tmp_path):
     return ensure_certificates(tmp_path, nodes=[1, 2, 3])
 
 
-def known_members(overrides=None) -> PeerIdentities:
-    identities = PeerIdentities({}, overrides or {})
+def known_members(overrides=None, **options) -> PeerIdentities:
+    identities = PeerIdentities({}, overrides or {}, **options)
     identities.set_members(MEMBERS)
     return identities
 
@@ -124,9 +124,9 @@ async def test_both_ends_report_plaintext_against_tls(certs, plaintext, caplog):
     assert ("on a plaintext port" if plaintext == 1 else "TLS handshake failed") in caplog.text
 
 
-def test_host_certificate_follows_moves_joins_and_replacements(certs):
+def test_allowed_host_certificate_follows_moves_joins_and_replacements(certs):
     old, new = (parse_certificates(issue_for_host(certs, f"db{n}.db.example").cert.read_bytes())[0] for n in (2, 3))
-    identities = known_members()
+    identities = known_members(has_allowed_names=True)
 
     def may_join(certificate, **fields) -> bool:
         request = pb.JoinRequest(join=pb.JoinMember(address=NEW_ADDRESS, **fields))
@@ -143,6 +143,15 @@ def test_host_certificate_follows_moves_joins_and_replacements(certs):
     identities.set_members(MOVED)
     assert identities.check_member(new, 2) is None
     assert identities.check_member(old, 2) is not None
+
+
+def test_peer_addresses_flag_introduces_a_member_but_does_not_let_it_join(certs):
+    (certificate,) = parse_certificates(issue_for_host(certs, "db3.db.example").cert.read_bytes())
+    handshake, identities = make_handshake(node_id=4, address=NEW_ADDRESS), known_members({4: NEW_ADDRESS})
+    assert "--peer-addresses" in known_members().check_handshake(certificate, handshake).reason
+    assert identities.check_handshake(certificate, handshake) is None
+    request = pb.JoinRequest(join=pb.JoinMember(number=4, address=NEW_ADDRESS))
+    assert "member add" in identities.check_join(certificate, request)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, file permissions protect the socket")

@@ -14,6 +14,7 @@ from kvproto import paxos_pb2 as pb
 from kvstore.paxos.types import Configuration, NodeId
 from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import PeerHistory
+from kvstore.transport.identity import PeerIdentities
 from kvstore.transport.transport import PeerTransport
 from tests.transport.peers import (
     CLUSTER_ID,
@@ -41,7 +42,7 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
     async with fake_peer(script) as address:
         transport = PeerTransport(
             connector=Connector(None),
-            initial_peers={},
+            identities=PeerIdentities({}, {}),
             node_id=DIALER,
             incarnation=1,
             listen="127.0.0.1:0",

@@ -50,7 +50,7 @@ def add(settings: Settings, peer_address: str, *, member_id: int | None, learner
     """Register a member and print its id.
 
     PEER_ADDRESS is the HOST:PORT at which other members reach it. Start its node with kv-server --join, which also
-    works without this step. The member does not vote until it has caught up.
+    works without this step unless its certificate names only a host. The member does not vote until it has caught up.
 
     \b
     Example:

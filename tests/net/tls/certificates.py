@@ -12,11 +12,11 @@ from kvstore.net.tls import CertsDirectory, Credentials, TlsConfig
 from kvstore.net.tls.config import KeyPair
 
 
-def issue_for_host(certs: CertsDirectory, host: str) -> KeyPair:
+def issue_for_host(certs: CertsDirectory, host: str, common_name: str | None = None) -> KeyPair:
     """Issue a certificate as other tools do: for both ends of a connection, with a host but no node id."""
     authority = trustme.CA.from_pem(certs.ca.cert.read_bytes(), certs.ca.key.read_bytes())
-    path = certs.path / f"{host}.pem"
-    authority.issue_cert(host).private_key_and_cert_chain_pem.write_to_path(path)
+    path = certs.path / f"{common_name or host}.pem"
+    authority.issue_cert(host, common_name=common_name).private_key_and_cert_chain_pem.write_to_path(path)
     return KeyPair(path, path)
 
 

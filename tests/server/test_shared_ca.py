@@ -1,0 +1,126 @@
+"""One CA signs for nodes and clients, and every certificate has a host and both key usages. No client is a peer."""
+
+from dataclasses import replace
+
+import pytest
+from kvclient import Client
+from kvproto import paxos_pb2 as pb
+
+from kvstore.paxos.membership import Join, next_configuration
+from kvstore.storage.interface import STORAGE_ID_BYTES
+from kvstore.testing.cluster import InProcessCluster
+from kvstore.transport.codec import configuration_from_wire, join_to_wire
+from kvstore.transport.connector import Connector
+from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
+from kvstore.transport.wire import JOIN_METHOD
+from tests.net.tls.certificates import issue_for_host, logged_reasons, presenting
+from tests.transport.peers import dialing, make_handshake
+from tests.transport.test_snapshots import MemoryDestination
+from tests.waiting import WAIT_S, until
+
+pytestmark = pytest.mark.slow
+
+NODE_HOST = "127.0.0.1"
+
+
+def use_host_certificates(monkeypatch, **settings) -> None:
+    """Give nodes certificates without a node id, and add `settings` to those of their peer port."""
+    configure = InProcessCluster._configure
+
+    def configure_with_host(cluster, node_id, **flags):
+        member = configure(cluster, node_id, **flags)
+        cert, key = issue_for_host(cluster.certs, NODE_HOST, f"db{node_id}")
+        tls = replace(member.config.peer_tls, cert_file=cert, key_file=key, **settings)
+        return replace(member, config=replace(member.config, peer_tls=tls))
+
+    monkeypatch.setattr(InProcessCluster, "_configure", configure_with_host)
+
+
+def connect_as_root(cluster, node_id=1) -> Client:
+    return Client(cluster.endpoint(node_id), timeout=WAIT_S, **cluster.client_options)
+
+
+def peer_address(cluster, node_id: int) -> str:
+    first_port = int(cluster.endpoint(1).partition(":")[2])
+    return f"{NODE_HOST}:{first_port + 10 * (node_id - 1) + 1}"
+
+
+@pytest.fixture(scope="module")
+def victim():
+    """Run a cluster that has the unprivileged user mallory, and whose node 3 is down."""
+    with InProcessCluster(secure=True) as cluster:
+        with connect_as_root(cluster) as root:
+            root.auth.add_user("mallory", None)
+        cluster.kill(3)
+        yield cluster
+
+
+@pytest.mark.parametrize(
+    ("name", "host", "number", "join_refusal", "stream_refusal"),
+    [
+        pytest.param("app", "app.example", 9, "member add --id 9 app.example:1", "known members", id="new member"),
+        pytest.param("app", NODE_HOST, 9, "member add", "known members", id="new member on a node's host"),
+        pytest.param("app", "app.example", 3, "member update", "wrong host name", id="replacement"),
+        pytest.param("mallory", NODE_HOST, 3, "belongs to a user", "belongs to a user", id="user on a node's host"),
+    ],
+)
+async def test_client_cannot_join_copy_data_or_forge_members(
+    victim, caplog, *, name, host, number, join_refusal, stream_refusal
+):
+    connector = Connector(presenting(victim.certs, issue_for_host(victim.certs, host, name)))
+    address = peer_address(victim, 1)
+
+    async def call_join(**fields):
+        request = pb.JoinRequest(**fields)
+        return await connector.call_unary(address, JOIN_METHOD, request, pb.JoinReply, timeout_s=WAIT_S)
+
+    before = await call_join()  # an empty request lists the members
+    join = Join(number, f"{host}:1", b"x" * STORAGE_ID_BYTES, replace=number == 3)
+    assert await call_join(join=join_to_wire(join)) is None
+    assert join_refusal in connector.refusals[address]
+
+    forged = next_configuration(configuration_from_wire(before.configuration), join)
+    claims = {
+        "cluster_id": before.cluster_id,
+        "node_id": forged.find(number),
+        "storage_id": join.storage_id,
+        "address": join.address,
+        "configuration": forged,
+    }
+    with pytest.raises(SnapshotTransferError, match=stream_refusal):
+        await fetch_snapshot(connector, address, make_handshake(**claims), MemoryDestination())
+    caplog.clear()
+    async with dialing(address, connector=connector, **claims):
+        await until(lambda: stream_refusal in logged_reasons(caplog))
+    assert (await call_join()).configuration == before.configuration
+
+
+@pytest.mark.parametrize("is_down", [True, False], ids=["down", "partitioned"])
+def test_lagging_node_follows_a_leader_that_was_added_meanwhile(monkeypatch, is_down):
+    use_host_certificates(monkeypatch)
+    cluster = InProcessCluster(nodes=1, secure=True, heartbeat_ms=100, election_timeout_ms=1000)
+    with cluster, connect_as_root(cluster) as root:
+        root.membership.add(peer_address(cluster, 2), learner=True)
+        cluster.add(learner=True)
+        if is_down:
+            cluster.kill(2)
+        else:
+            cluster.partition(1, 2)  # drops messages, but leaves the connections open
+        root.put("key", "value")
+        root.membership.add(peer_address(cluster, 3))
+        cluster.add()
+        with Client([cluster.endpoint(n) for n in (1, 3)], timeout=WAIT_S, **cluster.client_options) as voters:
+            voters.maintenance.move_leader(3)
+        if is_down:
+            cluster.restart(2)
+        cluster.heal()
+        with connect_as_root(cluster, 2) as lagging:
+            assert lagging.get("key").value == b"value"
+
+
+@pytest.mark.parametrize("settings", [{"allowed_cns": ("db1", "db2")}, {"allowed_hostnames": (NODE_HOST,)}], ids=str)
+def test_allowed_name_joins_by_itself_even_if_it_is_a_user(monkeypatch, settings):
+    use_host_certificates(monkeypatch, **settings)
+    with InProcessCluster(nodes=1, secure=True) as cluster, connect_as_root(cluster) as root:
+        root.auth.add_user("db2", None)
+        assert cluster.add() == 2

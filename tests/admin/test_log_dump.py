@@ -14,6 +14,7 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.cli.admin import cli
+from kvstore.storage.schema import PAGE_BYTES
 from tests.storage.helpers import accept, edit, flip, open_sqlite, promise, random_used_offset, write
 
 RECORDS = 40
@@ -25,7 +26,7 @@ def directory(tmp_path: Path) -> Path:
     log = open_sqlite(tmp_path / "node")
     log.append(write(promise(1)))
     for slot in range(RECORDS - 1):
-        put = Entry(put=PutRequest(key=b"key/%02d" % slot, value=b"v" * 1000))
+        put = Entry(put=PutRequest(key=b"key/%02d" % slot, value=b"v" * (PAGE_BYTES // 4)))  # three fit in a page
         log.append(write(accept(slot, 1, CommandBatch(entries=[put]).SerializeToString())))
     log.close()
     return tmp_path / "node"
@@ -58,8 +59,8 @@ def overwrite_page(directory: Path) -> None:
     with closing(sqlite3.connect(log)) as connection:
         pages = [page for (page,) in connection.execute("SELECT pageno FROM dbstat WHERE pagetype = 'leaf'")]
     content = log.read_bytes()
-    start = next(at for page in pages if b"key/20" in content[(at := (page - 1) * 4096) : at + 4096])
-    log.write_bytes(content[:start] + b"\7" * 4096 + content[start + 4096 :])
+    start = next(at for page in pages if b"key/20" in content[(at := (page - 1) * PAGE_BYTES) : at + PAGE_BYTES])
+    log.write_bytes(content[:start] + b"\7" * PAGE_BYTES + content[start + PAGE_BYTES :])
 
 
 @pytest.mark.parametrize(

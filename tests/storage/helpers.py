@@ -59,7 +59,7 @@ def flip(file: Path, offset: int, bit: int = 0) -> None:
 
 
 def random_used_offset(file: Path, rng: Random) -> int:
-    """Return a random offset in `file`, avoiding free pages and trailing zeros, where corruption is harmless."""
+    """Return a random offset in `file`, avoiding free pages and long runs of zeros, where corruption is harmless."""
     content = file.read_bytes()
     start, end = 0, len(content.rstrip(b"\0"))
     if content.startswith(b"SQLite format 3"):
@@ -68,6 +68,7 @@ def random_used_offset(file: Path, rng: Random) -> int:
             pages = db.execute("SELECT pageno FROM dbstat").fetchall()
             (page,) = rng.choice(pages)
             start, end = (page - 1) * page_bytes, page * page_bytes
+            return rng.choice([at for at in range(start, end) if at == start or any(content[at : at + 32])])
     return rng.randrange(start, end)
 
 

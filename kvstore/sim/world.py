@@ -117,14 +117,16 @@ class World:
         self.tracker = InvariantTracker()
         self.recorder = Recorder()
         self.node_ids = tuple(NodeId(n) for n in range(1, config.nodes + 1))
-        self.founders = self.node_ids[: config.voters]
+        self.initial_members = self.node_ids[: config.voters]
         disk_rngs = {node_id: self.rng(f"disk {node_id}") for node_id in self.node_ids}
         cluster = bootstrapped_cluster(
-            {node_id: disk_rngs[node_id] for node_id in self.founders}, alpha=config.alpha, lease_ms=config.lease_ms
+            {node_id: disk_rngs[node_id] for node_id in self.initial_members},
+            alpha=config.alpha,
+            lease_ms=config.lease_ms,
         )
         self.consensus: ConsensusChecker = ConsensusChecker(
             self.tracker,
-            self.founders,
+            self.initial_members,
             cluster.initial_configuration,
             alpha=config.alpha,
             inflight_slots_max=config.inflight_slots_max,
@@ -194,7 +196,7 @@ class World:
         drift, period_s = self.config.clock_drift / 2, self.config.election_timeout_s
         with self.reporting_violations():
             for node_id, process in self.processes.items():
-                if node_id in self.founders:
+                if node_id in self.initial_members:
                     process.start()
                 if drift:
                     rng = self.rng(f"clock {node_id}")

@@ -88,7 +88,7 @@ class Cluster:
         self.running: dict[NodeId, Node] = {}
         self._network: deque[tuple[Node, NodeId, PeerMessage]] = deque()
         self.nodes = {number: Node(number, self.rng) for number in range(1, size + 1)}
-        founders = ClusterInfo(
+        initial_members = ClusterInfo(
             cluster_id=CLUSTER_ID,
             storage_ids={node.number: node.log.identity.storage_id for node in self.nodes.values()},
             peers={node.number: f"node{node.number}:1" for node in self.nodes.values()},
@@ -96,7 +96,7 @@ class Cluster:
             lease_ms=lease_ms,
         )
         for node in self.nodes.values():
-            node.log.store_cluster_info(founders)
+            node.log.store_cluster_info(initial_members)
             self.start(node)
         self.elect(1)
 

@@ -1,6 +1,6 @@
 """Joins, replacements and removals of simulated nodes: scripted scenarios and short random runs.
 
-*Founders* are the initial members, and *spares* are empty machines. A replacement keeps the old node's number, but its
+*Spares* are empty machines. A replacement keeps the old node's number, but its
 acceptor id has the next *generation*. A configuration (member list) is numbered by its *epoch*, takes effect `alpha`
 slots after it is decided, and is *settled* once a majority has applied that many durably.
 """
@@ -20,7 +20,7 @@ from tests.sim.helpers import any_follower, elect, read, record, send, start_wor
 
 
 def start_with_spares(*, spares: int = 1, **settings: int) -> World:
-    """Start three founders with the value `before` under the key `k`."""
+    """Start three members with the value `before` under the key `k`."""
     world = start_world(nodes=3 + spares, voters=3, alpha=4, inflight_slots_max=2, **settings)
     write(world, elect(world), b"k", b"before")
     return world
@@ -37,13 +37,13 @@ def remove(world: World, number: int, *, via: int) -> None:
     assert outcomes[0].refusal is None
 
 
-def test_data_outlives_all_founders_with_a_power_loss_after_each_removal() -> None:
+def test_data_outlives_all_initial_members_with_a_power_loss_after_each_removal() -> None:
     world = start_with_spares(spares=3)
-    for founder in world.founders:
-        world.join(founder + 3)
+    for member in world.initial_members:
+        world.join(member + 3)
         finish_changes(world)
-        remove(world, founder, via=4)
-        world.processes[founder].destroy()
+        remove(world, member, via=4)
+        world.processes[member].destroy()
         for node_id in world.up:
             world.crash(node_id, power_lost=True)
             world.restart(node_id)
@@ -71,7 +71,7 @@ def test_replacement_needs_a_quorum_of_the_old_voters_until_it_is_in_effect() ->
     """Peers reject the replaced node at once, so one more failure among four voters stops the cluster."""
     world = start_world(nodes=5, voters=4, alpha=4, inflight_slots_max=1)
     leader = elect(world)
-    replaced, failed, _ = (node_id for node_id in world.founders if node_id != leader)
+    replaced, failed, _ = (node_id for node_id in world.initial_members if node_id != leader)
     world.crash(replaced)
     world.join(5, number=replaced, replace=True)
     wait(world, lambda: world.processes[leader].replica.membership.configuration.epoch == 2)

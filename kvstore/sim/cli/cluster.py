@@ -53,11 +53,11 @@ class ScriptedCluster:
         """
         self._in_setup = True
         self.world.start()
-        links = len(self.world.founders) * (len(self.world.founders) - 1)
+        links = len(self.world.initial_members) * (len(self.world.initial_members) - 1)
         self.wait_for("all nodes to connect", lambda: self.world.trace.counts.get("LinkUp", 0) == links)
         self.campaign(leader)
         self.settle(f"node {leader} to become leader", lambda: self.role(leader) is Role.LEADER)
-        for node in self.world.founders:
+        for node in self.world.initial_members:
             self._open_session(node)
 
     def start_trace(self, note: str) -> None:

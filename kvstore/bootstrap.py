@@ -68,10 +68,14 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, lease_ms: int
     A node with a reset log must join the cluster again as a new acceptor (the Log integrity invariant). `has_peers`
     says whether the flags name other nodes, which matters only if the log's own member list is unreadable.
 
+    Returns:
+        The verified log, or an empty one after a reset.
+
     Raises:
         UnrecoverableLog: If the log needs a reset, but the peers lack a quorum or the node's identity is lost too.
         StorageError: If the directory is unusable, or belongs to another node or cluster.
-    """
+        DirectoryUnusable: If `kv-admin force-new-cluster` was interrupted.
+    """  # noqa: DOC501 - LogRollbackDetected is caught below
     with translate_os_errors(directory):
         if DataDirectory(directory).new_cluster.exists():
             raise DirectoryUnusable(directory, reason="kv-admin force-new-cluster has not finished; run it again")
@@ -161,6 +165,9 @@ def open_store(
 
     With `after_crash`, a second thread checks the file's pages while the key index loads.
 
+    Returns:
+        The writing connection and the store that uses it.
+
     Raises:
         StateFailed: If the database is corrupt, the log is truncated and there is no peer to rebuild from.
         DirectoryUnusable: If the corrupt file cannot be moved aside.
@@ -226,6 +233,9 @@ def recover_replica(
         now: Monotonic time in seconds.
         make_paxos: Called like `Paxos`; the simulator passes an instrumented subclass.
 
+    Returns:
+        A replica with the promise and the votes that the log recorded.
+
     Raises:
         SnapshotNeeded: If slots are missing between the state and the log, or the node has joined and has no state
             yet. Install a snapshot and call again.
@@ -234,7 +244,7 @@ def recover_replica(
     assert cluster is not None, "the cluster is not bootstrapped"
     recovered = _reconcile(log, store)
     if not store.configurations():
-        if not cluster.is_founder(identity):  # only the initial members may start from an empty state
+        if not cluster.is_initial_member(identity):  # only the initial members may start from an empty state
             raise SnapshotNeeded(applied_end=Slot(store.applied_end), first_slot=Slot(store.applied_end + 1))
         first = EffectiveConfiguration(Slot(0), cluster.initial_configuration)
         store.begin()
@@ -302,6 +312,9 @@ def _mark_decided(
 
     To rebuild its state, the node could not decide those slots again, because their other voters have left. Its log is
     known to hold the chosen values: it proposed `latest` itself, after it had durably decided all of them.
+
+    Returns:
+        `accepted`, with those slots marked as learned.
     """
     if latest.voters != (node_id,) or latest.leaving:
         return accepted

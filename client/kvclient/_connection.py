@@ -209,6 +209,9 @@ class ConnectionManager:
         """Make one attempt.
 
         With `can_fail_over`, give up early on connecting. With `is_repeatable`, give up early on a silent server.
+
+        Returns:
+            The encoded response, or why the attempt failed.
         """
         metadata: tuple[tuple[str, str], ...] = _calls.REQUIRE_LEADER if call.needs_leader else ()
         if call.error_details:

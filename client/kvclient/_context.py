@@ -103,7 +103,7 @@ class ClusterIdentity:
 
         Raises:
             ClusterChanged: If the response is not from the expected cluster.
-        """
+        """  # noqa: DOC501 - ruff takes the factory function for an exception class
         if not cluster_id:
             return
         old, self.id = self.id, cluster_id

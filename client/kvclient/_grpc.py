@@ -495,10 +495,16 @@ def split_endpoint(endpoint: str) -> tuple[str, int]:
 
 
 def _split_frames(data: memoryview) -> tuple[bytearray, list[bytes], int]:
-    """Return the complete frames in `data` for h2, the payloads of GOAWAY frames, and the number of bytes consumed.
+    """Split received bytes into HTTP/2 frames.
 
     h2 must not see GOAWAY, after which it would reject the responses that are still due. It is also slow per frame, so
     the 16 kB DATA frames in which servers send a large message are merged.
+
+    Returns:
+        The complete frames for h2, the payloads of GOAWAY frames, and the number of bytes consumed.
+
+    Raises:
+        ProtocolError: If a frame exceeds `FRAME_BYTES_MAX`.
     """
     frames, goaways = bytearray(), []
     start, previous = 0, 0  # `previous` is the offset of the last frame in `frames`

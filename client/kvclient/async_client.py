@@ -83,7 +83,14 @@ class AsyncClient:
         return cls(endpoints, **options)
 
     def namespace(self, prefix: Text) -> AsyncNamespace:
-        """Return a view of this client that adds `prefix` to every key, and removes it from results."""
+        """Create a view of this client that is confined to a prefix.
+
+        Args:
+            prefix: Added to every key, and removed from results.
+
+        Returns:
+            The view, which shares this client's connections.
+        """
         return AsyncNamespace(self, prefix)
 
     @property
@@ -207,7 +214,11 @@ class AsyncClient:
         return await update_async(self, key, function, self._context.timeout(timeout))
 
     def txn(self) -> "AsyncTransaction":
-        """Start building a transaction: `await client.txn().when(...).then(...).commit()`."""
+        """Start building a transaction: `await client.txn().when(...).then(...).commit()`.
+
+        Returns:
+            An empty transaction. Nothing is sent before its `commit`.
+        """
         return AsyncTransaction(self)
 
     # Leases, locks and elections

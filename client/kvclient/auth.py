@@ -157,8 +157,7 @@ class Auth:
         client.auth.grant_role("web", "shop")
 
     Once authentication is enabled, the methods raise `PermissionDenied` unless the client has the role "root" or reads
-    its own user or roles. As in etcd, they raise `FailedPrecondition` if a user, role or permission does not exist,
-    or already does.
+    its own user or roles.
     """
 
     def __init__(self, auth: AsyncAuth, run: Runner) -> None:
@@ -166,59 +165,173 @@ class Auth:
         self._run = run
 
     def enable(self, *, timeout: float | None = None) -> None:
-        """Require authentication. The user "root" must exist and have the role "root"."""
+        """Require authentication.
+
+        Args:
+            timeout: Time limit in seconds.
+
+        Raises:
+            FailedPrecondition: Unless the user "root" exists and has the role "root".
+        """
         self._run(self._auth.enable(timeout=timeout))
 
     def disable(self, *, timeout: float | None = None) -> None:
-        """Stop requiring authentication. Users and roles are kept."""
+        """Stop requiring authentication. Users and roles are kept.
+
+        Args:
+            timeout: Time limit in seconds.
+        """
         self._run(self._auth.disable(timeout=timeout))
 
     def status(self, *, timeout: float | None = None) -> AuthStatus:
-        """Return whether authentication is enabled."""
+        """Read the state of access control.
+
+        Args:
+            timeout: Time limit in seconds.
+
+        Returns:
+            Whether authentication is enabled, and the auth revision.
+        """
         return self._run(self._auth.status(timeout=timeout))
 
     def add_user(self, user: str, password: str | None, *, timeout: float | None = None) -> None:
-        """Create a user without roles. With a password of None, only a client certificate can identify the user."""
+        """Create a user without roles.
+
+        Args:
+            user: The user's name.
+            password: The password, or None if only a client certificate may identify the user.
+            timeout: Time limit in seconds.
+
+        Raises:
+            FailedPrecondition: If the user exists.
+        """
         self._run(self._auth.add_user(user, password, timeout=timeout))
 
     def delete_user(self, user: str, *, timeout: float | None = None) -> None:
-        """Delete a user, which also invalidates the user's tokens."""
+        """Delete a user, which also invalidates the user's tokens.
+
+        Args:
+            user: The user's name.
+            timeout: Time limit in seconds.
+
+        Raises:
+            FailedPrecondition: If there is no such user.
+        """
         self._run(self._auth.delete_user(user, timeout=timeout))
 
     def change_password(self, user: str, password: str, *, timeout: float | None = None) -> None:
-        """Set a user's password. Clients that were created with the old one lose access."""
+        """Set a user's password. Clients that were created with the old one lose access.
+
+        Args:
+            user: The user's name.
+            password: The new password.
+            timeout: Time limit in seconds.
+
+        Raises:
+            FailedPrecondition: If there is no such user.
+        """
         self._run(self._auth.change_password(user, password, timeout=timeout))
 
     def users(self, *, timeout: float | None = None) -> tuple[str, ...]:
-        """Return the names of all users."""
+        """List all users.
+
+        Args:
+            timeout: Time limit in seconds.
+
+        Returns:
+            Their names.
+        """
         return self._run(self._auth.users(timeout=timeout))
 
     def user_roles(self, user: str, *, timeout: float | None = None) -> tuple[str, ...]:
-        """Return the names of a user's roles."""
+        """List a user's roles.
+
+        Args:
+            user: The user's name.
+            timeout: Time limit in seconds.
+
+        Returns:
+            The roles' names.
+
+        Raises:
+            FailedPrecondition: If there is no such user.
+        """
         return self._run(self._auth.user_roles(user, timeout=timeout))
 
     def grant_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
-        """Give a role to a user. The built-in role "root" may do everything."""
+        """Give a role to a user. The built-in role "root" may do everything.
+
+        Args:
+            user: The user's name.
+            role: The role's name.
+            timeout: Time limit in seconds.
+
+        Raises:
+            FailedPrecondition: If there is no such user or role.
+        """
         self._run(self._auth.grant_role(user, role, timeout=timeout))
 
     def revoke_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
-        """Take a role from a user."""
+        """Take a role from a user.
+
+        Args:
+            user: The user's name.
+            role: The role's name.
+            timeout: Time limit in seconds.
+
+        Raises:
+            FailedPrecondition: If the user does not exist or lacks the role.
+        """
         self._run(self._auth.revoke_role(user, role, timeout=timeout))
 
     def add_role(self, role: str, *, timeout: float | None = None) -> None:
-        """Create a role without permissions."""
+        """Create a role without permissions.
+
+        Args:
+            role: The role's name.
+            timeout: Time limit in seconds.
+
+        Raises:
+            FailedPrecondition: If the role exists.
+        """
         self._run(self._auth.add_role(role, timeout=timeout))
 
     def delete_role(self, role: str, *, timeout: float | None = None) -> None:
-        """Delete a role and take it from all users."""
+        """Delete a role and take it from all users.
+
+        Args:
+            role: The role's name.
+            timeout: Time limit in seconds.
+
+        Raises:
+            FailedPrecondition: If there is no such role.
+        """
         self._run(self._auth.delete_role(role, timeout=timeout))
 
     def roles(self, *, timeout: float | None = None) -> tuple[str, ...]:
-        """Return the names of all roles."""
+        """List all roles.
+
+        Args:
+            timeout: Time limit in seconds.
+
+        Returns:
+            Their names.
+        """
         return self._run(self._auth.roles(timeout=timeout))
 
     def role_permissions(self, role: str, *, timeout: float | None = None) -> tuple[Permission, ...]:
-        """Return a role's permissions."""
+        """List a role's permissions.
+
+        Args:
+            role: The role's name.
+            timeout: Time limit in seconds.
+
+        Returns:
+            One permission per granted key or range.
+
+        Raises:
+            FailedPrecondition: If there is no such role.
+        """
         return self._run(self._auth.role_permissions(role, timeout=timeout))
 
     def grant_permission(
@@ -249,5 +362,16 @@ class Auth:
     def revoke_permission(
         self, role: str, key: Text, *, prefix: bool = False, range_end: Text = b"", timeout: float | None = None
     ) -> None:
-        """Remove a permission. Name its keys exactly as in `grant_permission`."""
+        """Remove a permission. Name its keys exactly as in `grant_permission`.
+
+        Args:
+            role: The role's name.
+            key: The key, the prefix or the start of the range.
+            prefix: Whether `key` was granted as a prefix.
+            range_end: The exclusive end of the granted range.
+            timeout: Time limit in seconds.
+
+        Raises:
+            FailedPrecondition: If the role does not exist or lacks the permission.
+        """
         self._run(self._auth.revoke_permission(role, key, prefix=prefix, range_end=range_end, timeout=timeout))

@@ -351,7 +351,11 @@ class Lock(LeaseHolder):
         super().release()
 
     def locked(self) -> bool:
-        """Return whether this object has been acquired and not released. `is_held` also checks its lease."""
+        """Check the local state of the lock. `is_held` also checks its lease.
+
+        Returns:
+            Whether this object has been acquired and not released.
+        """
         return self._inner.locked()
 
     @property
@@ -395,7 +399,11 @@ class AsyncElection:
         )
 
     async def leader(self) -> KeyValue | None:
-        """Return the current leader's key and value, or None if there are no candidates."""
+        """Look up the current leader.
+
+        Returns:
+            The leader's key and value, or None if there are no candidates.
+        """
         leader, _ = await self._connections.run_unary(_holder_call(self._queue), self._timeout_s)
         return leader and strip_key(leader, self._namespace)
 
@@ -486,17 +494,27 @@ class Election:
         Args:
             value: The value that observers see while this client leads, such as its address.
             wait: Maximum seconds to wait for the leadership; None for no limit.
+
+        Returns:
+            The leadership, not yet acquired.
         """
         return Leadership(self._election.campaign(value, wait=wait), self._run)
 
     def leader(self) -> KeyValue | None:
-        """Return the current leader's key and value, or None if there are no candidates."""
+        """Look up the current leader.
+
+        Returns:
+            The leader's key and value, or None if there are no candidates.
+        """
         return self._run(self._election.leader())
 
     def observe(self) -> "LeaderObserver":
-        """Return an iterator that yields the current leader and then each change, with None for no leader.
+        """Follow the changes of leader.
 
         A slow consumer may skip intermediate leaders but always receives the latest.
+
+        Returns:
+            An iterator over the current leader and then each change, with None for no leader.
         """
         return LeaderObserver(self._election.observe(), self._run)
 
@@ -508,6 +526,9 @@ class Leadership(Lock):
 
     def proclaim(self, value: Text) -> None:
         """Publish a new value without a new election.
+
+        Args:
+            value: The value that observers see from now on.
 
         Raises:
             LeaseLost: If this client is no longer the leader.

@@ -19,6 +19,9 @@ class KeyRange(NamedTuple):
 def to_bytes(text: Text) -> bytes:
     """Encode a str as UTF-8 and pass bytes through. Surrogate escapes, as in `sys.argv`, become the original bytes.
 
+    Returns:
+        The key or value as it is sent to the server.
+
     Raises:
         TypeError: If `text` is neither a string nor bytes.
     """

@@ -142,6 +142,9 @@ async def run_idempotent(connections: ConnectionManager, call: Call[T], timeout_
 
     `timeout_s` covers all attempts. They are only valid in the cluster `cluster_id`; 0 means the current one.
 
+    Returns:
+        The result of the attempt that succeeded.
+
     Raises:
         UnknownOutcome: If time runs out, or the cluster id changes, after an attempt that may have been applied.
         KvError: If the call fails otherwise.
@@ -324,6 +327,9 @@ async def write_with_ttl(
     """Grant a lease that is never renewed and execute `write(lease_id)`.
 
     A result of False (a failed compare-and-swap) revokes the unused lease. After an error it is left to expire.
+
+    Returns:
+        The result of the write.
     """
     deadline = clock() + timeout_s
     lease_id = connections.context.new_lease_id()
@@ -357,7 +363,14 @@ class AsyncLeaseHolder:
         return self._require_lease().lease_id
 
     async def wait_until_lost(self, *, timeout: float | None = None) -> bool:
-        """Return True when the lease is lost or released, or False after `timeout` seconds (None: no limit)."""
+        """Wait until the lease is lost or released.
+
+        Args:
+            timeout: Maximum seconds to wait; None for no limit.
+
+        Returns:
+            True if it was, or False on timeout.
+        """
         try:
             async with asyncio.timeout(timeout):
                 keep_alive = self._require_lease()
@@ -386,6 +399,9 @@ class AsyncLeaseHolder:
         """Grant the lease and start renewing it. See `Lease.acquire` for errors.
 
         Unlike in `async with`, a later loss does not cancel the task.
+
+        Returns:
+            Always True.
         """
         await self._start_lease(self._timeout_s)
         return True
@@ -445,7 +461,14 @@ class LeaseHolder:
         return self._inner.lease_id
 
     def wait_until_lost(self, *, timeout: float | None = None) -> bool:
-        """Return True when the lease is lost or released, or False after `timeout` seconds (None: no limit)."""
+        """Wait until the lease is lost or released.
+
+        Args:
+            timeout: Maximum seconds to wait; None for no limit.
+
+        Returns:
+            True if it was, or False on timeout.
+        """
         return self._run(self._inner.wait_until_lost(timeout=timeout))
 
     def __enter__(self) -> Self:
@@ -465,7 +488,10 @@ class LeaseHolder:
             raise loss_error
 
     def acquire(self) -> bool:
-        """Grant the lease, start renewing it and return True.
+        """Grant the lease and start renewing it.
+
+        Returns:
+            Always True.
 
         Raises:
             KvError: If a request fails.
@@ -545,7 +571,14 @@ class Leases:
         return self._run(self._leases.grant(ttl, lease_id=lease_id, timeout=timeout))
 
     def revoke(self, lease_id: int, *, timeout: float | None = None) -> int:
-        """Revoke a lease, delete its keys atomically and return the resulting revision.
+        """Revoke a lease and delete its keys atomically.
+
+        Args:
+            lease_id: The lease's id.
+            timeout: Time limit in seconds.
+
+        Returns:
+            The store's revision afterwards.
 
         Raises:
             NotFound: If the lease does not exist.
@@ -553,13 +586,37 @@ class Leases:
         return self._run(self._leases.revoke(lease_id, timeout=timeout))
 
     def keep_alive(self, lease_id: int, *, timeout: float | None = None) -> int:
-        """Renew a lease once and return its new TTL in seconds, or 0 if it does not exist."""
+        """Renew a lease once.
+
+        Args:
+            lease_id: The lease's id.
+            timeout: Time limit in seconds.
+
+        Returns:
+            Its new TTL in seconds, or 0 if it does not exist.
+        """
         return self._run(self._leases.keep_alive(lease_id, timeout=timeout))
 
     def time_to_live(self, lease_id: int, *, keys: bool = False, timeout: float | None = None) -> LeaseStatus | None:
-        """Return the status of a lease, or None if it does not exist. With `keys`, include the attached keys."""
+        """Look up a lease without renewing it.
+
+        Args:
+            lease_id: The lease's id.
+            keys: Include the attached keys.
+            timeout: Time limit in seconds.
+
+        Returns:
+            Its status, or None if it does not exist.
+        """
         return self._run(self._leases.time_to_live(lease_id, keys=keys, timeout=timeout))
 
     def all(self, *, timeout: float | None = None) -> tuple[int, ...]:
-        """Return the ids of all leases."""
+        """List all leases.
+
+        Args:
+            timeout: Time limit in seconds.
+
+        Returns:
+            Their ids.
+        """
         return self._run(self._leases.all(timeout=timeout))

@@ -227,23 +227,45 @@ class Maintenance:
         self._run(self._maintenance.compact(revision, physical=physical, timeout=timeout))
 
     def alarms(self, *, timeout: float | None = None) -> tuple[Alarm, ...]:
-        """Return the active alarms."""
+        """List the active alarms.
+
+        Args:
+            timeout: Time limit in seconds.
+
+        Returns:
+            One entry per member and kind of alarm.
+        """
         return self._run(self._maintenance.alarms(timeout=timeout))
 
     def disarm(self, alarm: Alarm, *, timeout: float | None = None) -> None:
-        """Clear an alarm returned by `alarms`. Fix its cause first."""
+        """Clear an alarm. Fix its cause first.
+
+        Args:
+            alarm: An alarm returned by `alarms`.
+            timeout: Time limit in seconds.
+        """
         self._run(self._maintenance.disarm(alarm, timeout=timeout))
 
     def hash_kv(self, revision: int = 0, *, timeout: float | None = None) -> tuple[EndpointHash, ...]:
-        """Return each endpoint's hash of the key history up to `revision` (0: the latest).
+        """Hash the key history on every endpoint.
 
-        Hashes that differ at the same compact revision indicate corruption. A failure of one endpoint sets that entry's
-        `error` instead of raising.
+        Hashes that differ at the same compact revision indicate corruption.
+
+        Args:
+            revision: The last revision to include; 0 for the latest.
+            timeout: Time limit in seconds.
+
+        Returns:
+            One entry per endpoint. A failure sets that entry's `error` instead of raising.
         """
         return self._run(self._maintenance.hash_kv(revision, timeout=timeout))
 
     def move_leader(self, member_id: int, *, timeout: float | None = None) -> None:
-        """Transfer leadership to the member `member_id`.
+        """Transfer leadership to another voter.
+
+        Args:
+            member_id: The new leader's id.
+            timeout: Time limit in seconds.
 
         Raises:
             NoLeader: If the current leader is not among the client's endpoints.
@@ -251,9 +273,12 @@ class Maintenance:
         self._run(self._maintenance.move_leader(member_id, timeout=timeout))
 
     def defragment(self, *, timeout: float | None = None) -> None:
-        """Release unused database space on one endpoint at a time, allowing `timeout` seconds for each.
+        """Release unused database space on one endpoint at a time.
 
         An etcd server blocks other requests while it defragments.
+
+        Args:
+            timeout: Time limit per endpoint in seconds.
         """
         self._run(self._maintenance.defragment(timeout=timeout))
 

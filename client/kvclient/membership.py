@@ -94,6 +94,10 @@ class Membership:
     def promote(self, member_id: int, *, timeout: float | None = None) -> None:
         """Make a learner a voter.
 
+        Args:
+            member_id: The member's id.
+            timeout: Time limit in seconds.
+
         Raises:
             NotFound: If there is no such member.
             FailedPrecondition: If the member already votes or has not caught up.
@@ -102,6 +106,11 @@ class Membership:
 
     def update(self, member_id: int, peer_address: str, *, timeout: float | None = None) -> None:
         """Change the address at which other members reach a member. Restart its node on that address afterwards.
+
+        Args:
+            member_id: The member's id.
+            peer_address: The new address as `host:port`.
+            timeout: Time limit in seconds.
 
         Raises:
             NotFound: If there is no such member.
@@ -112,6 +121,10 @@ class Membership:
 
     def remove(self, member_id: int, *, timeout: float | None = None) -> None:
         """Remove a member. Its node exits, after transferring leadership if it is the leader.
+
+        Args:
+            member_id: The member's id.
+            timeout: Time limit in seconds.
 
         Raises:
             NotFound: If there is no such member.

@@ -213,7 +213,14 @@ class _MirrorBase(Mapping[str, bytes]):
         self._updater = updater
 
     def snapshot(self) -> MirrorSnapshot:
-        """Return the current contents, for reading several keys at one revision. Nothing is copied."""
+        """Get the current contents, for reading several keys at one revision. Nothing is copied.
+
+        Returns:
+            A mapping that later changes do not affect.
+
+        Raises:
+            RuntimeError: If the mirror has not been started.
+        """
         if self._updater.needs_start:
             self._start()
         if self._updater.snapshot is None:

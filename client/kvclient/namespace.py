@@ -53,7 +53,14 @@ class Namespace(_NamespaceBase):
         self._client = client
 
     def namespace(self, prefix: Text) -> "Namespace":
-        """Return a namespace nested in this one."""
+        """Create a namespace nested in this one.
+
+        Args:
+            prefix: Appended to this namespace's prefix.
+
+        Returns:
+            The nested namespace, which uses the same client.
+        """
         return Namespace(self._client, self._key(prefix))
 
     def get(
@@ -165,7 +172,14 @@ class AsyncNamespace(_NamespaceBase):
         self._client = client
 
     def namespace(self, prefix: Text) -> "AsyncNamespace":
-        """Return a namespace nested in this one."""
+        """Create a namespace nested in this one.
+
+        Args:
+            prefix: Appended to this namespace's prefix.
+
+        Returns:
+            The nested namespace, which uses the same client.
+        """
         return AsyncNamespace(self._client, self._key(prefix))
 
     async def get(

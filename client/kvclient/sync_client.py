@@ -106,6 +106,9 @@ class Client:
                 `timeout`, `pipelined`, `refresh_members`, `ca_cert`, `cert`, `key` and `password_file`.
             **overrides: Arguments of `Client`, which take precedence over the URL.
 
+        Returns:
+            A client that connects at its first call.
+
         Raises:
             ValueError: If the URL is invalid or a file cannot be read.
         """
@@ -122,6 +125,9 @@ class Client:
         Args:
             **overrides: Arguments of `Client`, which take precedence over the environment.
 
+        Returns:
+            A client that connects at its first call.
+
         Raises:
             ValueError: If a variable is invalid or a file cannot be read.
         """
@@ -129,7 +135,14 @@ class Client:
         return cls(endpoints, **options)
 
     def namespace(self, prefix: Text) -> Namespace:
-        """Return a view of this client that adds `prefix` to every key, and removes it from results."""
+        """Create a view of this client that is confined to a prefix.
+
+        Args:
+            prefix: Added to every key, and removed from results.
+
+        Returns:
+            The view, which shares this client's connections.
+        """
         return Namespace(self, prefix)
 
     @property
@@ -184,6 +197,9 @@ class Client:
             timeout: Time limit in seconds.
             **options: See `RangeOptions`.
 
+        Returns:
+            The keys and values, their total count and the store's revision.
+
         Raises:
             ValueError: If `end` is empty or a single zero byte.
             OutOfRange: If the requested revision is compacted or in the future.
@@ -197,6 +213,9 @@ class Client:
             prefix: The key prefix; empty for all keys.
             timeout: Time limit in seconds.
             **options: See `RangeOptions`.
+
+        Returns:
+            The keys and values, their total count and the store's revision.
 
         Raises:
             OutOfRange: If the requested revision is compacted or in the future.
@@ -213,6 +232,9 @@ class Client:
             revision: Revision to read at; 0 for the latest when the first page is read.
             keys_only: Omit the values.
             timeout: Time limit per page in seconds.
+
+        Returns:
+            An iterator over the keys and values, in key order.
 
         Raises:
             Compacted: If the revision is compacted before the iteration ends.
@@ -240,6 +262,9 @@ class Client:
             puts: Deliver put events.
             deletes: Deliver delete events.
             timeout: Time limit for starting the watch, in seconds.
+
+        Returns:
+            An iterator over the events, which is also a context manager.
         """
         key_range = prefix_range(key) if prefix else single_key(key)
         cursor = WatchCursor(key_range, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes)
@@ -252,6 +277,9 @@ class Client:
             prefix: The key prefix, which is removed from the mapping's keys.
             check_interval: Seconds between the checks that bound `Mirror.staleness`. Changes do not wait for one.
             timeout: Time limit for loading the keys, in seconds.
+
+        Returns:
+            The mapping, which is also a context manager.
         """
         timeout_s = self._context.timeout(timeout)
         updater = MirrorUpdater(self._connections, prefix, interval_s=check_interval, timeout_s=timeout_s)
@@ -293,11 +321,14 @@ class Client:
         return result
 
     def delete(self, key: Text, *, timeout: float | None = None) -> DeleteResult:
-        """Delete one key. The result's `deleted` is 0 if the key did not exist.
+        """Delete one key.
 
         Args:
             key: The key to delete.
             timeout: Time limit in seconds.
+
+        Returns:
+            The store's revision and the number of keys deleted, which is 0 if the key did not exist.
 
         Raises:
             UnknownOutcome: If the delete may or may not have been applied.
@@ -311,6 +342,9 @@ class Client:
             prefix: The key prefix. An empty prefix deletes all keys.
             timeout: Time limit in seconds.
 
+        Returns:
+            The store's revision and the number of keys deleted.
+
         Raises:
             UnknownOutcome: If the delete may or may not have been applied.
         """
@@ -323,6 +357,9 @@ class Client:
             start: Inclusive lower bound.
             end: Exclusive upper bound, or None for no bound.
             timeout: Time limit in seconds.
+
+        Returns:
+            The store's revision and the number of keys deleted.
 
         Raises:
             ValueError: If `end` is empty or a single zero byte.
@@ -375,7 +412,11 @@ class Client:
         return update(self, key, function, self._context.timeout(timeout))
 
     def txn(self) -> "Transaction":
-        """Start building a transaction: `client.txn().when(...).then(...).otherwise(...).commit()`."""
+        """Start building a transaction: `client.txn().when(...).then(...).otherwise(...).commit()`.
+
+        Returns:
+            An empty transaction. Nothing is sent before its `commit`.
+        """
         return Transaction(self)
 
     # Leases, locks and elections
@@ -386,18 +427,21 @@ class Client:
         return Leases(AsyncLeases(self._connections), self._await)
 
     def lease(self, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> Lease:
-        """Create an automatically renewed lease. It is granted by `with` or `acquire`.
+        """Create an automatically renewed lease.
 
         Args:
             ttl: Time to live in seconds, at least 1.
             timeout: Time limit for granting or revoking the lease, in seconds.
+
+        Returns:
+            A lease to be granted by `with` or `acquire`.
         """
         return Lease(AsyncLease(self._connections, ttl_s=ttl, timeout_s=self._context.timeout(timeout)), self._await)
 
     def lock(
         self, name: Text, ttl: int = DEFAULT_TTL_S, *, wait: float | None = None, timeout: float | None = None
     ) -> Lock:
-        """Create a distributed lock. It is taken by `with` or `acquire`.
+        """Create a distributed lock.
 
         Args:
             name: The non-empty lock name. Keys under `name/` are reserved for the lock.
@@ -405,6 +449,9 @@ class Client:
             wait: Maximum seconds to wait for the lock; None for no limit.
             timeout: Time limit for joining or leaving the lock's queue, in seconds. Acquiring takes at most the longer
                 of `wait` and `timeout`.
+
+        Returns:
+            A lock to be taken by `with` or `acquire`.
         """
         timeout_s = self._context.timeout(timeout)
         return Lock(AsyncLock(self._connections, name, ttl_s=ttl, wait_s=wait, timeout_s=timeout_s), self._await)
@@ -416,6 +463,9 @@ class Client:
             name: The non-empty election name. Keys under `name/` are reserved for the election.
             ttl: Seconds until the leadership ends if the leader dies, at least 1.
             timeout: Time limit per request in seconds.
+
+        Returns:
+            The election, in which this client is not yet a candidate.
         """
         timeout_s = self._context.timeout(timeout)
         return Election(AsyncElection(self._connections, name, ttl_s=ttl, timeout_s=timeout_s), self._await)
@@ -423,15 +473,25 @@ class Client:
     # Cluster
 
     def status(self, *, timeout: float | None = None) -> tuple[EndpointStatus, ...]:
-        """Return the status of every endpoint. A failure sets that entry's `error` instead of raising."""
+        """Ask every endpoint for its status.
+
+        Args:
+            timeout: Time limit in seconds.
+
+        Returns:
+            One entry per endpoint. A failure sets that entry's `error` instead of raising.
+        """
         return self._await(self._connections.fetch_statuses(self._context.timeout(timeout)))
 
     def members(self, *, serializable: bool = False, timeout: float | None = None) -> tuple[Member, ...]:
-        """Return the cluster members with their roles, reachability and lag.
+        """List the cluster members.
 
         Args:
             serializable: Accept the endpoint's own list, which needs no quorum but may be stale.
             timeout: Time limit in seconds.
+
+        Returns:
+            The members with their roles, reachability and lag.
         """
         return self._run_unary(
             _calls.members(serializable=serializable), time.monotonic() + self._context.timeout(timeout)

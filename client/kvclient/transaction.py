@@ -65,37 +65,86 @@ class Compare:
 
     @staticmethod
     def value(key: Text) -> _Field[Text]:
-        """Compare the key's value. If the key does not exist, every comparison is false, even `!=`."""
+        """Compare the key's value. If the key does not exist, every comparison is false, even `!=`.
+
+        Args:
+            key: The key to examine.
+
+        Returns:
+            The left operand for `==`, `!=`, `<` or `>`.
+        """
         return _Field(key, "VALUE")
 
     @staticmethod
     def version(key: Text) -> _Field[int]:
-        """Compare the number of puts since the key was created, which is 0 for a missing key."""
+        """Compare the number of puts since the key was created, which is 0 for a missing key.
+
+        Args:
+            key: The key to examine.
+
+        Returns:
+            The left operand for `==`, `!=`, `<` or `>`.
+        """
         return _Field(key, "VERSION")
 
     @staticmethod
     def create(key: Text) -> _Field[int]:
-        """Compare the revision that created the key, which is 0 for a missing key."""
+        """Compare the revision that created the key, which is 0 for a missing key.
+
+        Args:
+            key: The key to examine.
+
+        Returns:
+            The left operand for `==`, `!=`, `<` or `>`.
+        """
         return _Field(key, "CREATE")
 
     @staticmethod
     def mod(key: Text) -> _Field[int]:
-        """Compare the revision that last modified the key, which is 0 for a missing key."""
+        """Compare the revision that last modified the key, which is 0 for a missing key.
+
+        Args:
+            key: The key to examine.
+
+        Returns:
+            The left operand for `==`, `!=`, `<` or `>`.
+        """
         return _Field(key, "MOD")
 
     @staticmethod
     def lease(key: Text) -> _Field[int]:
-        """Compare the id of the key's lease, which is 0 if it has none."""
+        """Compare the id of the key's lease, which is 0 if it has none.
+
+        Args:
+            key: The key to examine.
+
+        Returns:
+            The left operand for `==`, `!=`, `<` or `>`.
+        """
         return _Field(key, "LEASE")
 
     @staticmethod
     def exists(key: Text) -> Comparison:
-        """Require that the key exists."""
+        """Require that the key exists.
+
+        Args:
+            key: The key to examine.
+
+        Returns:
+            A condition for `Transaction.when`.
+        """
         return Compare.version(key) > 0
 
     @staticmethod
     def absent(key: Text) -> Comparison:
-        """Require that the key does not exist."""
+        """Require that the key does not exist.
+
+        Args:
+            key: The key to examine.
+
+        Returns:
+            A condition for `Transaction.when`.
+        """
         return Compare.version(key) == 0
 
 
@@ -149,6 +198,12 @@ class TransactionBuilder:
     def when(self, *comparisons: Comparison) -> Self:
         """Add comparisons. The `then` branch runs if all are true or there are none.
 
+        Args:
+            *comparisons: Conditions built with `Compare`.
+
+        Returns:
+            This transaction, for chaining.
+
         Raises:
             TypeError: If an argument is not a `Comparison`.
         """
@@ -159,12 +214,32 @@ class TransactionBuilder:
         return self
 
     def then(self, *operations: Operation) -> Self:
-        """Add operations to run if all comparisons are true."""
+        """Add operations to run if all comparisons are true.
+
+        Args:
+            *operations: `Put`, `Get` and `Delete` operations, which run in order.
+
+        Returns:
+            This transaction, for chaining.
+
+        Raises:
+            TypeError: If an argument is not an operation.
+        """
         self.success.extend(_validate_operations(operations))
         return self
 
     def otherwise(self, *operations: Operation) -> Self:
-        """Add operations to run if any comparison is false."""
+        """Add operations to run if any comparison is false.
+
+        Args:
+            *operations: `Put`, `Get` and `Delete` operations, which run in order.
+
+        Returns:
+            This transaction, for chaining.
+
+        Raises:
+            TypeError: If an argument is not an operation.
+        """
         self.failure.extend(_validate_operations(operations))
         return self
 

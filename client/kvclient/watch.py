@@ -93,6 +93,7 @@ class WatchCursor:
         Raises:
             Compacted: If the next revision has been compacted.
             RequestRejected: If the server rejects the initial request.
+            ResourceExhausted: If the events of one revision exceed the server's limit.
         """
         if response.compact_revision:
             raise Compacted(
@@ -461,10 +462,13 @@ class Watch:
         return event
 
     def next(self, *, timeout: float | None = None) -> Event | None:
-        """Return the next event, or None on timeout or if the watch is closed.
+        """Wait for the next event.
 
         Args:
             timeout: Maximum seconds to wait; None for no limit.
+
+        Returns:
+            The event, or None on timeout or if the watch is closed.
 
         Raises:
             Compacted: If undelivered events have been compacted.

@@ -75,7 +75,7 @@ def _read_rows(log: Path) -> Iterator[Row | str]:
     """Yield all readable rows, and an error message for each unreadable range.
 
     Each row has its own query, because `sqlite3` reads ahead and would lose the last good row before an error.
-    """
+    """  # noqa: DOC501 - the DatabaseError is caught below
     last = -1
     with closing(sqlite3.connect(log)) as connection:
         while True:

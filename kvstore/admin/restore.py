@@ -153,7 +153,7 @@ def save_state(data_dir: Path, backup: Path, *, update_copy: Callable[[Path], T]
 
 
 def replay_log(log: sqlite3.Connection, state: Path) -> int:
-    """Apply the log's last value for each unapplied slot, up to the first gap, and return the number of slots.
+    """Apply the log's last value for each unapplied slot, up to the first gap.
 
     Only for disaster recovery, when no quorum is left to determine which values were chosen. The result has the
     writes that this node accepted, including some that may never have been acknowledged.
@@ -161,6 +161,9 @@ def replay_log(log: sqlite3.Connection, state: Path) -> int:
     Args:
         log: Connection to a verified acceptor log.
         state: A private copy of the same node's state database.
+
+    Returns:
+        The number of slots applied.
     """
     store = Store(open_state(state))
     first = store.applied_end  # the first slot that has not been applied

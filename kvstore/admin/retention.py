@@ -17,9 +17,12 @@ def start_backup(directory: Path) -> Path:
 
 
 def prune_backups(saved: Path, *, keep: int) -> list[Path]:
-    """Delete the oldest backups beside `saved` until `keep` remain, and return their paths.
+    """Delete the oldest backups beside `saved` until `keep` remain.
 
     `saved` itself always remains, even if the clock has gone back.
+
+    Returns:
+        The deleted files.
     """
     sync_directory(saved.parent)  # the new backup must be durable before an old one goes
     expired = sorted(set(saved.parent.glob(_PATTERN)) - {saved}, reverse=True)[keep - 1 :]

@@ -127,6 +127,9 @@ class Deadlines:
     async def wait(self, awaitable: Awaitable[T], timeout_s: float, *, busy_timeout_s: float = 0.0) -> T:
         """Await `awaitable` for at most `timeout_s`, or `busy_timeout_s` while `is_busy` is or has just been true.
 
+        Returns:
+            The result of `awaitable`.
+
         Raises:
             TimeoutError: If the deadline passes, unless `awaitable` converts its cancellation to another error.
         """
@@ -361,7 +364,7 @@ class Service:
 
         Raises:
             ApiError: If access is denied, or catching up fails.
-        """
+        """  # noqa: DOC501 - ruff takes the factory function for an exception class
         for is_final in (False, True):
             try:
                 if (steps := check()) is not None:
@@ -420,6 +423,9 @@ class Service:
 
         Unfinished reads share an allowance. The first one to outgrow it carries on. Any other discards its partial
         response and queues to start again, so at most two large responses are being built at a time.
+
+        Returns:
+            The result of the attempt that finished.
         """
         with suppress(_ReadMemoryFull):
             return await self._run(self._within_allowance(start()))
@@ -452,10 +458,13 @@ class Service:
             self._has_large_read = False
 
     async def _run(self, work: Work[T]) -> T:
-        """Run a resumable read and return its result.
+        """Run a resumable read to its end.
 
         All reads of this service share one budget per event loop iteration and queue once it is spent, so the
         length of an iteration does not depend on how many run at once.
+
+        Returns:
+            The value that `work` returns.
         """
         total = 0
         with closing(work):

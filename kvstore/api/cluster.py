@@ -91,6 +91,9 @@ class ClusterService(Service):
     async def member_add(self, request: MemberAddRequest, context: Context) -> MemberAddResponse:
         """Add a member, whose node is started afterwards.
 
+        Returns:
+            The new member and the resulting member list.
+
         Raises:
             ApiError: If the request is invalid, or the change is refused or times out.
         """

@@ -61,6 +61,12 @@ class KvService(Service):
         """Read a range of any size at one revision, a page at a time, as etcd 3.7's `KV.RangeStream` does.
 
         A slow client does not hold back compaction: the stream fails once its revision is compacted.
+
+        Yields:
+            One response per page. Only the last has the header and the count.
+
+        Raises:
+            ApiError: If the request has a custom sort order or a revision filter, or reading a page fails.
         """
         request = await anext(requests, RangeRequest())
         if request.sort_target != RangeRequest.KEY or request.sort_order == RangeRequest.DESCEND:

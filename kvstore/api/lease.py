@@ -64,6 +64,9 @@ class LeaseService(Service):
 
         Responses keep the order of the requests, except that others overtake a slow renewal. Renewing a lease waits
         for its pending revoke, which can take longer than the TTL of the stream's other leases.
+
+        Yields:
+            One response per request, with a TTL of 0 if the lease is gone.
         """
         await self._check_call(context)
         batches = _batch_requests(requests)

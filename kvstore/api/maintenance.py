@@ -154,6 +154,9 @@ class MaintenanceService(Service):
     async def move_leader(self, request: MoveLeaderRequest, context: Context) -> MoveLeaderResponse:
         """Transfer leadership to another voter and wait until it leads. Must be sent to the current leader.
 
+        Returns:
+            An empty response.
+
         Raises:
             ApiError: If this node is not the leader, the target is not a voter, or the transfer times out.
         """

@@ -39,7 +39,7 @@ def all_methods(
     audit: AuditLog | None = None,
     metrics: RequestMetrics | None = None,
 ) -> dict[str, Method]:
-    """Create the etcd v3 services and the session stream, and return their access-controlled methods by path.
+    """Create the etcd v3 services and the session stream.
 
     Args:
         backend: The node that executes requests.
@@ -48,6 +48,9 @@ def all_methods(
         token_ttl_s: How long an unused auth token stays valid.
         audit: Receives logins, denials and administrative calls.
         metrics: Counts the requests inside session streams, which the frontend cannot see.
+
+    Returns:
+        Their access-controlled methods, by gRPC path.
     """
     tokens = Tokens(backend, ttl_s=token_ttl_s)
     auth = AuthService(backend, tokens)

@@ -346,6 +346,9 @@ class SessionService(Service):
     ) -> AsyncIterator[ServerBatch | list[bytes]]:
         """Open or resume a session and serve its requests.
 
+        Yields:
+            The response that opens the session, then batches of results, as messages or already encoded.
+
         Raises:
             ApiError: If the client violates the protocol, or the session cannot be opened or resumed.
         """

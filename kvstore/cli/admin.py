@@ -139,7 +139,7 @@ def sql(*, directory: Path, query: str | None, output: Literal["text", "json"]) 
 
     Without QUERY, open the sqlite3 shell. Start with the views current_keys and history, and the table leases. The
     node may be running.
-    """
+    """  # noqa: DOC501 - help text
     state = directory / "state.db"
     if not state.exists():
         raise AdminError(f"{directory} has no state.db; is it a node's data directory?")
@@ -178,7 +178,7 @@ def backup(*, endpoint: str, path: Path, keep: int | None, credentials: Credenti
     """Save a snapshot of a running node to the file PATH.
 
     ENDPOINT is the node's client address, as HOST:PORT. With authentication enabled, this needs the role root.
-    """
+    """  # noqa: DOC501 - help text
     if path.is_dir() != bool(keep):
         raise click.UsageError(f"{path} must be an existing directory with --keep, and a file name without it")
     backup = start_backup(path) if keep else path
@@ -299,7 +299,7 @@ def reset_root_password(*, directory: Path, password_file: TextIO | None) -> Non
 
     The node sets the password for the whole cluster at its next start. The other nodes keep running, and
     authentication stays enabled. Without --password-file, the command prompts for the password.
-    """
+    """  # noqa: DOC501 - help text
     if not (directory / "state.db").exists():
         raise AdminError(f"{directory} has no state.db; is it a node's data directory?")
     if password_file is None:
@@ -321,7 +321,7 @@ def recover(*, directory: Path, backup: Path, accept_data_loss: bool) -> None:
     reached this node are lost, and unacknowledged writes may appear. Use the most up-to-date node according to
     `kv-admin check`, then run `kv-admin restore` for every node of a new cluster. To recover in one step, use
     `kv-admin force-new-cluster` instead.
-    """
+    """  # noqa: DOC501 - help text
     if not accept_data_loss:
         raise click.UsageError(
             "acknowledged writes may be lost; if no quorum can be restarted, pass --accept-data-loss"

@@ -111,6 +111,9 @@ def build_config(
     The initial members are numbered in the order of their names. A later member asks its peers for the id that
     MemberAdd assigned. After the first start, the id comes from the data directory.
 
+    Returns:
+        The validated configuration.
+
     Raises:
         ConfigError: If a flag is invalid.
         ClusterMismatch: If the member is to join a cluster that cannot be reached or has not added it.
@@ -278,7 +281,7 @@ def command(context: click.Context, /, **settings: Any) -> None:
     """Run a kvstore node with etcd's command-line flags.
 
     Flags of etcd that are not listed here are logged as ignored if that is harmless, and otherwise refused.
-    """
+    """  # noqa: DOC501 - help text
     if settings["version"]:
         click.echo(f"etcd Version: {ETCD_API_VERSION}\nkvstore Version: {metadata.version('paxos-kvstore')}")
         context.exit()

@@ -198,6 +198,9 @@ class Admission:
     async def call_unary(self, method: Method, request: Message, size: int, context: Context) -> Message | list[bytes]:
         """Run the handler of a unary request of `size` bytes.
 
+        Returns:
+            The response, as a message or in encoded parts.
+
         Raises:
             Stopping: If the server is shutting down.
             TooManyRequests: If the connection is over its quota.

@@ -265,6 +265,9 @@ async def bootstrap_cluster(
         connector: Opens the connections.
         rng: Source of polling jitter.
         report: Called repeatedly with a message that names the missing peers.
+
+    Returns:
+        The identity that all initial members agreed on, or why they cannot form a cluster.
     """
     if bootstrap.outcome is not None:
         return bootstrap.outcome

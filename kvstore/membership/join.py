@@ -120,7 +120,10 @@ class Joiner:
         return self._current_seed
 
     def on_reply(self, reply: pb.JoinReply | None) -> bool:
-        """Process a reply, or None after a failed call. Return True once the node's membership is durable.
+        """Process a reply, or None after a failed call.
+
+        Returns:
+            Whether the node's membership is now durable.
 
         Raises:
             JoinFailed: If the cluster has refused the node for good.

@@ -53,6 +53,9 @@ def connection_limits() -> ConnectionLimits:
     """Divide `RLIMIT_NOFILE` among the client port, the peer port, and a reserve.
 
     The reserve covers databases, snapshots, outgoing peer connections and the runtime.
+
+    Returns:
+        The maximum number of connections on each port.
     """
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if descriptors == resource.RLIM_INFINITY:
@@ -76,6 +79,9 @@ def bind_socket(address: str) -> socket.socket:
     """Bind a TCP socket to `HOST:PORT`.
 
     As in etcd, a wildcard host covers both IPv4 and IPv6, and a name with addresses of both families means IPv4.
+
+    Returns:
+        The socket, not yet listening.
 
     Raises:
         OSError: If the address is in use or does not belong to this machine.

@@ -52,8 +52,11 @@ class ConfigurationSchedule:
     def decide(self, slot: Slot, configuration: Configuration) -> bool:
         """Schedule a configuration decided in `slot` to take effect α slots later, unless it is outdated.
 
-        Phase 1 can recover a deposed leader's proposal after another change was made from the same epoch. It would
-        undo that change, so it counts as a no-op and the result is False.
+        Phase 1 can recover a deposed leader's proposal after another change was made from the same epoch. It would undo
+        that change, so it counts as a no-op.
+
+        Returns:
+            Whether the configuration was scheduled.
         """
         if configuration.epoch <= self._entries[-1].configuration.epoch:
             return False

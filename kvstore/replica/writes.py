@@ -61,6 +61,9 @@ def coalesce_puts(submissions: Iterable[Submission]) -> Iterator[Entry]:
     """Merge consecutive plain puts of one session and user into put batches, which are much cheaper to apply.
 
     The API already does this within a connection. This covers many connections with one put each.
+
+    Yields:
+        The put batches and all other entries, in their original order.
     """
     puts: list[Entry] = []
     expected = (0, 0, 0)  # the (session, sequence, credential) that would extend `puts`
@@ -330,10 +333,13 @@ class WritePipeline:
         return next(iter(self._attached[session].pending), default)
 
     def take_batch(self) -> Proposal | None:
-        """Dequeue the batch for the next slot, or return None if nothing is queued.
+        """Dequeue the batch for the next slot.
 
         Only a single entry or forward may exceed the limits. Local and forwarded writes alternate in going first, so
         that neither starves the other.
+
+        Returns:
+            The batch, or None if nothing is queued.
         """
         proposal = Proposal(CommandBatch(), 0, [], has_forwarded=False)
         batch = proposal.batch

@@ -92,12 +92,15 @@ def parse_peers(text: str, *, flag: str = "--peers") -> dict[NodeId, Address]:
 
 
 def parse_client_urls(text: str, *, flag: str, tls: TlsConfig | None) -> dict[Address, bool]:
-    """Parse comma-separated addresses with optional schemes, and return whether each is `https`.
+    """Parse comma-separated addresses with optional schemes.
 
     Args:
         text: The flag's value.
         flag: The flag's name, for error messages.
         tls: The client port's TLS settings, or None for plaintext.
+
+    Returns:
+        For each address, whether its scheme is `https`.
 
     Raises:
         ConfigError: If an address is malformed, or is `https` although `tls` is None.
@@ -111,11 +114,17 @@ def parse_client_urls(text: str, *, flag: str, tls: TlsConfig | None) -> dict[Ad
 
 
 def parse_retention(mode: str, retention: str) -> HistoryRetention:
-    """Parse etcd's auto-compaction settings, or raise `ConfigError`.
+    """Parse etcd's auto-compaction settings.
 
     Args:
         mode: `periodic` or `revision`.
         retention: A duration (a bare number means hours) or a number of revisions. 0 keeps all history.
+
+    Returns:
+        How much history to keep.
+
+    Raises:
+        ConfigError: If `retention` is invalid for the mode.
     """
     if mode == "revision":
         if not retention.isdigit():
@@ -261,6 +270,9 @@ class ServerConfig:
     ) -> "ServerConfig":
         """Validate the values of the `kv-server` flags of the same names, and fill in defaults.
 
+        Returns:
+            The complete configuration.
+
         Raises:
             ConfigError: If a value is invalid or two values conflict.
         """
@@ -396,6 +408,9 @@ def _advertised_urls(urls: str, *, peer_host: str) -> str:
     """Replace the wildcard hosts in comma-separated URLs, because a remote client cannot connect to one.
 
     The replacement is the host by which peers reach this node, unless that is only meaningful on this machine.
+
+    Returns:
+        The comma-separated URLs, without duplicates.
     """
     is_local = is_wildcard(peer_host) or peer_host in ("localhost", "[::1]") or peer_host.startswith("127.")
     advertised = []

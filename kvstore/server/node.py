@@ -253,11 +253,16 @@ class Node:
         return result
 
     async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
-        """Replicate `entries` and return their results once all are applied here.
+        """Replicate `entries` and wait until all are applied here.
+
+        Returns:
+            One result per entry, in order.
 
         Raises:
-            ApiError: If the node is overloaded. Also raised instead of `CancelledError` if it is certain that no
-                entry was proposed, so that a client that timed out knows it can retry.
+            TooManyRequests: If the node is overloaded.
+            asyncio.CancelledError: If the call is cancelled after an entry may have been proposed.
+            NotProposed: If it is cancelled before that, so that a client that timed out knows it can retry.
+            NoLeader: In place of `NotProposed`, if the node knows no leader.
         """
         request_ids: list[int] = []
         try:
@@ -326,7 +331,8 @@ class Node:
         """Wait until the local store is current enough for a linearizable read.
 
         Raises:
-            ApiError: If the node is overloaded or quarantined.
+            TooManyRequests: If the node is overloaded.
+            ApiError: If the node is quarantined.
         """
         try:
             request_id = self.replica.read()
@@ -359,6 +365,9 @@ class Node:
 
     async def change_members(self, change: Change) -> ChangeOutcome:
         """Send `change` to the leader, and wait until it is in effect or refused.
+
+        Returns:
+            The leader's answer.
 
         Raises:
             TooManyRequests: If too many changes are pending.
@@ -447,9 +456,12 @@ class Node:
         return file
 
     async def next_snapshot_offer(self) -> NodeId:
-        """Wait until a peer offers a snapshot that this node needs, and return that peer.
+        """Wait until a peer offers a snapshot that this node needs.
 
         Offers that arrive while no caller is waiting are dropped; peers repeat them.
+
+        Returns:
+            That peer's id.
         """
         self._snapshot_offer = asyncio.get_running_loop().create_future()
         return await self._snapshot_offer

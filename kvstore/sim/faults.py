@@ -193,6 +193,9 @@ def draw_plan(
 
     Each plan uses a random subset of `kinds`, because some faults mask others (swarm testing). A nonzero `clock_drift`
     bounds the relative difference between two clocks' rates. One of `counts` is the expected number of faults.
+
+    Returns:
+        The faults, or none if `kinds` is empty.
     """
     if not kinds:
         return ()

@@ -82,6 +82,9 @@ class SimulationConfig:
             nodes: The cluster sizes to choose from.
             kinds: The faults that may occur.
             membership_profile: Whether to draw a short run with few client operations and many membership changes.
+
+        Returns:
+            The cluster's settings, its workload and its fault plan.
         """
         rng = Random(f"{seed} configuration")  # noqa: S311
         allowed = tuple(kinds)

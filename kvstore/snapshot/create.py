@@ -81,7 +81,8 @@ class Snapshotter:
 
         Raises:
             StateCorrupt: If the state is corrupt.
-            StorageError: If the copy cannot be written.
+            DiskFull: If there is no room for the copy.
+            SnapshotCopyFailed: If it cannot be written for another reason.
         """
         copy = self._state.with_name(f"{self._state.name}.copy")
         async with self._lock:

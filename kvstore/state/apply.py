@@ -60,6 +60,9 @@ def decode_batch(data: bytes) -> CommandBatch:
     Earlier releases logged unknown fields, which could nest so deeply that an entry parses only outside its batch. The
     leader may have acknowledged such an entry, so it has to be applied.
 
+    Returns:
+        The batch. If its entries had to be parsed one by one, their unknown fields are dropped.
+
     Raises:
         DecodeError: If `data` is not a batch.
     """

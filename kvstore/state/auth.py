@@ -245,6 +245,7 @@ class Auth:
 
         Raises:
             RequestRejected: If the command is invalid in the current state. Nothing has changed then.
+            UnknownCommand: If the command needs a newer release.
         """
         change = command.WhichOneof("change")
         match change:
@@ -407,7 +408,10 @@ def _parse_grant(request: rpc.AuthRoleGrantPermissionRequest) -> Grant:
 
 
 def read_auth_rows(connection: sqlite3.Connection) -> dict[str, dict[str, Any]]:
-    """Read and verify the auth rows, and return their values by kind and name.
+    """Read and verify the auth rows.
+
+    Returns:
+        Their values, by kind and name.
 
     Raises:
         StateCorrupt: If a row is damaged or missing. A lost status row must not pass for disabled authentication.

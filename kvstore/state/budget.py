@@ -208,9 +208,15 @@ class Budget:
         self._charge(response_bytes=sum(sizes))
 
     def _charge_scan(self, request: RangeRequest, *, matches_max: int = 0) -> Work[list[int]]:
-        """Charge for reading a range, and return the response size of each key that passes its filters.
+        """Charge for reading a range.
 
         With a positive `matches_max`, keys beyond that many matches are only charged as counted.
+
+        Yields:
+            The units of work done in each step.
+
+        Returns:
+            The response size in bytes of each key that passes the range's filters.
         """
         revisions = self._revisions
         is_historical = 0 < request.revision < revisions.revision
@@ -277,10 +283,13 @@ class Budget:
         return entries, changed
 
     def _assist_gc(self, gc: GarbageCollector, garbage: int) -> int:
-        """Collect garbage in proportion to the compacted tombstones just passed, and return the work units spent.
+        """Collect garbage in proportion to the compacted tombstones just passed.
 
         Other replicas may have removed them already, so they cannot be charged. Without this, a command could pass over
         them thousands of times for free.
+
+        Returns:
+            The units of work spent.
         """
         self._tombstones_passed += garbage
         if not garbage or self._tombstones_passed <= _TOMBSTONES_PASSED_MAX:

@@ -241,7 +241,9 @@ def translate_error(error: sqlite3.Error) -> StateUnusable:
 def translate_open_error(error: sqlite3.Error | UnicodeDecodeError) -> StateUnusable:
     """Convert an error raised while opening the database.
 
-    A missing table or column means that the schema is corrupt. So does an SQLite message that is not valid UTF-8.
+    Returns:
+        `StateCorrupt` for a missing table or column, or an SQLite message that is not valid UTF-8, since these mean
+        that the schema is corrupt. Otherwise the result of `translate_error`.
     """
     if isinstance(error, UnicodeDecodeError) or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_ERROR:
         return StateCorrupt(error)

@@ -91,6 +91,9 @@ class LeaseTable:
     def grant(self, slot: int, lease_id: int, ttl_s: int) -> Lease:
         """Create a lease with a TTL of at least `TTL_MIN_S`.
 
+        Returns:
+            The lease, with the TTL that was granted.
+
         Raises:
             LeaseExists: If the id is in use.
             LeaseTtlTooLarge: If the TTL exceeds `TTL_MAX_S`.

@@ -158,6 +158,9 @@ class Revisions:
     ) -> Work[tuple[list[bytes], list[bytes], Interval | None]]:
         """Examine up to `size` keys of an interval as they were before row `rows_end`, which the caller has pinned.
 
+        Yields:
+            The units of work done in each step.
+
         Returns:
             The keys that were live, their packed headers at that time, and the rest of the interval, if any.
         """
@@ -217,9 +220,15 @@ class Revisions:
             start = keys[-1] + b"\0"
 
     def lease_keys(self, lease_id: int) -> Work[list[bytes]]:
-        """Return the sorted keys attached to a lease as of the revision at which the work starts.
+        """List the keys attached to a lease as of the revision at which the work starts.
 
         The index knows only current leases, so keys that change during the scan are taken from their previous rows.
+
+        Yields:
+            The units of work done in each step.
+
+        Returns:
+            The sorted keys.
         """
         _pin, rows_end = Pin(self, self.revision), self._write_start
         keys: dict[bytes, None] = {}

@@ -262,6 +262,9 @@ class RowTable:
         """Yield the keys and packed headers of all rows, in pages, and finally check that no row was missing.
 
         This is most of a restart, so it works on whole columns, without a Python loop over the rows.
+
+        Raises:
+            StateCorrupt: If a row is altered, out of order or missing.
         """
         count = last = 0
         with closing(self._connection.execute(f"{_HEADERS} FROM revisions t ORDER BY id")) as cursor:

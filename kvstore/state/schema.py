@@ -79,8 +79,13 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
     It uses WAL mode with `synchronous=NORMAL`, which suffices because the acceptor log is the durable copy. Settings
     are read back, since SQLite silently ignores those it cannot apply.
 
+    Returns:
+        The configured connection.
+
     Raises:
-        StateUnusable: If the file cannot be opened or is corrupt.
+        StateCorrupt: If the file is corrupt.
+        StateFormatError: If SQLite ignored a setting.
+        StateFailed: If the file cannot be opened for another reason.
     """
     try:
         connection = sqlite3.connect(path, isolation_level=None, cached_statements=256)
@@ -132,7 +137,10 @@ def _allocate_wal(connection: sqlite3.Connection, wal: str) -> None:
 
 
 def prepare(connection: sqlite3.Connection, limits: Limits) -> int:
-    """Create the schema in an empty database, or validate an existing one. Return its format version.
+    """Create the schema in an empty database, or validate an existing one.
+
+    Returns:
+        The database's format version.
 
     Raises:
         StateFormatError: If the format is unsupported or the stored limits differ from `limits`.
@@ -155,7 +163,10 @@ def prepare(connection: sqlite3.Connection, limits: Limits) -> int:
 
 
 def check_format(connection: sqlite3.Connection) -> dict[str, str]:
-    """Validate the format version and the schema, and return the contents of `meta`.
+    """Validate the format version and the schema.
+
+    Returns:
+        The contents of the `meta` table.
 
     Raises:
         StateFormatError: If the format is unsupported.

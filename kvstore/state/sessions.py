@@ -298,7 +298,7 @@ class Sessions:
         return SessionsExpired(len(expired))
 
     def lookup(self, session_id: int, sequence: int, slot: int, acknowledged_below: int) -> CommandResult | None:
-        """Mark the session as used, and return the request's cached result, or None if the request is new.
+        """Look up a request, and mark its session as used.
 
         Args:
             session_id: The request's session.
@@ -306,8 +306,13 @@ class Sessions:
             slot: The slot being applied.
             acknowledged_below: The client acknowledges all responses below this sequence number.
 
+        Returns:
+            The cached result, or None if the request is new.
+
         Raises:
-            RequestRejected: If the session is unknown, the sequence invalid, or the response no longer available.
+            SessionExpired: If the session is unknown.
+            SequenceInvalid: If `sequence` is out of range.
+            ResponseEvicted: If the response is no longer available.
         """
         session = self._sessions.get(session_id)
         if session is None:

@@ -119,6 +119,9 @@ class StateHash:
         Args:
             slot: The slot whose commands have all been applied.
             read_rows: Returns the rows with the given ids, in pages.
+
+        Yields:
+            The units of work done in each step.
         """
         effects = b"".join(self._parts)
         self._parts.clear()

@@ -256,6 +256,9 @@ class Store:
             configuration: The decided configuration. It is hashed, so its encoding must be canonical.
             members: The members of that configuration. All others lose their published URLs and their alarms.
 
+        Yields:
+            The units of work done in each step.
+
         Returns:
             One result per entry of the batch.
 
@@ -379,7 +382,10 @@ class Store:
             connection: The database.
             index: The index of another store that has just detached from this database. None loads it.
             in_background: See the constructor.
-        """
+
+        Raises:
+            StateUnusable: If the database is corrupt, unreadable or in an unsupported format.
+        """  # noqa: DOC501 - ruff takes the factory function for an exception class
         connection.isolation_level = None  # disable implicit transactions
         self._connection = connection
         self._failure: StateUnusable | None = None
@@ -443,6 +449,9 @@ class Store:
 
         On a full disk or an I/O error, SQLite rolls back the open transaction, even during a read, whose error reaches
         only one client. A later commit would record the lost slots as applied.
+
+        Returns:
+            The error to raise. Once the database is closed, it is always the one that closed it.
         """
         failure = self._failure or translate_error(error)
         if not isinstance(failure, StateCorrupt):
@@ -491,10 +500,13 @@ class Store:
         return self._gc.is_due
 
     def vacuum(self, *, pages_max: int) -> bool:
-        """Release up to `pages_max` free pages to the file system, and return whether more can be released.
+        """Release up to `pages_max` free pages to the file system.
 
         Call between iterations. A file created without incremental vacuum never shrinks; to convert it, stop the node
         and run `PRAGMA auto_vacuum = 2; VACUUM`.
+
+        Returns:
+            Whether more pages can be released.
         """
         assert not self._in_iteration, "vacuum during an iteration"
         with self._transaction():
@@ -546,6 +558,12 @@ class Store:
     def range_in_steps(self, request: RangeRequest) -> Work[RangeResponse]:
         """Read a range as of the revision at which the work starts.
 
+        Yields:
+            The units of work done in each step.
+
+        Returns:
+            The response, with its key-value pairs decoded.
+
         Raises:
             RequestRejected: If the request is invalid, its revision is unavailable, or a snapshot replaces the database
                 meanwhile.
@@ -554,6 +572,9 @@ class Store:
 
     def range_in_parts(self, request: RangeRequest) -> Work[tuple[list[bytes], RangeResponse]]:
         """Read like `range_in_steps`, but leave the pairs encoded as they are stored.
+
+        Yields:
+            The units of work done in each step.
 
         Returns:
             The encoded pairs and a response with the other fields, or no parts and the whole response if it is small.
@@ -594,6 +615,9 @@ class Store:
     def dry_run_txn_in_steps(self, request: TxnRequest) -> Work[None]:
         """Check a validated transaction against the current state without executing it.
 
+        Yields:
+            The units of work done in each step.
+
         Raises:
             RequestRejected: If it would be rejected, for example with `LimitExceeded`.
         """
@@ -610,6 +634,9 @@ class Store:
     def hash_in_steps(self, scan: KvHash) -> Work[int]:
         """Compute the hash that `begin_hash` started.
 
+        Returns:
+            Resumable work that returns the hash.
+
         Raises:
             StateReplaced: If a snapshot replaces the database meanwhile.
         """
@@ -625,6 +652,12 @@ class Store:
         Args:
             request: The transaction.
             operations_max: The node's `--max-txn-ops`, or 0 for the default.
+
+        Yields:
+            The units of work done in each step.
+
+        Returns:
+            Whether the compares succeeded, and the responses of the branch that ran.
 
         Raises:
             RequestRejected: In the same cases as `range_in_steps`.
@@ -698,6 +731,12 @@ class Store:
     def lease_keys_in_steps(self, lease_id: int) -> Work[list[bytes]]:
         """List a lease's keys as of the revision at which the work starts.
 
+        Yields:
+            The units of work done in each step.
+
+        Returns:
+            The sorted keys.
+
         Raises:
             StateReplaced: If a snapshot replaces the database meanwhile.
         """
@@ -705,6 +744,9 @@ class Store:
 
     def check_lease_in_steps(self, credential: int, lease_id: int, *, read: bool = False) -> Work[None]:
         """Check that the user behind `credential` may write all keys of a lease, or read them if `read` is set.
+
+        Returns:
+            Resumable work that performs the check.
 
         Raises:
             RequestRejected: If access is denied, or a snapshot replaces the database meanwhile.

@@ -112,6 +112,12 @@ def plan_txn(revisions: Revisions, request: ParsedTxn, budget: Budget, at: int |
         budget: Limits what the transaction reads and returns.
         at: For a read-only transaction outside the log, the pinned revision that all its reads see.
 
+    Yields:
+        The units of work done in each step.
+
+    Returns:
+        Whether the compares succeeded, and the responses of the branch that ran.
+
     Raises:
         KeyNotFound: If a put reuses the value or lease of an absent key.
         LeaseNotFound: If a put refers to an unknown lease.
@@ -144,9 +150,12 @@ def plan_txn(revisions: Revisions, request: ParsedTxn, budget: Budget, at: int |
 
 
 def check_put_lease(revisions: Revisions, request: PutRequest) -> None:
-    """Raise `LeaseNotFound` if the put refers to an unknown lease.
+    """Check the lease of a put.
 
     etcd checks this before `check_put_key` for a single put, but after it within a transaction.
+
+    Raises:
+        LeaseNotFound: If the put refers to an unknown lease.
     """
     if request.lease and request.lease not in revisions.leases:
         raise LeaseNotFound

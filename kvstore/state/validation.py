@@ -113,6 +113,9 @@ def interval(key: bytes, range_end: bytes) -> Interval:
 
     As in etcd, an empty `range_end` means just `key`, and `\0` means all keys from `key` on. Any other `range_end` that
     is not above `key` gives an empty interval rather than an error.
+
+    Returns:
+        The half-open interval, whose end is None if it is unbounded.
     """
     if not range_end:
         return Interval(key, key + b"\0")  # no key lies between k and k\0
@@ -174,13 +177,16 @@ def parse_txn(request: TxnRequest, limits: Limits) -> ParsedTxn:
 
 
 def check_txn(request: TxnRequest, limits: Limits, *, operations_max: int = 0, limit_total: bool = True) -> ParsedTxn:
-    """Check a transaction and return its parts. Sizes are checked first, which bounds the search for duplicate keys.
+    """Check a transaction. Sizes are checked first, which bounds the search for duplicate keys.
 
     Args:
         request: The transaction.
         limits: The limits on operations and nesting.
         operations_max: Overrides `limits.txn_operations_max`, unless it is 0.
         limit_total: Whether `TXN_TOTAL_MAX` applies. False for entries logged before that limit existed.
+
+    Returns:
+        The compares and the operations of both branches.
     """
     written: list[bytes | None] = []
     parsed = _check_shape(
@@ -202,6 +208,16 @@ def _check_shape(
     """Check sizes and operations. At most `remaining` compares and operations are allowed, nested ones included.
 
     The key of each put is added to `written`, and None for each delete.
+
+    Returns:
+        The compares and the operations of both branches.
+
+    Raises:
+        TooManyOperations: If a list exceeds `operations_max` or the nesting exceeds `depth_max`.
+        LimitExceeded: If the total exceeds `remaining`.
+        KeyNotProvided: If a key is empty.
+        InvalidCompare: If a compare has an unknown target or result.
+        KeyNotFound: If an operation is empty, as in etcd.
     """
     compares, success, failure = request.compare, request.success, request.failure
     compare_count, success_count, failure_count = len(compares), len(success), len(failure)
@@ -251,6 +267,12 @@ def _check_writes(branch: Iterable[Operation]) -> tuple[list[bytes], list[Interv
 
     The two branches of a nested transaction do not conflict, since only one runs. Deletes may overlap. etcd misses one
     case that is rejected here: a put in a nested transaction whose key a later nested transaction deletes.
+
+    Returns:
+        The keys that it puts and the intervals that it deletes, nested ones included.
+
+    Raises:
+        DuplicateKey: If the branch could write a key twice.
     """
     puts: dict[bytes, int] = {}
     deletes: list[tuple[Interval, int]] = []
@@ -266,9 +288,12 @@ def _check_writes(branch: Iterable[Operation]) -> tuple[list[bytes], list[Interv
 
 
 def _check_overlaps(puts: dict[bytes, int], deletes: list[tuple[Interval, int]]) -> None:
-    """Reject a put whose key is deleted by another operation of the branch, in one pass over the sorted keys.
+    """Check a branch's puts against its deletes, in one pass over the sorted keys.
 
     A small request can hold some 100,000 operations in nested transactions: comparing all pairs would stall a replica.
+
+    Raises:
+        DuplicateKey: If one operation puts a key that another deletes.
     """
     waiting = sorted(deletes, key=lambda delete: delete[0].start, reverse=True)
     # Of the deletes that start at or before the key: the one that reaches furthest, and the furthest of any other

@@ -66,7 +66,7 @@ class SlotIndex:
 
     def oldest_sequence(self, *, from_slot: Slot) -> int | None:
         """Return the lowest sequence that a slot ≥ `from_slot` refers to, if any."""
-        return min((sequence for _, sequence in self.items(from_slot=from_slot)), default=None)
+        return min((sequence for _, sequence in self.items(from_slot=from_slot)), default=None)  # noqa: PERF102 - not a dict
 
     def items(self, *, from_slot: int) -> Iterator[tuple[Slot, int]]:
         """Yield (slot, sequence) for each recorded slot ≥ `from_slot`, in slot order."""

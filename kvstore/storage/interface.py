@@ -76,7 +76,7 @@ class ClusterInfo:
         """The newest configuration known to be decided."""
         return self.latest or self.initial_configuration
 
-    def is_founder(self, identity: Identity) -> bool:
+    def is_initial_member(self, identity: Identity) -> bool:
         """Return whether the log with this identity took part in cluster bootstrap, as opposed to joining later."""
         return self.storage_ids.get(identity.node_id) == identity.storage_id
 

@@ -79,8 +79,12 @@ class MemoryAcceptorLog:
     def open(cls, disk: MemoryDisk, *, node_id: NodeId, rng: Random) -> "MemoryAcceptorLog":
         """Initialize or verify the log like `SqliteAcceptorLog.open`. `rng` generates a new disk's storage id.
 
+        Returns:
+            The open log.
+
         Raises:
-            StorageError: If the log is corrupt or belongs to another node.
+            WrongNode: If the log belongs to another node.
+            StorageError: If the log is corrupt.
         """
         if disk.meta is None and disk.high_water.mark is None:
             storage_id = rng.randbytes(STORAGE_ID_BYTES)

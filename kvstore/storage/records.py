@@ -195,7 +195,10 @@ def verify_row(row: Row, *, sequence: int, chain: bytes) -> None:
     """Verify that `row` is intact and directly follows the record with `sequence` and the hash `chain`.
 
     Raises:
-        StorageError: `MissingRecord`, `CorruptRecord`, `BrokenChain` or `UnknownFormat`.
+        MissingRecord: If the row's sequence is not the next one.
+        CorruptRecord: If its checksum is wrong.
+        UnknownFormat: If this release cannot read it.
+        BrokenChain: If its hash does not continue `chain`.
     """
     if row.sequence != sequence + 1:
         raise MissingRecord(sequence + 1, found=row.sequence)

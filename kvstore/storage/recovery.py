@@ -141,13 +141,17 @@ def verify_identity(stored: Identity, mark: HighWaterMark) -> None:
 
 
 def verify_log(rows: Iterable[Row], *, anchor: Anchor, mark: HighWaterMark) -> LogIndex:
-    """Verify every row after `anchor` and return the log's index.
+    """Verify every row after `anchor`.
 
     Rows beyond `mark` are normal, because the mark is written after the commit.
+
+    Returns:
+        The log's index.
 
     Raises:
         LogIntegrityError: If the log does not contain everything that `mark` covers.
         StorageError: If a row fails `verify_row`.
+        UnfinishedReset: If an earlier reset of the log has not finished.
     """
     index = LogIndex(anchor)
     # Earlier releases emptied a corrupt log in place, and wrote RECOVERY_DONE once peers had supplied the lost votes.

@@ -34,9 +34,15 @@ _BUSY_TIMEOUT_S = 1.0
 
 
 def connect(path: Path) -> sqlite3.Connection:
-    """Open the exclusive connection in autocommit mode, or raise `PragmaRejected` if it would not be durable.
+    """Open the exclusive connection in autocommit mode.
 
     Automatic checkpoints are disabled because SQLite hides their errors, including a failed fsync.
+
+    Returns:
+        The configured connection.
+
+    Raises:
+        PragmaRejected: If its commits would not be durable.
     """
     is_empty = not path.exists() or path.stat().st_size == 0
     connection = sqlite3.connect(path, timeout=_BUSY_TIMEOUT_S, isolation_level=None)
@@ -87,6 +93,9 @@ def allocate_wal(connection: sqlite3.Connection, wal: Path) -> None:
     """Preallocate and restart the WAL, because overwriting allocated blocks avoids file system journal commits.
 
     This is best effort: a full disk must not prevent startup.
+
+    Raises:
+        sqlite3.OperationalError: If writing fails for another reason.
     """
     try:
         if not wal.exists() or wal.stat().st_size < _WAL_INITIAL_BYTES:

@@ -61,14 +61,22 @@ class SqliteAcceptorLog:
     def open(cls, directory: Path, *, node_id: NodeId, lease_ms: int | None = None) -> Self:
         """Lock the directory, initialize or verify its log, and increment its count of starts (incarnation).
 
+        A log that fails these checks is left unchanged.
+
         Args:
             directory: The data directory, which is created if missing.
             node_id: The node that must own the log.
             lease_ms: The configured read lease duration. If given, it must equal the stored one, except on a node that
                 joined later, which takes the duration from the cluster.
 
+        Returns:
+            The open log, which holds the directory's lock.
+
         Raises:
-            StorageError: If the log is in use, corrupt or does not match the arguments. It is left unchanged.
+            WrongNode: If the log belongs to another node.
+            WrongReadMode: If `lease_ms` differs from the stored duration.
+            LogIntegrityError: If the database or some of its records are missing.
+            StorageError: If the log is in use or otherwise corrupt.
         """
         with ExitStack() as undo:
             data = DataDirectory(directory)
@@ -92,7 +100,7 @@ class SqliteAcceptorLog:
                 if (
                     lease_ms is not None
                     and cluster
-                    and cluster.is_founder(meta.identity)
+                    and cluster.is_initial_member(meta.identity)
                     and cluster.lease_ms != lease_ms
                 ):
                     raise WrongReadMode(directory, stored_lease_ms=cluster.lease_ms, given_lease_ms=lease_ms)

@@ -197,7 +197,17 @@ class InProcessCluster:
         return root_options(self.certs)
 
     def endpoint(self, node_id: int) -> str:
-        """Return a node's client address as `HOST:PORT`."""
+        """Look up a node's client address.
+
+        Args:
+            node_id: The node's id.
+
+        Returns:
+            The address as `HOST:PORT`.
+
+        Raises:
+            ClusterError: If there is no such node.
+        """
         return str(self._member(node_id).config.listen_client)
 
     @property
@@ -209,19 +219,42 @@ class InProcessCluster:
         return directory
 
     def is_alive(self, node_id: int) -> bool:
-        """Return whether a node is running."""
+        """Check whether a node is running.
+
+        Args:
+            node_id: The node's id.
+
+        Returns:
+            False from `kill` until `restart`.
+
+        Raises:
+            ClusterError: If there is no such node.
+        """
         return self._member(node_id).server is not None
 
     # Membership
 
     def add(self, *, learner: bool = False) -> int:
-        """Add a voter, or with `learner` a read replica. Wait until it has joined, and return its id."""
+        """Add a node and wait until it has joined.
+
+        Args:
+            learner: Add a read replica instead of a voter.
+
+        Returns:
+            The new node's id.
+
+        Raises:
+            ClusterError: If the node does not join in time.
+        """
         node_id = NodeId(next_node_id(self._require_members()))
         self._join(node_id, learner=learner)
         return node_id
 
     def replace(self, node_id: int) -> None:
         """Crash a node if it is running, delete its data, and wait until a replacement with the same id has joined.
+
+        Args:
+            node_id: The node's id.
 
         Raises:
             ClusterError: If the other running nodes are not a quorum. Nothing is changed.
@@ -233,6 +266,9 @@ class InProcessCluster:
 
     def remove(self, node_id: int) -> None:
         """Remove a running or dead node from the cluster, and delete its data.
+
+        Args:
+            node_id: The node's id.
 
         Raises:
             ClusterError: If the node is the last voter, or the running nodes would not be a quorum.
@@ -262,7 +298,14 @@ class InProcessCluster:
     # Fault injection
 
     def kill(self, node_id: int) -> None:
-        """Crash a node as SIGKILL would. It stays down until `restart`, and keeps only what was durable."""
+        """Crash a node as SIGKILL would. It stays down until `restart`, and keeps only what was durable.
+
+        Args:
+            node_id: The node's id.
+
+        Raises:
+            ClusterError: If the node is unknown or already dead.
+        """
         member = self._member(node_id)
 
         async def kill() -> None:
@@ -277,6 +320,12 @@ class InProcessCluster:
         """Start a node from its data directory, first stopping it gracefully if it is running.
 
         Returns once the node accepts client requests. Use `wait_serving` to wait until it has a leader.
+
+        Args:
+            node_id: The node's id.
+
+        Raises:
+            ClusterError: If there is no such node.
         """
         member = self._member(node_id)
 
@@ -295,6 +344,9 @@ class InProcessCluster:
             *groups: Two or more disjoint groups, each a node id or a collection of ids. For example,
                 `partition(1, {2, 3})` isolates node 1. A node in no group keeps its links.
             one_way: Drop only the messages from each group to the groups listed after it.
+
+        Raises:
+            ClusterError: If there are fewer than two groups, they overlap, or a node is unknown.
         """
         sets = [self._group(group) for group in groups]
         if len(sets) < 2:
@@ -322,7 +374,13 @@ class InProcessCluster:
     # Waiting
 
     def leader(self, *, timeout_s: float = _TIMEOUT_S) -> int:
-        """Wait for a leader that a majority follows and can reach, and return its id.
+        """Wait for a leader that a majority follows and can reach.
+
+        Args:
+            timeout_s: Maximum seconds to wait.
+
+        Returns:
+            The leader's id.
 
         Raises:
             ClusterError: If there is none after `timeout_s` seconds.
@@ -331,7 +389,16 @@ class InProcessCluster:
         return self._run(self._wait_for(self._find_leader, timeout_s, "no node leads a majority"))
 
     def wait_serving(self, *node_ids: int, timeout_s: float = _TIMEOUT_S) -> None:
-        """Wait until the given nodes (default: all running ones) have a leader. Raises the same errors as `leader`."""
+        """Wait until nodes have a leader.
+
+        Args:
+            *node_ids: The nodes to wait for; by default all running ones.
+            timeout_s: Maximum seconds to wait.
+
+        Raises:
+            ClusterError: If a given node is unknown or dead, or time runs out.
+            NodeFailed: If a node hit a fatal error.
+        """
         for node_id in node_ids:
             if not self.is_alive(node_id):
                 raise ClusterError(f"node {node_id} is dead: restart it first")

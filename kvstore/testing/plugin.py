@@ -37,6 +37,9 @@ def kv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> "Iterator[InPr
     """Start a fresh `InProcessCluster` of three nodes.
 
     `@pytest.mark.kv_cluster(nodes=5, secure=True)` changes the size, and enables mutual TLS and authentication.
+
+    Yields:
+        The running cluster, which is stopped after the test.
     """
     nodes, secure = _marker_settings(request)
 

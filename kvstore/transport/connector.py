@@ -64,7 +64,9 @@ class Connector:
         """Connect `protocol` to `HOST:PORT`. With TLS, it sees the connection only after the certificate checks.
 
         Raises:
-            ConnectionError: If the connection fails. A `TlsError` names what is wrong with a certificate.
+            ConnectionRefusedError: If nothing listens at the address.
+            TlsError: If a certificate is rejected.
+            ConnectionError: If the connection fails for another reason.
         """
         host, _, port = address.rpartition(":")
         host = host.strip("[]")
@@ -91,8 +93,13 @@ class Connector:
     async def channel(self, address: str) -> AsyncIterator[grpc.aio.Channel]:
         """Open a grpcio channel on a new connection, so that no earlier stalled connection can affect it.
 
+        Yields:
+            The channel, which is closed when the block ends.
+
         Raises:
-            ConnectionError: As for `connect`. A call that fails because of TLS raises `TlsError`, not a gRPC error.
+            ConnectionError: As for `connect`.
+            TlsError: If a call in the block fails because of TLS.
+            grpc.aio.AioRpcError: If it fails for another reason.
         """
         remote = _Relay()
         with contextlib.closing(remote), contextlib.closing(remote.other):

@@ -56,6 +56,7 @@ class Watchdog:
 
         Raises:
             ConnectionStalled: If the block was interrupted.
+            TimeoutError: If the block itself raised it.
         """
         self.progress()
         interrupt = asyncio.timeout(None)

@@ -41,7 +41,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "takes the configuration that it joined in for the first one",
-        Edit(recover_replica, "not cluster.is_founder(identity)", "False"),
+        Edit(recover_replica, "not cluster.is_initial_member(identity)", "False"),
         Edit(recover_replica, "Slot(0), cluster.initial_configuration", "Slot(0), cluster.configuration"),
     ),
     Mutant(

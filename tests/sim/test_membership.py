@@ -1,7 +1,7 @@
 """Joins, replacements and removals of simulated nodes: scripted scenarios and short random runs.
 
-*Spares* are empty machines. A replacement keeps the old node's number, but its
-acceptor id has the next *generation*. A configuration (member list) is numbered by its *epoch*, takes effect `alpha`
+*Spares* are empty machines. A replacement keeps the old node's number, but its acceptor id has the next
+*generation*. A configuration (member list) is numbered by its *epoch*, takes effect `alpha`
 slots after it is decided, and is *settled* once a majority has applied that many durably.
 """
 

@@ -12,7 +12,6 @@ from random import Random
 from typing import Any
 
 import grpc
-import grpc.aio
 import pytest
 from kvproto import paxos_pb2 as pb
 

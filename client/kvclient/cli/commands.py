@@ -122,7 +122,7 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
       kv-client put photo - < photo.jpg
       printf - | kv-client put dash -
       kv-client put --ttl 60 session/ada here
-    """
+    """  # noqa: DOC501 - help text
     if lease_id and ttl:
         raise click.UsageError("--lease and --ttl are mutually exclusive")
     if value == b"-":
@@ -155,7 +155,7 @@ def get(
       kv-client get --prefix user/ --limit 10
       kv-client get --prefix '' --keys-only
       kv-client get greeting --rev 17
-    """
+    """  # noqa: DOC501 - help text
     if not key and not prefix:
         raise click.UsageError("KEY is empty; to get all keys, use --prefix ''", ctx)
     settings: Settings = ctx.obj
@@ -203,7 +203,7 @@ def cas(ctx: click.Context, key: bytes, values: tuple[bytes, ...], *, absent: bo
     Examples:
       kv-client cas leader alice bob
       kv-client cas --absent leader alice
-    """
+    """  # noqa: DOC501 - help text
     if len(values) != (1 if absent else 2):
         raise click.UsageError(
             "--absent takes KEY NEW" if absent else "cas takes KEY OLD NEW, or --absent KEY NEW", ctx
@@ -251,7 +251,7 @@ def txn(settings: Settings, file: BinaryIO) -> None:
     \b
       get lock
       END
-    """
+    """  # noqa: DOC501 - help text
     try:
         parts = parse_transaction(_read_input(file))
     except TxnSyntaxError as error:
@@ -283,7 +283,7 @@ def watch(ctx: click.Context, key: bytes, command: tuple[bytes, ...], *, prefix:
       kv-client watch greeting
       kv-client -o json watch --prefix config/ --rev 17 --prev-kv
       kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed" && systemctl reload web'
-    """
+    """  # noqa: DOC501 - help text
     if not key and not prefix:
         raise click.UsageError("KEY is empty; to watch all keys, use --prefix ''", ctx)
     settings: Settings = ctx.obj

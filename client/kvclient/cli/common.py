@@ -195,10 +195,15 @@ def run_command(
     stdin: bytes | None = None,
     lock: LeaseHolder | None = None,
 ) -> int:
-    """Run a child process and return its shell-style exit code. It gets SIGTERM on `Terminated` or loss of `lock`.
+    """Run a child process. It gets SIGTERM on `Terminated` or loss of `lock`.
+
+    Returns:
+        Its exit code, as a shell would report it.
 
     Raises:
         click.UsageError: If the command cannot be started.
+        Terminated: On SIGTERM, once the child has exited.
+        KeyboardInterrupt: On Ctrl-C, once the child has exited.
     """
     variables = {**os.environb, **{os.fsencode(name): value for name, value in environment.items()}}
     try:

@@ -64,7 +64,7 @@ def import_(settings: Settings, file: str) -> None:
     Examples:
       kv-client import users.jsonl
       kv-client --endpoints old:2379 export user/ | kv-client --endpoints new:2379 import
-    """
+    """  # noqa: DOC501 - help text
     count = 0
     with _open_input(file) as lines, settings.client() as client, progress_bars() as progress:
         task = progress.add_task("import", total=_file_size(lines), note="")

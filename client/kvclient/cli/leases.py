@@ -199,7 +199,7 @@ def elect(
       kv-client elect scheduler 10.0.0.7:8080
       kv-client elect scheduler 10.0.0.7:8080 -- ./scheduler
       kv-client elect --listen scheduler
-    """
+    """  # noqa: DOC501 - help text
     if listen == (value is not None):
         raise click.UsageError("elect takes NAME VALUE, or --listen NAME", ctx)
     settings: Settings = ctx.obj

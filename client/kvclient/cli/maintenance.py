@@ -138,7 +138,7 @@ def save(settings: Settings, file: Path) -> None:
     \b
     Example:
       kv-client snapshot save backup.db
-    """
+    """  # noqa: DOC501 - help text
     with settings.client() as client, progress_bars() as progress:
         task = progress.add_task("snapshot", total=None, note="")
         try:
@@ -189,7 +189,7 @@ def restore(ctx: click.Context, file: Path, data_dir: str, *, bump_revision: int
     \b
     Example:
       kv-client snapshot restore backup.db --data-dir kv-data/1
-    """
+    """  # noqa: DOC501 - help text
     sibling = Path(sys.executable).with_name("kv-admin")
     admin = str(sibling) if sibling.exists() else shutil.which("kv-admin")
     if admin is None:

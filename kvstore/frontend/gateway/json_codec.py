@@ -64,7 +64,10 @@ def _encode_range_parts(parts: list[bytes]) -> bytes:
 
 
 def decode_requests(body: bytes, method: Method) -> list[Message]:
-    """Decode one request per JSON value in `body`. An empty body is one empty request.
+    """Decode one request per JSON value in `body`.
+
+    Returns:
+        At least one request: an empty body counts as an empty request.
 
     Raises:
         ApiError: If the body is invalid or has more than `VALUES_MAX` values.
@@ -85,10 +88,13 @@ def decode_requests(body: bytes, method: Method) -> list[Message]:
 
 
 def _check(value: object, descriptor: Any) -> None:
-    """Raise ValueError for enum names and base64 text that protobuf's parser would silently drop.
+    """Reject enum names and base64 text that protobuf's parser would silently drop.
 
     Also convert base64 to the URL-safe alphabet. Protobuf uses that decoder, and Python 3.15 deprecates "+" and "/"
     in it.
+
+    Raises:
+        ValueError: If `value` is not an object, or has such a field.
     """
     if not isinstance(value, dict):
         raise ValueError("an object is expected")

@@ -78,13 +78,16 @@ class Connection:
         self._sender.put(frame(SETTINGS, 0, 0, settings) + window_update(0, _RECEIVE_WINDOW_BYTES - WINDOW_DEFAULT))
 
     def receive(self, data: bytes, now: float) -> list[Event]:
-        """Process incoming bytes and return the resulting events.
+        """Process incoming bytes.
 
         Protocol violations do not raise: they reset the stream or close the connection.
 
         Args:
             data: The next bytes from the socket, split at any point.
             now: Monotonic time in seconds.
+
+        Returns:
+            The events that these bytes caused, in order.
         """
         if self.closed:
             return []
@@ -121,7 +124,8 @@ class Connection:
     def incomplete(self) -> set[Hashable]:
         """Identify everything that the client has begun to send and is free to finish.
 
-        An identifier stays the same while more bytes arrive, so comparing two results detects a slow sender.
+        Returns:
+            Identifiers that stay the same while more bytes arrive, so comparing two results detects a slow sender.
         """
         parts: set[Hashable] = {
             ("message", stream_id, stream.messages_received)

@@ -109,7 +109,13 @@ def _timeout_s(text: str | None) -> float:
 
     Clients send the remaining time in microseconds. Rounding makes the headers of calls that were sent together equal,
     so that they can be batched.
-    """
+
+    Returns:
+        Seconds, or infinity if the header is absent.
+
+    Raises:
+        Http2StreamError: If the value is malformed.
+    """  # noqa: DOC501 - ruff takes the factory function for an exception class
     if text is None:
         return math.inf
     if not re.fullmatch(r"[0-9]{1,8}[HMSmun]", text):
@@ -160,7 +166,10 @@ class HeaderReader:
         self._interned: dict[RequestHeaders, RequestHeaders] = {}
 
     def read(self, block: bytes) -> RequestHeaders:
-        """Decode and parse request headers. Equal headers usually yield the same object, unless they are large.
+        """Decode and parse request headers.
+
+        Returns:
+            The headers. Equal ones are usually the same object, unless they are large.
 
         Raises:
             Http2ConnectionError: If the block cannot be decoded.

@@ -169,7 +169,10 @@ class Sender:
     # Flow control
 
     def update_window(self, increment: int) -> list[int]:
-        """Grow the connection's window, send queued data, and return the ids of the streams that drained.
+        """Grow the connection's window and send queued data.
+
+        Returns:
+            The ids of the streams whose queues drained.
 
         Raises:
             Http2ConnectionError: If the increment is zero or the window overflows.
@@ -182,7 +185,10 @@ class Sender:
         return self._drain()
 
     def update_stream_window(self, stream_id: int, stream: Stream, increment: int) -> bool:
-        """Adjust a stream's window, which SETTINGS can also shrink, and return whether its queue drained.
+        """Adjust a stream's window, which SETTINGS can also shrink.
+
+        Returns:
+            Whether this drained the stream's queue.
 
         Raises:
             Http2StreamError: If the increment is zero or the window overflows.
@@ -195,9 +201,12 @@ class Sender:
         return bool(stream.queue) and self._drain_stream(stream_id, stream)
 
     def _drain_stream(self, stream_id: int, stream: Stream) -> bool:
-        """Send what the windows allow of one stream's queue, and return whether it is now empty.
+        """Send what the windows allow of one stream's queue.
 
         No other stream can drain here: if one is waiting in `_ready`, the connection's window is exhausted.
+
+        Returns:
+            Whether the queue is now empty.
         """
         if stream.window > 0:
             self._ready[stream_id] = stream

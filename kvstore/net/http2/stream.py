@@ -48,7 +48,10 @@ class MessageReader:
         return PREFIX_BYTES + self._size - self._missing if self._pieces else len(self._prefix)
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Consume a DATA payload and return the messages that it completes.
+        """Consume a DATA payload.
+
+        Returns:
+            The messages that it completes.
 
         Raises:
             CallRejected: If a message is too large or cannot be decompressed.

@@ -89,6 +89,9 @@ class Authority:
             hosts: DNS names and IP addresses at which the node is reached. Loopback is always included.
             days: Days until the certificate expires.
 
+        Returns:
+            The paths of the certificate and its private key.
+
         Raises:
             TlsConfigError: If a host is neither a DNS name nor an IP address.
         """

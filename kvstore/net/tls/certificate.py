@@ -118,9 +118,15 @@ def parse_certificates(pem: bytes) -> list[Certificate]:
 
 
 def parse_revoked(content: bytes) -> frozenset[Serial]:
-    """Return the certificates in one DER or several PEM revocation lists, or raise `ValueError`.
+    """Parse one DER or several PEM revocation lists.
 
     As in etcd, the file is trusted like any other setting: its signature and its date of expiry are not checked.
+
+    Returns:
+        The issuer and serial number of each revoked certificate.
+
+    Raises:
+        ValueError: If a list is malformed.
     """
     from cryptography import x509  # noqa: PLC0415
 

@@ -147,7 +147,7 @@ def check(
 
     Runs one simulation per seed and stops at the first violation. The report names the seed and the invariant, lists
     the last events and gives a command that reproduces the failure.
-    """
+    """  # noqa: DOC501 - help text
     if not nodes:
         raise click.BadParameter("give at least one cluster size", param_hint="--nodes")
     started_at = time.monotonic()
@@ -230,6 +230,9 @@ def minimize(numbers: Sequence[int], fails: Callable[[tuple[int, ...]], bool]) -
     """Reduce a failing input until removing any single element makes it pass.
 
     This is delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", 2002).
+
+    Returns:
+        The remaining elements, in their original order.
     """
     if fails(()):
         return ()

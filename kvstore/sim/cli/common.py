@@ -77,7 +77,8 @@ def parallel_map(
 ) -> Generator[Result, None, None]:
     """Apply `function` to `jobs` in worker processes. Closing the generator cancels the remaining jobs.
 
-    Results are yielded in job order, so the first failure does not depend on the number of processes.
+    Yields:
+        The results in job order, so that the first failure does not depend on the number of processes.
     """
     if processes == 1:
         yield from map(function, jobs)

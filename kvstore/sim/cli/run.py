@@ -154,7 +154,7 @@ def run(
 
     Prints each message with its effect, then the decided log and a summary. The same options, seed and version always
     produce the same output. Ballots are written ROUND.NODE, so 2.3 is round 2 of node 3.
-    """
+    """  # noqa: DOC501 - help text
     if proposers > nodes:
         raise click.BadParameter(f"{proposers} proposers exceed the cluster size of {nodes}", param_hint="--proposers")
     if diagram is not None and diagram.suffix not in _RENDERERS:

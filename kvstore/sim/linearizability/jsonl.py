@@ -56,6 +56,9 @@ def write_history(history: History, file: IO[str]) -> None:
 def read_history(file: Iterable[str]) -> History:
     """Parse a history file.
 
+    Returns:
+        The history, with its operations in file order.
+
     Raises:
         HistoryInvalid: If a line is malformed or truncated, or the header is missing.
     """

@@ -25,6 +25,9 @@ def check(history: History, logs: Logs | None = None) -> Verdict:
         logs: The decided log of each replica. The logs must agree, contain every acknowledged write and contain no
             phantom writes. With logs, the verdict is never inconclusive.
 
+    Returns:
+        A verdict with the violations found. It is inconclusive if the search for unknown writes gave up.
+
     Raises:
         ValueError: If the history attaches keys to leases and `logs` is None. Only the logs record lease expiry.
     """
@@ -58,9 +61,12 @@ def _check_unique_revisions(requests: list[Request]) -> Iterable[Violation]:
 
 
 def _check_real_time_order(positions: Iterable[tuple[int, Request]]) -> Iterable[Violation]:
-    """Report each request that returned before a request with a lower position was invoked.
+    """Check that the requests' positions agree with real time.
 
     Requests with equal positions read the same state and may be linearized in any order.
+
+    Yields:
+        A violation for each request that returned before a request with a lower position was invoked.
     """
     latest: Request | None = None  # The request invoked last among all lower positions.
     latest_position = 0

@@ -49,6 +49,9 @@ def check_without_logs(history: History, requests: list[Request]) -> Verdict:
     """Search for an assignment of unknown writes to gaps that reproduces every response.
 
     The caller must have checked that the acknowledged requests respect real time and write distinct revisions.
+
+    Returns:
+        A verdict with the violations found. It is inconclusive if the search for unknown writes gave up.
     """
     successes = [request for request in requests if request.response is not None]
     violations = [
@@ -332,10 +335,13 @@ class _Search:
                     yield index
 
     def _rank(self, group: _WriteGroup, revision: int) -> float:
-        """Rank a group of writes as the filler of a gap; lower is more likely and infinity is impossible.
+        """Rank a group of writes as the filler of a gap.
 
         If a later read requires such a write, the rank is the revision by which it must have happened. Next come
         writes that no read would notice, then writes whose effect another write may have to undo.
+
+        Returns:
+            The rank. Lower is more likely, and infinity is impossible.
         """
         harmless, unlikely = self._last_revision + 1, self._last_revision + 2
         if group.key is None or (read := self._observations.find_next_read(group.key, revision)) is None:

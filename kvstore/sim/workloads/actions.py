@@ -131,6 +131,9 @@ def commands_of(
     Node-owned sessions do not appear in client histories. The first occurrence of such a request therefore becomes a
     command without a session, and duplicates become `Opaque`, which the model skips. Lease expiries, revocations and
     the lock service's writes are marked as having no matching client operation.
+
+    Returns:
+        The commands in apply order. A no-op or a configuration gives one `Opaque` command.
     """
     if not isinstance(value, Payload):
         return (Command(Opaque(repr(value).encode())),)

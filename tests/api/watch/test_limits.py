@@ -6,7 +6,6 @@ buffer of recent events that equal watches share.
 
 import tracemalloc
 
-import grpc
 import grpc.aio
 import pytest
 from kvproto.command_pb2 import Entry

@@ -60,23 +60,27 @@ nav:
           - guides/process-models.md
           - guides/testing-applications.md
           - guides/etcd-tools.md
-      - Operate a cluster:
+      - Deploy:
           - guides/kubernetes.md
           - guides/systemd.md
           - guides/docker.md
+          - guides/migrate-from-etcd.md
+      - Secure:
           - guides/security.md
           - guides/access-control.md
+      - Monitor:
+          - guides/monitoring.md
+          - guides/console.md
+          - guides/runbook.md
+      - Maintain:
+          - guides/backup.md
           - guides/membership.md
+          - guides/upgrade.md
+          - guides/maintenance.md
+      - Recover:
+          - guides/troubleshooting.md
           - guides/replace-node.md
           - guides/quorum-loss.md
-          - guides/migrate-from-etcd.md
-          - guides/upgrade.md
-          - guides/monitoring.md
-          - guides/runbook.md
-          - guides/console.md
-          - guides/backup.md
-          - guides/maintenance.md
-          - guides/troubleshooting.md
   - Reference:
       - Python API:
           - reference/python/blocking.md

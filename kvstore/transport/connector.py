@@ -115,6 +115,9 @@ class Connector:
                         raise TlsError(remote.refusal) from error
                     raise
                 finally:
+                    # Close first: a cancelled accept makes uvloop destroy the transport without marking it closing.
+                    remote.other.close()
+                    remote.close()
                     accepting.cancel()
                     await asyncio.gather(accepting, return_exceptions=True)
 

@@ -527,6 +527,8 @@ class Hub:
             feeds = self._feeds.get(feed.selection.keys)
             assert feeds is not None, f"no feed is registered for {feed.selection}"
             del feeds[feed.selection]
+            self._recent_feeds.pop(feed, None)
+            self._old_feeds.pop(feed, None)
             if not feeds:
                 self._feeds.remove(feed.selection.keys)
 

@@ -142,7 +142,7 @@ class Runner(ExitStack):
         server_s, client_s, start = self.cluster.total_cpu_seconds(), time.process_time(), time.perf_counter()
         count = await asyncio.wait_for(work, _MEASUREMENT_TIMEOUT_S)
         elapsed_s, client_s = time.perf_counter() - start, time.process_time() - client_s
-        await self.wait_applied()  # Work that followers have put off belongs to this round, not to the other store's.
+        await self.wait_applied()  # Count the CPU time that lagging followers still need for this round.
         return {
             "per_second": count / elapsed_s,
             "server_cpu_us": (self.cluster.total_cpu_seconds() - server_s) / count * 1e6,
@@ -432,16 +432,16 @@ async def mixed(runner: Runner) -> Json:
     update, lease, updates = await _prepare_updates(runner, data), await _grant(runner.channels[0]), 0
     streams = [_WatchStream(channel, data, prev_kv=True) for channel in runner.channels]
     await asyncio.gather(*(stream.wait(0) for stream in streams))
-    percentiles = itertools.cycle(random.sample(range(100), 100))
+    draws = itertools.cycle(random.sample(range(100), 100))
 
     async def send(channel: Channel) -> None:
         nonlocal updates
-        if (percentile := next(percentiles)) < 50:
+        if (draw := next(draws)) < 50:
             await _get(channel, data)
-        elif percentile < 85:
+        elif draw < 85:
             updates += 1
             await update(channel)
-        elif percentile < 99:
+        elif draw < 99:
             await _put(channel, leased, lease)
         else:
             await _page(channel, data)

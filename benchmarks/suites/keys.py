@@ -78,7 +78,7 @@ SUITE: Final = Suite(
     "Measure key spaces of up to 5,000,000 keys.",
     {
         "uncached-page": compare_workload("Pages over 1,000,000 keys", workloads.uncached_pages, at_least=0.5),
-        "footprint": Benchmark(_measure_footprint, _summarize_footprint, ("etcd",)),
+        "footprint": Benchmark(_measure_footprint, _summarize_footprint, requires=("etcd",)),
         "keys-10k": _compare_sizes(0.01),
         "keys-100k": _compare_sizes(0.1),
         "keys-1m": _compare_sizes(1, at_least=0.7),

@@ -99,6 +99,7 @@ class Channel:
         if not is_host_name(self._endpoint):
             return [(socket.AF_INET6 if ":" in host else socket.AF_INET, (host, port))]
         try:
+            # `unpatched` bypasses gevent's monkey patching.
             records = await run_in_thread(unpatched("socket", "getaddrinfo"), host, port, 0, socket.SOCK_STREAM)
             self._addresses = list(dict.fromkeys((record[0], record[4]) for record in records))
         except OSError:
@@ -134,7 +135,10 @@ class ConnectionPool:
         is_repeatable: bool,
         on_message: Callable[[bytes], None] | None = None,
     ) -> Stream | Failure:
-        """Start an RPC, allowing `connect_timeout_s` to log in and connect. See `Stream` for the other arguments.
+        """Start an RPC, allowing `connect_timeout_s` to log in and connect.
+
+        `is_repeatable` says whether the caller can safely start the RPC again. `on_message` receives each response as
+        it arrives, in place of `Stream.read`.
 
         Returns:
             The stream, or a failure before anything was sent.
@@ -169,7 +173,7 @@ class ConnectionPool:
         if failure.code is Code.UNAVAILABLE and is_host_name(failure.endpoint):
             for connection in self.channels[failure.endpoint].connections:
                 if connection.is_usable and self.loop.time() - connection.started_at > NEXT_ADDRESS_AFTER_S:
-                    connection.drain()  # the name may also stand for a healthier node
+                    connection.drain()  # the host name may also resolve to a healthier node
         return failure
 
     async def close(self) -> None:

@@ -21,7 +21,7 @@ from kvclient.errors import Code, KvError
 TIMEOUT_MAX_S = 365 * 86_400.0  # gRPC deadlines are integers; an infinite one would overflow
 
 BACKOFF_INITIAL_S = 0.02
-BACKOFF_MAX_S = 0.25  # a round over five endpoints, two of them unreachable, takes less than 2 s
+BACKOFF_MAX_S = 0.25  # low enough to try five endpoints, two of them unreachable, within 2 s
 WRITE_RETRY_MARGIN_S = 0.05  # a write retried closer to its deadline would likely end as an UnknownOutcome
 
 # Messages that the client generates.
@@ -40,7 +40,7 @@ STALE_TOKEN = (
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 NO_LEADER = "etcdserver: no leader"
 NOT_PROPOSED = "etcdserver: not proposed"
-NO_QUORUM_AFTER_CHANGE = "etcdserver: unhealthy cluster"
+NO_QUORUM_AFTER_CHANGE = "etcdserver: unhealthy cluster"  # rejects a membership change that would lose the quorum
 TOO_EXPENSIVE = "etcdserver: request is too expensive"
 
 _CLUSTER_CHANGED = re.compile(r"kvstore: cluster id changed from [0-9a-f]+ to ([0-9a-f]{1,16})")

@@ -309,7 +309,7 @@ class Service:
         assert isinstance(response, response_class), f"expected {response_class}, got {type(response)}"
         return self._fill_header(response)
 
-    def logged_txn_limit(self) -> int:
+    def txn_limit_for_entry(self) -> int:
         """Return the value for `Entry.txn_operations_max`: this node's limit, once every member can read that field."""
         limit = self._backend.limits.txn_operations_max
         if limit == TXN_OPERATIONS_MAX or self._backend.configuration().version < VERSION_ENTRY_OPTIONS:

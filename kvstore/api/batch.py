@@ -78,6 +78,7 @@ class BatchService(Service):
         """Build the log entries for `puts`: a single `put_batch` entry if none needs its key's previous state."""
         if len(puts) > 1 and not any(put.prev_kv or put.ignore_value or put.ignore_lease for put in puts):
             leases = [put.lease for put in puts]
+            # Members that run an older release do not support leases in a `put_batch`.
             if not any(leases) or self._backend.configuration().version >= VERSION_ENTRY_OPTIONS:
                 entry = Entry()
                 entry.put_batch.keys.extend([put.key for put in puts])
@@ -91,7 +92,7 @@ class BatchService(Service):
         return entries
 
     def _txn_entries(self, requests: Sequence[TxnRequest]) -> list[Entry]:
-        limit = self.logged_txn_limit()
+        limit = self.txn_limit_for_entry()
         entries = [Entry(txn_operations_max=limit) if limit else Entry() for _ in requests]
         for entry, request in zip(entries, requests, strict=True):
             entry.txn.CopyFrom(request)  # the constructor would encode and decode it
@@ -141,7 +142,7 @@ class BatchService(Service):
         keys = [request.key for request in gets]
         may_get_all = store.auth.may_get(context.credential, keys)
         for key in keys:
-            if not context.has_capacity():
+            if not context.has_capacity():  # too many responses are waiting to be sent
                 yield TooManyRequests()
                 continue
             if not may_get_all:

@@ -146,7 +146,7 @@ class KvService(Service):
 
                 return self._fill_header(await self._read(start))
             check_size(request, self._backend.limits.request_bytes_max)
-            entry = Entry(txn=request, txn_operations_max=self.logged_txn_limit())
+            entry = Entry(txn=request, txn_operations_max=self.txn_limit_for_entry())
             await self.check_cost(entry, context)
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None

@@ -1,7 +1,8 @@
 """etcd's Maintenance service: status, alarms, hashes, backups and leadership transfer.
 
-A *slot* is a position in the Paxos log. `decided_end` and `applied_end` count the committed and the applied slots. A
-*read barrier* is etcd's ReadIndex wait.
+A *slot* is a position in the Paxos log. `decided_end` and `applied_end` count the decided and the applied slots. A
+*read barrier* is etcd's ReadIndex wait. A large slot is applied in several steps; at a *slot boundary*, none is partly
+applied. `node_number` converts a voter's id in Paxos to the member id that clients see.
 """
 
 import re
@@ -140,7 +141,7 @@ class MaintenanceService(Service):
         """Stream a copy of `state.db`, followed by its SHA-256. The copy includes at least the header's revision."""
         await self._check_call(context)
         await self._catch_up(context)
-        await self._wait_for_slot_boundary()  # only then can the current revision be committed for the copy
+        await self._wait_for_slot_boundary()  # a partly applied slot cannot be committed to `state.db`
         revision = self._backend.store.revision
         async with self._backend.snapshot() as copy:
             digest = sha256()

@@ -681,7 +681,7 @@ class _Stream:
                     check_size(entry.delete_range, bytes_max)
                 case "txn":
                     # The state machine enforces this node's limit, after it has recognized a retry.
-                    entry.txn_operations_max = self._service.logged_txn_limit()
+                    entry.txn_operations_max = self._service.txn_limit_for_entry()
                     check_txn(entry.txn, self._backend.store.limits, operations_max=TXN_TOTAL_MAX)
                     check_size(entry.txn, bytes_max)
                 case other:

@@ -1,7 +1,8 @@
 """Starts, kills, pauses, adds and removes the `kv-server` processes of a local cluster.
 
 All shared state is in a file (see `kvstore.devcluster.state`), so another process can control the same nodes through
-`LocalCluster.attach`. Nodes are never restarted automatically.
+`LocalCluster.attach`. Nodes are never restarted automatically. The *layout* (the base port and each node's flags) is
+saved separately, and remains after the cluster stops.
 """
 
 import contextlib
@@ -112,7 +113,8 @@ class LocalCluster:
         last_port = base_port + PORTS_PER_NODE * (nodes - 1) + 1
         if base_port < 1 or last_port > 65535:
             raise ClusterError(f"ports {base_port} to {last_port} are not all between 1 and 65535")
-        self._base_port = base_port  # a port from `free_base_port` stays reserved while it is referenced
+        # `kvstore.net.ports.free_base_port` returns an int subclass that reserves the ports while it is referenced.
+        self._base_port = base_port
         data_dir = data_dir.absolute()  # the state file is read from other working directories too
         self._file = StateFile(data_dir)
         self.data_dir = data_dir

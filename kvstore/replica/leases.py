@@ -7,7 +7,7 @@ end a lease, the reply for that lease waits until the command is applied.
 A renewal does not wait for the apply backlog. Once leadership is confirmed, the leader renews every lease that exists
 and that no slot in the backlog may end: applying those slots could not change the response.
 
-The *apply backlog* holds the slots (log entries) that are committed but not yet applied.
+The *apply backlog* holds the slots (log entries) that are decided but not yet applied.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -46,8 +46,8 @@ class _InFlight:
 
 @dataclass(slots=True)
 class _ClientRequest:
-    count: int
-    remaining_s: dict[int, int]  # complete once it holds `count` leases
+    lease_count: int
+    remaining_s: dict[int, int]  # complete once it holds `lease_count` leases
 
 
 class LeaseRequests:
@@ -84,7 +84,7 @@ class LeaseRequests:
         """Drop a request without producing a result."""
         client_request = self._pending.pop(request_id, None)
         if client_request is not None:
-            self._pending_count -= client_request.count
+            self._pending_count -= client_request.lease_count
 
     @property
     def has_queued(self) -> bool:
@@ -112,7 +112,7 @@ class LeaseRequests:
                 yield LeaseTtl(message_id, renew, tuple(leases))
 
     def on_reply(self, reply: LeaseTtlReply) -> None:
-        """Handle a complete, partial or rejecting reply. Duplicates are ignored."""
+        """Handle a reply for some or all leases of a message. An empty one is a rejection. Duplicates are ignored."""
         in_flight = self._in_flight.get(reply.request) or self._retried.get(reply.request)
         if in_flight is None:
             return
@@ -125,7 +125,7 @@ class LeaseRequests:
                 client_request = self._pending.get(request_id)
                 if client_request is not None:
                     client_request.remaining_s[lease_id] = remaining_s
-                    if len(client_request.remaining_s) == client_request.count:
+                    if len(client_request.remaining_s) == client_request.lease_count:
                         self.cancel(request_id)
                         self._results.append(LeaseTtlResult(request_id, client_request.remaining_s))
         if not in_flight.request_ids:
@@ -260,13 +260,15 @@ class LeaseManager:
     def next_due(self) -> float:
         """Return when to call `take_due` next."""
         if self._timers.needs_own_batch:
+            # A new leader cannot renew leases until a proposal of its own is decided, so do not delay that proposal.
             return self._timers.next_deadline()
         if self._applier.is_behind:
-            return inf  # an expiry names the applied index, which does not cover grants in a partly applied slot
+            # An expiry affects only leases granted in fully applied slots, and a slot may now be partly applied.
+            return inf
         return max(self._timers.next_deadline(), self._grace_end)
 
     def _serve(self, pending: _PeerRequest, lease_ids: Sequence[int], now: float) -> None:
-        """Reply for those of `lease_ids` that no pending command may end."""
+        """Reply for those of `lease_ids` that neither an expiry in flight nor the apply backlog may end."""
         timers = self._timers
         remaining_s = {}
         for lease_id in lease_ids:

@@ -5,6 +5,7 @@ takes. Every step can be interrupted, and the next start with the same settings 
 
 With `--auto-join`, an empty node tries to bootstrap, and joins instead as soon as any peer reports a cluster. A peer
 that does not answer might belong to a cluster, so a bootstrap needs every node in `--peers` to answer and to be empty.
+A member that has discarded its corrupt log never bootstraps: it must *rejoin* its cluster.
 
 A *storage id* is the random id of a member's data directory. An *acceptor id* is a member's identity in Paxos, which
 changes when the member is replaced; `node_number` converts it to the `--id`. The configuration with the highest *epoch*
@@ -45,7 +46,8 @@ logger = logging.getLogger(__name__)
 _ALPHA: Final = PaxosConfig(node_id=NodeId(1)).alpha  # log positions until a membership change takes effect
 _MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"
 _QUERY_TIMEOUT_S: Final = 2.0
-_JOIN_ELECTION_TIMEOUTS: Final = 5  # the leader needs one such timeout to see that the node to replace is down
+# The leader needs one election timeout to see that the node to replace is down.
+_ELECTION_TIMEOUTS_PER_JOIN_CALL: Final = 5
 _JOIN_RETRY_S: Final = 0.2
 _FETCH_RETRY_S: Final = 1.0
 _REPORT_INTERVAL_S: Final = 5.0
@@ -90,7 +92,7 @@ class Startup:
         self, config: ServerConfig, log: SqliteAcceptorLog, store: Store, frontend: Frontend, tls: NodeTls
     ) -> None:
         self._connector = Connector(tls.peer)
-        # The other nodes' client ports use TLS if this node's does. It identifies itself there as a peer.
+        # The other nodes' client ports use TLS if this node's does. This node presents its peer certificate, if any.
         self._client_connector = Connector(tls.client and (tls.peer or tls.client), is_for_peer_port=False)
         self._config = config
         self._log = log
@@ -117,7 +119,7 @@ class Startup:
             if outcome.cluster_exists and self._config.auto_join:
                 raise ClusterExists(outcome.reason)
             raise (ReplacementNeeded if outcome.is_wiped else ClusterMismatch)(outcome.reason)
-        if self._store.members():  # a restore removes the members
+        if self._store.members():  # a store restored from a backup has none
             raise ClusterMismatch(
                 f"{self._log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
                 "kv-admin recover on this directory and kv-admin restore on the result"
@@ -193,7 +195,7 @@ class Startup:
             replace=config.replace,
             auto_join=config.auto_join,
         )
-        timeout_s = _QUERY_TIMEOUT_S + _JOIN_ELECTION_TIMEOUTS * config.election_timeout_ms / 1000
+        timeout_s = _QUERY_TIMEOUT_S + _ELECTION_TIMEOUTS_PER_JOIN_CALL * config.election_timeout_ms / 1000
         self._frontend.suspend("this node is joining the cluster")
         while True:
             address = joiner.next_address()
@@ -271,6 +273,7 @@ async def find_member_number(connector: Connector, address: Address, peers: Sequ
 
 
 def _describe_refusals(refusals: dict[str, str]) -> str:
+    """Format the TLS or permission error of the last call to each address."""
     return "".join(f"; {address}: {refusal}" for address, refusal in sorted(refusals.items()))
 
 

@@ -23,7 +23,7 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId
 from kvstore.sim.engine.events import Event, LeadershipChanged, PhaseBegan
 from kvstore.sim.engine.network import LinkFault
-from kvstore.sim.engine.startup import CALL_ELECTION_TIMEOUTS
+from kvstore.sim.engine.startup import ELECTION_TIMEOUTS_PER_CALL
 from kvstore.sim.faults import CHANGES, CORRUPTIONS, Fault, FaultKind, draw_changes, draw_plan
 from kvstore.sim.linearizability.model import prefix_end
 from kvstore.sim.nemesis import Nemesis
@@ -213,7 +213,7 @@ class Simulation:
         if any(fault.kind in CHANGES + CORRUPTIONS for fault in self.config.plan):
             # A joining node may have to wait out a lost call, and a removed leader causes another election.
             self._liveness_bound_s *= 2
-            self._liveness_bound_s += CALL_ELECTION_TIMEOUTS * self.config.world.election_timeout_s
+            self._liveness_bound_s += ELECTION_TIMEOUTS_PER_CALL * self.config.world.election_timeout_s
         self._started = False
         self._healed_at = 0.0
         self._recovered_s: float | None = None

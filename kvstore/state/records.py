@@ -10,17 +10,17 @@ from functools import lru_cache
 from typing import Final
 
 # Varints are looked up 14 bits at a time, which is several times faster than a loop.
-_LAST: Final = [b"%c" % n if n < 128 else b"%c%c" % (n & 127 | 128, n >> 7) for n in range(1 << 14)]
-_CONTINUED: Final = [b"%c%c" % (n & 127 | 128, n >> 7 | 128) for n in range(1 << 14)]
+_FINAL_BYTES: Final = [b"%c" % n if n < 128 else b"%c%c" % (n & 127 | 128, n >> 7) for n in range(1 << 14)]
+_CONTINUATION_BYTES: Final = [b"%c%c" % (n & 127 | 128, n >> 7 | 128) for n in range(1 << 14)]
 
 
 def varint(number: int) -> bytes:
     """Encode a non-negative integer as a protobuf varint."""
     if number < 1 << 14:
-        return _LAST[number]
+        return _FINAL_BYTES[number]
     if number < 1 << 28:
-        return _CONTINUED[number & 0x3FFF] + _LAST[number >> 14]
-    return _CONTINUED[number & 0x3FFF] + varint(number >> 14)
+        return _CONTINUATION_BYTES[number & 0x3FFF] + _FINAL_BYTES[number >> 14]
+    return _CONTINUATION_BYTES[number & 0x3FFF] + varint(number >> 14)
 
 
 def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
@@ -29,7 +29,7 @@ def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
     """Encode a pair, or a tombstone if `version` is 0."""
     if not version:
         return encode_tombstones([key], revision)[0]
-    # Each field is preceded by its tag.
+    # Each field is preceded by its tag byte, `field number << 3 | wire type`. 0x12 is the tag of the whole record.
     fields = (
         b"\x0a",
         varint(len(key)),

@@ -1,7 +1,7 @@
-"""The high-water file: an independent record of where the node's Paxos log ends, used to detect lost commits.
+"""The high-water file: an independent record of where the node's Paxos log ends, used to detect lost writes.
 
 SQLite silently discards the tail of a WAL after a flipped bit, and silently opens a database whose WAL is missing. The
-end of the log is therefore written here after every commit, before any message that depends on the commit is sent. A
+end of the log is therefore written here after every SQLite commit, before any message that depends on it is sent. A
 database behind this mark has lost data; one ahead of it is normal.
 
 Each mark goes to the page cache immediately, which survives SIGKILL. A background thread syncs it within about 10 ms,

@@ -70,7 +70,8 @@ def read_meta(connection: sqlite3.Connection) -> Meta | None:
             chain=bytes.fromhex(anchor["chain"]),
             promised=Ballot(anchor["promised"][0], NodeId(anchor["promised"][1])),
             first_slot=Slot(anchor["first_slot"]),
-            was_reset_in_place=anchor.get(_WAS_RESET_IN_PLACE, False),  # an earlier release emptied a corrupt log
+            # Set by earlier releases, which emptied a corrupt log instead of replacing it with a new one.
+            was_reset_in_place=anchor.get(_WAS_RESET_IN_PLACE, False),
         ),
         cluster_info=cluster_info,
         peer_log_sequences={NodeId(int(node)): sequence for node, sequence in rows.get(_PEERS, {}).items()},
@@ -103,8 +104,8 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
         _STORAGE_IDS: {str(node): storage_id.hex() for node, storage_id in cluster_info.storage_ids.items()},
         "peers": {str(node): address for node, address in cluster_info.peers.items()},
         "alpha": cluster_info.alpha,  # log positions after which a membership change takes effect
-        "lease_ms": cluster_info.lease_ms,
-        "version": cluster_info.version,
+        "lease_ms": cluster_info.lease_ms,  # duration of the leader's read lease
+        "version": cluster_info.version,  # the initial cluster version
         "generation": cluster_info.generation,  # how many logs this node had before
         "latest": cluster_info.latest and configuration_to_json(cluster_info.latest),  # the newest member list
     }

@@ -92,7 +92,7 @@ class PeerListener:
             self._accept,
             limit=connection_limits().peers,
             tcp_timeout_s=wire.IDLE_TIMEOUT_S,
-            check_certificate=lambda certificate: certificate.check_node(None, ()),
+            check_certificate=lambda certificate: certificate.check_node(node_id=None, addresses=()),  # any node
         )
 
     async def start(self, spawn: Spawn = asyncio.create_task) -> int:
@@ -206,7 +206,7 @@ class PeerListener:
         self._register(stream, handshake)
         reply.connection.disable_flood_protection()
         reply.send_nowait(response.SerializeToString())
-        reply.start_acknowledging()
+        reply.start_acknowledging()  # empty replies show the peer that its bytes are arriving
         self._on_handshake(handshake)
 
     def _register(self, stream: "_LinkHandler", handshake: Handshake) -> None:

@@ -74,7 +74,7 @@ def test_kubeadm_init_then_join_as_a_learner(tmp_path: Path) -> None:
             url = "http://{host}:{containerPort}{path}".format(**first[probe]["httpGet"], **first["ports"][0])
             until_blocking(lambda url=url: curl(url) == "ok\n")
         assert etcdctl("127.0.0.1", "put", "key", "value") == "OK\n"
-        read = ("--data", '{"key": "a2V5"}')
+        read = ("--data", '{"key": "a2V5"}')  # "key" in base64
         assert curl(*read, *identity, "https://127.0.0.1:2379/v3/kv/range")
         assert not curl(*read, "https://127.0.0.1:2379/v3/kv/range")
         assert not curl(*read, "http://127.0.0.1:2381/v3/kv/range")
@@ -87,6 +87,7 @@ def test_kubeadm_init_then_join_as_a_learner(tmp_path: Path) -> None:
             (None, [url]),
         ]
         nodes[2].run((*inside, installed("kvstore-etcd"), *second["command"][1:]))
+        # The last column of the member list is IS LEARNER.
         until_blocking(
             lambda: f"started, cp1, {url}, https://192.0.2.2:2379, true" in etcdctl("192.0.2.1", "member", "list")
         )

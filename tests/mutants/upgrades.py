@@ -26,7 +26,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "logs a transaction limit that some members cannot read",
-        Edit(Service.logged_txn_limit, "VERSION_ENTRY_OPTIONS", "0"),
+        Edit(Service.txn_limit_for_entry, "VERSION_ENTRY_OPTIONS", "0"),
         test="tests/api/test_kv.py::test_raised_transaction_limit_waits_for_all_members_to_be_upgraded",
     ),
     Mutant(

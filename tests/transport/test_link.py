@@ -2,7 +2,8 @@
 
 A link is the outbound connection to a peer on one channel: *protocol* for votes and heartbeats, or *bulk* for large
 transfers. It repeats its handshake to report the *log sequence*, the number of the node's last log record, by which the
-peer detects a rolled-back log. `dialer.send(1, 2)` sends small numbered messages.
+peer detects a rolled-back log. `dialer.send(1, 2)` sends the small messages `numbered(1)` and `numbered(2)`, which
+carry their number in `catch_up.from_slot`. `forward(value)` builds a message that contains a put of `value`.
 """
 
 import asyncio
@@ -85,15 +86,15 @@ async def test_redial_now_skips_backoff(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 async def test_redial_now_is_rate_limited() -> None:
-    links: list[Dialer] = []
+    dialers: list[Dialer] = []
 
     async def hang_up(context: Any) -> None:
         await context.read()
         await context.write(accept_reply())
-        links[0].link.redial_now()
+        dialers[0].link.redial_now()
 
     async with fake_peer(hang_up) as address, dialing(address) as dialer:
-        links.append(dialer)
+        dialers.append(dialer)
         await until(lambda: dialer.link.stats().dials >= 3)
         dials_before, started_at = dialer.link.stats().dials, asyncio.get_running_loop().time()
         await until(lambda: dialer.link.stats().dials >= dials_before + 6)

@@ -48,7 +48,7 @@ from kvstore.sim.engine.instrumented import InstrumentedStore
 from kvstore.sim.engine.network import Network, Packet
 from kvstore.sim.engine.node import Incarnation, ProcessSettings
 from kvstore.sim.engine.scheduler import Clock, Scheduler
-from kvstore.sim.engine.startup import CALL_ELECTION_TIMEOUTS, JoinOptions, PeerCall, Steps, fetch_state, join
+from kvstore.sim.engine.startup import ELECTION_TIMEOUTS_PER_CALL, JoinOptions, PeerCall, Steps, fetch_state, join
 from kvstore.sim.engine.state_file import StateFile, applied_end_of
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.workloads.watchers import WatchServer
@@ -195,7 +195,7 @@ class Process:
 
     @property
     def _call_timeout_s(self) -> float:
-        return CALL_ELECTION_TIMEOUTS * self._settings.paxos.election_timeout_s
+        return ELECTION_TIMEOUTS_PER_CALL * self._settings.paxos.election_timeout_s
 
     def _install_first_snapshot(self, source: NodeId, content: bytes) -> bool:
         if not applied_end_of(content):

@@ -1,7 +1,8 @@
 """The start-up steps that wait for other nodes, mirroring `kvstore.server.startup`: joining and the first snapshot.
 
 Each step is a generator that yields calls to other machines and is sent their replies. A crash drops the generator, so
-start-up can be interrupted at every call.
+start-up can be interrupted at every call. A *host* is the id of a simulated machine, which can differ from the id of
+the member that runs on it.
 """
 
 from collections.abc import Callable, Generator
@@ -18,7 +19,7 @@ from kvstore.state.store import Store
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.handshake import Handshake
 
-CALL_ELECTION_TIMEOUTS: Final = 5
+ELECTION_TIMEOUTS_PER_CALL: Final = 5
 """The time limit of a `PeerCall`, in election timeouts."""
 
 

@@ -1,8 +1,10 @@
-"""Checks a history without the decided logs, by searching for the positions of writes with an unknown outcome.
+"""Checks a history without the replicas' logs, by searching for the positions of writes with an unknown outcome.
 
 Every revision up to the highest one in any response was created by an acknowledged write or by an *unknown write* (one
 whose outcome is unknown). Revisions of the second kind are called *gaps*. An unknown write can fill a gap if it was
 invoked before any later request returned, changes the state there, and contradicts no response.
+
+An *entry* is a `KeyValue`. `history.entries` and `history.revision` are the store's state before the first request.
 
 `_Observations` indexes the entries that clients read. Each names the revision that wrote it, which exposes phantom and
 duplicate writes without a search and leaves most gaps a single candidate. `_Search` then replays the revisions in

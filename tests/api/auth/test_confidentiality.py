@@ -57,7 +57,7 @@ class Model:
 
     def check(self, request: Request, response: Message) -> None:
         roles = self.roles_of[request.user]
-        if not self.is_enabled or "root" in roles or request.method == "RoleGet":  # that one lists the user's ranges
+        if not self.is_enabled or "root" in roles or request.method == "RoleGet":  # RoleGet returns only range bounds
             return
         ranges = [keys for role in roles for keys in self.readable_ranges[role]]
         for key in revealed_keys(response):

@@ -49,7 +49,7 @@ def test_report_matches_the_load_on_the_server(bench, session_server, kind, conn
     assert writes is None or session_server.store.applied == writes
     keys = {b"bench/%08d" % number for number in range(20)}
     assert set(session_server.store.values) <= keys if kind == "put" else set(session_server.store.values) == keys
-    assert len(session_server.opens) == conns
+    assert len(session_server.opens) == conns, "each connection opens one session stream"
 
 
 def test_plain_output(bench):
@@ -59,7 +59,7 @@ def test_plain_output(bench):
     assert any(line.startswith("<= ") and line.rstrip().endswith("#") for line in lines)
 
 
-def test_works_without_the_session_api(kv, server):
+def test_works_without_the_session_stream(kv, server):
     document = json.loads(kv.ok("-o", "json", "bench", "mixed", *QUICK))
     assert document["calls"] > 0
     assert server.writes > 20
@@ -91,6 +91,7 @@ def test_partial_errors_are_reported_with_exit_code_3(monkeypatch):
                 rejection.code, rejection.message = Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests"
         return responses
 
+    # The server gets a new store (None), and uses the handler for every batch.
     with stream_server(None, reject_even_sequences, repeat=True) as server:
         result = CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint)("-o", "json", "bench", "put", *QUICK)
     document = json.loads(result.out)

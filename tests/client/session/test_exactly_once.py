@@ -1,4 +1,4 @@
-"""Stateful property test of the Exactly once invariant: the engine against a model of the servers.
+"""Stateful property test of the Exactly once invariant: the client's session engine against a model of the servers.
 
 A batch from a lost stream may still arrive, in any order relative to its retries. Every write must be applied at most
 once: exactly once if it returned a result, and never if it raised anything other than `UnknownOutcome`.
@@ -84,10 +84,10 @@ class ExactlyOnce(RuleBasedStateMachine):
         self.calls = {}
         self.abandoned = set()
 
-    @rule(deadline=st.sampled_from([1000.0, 1000.0, 3.0]), plain=st.booleans())
-    def submit(self, deadline, plain):
+    @rule(deadline=st.sampled_from([1000.0, 1000.0, 3.0]), is_put=st.booleans())
+    def submit(self, deadline, is_put):
         key = f"k{len(self.calls)}"
-        call = (put if plain else txn)(key, deadline=deadline)
+        call = (put if is_put else txn)(key, deadline=deadline)
         self.driver.submit(call)
         self.calls[key.encode()] = call
 
@@ -133,7 +133,7 @@ class ExactlyOnce(RuleBasedStateMachine):
     def switch_server(self):
         self.driver.engine.pause(self.driver.now)
         if self.driver.engine.is_drained(self.driver.now):
-            self.driver.lose_stream(None)
+            self.driver.lose_stream(failure=None)
             self.stream = None
             self.connect()
         else:
@@ -198,7 +198,7 @@ class ExactlyOnce(RuleBasedStateMachine):
     @rule()
     def disconnect_if_requested(self):
         if self.driver.disconnect_reason() is not None:
-            self.driver.lose_stream(None)
+            self.driver.lose_stream(failure=None)
             self.stream = None
 
     @invariant()

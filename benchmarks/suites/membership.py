@@ -1,4 +1,7 @@
-"""Benchmarks of membership changes in kvstore and etcd: their effect on clients, and the time to replace a node."""
+"""Benchmarks of membership changes in kvstore and etcd: their effect on clients, and the time to replace a node.
+
+`at_most` is a target for the ratio of kvstore's result to etcd's.
+"""
 
 import itertools
 import re

@@ -65,12 +65,12 @@ def _summarize_overload(data: Json) -> Iterator[Row]:
 
 
 def _measure_commits(harness: Harness) -> Json:
-    """Count the acceptor log's synced commits, including those of start-up, to show the effect of batching."""
+    """Count the synced SQLite commits of the Paxos log, including those of start-up, to show the effect of batching."""
     cluster, workload = harness.start_cluster(), harness.settings.make_workload("put")
     harness.start_generator(cluster).run(workload)
     return {
         "in_flight": workload.in_flight,
-        "puts": cluster.read_revision(cluster.find_leader()) - 1,
+        "puts": cluster.read_revision(cluster.find_leader()) - 1,  # an empty store is at revision 1
         "commits": {str(i): _read_commit_count(cluster.endpoint(i)) for i in cluster.node_ids},
     }
 

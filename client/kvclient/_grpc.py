@@ -39,8 +39,8 @@ STREAMS_MAX: Final = 128  # per connection, because h2 visits all streams whenev
 TICK_S: Final = 0.25
 PROBE_AFTER_S: Final = 0.75
 IDLE_PROBE_AFTER_S: Final = 10.0  # a connection without any stream is closed instead
-PROBE_TIMEOUT_S: Final = 1.0  # then calls that are safe to repeat move to another connection
-DEAD_AFTER_S: Final = 10.0  # then the others fail too
+PROBE_TIMEOUT_S: Final = 1.0  # if a probe is unanswered this long, calls that are safe to repeat move elsewhere
+DEAD_AFTER_S: Final = 10.0  # after this much further silence, all other calls fail; also the limit for connecting
 SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe gets extra time for the data ahead of it
 
 _FRAME_HEADER_BYTES: Final = 9  # length (3 bytes), type, flags, stream id (4 bytes)
@@ -227,7 +227,7 @@ class Connection(asyncio.BufferedProtocol):
         self._flush_scheduled = False
         self._unacknowledged_bytes = 0
         self._handshake_s = 0.0
-        # These three count from the last time that anything was received.
+        # The next three fields count from the last time that anything was received.
         self._silent_s = 0.0
         self._probe_timeout_at_s: float | None = None
         self._unanswered_bytes = 0

@@ -4,7 +4,7 @@ A running node locks its acceptor log exclusively, so the log is verified on a c
 checkpoint can be inconsistent, so a failed verification is retried while the node is running.
 
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
-in a separate file, to detect lost commits. The log's *anchor* records where it begins after truncation.
+in a separate file, to detect lost records. The log's *anchor* records where it begins after truncation.
 """
 
 import itertools
@@ -85,7 +85,7 @@ def open_verified_log(data_dir: Path) -> Iterator[tuple[sqlite3.Connection, Meta
 
 
 def check_log(data_dir: Path) -> CheckResult:
-    """Verify the acceptor log's checksums, hash chain and high-water mark (the Log integrity invariant)."""
+    """Verify the acceptor log's checksums, hash chain and high-water mark."""
     try:
         with open_verified_log(data_dir) as (connection, meta):
             count, last = connection.execute("SELECT count(*), max(sequence) FROM records").fetchone()

@@ -32,7 +32,7 @@ class TimedOut(ApiError):
 
 
 class NoLeader(ApiError):
-    """The node knows no leader, and the call requires one (`hasleader` metadata or kvclient's request stream)."""
+    """The node knows no leader, and the call requires one: it has `hasleader` metadata or is kvclient's batch RPC."""
 
     def __init__(self) -> None:
         super().__init__(Code.UNAVAILABLE, "etcdserver: no leader")
@@ -64,7 +64,7 @@ class TooManyRequests(ApiError):
 
 
 class TooManyLogins(TooManyRequests):
-    """A password queue is full. The frontend pauses the connection, so that retries cannot flood the node."""
+    """Too many passwords are waiting to be hashed. The connection is paused, so that retries cannot flood the node."""
 
     PAUSE_S = 1.0
 

@@ -4,10 +4,11 @@ In the safety phase, clients run while the fault injector executes a fault plan.
 
 The liveness phase heals either all nodes or only a random majority, leaving the rest crashed, paused or partitioned.
 Within `WorldConfig.liveness_bound_s`, each healed member must apply all chosen slots, complete a new write and resolve
-all earlier requests. Half of the runs then wait for all leases to expire. Finally the client histories are checked.
+all earlier requests. Half of the runs then wait for etcd leases to expire. Finally the client histories are checked.
+A slot is *chosen* once a quorum has accepted its value, and *decided* once a node has learned that.
 
 Runs that change the membership or corrupt logs heal all nodes. Every join, replacement and removal that has begun must
-then finish without the administrator's help.
+then finish without further commands from an operator.
 
 A quarter of the runs use read leases, which let the leader read without asking a quorum. Their safety depends on
 clocks, so in these runs clocks never jump, and drift as far as the configured bound allows.
@@ -33,11 +34,11 @@ from kvstore.sim.world import World, WorldConfig
 from kvstore.state.validation import Limits
 
 _READ_LEASE_CHANCE: Final = 0.25
-_SHORT_LOG_CHANCE: Final = 0.5
+_SHORT_LOG_CHANCE: Final = 0.5  # that nodes truncate their logs to a few dozen slots
 _THRIFTY_HEARTBEATS_CHANCE: Final = 0.5  # that a busy leader delays heartbeats to its slower followers
 _COMPACTIONS_CHANCE: Final = 0.5
 _LEASE_EXPIRY_CHANCE: Final = 0.5
-_CHANGES_CHANCE: Final = 0.3
+_MEMBERSHIP_CHANGES_CHANCE: Final = 0.3
 _CORRUPTION_CHANCE: Final = 0.4
 _CLOCK_DRIFT: Final = 0.1
 """Relative drift between two clocks in runs with read leases: the most that the nodes tolerate."""
@@ -46,7 +47,7 @@ _LEASE_HOLDERS: Final = 2
 """The number of clients that use leases and locks."""
 
 _MINORITY_FAULT: Final = -1
-"""The fault number of the link cuts around the unhealed minority."""
+"""Identifies the link cuts around the unhealed minority. The faults of the plan have positive numbers."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,7 +93,9 @@ class SimulationConfig:
         changes = tuple(kind for kind in kinds if kind in CHANGES)
         corruptions = tuple(kind for kind in kinds if kind in CORRUPTIONS)
         kinds = tuple(kind for kind in kinds if kind not in CHANGES + CORRUPTIONS)
-        changes_members = bool(changes) and (membership_profile or not kinds or rng.random() < _CHANGES_CHANCE)
+        changes_members = bool(changes) and (
+            membership_profile or not kinds or rng.random() < _MEMBERSHIP_CHANGES_CHANCE
+        )
         world = _draw_world(
             rng, rng.choice(list(nodes)), changes_members=changes_members, membership_profile=membership_profile
         )
@@ -101,6 +104,7 @@ class SimulationConfig:
             kinds = tuple(kind for kind in kinds if kind is not FaultKind.CLOCK_JUMP)
             world = replace(world, lease_ms=_lease_ms(world), clock_drift=_CLOCK_DRIFT)
         option_rng = Random(f"{seed} retention")  # noqa: S311
+        # With `inline_commits`, a node blocks on its log writes instead of running them in the background.
         if world.inline_commits and option_rng.random() < _SHORT_LOG_CHANCE:
             world = replace(world, log_slots_max=option_rng.choice((32, 48, 96)))
         if Random(f"{seed} history").random() < _COMPACTIONS_CHANCE:  # noqa: S311
@@ -147,14 +151,14 @@ class Report:
     """Statistics of a run without violations.
 
     Attributes:
-        events: Number of message deliveries, commits and timers.
+        events: Number of message deliveries, log writes and timers.
         counts: Number of trace events by type.
         completed: Number of client operations that got a response.
         decided: Number of decided slots.
         changes: Number of decided membership changes by kind.
         checks: Number of checks by invariant.
         lease_ms: Duration of the read lease; 0 if disabled.
-        lease_reads: Number of reads confirmed by a lease alone.
+        lease_reads: Number of reads confirmed by a read lease alone.
         recovered_s: Time from healing until the liveness conditions held.
     """
 
@@ -211,7 +215,8 @@ class Simulation:
         self.trace.subscribe(self._leaders.on_event)
         self._liveness_bound_s = self.config.world.liveness_bound_s
         if any(fault.kind in CHANGES + CORRUPTIONS for fault in self.config.plan):
-            # A joining node may have to wait out a lost call, and a removed leader causes another election.
+            # A joining node may have to wait for a lost RPC to time out, which takes several election timeouts.
+            # Removing the leader causes another election.
             self._liveness_bound_s *= 2
             self._liveness_bound_s += ELECTION_TIMEOUTS_PER_CALL * self.config.world.election_timeout_s
         self._started = False

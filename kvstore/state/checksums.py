@@ -16,7 +16,13 @@ from kvstore.state.errors import StateCorrupt
 def row_checksum(  # noqa: PLR0917 - the columns of a row
     row: int, revision: int, key: bytes, value: bytes, create_revision: int, version: int, lease: int
 ) -> int:
-    """Compute the checksum of one change of a key. HashKV combines these, and file format 8 stored them."""
+    """Compute the checksum of one change of a key. `row` is its id in `revisions`.
+
+    HashKV combines these checksums. Older databases (format version 8) also stored them with each change.
+
+    Returns:
+        A CRC-32 of all arguments.
+    """
     mixed = revision ^ create_revision ^ lease  # these exceed the 32 bits of a CRC's initial value
     return crc32(value, crc32(key, (row ^ version ^ mixed ^ (mixed >> 32)) & 0xFFFFFFFF))
 
@@ -64,7 +70,7 @@ class ChecksummedTable:
 
 
 def record_checksum(row: tuple[Any, ...]) -> int:
-    """Compute a CRC-32 of a row's values and types. For speed, a long bytes value should be the last column."""
+    """Compute a CRC-32 of a `ChecksummedTable` row's values and types. For speed, put a long bytes value last."""
     *others, last = row
     return crc32(last if isinstance(last, bytes) else repr(last).encode(), crc32(repr(others).encode()))
 
@@ -76,11 +82,12 @@ ALARMS: Final = ChecksummedTable("alarms", {"member_id": int, "alarm": int}, key
 MEMBERS: Final = ChecksummedTable("members", {"node_id": int, "name": str, "client_urls": str, "peer_urls": str})
 CONFIGURATIONS: Final = ChecksummedTable("configurations", {"from_slot": int, "configuration": bytes})
 # Sessions deduplicate retried writes. Responses up to the sequence number `floor` have been evicted, and `puts` holds
-# the revisions of recent puts.
+# the revisions of recent puts. `last_slot` is the slot in which the session was last used.
 SESSIONS: Final = ChecksummedTable(
     "sessions", {"id": int, "last_slot": int, "highest_sequence": int, "floor": int, "puts": bytes}
 )
-# The sessions' response cache. In the file format, an "answer" is a response and its "weight" is its logical size.
+# The sessions' response cache. In the file format, an "answer" is a response and its "weight" is the size that counts
+# toward the cache's limits. `number` holds the response's integer field, if any, such as the id of an opened session.
 RESPONSES: Final = ChecksummedTable(
     "answers",
     {"session": int, "sequence": int, "kind": str, "number": int, "weight": int, "body": bytes},
@@ -88,7 +95,8 @@ RESPONSES: Final = ChecksummedTable(
     without_rowid=True,
 )
 # One row of counters; see `schema.Progress`. `applied_end` is the next slot to apply, `rows_end` the next row id, and
-# `swept_revision` the revision up to which garbage was collected.
+# `swept_revision` the revision up to which garbage was collected. `leader_round` and `leader_node` form the highest
+# applied ballot. `state_hash` is a running digest of all changes since the slot `hash_begun_at`.
 PROGRESS: Final = ChecksummedTable(
     "progress",
     {"id": int, "applied_end": int, "revision": int, "compacted_revision": int, "swept_revision": int, "rows_end": int}

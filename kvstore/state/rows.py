@@ -5,7 +5,7 @@ A *row* is one change of one key. It holds the key, a few integers (its `RowHead
 invalidation.
 
 Each row has two checksums, so that the key index can be loaded without reading any value. Both are CRC-32s that start
-from the row id. `record_checksum` covers the record. `header_checksum` covers the packed header and the key.
+from the row id. `record_checksum` covers the record. `head_checksum` covers the packed header and the key.
 Keys, headers and records are verified whenever they are read: a wrong or missing row raises `StateCorrupt`.
 """
 
@@ -80,7 +80,8 @@ _COLLECTED: Final = "rows_collected"  # in `meta`: the number of rows that garba
 _PENDING_BYTES_MAX = 4 << 20
 _PENDING_ROW_BYTES = 2048  # charged per row, which also limits the number of rows that one flush writes
 _ROWS_PER_INSERT = 64
-_COPIED_BYTES_MAX = 256 << 10  # beyond this, those rows are inserted one by one, so that copies stay in the CPU cache
+# If the records of one multi-row INSERT exceed this, they are inserted one by one, so that copies fit the CPU cache.
+_COPIED_BYTES_MAX = 256 << 10
 _RECORD_CACHE_BYTES = 48 << 20
 _HEADER_CACHE_BYTES = 8 << 20
 _CACHE_ENTRY_BYTES = 130  # an integer, the header of a bytes object and a dict slot
@@ -261,7 +262,7 @@ class RowTable:
     def all_headers(self) -> Iterator[tuple[Sequence[bytes], Sequence[bytes]]]:
         """Yield the keys and packed headers of all rows, in pages, and finally check that no row was missing.
 
-        This is most of a restart, so it works on whole columns, without a Python loop over the rows.
+        This takes most of a restart's time, so it works on whole columns, without a Python loop over the rows.
 
         Raises:
             StateCorrupt: If a row is altered, out of order or missing.

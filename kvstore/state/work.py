@@ -1,4 +1,4 @@
-"""Resumable work: how long applies and reads share one thread with heartbeats, votes and lease renewals.
+"""Resumable work, which lets slow writes and reads share one thread with heartbeats, votes and lease renewals.
 
 An operation whose duration depends on the stored data is a generator. It yields the cost of what it has just done and
 returns its result. The caller adds up the costs and suspends the generator when its budget for one event loop iteration

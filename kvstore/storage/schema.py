@@ -20,7 +20,7 @@ from kvstore.storage.errors import DiskFull, PragmaRejected, UnknownFormat, Unre
 FORMAT_VERSION = 2  # same tables as version 1; keeps out older releases, which would ignore membership changes
 # Page size of a new log. Compared with 4 KiB pages, large appends take a third less CPU time, and small ones the same.
 PAGE_BYTES = 16384
-# WAL size that triggers a checkpoint. Each takes three syncs, but a larger one makes the worst append slower.
+# WAL size that triggers a checkpoint. Frequent checkpoints cost three syncs each; rare ones delay an append longer.
 CHECKPOINT_BYTES = 4 << 20
 FREE_PAGES_MAX = 512  # free pages kept for reuse after truncation
 # SQLite's error messages can quote corrupt bytes, which the sqlite3 module then fails to decode.
@@ -120,7 +120,8 @@ def _version(connection: sqlite3.Connection) -> int:
 
 
 def _create(database: Database) -> None:
-    # No index on slot: see kvstore.storage.index.
+    # `sequence` is the append order, `round` and `node` form the ballot, and `chain` hashes all records up to this one.
+    # Slots are indexed only in memory: see kvstore.storage.index.
     database.create_table(
         "records",
         {

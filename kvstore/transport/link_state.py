@@ -27,7 +27,7 @@ class Direction(enum.Enum):
     OUTBOUND = "outbound"
 
 
-_HEARTBEATS: Final = (Direction.INBOUND, Channel.PROTOCOL)
+_HEARTBEATS: Final = (Direction.INBOUND, Channel.PROTOCOL)  # the connection on which a peer's heartbeats arrive
 _REQUIRED: Final = frozenset({_HEARTBEATS, (Direction.OUTBOUND, Channel.PROTOCOL), (Direction.OUTBOUND, Channel.BULK)})
 
 

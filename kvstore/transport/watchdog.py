@@ -17,7 +17,10 @@ from kvstore.transport.handshake import PROTOCOL_VERSION
 from kvstore.transport.wire import HELLO_TIMEOUT_S, IDLE_TIMEOUT_S, KEEPALIVE_S
 
 _PROBE_AFTER_S: Final = 2.5 * KEEPALIVE_S
-"""Reached after three keepalive intervals. A stall is reported after four, before the default election timeout."""
+"""Silence is counted in whole keepalive intervals, so the probe is sent after three.
+
+If it is answered, the stall is reported after the fourth, which is before the default election timeout.
+"""
 
 
 class ConnectionStalled(Exception):
@@ -76,7 +79,7 @@ class Watchdog:
         try:
             reason = await self._wait_for_stall()
         except Exception:
-            interrupt.reschedule(0)  # `watching` re-raises it
+            interrupt.reschedule(0)  # `watching` re-raises this exception from `task.result()`
             raise
         interrupt.reschedule(0)
         return reason

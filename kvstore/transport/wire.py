@@ -1,5 +1,6 @@
 """The peer protocol's method paths, limits and framing.
 
+Nodes exchange messages on `Link` streams, and identify each other with the unary `Hello` call.
 A *frame* here is one gRPC message of the `Link` stream, holding a batch of peer messages. It is not an HTTP/2 frame.
 """
 
@@ -22,7 +23,7 @@ FRAME_BYTES_MAX: Final = 64 << 20
 """Size limit of a frame, and therefore of a message."""
 
 IDLE_TIMEOUT_S: Final = 8
-"""A connection is closed after this much silence even if nothing shows that a new one would work."""
+"""A connection is closed after this much silence at the latest; sooner if the peer answers on a new connection."""
 
 KEEPALIVE_S: Final = 0.2
 """Interval of keepalives. gRPC's own pings are not used: they queue behind data, and so time out on a slow link."""

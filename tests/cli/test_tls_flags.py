@@ -1,4 +1,7 @@
-"""The TLS flags of `kv-server` and `kvstore-etcd`, and `kv-admin certs`."""
+"""The TLS flags of `kv-server` and `kvstore-etcd`, and `kv-admin certs`.
+
+`run_main` runs a program without serving, and returns the node's configuration or else the exit status.
+"""
 
 import asyncio
 import json

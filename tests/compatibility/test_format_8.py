@@ -36,7 +36,7 @@ from kvstore.transport.snapshots import SnapshotDestination, SnapshotHeader
 from tests.state.helpers import delete, get, run, verify
 from tests.waiting import WAIT_S
 
-LEASE = 2**62 + 1
+LEASE = 2**62 + 1  # id of the lease of the key `leased`
 IN_BACKUP = {b"key": b"third", b"leased": b"\xff\0"}
 LOG_SLOTS, FINAL_REVISION = 22, 12
 FINAL_STATE_HASH = "c99c2fbb157bfceacd32f5b9a6b52508f6f7648f6663a8b7cbb2855a0cf7fc41"
@@ -113,6 +113,7 @@ def test_replaying_the_log_gives_the_same_state_hash(old: Path) -> None:
 
 
 def test_old_session_deduplicates_but_cannot_be_resumed(old: Path) -> None:
+    """A client needs a secret token to resume a session on a new connection, and the archived session has none."""
     with closing(Store(open_state(old / "node" / "state.db"))) as store:
         assert run(store, delete(b"deleted"), session=2, sequence=6).deleted == 1
         assert (store.revision, store.session_token_hash(2)) == (7, b"")

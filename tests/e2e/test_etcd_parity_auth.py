@@ -65,7 +65,7 @@ def test_administration_matches_etcd(tmp_path):
     # Change passwords, including the caller's own, and disable authentication.
     script += [("Authenticate", root), ("UserChangePassword", other), ("Authenticate", other)]
     script += [("UserChangePassword", root), enable, ("Authenticate", root), ("AuthDisable", {}), ("AuthStatus", {})]
-    # We follow etcd 3.6 in listing all keys for the root role.
+    # Skip a known difference: like etcd 3.6 but unlike 3.5, kvstore reports that the root role may access all keys.
     script = [step for step in script if step != ("RoleGet", {"role": "root"})]
     with (
         etcd() as reference,

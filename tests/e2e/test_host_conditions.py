@@ -27,6 +27,7 @@ def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Pa
         leader = leader_of(cluster)
         for endpoint in cluster.endpoints:
             host, client_port = endpoint.split(":")
+            # The peer port follows the client port. Each gets more connections than the node has file descriptors.
             for port in [int(client_port), int(client_port) + 1] * 140:
                 sockets.enter_context(socket.create_connection((host, port))).sendall(PREFACE + frame(SETTINGS, 0, 0))
 

@@ -109,6 +109,7 @@ def test_reelection_restarts_ttl() -> None:
 
 
 def test_leases_are_unstable_until_own_batch_is_applied() -> None:
+    """To get an entry of its own ballot applied, a new leader proposes an empty expiry at once (deadline -inf)."""
     timers = LeaseTimers(clock_drift_max=0.0)
     timers.on_elected(CURRENT_BALLOT, [Lease(LEASE_ID, 10)], now=100.0)
     assert not timers.is_stable(LEASE_ID)

@@ -3,7 +3,8 @@
 A *commit* is an SQLite commit of the state. The store's `applied_end`, `committed_end` and `durable_end` count the
 slots (log entries) that are applied, committed in this sense, and synced to disk.
 
-`cluster.ready` returns the members, leader first. `settle` runs all nodes until they are idle, without advancing time.
+`cluster.ready` puts the key "first" and returns the members, starting with the leader. `settle` runs iterations of the
+nodes' event loops until all are idle, without advancing time.
 """
 
 from contextlib import closing

@@ -50,7 +50,10 @@ def record(world: World, *kinds: type[Event]) -> list[Event]:
 
 
 def elect(world: World) -> NodeId:
-    """Wait for a leader that all live members follow."""
+    """Wait for a leader that all live members follow.
+
+    Nodes name their leader by its acceptor id, which unlike its node id changes when its disk is replaced.
+    """
 
     def has_leader() -> bool:
         leader = world.leader()

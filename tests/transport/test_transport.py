@@ -30,7 +30,7 @@ from tests.waiting import until
 
 
 async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_first: bool = False) -> list[str]:
-    """Dial a peer with log sequence 7 until both channels have been rejected, and return the callbacks invoked."""
+    """Dial a peer, reporting log sequence 7, until it has rejected both channels. Return the callbacks invoked."""
     attempts = dict.fromkeys((pb.CHANNEL_PROTOCOL, pb.CHANNEL_BULK), 0)
     events: list[str] = []
 
@@ -85,7 +85,7 @@ async def test_rollback_and_stale_incarnation_are_reported(fields: dict[str, int
 @pytest.mark.parametrize(
     ("nodes", "accepted_first", "is_wrong"),
     [(2, False, True), (3, False, False), (2, True, False)],
-    ids=["no quorum left", "a minority is foreign", "the peer changed"],
+    ids=["no quorum left", "a minority is foreign", "the peer accepted this node earlier"],
 )
 async def test_wrong_cluster_is_reported_when_foreign_peers_leave_no_quorum(
     nodes: int, accepted_first: bool, is_wrong: bool

@@ -32,7 +32,7 @@ unpack_frame_header: Final = Struct(">HBBBL").unpack_from
 
 WINDOW_DEFAULT: Final = 65535  # bytes
 WINDOW_MAX: Final = 2**31 - 1  # bytes
-_FRAME_BYTES_LIMIT: Final = 2**24 - 1
+_FRAME_BYTES_LIMIT: Final = 2**24 - 1  # the highest legal value of SETTINGS_MAX_FRAME_SIZE
 
 _ENABLE_PUSH: Final = 2
 _MAX_CONCURRENT_STREAMS: Final = 3

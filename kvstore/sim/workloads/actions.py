@@ -100,7 +100,7 @@ def range_request(action: Range, *, serializable: bool) -> RangeRequest:
 
 def range_response(response: RangeResponse) -> Response:
     """Convert an etcd range response to a model response."""
-    return Response(response.header.revision, _entries(response.kvs), response.count)
+    return Response(response.header.revision, _key_values(response.kvs), response.count)
 
 
 def response_of(result: Reply, *, prev_kv: bool = True) -> Response | None:
@@ -110,11 +110,11 @@ def response_of(result: Reply, *, prev_kv: bool = True) -> Response | None:
             return Response(result.header.revision)
         case PutResponse():
             before = (result.prev_kv,) if result.HasField("prev_kv") else ()
-            return Response(result.header.revision, _entries(before))
+            return Response(result.header.revision, _key_values(before))
         case DeleteRangeResponse():
-            return Response(result.header.revision, _entries(result.prev_kvs), result.deleted)
+            return Response(result.header.revision, _key_values(result.prev_kvs), result.deleted)
         case TxnResponse():
-            return Response(result.header.revision, _previous_entries(result), succeeded=result.succeeded)
+            return Response(result.header.revision, _previous_key_values(result), succeeded=result.succeeded)
         case _:
             return None
 
@@ -189,19 +189,19 @@ def _compare_and_swap(request: TxnRequest) -> CompareAndSwap:
     return CompareAndSwap(compare.key, name, getattr(compare, name), value)  # type: ignore[arg-type]
 
 
-def _previous_entries(response: TxnResponse) -> tuple[KeyValue, ...]:
+def _previous_key_values(response: TxnResponse) -> tuple[KeyValue, ...]:
     (operation,) = response.responses
     match operation.WhichOneof("response"):
         case "response_put":
             put = operation.response_put
-            return _entries((put.prev_kv,) if put.HasField("prev_kv") else ())
+            return _key_values((put.prev_kv,) if put.HasField("prev_kv") else ())
         case "response_delete_range":
-            return _entries(operation.response_delete_range.prev_kvs)
+            return _key_values(operation.response_delete_range.prev_kvs)
         case "response_range":
-            return _entries(operation.response_range.kvs)
+            return _key_values(operation.response_range.kvs)
         case other:
             raise AssertionError(f"unexpected compare-and-swap response: {other}")
 
 
-def _entries(kvs: Iterable[WireKeyValue]) -> tuple[KeyValue, ...]:
+def _key_values(kvs: Iterable[WireKeyValue]) -> tuple[KeyValue, ...]:
     return tuple(KeyValue(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease) for kv in kvs)

@@ -1,9 +1,13 @@
-"""Both clients against session servers that reorder responses, fail, lose sessions and change leaders.
+"""`Client` and `AsyncClient` against fake servers that reorder responses, fail, lose sessions and change leaders.
 
 The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
 recognize a retried write by its sequence number. A server's `writes` lists the (session id, sequence number) pairs that
 it received. Its `opens` lists the session id that each stream asked to resume, or 0 for a new session. A write is in
 doubt if an unanswered attempt may have been applied.
+
+`stream_server(store, *handlers)` passes one batch to each handler and then serves normally; with `repeat`, the first
+handler gets every batch. A store of None means a new one. `open_reply` alters the reply to opening a session, and None
+withholds it. `requests_max` is the *window*: how many requests a client may have outstanding.
 """
 
 import asyncio
@@ -38,6 +42,7 @@ from tests.client.session.driver import add_puts
 from tests.client.session.stream_servers import Reset, Store, ignore_batch, serve, stream_server, wait_for
 from tests.waiting import WAIT_S, start_task, until
 
+# Lifts the cap on the stall timeout, after which a client leaves a silent server, in case the test machine is slow.
 pytestmark = pytest.mark.usefixtures("no_stall_failover")
 
 

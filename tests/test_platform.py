@@ -28,7 +28,8 @@ def traced_connect(path, *arguments, **options):
     connection.set_trace_callback(lambda sql: "fullfsync" in sql and print(path, sql, flush=True))
     return connection
 
-fcntl.F_FULLFSYNC, fcntl.fcntl, sqlite3.connect = 51, fake_fcntl, traced_connect
+fcntl.F_FULLFSYNC = 51  # its value on macOS
+fcntl.fcntl, sqlite3.connect = fake_fcntl, traced_connect
 socket.TCP_KEEPALIVE = socket.TCP_KEEPIDLE
 del os.fsync, os.fdatasync, os.posix_fallocate, os.posix_fadvise, os.eventfd, os.pipe2
 del socket.TCP_KEEPIDLE, socket.TCP_USER_TIMEOUT, socket.TCP_QUICKACK, socket.TCP_CORK, time.CLOCK_BOOTTIME

@@ -197,7 +197,7 @@ class AsyncLock(AsyncLeaseHolder):
         await self._release()
 
     async def _acquire(self, owner: object, *, blocking: bool, wait_s: float | None) -> bool:
-        """Implement `acquire`. `owner` identifies this call to `_leave_queue`."""
+        """Implement `acquire`. `owner` is unique to this attempt, so that its cleanup cannot undo another one."""
         if wait_s is None or wait_s == -1:
             if blocking:
                 await self._join_queue(owner, wait_s=self._wait_s, timeout_s=self._timeout_s)
@@ -260,7 +260,7 @@ class AsyncLock(AsyncLeaseHolder):
             if self._keep_alive is not None:
                 await self._keep_alive.stop(self._timeout_s)
         finally:
-            if self._mutex_owner is owner:  # an interrupted `Lock.acquire` gets here twice
+            if self._mutex_owner is owner:  # after Ctrl-C, both `Lock.acquire` and `_join_queue` call this method
                 self._mutex_owner = None
                 self._mutex.release()
 

@@ -28,9 +28,9 @@ class Policy(Enum):
     PUBLIC = auto()
     """Anyone who can connect."""
     USER = auto()
-    """Any authenticated user. Access to keys also takes a permission for them."""
+    """Any authenticated user. Access to keys also requires a permission for them."""
     USER_OR_PEER = auto()
-    """Also a node that presents its peer certificate, as it does before joining."""
+    """Any authenticated user, or a node that presents its peer TLS certificate, as it does to join the cluster."""
     ROOT = auto()
     """Users with the root role."""
 
@@ -45,6 +45,7 @@ class Method:
     response_class: type[Message]
     stream_handler: StreamHandler | None = None
     batch_handler: BatchHandler | None = None
+    """Serves several unary calls at once. Requests that it does not accept go to `handler`."""
     policy: Policy = field(kw_only=True)
 
     @property

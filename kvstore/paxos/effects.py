@@ -91,6 +91,7 @@ class Status:
     """A node's consensus state.
 
     Attributes:
+        ballot: The leader's ballot or, without a leader, that of the latest leader or candidate.
         promised: The highest ballot whose promise is durable.
         decided_end: The first undecided slot.
         first_slot: The oldest slot still in the log.

@@ -2,13 +2,15 @@
 
 Every client write has a *session* id (unrelated to etcd's lease sessions) and a sequence number within that session, so
 the state machine applies it once however often it is proposed (the Exactly once invariant). Writes without a result are
-therefore simply resent when the leader changes, the link to it is restored, or a forward is rejected or times out.
+therefore simply resent when the leader changes, the link to it is restored, or a *forward* (a batch that a follower
+sends to the leader to propose) is rejected or times out.
 
 A node responds when it applies a write itself, regardless of which node proposed it. Responses thus survive leader
 changes, and clients read their own writes on that node.
 
-A *slot* (log position) holds a batch of entries. An entry holds one request or a *put batch*: several puts that do
-not read their key. It is never split, and limits count each put in it. A *plain* put has no lease or other option.
+A *slot* (log position) holds a batch of entries. An entry holds one request or a *put batch*: several puts that do not
+need their key's previous state. An entry is never split, and each put in it counts as one request towards limits. A
+*plain* put has no lease or other option.
 """
 
 from collections import deque
@@ -71,7 +73,8 @@ def coalesce_puts(submissions: Iterable[Submission]) -> Iterator[Entry]:
         entry, session, sequence = submission.entry, submission.session, submission.sequence
         is_small_put = entry.HasField("put") and submission.size_bytes <= _COALESCED_BYTES_MAX
         can_merge = session and is_small_put and is_plain_put(entry.put)
-        # A merged entry keeps only its first put's acknowledgement of responses, so a put that has one must go first.
+        # `acknowledged_below` tells the store which cached responses the client has received. A merged entry keeps only
+        # that of its first put, so a put that sets it starts a new put batch.
         if puts and (not can_merge or entry.acknowledged_below or (session, sequence, entry.credential) != expected):
             yield _merge_puts(puts)
             puts = []
@@ -546,7 +549,7 @@ class Proposals:
                 self.in_flight.pop(item.proposal_id, None)  # configurations are not tracked here
 
     def discard_lost(self, lost: list[ProposalId]) -> None:
-        """Remove lost proposals and clear `lost`. The preceding leader change has already requeued their entries."""
+        """Remove proposals that Paxos gave up on, and clear `lost`. `requeue_all` has requeued their entries."""
         for proposal_id in lost:
             self.in_flight.pop(proposal_id, None)
         lost.clear()

@@ -3,8 +3,9 @@
 When free space falls below a minimum, the node replicates a NOSPACE alarm. While the alarm is active, every replica
 rejects writes that add data, regardless of its own disk. Reads, deletes and compaction continue.
 
-If a log commit still hits a full disk, it rolls back; the node deletes a preallocated reserve file and retries once.
-If that fails too, the process exits. The next start waits for free space, which avoids a crash loop.
+If a write to the Paxos log still hits a full disk, its SQLite transaction rolls back; the node deletes a preallocated
+reserve file and retries once. If that fails too, the process exits. The next start waits for free space, which avoids a
+crash loop.
 """
 
 import asyncio

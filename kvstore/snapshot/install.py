@@ -30,7 +30,7 @@ from kvstore.transport.snapshots import SnapshotDestination, SnapshotHeader, Sna
 
 logger = logging.getLogger(__name__)
 
-_SYNC_INTERVAL_BYTES: Final = 16 << 20  # a single large sync would stall the log's commits
+_SYNC_INTERVAL_BYTES: Final = 16 << 20  # a single large sync would stall writes to the Paxos log
 _INSTALL_RETRY_S: Final = 0.2
 _PROGRESS_INTERVAL_S: Final = 2.0
 
@@ -141,7 +141,7 @@ class SnapshotFetcher:
         self._incoming = IncomingSnapshot(state)
 
     async def run(self, next_offer: Callable[[], Awaitable[NodeId]]) -> None:
-        """Fetch and install the snapshot of each peer that `next_offer` returns, until cancelled."""
+        """Install snapshots until cancelled. `next_offer` waits for a peer to offer one and returns its id."""
         try:
             while True:
                 await self.catch_up(await next_offer())
@@ -150,7 +150,7 @@ class SnapshotFetcher:
 
     async def catch_up(self, source: NodeId) -> None:
         """Make one attempt to fetch and install the snapshot of `source`. A failure is only logged."""
-        peer = node_number(source)
+        peer = node_number(source)  # the id that operators know; `source` also counts the node's replacements
         logger.info("fetching snapshot", extra={"peer": peer})
         try:
             await self._fetch(source, self._incoming)

@@ -6,7 +6,8 @@ newer release and stops the replica, because skipping it would make the replicas
 A *session* is not etcd's lease-based one: it numbers a client's writes and caches their responses, so that a retry is
 applied only once. A *put batch* is one entry with several puts of a session.
 
-Methods that return `Work` yield the cost of what they have just done, so that the caller can pause them.
+Methods that return `Work` yield the cost of what they have just done, in approximate *work units*, so that the caller
+can pause them. Separately, the `Budget` limits how much one command and one slot (log position) may read and return.
 """
 
 from google.protobuf.message import DecodeError, Message
@@ -57,8 +58,8 @@ from kvstore.state.work import BYTES_PER_UNIT, Work
 def decode_batch(data: bytes) -> CommandBatch:
     """Decode the value of a slot.
 
-    Earlier releases logged unknown fields, which could nest so deeply that an entry parses only outside its batch. The
-    leader may have acknowledged such an entry, so it has to be applied.
+    Earlier releases logged a request's unknown protobuf fields. These can nest so deeply that the entry parses alone,
+    but exceeds protobuf's depth limit inside its batch. The leader may have acknowledged it, so it has to be applied.
 
     Returns:
         The batch. If its entries had to be parsed one by one, their unknown fields are dropped.
@@ -69,7 +70,8 @@ def decode_batch(data: bytes) -> CommandBatch:
     try:
         return CommandBatch.FromString(data)
     except DecodeError:
-        parts = PutBatch.FromString(data)  # has the field numbers of a batch, but leaves their contents unparsed
+        # `keys` and `values` have the field numbers of `entries` and `origin`, but are bytes and so stay unparsed.
+        parts = PutBatch.FromString(data)
     entries = [Entry.FromString(encoded) for encoded in parts.keys]
     for entry in entries:
         entry.DiscardUnknownFields()
@@ -121,7 +123,8 @@ class Executor:
             executed = yield from self._execute(slot, entry)
             self._sessions.record(session, sequence, executed)
             result = _decoded(executed)
-            if not self._budget.enforced:  # the batch was logged by a release without work limits
+            if not self._budget.enforced:  # the batch was logged by a release that had no `Budget`
+                # Its response size was not checked in advance. If too large, drop the response but keep the write.
                 try:
                     self._budget.count_unmeasured_response(logical_size(result))
                 except ResponseDropped as dropped:
@@ -204,6 +207,7 @@ class Executor:
                 self._revisions.compact(entry.compaction.revision)
                 return CompactionResponse(header=self._header())
             case "alarm":
+                # Earlier releases rejected a NOSPACE alarm for member id 0, and their entries must keep that result.
                 alarms = self._alarms.apply(entry.alarm, allows_member_zero=entry.allows_member_zero)
                 return AlarmResponse(header=self._header(), alarms=alarms)
             case "auth":

@@ -1,9 +1,9 @@
 """Conversion of a state database from file format 8, whether it is a node's own, a backup or a peer's snapshot.
 
-Format 8 stored plain values in `revisions`, and had the tables `head` and `lease_keys` in place of the in-memory index.
-The old file is verified first, so that corruption never gets a new checksum. The conversion is one SQLite transaction:
-after a crash or on a full disk, the file is still in the old format. The hash by which replicas compare their states
-does not change.
+Format 8 stored bare values in `revisions`, where there are now *records* (encoded `KeyValue` messages). It had the
+tables `head` and `lease_keys` in place of the in-memory key index. The old file is verified first, so that corruption
+never gets a new checksum. The conversion is one SQLite transaction: after a crash or on a full disk, the file is still
+in the old format. The hash by which replicas compare their states does not change.
 """
 
 import logging
@@ -55,7 +55,8 @@ def _move_rows(connection: sqlite3.Connection, table: RowTable) -> int:
     """Convert the oldest rows and return their number. Deleting them at once lets the new table reuse their pages."""
     with closing(connection.execute(_OLD_ROWS, (_ROWS_PER_STEP,))) as cursor:
         for row, revision, key, value, created, version, lease, previous, milestone, ordinal in cursor:
-            skip_link = (milestone, ordinal % MILESTONE_EVERY)  # an older row of the key, and the distance to it
+            # As in a skip list, every `MILESTONE_EVERY`th row of a key is a milestone that its later rows link to.
+            skip_link = (milestone, ordinal % MILESTONE_EVERY)  # its row id, and the key's row count since then
             header = (row, revision, created, version, lease, previous, len(value), *skip_link)
             table.append(key, header, encode_record(key, value, created, revision, version, lease))
     return connection.execute("DELETE FROM old_revisions WHERE id < ?", (table.end,)).rowcount

@@ -1,14 +1,14 @@
 """Conversion of a backup into the initial state of a new cluster.
 
 Keys, leases, users and roles are kept; members, the sessions that deduplicate retries, auth tokens and alarms are
-dropped. Slot numbers continue from the old cluster, so all nodes must restore the same backup. They compare its
-description, the *origin*, during cluster bootstrap.
+dropped. Slot numbers (log positions) continue from the old cluster, so all nodes must restore the same backup. They
+compare its description, the *origin*, during *cluster bootstrap*, when they first connect to form the cluster.
 
-Clients may have seen revisions that the backup lacks, so by default the new cluster skips ahead and marks its history
-compacted. A fixed increment would repeat revisions when one backup is restored twice. Instead, the first revision is
-the time of cluster bootstrap in microseconds since 1970: no cluster makes a million revisions per second, so all
-earlier clusters are behind it. Nodes are restored separately and only agree on that time when they first connect, so
-the default bump happens at the first start, in `finish_restore`.
+Clients may have seen revisions that the backup lacks, so by default the new cluster *bumps* its revision (skips ahead)
+and marks its history compacted. A fixed increment would repeat revisions when one backup is restored twice. Instead,
+the first revision is the time of cluster bootstrap in microseconds since 1970: no cluster makes a million revisions per
+second, so all earlier clusters are behind it. Nodes are restored separately and only agree on that time when they first
+connect, so the default bump happens at the first start, in `finish_restore`.
 """
 
 import sqlite3

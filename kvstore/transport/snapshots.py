@@ -36,7 +36,7 @@ _FIRST_CHUNK_BYTES: Final = 4 << 10
 _CHUNK_WAIT_FACTOR: Final = 3  # extra wait for a chunk, as a multiple of the recent time between chunks
 _CHUNK_TIMEOUT_S: Final = 60.0
 _CREATE_TIMEOUT_S: Final = 900.0
-"""The wait for the first chunk while keepalives arrive. Giving up early would make the next peer start a copy too."""
+"""How long the sender may take to create its snapshot. Giving up early would make another peer create one as well."""
 
 
 class Throttle:
@@ -120,7 +120,8 @@ class SnapshotSender:
         rejection = self._verify(peer, reply.connection.certificate)
         if rejection is not None:
             raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
-        task = asyncio.get_running_loop().create_task(self._serve(request, node_number(peer.node_id), reply))
+        member_id = node_number(peer.node_id)  # the id that operators know, without the count of replacements
+        task = asyncio.get_running_loop().create_task(self._serve(request, member_id, reply))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

@@ -20,7 +20,7 @@ from tests.waiting import WAIT_S, until_blocking
 
 KV_SERVER = (sys.executable, "-m", "kvstore.cli.server")
 STABLE_LEADER = ("--election-timeout-ms", "5000")  # no spurious elections on a busy machine
-FULL_LOG = ("--log-retention-slots", "1000000000", "--log-retention-mib", "1000000")  # never truncated
+FULL_LOG = ("--log-retention-slots", "1000000000", "--log-retention-mib", "1000000")  # keeps the whole Paxos log
 SHORT_LOG = ("--log-retention-slots", "100", "--log-retention-mib", "1")  # a lagging node soon needs a snapshot
 PROMOTED_TO_VOTER = "promoted to voter"  # logged by a node that has joined or rejoined, once it votes
 KEY_COUNT = 50
@@ -52,7 +52,7 @@ def kv_admin(*arguments: object) -> str:
 def run_cluster(
     data_dir: Path, *, nodes: int = 3, flags: tuple[str, ...] = FULL_LOG, **options: Any
 ) -> Iterator[LocalCluster]:
-    """Run a cluster on free ports. On exit, print the end of each node's log for pytest's failure report."""
+    """Run a cluster on free ports. On exit, print the end of each node's output for pytest's failure report."""
     cluster = LocalCluster(data_dir, nodes=nodes, base_port=free_base_port(nodes=nodes), server_flags=flags, **options)
     try:
         cluster.start()
@@ -106,6 +106,7 @@ def get_value(client: Client, key: str, **options: Any) -> bytes | None:
 
 
 def read_log(cluster: LocalCluster, node_id: int) -> str:
+    """Return the node's logging output, not its Paxos log."""
     return cluster.log_path(node_id).read_text()
 
 
@@ -146,7 +147,7 @@ def followers_of(cluster: LocalCluster) -> list[int]:
 
 
 def write_keys(cluster: LocalCluster, *values: int) -> None:
-    """Set `KEY_COUNT` keys under `key/` to each value in order, using one log entry per put."""
+    """Set `KEY_COUNT` keys under `key/` to each value in order, using one Paxos log entry per put."""
     with connect(cluster) as client:
         for value in values:
             for number in range(KEY_COUNT):

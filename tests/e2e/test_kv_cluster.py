@@ -28,6 +28,7 @@ class RunningCluster:
 
     @property
     def endpoints(self) -> list[str]:
+        """The client addresses of nodes 1 to 3. The ports of consecutive nodes are 10 apart."""
         return [f"127.0.0.1:{self.base_port + offset}" for offset in (0, 10, 20)]
 
     def run(self, *arguments: str) -> str:

@@ -110,6 +110,7 @@ def test_deposed_leader_cannot_write(kv_client: Client) -> None:
 
 
 def test_journal_verification_detects_stale_and_shared_tokens() -> None:
+    """Elected leaders write their names under `JOURNAL` + `<fencing token>/<unique suffix>`."""
     entries = [make_kv(f"{JOURNAL}7/a", "Ada", revision=8), make_kv(f"{JOURNAL}9/a", "Bob", revision=10)]
     verify_journal(entries)
     with pytest.raises(SystemExit, match="token 7 was used after token 9"):

@@ -3,8 +3,11 @@
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
 A *configuration* is a member list, numbered by its *epoch*. It takes effect a fixed number of slots after it is
-decided, and an idle leader *pads* the log with no-ops to get there. It binds each acceptor id to a disk by that disk's
-random *storage id*. A node whose log is corrupt *resets* it and rejoins under a new acceptor id.
+decided, and an idle leader *pads* the log with no-ops to get there. It is durable on a node after the next SQLite
+checkpoint of that node's state.
+
+A node votes under an *acceptor id*, which the configuration binds to one disk by that disk's random *storage id*. A
+node whose log is corrupt *resets* (discards) the log and, having forgotten its votes, rejoins under a new acceptor id.
 """
 
 from typing import Final

@@ -1,7 +1,8 @@
 """A harness for one Paxos core: the test plays the peers, disk and clock, and inspects the effects.
 
 The *core* is a node's `Paxos` object, and *effects* are the messages, log writes and decisions that it outputs.
-`decided_end` is the first slot (log position) not known to be decided. An *epoch* numbers a member list.
+`decided_end` is the first slot (log position) not known to be decided. A *configuration* is a member list, numbered by
+its *epoch*; a `schedule` lists configurations with the slots at which they take effect.
 """
 
 from random import Random
@@ -53,7 +54,7 @@ def decided(number: int, in_ballot: tuple[int, int], text: str) -> DecidedEntry:
 
 
 def empty_promise(in_ballot: Ballot) -> Promise:
-    """Return the promise of a node with an empty log."""
+    """Return the promise of a node with an empty log. Promises are paged; `next_slot=None` marks the last page."""
     return Promise(in_ballot, from_slot=Slot(0), accepted=(), next_slot=None, decided_end=Slot(0), first_slot=Slot(0))
 
 
@@ -162,6 +163,7 @@ class Harness:
         )
 
     def receive_vote(self, sender: int, in_ballot: Ballot, start: int, end: int | None = None) -> Effects:
+        """Deliver an `Accepted` for the slots [start, end), by default only for `start`."""
         return self.receive(sender, Accepted(in_ballot, start=Slot(start), end=Slot(start + 1 if end is None else end)))
 
 

@@ -1,6 +1,7 @@
 """Checks the claims of Lamport's "Paxos Made Simple" (2001), section by section.
 
-The paper's proposal numbers are ballots here, and its instances are slots.
+The paper's proposal numbers are ballots here, and its instances are slots. A value is *chosen* once a majority has
+accepted it, and *decided* once a node has learned that.
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
 ballot is (round, node id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
@@ -94,6 +95,7 @@ def test_p2_later_proposals_have_chosen_value() -> None:
 def test_p2c_highest_numbered_reported_value_is_proposed(
     reported: list[tuple[int, str] | None], proposed: str | None
 ) -> None:
+    """`reported` has the (round, value) that each of nodes 2 and 3 has accepted, if any."""
     leader = Harness(1, voters=(1, 2, 3, 4, 5), promised=ballot(4, 5))
     own_ballot = leader.campaign()
     effects = None
@@ -310,6 +312,7 @@ def test_pipelined_slots_are_decided_in_order() -> None:
 
 
 def test_reconfiguration_takes_effect_at_i_plus_alpha() -> None:
+    """A member list chosen in slot 0 applies from slot `alpha` on. The spare node 4 starts as a non-member."""
     cluster = Cluster((1, 2, 3), spare=(4,), alpha=4, inflight_slots_max=2)
     cluster.elect(1)
     cluster.propose_configuration(1, config_of(1, 2, 4, epoch=2))

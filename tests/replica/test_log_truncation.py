@@ -32,6 +32,7 @@ def test_newest_slots_are_retained(size_of: Callable[[int], int], retained_min: 
         assert slot + 1 - retention.first_slot <= retained_max
         if slot > 400:
             assert slot + 1 - retention.first_slot >= retained_min
+    # A segment fills at 1,000 bytes, which is 5 slots of 200 bytes. The log also starts with 32 segments.
     assert len(first_slots) <= 1000 // 5 + 32, "truncation advances by segments"
 
 

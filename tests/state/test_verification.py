@@ -48,7 +48,7 @@ def fill(store: Store) -> Store:
     run(store, txn(success=[get(b"often")]), session=1, sequence=200)
     run(store, revoke(7))
     store.begin()
-    store.set_configurations([(0, b"voters")])
+    store.set_configurations([(0, b"voters")])  # (first log position, encoded member list)
     store.commit()
     return store
 
@@ -110,7 +110,7 @@ def load_and_verify(content: bytes) -> Store:
     store = Store(connection)
     if page_error := find_page_error(connection):
         raise StateCorrupt(page_error)
-    verify(store, 1000)
+    verify(store, rows_max=1000)
     return store
 
 
@@ -142,7 +142,7 @@ def test_file_header_bit_flip_is_detected_or_harmless(tmp_path, offset: int):
         state.write_bytes(intact[:offset] + bytes([intact[offset] ^ 1 << bit]) + intact[offset + 1 :])
         try:
             with closing(Store(open_state(state))) as flipped:
-                verify(flipped, 1000)
+                verify(flipped, rows_max=1000)
                 assert flipped.revision > 100
         except StateCorrupt:
             pass

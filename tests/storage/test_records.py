@@ -1,6 +1,6 @@
 """Records round-trip through the SQLite and in-memory Paxos logs, and the stored encoding of values never changes.
 
-A `LearnRecord` stores a chosen value without voting for it. A value is encoded as a version byte, a kind byte and its
+A `LearnRecord` stores a decided value without voting for it. A value is encoded as a version byte, a kind byte and its
 content. A `Configuration` is a member list, numbered by its `epoch`.
 """
 
@@ -21,7 +21,7 @@ from kvstore.storage.records import decode_value, encode_value
 from tests.storage.helpers import NODE_ID, open_sqlite, write
 
 ballots = st.builds(Ballot, st.integers(1, 2**40), st.integers(1, 9).map(NodeId))
-# Log positions that collide, that straddle a block of the index (1,024 slots), and that lie far beyond the others.
+# Log positions that collide, that straddle a block of the log's index (1,024 slots), and that lie far beyond the rest.
 slots = st.one_of(st.integers(0, 12), st.integers(1020, 1030), st.just(2**40)).map(Slot)
 nodes = st.integers(1, 20).map(NodeId)
 configurations = st.builds(
@@ -59,14 +59,14 @@ def test_random_appends_and_restarts_match_model(history: list[list[Record] | No
             return open_sqlite(Path(directory)), MemoryAcceptorLog.open(disk, node_id=NODE_ID, rng=Random(1))
 
         logs = start()
-        promised, newest, sequence = ZERO_BALLOT, dict[Slot, AcceptedValue](), 0
+        promised, newest, record_count = ZERO_BALLOT, dict[Slot, AcceptedValue](), 0
         for batch in history:
             if batch is RESTART:
                 for log in logs:
                     log.close()
                 logs = start()
                 continue
-            sequence += len(batch)
+            record_count += len(batch)
             for record in batch:
                 if not isinstance(record, LearnRecord):
                     promised = max(promised, record.ballot)
@@ -79,7 +79,7 @@ def test_random_appends_and_restarts_match_model(history: list[list[Record] | No
 
         for log in start():
             recovered = log.recover(from_slot=Slot(0))
-            assert log.sequence == sequence
+            assert log.sequence == record_count
             assert recovered.promised == promised
             assert recovered.accepted == newest
             assert list(recovered.accepted) == sorted(newest)
@@ -110,7 +110,7 @@ def test_value_encoding_is_stable(value: Value, encoded: bytes) -> None:
     assert decode_value(encoded) == value
 
 
-def test_configuration_of_format_1_is_readable() -> None:
+def test_configuration_without_newer_fields_is_readable() -> None:
     encoded = b'\x01\x02{"addresses":{"1":"a:1","12":"b:2"},"epoch":7,"learners":[3],"lease_ms":500,"voters":[1,12]}'
     assert decode_value(encoded) == CONFIGURATION
 

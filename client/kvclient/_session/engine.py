@@ -3,9 +3,10 @@
 The protocol is a kvstore extension. Its session, unlike etcd's lease-based one, exists to deduplicate retried writes.
 
 Submitted calls are queued until `take_batch` packs as many as the send window allows into one message. Responses may
-arrive in any order. After a stream is lost, outstanding calls are resent on the next one; writes keep their session
-and sequence number so that the server can deduplicate them. A write is *in doubt* if an earlier attempt may have been
-applied. Times, such as `now`, are in seconds on a monotonic clock.
+arrive in any order. After a stream is lost, outstanding calls are resent on the next one; writes keep their session and
+sequence number so that the server can deduplicate them. A call's `number` is that sequence number or, for a read, a
+request number; it is 0 until the call is sent. A write is *in doubt* if an earlier attempt may have been applied.
+Times, such as `now`, are in seconds on a monotonic clock.
 
 At its deadline, a write that is in flight or in doubt fails with `UnknownOutcome`, and any other write with
 `Unavailable` (see `InFlightWrites`). Before renewing the session or switching servers, the engine pauses and drains
@@ -68,7 +69,7 @@ class SessionEngine:
         self._failure: Failure | None = None  # why the last stream failed; None while one is open
         self._queue: deque[PendingCall] = deque()  # finished calls are removed lazily
         self._writes = InFlightWrites()
-        self._token = b""  # required to resume the session
+        self._token = b""  # the secret that resumes the session; unrelated to the authentication token
         self._reads = InFlightReads()
         self._deadline = math.inf  # lower bound on the deadlines of all calls
         self._results: list[tuple[PendingCall, Any]] = []
@@ -340,6 +341,7 @@ class SessionEngine:
     # Responses
 
     def _on_put_results(self, first_sequence: int, first_revision: int, count: int) -> None:
+        """Complete `count` puts that have consecutive sequence numbers and were given consecutive revisions."""
         window, pop, results = self._window, self._writes.by_sequence.pop, self._results
         requests, size = window.requests, window.size
         for revision, sequence in enumerate(range(first_sequence, first_sequence + count), start=first_revision):
@@ -351,7 +353,7 @@ class SessionEngine:
                 requests -= 1
                 size -= call.size
             if state is not _DONE:
-                if call.parse is parse_put:  # not `kind`: a put with a lease is a Kind.WRITE
+                if call.parse is parse_put:  # testing for Kind.PUT would miss puts with a lease
                     call.state = _DONE
                     results.append((call, PutResult(revision)))
                 else:

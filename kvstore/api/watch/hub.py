@@ -11,6 +11,9 @@ over several steps, and becomes visible only when it is complete.
 **Unsynced watches.** Feeds keep only recent events. A watch that starts earlier or reads too slowly catches up from
 the store's history, one page at a time. It delays no other watch, and only one response is buffered for its client.
 
+**Budget.** A step may build a limited number of responses, its *budget*. Other delivery work is charged to the budget
+as an equivalent number of responses.
+
 **Ordering.** Control responses (created, canceled) overtake undelivered events, so no event precedes the creation of
 its watch or follows its cancellation.
 
@@ -43,7 +46,7 @@ _BYTES_PER_RESPONSE: Final = 16 << 10  # assembling this much counts as one more
 _INGEST_ROWS_MAX: Final = 8192
 _STEP_BYTES_MAX: Final = 1 << 20
 _PAGE_COST: Final = 16  # fetching a history page counts as this many responses, plus its rows
-_ROWS_PER_RESPONSE: Final = 4
+_ROWS_PER_RESPONSE: Final = 4  # reading this many history rows counts as one response
 
 _NO_WATCH: Final = -1  # etcd's watch id for rejected creations and stream-wide progress responses
 _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
@@ -132,7 +135,7 @@ class Watch:
     feed: Feed
     next_revision: int  # the first revision that has not been sent
     fragment: bool
-    partial: PartialRevision = field(default_factory=PartialRevision)
+    partial: PartialRevision = field(default_factory=PartialRevision)  # a revision only partly read from the history
     is_closed: bool = False
     is_idle: bool = True  # no event was sent in the current progress interval
     progress_due: bool = False
@@ -277,7 +280,7 @@ class Stream:
             self._enqueue_if_ready()
 
     def try_send_progress(self) -> bool:
-        """Queue a progress response if all watches are synced, and return whether they were."""
+        """Queue a progress response if every watch has received all its events, and return whether it was queued."""
         if self._unsynced is None or self._is_synced(self._unsynced):
             self._unsynced = next((watch for watch in self._watches.values() if not self._is_synced(watch)), None)
         if self._unsynced is not None:
@@ -413,7 +416,7 @@ class Hub:
         self._progress_requests: dict[Stream, int] = {}
         self._history = HistoryCache(backend, limits)
         self.budget = 0  # how many more responses the current step may build
-        # Within a step: the response, without a watch id, that brings a watch of a feed from a revision up to date.
+        # Responses that other watches can reuse in this step, encoded without a watch id, by (feed, first revision).
         self.shared_responses: dict[tuple[Feed, int], bytes] = {}
         self._cached_header = (0, b"")  # (revision, encoded header)
         # When the events since revision `_recent_start` fill half of the memory limit, all earlier ones are dropped.

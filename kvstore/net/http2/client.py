@@ -1,6 +1,7 @@
 """The client side of an HTTP/2 connection (RFC 9113) that carries one streaming gRPC call, without I/O.
 
-Nodes send Paxos messages this way because grpcio hands every message to another thread and wakes a task afterwards.
+Nodes send Paxos messages with this client instead of grpcio's, which is slower because it hands every message to
+another thread and then has to wake the sending task.
 """
 
 from struct import Struct
@@ -16,16 +17,17 @@ from kvstore.net.http2.headers import HEADER_LIST_BYTES_MAX, encode_block
 from kvstore.net.http2.stream import CallRejected, MessageReader
 
 _STREAM_ID: Final = 1
+_GOAWAY_TEXT_OFFSET: Final = 8  # the text follows the last stream id and the error code
 _RESPONSE_BYTES_MAX: Final = 1 << 20
 _STATUS_NAMES: Final = {str(code.value): code.name for code in Code}
-_pack_data_header: Final = Struct(">LxL").pack  # the first word is the length and the type, which is 0
+_pack_data_header: Final = Struct(">LxL").pack  # the first word is a 24-bit length and the type (DATA is 0)
 _pack_message_prefix: Final = Struct(">xL").pack
 
 
 def goaway_text(data: bytes) -> str | None:
     """Return the explanation in a GOAWAY frame, if a server's first bytes are one."""
     is_goaway = data[3:4] == bytes([frames.GOAWAY])
-    return data[frames.FRAME_HEADER_BYTES + 8 :].decode(errors="replace") if is_goaway else None
+    return data[frames.FRAME_HEADER_BYTES + _GOAWAY_TEXT_OFFSET :].decode(errors="replace") if is_goaway else None
 
 
 class ClientCall:
@@ -152,7 +154,8 @@ class ClientCall:
             case frames.RST_STREAM:
                 self.end_reason = f"the call was reset with HTTP/2 error {int.from_bytes(payload[:4], 'big')}"
             case frames.GOAWAY:
-                self.end_reason = payload[8:].decode(errors="replace") or "the server is closing the connection"
+                text = payload[_GOAWAY_TEXT_OFFSET:].decode(errors="replace")
+                self.end_reason = text or "the server is closing the connection"
 
     def _on_header_fragment(self, flags: int, fragment: bytes) -> None:
         self._header_block += fragment

@@ -42,7 +42,8 @@ class LeaseChecker:
 
     Args:
         tracker: Counts the checks.
-        read_clocks: Returns each node's elapsed seconds, or true time for all if clock drift is bounded.
+        read_clocks: Returns the time on each node's clock. If the simulation bounds clock drift, TTLs must hold in
+            true (simulator) time, so it returns that for every node.
     """
 
     def __init__(self, tracker: InvariantTracker, read_clocks: Callable[[], ClockReadings]) -> None:

@@ -1,7 +1,7 @@
 """Checks of the state machine: apply order, determinism, atomic commits, linearizable reads and sessions.
 
 The checker observes every applied slot, every commit and the state that each starting process finds, and compares them
-across replicas and with the decided values.
+across replicas and with the values that Paxos decided. A *commit* is always a SQLite commit of a node's state.
 
 A node's *applied end* and *decided end* are the first slots (log positions) that it has not applied and not decided.
 
@@ -195,7 +195,11 @@ class StateChecker:
         uncommitted_rows: list[str],
         exceeded_limits: Sequence[str] = (),
     ) -> None:
-        """Check the state that a starting process finds. The last two arguments come from `StateFile`."""
+        """Check the state that a starting process finds.
+
+        `uncommitted_rows` describes database rows that are newer than the last recorded commit, and `exceeded_limits`
+        the session limits that the database exceeds. Both must be empty.
+        """
         node = self._nodes[node_id]
         self._checks["Atomic apply"] += 1
         if applied_end != 0 and applied_end not in node.committed:
@@ -243,7 +247,10 @@ class StateChecker:
         *,
         acceptor_id: NodeId | None = None,
     ) -> None:
-        """Check that a node applies its next decided slot, with the same results as the other replicas."""
+        """Check that a node applies its next decided slot, with the same results as the other replicas.
+
+        `node_id` names the machine. `acceptor_id` is its identity in Paxos, which changes when it loses its log.
+        """
         node = self._nodes[node_id]
         self._checks["Apply order"] += 1
         if slot != node.applied_end:
@@ -309,7 +316,7 @@ class StateChecker:
             )
 
     def on_iteration_end(self, node_id: NodeId, *, applied_end: int, state_hash: bytes) -> None:
-        """Check that the state hash equals that of other replicas at the same slot."""
+        """After an iteration of a node's main loop, compare its state hash with other replicas' at the same slot."""
         self._checks["Determinism"] += 1
         known, other = self._hashes.setdefault(applied_end, (state_hash, node_id))
         if known != state_hash:
@@ -368,7 +375,7 @@ class StateChecker:
             self._fail("Linearizable reads", f"node {node_id} allows a read without confirming leadership")
 
     def on_renewal_request(self, call: int, lease_id: int) -> None:
-        """Record the arrival of a lease renewal."""
+        """Record the arrival of a lease renewal. The number `call` pairs it with its response."""
         self._renewals[call] = self._confirmations
         self.leases.on_request(call, lease_id)
 

@@ -1,4 +1,8 @@
-"""gRPC calls, flow control and message framing, mostly tested against the independent `h2` client."""
+"""gRPC calls, flow control and message framing, mostly tested against the independent `h2` client.
+
+A `Peer` connects that client to our server in memory, and `exchange` moves the pending bytes both ways. Its `events`
+are the server's; its `headers`, `data`, `trailers` and `ended` record what the client received.
+"""
 
 import gzip
 import itertools
@@ -240,7 +244,7 @@ def test_receive_window_is_replenished_only_by_consume():
     assert consumed == sent == 100
 
     # Without `consume`, the window runs out within 20 more messages.
-    while peer.client.local_flow_control_window(call) > 10_005:
+    while peer.client.local_flow_control_window(call) > PREFIX_BYTES + 10_000:
         peer.client.send_data(call, message(bytes(10_000)))
         peer.exchange()
     assert len(peer.events) < 120
@@ -268,8 +272,9 @@ def test_messages_are_reassembled_from_any_chunks(sent: list[bytes], sizes: list
 def test_message_tail_that_looks_like_a_message():
     peer = Peer()
     call, body = peer.call(end=False), b"lead" + message(b"tail")
-    peer.client.send_data(call, message(body)[:9])
-    peer.client.send_data(call, message(body)[9:], end_stream=True)
+    tail_start = PREFIX_BYTES + len(b"lead")
+    peer.client.send_data(call, message(body)[:tail_start])
+    peer.client.send_data(call, message(body)[tail_start:], end_stream=True)
     peer.exchange()
     assert peer.events == [CallReceived(call, PUT_HEADERS, body)]
 

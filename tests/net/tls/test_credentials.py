@@ -56,7 +56,7 @@ async def test_bad_files_prevent_a_start_and_are_ignored_at_reload(certs, cause,
 
 
 async def test_another_nodes_certificate_is_ignored_at_reload(certs):
-    tls = Credentials(certs.node_config(1), check_own=lambda certificate: certificate.check_node(1, ()))
+    tls = Credentials(certs.node_config(1), check_own=lambda certificate: certificate.check_node(1, addresses=()))
     install_on_node_1(certs.node(2), certs)
     await tls.reload()
     assert "belongs to node 2" in tls.reload_error

@@ -1,4 +1,8 @@
-"""The scripts of `kv-sim run` produce the protocol behavior that they are meant to show, across seeds."""
+"""The scripts of `kv-sim run` produce the protocol behavior that they are meant to show, across seeds.
+
+In the `Rounds` script, each proposer submits one write per round, for its client alice, bob or carol. These rounds are
+unrelated to the round number in a ballot.
+"""
 
 import pytest
 
@@ -19,7 +23,7 @@ def run_scenario(name: str, seed: int) -> RunResult:
 
 
 def list_commands(result: RunResult) -> list[str]:
-    """Return the decided commands, except the "open session" that each node logs before its first write."""
+    """Return the decided commands, except the "open session" with which a node sets up retry deduplication."""
     return [command for row in result.log for command in row.value.split(", ") if command != "open session"]
 
 

@@ -24,10 +24,11 @@ def _compare(
 
 def _measure_memory(harness: Harness) -> Json:
     clusters = _clusters(harness)
+    key_count = harness.settings.listed_keys  # as many as the range benchmarks read
     for cluster in clusters.values():
-        harness.fill(cluster, harness.settings.listed_keys)
+        harness.fill(cluster, key_count)
     rss_bytes = {name: max(cluster.rss_bytes().values()) for name, cluster in clusters.items()}
-    return {"keys": harness.settings.listed_keys, **rss_bytes}
+    return {"keys": key_count, **rss_bytes}
 
 
 def _summarize_memory(data: Json) -> Iterator[Row]:
@@ -39,7 +40,7 @@ SUITE: Final = Suite(
     "security",
     "Measure the cost of mutual TLS and access control.",
     {
-        # First, while both clusters hold the same data.
+        # Memory is measured first, while both clusters still hold the same data.
         "secure-memory": Benchmark(_measure_memory, _summarize_memory),
         "secure-failover": _compare("Write outage, leader killed", workloads.failover, "outage_ms", at_most=2),
         "secure-put": _compare("Puts, 256 in flight", workloads.puts, "per_second", at_least=0.8),

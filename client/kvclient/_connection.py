@@ -50,7 +50,7 @@ class ConnectionManager:
         reset_in_child.add(self)
 
     def reset_after_fork(self) -> object:
-        """Forget the connections, the session and the tasks without any I/O, and return them."""
+        """Forget the connections, the session and the tasks without I/O. Return them for the caller to keep alive."""
         inherited = (self._pool, self._pipeline, self._tasks)
         if self._pool is not None:
             self._pool.is_closed = True
@@ -167,7 +167,7 @@ class ConnectionManager:
                 result = _decode(call, response, attempt.endpoint)
                 if not isinstance(result, Failure):
                     if call.needs_leader and isinstance(response, bytes):
-                        # etcd ignores the restriction. A write that it has applied must not be reported as failed.
+                        # etcd ignores `required_id`. A write that it has applied must not be reported as failed.
                         expected = required_id if call.is_read else 0
                         cluster.observe(_parse_cluster_id(response), endpoint=attempt.endpoint, expected=expected)
                     return result

@@ -3,8 +3,8 @@
 Unlike in etcd, a member that is added as a voter does not count towards a quorum until it has caught up. Until then
 etcd's clients see it as an unstarted voter, so a tool that waits for a member to start also waits for it to vote.
 
-Clients know a member by its *node number*. The internal `NodeId` also tells apart members that have used the same
-number.
+The member id that clients see is the *node number*, the node's `--id`. A `NodeId` in the configuration combines that
+number with a count of the earlier members that had it.
 """
 
 import re
@@ -108,25 +108,25 @@ class ClusterService(Service):
     async def member_remove(self, request: MemberRemoveRequest, context: Context) -> MemberRemoveResponse:
         """Remove a member. Its node exits, after transferring leadership if it is the leader."""
         await self._check_call(context)
-        members = await self._change(RemoveMember(_member_number(request.ID, context)), context)
+        members = await self._change(RemoveMember(_parse_member_id(request.ID, context)), context)
         return self._fill_header(MemberRemoveResponse(members=members))
 
     async def member_update(self, request: MemberUpdateRequest, context: Context) -> MemberUpdateResponse:
         """Change a member's peer address. Established connections stay open."""
         await self._check_call(context)
         address = _parse_peer_urls(request.peerURLs, self._scheme, context)
-        members = await self._change(UpdateMember(_member_number(request.ID, context), address), context)
+        members = await self._change(UpdateMember(_parse_member_id(request.ID, context), address), context)
         return self._fill_header(MemberUpdateResponse(members=members))
 
     async def member_promote(self, request: MemberPromoteRequest, context: Context) -> MemberPromoteResponse:
         """Make a learner that has caught up a voter."""
         await self._check_call(context)
-        members = await self._change(PromoteMember(_member_number(request.ID, context)), context)
+        members = await self._change(PromoteMember(_parse_member_id(request.ID, context)), context)
         return self._fill_header(MemberPromoteResponse(members=members))
 
     async def _change(self, change: Change, context: Context) -> list[Member]:
         """Carry out a change and return the resulting members, or raise `ApiError`."""
-        # Membership is not authorized by the state machine, so the check needs up-to-date users and roles.
+        # Unlike a write, a change is not authorized when applied, so the check here needs up-to-date users and roles.
         await self._read_barrier(context)
         await self._authorize(lambda: self._backend.store.auth.check_root(context.credential), context)
         outcome = await self._with_deadline(self._backend.change_members(change), context)
@@ -181,7 +181,7 @@ def _role(configuration: Configuration, node_id: NodeId, status: NodeStatus) -> 
     return MemberDetails.JOINING if node_id in configuration.promoting else MemberDetails.LEARNER
 
 
-def _member_number(member_id: int, context: Context) -> NodeId:
+def _parse_member_id(member_id: int, context: Context) -> NodeId:
     if not 0 < member_id <= NODE_NUMBER_MAX:
         raise _etcd_error(*_ETCD_ERRORS[Reason.NOT_FOUND], f"there is no node {member_id}", context)
     return NodeId(member_id)

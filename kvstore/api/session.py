@@ -7,9 +7,10 @@ A stream serves one session. Writes are submitted as they arrive, and the reads 
 Responses accumulate in a single `ServerBatch` until the client is ready for it.
 
 **Ownership.** Session ids are sequential and repeat after a restore, so resuming a session also takes the cluster id
-and a random token. Only the token's hash is replicated: logs and backups do not reveal it. A node's own sessions have
-no token and cannot be resumed. The token ends in the id of the user who opened the session, and no other user can
-resume it. Writes are authorized after deduplication, so a retry gets its first result even if access was revoked since.
+and a random token. Only the token's hash is replicated: logs and backups do not reveal it. The sessions that a node
+opens for the writes of plain etcd clients have no token and cannot be resumed. A token ends in the id of the user who
+opened the session, and no other user can resume it. Writes are authorized after deduplication, so a retry gets its
+first result even if access was revoked since.
 
 **Flow control.** A client that exceeds `REQUESTS_MAX` or `BYTES_MAX` in flight loses its stream. While the replica is
 overloaded, the stream stops reading and HTTP/2 flow control blocks the client.
@@ -143,7 +144,7 @@ def _fill_error(wire: Error, rejection: Rejection, context: Context) -> None:
 
 
 class _Measurements(dict[str | None, Measurement]):
-    """The measurements of one batch by kind of request. Each starts, with no requests, when it is first used."""
+    """The request metrics of one batch, by kind of request. Each is created, with a count of 0, on first use."""
 
     def __init__(self, metrics: RequestMetrics, context: Context) -> None:
         self._metrics = metrics
@@ -486,7 +487,7 @@ class _Stream:
                 raise ApiError(Code.UNAVAILABLE, f"kvstore: session {self._session} was resumed on another stream")
             if reader.done():
                 reader.result()
-            is_last = reader.done() and not self._in_flight  # decided now: more results can arrive during the yield
+            is_last = reader.done() and not self._in_flight  # checked now: more results can arrive during the yield
             batch = self._take_batch()
             has_responses = batch.put_sequences or batch.writes or batch.reads or batch.get_results.numbers
             if self.buffer.parts:
@@ -613,7 +614,7 @@ class _Stream:
         await self._backend.submit(self._session, entries)
 
     async def _reject_if_expensive(self, entry: Entry, measurements: _Measurements) -> bool:
-        """Reject a new write that exceeds a work limit. A retry may have been applied, so it must reach the log."""
+        """Reject a write that would read or return too much. Not for retries, which may already have been applied."""
         command = entry.WhichOneof("command")
         if command not in ("txn", "delete_range") or self._leader_monitor.is_leaderless:
             return False
@@ -680,7 +681,7 @@ class _Stream:
                     check_delete_range(entry.delete_range)
                     check_size(entry.delete_range, bytes_max)
                 case "txn":
-                    # The state machine enforces this node's limit, after it has recognized a retry.
+                    # The entry carries this node's --max-txn-ops, which the state machine checks after deduplication.
                     entry.txn_operations_max = self._service.txn_limit_for_entry()
                     check_txn(entry.txn, self._backend.store.limits, operations_max=TXN_TOTAL_MAX)
                     check_size(entry.txn, bytes_max)

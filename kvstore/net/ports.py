@@ -10,6 +10,7 @@ from kvstore.net import bind_socket
 
 HOST: Final = "127.0.0.1"
 PORTS_PER_NODE: Final = 10
+_CLIENT_AND_PEER_OFFSETS: Final = (0, 1)  # from a node's first port
 
 
 class BasePort(int):
@@ -51,7 +52,8 @@ def free_base_port(*, nodes: int = 3) -> BasePort:
             claimed = BasePort(base)
         except OSError:
             continue
-        if all(is_free(f"{HOST}:{base + PORTS_PER_NODE * i + peer}") for i in range(nodes) for peer in (0, 1)):
+        ports = (base + PORTS_PER_NODE * i + offset for i in range(nodes) for offset in _CLIENT_AND_PEER_OFFSETS)
+        if all(is_free(f"{HOST}:{port}") for port in ports):
             return claimed
     raise OSError("found no free ports between 10000 and 32000")
 

@@ -2,6 +2,9 @@
 
 A world injects no faults by itself. Scenarios call methods such as `crash` and `partition`, and `simulation` applies a
 random fault plan.
+
+A `node_id` or `host` here numbers a machine. The node on it has a `number`, its `--id`, and votes under an *acceptor
+id*, which changes when its log is replaced. Configurations list their members by acceptor id.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -48,9 +51,12 @@ class WorldConfig:
         nodes: Number of machines.
         voters: Number of founding members; None for all. The other machines are empty until a node joins on them.
         alpha: Number of slots after which a decided membership change takes effect.
+        page_entries_max: Limit on the log entries in one Promise or catch-up message.
+        apply_work_max: How much a node applies per loop iteration, in units of about one small row write.
+        backlog_bytes_max: Size of decided but unapplied entries at which a node stops accepting new ones.
         latency_s: Mean one-way network latency.
         commit_s: Mean latency of a log write.
-        inline_commits: Whether nodes block on log writes.
+        inline_commits: Whether a node's main loop blocks on each log write, instead of running on meanwhile.
         thrifty_heartbeats: Whether a busy leader delays heartbeats to members outside its fastest majority.
         lease_ms: Duration of the lease under which a leader reads without asking a quorum; 0 disables it.
         clock_drift: Largest relative difference between two clocks' rates; 0 for exact clocks.
@@ -89,17 +95,17 @@ class WorldConfig:
     def liveness_bound_s(self) -> float:
         """The time allowed for recovery: four maximal election timeouts and one read lease, on the slowest clock.
 
-        A lease delays only the first election, because the election timeout is longer than a lease.
+        A read lease delays only the first election, because it is shorter than the election timeout.
         """
         # Election timeouts are randomized, up to twice the configured value.
         return (4 * 2 * self.election_timeout_s + self.lease_ms / 1000) / (1 - self.clock_drift / 2)
 
     def lease_lifetime_s(self, ttl_s: int) -> float:
-        """Return how long a leader keeps an unrenewed lease, on its own clock."""
+        """Return how long a leader keeps an unrenewed client lease (etcd's kind), on its own clock."""
         return ttl_s / (1 - self.clock_drift_max)
 
     def lease_bound_s(self, ttl_s: int) -> float:
-        """Return the longest true time from the last renewal or election until a lease is deleted.
+        """Return the longest true time from the last renewal or election until a client lease is deleted.
 
         This assumes the slowest clock, and allows one election timeout to decide the expiry.
         """
@@ -337,7 +343,7 @@ class World:
 
         if self.network.is_connected(source, to):
             if self.processes[source].is_up and self.processes[source].store.is_applying:
-                return  # an in-memory database has no committed version to copy; the snapshot will be offered again
+                return  # an in-memory database cannot be copied mid-transaction; the snapshot will be offered again
             content = self.processes[source].committed_state()
             self.scheduler.after(self._snapshot_rng.uniform(1, 50) * self.config.latency_s, arrive)
 
@@ -394,7 +400,8 @@ class World:
 
     def caught_up(self, nodes: Iterable[NodeId]) -> bool:
         """Return whether all `nodes` are running and have applied every chosen slot."""
-        end = self.consensus.chosen_end  # the first slot that is not chosen
+        # A slot is chosen once a quorum has accepted it, and decided once a node knows that. Both ends are exclusive.
+        end = self.consensus.chosen_end
         return end == self.consensus.decided_end and all(
             self.processes[node_id].state is ProcessState.RUNNING and self.state_checker.applied_end(node_id) == end
             for node_id in nodes

@@ -1,4 +1,4 @@
-"""Client sessions and their response cache, which make retries safe (the Exactly once invariant).
+"""Client sessions and their response cache, which ensure that a retried write is applied only once.
 
 These are unrelated to etcd's lease-based sessions. A client opens a session and numbers its requests from 1. A repeated
 (session, sequence) gets the cached response. Requests can travel through different nodes and arrive out of order. See
@@ -7,8 +7,8 @@ section 6.3 of Ongaro's Raft dissertation.
 A session caches only the responses above its *floor*. The floor rises when the client acknowledges responses and when
 the cache exceeds its count or size limit. A request at or below the floor is rejected with an unknown outcome; one
 above it without a cached response is new. Sessions are evicted in LRU order at `Limits.sessions_max`, and expired by a
-command from the leader. These decisions are made per entry from logical values, so replicas agree however they group
-slots into transactions. Only the deletion of rows is deferred until `flush`.
+command from the leader. These decisions are made after each command and never depend on encoded sizes, so replicas
+agree however they group slots (log positions) into SQLite transactions. Only the deletion of rows waits for `flush`.
 
 The response to a put without `prev_kv` is just a revision. Such responses are packed into one column of the session's
 row, because a row each would cost more than the put itself.
@@ -62,7 +62,7 @@ from kvstore.state.validation import (
 )
 
 TOKEN_HASH_PREFIX = "session_token_hash/"  # noqa: S105 - a key prefix, not a secret
-"""Prefix of the `meta` rows that hold token hashes, one per session. A client resumes it with the token.
+"""Prefix of the `meta` rows that hold token hashes, one per session. A client needs the token to resume its session.
 
 The rows are checksummed but not part of the state hash, so the file format and the state hash stay compatible with
 versions that had no tokens.
@@ -93,7 +93,7 @@ _MESSAGE_KINDS = {message_type: kind for kind, message_type in _MESSAGE_TYPES.it
 def logical_size(result: CommandResult) -> int:
     """Return the bytes of keys and values in a result, plus a fixed overhead per item.
 
-    This size drives eviction, so it must not depend on the protobuf encoding (the Determinism invariant).
+    This size drives eviction, on which all replicas must agree, so it must not depend on the protobuf encoding.
     """
     if type(result) is TxnResponse:
         return sum(map(_operation_size, result.responses[:]))  # a slice iterates faster than the container
@@ -102,7 +102,8 @@ def logical_size(result: CommandResult) -> int:
     if type(result) is DeleteRangeResponse:
         return sum(map(_pair_size, result.prev_kvs))
     if type(result) is Rejection and result.outcome_unknown:
-        return RESPONSE_BYTES_MAX  # a dropped response must move the session's floor as the full one did
+        # This replaces a response that was dropped as too large. It must raise the floor as that response would.
+        return RESPONSE_BYTES_MAX
     return 0
 
 
@@ -250,6 +251,7 @@ class Sessions:
             id_: _Session(id_, last_slot, highest, floor, PutRevisions.unpack(puts))
             for id_, last_slot, highest, floor, puts in SESSIONS.read(connection, "ORDER BY last_slot, id")
         }
+        # The `weight` column holds a response's `logical_size`.
         for id_, sequence, _, _, size, _ in RESPONSES.read(connection, "WHERE weight > 0 ORDER BY session, sequence"):
             session = self._sessions.get(id_)
             if session is None:
@@ -330,6 +332,7 @@ class Sessions:
             return response
         index = bisect_left(session.sizes, (sequence,))
         if index < len(session.sizes) and session.sizes[index][0] == sequence:
+            # Raises `ResponseDropped` if the retries in this slot have fetched too many bytes from the cache.
             self._budget.count_unmeasured_response(session.sizes[index][1])
         if (columns := self._unflushed.get((session_id, sequence))) is not None:
             kind, number, _, body = columns
@@ -366,7 +369,8 @@ class Sessions:
             session.cached_bytes += size
         self._advance(session, sequence, 1)
         if size:
-            if size > SMALL_BYTES and self._budget.enforced:  # entries of older releases had no shared limit
+            # `enforced` is false for log entries from releases that had no cache limit across all sessions.
+            if size > SMALL_BYTES and self._budget.enforced:
                 self._evict_large_responses()
             self._unflushed_bytes += size
             if self._unflushed_bytes > BUFFER_BYTES_MAX:
@@ -396,7 +400,7 @@ class Sessions:
             self._sessions[session.id] = self._sessions.pop(session.id)
         if acknowledged_below > session.floor + 1:  # the floor never falls: those responses are gone
             session.floor = max(session.floor, min(acknowledged_below, sequence) - 1)
-        while session.sizes and session.sizes[0][0] <= session.floor:  # a restart would not count these either
+        while session.sizes and session.sizes[0][0] <= session.floor:  # as after a restart: `flush` deletes these
             session.cached_bytes -= session.sizes.pop(0)[1]
 
     def _advance(self, session: _Session, sequence: int, count: int) -> None:

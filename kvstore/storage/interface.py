@@ -1,7 +1,8 @@
 """The acceptor log interface, implemented by `SqliteAcceptorLog` and `MemoryAcceptorLog`.
 
 The log stores promises, votes and learned values in append order. Each record has a *sequence* number, which is
-distinct from its Paxos *slot*: a slot can have several records, and a promise has no slot.
+distinct from its Paxos *slot*: a slot can have several records, and a promise has no slot. A *learned* value is one
+that a peer reported as decided; storing it is not a vote. A *commit* here is one atomic write to the local disk.
 """
 
 from collections.abc import Mapping
@@ -44,8 +45,8 @@ class ClusterInfo:
         storage_ids: The `Identity.storage_id` of each initial member.
         alpha: Number of slots after which a decided configuration takes effect.
         lease_ms: Read lease duration; 0 disables lease reads.
-        version: The initial cluster version.
-        generation: How many earlier logs had this node's number. The two together form the acceptor id.
+        version: The initial cluster version, which determines the commands and formats that members may use.
+        generation: How many earlier logs had this node's `--id`. The two numbers form the id under which it votes.
         latest: The newest configuration known to be decided, if the membership has changed. It is kept here because
             a node that has lost its state database must still find its peers.
     """
@@ -84,7 +85,7 @@ class ClusterInfo:
     def created_at_ms(self) -> int:
         """Unix time at which the last initial member first started; equal on all nodes.
 
-        Meaningless for clusters created by versions whose storage ids were entirely random.
+        Meaningless for clusters created by older releases, whose storage ids were entirely random.
         """
         return int.from_bytes(max(self.storage_ids.values())[:STORAGE_ID_TIME_BYTES], "big")
 
@@ -175,7 +176,7 @@ class AcceptorLog(Protocol):
     def truncate(self, *, first_slot: Slot) -> None:
         """Durably discard the slots below `first_slot`, keeping the promise. Raises like `append`.
 
-        The state machine must already contain those slots durably (the Safe truncation invariant).
+        The state machine must already contain those slots durably, since they cannot be replayed afterwards.
         """
 
     def store_cluster_info(self, cluster_info: ClusterInfo) -> None:

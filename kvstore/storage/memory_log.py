@@ -6,6 +6,7 @@ ways and is verified by the same code. To simulate a crash, drop the log and ope
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
 in a separate file, to detect lost commits. A *sequence* numbers a record in append order, and the *anchor* summarizes
 the truncated records. The *storage id* identifies a log, and the *incarnation* counts how often it was opened.
+A record's `chain` is a hash of the log up to that record. A *commit* here is one atomic write to the disk.
 """
 
 from dataclasses import dataclass, field, replace

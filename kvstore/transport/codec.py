@@ -534,7 +534,7 @@ def configuration_from_wire(wire: pb.Configuration) -> Configuration:
         epoch=wire.epoch,
         voters=tuple(NodeId(voter) for voter in voters),
         learners=tuple(NodeId(learner) for learner in learners),
-        # Protobuf maps are unordered, but every replica must store the same encoding (the Determinism invariant).
+        # Protobuf maps are unordered, but every replica must store the same bytes for a configuration.
         addresses={NodeId(node_id): wire.addresses[node_id] for node_id in sorted(wire.addresses)},
         lease_ms=wire.lease_ms,
         storage_ids={NodeId(node_id): wire.storage_ids[node_id] for node_id in sorted(wire.storage_ids)},

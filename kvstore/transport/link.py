@@ -49,7 +49,7 @@ class OutboundQueue:
     """A bounded queue of encoded messages. A message of any size fits into an empty queue.
 
     When full, the protocol channel drops its oldest messages, because stale heartbeats and Accepts are useless. The
-    bulk channel drops the newest, because catch-up pages and forwards build on earlier ones.
+    bulk channel drops the newest, because catch-up pages and forwarded writes build on earlier ones.
     """
 
     def __init__(self, channel: Channel, *, messages_max: int, bytes_max: int) -> None:
@@ -423,7 +423,7 @@ class PeerLink:
             self._stream.call.send(encode_frame(()))
 
     def _refresh_handshake(self, stream: _Stream) -> pb.Handshake | None:
-        """Return a handshake if it is time to report the log sequence, from which the peer detects a later rollback."""
+        """Return a handshake if it is time to report the log sequence, so the peer can tell if this log shrinks."""
         if self._channel is not Channel.PROTOCOL or time.monotonic() - stream.refreshed_at < _HANDSHAKE_REFRESH_S:
             return None
         # Report the sequence as of the previous refresh. The current one could overtake a slightly older handshake on

@@ -15,13 +15,15 @@ from tests.fuzzing import mutate
 from tests.state.accounts import enable_auth
 from tests.state.helpers import get, grant, put
 
+LEASE_ID = 7
+
 
 def create_database(path: Path) -> bytes:
-    puts = [Entry(put=put(b"key%d" % (i % 20), b"value%d" % i, lease=7 * (i % 2))) for i in range(40)]
+    puts = [Entry(put=put(b"key%d" % (i % 20), b"value%d" % i, lease=LEASE_ID if i % 2 else 0)) for i in range(40)]
     with closing(open_state(path)) as connection:
         store = Store(connection)
         store.begin()
-        store.apply(0, CommandBatch(entries=[Entry(lease_grant=grant(7)), *puts, *enable_auth()]))
+        store.apply(0, CommandBatch(entries=[Entry(lease_grant=grant(LEASE_ID)), *puts, *enable_auth()]))
         store.commit()
     return path.read_bytes()
 
@@ -38,13 +40,14 @@ def contents(path: Path) -> tuple:
 def test_damaged_backup(tmp_path, count):
     rng, backup, target = Random(count), tmp_path / "backup", tmp_path / "restored"
     database = create_database(tmp_path / "state.db")
-    expected, used = contents(tmp_path / "state.db"), [offset for offset, byte in enumerate(database) if byte]
+    expected = contents(tmp_path / "state.db")
+    nonzero_offsets = [offset for offset, byte in enumerate(database) if byte]
     samples = [b"", b"x", database[:512], database]
     for number in range(count):
         damaged = bytearray(database)
-        damaged[rng.choice(used)] ^= 1 << rng.randrange(8)
+        damaged[rng.choice(nonzero_offsets)] ^= 1 << rng.randrange(8)
         data = samples.pop() if samples else rng.choice([damaged] * 9 + [mutate(database, rng)])
-        # The SHA-256 at the end is optional, and would catch everything if it were not recomputed.
+        # A backup may end in its SHA-256. Hash the damaged data, so that the other checks have to find the damage.
         backup.write_bytes(data + rng.choice([b"", hashlib.sha256(data).digest()]))
         try:
             restore(backup, target, bump_revision=0)

@@ -115,7 +115,7 @@ def test_responses_and_errors_match_etcd(tmp_path: Path) -> None:
     "program", [KVSTORE_ETCD, pytest.param(("etcd",), marks=pytest.mark.needs("etcd"))], ids=["kvstore", "etcd"]
 )
 def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> None:
-    """The new member's name sorts first, which must not renumber the first member."""
+    """In kvstore, initial members get ids in name order. Adding member `a` must not change the id of member `b`."""
     with machines(tmp_path, 2) as nodes:
         one, two = nodes.values()
         start_first_member(program, one)
@@ -134,7 +134,7 @@ def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> 
         wait_started(one, "a", "b")
         # etcd refuses changes during the first seconds of a connection.
         until_blocking(lambda: Etcdctl(two.client).run("member", "remove", f"{first_member:x}").returncode == 0)
-        one.wait_exit(0)
+        one.wait_exit(status=0)
         # A write also makes the removal durable in etcd.
         until_blocking(lambda: Etcdctl(two.client).run("put", "other", "value").returncode == 0)
         wait_started(two.restart(**environment), "a")
@@ -150,11 +150,13 @@ def test_mistyped_url_and_wiped_member(tmp_path: Path) -> None:
         environment = {
             key: text.replace(mistyped.peer, two.peer) for key, text in add_member(one, "a", mistyped).items()
         }
-        assert f"no member has the peer URL http://{two.peer}" in start(KVSTORE_ETCD, two, **environment).wait_exit(2)
+        log = start(KVSTORE_ETCD, two, **environment).wait_exit(status=2)
+        assert f"no member has the peer URL http://{two.peer}" in log
         one.put("value")
 
-        Etcdctl(one.client)("member", "update", "2", f"--peer-urls=http://{two.peer}")
+        added_member_id = "2"
+        Etcdctl(one.client)("member", "update", added_member_id, f"--peer-urls=http://{two.peer}")
         assert two.restart(**environment).wait_voting().get() == "value"
 
         two.wipe()
-        assert "has already been bootstrapped" in two.restart(**environment).wait_exit(2)
+        assert "has already been bootstrapped" in two.restart(**environment).wait_exit(status=2)

@@ -1,7 +1,8 @@
 """Leadership transfer (Raft thesis, §3.10).
 
-`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
-ballot is (round, node id). `window_free` is how many more values a leader may propose.
+`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `receive` and `drain` return the
+node's effects: the `messages` to send and the disk `write` to make. A ballot is (round, node id). `window_free` is how
+many more values a leader may propose.
 """
 
 import pytest
@@ -56,6 +57,6 @@ def test_transfer_from_deposed_leader_is_ignored() -> None:
 def test_best_successor_is_live_voter() -> None:
     cluster = start_cluster()
     cluster.isolate(2)
-    cluster.run(1.0 + 0.1)
+    cluster.run(ELECTION_TIMEOUT_S + 0.1)
     assert cluster.core(1).best_successor() == 3
     assert cluster.core(2).best_successor() is None

@@ -36,6 +36,7 @@ def certs(tmp_path):
 
 
 def known_members(overrides=None, **options) -> PeerIdentities:
+    """Return the checks for `MEMBERS`, which each return an error or None. `overrides` is `--peer-addresses`."""
     identities = PeerIdentities({}, overrides or {}, **options)
     identities.set_members(MEMBERS)
     return identities
@@ -125,6 +126,7 @@ async def test_both_ends_report_plaintext_against_tls(certs, plaintext, caplog):
 
 
 def test_allowed_host_certificate_follows_moves_joins_and_replacements(certs):
+    """`has_allowed_names` means that callers passed a `--peer-cert-allowed-*` check. `number` is a node's `--id`."""
     old, new = (parse_certificates(issue_for_host(certs, f"db{n}.db.example").cert.read_bytes())[0] for n in (2, 3))
     identities = known_members(has_allowed_names=True)
 
@@ -156,6 +158,7 @@ def test_peer_addresses_flag_introduces_a_member_but_does_not_let_it_join(certs)
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, file permissions protect the socket")
 async def test_another_process_cannot_use_the_verified_connection():
+    """The connector relays grpcio's calls from a private Unix socket to a TLS connection that it has verified."""
     program = "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect('\\0' + sys.argv[1]); s.recv(1)"
     with connector_module._private_socket() as (private, target):
         accepting = asyncio.create_task(connector_module._accept_own_process(private, asyncio.Protocol()))

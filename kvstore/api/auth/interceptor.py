@@ -121,7 +121,8 @@ class Interceptor(Service):
         token = find_token(context)
         try:
             self._identify(policy, token, context)
-            if context.credential or not token:  # else auth is off here, but this node may have missed AuthEnable
+            # An unknown token gets this far only if auth is off on this node, which may not have applied AuthEnable.
+            if context.credential or not token:
                 return
         except AccessDenied:
             pass

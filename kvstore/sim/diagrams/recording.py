@@ -38,7 +38,12 @@ Participant = str  # A node id such as "1", or a client name such as "alice".
 
 
 class MarkKind(enum.Enum):
-    """The state change that a mark shows. CHOSEN is an acceptance that completes a quorum."""
+    """The state change that a mark shows.
+
+    CHOSEN is an acceptance that completes a quorum, which no node knows yet. DECIDED is a node applying slots that it
+    knows to be chosen. LEARNED is a node storing a chosen value from a peer. Membership requests and their answers are
+    also drawn as LEARNED, and snapshot installations as RESUMED.
+    """
 
     PROMISED = enum.auto()
     ACCEPTED = enum.auto()
@@ -154,7 +159,7 @@ class Recorder:
         self.chosen_ballots: dict[Slot, Ballot] = {}
         self.leader_ballots: list[str] = []
         self._configuration_at = configuration_at
-        self._acceptors: dict[NodeId, NodeId] = {}
+        self._acceptors: dict[NodeId, NodeId] = {}  # the id under which each node votes; a new log gets a new one
         self._in_flight: dict[int, Arrow] = {}
         self._deliveries = {node: deque[Arrow](maxlen=_RECENT_DELIVERIES_MAX) for node in self.nodes}
         self._voters: dict[tuple[Slot, Ballot], set[NodeId]] = {}

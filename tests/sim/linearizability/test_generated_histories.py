@@ -1,7 +1,8 @@
 """Generated histories: the two independent checkers agree on short ones, and `check` scales to long ones.
 
 `check` orders operations by revision, and `search` tries every order. With `sessions`, clients retry writes under an id
-that lets the store deduplicate them.
+that lets the store deduplicate them. Given `logs`, the commands that each replica applied, `check` also verifies the
+history against them.
 
 Operations are written as (client, start time, end time, ...). An `unknown` one never returned, so it has no end time.
 `revision` is the one in the response header; an empty store is at revision 1.

@@ -46,7 +46,7 @@ class Cluster(ABC):
     Attributes:
         name: The store's name in the results.
         client: The store's asyncio client, a key of `benchmarks.load.clients.ASYNC_CLIENTS`.
-        key_counts: The number of keys that workloads have prepared, by prefix.
+        key_counts: The number of keys already written as test data for workloads, by prefix.
         tls_context: What clients need to connect, if the cluster uses TLS.
     """
 

@@ -66,7 +66,7 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, lease_ms: int
     """Open the acceptor log, resetting it if it is corrupt or was rolled back.
 
     A node with a reset log must join the cluster again as a new acceptor (the Log integrity invariant). `has_peers`
-    says whether the flags name other nodes, which matters only if the log's own member list is unreadable.
+    says whether the command line names other nodes, which matters only if the log's member list is unreadable.
 
     Returns:
         The verified log, or an empty one after a reset.
@@ -126,7 +126,7 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
         if has_peers and is_needed:
             reason, remedy = "there is no quorum without it", "run kv-admin force-new-cluster on another node"
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
-    elif not has_peers:  # a cluster that grew from one node keeps that node's flags
+    elif not has_peers:  # a cluster that grew from one node may still have no peers on its command line
         has_peers = _state_has_peers(data.state)
     if not has_peers and not isinstance(error, UnfinishedReset):  # a reset that has begun cannot be taken back
         reason, remedy = "there is no peer to recover from", "restore a backup: kv-admin restore"
@@ -284,10 +284,10 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     recovered = log.recover(from_slot=applied_end)
     if recovered.first_slot > applied_end:
         raise SnapshotNeeded(applied_end=applied_end, first_slot=recovered.first_slot)
-    # The Agreement invariant: a value accepted here in a slot that a snapshot supplied may never have been chosen.
+    # The Agreement invariant: a value accepted here in a slot that a snapshot supplied may never have been decided.
     first_slot = max(recovered.first_slot, store.installed_end)
     if _has_gap(log, Slot(first_slot), applied_end):  # a restored backup, or a replaced log
-        store.checkpoint()  # the Safe truncation invariant
+        store.checkpoint()  # sync the state before dropping log records (the Safe truncation invariant)
         first_slot = max(first_slot, store.durable_end)
     if first_slot == recovered.first_slot:
         return recovered
@@ -308,15 +308,15 @@ def _has_gap(log: AcceptorLog, start: Slot, end: Slot) -> bool:
 def _mark_decided(
     accepted: dict[Slot, AcceptedValue], latest: Configuration, node_id: NodeId
 ) -> dict[Slot, AcceptedValue]:
-    """Mark the slots before the member list `latest` as chosen, if it makes this node the only voter.
+    """Mark the slots before the member list `latest` as decided, if it makes this node the only voter.
 
     To rebuild its state, the node could not decide those slots again, because their other voters have left. Its log is
-    known to hold the chosen values: it proposed `latest` itself, after it had durably decided all of them.
+    known to hold the decided values: it proposed `latest` itself, after it had durably decided all of them.
 
     Returns:
-        `accepted`, with those slots marked as learned.
+        `accepted`, with `learned` (known to be decided) set for those slots.
     """
-    if latest.voters != (node_id,) or latest.leaving:
+    if latest.voters != (node_id,) or latest.leaving:  # `leaving`: former voters still being removed
         return accepted
     end = min((slot for slot, stored in accepted.items() if stored.value == latest), default=0)
     return {slot: replace(stored, learned=True) if slot < end else stored for slot, stored in accepted.items()}

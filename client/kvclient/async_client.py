@@ -203,7 +203,7 @@ class AsyncClient:
     async def compare_and_swap(
         self, key: Text, expected: Text | None, new: Text, *, ttl: int = 0, timeout: float | None = None
     ) -> bool:
-        """Set `key` to `new` if its value is `expected`, and return whether it was. See `Client.compare_and_swap`."""
+        """Set `key` to `new` if its value is `expected`, and return True if so. See `Client.compare_and_swap`."""
         if ttl:
             write = partial(_calls.compare_and_swap, key, expected, new)
             return await write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout))
@@ -254,7 +254,7 @@ class AsyncClient:
 
     @property
     def membership(self) -> AsyncMembership:
-        """The API that adds, promotes, moves and removes members."""
+        """The API that adds, promotes and removes members, and changes their peer addresses."""
         return AsyncMembership(self._connections)
 
     @property

@@ -186,14 +186,14 @@ class _WatchTask:
         self._selector = EndpointSelector(context.endpoints, first=context.preferred, rng=context.rng)
         self._stall_timeout_s = min(context.stall_timeout_s, timeout_s)
         self._create_deadline = asyncio.get_running_loop().time() + timeout_s
-        self._batch: tuple[tuple[Event, ...], int] | None = None
+        self._batch: tuple[tuple[Event, ...], int] | None = None  # unread events, complete up to this revision
         self._error: KvError | None = None
-        self._reported: Failure | None = None
+        self._failure_to_report: Failure | None = None
         self._created_revision = 0  # the cursor may move on before `wait_created` wakes
         self._is_stopped = False
         self._state_changed = asyncio.Event()  # set on creation, on each batch and on termination
         self._batch_consumed = asyncio.Event()
-        self._stream: tuple[Stream, str] | None = None  # the latest on which the watch was created, and its endpoint
+        self._stream: tuple[Stream, str] | None = None  # the latest stream to accept the watch, and its endpoint
         self._server_version: str | None = None
         self._pid = os.getpid()
         self._task = connections.spawn(self._run())
@@ -288,9 +288,9 @@ class _WatchTask:
             return
         if decide_retry(failure, is_read=True).retry is Retry.NEVER:
             raise to_error(failure)
-        self._reported = more_informative(self._reported, failure)
+        self._failure_to_report = more_informative(self._failure_to_report, failure)
         if asyncio.get_running_loop().time() >= self._create_deadline:
-            raise to_error(self._reported)
+            raise to_error(self._failure_to_report)
 
     async def _read_stream(self, endpoint: str) -> Failure:
         pool, connect_timeout_s = self._connections.pool(), self._limit_s(self._connections.context.connect_timeout_s)
@@ -300,7 +300,7 @@ class _WatchTask:
         if isinstance(stream, Failure):
             return stream
         with stream:
-            stream.send(self._cursor.request())  # not marked as the last, which a server may treat as the watch's end
+            stream.send(self._cursor.request())  # without half-closing, which a server may treat as the watch's end
             return pool.prepare_retry(stream, await self._read_responses(stream, endpoint))
 
     async def _read_responses(self, stream: Stream, endpoint: str) -> Failure:

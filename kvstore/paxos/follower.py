@@ -5,6 +5,9 @@ Every node runs this code. A leader's own Prepare and Accept messages are handle
 A ballot is the Paxos counterpart of a Raft term. `decided_end` is the first log position (slot) not known to be
 decided. A *read lease* is a follower's undertaking to ignore other candidates for a while. A *joint quorum* is a
 majority of each member list (*configuration*) that applies to an undecided slot.
+
+`Learner` is the Paxos role that tracks decided slots on every node, not etcd's non-voting member. A candidate fetches
+accepted values in *pages* of limited size, with one Prepare for each.
 """
 
 from kvstore.paxos.acceptor import Acceptor
@@ -125,7 +128,7 @@ class Follower:
             self._outbox.send(sender, Nack(self._acceptor.promised))
             return
         self._follow(message.ballot, now)
-        self._timeouts.adopt_leader_estimate(message.quorum_rto_s)
+        self._timeouts.adopt_leader_estimate(message.quorum_rto_s)  # the retransmission timeout for reaching a quorum
         self._learn_decided_end(sender, message.ballot, message.decided_end)
         decided_end = self._learner.decided_end
         lease_s = self._learner.configurations.lease_s(decided_end)
@@ -133,8 +136,8 @@ class Follower:
             lease_s = 0.0
         epoch, version = self._learner.durable_epoch, self._config.version
         if self._lease_grants.blocks_candidate(transferred_from=None, now=now, ballot=message.ballot):
-            # The leader promotes only a learner that reports the current configuration's number (epoch). Report none:
-            # writes would stall if this node became a voter while it ignores the leader's Prepare.
+            # The leader promotes a non-voter only if it reports the current configuration's number (epoch). Report
+            # none: writes would stall if this node became a voter while it ignores the leader's Prepare.
             epoch = 0
         reply = HeartbeatReply(
             message.ballot, message.read_round, message.sent_at, decided_end, lease_s, epoch, version

@@ -85,7 +85,7 @@ class Replica:
 
     Client requests return a request id, which reappears in a `Respond` step, or raise `Overloaded` if too many are
     pending. Client sessions use `writes` directly, and get `SessionReady` and `SessionResults` responses.
-    Membership changes use `membership`.
+    Membership changes use `membership`, which `is_active` while it has work to do.
 
     Args:
         config: Limits and timeouts.
@@ -183,7 +183,7 @@ class Replica:
                 self._check_digest(sender, message)
             case LeaseTtlReply():
                 self._leases.requests.on_reply(message)
-                if not message.remaining_s:
+                if not message.remaining_s:  # an empty reply means that the sender is overloaded or not the leader
                     self._router.back_off(now)
             case Accept() | Decided() if self.is_backlogged:
                 pass  # dropped as if by the network; retransmission or catch-up brings these slots again
@@ -354,7 +354,8 @@ class Replica:
             self._maintenance.on_leadership_lost()
             yield LeadershipStep(leadership)
         if self.store.is_applying:
-            return  # commits, checkpoints and garbage collection happen between slots
+            return  # a slot is half applied; the store commits, syncs and collects garbage only between slots
+        # Sync the store to disk once it reaches the slot at which a new member list takes effect.
         if self.store.applied_end >= self._applier.checkpoint_slot:
             self._applier.checkpoint_configuration()
         first_slot = self._maintenance.prepare_truncation()
@@ -443,6 +444,7 @@ class Replica:
                 self.quarantine(error)
 
     def _collect_responses(self, now: float) -> list[ClientResponse]:
+        """Return the responses for clients. Reads and sessions started internally are claimed by their owners."""
         allowed = self._reads.take_allowed(Slot(self.store.applied_end))
         responses: list[ClientResponse] = [ReadAllowed(read) for read in allowed if not self._leases.claim_read(read)]
         self._leases.send_replies(now)
@@ -458,7 +460,7 @@ class Replica:
         return responses
 
     def _apply(self, decided: Sequence[DecidedValue], now: float) -> None:
-        has_remote_clients = self._applier.enqueue(decided)
+        has_remote_clients = self._applier.enqueue(decided)  # whether clients of other nodes wait for these slots
         with self.store.timers.apply:
             size_bytes = self._applier.apply()
         self._maintenance.on_applied(now, size_bytes=size_bytes)

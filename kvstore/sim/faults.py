@@ -1,4 +1,4 @@
-"""Fault kinds, failpoints and the random generation of fault plans, which `nemesis` executes.
+"""Fault kinds, failpoints and the random generation of fault plans, which the `nemesis` module executes.
 
 A plan is plain data and its faults share no random generator. A failing run can therefore be repeated with a subset of
 the plan to find the faults that matter.
@@ -23,6 +23,7 @@ FAILPOINTS: Final = (
     "apply.after",
     "truncate.before",
 )
+"""Where a node can be made to crash: as it writes its log to disk, sends messages, applies or truncates the log."""
 
 
 Links = tuple[tuple[NodeId, NodeId], ...]
@@ -121,6 +122,7 @@ class Fault:
     """One entry of a fault plan.
 
     Attributes:
+        number: Identifies the fault within its plan.
         at: Start time in simulated seconds; `until` is the end time.
         node: The target, unless `targets_leader` is set and there is a leader.
         links: The affected (sender, receiver) pairs. Empty means all links of the target.
@@ -192,7 +194,7 @@ def draw_plan(
     """Draw faults for the first `end_s` seconds, with durations scaled to the election timeout `timeout_s`.
 
     Each plan uses a random subset of `kinds`, because some faults mask others (swarm testing). A nonzero `clock_drift`
-    bounds the relative difference between two clocks' rates. One of `counts` is the expected number of faults.
+    bounds the relative difference between two clocks' rates. The mean number of faults is drawn from `counts`.
 
     Returns:
         The faults, or none if `kinds` is empty.

@@ -112,7 +112,7 @@ class NoSpace(RequestRejected):
 
 
 class LimitExceeded(RequestRejected):
-    """The request would read or return too much. The prefix tells clients that the server, not gRPC, rejected it."""
+    """The request would read or return too much. The message's prefix distinguishes this from gRPC's size limit."""
 
     code = Code.RESOURCE_EXHAUSTED
 
@@ -212,7 +212,7 @@ class StateFormatError(StateUnusable):
 
 
 class StateFull(StateUnusable):
-    """The disk is full. The same slots may be applied again after a restart, once there is space."""
+    """The disk is full. The same log entries may be applied again after a restart, once there is space."""
 
 
 class StateFailed(StateUnusable):

@@ -58,7 +58,7 @@ class StateHash:
     def add_row(  # noqa: PLR0917 - hot path; keyword arguments are slower
         self, row: int, revision: int, key: bytes, value: bytes, create_revision: int, version: int, lease: int
     ) -> None:
-        """Add one row of the `revisions` table."""
+        """Add one row of the `revisions` table, which holds each version of each key. `row` is its id."""
         size = _ROW.size + len(key) + len(value)
         if self._buffered_bytes >= _BUFFER_BYTES_MAX:
             self._defer(range(row, row + 1), size)
@@ -68,7 +68,7 @@ class StateHash:
         self._parts += (header, key, value)
 
     def add_rows(self, keys: Sequence[bytes], values: Sequence[bytes], fields: Sequence[Sequence[int]]) -> None:
-        """Do `add_row` for consecutive rows. `fields` has their id, revision, create revision, version and lease."""
+        """Add consecutive rows. `fields` has five columns: id, revision, create revision, version, lease."""
         size = len(keys) * _ROW.size + sum(map(len, keys)) + sum(map(len, values))
         if self._buffered_bytes >= _BUFFER_BYTES_MAX:
             self._defer(range(fields[0][0], fields[0][-1] + 1), size)
@@ -121,7 +121,7 @@ class StateHash:
             read_rows: Returns the rows with the given ids, in pages.
 
         Yields:
-            The units of work done in each step.
+            The cost of each page, so that the caller can pause. Writing a small row costs 1; hashing it, a quarter.
         """
         effects = b"".join(self._parts)
         self._parts.clear()

@@ -6,6 +6,8 @@ new storage id, with which it joins the cluster again as a new acceptor (`kvstor
 The *high-water mark* records the log's end in a separate file, to detect lost commits. The *anchor* summarizes the
 log's truncated prefix. The *incarnation* counts a node's starts. The *storage id* is generated with a log and
 identifies it. A *sequence* numbers a record in append order, and its *chain* hash covers all records up to it.
+
+In errors, `in_file` is what the high-water file says, and `in_database` what the log's SQLite database says.
 """
 
 import secrets
@@ -299,7 +301,7 @@ def _finish_reset(data: DataDirectory) -> None:
 
 
 def read_node_id(directory: Path) -> NodeId | None:
-    """Return the number of the node that owns a data directory, or None if it is new or unreadable."""
+    """Return the id of the node that owns a data directory, or None if it is new or unreadable."""
     if not directory.is_dir():
         return None
     data = DataDirectory(directory)

@@ -14,7 +14,7 @@ from tests.waiting import WAIT_S, until, until_blocking
 
 @pytest.mark.kv_cluster(nodes=1)
 def test_confirms_freshness_without_reading_the_prefix(kv_client, monkeypatch):
-    monkeypatch.setattr("kvclient.mirror._STALL_S", WAIT_S)
+    monkeypatch.setattr("kvclient.mirror._STALL_S", WAIT_S)  # how long a lagging watch may be silent before replacement
     with kv_client.mirror("c/", check_interval=0.01) as mirror:
         ranges, range_ = [], _calls.rpc.RangeRequest
         monkeypatch.setattr(_calls.rpc, "RangeRequest", lambda **fields: ranges.append(fields) or range_(**fields))
@@ -44,6 +44,7 @@ def test_follows_whole_transactions(client):
 
 
 async def test_lists_again_after_compaction(store, monkeypatch):
+    """`store` is the endpoint of a single node."""
     may_watch, start = asyncio.Event(), AsyncWatch.start
 
     async def start_late(watch):

@@ -99,7 +99,7 @@ def test_etcdctl(shared_cluster: LocalCluster, tmp_path: Path) -> None:
 
 @contextmanager
 def run_rounds(*program: str, **environment: str) -> Iterator[Callable[[], None]]:
-    """Run a client program in the background, and yield a function that waits for it to complete a round."""
+    """Start a program that repeats a round of API calls, and yield a function that waits for one round to end."""
     with subprocess.Popen(
         program,
         stdin=subprocess.PIPE,

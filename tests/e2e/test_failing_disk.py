@@ -2,6 +2,7 @@
 
 A data directory has acceptor.db (the Paxos log), state.db (the key-value database) and high-water (a separate record of
 where the log ends). The exit status is 2 for an error during start-up, and 1 for a later one.
+`write_keys(cluster, value)` sets a fixed group of keys to that value. A `short_log_cluster` truncates its log early.
 """
 
 import shutil
@@ -33,7 +34,11 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs("cc")]
 
 
 class FailingDisk:
-    """Injects I/O errors into processes started with `environment`. `failing_disk.c` describes the rules."""
+    """Injects I/O errors into processes started with `environment`.
+
+    A rule is "OPERATION NAME" and applies to every path that contains NAME. The operation fails with EIO, except that
+    "shorten" makes each write store only half of its buffer.
+    """
 
     def __init__(self, library: Path, control: Path) -> None:
         self._control = control
@@ -121,7 +126,7 @@ def test_io_error_at_startup_names_the_file(tmp_path: Path, disk: FailingDisk) -
 
 
 def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: FailingDisk) -> None:
-    """A node replaces its damaged log and state.db. Failing each rename on the way loses neither identity nor data."""
+    """A node replaces its damaged log and state.db. Failing each rename on the way loses neither its id nor data."""
     write_keys(cluster, 0)
     victim = followers_of(cluster)[0]
     cluster.kill(victim)
@@ -137,7 +142,7 @@ def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: Faili
         disk.repair()
     cluster.restart(victim)
     wait_for_log(cluster, victim, PROMOTED_TO_VOTER)
-    check_converged(cluster, 0)
+    check_converged(cluster, value=0)
 
 
 @pytest.mark.long
@@ -156,7 +161,7 @@ def test_io_error_during_snapshot_install(short_log_cluster: LocalCluster, disk:
     assert cluster.exit_code(lagging) == 1
     disk.repair()
     cluster.restart(lagging)
-    check_converged(cluster, 7)
+    check_converged(cluster, value=7)
     assert count_installed_snapshots(cluster, lagging) == 1
 
 

@@ -1,7 +1,8 @@
 """`kv-server` exits with status 2 and a one-line error if it cannot start safely, and with status 0 on a signal.
 
 In a data directory, acceptor.db is the Paxos log and high-water is a separate record of where that log ends. Both carry
-the node's identity: its id and the directory's random *storage id*. A peer port is the client port plus 1.
+the node's identity: its id and the directory's random *storage id*. A peer port is the client port plus 1, and
+the ports of consecutive nodes are 10 apart.
 """
 
 import hashlib
@@ -162,7 +163,7 @@ def test_corrupt_log_of_single_node(tmp_path: Path) -> None:
 
 
 def test_lost_node_identity(stopped_cluster: LocalCluster, data_dir: Path) -> None:
-    """Automatic replacement needs the node's identity from at least one of these files."""
+    """To rejoin by itself with an empty log, a node needs its identity from at least one of these files."""
     for file in ("acceptor.db", "high-water"):
         (data_dir / file).write_bytes(b"garbage" * 1500)
 

@@ -71,9 +71,10 @@ class PaxosMachine(RuleBasedStateMachine):
     @rule(voters=quorums)
     def reconfigure(self, voters: set[NodeId]) -> None:
         self.proposals += 1
-        members = tuple(sorted(voters)), tuple(n for n in NODES if n not in voters)
+        learners = tuple(n for n in NODES if n not in voters)
+        configuration = Configuration(epoch=self.proposals + 1, voters=tuple(sorted(voters)), learners=learners)
         with contextlib.suppress(NotLeader, WindowFull):
-            self.cluster.propose_configuration(self.cluster.leader(), Configuration(self.proposals + 1, *members))
+            self.cluster.propose_configuration(self.cluster.leader(), configuration)
 
     @precondition(lambda self: self.cluster.leaders())
     @rule(successor=nodes)

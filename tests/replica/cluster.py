@@ -125,7 +125,7 @@ class Member(Process):
         self.opened_sessions: dict[int, int] = {}
         """Sessions opened through this node, by request number."""
         self.session_results: dict[tuple[int, int], list[Result]] = {}
-        """Results for attached sessions, by (session, sequence)."""
+        """Results of the sessions attached to (served by) this node, by (session, sequence)."""
         self.quarantine_steps: list[StateQuarantined] = []
         super().start()
 
@@ -217,7 +217,8 @@ class Cluster:
     ) -> None:
         """Start `size` nodes. `limits` and `paxos` override fields of `ReplicaConfig` and `PaxosConfig`.
 
-        Tests that corrupt a state on purpose disable the state checker with `check_state`.
+        Tests that corrupt a state on purpose disable the state checker with `check_state`. `session_window` is how many
+        responses a session caches for retries.
         """
         self.rng = Random(seed)
         self.scheduler = Scheduler()
@@ -273,7 +274,7 @@ class Cluster:
             member.replica.link_up(other.node_id)
 
     def crash(self, node_id: int, *, state: bytes | None = None) -> None:
-        """Kill a node, losing its pending log writes. Its state is the last committed one, or the copy `state`."""
+        """Kill a node, losing its pending log writes. Its database keeps its last SQLite commit, or is `state`."""
         member = self[node_id]
         member.disk.drop_pending()
         member.kill("scripted crash", power_lost=state is not None)
@@ -294,7 +295,7 @@ class Cluster:
         self.in_flight, self.held = self.held + self.in_flight, []
 
     def iterate(self, node_id: int) -> list[Step]:
-        """Report completed commits to a node and run one iteration."""
+        """Report completed log writes to a node and run one iteration."""
         return self[node_id].iterate(stalled=node_id in self.stalled)
 
     def deliver(self) -> bool:

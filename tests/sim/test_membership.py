@@ -1,8 +1,9 @@
 """Joins, replacements and removals of simulated nodes: scripted scenarios and short random runs.
 
-*Spares* are empty machines. A replacement keeps the old node's number, but its acceptor id has the next
-*generation*. A configuration (member list) is numbered by its *epoch*, takes effect `alpha`
-slots after it is decided, and is *settled* once a majority has applied that many durably.
+*Spares* are empty machines. A replacement keeps the old node's number (its `--id`), but Paxos knows it by a new
+acceptor id, made of that number and a *generation* that counts replacements. A configuration (member list) is numbered
+by its *epoch* and takes effect `alpha` log slots after it is decided. It is *settled* once a majority of its voters has
+durably applied the log up to that point.
 """
 
 import statistics

@@ -252,10 +252,10 @@ def test_deepest_allowed_txn_parses_inside_a_batch():
 @pytest.mark.slow
 def test_duplicate_key_check_scales_to_large_txn():
     """A quadratic check of these 32,000 operations would take far too long."""
-    branches = [
+    puts = [
         txn(success=[txn(success=[put(b"%d.%d.%d" % (i, j, k)) for k in range(40)]) for j in range(20)])
         for i in range(20)
     ]
-    gaps = [txn(success=[txn(success=[delete(b"x%d" % i, b"x%d!" % i) for i in range(40)]) for _ in range(20)])] * 20
-    response = run(new_store(), txn(success=branches + gaps))
+    deletes = [txn(success=[txn(success=[delete(b"x%d" % i, b"x%d!" % i) for i in range(40)]) for _ in range(20)])] * 20
+    response = run(new_store(), txn(success=puts + deletes))
     assert (response.header.revision, len(response.responses)) == (2, 40)

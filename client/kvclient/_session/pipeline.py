@@ -3,8 +3,8 @@
 A batch is sent after the other tasks of the current loop iteration have run, so that their calls share it. Calls have
 no task or timer of their own: one timer tracks the earliest deadline.
 
-The pipeline connects on the first call. To switch to the leader it opens a second stream, drains the first and then
-closes it. If the leader is unreachable, it keeps the current stream.
+The pipeline connects on the first call. To switch to the leader it opens a second stream, drains the first (waits for
+its calls in flight) and then closes it. If the leader is unreachable, it keeps the current stream.
 
 The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
 recognize a retried write by its sequence number.
@@ -97,7 +97,7 @@ class Pipeline:
             while engine.has_queued_calls and (batch := engine.take_batch(self.loop.time())) is not None:
                 stream.send(batch)
             if engine.has_queued_calls and engine.disconnect_reason(self.loop.time()):
-                self._advance()  # an idle session must be renewed first
+                self._advance()  # a session that may have expired while idle must be replaced first
         self._resolve_futures()
         self._arm_timer()
 
@@ -269,6 +269,7 @@ class Pipeline:
                 engine.on_stream_lost(None, now)
             case DisconnectReason() as reason:
                 assert self._stream is not None, "the engine is open without a stream"
+                # STALE_TOKEN[0] is "invalid auth token", which makes the next stream log in again.
                 message = STALE_TOKEN[0] if reason is DisconnectReason.LOG_IN else reason.value
                 self._fail_over(self._stream.prepare_retry(Failure(Code.UNAVAILABLE, message, engine.endpoint)))
         if self._leader_stream is not None and self._leader_stream.first_batch is not None and engine.is_drained(now):
@@ -326,6 +327,7 @@ class _Stream:
         self._rpc.send(batch.SerializeToString())
 
     def prepare_retry(self, failure: Failure) -> Failure:
+        """Discard a stale auth token or suspect connection. Return `failure`, made retryable if due to the token."""
         return self._pool.prepare_retry(self._rpc, failure)
 
     def stop(self) -> "asyncio.Task[None]":

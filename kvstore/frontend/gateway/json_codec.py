@@ -54,7 +54,7 @@ def encode_message(message: Message) -> bytes:
 
 
 def _encode_range_parts(parts: list[bytes]) -> bytes:
-    """Encode the result of `Store.range_in_parts` part by part, so that no single call holds the GIL for long."""
+    """Encode a range response one serialized part at a time, so that no single call holds the GIL for long."""
     # The last part has the header and the count. The others have only key-value pairs.
     pieces = [encode_message(RangeResponse.FromString(parts[-1])).removesuffix(b"}")]
     for index, part in enumerate(parts[:-1]):
@@ -117,7 +117,7 @@ def _check(value: object, descriptor: Any) -> None:
 
 @cache
 def _checked_fields(descriptor: Any) -> dict[str, Any]:
-    """Map both JSON names of each field to its descriptor (messages) or a pattern of valid text (enums, bytes)."""
+    """Map each field's proto and camelCase names to a descriptor (messages) or a validity pattern (enums, bytes)."""
     fields: dict[str, Any] = {}
     for field in descriptor.fields:
         if field.enum_type is not None:
@@ -146,7 +146,8 @@ def encode_stream_error(api_error: ApiError) -> bytes:
 
 
 def _dump(value: object) -> bytes:
-    return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode(errors="replace")  # errors quote input
+    # An error message may quote client input with unpaired surrogates, which UTF-8 cannot encode.
+    return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode(errors="replace")
 
 
 class Converter:

@@ -3,6 +3,8 @@
 A *configuration* is a member list, numbered by its *epoch*. It binds each acceptor to a *storage id*, the random id of
 that acceptor's log. The simulated disk reports every loss when it is injected, and numbers each log that it creates, so
 the checks rely neither on a node detecting the loss nor on storage ids being unique.
+
+A `node_id` here is an acceptor id, which Paxos never reuses; a `host` is a simulated machine.
 """
 
 from collections.abc import Sequence
@@ -76,7 +78,7 @@ class ChangeChecker:
         configurations: The growing list of chosen configurations.
 
     Attributes:
-        completed: Number of decided changes by kind.
+        completed: Number of chosen changes by kind.
     """
 
     def __init__(self, tracker: InvariantTracker, configurations: Sequence[EffectiveConfiguration]) -> None:
@@ -95,7 +97,7 @@ class ChangeChecker:
         )
 
     def on_event(self, event: Event) -> None:
-        """Check newly chosen configurations, and acknowledgements."""
+        """Check newly chosen configurations, and replies that report a membership change as complete."""
         while self._checked < len(self._configurations):
             previous, chosen = self._configurations[self._checked - 1 : self._checked + 1]
             self._checked += 1
@@ -120,7 +122,8 @@ class ChangeChecker:
             self.completed["promotions"] += 1
             if voter not in previous.learners or not self._is_durable(previous, voter):
                 self._fail("Reconfiguration", f"{name} makes acceptor {voter} a voter before it has caught up")
-        # A removal demotes a voter first. Only a replacement, which keeps the node number, drops one at once.
+        # A removal first demotes a voter to a `leaving` learner. Only a replacement drops a voter at once. It adds a
+        # learner that awaits promotion, with a new acceptor id but the same node number (the id that operators use).
         for voter in set(previous.voters) - set(chosen.members):
             if chosen.find(node_number(voter)) not in chosen.promoting:
                 self._fail("Reconfiguration", f"{name} drops the voter {voter} without a successor")

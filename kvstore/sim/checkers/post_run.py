@@ -1,6 +1,9 @@
 """End-of-run checks of everything that clients observed against the decided log.
 
 The log is replayed on the reference model, which shares no code with the store.
+
+A slot is a log position. A *session* numbers writes so that retries apply once; a node opens a *node session* for
+clients that have none. An `Opaque` command changes no keys.
 """
 
 from collections.abc import Hashable, Iterable, Iterator, Sequence

@@ -20,7 +20,7 @@ from kvstore.sim.workloads.clients import Attempt, Client, Pause, Script
 
 
 def make_trace_config(nodes: int) -> WorldConfig:
-    """Return settings that give readable traces: short latencies, and disk commits that do not block the node."""
+    """Return settings for readable traces: short latencies, and log writes (commits) that do not block the node."""
     return WorldConfig(
         nodes=nodes,
         heartbeat_s=0.1,
@@ -28,12 +28,15 @@ def make_trace_config(nodes: int) -> WorldConfig:
         latency_s=0.005,
         commit_s=0.002,
         inline_commits=False,
-        checkpoint_chance=0.0,
+        checkpoint_chance=0.0,  # no random syncs of the key-value database
     )
 
 
 class ScriptedCluster:
-    """A simulated cluster (`World`) under a script's control. `echo` and `heartbeats` go to its `TextTrace`."""
+    """A simulated cluster (`World`) under a script's control.
+
+    `echo` prints the trace as it grows, and `heartbeats` includes in it the heartbeats that have no effect.
+    """
 
     def __init__(self, seed: int, config: WorldConfig, *, echo: bool = False, heartbeats: bool = False) -> None:
         self.seed = seed

@@ -1,8 +1,8 @@
 """A simulated machine: its disk, its clock and the node that runs on it, across restarts and replacements.
 
-The network, clients and the trace address machines. Operators know a member by its *node number*, which a replacement
-inherits, and Paxos by its *acceptor id*, which is never reused. For an initial member all three are equal. A node that
-joins later can have any number, so an old node and its replacement can run at the same time.
+The network, clients and the trace address a machine by its `node_id`. Operators know a member by its *node number*,
+which a replacement inherits, and Paxos by its *acceptor id*, which is never reused. For an initial member these three
+ids are equal. A node that joins later can have any number, so an old node and its replacement can run at the same time.
 
 An *incarnation* is one run of the node, from start to crash. Its *state* is the key-value database, which contains the
 log slots below `applied_end`.
@@ -101,7 +101,7 @@ class Process:
         self._settings = settings
         self._hosts = hosts
         self._options = JoinOptions()
-        self._startup: Steps | None = None
+        self._startup: Steps | None = None  # a generator that yields calls to peers, or None to wait before a retry
         self.is_in_service = False
         self._scheduler = scheduler
         self._network = network
@@ -387,7 +387,7 @@ class Process:
         return all(accepted)
 
     def dial(self, listener: "Process") -> bool:
-        """Send a handshake if a member is expected on that machine. Restart if it reveals that the log is stale."""
+        """Send a handshake if a member is expected on `listener`. Restart if the reply shows that our log is stale."""
         if not (self.is_up and listener.is_up):
             return False
         member = next((member for member, host in self.current.routes.items() if host == listener.node_id), None)
@@ -434,7 +434,7 @@ class Process:
             self.inject(lambda replica, now: replica.link_lost(acceptor, now))
 
     def commit_state(self) -> None:
-        """Commit all applied slots, so that they survive a process crash."""
+        """Commit all applied slots to SQLite, so that they survive a process crash."""
         if self._incarnation is not None:
             self._incarnation.store.commit()
 

@@ -73,7 +73,7 @@ Action = Write | Range
 
 @dataclass(frozen=True, slots=True)
 class EndLease:
-    """Expiry or revocation of a lease, which deletes its keys in one revision. Occurs in logs, not in histories."""
+    """Expiry or revocation of a lease, which deletes its keys in one revision. Comes only from the replicated log."""
 
     lease: int
 

@@ -43,7 +43,8 @@ async def test_reads_are_checked_after_catching_up():
     for name, fields in (("Range", {"key": b"a/1"}), ("Range", {"key": b"a/", "range_end": b"a0"}), ("Txn", nested)):
         async with secured_node() as node:
             assert await node.outcome("alice", name, **fields) == "ok"
-            node.unapplied.append(REVOCATIONS["role"][0])
+            revocation, _error = REVOCATIONS["role"]
+            node.unapplied.append(revocation)
             assert await node.outcome("alice", name, **fields) == DENIED
             assert await node.outcome("alice", "Range", key=b"a/1", serializable=True) == DENIED
 
@@ -190,6 +191,7 @@ async def test_tokens_do_not_outlive_disabling():
 async def test_lock_waiter_fails_as_soon_as_it_may_only_read():
     async with secured_node() as node:
         await node.call("root", "Lock", name=b"a/lock")
+        # Find the watch service through its on-apply callback. Its `_calls` are the open watch streams.
         watches = next(watcher.__self__ for watcher in node.applied_watchers if hasattr(watcher.__self__, "_calls"))
         waiter = asyncio.create_task(node.outcome("alice", "Lock", name=b"a/lock"))
         await until(lambda: watches._calls)  # the waiter has begun to watch the holder's key
@@ -208,7 +210,7 @@ async def test_user_attaches_keys_only_to_leases_without_foreign_keys():
 
 
 async def test_denied_transaction_does_not_reveal_a_comparison_by_its_delay():
-    """An expensive branch makes a node consult the leader first, which a client can notice."""
+    """An expensive branch makes a node consult the leader first (a read barrier), which a client can notice."""
     async with secured_node() as node:
         node.apply_all([Entry(put=put(b"b/%d" % i, b"m" * 4000), credential=INTERNAL) for i in range(500)])
 

@@ -19,8 +19,9 @@ from kvproto.session_pb2 import ClientBatch, Error, Opened, ServerBatch
 
 from kvstore.sim.workloads.actions import expand_entries
 
+ENDPOINT = "a:1"
 STALL_TIMEOUT_S = 1.0
-CONNECTION_LOST = Failure(Code.UNAVAILABLE, "Socket closed", "a:1")
+CONNECTION_LOST = Failure(Code.UNAVAILABLE, "Socket closed", ENDPOINT)
 NO_LEADER = "etcdserver: no leader"
 SESSION_EXPIRED = Error(
     code=Code.NOT_FOUND, message="kvstore: session expired", session_expired=True, outcome_unknown=True
@@ -61,7 +62,7 @@ class EngineDriver:
 
     def __init__(self, *, single_endpoint: bool = False) -> None:
         self.engine = SessionEngine(
-            endpoint="a:1", stall_timeout_s=STALL_TIMEOUT_S, single_endpoint=single_endpoint, rng=Random(1)
+            endpoint=ENDPOINT, stall_timeout_s=STALL_TIMEOUT_S, single_endpoint=single_endpoint, rng=Random(1)
         )
         self.now = 1000.0
 
@@ -76,7 +77,7 @@ class EngineDriver:
         request = self.engine.open_request(self.now)
         assert (request.HasField("open"), len(request.entries), len(request.reads)) == (True, 0, 0)
         opened = Opened(session=session, requests_max=requests_max, bytes_max=bytes_max)
-        self.engine.on_opened(opened, endpoint="a:1", now=self.now)
+        self.engine.on_opened(opened, endpoint=ENDPOINT, now=self.now)
         self.deliver()
         return request.open.session
 
@@ -132,7 +133,7 @@ def unavailable(text: str = NO_LEADER, *, unknown: bool = False) -> Error:
 
 
 def expand_batch(batch: ClientBatch) -> ClientBatch:
-    """Return a copy of `batch` with its columnar puts and gets expanded to one entry per call."""
+    """Return a copy of `batch` with its puts and gets, sent as parallel lists, expanded to one entry per call."""
     expanded = ClientBatch()
     expanded.CopyFrom(batch)
     del expanded.entries[:]

@@ -1,6 +1,7 @@
 """Flood protection and buffer quotas stop abusive clients and leave normal ones alone.
 
 Each connection has a bucket of `TOKENS_MAX` tokens. Most control frames cost one, and a stream reset costs ten.
+A `call` is the stream id of a gRPC call; it is *unstarted* while it has headers but no message.
 """
 
 import pytest
@@ -66,7 +67,7 @@ def test_flood_closes_connection(setup, repeated):
 
 
 def test_flood_limit_can_be_disabled():
-    """Peer streams carry many small messages and no responses."""
+    """Streams between cluster members carry many small messages and no responses."""
     connection = established_connection()
     connection.disable_flood_limit()
     connection.receive(OPEN_STREAM_1, 0.0)
@@ -180,7 +181,7 @@ def test_periodic_pings_are_allowed():
 def test_pings_with_every_response_are_allowed(monkeypatch):
     """gRPC clients do this to estimate bandwidth."""
     monkeypatch.setattr("kvstore.net.http2.limits.TOKENS_MAX", 100)  # far fewer than the pings below
-    peer = Peer()
+    peer = Peer()  # a client and a server connection, joined in memory
     for _ in range(200):
         call = peer.call(b"a")
         for _ in range(5):

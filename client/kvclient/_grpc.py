@@ -2,6 +2,9 @@
 
 The wire format is described in https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md. Failures are returned
 as values, and say whether the server can have seen the request.
+
+Two kinds of received frames bypass h2. It would copy DATA several times, so this module delivers that and keeps the
+receive windows. After GOAWAY, it would reject the responses that are still due.
 """
 
 import asyncio
@@ -10,6 +13,7 @@ import logging
 import os
 import socket
 import ssl
+import struct
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -32,7 +36,7 @@ Metadata: TypeAlias = Sequence[tuple[str, str]]
 
 STREAM_WINDOW_BYTES: Final = 2 << 20  # how far a server can get ahead of a slow reader
 CONNECTION_WINDOW_BYTES: Final = 1 << 30
-FRAME_BYTES_MAX: Final = 120 << 10  # h2 copies each frame repeatedly, and malloc maps fresh pages for larger copies
+FRAME_BYTES_MAX: Final = 120 << 10
 STREAMS_MAX: Final = 128  # per connection, because h2 visits all streams whenever it opens one
 
 # A silent server is sent a probe, sooner if a response or event is awaited.
@@ -43,9 +47,11 @@ PROBE_TIMEOUT_S: Final = 1.0  # if a probe is unanswered this long, calls that a
 DEAD_AFTER_S: Final = 10.0  # after this much further silence, all other calls fail; also the limit for connecting
 SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe gets extra time for the data ahead of it
 
-_FRAME_HEADER_BYTES: Final = 9  # length (3 bytes), type, flags, stream id (4 bytes)
+_FRAME_HEADER: Final = struct.Struct(">BHBBL")  # length (high byte, low bytes), type, flags, stream id
+_FRAME_HEADER_BYTES: Final = _FRAME_HEADER.size
 _MESSAGE_HEADER_BYTES: Final = 5  # compression flag, length (4 bytes)
-_DATA, _SETTINGS, _GOAWAY = 0, 4, 7  # frame types
+_DATA, _SETTINGS, _GOAWAY, _WINDOW_UPDATE = 0, 4, 7, 8  # frame types
+_END_STREAM, _PADDED = 1, 8  # flags of a DATA frame
 _GOAWAY_TEXT: Final = slice(8, 300)  # of the payload: follows the last stream id and the error code
 _TLS_ALERT: Final = b"\x15\x03"  # the first bytes of a TLS alert record
 _STREAM_ID_MAX: Final = 2**31 - 1
@@ -139,10 +145,12 @@ class Stream:
         if not self._has_ended:
             self._end(Failure(code, message, self._connection.endpoint, was_sent), reset=True)
 
-    def on_data(self, data: bytes, flow_controlled_bytes: int) -> None:
-        """Split response data into messages."""
+    def on_data(self, data: memoryview, flow_controlled_bytes: int) -> None:
+        """Split response data into messages. The caller may reuse the buffer afterwards."""
         self._unacknowledged_bytes += flow_controlled_bytes
-        view, start = memoryview(data), 0
+        if self._unacknowledged_bytes > STREAM_WINDOW_BYTES:
+            self.fail(Code.INTERNAL, "the server exceeded the flow control window")
+        start = 0
         while start < len(data) and not self._has_ended:
             body = start + _MESSAGE_HEADER_BYTES - len(self._header)
             self._header += data[start:body]
@@ -150,7 +158,7 @@ class Stream:
                 self.fail(Code.INTERNAL, "malformed response: not an uncompressed gRPC message")
                 return
             start = body + int.from_bytes(self._header) - self._body.tell()
-            self._body.write(view[body:start])
+            self._body.write(data[body:start])
             if start > len(data):
                 break
             message, self._header, self._body = self._body.getvalue(), b"", io.BytesIO()
@@ -179,7 +187,7 @@ class Stream:
 
     def _acknowledge(self) -> None:
         if self._unacknowledged_bytes >= STREAM_WINDOW_BYTES // 4 and not self._has_ended:
-            self._connection.acknowledge(self, self._unacknowledged_bytes)
+            self._connection.acknowledge(self.id, self._unacknowledged_bytes)
             self._unacknowledged_bytes = 0
 
     def _end(self, failure: Failure | None, *, reset: bool) -> None:
@@ -385,11 +393,9 @@ class Connection(asyncio.BufferedProtocol):
             self._flush_scheduled = True
             self.loop.call_soon(self._flush)
 
-    def acknowledge(self, stream: Stream, size_bytes: int) -> None:
-        """Let the server send more data on a stream."""
-        with suppress(H2Error, KeyError):  # the server has ended the stream
-            self._h2.increment_flow_control_window(size_bytes, stream.id)
-        self._flush()
+    def acknowledge(self, stream_id: int, size_bytes: int) -> None:
+        """Let the server send more data on a stream, or on the connection if `stream_id` is 0."""
+        self._write(_FRAME_HEADER.pack(0, 4, _WINDOW_UPDATE, 0, stream_id) + size_bytes.to_bytes(4))
 
     def remove(self, stream: Stream, *, reset: bool) -> None:
         """Forget a stream that has ended. With `reset`, send RST_STREAM if the stream is still open."""
@@ -403,7 +409,9 @@ class Connection(asyncio.BufferedProtocol):
 
     def _flush(self) -> None:
         self._flush_scheduled = False
-        data = self._h2.data_to_send()
+        self._write(self._h2.data_to_send())
+
+    def _write(self, data: bytes) -> None:
         if data and self.failure is None and self._transport is not None and not self._transport.is_closing():
             self._transport.write(data)
 
@@ -433,15 +441,43 @@ class Connection(asyncio.BufferedProtocol):
             self._flush()
 
     def _receive_frames(self, received: memoryview) -> None:
-        frames, goaways, size_bytes = _split_frames(received)
-        self._unparsed_bytes = len(received) - size_bytes
-        received[: self._unparsed_bytes] = received[size_bytes:]
-        for event in self._h2.receive_data(frames):
-            self._on_event(event)
-        for payload in goaways:
-            self._on_goaway(
-                int.from_bytes(payload[:4]) & _STREAM_ID_MAX, payload[_GOAWAY_TEXT].decode(errors="replace")
-            )
+        """Handle the complete frames, and move the rest to the start of the buffer."""
+        start = 0
+        while self.failure is None and (body := start + _FRAME_HEADER_BYTES) <= len(received):
+            size_high, size_low, kind, flags, stream_id = _FRAME_HEADER.unpack_from(received, start)
+            if (size := size_high << 16 | size_low) > FRAME_BYTES_MAX:
+                raise ProtocolError(f"frame of {size} bytes")
+            if (end := body + size) > len(received):
+                break
+            if kind == _DATA:
+                self._on_data(stream_id & _STREAM_ID_MAX, flags, received[body:end])
+            elif kind == _GOAWAY and size >= _GOAWAY_TEXT.start:
+                payload = bytes(received[body:end])
+                detail = payload[_GOAWAY_TEXT].decode(errors="replace")
+                self._on_goaway(int.from_bytes(payload[:4]) & _STREAM_ID_MAX, detail)
+            else:
+                for event in self._h2.receive_data(bytes(received[start:end])):
+                    self._on_event(event)
+            start = end
+        self._unparsed_bytes = len(received) - start
+        received[: self._unparsed_bytes] = received[start:]
+
+    def _on_data(self, stream_id: int, flags: int, payload: memoryview) -> None:
+        size = len(payload)
+        if not stream_id:
+            raise ProtocolError("DATA frame without a stream")
+        if flags & _PADDED:  # the first byte is the length of the padding
+            if not size or payload[0] >= size:
+                raise ProtocolError("the padding is longer than its frame")
+            payload = payload[1 : size - payload[0]]
+        self._unacknowledged_bytes += size
+        if self._unacknowledged_bytes >= CONNECTION_WINDOW_BYTES // 16:
+            self.acknowledge(0, self._unacknowledged_bytes)
+            self._unacknowledged_bytes = 0
+        if stream := self._streams.get(stream_id):
+            stream.on_data(payload, size)
+            if flags & _END_STREAM:
+                stream.fail(Code.UNKNOWN, "the response has no gRPC status")
 
     def _on_goaway(self, last_stream_id: int, detail: str) -> None:
         """Drain the connection. The server guarantees that it ignores later streams (RFC 9113, section 8.7)."""
@@ -455,13 +491,6 @@ class Connection(asyncio.BufferedProtocol):
     def _on_event(self, event: events.Event) -> None:
         stream = self._streams.get(getattr(event, "stream_id", 0))
         match event:
-            case events.DataReceived():
-                self._unacknowledged_bytes += event.flow_controlled_length
-                if self._unacknowledged_bytes >= CONNECTION_WINDOW_BYTES // 16:
-                    self._h2.increment_flow_control_window(self._unacknowledged_bytes)
-                    self._unacknowledged_bytes = 0
-                if stream:
-                    stream.on_data(event.data, event.flow_controlled_length)
             case events.ResponseReceived() | events.TrailersReceived() if stream:
                 stream.on_headers(dict(event.headers), is_last=event.stream_ended is not None)
             case events.StreamEnded() if stream:
@@ -492,43 +521,6 @@ def split_endpoint(endpoint: str) -> tuple[str, int]:
     """Split `host:port`, removing the brackets from an IPv6 address."""
     host, _, port = endpoint.rpartition(":")
     return host.strip("[]"), int(port)
-
-
-def _split_frames(data: memoryview) -> tuple[bytearray, list[bytes], int]:
-    """Split received bytes into HTTP/2 frames.
-
-    h2 must not see GOAWAY, after which it would reject the responses that are still due. It is also slow per frame, so
-    the 16 kB DATA frames in which servers send a large message are merged.
-
-    Returns:
-        The complete frames for h2, the payloads of GOAWAY frames, and the number of bytes consumed.
-
-    Raises:
-        ProtocolError: If a frame exceeds `FRAME_BYTES_MAX`.
-    """
-    frames, goaways = bytearray(), []
-    start, previous = 0, 0  # `previous` is the offset of the last frame in `frames`
-    while (body := start + _FRAME_HEADER_BYTES) <= len(data):
-        size = int.from_bytes(data[start : start + 3])
-        if size > FRAME_BYTES_MAX:
-            raise ProtocolError(f"frame of {size} bytes")
-        if (end := body + size) > len(data):
-            break
-        kind, flags = data[start + 3], data[start + 4]
-        if kind == _GOAWAY and size >= _GOAWAY_TEXT.start:
-            goaways.append(bytes(data[body:end]))
-        elif (
-            (kind, flags) == (_DATA, 0)
-            and frames.startswith(data[start + 3 : body], previous + 3)  # the same type, flags and stream
-            and (merged_size := len(frames) - previous - _FRAME_HEADER_BYTES + size) <= FRAME_BYTES_MAX
-        ):
-            frames[previous : previous + 3] = merged_size.to_bytes(3)
-            frames += data[body:end]
-        else:
-            previous = len(frames)
-            frames += data[start:end]
-        start = end
-    return frames, goaways, start
 
 
 def _new_http2() -> H2Connection:

@@ -1,8 +1,17 @@
 """The client reassembles gRPC messages, each with its five-byte length prefix, from HTTP/2 DATA frames."""
 
+import asyncio
+import socket
 from unittest.mock import Mock
 
-from kvclient._grpc import Stream
+import pytest
+from kvclient import _grpc
+from kvclient._grpc import STREAM_WINDOW_BYTES, Connection, Stream
+
+from kvstore.net.http2.frames import DATA, END_HEADERS, END_STREAM, HEADERS, PADDED, SETTINGS, WINDOW_UPDATE, frame
+from tests.net.http2.peer import header_block, message
+
+OK_TRAILERS = frame(HEADERS, END_HEADERS | END_STREAM, 1, header_block(("grpc-status", "0")))
 
 
 def test_messages_may_be_split_anywhere():
@@ -12,5 +21,60 @@ def test_messages_may_be_split_anywhere():
         received = []
         stream = Stream(connection=Mock(), stream_id=1, metadata=(), is_repeatable=True, on_message=received.append)
         for start in range(0, len(data), size):
-            stream.on_data(data[start : start + size], size)
+            stream.on_data(memoryview(data)[start : start + size], size)
         assert received == messages
+
+
+async def receive(frames: bytes) -> tuple[list[bytes], str | None, bytes]:
+    """Answer stream 1 with raw frames, and read it only once it has ended.
+
+    Returns:
+        Its messages, its error message if it failed, and all that the client sent.
+    """
+    accepted = asyncio.Queue()
+    async with await asyncio.start_server(lambda *ends: accepted.put_nowait(ends), "127.0.0.1", 0) as server:
+        connection = Connection("test:1", socket.AF_INET, server.sockets[0].getsockname(), None)
+        reader, writer = await accepted.get()
+        writer.write(frame(SETTINGS, 0, 0))
+        await connection.handshake
+        stream = connection.open("/test", (), is_repeatable=False)
+        stream.send(b"", is_last=True)
+        writer.write(frame(HEADERS, END_HEADERS, 1, header_block((":status", "200"))) + frames)
+        writer.write_eof()
+        sent = await reader.read()
+        writer.close()
+        await connection.task
+    messages = []
+    while isinstance(result := await stream.read(), bytes):
+        messages.append(result)
+    return messages, result and result.message, sent
+
+
+async def test_padding_and_data_of_other_streams_are_skipped_but_acknowledged(monkeypatch):
+    monkeypatch.setattr(_grpc, "CONNECTION_WINDOW_BYTES", 16 * 100)  # acknowledged in sixteenths
+    padded = frame(DATA, PADDED, 1, b"\3" + message(b"a") + bytes(3))
+    messages, error, sent = await receive(frame(DATA, 0, 3, bytes(90)) + padded + OK_TRAILERS)
+    assert (messages, error) == ([b"a"], None)
+    assert frame(WINDOW_UPDATE, 0, 0, (100).to_bytes(4)) in sent
+
+
+@pytest.mark.parametrize(
+    ("data", "expected"),
+    [
+        (frame(DATA, END_STREAM, 1, message(b"a")), "no gRPC status"),
+        (frame(DATA, PADDED, 1), "padding"),
+        (frame(DATA, PADDED, 1, b"\2a"), "padding"),
+        (frame(DATA, 0, 0, b"a"), "without a stream"),
+    ],
+)
+async def test_invalid_data_fails_the_call(data, expected):
+    _, error, _ = await receive(data)
+    assert expected in error
+
+
+async def test_server_may_fill_the_window_but_not_exceed_it():
+    full = frame(DATA, 0, 1, message(bytes(8192 - 5))) * (STREAM_WINDOW_BYTES // 8192)
+    _, error, _ = await receive(full + OK_TRAILERS)
+    assert error is None
+    _, error, _ = await receive(full + frame(DATA, 0, 1, message(b"")) + OK_TRAILERS)
+    assert "flow control" in error

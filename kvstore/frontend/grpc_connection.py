@@ -388,9 +388,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._tasks.start(stream_id, self._run_stream(stream_id, stream.method, stream))
 
     async def _run_stream(self, stream_id: int, method: Method, stream: _StreamCall) -> None:
-        context = Context(
-            stream.headers.timeout_s, stream.headers.metadata, self._dispatcher.stopping, caller=self._caller
-        )
+        headers = stream.headers
+        if method.stream_handler is None:  # a unary call that arrived in pieces
+            context = self._context(headers)
+        else:  # a stream waits for its reader instead of failing
+            context = Context(headers.timeout_s, headers.metadata, self._dispatcher.stopping, caller=self._caller)
         with self._dispatcher.metrics.measure(method.path, context) as measurement:
             try:
                 with self._admission.track_stream():

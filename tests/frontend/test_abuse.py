@@ -91,9 +91,17 @@ def test_disconnect_during_call_logs_no_error(caplog):
     assert caplog.records == []
 
 
-async def test_reads_are_rejected_while_responses_are_unread(monkeypatch):
+def range_call_in_pieces(key: bytes, stream_id: int) -> bytes:
+    request = frame(DATA, 0, stream_id, message(get(key).SerializeToString()))
+    return headers_frame("KV/Range", stream_id=stream_id) + request + frame(DATA, END_STREAM, stream_id)
+
+
+@pytest.mark.parametrize("frame_bytes_max", [16 << 10, 1 << 20])
+@pytest.mark.parametrize("call", [range_call, range_call_in_pieces])
+async def test_reads_are_rejected_while_responses_are_unread(monkeypatch, call, frame_bytes_max):
     monkeypatch.setattr(grpc_connection, "UNREAD_BYTES_MAX", 5 << 20)
-    requests = b"".join(range_call(b"large", stream_id) for stream_id in range(1, 2000, 2))
+    requests = b"".join(call(b"large", stream_id) for stream_id in range(1, 400, 2))
+    frame_size = frame(SETTINGS, 0, 0, b"\0\5" + frame_bytes_max.to_bytes(4))
     # Raise the streams' (setting 4) and the connection's flow-control windows to 2^31 - 1.
     max_windows = frame(SETTINGS, 0, 0, b"\0\4\x7f\xff\xff\xff") + frame(WINDOW_UPDATE, 0, 0, b"\x7f\xff\0\0")
     metrics = CollectorRegistry()
@@ -104,10 +112,10 @@ async def test_reads_are_rejected_while_responses_are_unread(monkeypatch):
         "grpc_code": "ResourceExhausted",
     }
     async with serve(metrics=metrics) as server:
-        await server.call("KV/Put", put(b"large", bytes(1 << 20)))
+        await server.call("KV/Put", put(b"large", bytes(1_000_000)))
         async with connect(server) as (_, writer):
-            writer.write(PREFACE + max_windows + requests)
-            await until(lambda: (metrics.get_sample_value("grpc_server_handled_total", labels) or 0) > 900)
+            writer.write(PREFACE + max_windows + frame_size + requests)
+            await until(lambda: (metrics.get_sample_value("grpc_server_handled_total", labels) or 0) > 150)
             await assert_serving(server)
 
 

@@ -57,7 +57,7 @@ class Sender:
         self.queued_bytes = 0
         """The size of the data that is blocked by flow control."""
         self.framed_bytes = 0
-        """The size of the data that has moved from the streams' queues to the output buffer."""
+        """The size of the data from `send` in the output buffer, where exactly those parts are memoryviews."""
         self.data_frames_sent = 0
         self._parts: list[bytes | memoryview] = []
         self._ready: dict[int, Stream] = {}  # streams with queued data that wait only for the connection's window
@@ -133,7 +133,9 @@ class Sender:
             self.window -= size
             stream.window -= size
             self.data_frames_sent += 1
-            self._parts += (size.to_bytes(3, "big") + b"\0\0" + stream_id.to_bytes(4, "big") + prefix, message)
+            self.framed_bytes += len(message)
+            header = size.to_bytes(3, "big") + b"\0\0" + stream_id.to_bytes(4, "big")
+            self._parts += (header + prefix, memoryview(message))
             return True
         return self._enqueue(stream_id, stream, [prefix + message])
 

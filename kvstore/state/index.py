@@ -26,12 +26,14 @@ LEASED_KEY_BYTES: Final = 60
 
 _SHARDS: Final = 64  # growing a single dict of millions of keys would stall the node for longer than a heartbeat
 _PAGE_KEY_BYTES = 1 << 20
+_LARGE_DELETE_BYTES = 4 << 10
 _JOURNAL_BYTES_MAX = 8 << 20
 _JOURNAL_ENTRY_BYTES = 150
 _JOURNAL_ENTRIES_PER_KEY = 8  # scanning this many costs about as much as looking up one key
 
 # Fields of a packed header.
 _ROW: Final = slice(0, 8)
+_REVISION: Final = slice(8, 16)
 _VERSION: Final = slice(24, 32)
 _LEASE: Final = slice(32, 40)
 _ZERO: Final = bytes(8)
@@ -57,6 +59,7 @@ class KeyIndex:
         self._journal: list[tuple[int, bytes, int]] = []
         self._journal_start = 0
         self._journal_bytes = 0
+        self._deleted_bytes: dict[int, int] = {}  # by ascending revision; see `deleted_bytes`
 
     def load(self, pages: Iterable[tuple[Sequence[bytes], Sequence[bytes]]], *, in_background: bool = False) -> None:
         """Fill an empty index.
@@ -94,6 +97,9 @@ class KeyIndex:
         self.memory_bytes += sum(map(len, leased)) + len(leased) * (LEASED_KEY_BYTES - len(_ZERO))
         self._leased.update(leased)
         if deleted:
+            for key, header in deleted_or_leased.items():
+                if key in deleted:
+                    self._add_deleted_bytes(header, len(key) + KEY_BYTES)
             self._deleted.update([key for key in keys if key in deleted])
             keys = [key for key in keys if key not in deleted]
         self._live.update(keys)
@@ -152,6 +158,10 @@ class KeyIndex:
         """Count the keys in an interval whose newest row is a tombstone."""
         return _count(self._deleted, keys)
 
+    def deleted_bytes(self, revision: int) -> int:
+        """Return the memory of the keys whose newest row is a tombstone of `revision`. Under 4 KiB may count as 0."""
+        return self._deleted_bytes.get(revision, 0)
+
     def count_before(self, keys: Interval, rows_end: int) -> tuple[int, int] | None:
         """Count the keys that were live before row `rows_end` was written.
 
@@ -195,6 +205,10 @@ class KeyIndex:
         shard = self._shards[hash(key) % _SHARDS]
         old = shard.get(key)
         is_live = header[_VERSION] != _ZERO
+        if old is not None and old[_VERSION] == _ZERO:
+            self._subtract_deleted_bytes(old, key)
+        if not is_live:
+            self._add_deleted_bytes(header, len(key) + KEY_BYTES)
         if old is None:
             self.memory_bytes += len(key) + KEY_BYTES
             if is_live:
@@ -227,7 +241,7 @@ class KeyIndex:
         self._extend_journal(headers[0], keys, 1)
 
     def delete(self, keys: list[bytes], tombstones: list[bytes]) -> None:
-        """Do `set` for live keys and their tombstones, whose rows are consecutive."""
+        """Do `set` for live keys and their tombstones, whose rows are consecutive and of one revision."""
         shards, remove, add = self._shards, self._live.remove, self._deleted.add
         for key, tombstone in zip(keys, tombstones, strict=True):
             shard = shards[hash(key) % _SHARDS]
@@ -238,6 +252,20 @@ class KeyIndex:
             add(key)
         self.last_tombstone_row = int.from_bytes(tombstones[-1][_ROW])
         self._extend_journal(tombstones[0], keys, -1)
+        self._add_deleted_bytes(tombstones[0], sum(map(len, keys)) + len(keys) * KEY_BYTES)
+
+    def _add_deleted_bytes(self, tombstone: bytes, size_bytes: int) -> None:
+        sizes, revision = self._deleted_bytes, int.from_bytes(tombstone[_REVISION])
+        if sizes and revision not in sizes and next(reversed(sizes.values())) < _LARGE_DELETE_BYTES:
+            sizes.popitem()  # an entry for every small delete would take much memory itself
+        sizes[revision] = sizes.get(revision, 0) + size_bytes
+
+    def _subtract_deleted_bytes(self, tombstone: bytes, key: bytes) -> None:
+        sizes, revision = self._deleted_bytes, int.from_bytes(tombstone[_REVISION])
+        if revision in sizes:
+            sizes[revision] -= len(key) + KEY_BYTES
+            if not sizes[revision]:
+                del sizes[revision]
 
     def _extend_journal(self, first_header: bytes, keys: list[bytes], delta: int) -> None:
         first = int.from_bytes(first_header[_ROW])
@@ -277,7 +305,7 @@ class KeyIndex:
         """Remove a key whose row `tombstone` is being garbage-collected, unless the key has a newer row."""
         shard = self._shards[hash(key) % _SHARDS]
         if int.from_bytes(shard[key][_ROW]) == tombstone:
-            del shard[key]
+            self._subtract_deleted_bytes(shard.pop(key), key)
             self._deleted.remove(key)
             self.memory_bytes -= len(key) + KEY_BYTES
 

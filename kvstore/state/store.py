@@ -528,7 +528,11 @@ class Store:
 
     def fits(self, *, database_bytes: int | None, index_bytes: int | None) -> bool:
         """Return whether the database's used pages and the key index's memory are within the given quotas."""
-        if index_bytes is not None and self.index.memory_bytes > index_bytes:
+        # Keys deleted at the compacted revision stay until a later one is compacted. If they counted, deleting and
+        # compacting would not end the NOSPACE alarm, which in turn prevents that later revision. They stay exempt
+        # until the garbage collection for the next compaction has finished.
+        exempt_bytes = sum(map(self.index.deleted_bytes, {self.compacted_revision, self._gc.gc_revision}))
+        if index_bytes is not None and self.index.memory_bytes - exempt_bytes > index_bytes:
             return False
         return database_bytes is None or self.size_in_use_bytes() <= database_bytes
 

@@ -162,7 +162,7 @@ def test_nospace_alarm_blocks_writes_until_disarmed(quota: dict[str, int]) -> No
 
     cluster.write(members[2], Entry(delete_range=DeleteRangeRequest(key=b"k", range_end=b"l")))
     cluster.write(members[2], Entry(compaction=CompactionRequest(revision=members[2].store.revision)))
-    cluster.run(1.0)
+    cluster.run(3.0)  # a node that has raised the alarm pauses its checks for two seconds
     assert cluster.write(members[0], put("k", "x")) == no_space
     cluster.write(members[0], Entry(alarm=AlarmRequest(action=AlarmRequest.DEACTIVATE)))
     assert cluster.write(members[0], put("k", "x")) != no_space

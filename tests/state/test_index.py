@@ -119,6 +119,27 @@ def test_memory_estimate_is_close_and_falls_after_compaction():
     assert store.index.memory_bytes < 1000
 
 
+@pytest.mark.parametrize(("count", "key_bytes"), [(3, 10_000), (100, 10)])
+def test_deleting_and_compacting_at_that_revision_frees_the_quota(store, count, key_bytes):
+    def fits() -> bool:
+        return store.fits(database_bytes=None, index_bytes=5000)
+
+    puts = [put(n.to_bytes(key_bytes)) for n in range(count)]
+    run_all(store, *puts, delete(*ALL))
+    assert not fits()
+    run_all(store, compact(store.revision))
+    assert fits()
+    collect_garbage(store)
+    run_all(store, put(b"a"), delete(b"a"))
+    assert fits()
+    store = crash_and_reopen(store)
+    assert fits()
+    run_all(store, compact(store.revision))
+    assert fits()
+    run_all(store, *puts)
+    assert not fits()
+
+
 def test_index_loaded_in_the_background_is_the_same():
     store = store_with_keys(30)
     run_all(store, grant(7), put(b"a", lease=7), delete(b"key/0001", b"key/0002"), put(b"key/00015"), compact(33))

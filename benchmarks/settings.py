@@ -15,11 +15,11 @@ class Settings:
         rounds: Repetitions of each workload.
         seconds: Measured time per round.
         warmup_s: Unmeasured time at the start of each round.
-        settle_s: Pause between restarting a node and the next kill.
+        settle_s: Pause that lets a cluster become idle between the phases of a benchmark.
         idle_s: Sampling period for idle CPU usage.
         keys: Size of the default key space.
-        listed_keys: Size of the prefix that ranges read.
-        bulk_keys: Keys per bulk load or range delete. A watch replays four times as many events.
+        listed_keys: Number of keys under the prefix that the range benchmarks read.
+        bulk_keys: Keys per bulk load or range delete. The watch replay benchmark reads four times as many events.
         large_keys: Size of the large key space.
         value_bytes: Size of each value.
         overload_in_flight: Concurrency levels tried in search of the saturation point.

@@ -4,15 +4,15 @@ A member goes through these states, one configuration per step:
 
     added ──Join──▶ learner ──caught up──▶ voter ──RemoveMember──▶ leaving ──▶ removed
 
-An added member has an address but no disk yet. Joining binds its acceptor id to one storage id for good (the Stable
-identity invariant); a new disk for the same node number gets the next generation's id. A leaving member is a learner
-that stays until the remaining voters no longer need its copy of the log.
+An added member has an address but no disk yet. Joining binds its acceptor id to one storage id for good, so that an
+acceptor can never forget its votes; a new disk for the same node number gets a new acceptor id. A leaving member is a
+learner that stays until the remaining voters no longer need its copy of the log.
 
 Changes name members by node number. `kvstore.replica.reconfiguration` decides when a change is safe to make.
 
 A *node number* is the operator's `--id`. With a *generation*, which counts that node's earlier disks, it forms the
-*acceptor id*. A *storage id* identifies one disk's log. An *epoch* is the sequence number of a membership
-configuration.
+*acceptor id*, which is what a `NodeId` holds. A *storage id* identifies one disk's log. An *epoch* is the sequence
+number of a membership configuration.
 """
 
 import enum
@@ -181,7 +181,7 @@ def check_version(configuration: Configuration, number: int, version: int) -> st
     """Return an error message if a node that supports cluster versions up to `version` is too old."""
     if version >= configuration.version:
         return None
-    if version < VERSION_MIN:  # Those releases have no cluster version, so a rolling upgrade is impossible.
+    if version < VERSION_MIN:  # Such a release predates cluster versions, which a rolling upgrade needs.
         return (
             f"node {number} runs an earlier release with peer protocol {version}, which cannot share a cluster "
             f"with protocol {VERSION_MIN} or later; stop and upgrade all nodes"
@@ -197,7 +197,7 @@ def format_nodes(nodes: tuple[NodeId, ...]) -> str:
 
 
 def _unused_number(current: Configuration) -> int:
-    """Return the number after the highest ever used or, if there is none, the lowest that was never used."""
+    """Return the number after the highest ever used or, if that would be too large, the lowest never used."""
     used = set(map(node_number, current.members + current.removed))
     first = max(used) + 1 if max(used) < NODE_NUMBER_MAX else 1
     return next(number for number in itertools.count(first) if number not in used)
@@ -246,7 +246,8 @@ def _join(current: Configuration, join: Join) -> Configuration | Refusal:
 
 
 def _replace_member(current: Configuration, member: NodeId, join: Join) -> Configuration | Refusal:
-    if current.storage_ids.get(member) == join.storage_id:  # A voter knows that it has joined, and would not ask.
+    # A voter's disk records that it has joined, so only an old copy of that disk would ask to join again.
+    if current.storage_ids.get(member) == join.storage_id:
         return Refusal(
             Reason.ID_EXISTS,
             f"the data directory of node {join.number} is a copy from before it joined; empty it and use --replace",

@@ -31,11 +31,14 @@ A new command, message or snapshot format needs a new version, and may be used o
 reached it.
 """
 VERSION_MIN: Final = 3
-"""The version of a cluster that was created before versions were replicated."""
+"""The version of a cluster that was created by a release whose `Configuration` had no version field."""
 VERSION_AUTH: Final = 4
 """The version that introduced users, roles and tokens."""
 VERSION_ENTRY_OPTIONS: Final = 4
-"""The version from which a log entry may carry --max-txn-ops, an alarm for member 0, or a batch of leased puts."""
+"""The version that added three optional fields to log entries.
+
+They hold the --max-txn-ops limit, the leases of a batch of puts, and whether an alarm may name no member (id 0).
+"""
 
 
 def acceptor_id(number: int, generation: int) -> NodeId:
@@ -88,7 +91,7 @@ class Configuration:
         voters: Acceptors that count towards quorums.
         learners: Members that replicate the log without voting.
         addresses: Peer address (`host:port`) of each member.
-        lease_ms: Read lease duration; 0 disables lease reads.
+        lease_ms: Duration of the lease under which the leader serves reads without asking a quorum; 0 disables it.
         storage_ids: For each member that has started, the id generated when its log was created.
         promoting: Learners that become voters once they have caught up.
         leaving: Learners that were voters and are being removed.

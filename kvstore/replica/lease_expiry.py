@@ -4,20 +4,20 @@ A lease never expires early. It lasts at least its TTL from the moment its owner
 renewal. If the leader of ballot b acknowledged a renewal, no leader can expire the lease sooner:
 
 - The same leader extended the deadline before replying, and does not renew a lease whose expiry it has proposed.
-- A later leader was elected after the renewal arrived, because a quorum confirmed b after that (the Linearizable reads
-  invariant). A new leader restarts every lease with its full TTL.
+- A later leader was elected after the renewal arrived, because a quorum confirmed b after that (as for a linearizable
+  read). A new leader restarts every lease with its full TTL.
 - An earlier leader may have left an `ExpireLeases` on one acceptor. Renewals occupy no slot, so a third leader could
   recover that value at any later time. A leader therefore renews only after a batch of its own ballot is applied. All
   values recovered in its phase 1 precede that batch, and after it the state machine ignores expiries from lower ballots
-  (`Origin.round`). In an idle cluster, an empty `ExpireLeases` serves as that batch.
+  (each batch records the ballot that first proposed it). An idle leader's first batch is an empty `ExpireLeases`.
 
 With an apply backlog it is enough that this batch is decided: the leader then renews only leases that no revoke or
 expiry in the backlog names.
 
 An expiry is proposed as soon as it is computed, and is never queued, retried or forwarded. A node that loses and
-regains leadership within one iteration has a new ballot, so it also restarts every lease.
+regains leadership within one iteration of its main loop has a new ballot, so it also restarts every lease.
 
-A ballot is the Paxos counterpart of a Raft term. The *apply backlog* holds log entries that are committed but not
+A ballot is the Paxos counterpart of a Raft term. The *apply backlog* holds log entries that are decided but not
 applied. A *batch* is the commands in one slot (log position), and `applied_end` is the first slot that is not applied.
 """
 
@@ -44,7 +44,8 @@ class LeaseTimers:
         self._ballot: Ballot | None = None
         self._ttls: dict[int, int] = {}
         self._deadlines: dict[int, float] = {}  # as promised to clients, without the drift margin
-        self._heap: list[tuple[float, int]] = []  # renewals leave it alone; entries that pop early are pushed again
+        # (due time, lease id). A renewal does not update it: an entry that is popped too early is pushed again.
+        self._heap: list[tuple[float, int]] = []
         self._own_batch_decided = False
         self._own_batch_proposed = False
         self._expiring: dict[int, None] = {}  # leases in the expiry that is in flight

@@ -34,7 +34,7 @@ def tune_memory(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def _release_memory(loop: asyncio.AbstractEventLoop) -> None:
-    """Free old reference cycles, such as those of closed connections, which the thresholds above hardly ever reach."""
+    """Free long-lived reference cycles, such as closed connections. `tune_memory` makes full collections very rare."""
     start = time.thread_time()
     gc.collect()
     if _IS_GLIBC:

@@ -28,6 +28,7 @@ class NodeTls(Collector):
         self.client = Credentials(config.client_tls, check_own=self._check_client_port) if config.client_tls else None
         check_peer = partial(Certificate.check_node, node_id=config.node_id, addresses=[str(config.advertise_peer)])
         self.peer = Credentials(config.peer_tls, check_own=check_peer) if config.peer_tls else None
+        # A certificate for another node id is an error. One for another host only gets a warning, from `check_own`.
         if self.peer and (problem := self.peer.current.certificate.check_node(config.node_id, ())):
             raise TlsConfigError(f"{self.peer.config.cert_file}: {problem}")
         self._by_port = {port: tls for port, tls in (("client", self.client), ("peer", self.peer)) if tls}

@@ -78,6 +78,7 @@ class Administrator:
         is_settled = self._world.change_checker.is_settled(consensus.newest_configuration)
         for entry in consensus.configurations[-1 if is_settled else -2 :]:
             staying = {voter for voter in entry.configuration.voters if node_number(voter) not in self._removing}
+            # Intact voters must outnumber all lost members, since a lost learner may yet be promoted.
             if len(staying - lost) <= len(lost.intersection(entry.configuration.members)):
                 return False
         return True
@@ -93,7 +94,7 @@ class Administrator:
         return [host for host, process in self._world.processes.items() if not process.is_in_service]
 
     def _number_for(self, host: NodeId) -> int:
-        """Return the number reserved for a machine, or else the first free one from its own number on."""
+        """Return the node number that `AddMember` reserved for `host`, or else the lowest free one >= `host`."""
         configuration = self._world.consensus.newest_configuration
         if (reserved := configuration.find_address(address_of(host))) is not None:
             return node_number(reserved)

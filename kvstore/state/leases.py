@@ -1,7 +1,8 @@
 """The replicated part of leases: their ids and TTLs.
 
-The key index lists a lease's keys. Leases are stored on disk behind a small cache, so the quota bounds their number.
-This module reads no clock (the Determinism invariant): the leader runs the timers and proposes expiry through the log.
+The keys attached to a lease are tracked elsewhere, in the store's index of keys. Leases are stored on disk behind a
+small cache, so the database size quota bounds their number. This module reads no clock, because all replicas must reach
+the same state: the leader runs the timers and proposes expiry through the log.
 
 A ballot is the Paxos counterpart of a Raft term. `applied_end` is the first log position (slot) not yet applied. A
 *batch* is the list of commands in one slot. The *state hash* is a running digest of all changes, which replicas compare
@@ -43,7 +44,7 @@ class LeaseTable:
     ) -> None:
         self._connection = connection
         self._hash = state_hash
-        self._cache: dict[int, tuple[int, int, int]] = {}  # rows by id
+        self._cache: dict[int, tuple[int, int, int]] = {}  # (id, TTL, slot of the grant) by id
         self._pending: dict[int, tuple[int, int, int]] = {}  # granted, but not yet written
         self._changed: dict[int, Lease] = {}
         self.highest_ballot = highest_ballot

@@ -3,7 +3,7 @@
 The acceptor log converts every `sqlite3.Error` and `OSError` into one of these.
 
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
-in a separate file, to detect lost commits. A *reset* replaces a corrupt log with an empty one, with which the node
+in a separate file, to detect lost writes. A *reset* replaces a corrupt log with an empty one, with which the node
 joins the cluster again.
 """
 
@@ -32,7 +32,7 @@ class WrongNode(StorageError):
 
 
 class MixedFiles(StorageError):
-    """The database and the high-water file are intact but come from different data directories."""
+    """The log's SQLite database and its high-water file are intact but come from different data directories."""
 
     def __init__(self, directory: Path, *, in_database: str, in_file: str) -> None:
         super().__init__(
@@ -42,7 +42,7 @@ class MixedFiles(StorageError):
 
 
 class WrongReadMode(StorageError):
-    """The configured read mode differs from the one fixed at cluster bootstrap."""
+    """The configured read mode (quorum check or leader lease) differs from the one fixed at cluster bootstrap."""
 
     def __init__(self, directory: Path | str, *, stored_lease_ms: int, given_lease_ms: int) -> None:
         old, new = (f"lease of {ms} ms" if ms else "quorum" for ms in (stored_lease_ms, given_lease_ms))
@@ -122,7 +122,11 @@ class LogRollbackDetected(_CorruptLog):
 
 
 class UnfinishedReset(_CorruptLog):
-    """A reset of the log was interrupted, or was made by a release that kept the acceptor's identity."""
+    """A reset of the log was interrupted.
+
+    Earlier kvstore releases emptied a corrupt log and then fetched the lost votes from peers. A log that still lacks
+    those votes also raises this error.
+    """
 
     def __init__(self) -> None:
         super().__init__("an earlier reset of the acceptor log has not finished")

@@ -75,7 +75,8 @@ def test_both_wildcards_share_one_socket_and_are_not_advertised(run_main):
 
 def test_every_etcd_flag_is_declared_once_and_has_its_variable():
     declared = [(flag, parameter.name) for parameter in command.params for flag in parameter.opts]
-    for flag in Path(__file__).with_name("etcd_flags.txt").read_text().partition("\n")[2].split():
+    _heading, _, flags = Path(__file__).with_name("etcd_flags.txt").read_text().partition("\n")
+    for flag in flags.split():
         name = flag.removeprefix("experimental-")
         assert declared.count((f"--{name}", name.replace("-", "_"))) == 1, flag
 

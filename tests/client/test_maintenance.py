@@ -1,4 +1,4 @@
-"""The maintenance API against kvstore and etcd."""
+"""The maintenance API against kvstore and etcd. The `store` fixture is the server's endpoint."""
 
 import hashlib
 

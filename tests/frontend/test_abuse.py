@@ -1,6 +1,7 @@
 """A misbehaving gRPC client may lose its connection, but must not affect other clients.
 
-Raw HTTP/2 is built with `frame(type, flags, stream id, payload)`. Calls block while `replica.quorum` is cleared.
+Raw HTTP/2 is built with `frame(type, flags, stream id, payload)`. The server has a fake replica, whose calls block
+while its `quorum` event is cleared. A connection is *sniffing* until its first bytes reveal the HTTP version.
 """
 
 import asyncio
@@ -126,11 +127,11 @@ async def test_unread_responses_evict_largest_connection(monkeypatch):
     async with serve() as server:
         buffers = server.frontend._dispatcher.buffers
         await server.call("KV/Put", put(b"large", bytes(1_000_000)))
-        async with connect(server) as (greedy, first), connect(server) as (_, second):
+        async with connect(server) as (first_reader, first), connect(server) as (_, second):
             first.write(HTTP2_HANDSHAKE + b"".join(requests))
             await until(lambda: buffers.bytes > 2_900_000)
             second.write(HTTP2_HANDSHAKE + b"".join(requests[:2]))
-            await until_closed(greedy)
+            await until_closed(first_reader)
             await until(lambda: 1_900_000 < buffers.bytes < 2_000_100)
             assert server.frontend.connections == 2  # `server.channel` and `second`
             await assert_serving(server)
@@ -144,11 +145,11 @@ async def test_incomplete_requests_evict_largest_connection(monkeypatch):
     chunk = frame(DATA, 0, 1, bytes(10_000))
     async with serve() as server:
         buffers = server.frontend._dispatcher.buffers
-        async with connect(server) as (greedy, first), connect(server) as (_, second):
+        async with connect(server) as (first_reader, first), connect(server) as (_, second):
             first.write(HTTP2_HANDSHAKE + start + chunk * 100)
             await until(lambda: buffers.bytes > 1_000_000)
             second.write(HTTP2_HANDSHAKE + start + chunk * 80)
-            await until_closed(greedy)
+            await until_closed(first_reader)
             await until(lambda: 800_000 < buffers.bytes < 801_000)
             await server.call("KV/Put", put(b"large", bytes(500_000)))
             assert server.frontend.connections == 2  # `server.channel` and `second`

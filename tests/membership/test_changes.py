@@ -1,7 +1,8 @@
 """Adding, promoting, moving and removing members, and raising the cluster version.
 
 A node's *number* is its member id. A configuration's *epoch* increases by one with each change. *Padding* is the no-ops
-that advance the log to the slot where a decided configuration takes effect.
+that advance the log to the slot where a decided configuration takes effect. A *checkpoint* makes a node's applied state
+durable. `via` is the node that receives a request.
 """
 
 import pytest
@@ -177,7 +178,8 @@ def test_recovered_proposal_of_a_deposed_leader_does_not_undo_a_change() -> None
         values = [entry.value for entry in node.log.read_decided(Slot(0), Slot(20), bytes_max=1 << 20)]
         assert [value.addresses[4] for value in values if isinstance(value, Configuration)] == ["kept:1", "lost:1"]
         assert node.replica.configurations()[-1].configuration.addresses[4] == "kept:1"
-        assert b"kept:1" in node.store.configurations()[-1][1]
+        _from_slot, encoded = node.store.configurations()[-1]
+        assert b"kept:1" in encoded
 
 
 @pytest.mark.parametrize("via", [1, 2])
@@ -217,7 +219,7 @@ def test_last_voter_rebuilds_its_state_from_the_log() -> None:
     cluster = Cluster(2)
     cluster.put()
     cluster.change(RemoveMember(2))
-    cluster.stop(1).load_state(b"")
+    cluster.stop(1).load_state(b"")  # an empty state database
     cluster.start(cluster[1])
     assert cluster.put().header.revision == 3
 

@@ -41,7 +41,7 @@ def addresses() -> dict[NodeId, str]:
 
 @contextlib.asynccontextmanager
 async def serve_hello(node_id: NodeId, addresses: dict[NodeId, str]) -> AsyncIterator[ClusterBootstrap]:
-    """Start a node that serves `Hello` but does not poll yet."""
+    """Start a node that is not a member yet: it answers `Hello`, but does not poll the others."""
     bootstrap = ClusterBootstrap(node_id=node_id, storage_id=make_storage_id(node_id), peers=addresses)
     async with listening(port=port_of(addresses[node_id]), member=False, handle_hello=bootstrap.handle_hello):
         yield bootstrap
@@ -94,7 +94,7 @@ async def test_failure_is_returned_while_another_peer_is_down(addresses) -> None
 
 async def test_malformed_replies_and_errors_are_retried(addresses, caplog: pytest.LogCaptureFixture) -> None:
     del addresses[THREE]
-    bad_replies = [b"\xff", None]
+    bad_replies = [b"\xff", None]  # invalid protobuf, then a gRPC error
     two = ClusterBootstrap(node_id=TWO, storage_id=make_storage_id(2), peers=addresses)
 
     async def hello(raw: bytes, context: grpc.aio.ServicerContext) -> bytes:

@@ -7,6 +7,7 @@ node 1 no longer reads locally. The cluster's checker fails on any stale read.
 
 `cluster.core(n)` is node n's `Paxos` object. A ballot is (round, node id). `decided_end` is the first undecided slot
 (log position). `read_round` numbers a leader's heartbeats. `window_free` is how many more values a leader may propose.
+A restarted node has forgotten its grants, so it ignores all candidates until `restart_hold_until`.
 """
 
 import pytest
@@ -30,7 +31,8 @@ from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Payl
 from tests.paxos.cluster import Cluster
 
 LEASE_S = 0.5
-DRIFT = 0.1  # the default of PaxosConfig
+DRIFT = 0.1  # the default of PaxosConfig.clock_drift_max
+BEFORE_STEP_DOWN_S = 0.95  # just under the election timeout, after which an isolated leader steps down
 
 
 def leased_cluster(voters: int = 3, *, lease_s: float = LEASE_S, **settings: object) -> Cluster:
@@ -82,7 +84,7 @@ def report_leader_down(cluster: Cluster, *nodes: int) -> None:
         cluster.link_lost(node_id, 1)
 
 
-def run_until_failover(cluster: Cluster, *, within_s: float = 0.95) -> float:
+def run_until_failover(cluster: Cluster, *, within_s: float = BEFORE_STEP_DOWN_S) -> float:
     """Run until a new leader has decided a write without node 1 noticing. Return the elapsed time."""
     start = cluster.now
     while not (successors := [n for n in cluster.leaders() if n != 1 and cluster.core(n).window_free]):
@@ -322,7 +324,7 @@ def test_restarted_acceptor_waits_one_lease(crash_after_s: float) -> None:
     while cluster.now - start < LEASE_S - 0.002:
         cluster.run(0.002, step_s=0.001)
         assert cluster.leaders() == [NodeId(1)]
-    run_until_failover(cluster, within_s=2.0 if not crash_after_s else 0.95)
+    run_until_failover(cluster, within_s=2.0 if not crash_after_s else BEFORE_STEP_DOWN_S)
     assert not reads_locally(cluster, 1)
 
 
@@ -345,13 +347,13 @@ def test_no_wait_after_restart_when_leases_are_disabled() -> None:
 def test_restart_waits_for_longest_known_lease() -> None:
     first = Configuration(epoch=1, voters=(NodeId(1),), lease_ms=200)
     second = Configuration(epoch=2, voters=(NodeId(1),), lease_ms=700)
-    in_state = (EffectiveConfiguration(Slot(0), first),)
+    applied = (EffectiveConfiguration(Slot(0), first),)
     accepted = {
         Slot(4): AcceptedValue(Ballot(1, NodeId(1)), second),
         Slot(5): AcceptedValue(Ballot(1, NodeId(1)), Payload(b"x")),
     }
-    assert DurableState(configurations=in_state).lease_s == 0.2
-    assert DurableState(configurations=in_state, accepted=accepted).lease_s == 0.7
+    assert DurableState(configurations=applied).lease_s == 0.2
+    assert DurableState(configurations=applied, accepted=accepted).lease_s == 0.7
 
 
 # Changing the lease duration

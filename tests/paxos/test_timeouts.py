@@ -1,7 +1,8 @@
 """Adaptive timeouts (RFC 6298) and validation of the settings that bound them.
 
 The retransmission timeout (RTO) for reaching a quorum is the smoothed round-trip time (SRTT) plus four times its
-variation (RTTVAR), or three times the first sample. The election timeout is at least twice the RTO.
+variation (RTTVAR), or three times the first sample. The election timeout is at least twice the RTO. A Prepare or Accept
+is resent after `resend_s`: the RTO, but at least three heartbeat intervals.
 """
 
 import pytest
@@ -69,6 +70,7 @@ def test_follower_adopts_leader_estimate() -> None:
 
 
 def test_one_pre_vote_is_timed_at_a_time() -> None:
+    """The integers are pre-vote ids. A reply to the timed pre-vote returns all responders, including the candidate."""
     timeouts = make_timeouts()
     timeouts.on_pre_vote_sent(1, NODE_1, now=0.0)
     timeouts.on_pre_vote_sent(2, NODE_1, now=0.6)
@@ -93,7 +95,7 @@ def test_timing_of_unanswered_pre_vote_expires() -> None:
 def test_invalid_settings_are_rejected() -> None:
     with pytest.raises(ValueError, match="heartbeat"):
         PaxosConfig(node_id=node(1), heartbeat_s=1.0, election_timeout_s=1.0)
-    with pytest.raises(ValueError, match="alpha"):
+    with pytest.raises(ValueError, match="alpha"):  # the number of slots until a membership change takes effect
         PaxosConfig(node_id=node(1), alpha=4, inflight_slots_max=5)
     with pytest.raises(ValueError, match="timeout_growth_max"):
         PaxosConfig(node_id=node(1), timeout_growth_max=0.5)

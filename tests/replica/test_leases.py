@@ -1,8 +1,8 @@
 """Lease renewal and expiry in a cluster, including leader changes.
 
-`cluster.ready` and `elect` return the members, leader first. `iterate` runs one pass of a node's main loop, and
-`settle` runs all nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that
-a node has not applied.
+`cluster.ready` and `elect` return the members, leader first; `ready` also makes one write through each. `iterate` runs
+one pass of a node's main loop, and `settle` runs all nodes until they are idle, without advancing time. `applied_end`
+is the first slot (log position) that a node has not applied.
 """
 
 from collections.abc import Callable

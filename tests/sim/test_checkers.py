@@ -2,6 +2,9 @@
 
 `decided_end` and `applied_end` are the first slots that a node has not decided and not applied. `read_round` numbers a
 leader's heartbeats. A failure message starts with the name of the violated invariant.
+
+A value is *chosen* once a quorum has accepted it, and *decided* at a node that knows this. *Commit* refers to SQLite. A
+*reset* discards an acceptor's log, which is allowed only if it is corrupt, as recorded in `identity.lost`.
 """
 
 from collections.abc import Callable
@@ -291,8 +294,11 @@ def _nondeterministic_hash(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(StateHash, "end_slot", end_slot)
 
 
-def _commit_without_progress(patch: pytest.MonkeyPatch) -> None:
-    """Commit the responses cached for retries without the applied index. The store itself would detect extra keys."""
+def _commit_without_applied_end(patch: pytest.MonkeyPatch) -> None:
+    """Commit the responses cached for client retries, but not the matching `applied_end`.
+
+    Committing keys instead would not test the checker, because the store detects that by itself.
+    """
     original = Store.apply_in_steps
 
     def apply(self: Store, slot: int, batch: CommandBatch | None, **options: Any) -> Any:
@@ -328,7 +334,7 @@ def _raise_in_apply(patch: pytest.MonkeyPatch) -> None:
     ("inject_bug", "invariant"),
     [
         (_nondeterministic_hash, "Determinism"),
-        (_commit_without_progress, "Atomic apply"),
+        (_commit_without_applied_end, "Atomic apply"),
         (_drop_prev_kv, "Linearizability"),
         (_never_campaign, "Liveness"),
         (_raise_in_apply, "Assertions"),

@@ -1,7 +1,7 @@
 """One TLS connection: moves bytes between a socket, an `ssl.SSLObject` and an asyncio protocol.
 
-asyncio's own TLS transport is not used because it cannot pace handshakes, and because it closes a failed handshake
-without sending the alert, which is the other side's only way to learn the cause.
+asyncio's own TLS transport is not used because it cannot rate-limit handshakes, and because it closes a failed
+handshake without sending the alert, which is the other side's only way to learn the cause.
 """
 
 import asyncio
@@ -73,7 +73,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         Args:
             check: Applied to the other side's certificate once it is verified and known not to be revoked.
             server_name: The host that was dialed, or None for an accepted connection.
-            pace: Entered around each computation, which it may delay.
+            pace: Returns a context manager that wraps each CPU-heavy step of the handshake and may delay it.
 
         Raises:
             TlsError: If the handshake fails or the certificate is rejected.
@@ -214,7 +214,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         """Tell the application, or end the handshake."""
         self._has_input.set()
-        protocol, self._protocol = self._protocol, None  # without the cycle, OpenSSL's buffers are freed at once
+        protocol, self._protocol = self._protocol, None  # break the reference cycle to free OpenSSL's buffers now
         if protocol is not None:
             protocol.connection_lost(self._error or error)
 

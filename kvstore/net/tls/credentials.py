@@ -145,7 +145,7 @@ class Credentials:
             logger.info("reloaded TLS certificates", extra={"file": path, "expires": loaded.certificate.not_after})
 
     def _check_replacement(self, loaded: LoadedFiles) -> str | None:
-        """Return a reason for others to reject the new certificate that does not apply to the current one."""
+        """Return a reason why clients or other nodes would reject the new certificate but not the current one."""
         checks: list[Callable[[LoadedFiles], str | None]] = [
             lambda files: self._check_own(files.certificate),
             lambda files: self._check_not_revoked([files.certificate, *files.intermediates]),
@@ -248,7 +248,7 @@ def _context(config: TlsConfig, *, is_server: bool) -> ssl.SSLContext:
         if config.trusted_ca_file is not None:
             context.verify_mode = ssl.CERT_REQUIRED if config.require_certificate else ssl.CERT_OPTIONAL
     else:
-        context.check_hostname = False  # `Certificate.check_node` takes its place; the chain is still verified
+        context.check_hostname = False  # `Certificate.check_node` checks the names; OpenSSL verifies the chain
         context.set_alpn_protocols(["h2"])
     try:
         context.set_ciphers(_openssl_ciphers(config.cipher_suites))

@@ -5,7 +5,8 @@ for the loop to perform. An iteration of the loop drains the inbox and performs 
 after an input arrives, or at the replica's next deadline on the node's clock.
 
 State that survives a crash belongs to `process.Process`. Names in `_end` are exclusive bounds: `applied_end` is the
-first slot that has not been applied.
+first slot that has not been applied. To *commit* is to write to disk: to the acceptor log or, in `on_commit`, to the
+state database. To *confirm* a read is to obtain its read index.
 """
 
 from collections import deque
@@ -68,8 +69,8 @@ _DEADLINE_SLACK_S: Final = 1e-6  # so that rounding never fires a timer before i
 class ProcessSettings:
     """Settings shared by all nodes. Each node substitutes its own id in `paxos` and `replica` when it starts.
 
-    With `inline_commits` a node blocks on each log write, as the server does. Without it, iterations continue and
-    several writes may be pending at a crash, which `Paxos` also supports.
+    With `inline_commits` a node waits for each log write within the iteration, as the server does. Without it,
+    iterations continue and several writes may be pending at a crash, which `Paxos` also supports.
 
     With `thrifty_heartbeats` a busy leader delays heartbeats to members outside its fastest majority, like the server.
     """
@@ -89,7 +90,8 @@ class Incarnation:
     """A node's process from start to crash. It recovers from disk on construction and is idle until `wake`.
 
     Args:
-        node_id: The machine. Paxos and its checker use `log.acceptor_id`, which differs after a replacement.
+        node_id: The id of the simulated machine (host). Paxos and its checker know the node by `log.acceptor_id`,
+            which is new each time the member's disk is replaced.
         kill: Crashes this process, given a reason.
         shut_down: Stops this node for good, given a reason.
         fetch_snapshot: Requests a snapshot from the given machine.
@@ -163,7 +165,7 @@ class Incarnation:
         loop = SimulatedEventLoop(scheduler, clock, self.post)
         self.locks = LockHandler(node_id, self.store, self.handler, loop, self.post)
         self.handshaker = Handshaker(self.log)
-        self.routes = self.handshaker.routes()
+        self.routes = self.handshaker.routes()  # machine ids by acceptor id
         self.acceptors: dict[NodeId, NodeId] = {}
         """The acceptor that was last connected on each machine."""
         self.failpoint = Failpoint()
@@ -251,7 +253,7 @@ class Incarnation:
     # The loop
 
     def run_iteration(self, *, inline_commits: bool) -> None:
-        """Run an iteration now and switch the commit mode, for tests that drive the node without the scheduler."""
+        """Run an iteration now and set `inline_commits`, for tests that drive the node without the scheduler."""
         self._inline_commits = inline_commits
         self._iterate()
 

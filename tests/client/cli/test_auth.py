@@ -1,4 +1,7 @@
-"""`kv-client user`, `role` and `auth`, and the certificate and password options."""
+"""`kv-client user`, `role` and `auth`, and the certificate and password options.
+
+The `store` fixture is the endpoint of a kvstore or etcd server.
+"""
 
 import json
 import os
@@ -113,7 +116,7 @@ def test_certificates_from_options_url_and_environment(kv_cluster, monkeypatch, 
         shop = web.namespace("shop/")  # needs no permission outside its prefix
         with shop.lock("job"):
             shop.update("k", lambda _: "v")
-        with shop.mirror("") as mirror:
+        with shop.mirror("") as mirror:  # a local copy of the keys, kept up to date by a watch
             admin.auth.revoke_permission("shop", "shop/", prefix=True)
             revision = admin.put("shop/k", "new").revision
             until_blocking(lambda: isinstance(mirror.error, PermissionDenied))

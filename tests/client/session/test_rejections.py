@@ -2,8 +2,8 @@
 
 The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
 recognize a retried write by its sequence number. `driver` plays the server and the clock for the client's
-`SessionEngine`. A write is in doubt if an unanswered attempt may have been applied. `acknowledged_below` is the lowest
-sequence number whose response the client still awaits.
+`SessionEngine`. A write is in doubt if an unanswered attempt may have been applied; an error is definite if no attempt
+was. `acknowledged_below` is the lowest sequence number whose response the client still awaits.
 """
 
 import pytest
@@ -15,6 +15,8 @@ from kvclient.results import PutResult
 from kvproto.session_pb2 import Error, ServerBatch
 
 from tests.client.session.driver import SESSION_EXPIRED, EngineDriver, get, put, unavailable
+
+FIRST_BACKOFF_MAX_S = 0.02
 
 
 @pytest.mark.parametrize(
@@ -51,7 +53,7 @@ def test_rejection_maps_to_a_definite_error(driver, code, text, kind):
         ),
     ],
 )
-def test_rejected_retry_is_definite_only_if_it_covers_all_attempts(driver, code, text, kind):
+def test_rejected_retry_is_definite_only_if_earlier_attempts_must_have_failed_too(driver, code, text, kind):
     call = put()
     driver.start(call)
     driver.lose_stream()
@@ -77,8 +79,8 @@ def test_unavailable_write_is_retried_with_the_same_sequence(driver, unknown):
     driver.start(call)
     driver.reject(sequence=1, error=unavailable(unknown=unknown))
     assert driver.take_batch() is None
-    assert driver.now < driver.engine.next_deadline() <= driver.now + 0.02
-    driver.wait(0.02)
+    assert driver.now < driver.engine.next_deadline() <= driver.now + FIRST_BACKOFF_MAX_S
+    driver.wait(FIRST_BACKOFF_MAX_S)
     assert driver.take_sequences() == [1]
     driver.ack_put(sequence=1, revision=5)
     assert call.future.outcome == PutResult(5)
@@ -133,7 +135,7 @@ def test_no_late_retry_after_session_renewal(driver):
     driver.wait(2 - WRITE_RETRY_MARGIN_S)
     driver.reject(sequence=1, error=SESSION_EXPIRED)
     driver.reject(sequence=2, error=SESSION_EXPIRED)
-    driver.lose_stream(None)
+    driver.lose_stream(failure=None)
     driver.wait(WRITE_RETRY_MARGIN_S / 2)
     driver.open(session=8)
     assert [(e.session, e.put.key) for e in driver.take_batch().entries] == [(8, b"b")]
@@ -161,7 +163,7 @@ def test_unavailable_read_is_retried(driver):
     batch = ServerBatch()
     batch.reads.add(number=1).error.CopyFrom(unavailable("etcdserver: request timed out"))
     driver.receive(batch)
-    driver.wait(0.02)
+    driver.wait(FIRST_BACKOFF_MAX_S)
     assert [read.number for read in driver.take_batch().reads] == [2]
     batch = ServerBatch()
     batch.reads.add(number=2).range.SetInParent()

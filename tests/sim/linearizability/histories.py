@@ -60,7 +60,7 @@ def failed(client, start, end, action, **fields):
 @dataclass
 class Execution:
     history: History
-    log: list[tuple[int, tuple[Command, ...]]]
+    log: list[tuple[int, tuple[Command, ...]]]  # (log position, its commands)
 
     @property
     def logs(self):
@@ -170,7 +170,7 @@ def _trim_response(rng: Random, action: object, response: Response) -> Response:
     return response if rng.random() < 0.3 else replace(response, entries=None)
 
 
-def make_action(rng: Random, keys: int, value: bytes, revisions: int):
+def make_action(rng: Random, keys: int, value: bytes, current_revision: int):
     key = b"k%d" % rng.randrange(keys)
     kind = rng.random()
     if kind < 0.35:
@@ -189,7 +189,7 @@ def make_action(rng: Random, keys: int, value: bytes, revisions: int):
     elif compare == "version":
         expected = rng.randrange(3)
     else:
-        expected = rng.choice([0, rng.randrange(2, revisions + 2)])
+        expected = rng.choice([0, rng.randrange(2, current_revision + 2)])
     return CompareAndSwap(key, compare, expected, None if rng.random() < 0.2 else value)
 
 

@@ -8,17 +8,17 @@ import os
 import signal
 
 POINTS = (
-    "commit.before",
+    "commit.before",  # a durable write to the local Paxos log
     "commit.after",
-    "send.before",
+    "send.before",  # sending messages to peers
     "send.after",
-    "apply.before",
+    "apply.before",  # applying log entries to the state machine
     "apply.after",
-    "truncate.before",
+    "truncate.before",  # deleting the oldest log entries
     "truncate.after",
-    "join.replied",
+    "join.replied",  # this node's request to join a cluster has returned
     "snapshot.fetched",
-    "install.before",
+    "install.before",  # replacing the state database with a fetched snapshot
     "install.after",
 )
 ENV_VAR = "KV_FAILPOINTS"

@@ -41,8 +41,8 @@ __all__ = ["AsyncLease", "AsyncLeases", "Lease", "Leases"]
 DEFAULT_TTL_S: Final = 10  # outlasts a leader election, yet frees a crashed holder's lock quickly
 RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thirds for retries
 RETRY_INTERVAL_S: Final = 0.05
-INTERRUPTED_WAIT_S: Final = 1.0  # for a revocation after Ctrl-C or a cancellation
-CLOCK_CHECK_S: Final = 1.0  # asyncio's timers stop while the machine sleeps
+INTERRUPTED_WAIT_S: Final = 1.0  # how long to wait for a revocation after Ctrl-C or a cancellation
+CLOCK_CHECK_S: Final = 1.0  # the longest wait between checks, as asyncio's timers stop while the machine sleeps
 
 T = TypeVar("T")
 
@@ -67,6 +67,7 @@ def _revoke_call(lease_id: int) -> Call[int]:
 
 def _keep_alive_call(lease_id: int) -> Call[int]:
     # LeaseKeepAlive is a streaming RPC, but one request and one response look like a unary call on the wire.
+    # It counts as a read because it is safe to repeat.
     request = rpc.LeaseKeepAliveRequest(ID=lease_id)
     method = "/etcdserverpb.Lease/LeaseKeepAlive"
     return Call(method, request, rpc.LeaseKeepAliveResponse, lambda response: response.TTL, is_read=True)
@@ -411,7 +412,7 @@ class AsyncLeaseHolder:
         await self._release()
 
     async def _release(self) -> None:
-        """Release the resource if it is held. A block may already have done so before it ends."""
+        """Release the resource if it is held. The body of a `with` block may already have released it."""
         if self._keep_alive is not None:
             await self._keep_alive.stop(self._timeout_s)
 

@@ -5,8 +5,6 @@ equal and the method's `BatchHandler` accepts them. Cancelling one of several ca
 
 All other calls are handled as streams, with backpressure in both directions: unconsumed requests keep the client's
 flow-control window closed, and unread responses block the handler.
-
-A call's *head* is its parsed request headers: path, timeout and metadata.
 """
 
 import asyncio
@@ -36,7 +34,7 @@ from kvstore.net.http2 import (
 )
 
 UNREAD_BYTES_MAX: Final = 64 << 20
-"""A connection with more unsent response bytes than this has its reads rejected."""
+"""A connection with more unsent response bytes than this has its key-value reads rejected."""
 STALL_CHECK_S: Final = 30.0
 """A preface, frame, header block or message that is incomplete at two checks in a row ends its connection."""
 _LARGE_BYTES: Final = 64 << 10  # a larger response is flushed at once
@@ -164,7 +162,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._buffered_bytes = 0
         self._is_throttled = False  # reading is paused after too many logins
         self._tasks = _CallTasks()
-        self._admission = Admission(dispatcher)
+        self._admission = Admission(dispatcher)  # this connection's quota of concurrent calls and request bytes
         self._groups: dict[int, _CallGroup] = {}  # by id(headers): calls with equal headers share one object
         self._last_request_at = 0.0
         self._stall_timer = self._loop.call_later(STALL_CHECK_S, self._check_stalled, self._connection.incomplete())
@@ -350,7 +348,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     else:
                         self._calls.respond(stream_id, response)
                         if len(response) > _LARGE_BYTES:
-                            self._flush()  # so that `_has_capacity` counts it before the next read runs
+                            self._flush()  # so that `_has_capacity` counts it before the next key-value read runs
                     completed += 1
                 self._flush()  # now, because the node may be about to block on its disk
             except Exception as error:
@@ -413,7 +411,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _send_response(self, stream_id: int, data: bytes | list[bytes]) -> None:
         self._calls.respond(stream_id, data)
         if isinstance(data, list) or len(data) > _LARGE_BYTES:
-            self._flush()  # so that `_has_capacity` counts it before the next read runs
+            self._flush()  # so that `_has_capacity` counts it before the next key-value read runs
         else:
             self._flush_soon()
 

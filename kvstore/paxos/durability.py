@@ -33,7 +33,7 @@ class AcceptRecord:
 
 @dataclass(frozen=True, slots=True)
 class LearnRecord:
-    """`value` is known to be chosen in `slot`. This is not a vote, and `ballot` implies no promise."""
+    """`value` is known to be decided in `slot`. This is not a vote, and `ballot` implies no promise."""
 
     slot: Slot
     ballot: Ballot
@@ -53,7 +53,7 @@ class Write:
 
 @dataclass(frozen=True, slots=True)
 class AcceptedValue:
-    """The latest record of a slot. `learned` is set if the value is known to be chosen."""
+    """The latest record of a slot. `learned` is set if the value is known to be decided."""
 
     ballot: Ballot
     value: Value
@@ -89,7 +89,7 @@ class DurableState:
 
     @property
     def lease_s(self) -> float:
-        """The longest read lease that this node may have granted before it stopped."""
+        """The longest read lease (a pledge to elect no other leader) that this node may have granted earlier."""
         values: list[Value] = [entry.configuration for entry in self.configurations]
         values += [accepted.value for accepted in self.accepted.values()]
         return max(value.lease_ms for value in values if isinstance(value, Configuration)) / 1000
@@ -181,7 +181,7 @@ class Outbox:
         self.to_self: deque[Message] = deque()
 
     def send(self, to: NodeId, message: Message) -> None:
-        """Send `message` with the next effects."""
+        """Send `message` without waiting for the disk."""
         self._post(Envelope(to, message))
 
     def send_when_durable(self, to: NodeId, message: Message) -> None:

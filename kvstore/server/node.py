@@ -11,8 +11,9 @@ that neither waits for the next commit.
 
 A *quarantined* node has found its state corrupt: it still votes, but serves no clients. A *session* is not etcd's
 lease-based one: it numbers a client's writes and caches their responses, so that a retry is applied only once.
-`decided_end` and `applied_end` are etcd's commit and applied index as exclusive bounds. A configuration's *epoch* rises
-with each membership change.
+`decided_end` and `applied_end` are etcd's commit and applied index as exclusive bounds; otherwise *commit* means a
+local SQLite commit. A configuration's *epoch* rises with each membership change. `node_number` turns a node's id in
+Paxos, which changes when the node is replaced, into the member id that clients see.
 """
 
 import asyncio
@@ -510,7 +511,7 @@ class Node:
                 if type(step) is Respond:
                     await asyncio.sleep(0)
             if now >= self._thrifty.deadline:
-                self._send(())
+                self._send(())  # sends only the delayed heartbeats
             if not self.replica.is_quarantined:
                 self._notify_applied()
             if self._awaits_promotion and not self.status().is_learner:

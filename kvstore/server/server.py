@@ -223,7 +223,7 @@ class Server:
             on_corruption=lambda error: self._required_node().quarantine(error),
         )
         self._crashing = self._is_leaving = False
-        self._is_verified = False
+        self._is_verified = False  # whether state.db was closed cleanly or has been checked for corruption
         self.has_been_member = False
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
@@ -271,7 +271,7 @@ class Server:
             node_id=config.node_id,
             storage_id=log.identity.storage_id,
             peers=peers if cluster is None else cluster.peers,
-            settings=_describe_shared_settings(config, origin=read_origin(connection)),
+            settings=_describe_shared_settings(config, restored_from=read_origin(connection)),
             identity=None if cluster is None else ClusterIdentity(cluster.cluster_id, cluster.storage_ids),
         )
         transport = self._create_transport(log, store, bootstrap)
@@ -320,7 +320,7 @@ class Server:
         assert log.cluster_info is not None
         transport.connect(log.cluster_info.cluster_id, node.configuration())
         if not self._is_verified:
-            return  # quarantined: the node has joined only to raise the CORRUPT alarm
+            return  # quarantined: the node has connected to its peers only to raise the CORRUPT alarm
         frontend.resume(methods)
         self._start_maintenance(node, log, store, space)
         self._run_until_stop(apply_root_password(config.data_dir, node, self._audit), name="root password")
@@ -513,7 +513,7 @@ class Server:
         """Verify the tables that loading the key index did not read, and quarantine the node on corruption.
 
         A corrupt page can hide rows without any read failing, so the tables must be checked before use. The node
-        joins its peers only afterwards: as leader it would expire leases that its clients cannot renew.
+        connects to its peers only afterwards: as leader it would expire leases that its clients cannot renew.
         """
         logger.info("verifying state.db after an unclean shutdown")
         try:
@@ -573,7 +573,7 @@ class Server:
             self._frontend.suspend("this node is being removed from the cluster")
             self._is_leaving = True
         elif self._is_leaving:  # it was promoted again
-            self._frontend.resume({})
+            self._frontend.resume({})  # with the same methods as before
             self._is_leaving = False
 
     def _on_stale_incarnation(self, reason: str) -> None:
@@ -641,7 +641,7 @@ async def publish_member(member: PublishMember, node: Node) -> None:
 async def _publish_peer_address(config: ServerConfig, node: Node, acceptor_id: NodeId) -> None:
     """Update this node's peer address in the member list if its settings ask for that, retrying until it is done."""
     address, is_wildcard_host = str(config.advertise_peer), is_wildcard(config.peers[config.node_id].host)
-    # Nodes that join a single node cannot dial a wildcard.
+    # A one-node cluster may be listed under a wildcard such as 0.0.0.0, which nodes that join later cannot dial.
     should_update = config.node_id in config.peer_addresses or (
         is_wildcard_host and len(node.configuration().members) == 1
     )
@@ -670,11 +670,11 @@ async def _warn_while_unreachable(config: ServerConfig, transport: PeerTransport
             logger.warning("peers cannot reach this node; check --advertise-peer and firewalls", extra=fields)
 
 
-def _describe_shared_settings(config: ServerConfig, *, origin: str) -> str:
+def _describe_shared_settings(config: ServerConfig, *, restored_from: str) -> str:
     """Describe the settings that all nodes must share. Peers compare this text, so it is part of the protocol."""
     reads = f"reads by a lease of {config.lease_ms} ms" if config.lease_ms else ""
     token = f"the token {config.cluster_token!r}" if config.cluster_token else ""
-    backup = f"the backup {origin}" if origin else ""
+    backup = f"the backup {restored_from}" if restored_from else ""
     return " and ".join(filter(None, (reads, token, backup)))
 
 

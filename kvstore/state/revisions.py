@@ -36,7 +36,7 @@ _PAGE_ROWS = 512
 _PAGE_BYTES = 1 << 20
 _CACHED_BOUNDS_MAX = 1024
 
-_ABSENT: Final = (b"", 0, 0, 0, 0)
+_ABSENT: Final = (b"", 0, 0, 0, 0)  # what `get` returns for an absent key
 _NO_HEADER: Final = (0,) * len(RowHeader._fields)
 _unpack = ROW_HEADER.unpack
 
@@ -142,7 +142,7 @@ class Revisions:
     def get(self, key: bytes) -> tuple[bytes, int, int, int, int]:
         """Return (value, create revision, mod revision, version, lease). An absent key has version 0."""
         packed = self.index.get(key)
-        if packed and self.rows.end > self._write_start:  # hide the command that is still being applied
+        if packed and self.rows.end > self._write_start:  # hide the write transaction in progress
             (packed,) = finish(self._walk_back([packed], self._write_start))
         if not packed:
             return _ABSENT
@@ -168,6 +168,7 @@ class Revisions:
         keys, rest = self.index.page(span, size, descending=descending, with_deleted=with_deleted)
         headers = self.index.headers(keys)
         yield 1 + len(keys) // 16
+        # A packed header starts with its big-endian row id, so the greatest header is that of the newest row.
         if headers and (with_deleted or _unpack(max(headers))[0] >= rows_end):
             headers = yield from self._walk_back(headers, rows_end)
             keys, headers = list(compress(keys, headers)), list(filter(None, headers))
@@ -183,7 +184,8 @@ class Revisions:
                 if row < rows_end:
                     if not version:
                         headers[position] = b""
-                elif version == 1 and previous < rows_end:  # no row, or a tombstone that may have been collected
+                elif version == 1 and previous < rows_end:
+                    # This row created the key. Its predecessor, if any, is a tombstone that may have been collected.
                     headers[position] = b""
                 else:
                     older[position] = milestone if milestone >= rows_end else previous
@@ -328,7 +330,7 @@ class Revisions:
         if len(keys) < BULK_ROWS_MIN:
             for key in keys:
                 self._hash.add_row(self.rows.end, revision, key, b"", 0, 0, 0)
-                self._append(key, b"", 0, revision, (0, 0))
+                self._append(key, b"", 0, revision, (0, 0))  # a tombstone's create revision and version are 0
         else:
             zeros, records = [0] * len(keys), encode_tombstones(keys, revision)
             old = map(_unpack, self.index.headers(keys))
@@ -336,7 +338,7 @@ class Revisions:
         yield 1 + len(keys) // 2 + sum(map(len, keys)) // BYTES_PER_UNIT
 
     def import_pair(self, pair: KeyValue) -> None:
-        """Append a row with the pair's own revisions and version, outside the log and the state hash."""
+        """Append a row with the pair's own revisions and version, bypassing the Paxos log and the state hash."""
         assert pair.mod_revision >= self.revision, f"revision {pair.mod_revision} follows {self.revision}"
         self._append(pair.key, pair.value, pair.lease, pair.mod_revision, (pair.create_revision, pair.version))
         self._write_start, self.revision = self.rows.end, pair.mod_revision

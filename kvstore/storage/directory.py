@@ -4,11 +4,11 @@ The directory contains:
 
     lock         holds the pid; locked with flock until the process exits
     acceptor.db  the acceptor log: Paxos promises and votes, like etcd's WAL
-    high-water   the last known end of the acceptor log, to detect lost commits
+    high-water   the last known end of the acceptor log, to detect lost records
     state.db     the state machine database
 
 An existing directory keeps its mode, because it may be the root of a volume that belongs to an orchestrator. The files
-are private regardless: the commands create them under umask 077, and `DataDirectory.lock` restores their modes.
+are private regardless: kvstore's programs create them under umask 077, and `DataDirectory.lock` restores their modes.
 """
 
 import fcntl
@@ -34,10 +34,10 @@ _OWN_PREFIXES = (
     "lock",
     "log-put-back",  # marks the acceptor log as an outdated copy
     "new-cluster",
-    "old-cluster",
+    "old-cluster",  # the files that `kv-admin force-new-cluster` replaced
     "reserve",  # disk space that is released when the disk is full
     "state.db",
-    "state-",
+    "state-",  # markers that state.db is corrupt or was closed cleanly
 )
 _STATE_SWAP_LOCK = threading.Lock()
 

@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 ReplyT = TypeVar("ReplyT", bound=Message)
 
 CONNECT_TIMEOUT_S: Final = 3.0
-_ADDRESS_TIMEOUT_S: Final = 0.5
+_ADDRESS_TIMEOUT_S: Final = 0.5  # before the host's next IP address is tried
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class Connector:
     Attributes:
         tls: This node's credentials, or None for plaintext.
         check: Checks that a certificate belongs to the intended node. By default any node at the address will do.
-        is_for_peer_port: False for client ports, whose certificates need not have the names allowed for peers.
+        is_for_peer_port: False for client ports, which are exempt from the allowlist of peer certificate names.
         refusals: By address, the TLS or permission error of the latest unary call, if it had one.
     """
 
@@ -156,7 +156,7 @@ class Connector:
         assert self.tls is not None
         if self.is_for_peer_port and (problem := self.tls.check_allowed(certificate)):
             return problem
-        return self.check(certificate) if self.check else certificate.check_node(None, [address])
+        return self.check(certificate) if self.check else certificate.check_node(node_id=None, addresses=[address])
 
 
 async def _dial(host: str, port: int, protocol: asyncio.Protocol) -> asyncio.Transport:

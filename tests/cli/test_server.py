@@ -1,4 +1,8 @@
-"""The `kv-server` command line: precedence of settings, error messages and log options."""
+"""The `kv-server` command line: precedence of settings, error messages and log options.
+
+The `run_main` fixture runs the command without starting a node. It returns the parsed settings, or else the exit
+status.
+"""
 
 import json
 import logging

@@ -1,4 +1,8 @@
-"""The client's TLS and logins, against kvstore and etcd: error messages, certificate rotation and revoked tokens."""
+"""The client's TLS and logins, against kvstore and etcd: error messages, certificate rotation and revoked tokens.
+
+The fixtures `store` (the endpoint of a single-node kvstore or etcd) and `server` (an API server) do not use TLS. A
+`pipelined` client batches its calls on one stream instead of making unary RPCs.
+"""
 
 import asyncio
 import logging

@@ -1,4 +1,7 @@
-"""Leases and keys with a TTL against kvstore and etcd, and unit tests of the lease deadline and cancel scope."""
+"""Leases and keys with a TTL against kvstore and etcd, and unit tests of the lease deadline and cancel scope.
+
+The `store` fixture is the endpoint of a single-node kvstore or etcd.
+"""
 
 import asyncio
 import time
@@ -63,7 +66,7 @@ def test_low_level_lease_calls(client):
     assert 0 < status.ttl_s <= 60
     assert client.leases.keep_alive(lease.lease_id) == 60
     assert client.leases.all() == (lease.lease_id,)
-    assert client.leases.revoke(lease.lease_id) == 3
+    assert client.leases.revoke(lease.lease_id) == 3  # the revision that deleted the key
     assert client.get("a") is None
 
 
@@ -208,7 +211,7 @@ async def test_slow_renewal_still_counts_after_the_next_endpoint_is_tried():
         async with AsyncClient(endpoints) as client, client.lease(6) as lease:
             if not slow.replica.store.leases():  # the renewal goes first to the server that granted the lease
                 slow, silent = silent, slow  # noqa: PLW2901
-            slow.replica.quorum.clear()
+            slow.replica.quorum.clear()  # the fake replica blocks renewals until this event is set
             silent.replica.quorum.clear()
             await silent.replica.has_waiters.wait()
             slow.replica.quorum.set()

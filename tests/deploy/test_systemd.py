@@ -16,6 +16,7 @@ pytestmark = NEEDS_NAMESPACES
 
 UNITS = ROOT / "deploy/systemd"
 SERVER, BACKUP = "kvstore.service", "kvstore-backup.service"
+SERVICE_USER = "900:900"  # an arbitrary unprivileged uid:gid
 
 
 def settings(unit: str, name: str) -> list[str]:
@@ -48,8 +49,8 @@ def test_commands_form_a_cluster_and_back_it_up(tmp_path: Path) -> None:
             for name in settings(SERVER, "StateDirectory") + settings(BACKUP, "StateDirectory"):
                 (machine / name).mkdir(mode=0o700)
                 mounts[f"/var/lib/{name}"] = machine / name
-            subprocess.run(["chown", "-R", "900:900", machine], check=True)
-            host = hosts[machine.name] = network.add_host(user="900:900", mounts=mounts)
+            subprocess.run(["chown", "-R", SERVICE_USER, machine], check=True)
+            host = hosts[machine.name] = network.add_host(user=SERVICE_USER, mounts=mounts)
             host.start(settings(SERVER, "ExecStart"))
         network.publish({name: host.address for name, host in hosts.items()})
         until_blocking(lambda: "ready to serve" in host.log.read_text())

@@ -13,15 +13,16 @@ def main() -> None:
     arguments = sys.argv[1:]
     own_id = arguments[arguments.index("--id") + 1]
     peers = dict(peer.split("=") for peer in arguments[arguments.index("--peers") + 1].split(","))
-    host, port = peers[own_id].split(":")
+    host, peer_port = peers[own_id].split(":")
+    client_port = int(peer_port) - 1
     if "--fail" in arguments:
         print("injected failure", file=sys.stderr)
         sys.exit(2)
     signal.signal(signal.SIGTERM, signal.SIG_IGN if "--ignore-sigterm" in arguments else lambda *_: os._exit(0))
-    with socket.create_server((host, int(port) - 1)):
+    with socket.create_server((host, client_port)):
         if "--never-ready" not in arguments:
-            print(f"node {own_id}: ready to serve client requests on {host}:{int(port) - 1}", file=sys.stderr)
-        print("KV_FAKE is", os.environ.get("KV_FAKE"), file=sys.stderr)
+            print(f"node {own_id}: ready to serve client requests on {host}:{client_port}", file=sys.stderr)
+        print("KV_FAKE is", os.environ.get("KV_FAKE"), file=sys.stderr)  # shows tests that the environment arrived
         while True:
             signal.pause()
 

@@ -2,6 +2,8 @@
 
 `write_keys(cluster, n)` sets a fixed group of keys to n, and `check_converged(cluster, n)` expects that on every node.
 `KV_FAILPOINTS=NAME=N` makes a node kill itself on reaching the named place in the code for the Nth time.
+`drop_queued_messages` restarts the live nodes, so that a dead one cannot catch up from their send queues. `read_log`
+and `wait_for_log` look at a node's text output, not its Paxos log.
 """
 
 import re

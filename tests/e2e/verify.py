@@ -22,7 +22,7 @@ from tests.e2e.clusters import call, connect, retry, status_of, wait_converged
 from tests.e2e.load import Outcome, Write
 from tests.waiting import WAIT_S
 
-_OPS_MAX = 128
+_OPS_MAX = 128  # the server's default limit on operations per transaction
 _HISTORY_PER_TXN = 8_000_000  # reads times revisions; keeps a transaction within the server's read limits
 _LOG_PAGE_BYTES = 1 << 24
 
@@ -60,7 +60,7 @@ class NodeDisk:
 
 
 def kill_and_read_disks(cluster: LocalCluster) -> list[NodeDisk]:
-    """Kill all nodes once they have committed everything decided so far, and return the contents of their disks.
+    """Kill all nodes once they have saved everything decided so far in state.db, and return their disks' contents.
 
     A node reports a slot as applied before it commits state.db, so this waits on the files. Slots can still be decided
     after the clients have stopped (by an election, for example), so the disks may end at different slots.
@@ -69,10 +69,10 @@ def kill_and_read_disks(cluster: LocalCluster) -> list[NodeDisk]:
         retry(client.get, "linearizable read barrier")
     applied = max(status_of(cluster, node_id).raftAppliedIndex for node_id in cluster.node_ids)
 
-    def committed() -> list[int]:
+    def saved() -> list[int]:
         return [_slots_saved_in_state_db(cluster.node_dir(node_id)) for node_id in cluster.node_ids]
 
-    assert wait_until(lambda: min(committed()) >= applied, timeout_s=WAIT_S), f"committed {committed()} of {applied}"
+    assert wait_until(lambda: min(saved()) >= applied, timeout_s=WAIT_S), f"saved {saved()} of {applied}"
     for node_id in cluster.node_ids:
         cluster.kill(node_id)
     return [read_disk(cluster.node_dir(node_id), node_id) for node_id in cluster.node_ids]

@@ -42,8 +42,9 @@ async def test_range_in_parts_equals_the_whole_response_in_every_protocol(option
         client.send(reads=(Read(number=300, range=request),))
         assert [(read.number, read.range) for read in (await client.receive()).reads] == [(300, expected)]
 
-        expected.header.CopyFrom(header(9))
-        assert len(await server.methods["/etcdserverpb.KV/Range"].handler(request, Context())) > 2
+        expected.header.CopyFrom(header(revision=9))
+        parts = await server.methods["/etcdserverpb.KV/Range"].handler(request, Context())
+        assert len(parts) > 2
         assert await server.call("KV/Range", request) == expected
         _, body = await http_request(server, "POST", "/v3/kv/range", MessageToDict(request))
         assert ParseDict(body, RangeResponse()) == expected
@@ -70,7 +71,7 @@ async def test_large_response_is_written_as_fast_as_the_socket_takes_it():
 
 
 async def test_expensive_writes_are_not_proposed():
-    replica = fill(FakeReplica(), 40)
+    replica = fill(FakeReplica(), keys=40)
     kv = KvService(replica)
     for handle, request in (
         (kv.txn, EXPENSIVE),

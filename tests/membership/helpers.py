@@ -20,6 +20,7 @@ def make_storage_id(name: object) -> bytes:
 
 
 def new_node(node_id: int, addresses: dict[NodeId, str], disk: object = None) -> ClusterBootstrap:
+    """Create a node whose data directory is identified by the label `disk`, by default its node id."""
     return ClusterBootstrap(node_id=NodeId(node_id), storage_id=make_storage_id(disk or node_id), peers=addresses)
 
 

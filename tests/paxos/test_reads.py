@@ -7,6 +7,7 @@ it. `spare` nodes run but are not members yet.
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
 ballot is (round, node id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
 applied. `read_round` numbers a leader's heartbeats. `window_free` is how many more values a leader may propose.
+`drain` returns a node's pending output. `Cluster.flush` delivers messages and completes disk writes until none remain.
 """
 
 import pytest
@@ -126,9 +127,9 @@ def test_heartbeat_below_promise_is_rejected() -> None:
 
 
 def test_read_waits_for_configuration_recovered_in_phase_1() -> None:
-    """A quorum of the old voters must not confirm a read that misses a write chosen by the new voters.
+    """A quorum of the old voters must not confirm a read that misses a write decided by the new voters.
 
-    Slot 0 replaces voters 1, 2, 3 with 4, 5, 6, which then choose slot 2. Nodes 2 and 3 accepted slot 0 without
+    Slot 0 replaces voters 1, 2, 3 with 4, 5, 6, which then decide slot 2. Nodes 2 and 3 accepted slot 0 without
     learning that it was decided, so they elect a leader under the old configuration.
     """
     cluster = Cluster((1, 2, 3), spare=(4, 5, 6), alpha=2, inflight_slots_max=2)
@@ -168,7 +169,7 @@ def test_read_waits_for_configuration_recovered_in_phase_1() -> None:
 def test_read_index_covers_slots_of_retired_configuration() -> None:
     """Node 2 is the only voter of slot 2; node 1 is the only voter of all other slots.
 
-    Node 1 acknowledges slot 2, crashes before logging it, and elects itself again. A read arrives, and node 1 then
+    Node 1 applies slot 2, crashes before logging it, and elects itself again. A read arrives, and node 1 then
     learns slot 2, after which it needs no confirmation from node 2. The read index must still cover that slot.
     """
     cluster = Cluster((1,), spare=(2,), alpha=2, inflight_slots_max=2)

@@ -3,9 +3,9 @@
 A *session* gives a client's writes sequence numbers so that retries are applied once; it is unrelated to etcd's lease
 sessions. It is *attached* to the node that serves the client. Clients without one share the *node session*.
 
-`cluster.ready` and `elect` return the members, leader first. `iterate` runs one pass of a node's main loop, and
-`settle` runs all nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that
-a node has not applied.
+`cluster.elect` returns the members, leader first; `ready` also opens their node sessions. `iterate` runs one pass of a
+node's main loop, and `settle` runs all nodes until they are idle, without advancing time. `applied_end` is the first
+slot (log position) that a node has not applied. A *forward* carries a follower's writes to the leader.
 """
 
 from math import inf
@@ -164,12 +164,12 @@ def test_unknown_session_is_rejected(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("resent", [False, True])
 def test_expired_session_makes_outcome_unknown_only_if_resent(resent: bool) -> None:
-    pipeline = WritePipeline(NodeId(1), 1, pending_max=9, entries_max=9, bytes_max=999, resend_s=1.0)
+    pipeline = WritePipeline(NodeId(1), incarnation=1, pending_max=9, entries_max=9, bytes_max=999, resend_s=1.0)
     pipeline.attach(SESSION)
     pipeline.submit(SESSION, [session_put(SESSION, 1, "k")])
     ((_, batch),) = pipeline.take_forwards(now=0.0)
     if resent:
-        pipeline.resend(())
+        pipeline.resend(proposals=())  # requeues only the forwarded writes
         ((_, batch),) = pipeline.take_forwards(now=0.0)
     pipeline.on_applied(CommandBatch(entries=batch.entries), [Rejection(code=None, message="", session_expired=True)])  # type: ignore[arg-type]
     ((session, ((sequence, result),)),) = pipeline.take_results()
@@ -180,7 +180,7 @@ def test_expired_session_makes_outcome_unknown_only_if_resent(resent: bool) -> N
 
 
 def test_resent_writes_keep_their_order() -> None:
-    pipeline = WritePipeline(NodeId(1), 1, pending_max=99, entries_max=2, bytes_max=9999, resend_s=1.0)
+    pipeline = WritePipeline(NodeId(1), incarnation=1, pending_max=99, entries_max=2, bytes_max=9999, resend_s=1.0)
     pipeline.attach(SESSION)
     pipeline.submit(SESSION, [session_put(SESSION, n, "k") for n in range(1, 6)])
     proposal = pipeline.take_batch()
@@ -201,7 +201,7 @@ def test_sampler_returns_samples_once_old_enough() -> None:
     sampler = CounterSampler(age_s=8.0)
     assert sampler.next_deadline == inf
     assert sampler.poll(100.0, counter=10) is None
-    assert sampler.next_deadline == 101.0
+    assert sampler.next_deadline == 101.0  # it takes eight samples per `age_s`
     assert sampler.poll(100.9, counter=15) is None
     assert sampler.poll(101.0, counter=20) is None
     assert sampler.poll(107.9, counter=30) is None

@@ -32,6 +32,7 @@ from tests.storage.helpers import flip
 from tests.waiting import WAIT_S, start_task, until
 
 KEY, VALUE, LEASE = b"key", b"the stored value", 7
+ANY_SNAPSHOT_ID = b""
 GET = rpc.RangeRequest(key=KEY)
 RANGE = "/etcdserverpb.KV/Range"
 SESSION = "/kvstore.session.v1.Session/Stream"  # carries the Python client's pipelined requests
@@ -116,7 +117,7 @@ def config(template: ServerConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPat
 
 
 def corrupt(config: ServerConfig) -> None:
-    """Flip a bit in the value, keeping the file's time as a failing disk would."""
+    """Flip a bit in the value, keeping the file's timestamps as a failing disk would."""
     state = config.data_dir / "state.db"
     before, offset = state.stat(), state.read_bytes().index(VALUE)
     flip(state, offset, bit=6)
@@ -155,7 +156,7 @@ def test_concurrent_gets_all_fail(config: ServerConfig) -> None:
 def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig) -> None:
     async def fetch(server: Server, _: object) -> None:
         with pytest.raises(Quarantined):
-            async with server._supply_snapshot(b""):
+            async with server._supply_snapshot(ANY_SNAPSHOT_ID):
                 pass
 
     corrupt(config)
@@ -165,7 +166,7 @@ def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig) -> None:
 def test_quarantine_fails_waiting_reads_and_withdraws_the_cached_snapshot(config: ServerConfig) -> None:
     async def diverge(server: Server, _: object) -> None:
         node = server._required_node()
-        async with server._supply_snapshot(b"") as snapshot:
+        async with server._supply_snapshot(ANY_SNAPSHOT_ID) as snapshot:
             reads = asyncio.gather(node.read_barrier(), node.time_to_live(LEASE), return_exceptions=True)
             await asyncio.sleep(0)
             node.quarantine(StateCorrupt("its hash differs from the majority's"))

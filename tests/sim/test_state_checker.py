@@ -4,7 +4,7 @@ A session is unrelated to etcd's lease-based one: it numbers a client's writes w
 their responses, so that a retry is not applied twice.
 
 `SessionModel.apply(slot, entry, result)` returns an error message if a replica should not have produced `result`, and
-None otherwise.
+None otherwise. `must_respond` tells whether a node that still waits for a request must be able to learn its outcome.
 """
 
 from random import Random
@@ -31,7 +31,7 @@ LIMITS = Limits(sessions_max=2, responses_per_session_max=2, response_bytes_per_
 OPEN_SESSION = Entry(open_session=OpenSession())
 RESPONSE = PutResponse()
 EXPIRED = Rejection.from_error(SessionExpired(1))
-EVICTED = Rejection.from_error(ResponseEvicted(session=1, sequence=1, floor=1))
+EVICTED = Rejection.from_error(ResponseEvicted(session=1, sequence=1, floor=1))  # floor: the last evicted sequence
 LARGE_RESPONSE = DeleteRangeResponse()
 LARGE_RESPONSE.prev_kvs.add(value=bytes(60))  # Two of these exceed the size limit.
 

@@ -107,7 +107,7 @@ def test_log_reset_by_format_1_is_usable_only_if_it_had_recovered(
     """
     if has_finished:
         with closing(open_sqlite(directory)) as log, monkeypatch.context() as patch:
-            patch.setattr(records, "PROMISE", records.RECOVERY_DONE)
+            patch.setattr(records, "PROMISE", records.RECOVERY_DONE)  # writes the promise below as that record type
             log.append(write(promise(round_=2)))
     with closing(sqlite3.connect(directory / "acceptor.db", isolation_level=None)) as connection:
         write_anchor(connection, replace(read_meta(connection).anchor, was_reset_in_place=True))

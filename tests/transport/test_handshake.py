@@ -2,6 +2,9 @@
 
 Node 2 dials node 1, and presents its storage id (the id of its data directory), incarnation (number of starts) and log
 sequence (number of its last log record). A configuration is a member list, and its epoch counts membership changes.
+
+Each `Channel` (protocol messages or bulk transfers) has its own connection. Errors name a node by its `node_number`:
+its id without the high bits that count how often the node was replaced.
 """
 
 import dataclasses

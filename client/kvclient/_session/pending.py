@@ -1,7 +1,7 @@
 """A call on the session stream: its state, its encoding in a batch, and the errors that it can end with.
 
 Plain puts and single-key gets are the hot path. They are stored as bytes and encoded in flat lists, without a protobuf
-message per call. Every other request carries a `Call`.
+message per call. Every other request carries a `Call`: its protobuf message and the parser for its response.
 
 The session stream is kvstore's RPC for batched calls. Its session deduplicates writes by sequence number.
 """
@@ -44,7 +44,7 @@ class State(enum.Enum):
 
 
 class PendingCall:
-    """A call submitted to the session engine.
+    """A call that is queued for the session stream or awaits its response.
 
     Attributes:
         future: Receives the outcome through `set_result` or `set_exception`. Must be set before submission.
@@ -283,8 +283,8 @@ def session_expired_error(message: str, endpoint: str) -> KvError:
 
 
 def too_large_error(call: PendingCall, *, endpoint: str, bytes_max: int) -> KvError:
-    """Return the error for a call larger than the whole send window. A previous server may have accepted it."""
+    """Return the error for a call that alone exceeds the server's window, its limit on bytes in flight."""
     message = f"request of {call.size} bytes exceeds the server's window of {bytes_max} bytes"
-    if may_be_applied(call):
+    if may_be_applied(call):  # a previous server may have accepted it
         return errors.UnknownOutcome(code=Code.RESOURCE_EXHAUSTED, message=message, endpoint=endpoint)
     return errors.ResourceExhausted(code=Code.RESOURCE_EXHAUSTED, message=message, endpoint=endpoint)

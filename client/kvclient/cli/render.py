@@ -39,6 +39,7 @@ KEY_COLUMNS = ("key", "value", "version", "created", "modified", "lease")
 STATUS_COLUMNS = ("endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version")
 ALARM_COLUMNS = ("id", "alarm")
 HASH_COLUMNS = ("endpoint", "hash", "revision", "compacted")
+# "lag" is the number of log entries (slots) by which a member is behind the leader.
 MEMBER_COLUMNS = ("id", "name", "role", "reachable", "lag", "peers", "clients")
 
 

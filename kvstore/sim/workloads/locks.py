@@ -4,6 +4,9 @@ Each holder runs two clients. One grants a lease, attaches keys to it, competes 
 abandons the lease. The other sends keep-alives, some timed to race with the leader's expiry.
 
 A revoke or unlock with an unknown outcome may still take effect, so the holder then switches to new lease ids.
+
+A client runs a `Script`: a generator that yields a `Pause` to sleep, or an `Attempt` to send one request and get its
+reply.
 """
 
 from collections.abc import Callable
@@ -118,7 +121,7 @@ class LeaseHolder:
         self._first_id += _LEASE_IDS
 
     def _put(self) -> Script:
-        """Attach a private or a shared key to the lease."""
+        """Put a key with the lease: either one that has this holder's number as a suffix, or one that all share."""
         key = b"%d" % self._rng.randrange(self._keys)
         if self._rng.random() < 0.7:
             key += b"/of%d" % self._number

@@ -18,7 +18,10 @@ from tests.waiting import WAIT_S
 
 
 class Node(FakeReplica):
-    """Has the users root, alice, bob and nobody; "" is anonymous. Methods are named without their service."""
+    """A node with the users "root", "alice", "bob" and "nobody", who has no permissions. The user "" is anonymous.
+
+    A `name` argument is an RPC's name without its service, such as "Put".
+    """
 
     def __init__(self, audit: AuditLog) -> None:
         super().__init__()

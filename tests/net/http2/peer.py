@@ -36,7 +36,8 @@ def established_connection() -> Connection:
 
 def header_block(*fields: tuple[str, str]) -> bytes:
     """Encode a header block without the dynamic table. The default is a valid Put request."""
-    return Encoder().encode([(name, value, True) for name, value in fields or HEADERS], huffman=False)
+    never_indexed = True
+    return Encoder().encode([(name, value, never_indexed) for name, value in fields or HEADERS], huffman=False)
 
 
 def message(data: bytes) -> bytes:

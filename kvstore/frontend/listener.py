@@ -53,7 +53,11 @@ class _Connections:
 
 
 class _ProtocolSniffer(asyncio.Protocol):
-    """Reads the first bytes of a connection, then replaces itself with the gRPC or HTTP/1.1 protocol."""
+    """Reads the first bytes of a connection, then replaces itself with the gRPC or HTTP/1.1 protocol.
+
+    `release` tells the `Listener` that the connection has closed. At its connection limit, the `Listener` uses
+    `idle_since` and `evict` to close an idle one.
+    """
 
     def __init__(
         self,
@@ -72,7 +76,7 @@ class _ProtocolSniffer(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
 
     def connection_made(self, base_transport: asyncio.BaseTransport) -> None:
-        transport = self._transport = cast("asyncio.Transport", base_transport)  # uvloop's do not subclass it
+        transport = self._transport = cast("asyncio.Transport", base_transport)  # duck-typed under uvloop
         self._connections.sniffing.add(transport)
         self._timer = asyncio.get_running_loop().call_later(SNIFF_TIMEOUT_S, transport.abort)
 

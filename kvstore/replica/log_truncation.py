@@ -1,7 +1,7 @@
 """Log truncation policy: retain the newest decided slots (committed log entries), up to a count and a size.
 
 A lagging follower catches up from the retained slots, or needs a snapshot if it is further behind. The log is truncated
-a segment of slots at a time, so that truncation costs only an occasional commit.
+a segment of slots at a time, so that truncation costs only an occasional disk sync.
 """
 
 from collections import deque

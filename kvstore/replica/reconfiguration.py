@@ -45,7 +45,7 @@ from kvstore.replica.writes import Overloaded
 
 PROMOTION_LAG_SLOTS_MAX: Final = 128
 _REQUESTS_MAX: Final = 1024
-_EXPIRY_RETRIES: Final = 4  # the leader drops a request whose sender has stopped repeating it
+_EXPIRY_RETRIES: Final = 4  # the leader drops a request that is not repeated within this many retry intervals
 
 
 @dataclass(slots=True)
@@ -83,7 +83,7 @@ class Membership:
         self._paxos = paxos
         self._send = send
         self._coordinator = Coordinator(config, paxos, reply=self._reply)
-        self.configuration = self._reported = configuration
+        self.configuration = self._last_taken = configuration
         self.is_active = True
         self._requests: dict[str, _LocalRequest] = {}
         self._request_count = 0
@@ -150,18 +150,18 @@ class Membership:
 
     def take_new_configuration(self) -> Configuration | None:
         """Return `configuration` if it has changed since the last call."""
-        reported, self._reported = self._reported, self.configuration
-        return None if reported is self.configuration else self.configuration
+        previous, self._last_taken = self._last_taken, self.configuration
+        return None if previous is self.configuration else self.configuration
 
     def next_deadline(self) -> float:
         """Return when to call `run` next. The leader needs no timer of its own, since it runs for every heartbeat."""
-        if self._has_output or self._paxos.needs_padding:
+        if self._has_output or self._paxos.needs_padding:  # no-ops are due to fill the α slots
             return -inf
         return min((request.send_at for request in self._requests.values()), default=inf)
 
     @property
     def _has_output(self) -> bool:
-        return bool(self._results) or self._reported is not self.configuration
+        return bool(self._results) or self._last_taken is not self.configuration
 
     def _change_id(self, request_id: int) -> str:
         return f"{self._config.node_id}.{self._config.incarnation}.{request_id}"
@@ -230,7 +230,7 @@ class Coordinator:
             return
         changes: list[Change] = [RemoveMember(node_number(member)) for member in current.leaving]
         changes += [PromoteMember(node_number(member)) for member in current.promoting]
-        since = now - progress.timeout_s / 2
+        since = now - progress.timeout_s / 2  # half an election timeout ago
         for change in changes:
             target = next_configuration(current, change)
             if isinstance(target, Configuration) and _check_health(current, target, progress, since=since) is None:

@@ -1,4 +1,10 @@
-"""The nemesis, which injects the faults of a plan into a simulated cluster (`World`) and reverts them when they end."""
+"""The nemesis, which injects the faults of a plan into a simulated cluster (`World`) and reverts them when they end.
+
+A `Process` is a simulated machine, addressed by its `node_id`. It is *in service* if it has a node that should be
+running, even if that is down now. Paxos knows the node by its *acceptor id*, which is never reused, and operators by
+its *node number*, which a replacement inherits. A fault's `amount` is a probability, factor, duration or failpoint hit
+count, depending on its kind.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -237,7 +243,7 @@ class Nemesis:
         if process.acceptor_id is None or not self._administrator.can_lose_log(process):
             return None
         others = [other for other in self._world.processes.values() if other is not process and other.is_in_service]
-        lost = self._world.consensus.identity.lost
+        lost = self._world.consensus.identity.lost  # the acceptors whose log was corrupted or destroyed
         # How far every peer knows this node's log to have reached. Only a rollback below that is detectable.
         peer_log_sequence = min(
             0 if o.acceptor_id in lost else o.disk.peer_log_sequence(process.acceptor_id) for o in others

@@ -43,7 +43,7 @@ class KeySet:
     def covers(self, key: bytes, range_end: bytes = b"") -> bool:
         """Return whether the set contains `key` and, given a request's `range_end`, the whole range.
 
-        A range that ends before its start is never contained. It holds no keys, but etcd too denies some of them.
+        A range that ends before its start is never contained, although it is empty. etcd also denies some such ranges.
         """
         index = bisect_right(self._starts, key)
         if not index:

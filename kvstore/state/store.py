@@ -253,7 +253,7 @@ class Store:
         Args:
             slot: Must equal `applied_end`.
             batch: The decided commands.
-            configuration: The decided configuration. It is hashed, so its encoding must be canonical.
+            configuration: The decided cluster membership. It is hashed, so its encoding must be canonical.
             members: The members of that configuration. All others lose their published URLs and their alarms.
 
         Yields:
@@ -291,15 +291,16 @@ class Store:
 
     def _select_limits(self, slot: int, batch: CommandBatch) -> None:
         """Apply a batch under the limits that it was proposed under, so that replaying it gives the same state."""
-        # `origin` is what the proposing leader recorded: its ballot, and the version of its limits on work.
+        # `origin` is what the proposing leader recorded: its ballot, and the version of its limits on how much a
+        # command may read and return.
         version = batch.origin.limits_version if batch.HasField("origin") else LIMITS_VERSION
         if version > LIMITS_VERSION:
             raise UnknownCommand(f"slot {slot} needs limits version {version}, not {LIMITS_VERSION}: upgrade this node")
-        # Releases without work limits left the version at 0. Their writes may be acknowledged, so none is rejected now.
+        # Version 0 predates these limits. Its writes may have been acknowledged, so a replay must not reject them.
         self._budget.begin_slot(enforced=version > 0)
 
     def set_configurations(self, configurations: Sequence[tuple[int, bytes]]) -> None:
-        """Replace the stored (from_slot, encoded configuration) pairs. They vary by node, so they are not hashed."""
+        """Replace the stored (first slot in effect, encoded configuration) pairs, without changing the state hash."""
         assert self._in_iteration, "set_configurations outside an iteration"
         with self._translated_errors():
             self._connection.execute("DELETE FROM configurations")
@@ -775,7 +776,7 @@ class Store:
         return self._alarms.all()
 
     def members(self) -> list[PublishMember]:
-        """Return the published members, sorted by node id."""
+        """Return the names and URLs that members have announced, sorted by node id."""
         with self._translated_errors():
             return self._members.all()
 

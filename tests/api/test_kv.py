@@ -229,6 +229,7 @@ def test_request_ends_at_shorter_timeout(method, request_, server_s, client_s):
 
 
 def test_raised_transaction_limit_waits_for_all_members_to_be_upgraded():
+    """`VERSION_ENTRY_OPTIONS` is the first cluster version in which a log entry can carry `--max-txn-ops`."""
     replica, request = FakeReplica(), txn(success=[put(b"%d" % number) for number in range(200)])
     replica.limits = NodeLimits(txn_operations_max=200)
     replica.members = replace(replica.members, version=VERSION_ENTRY_OPTIONS - 1)

@@ -93,7 +93,7 @@ class Cluster:
             storage_ids={node.number: node.log.identity.storage_id for node in self.nodes.values()},
             peers={node.number: f"node{node.number}:1" for node in self.nodes.values()},
             alpha=8,  # log positions after which a membership change takes effect
-            lease_ms=lease_ms,
+            lease_ms=lease_ms,  # duration of the leader's read lease
         )
         for node in self.nodes.values():
             node.log.store_cluster_info(initial_members)

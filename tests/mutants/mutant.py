@@ -50,7 +50,7 @@ class Mutant:
     """A deliberate bug, identified by its description. It needs several edits if several checks prevent the bug.
 
     `test` is the pytest id of a deterministic, in-process test that fails with the mutant. Name one where random
-    simulation needs more than about ten seeds; without it the mutant must be caught by a seed.
+    simulation needs more than about ten seeds; without it a random simulation run must catch the mutant.
     """
 
     description: str

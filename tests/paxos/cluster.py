@@ -60,6 +60,7 @@ class Node:
 
     @property
     def first_slot(self) -> Slot:
+        """The slot below which the log is truncated."""
         assert self.disk.meta is not None
         return self.disk.meta.anchor.first_slot
 
@@ -68,7 +69,7 @@ class Cluster:
     """Paxos cores with in-memory logs. Messages wait in `network` until the test delivers them.
 
     `spare` nodes run outside the initial configuration, `clock_rates` makes clocks run fast or slow, and `settings` go
-    to every node's `PaxosConfig`.
+    to every node's `PaxosConfig`. `lease_ms` is the duration of the leader's read lease, or 0 for none.
     """
 
     def __init__(
@@ -330,6 +331,7 @@ class Cluster:
     # Effects
 
     def drain(self, node_id: NodeId) -> None:
+        """Carry out the core's pending effects, which `take_effects` passes to `_perform`."""
         core = self.core(node_id)
         core.check_invariants()
         core.take_effects()

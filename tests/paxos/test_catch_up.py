@@ -1,6 +1,6 @@
 """Catch-up of a lagging node from a peer's cache, log or snapshot.
 
-`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
+`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `drain` collects its output. A
 ballot is (round, node id). `decided_end` is the first undecided slot (log position).
 """
 
@@ -49,6 +49,7 @@ def test_catch_up_from_log() -> None:
     assert cluster.log(3) == cluster.log(1)
     reads = cluster.nodes[node(1)].log_reads
     assert reads[0] == LogRead(node(3), start=slot(0), end=slot(40))
+    # A record of a value learned by catch-up is the only kind that implies no promise.
     learned = [r for r in cluster.nodes[node(3)].disk.records.values() if not r.implies_promise]
     assert [r.slot for r in learned] == list(range(40)), "learned values must be logged"
 
@@ -108,8 +109,8 @@ def test_entries_beyond_a_gap_are_ignored() -> None:
     assert follower.receive(2, Decided((beyond,), decided_end=slot(2))).decided == ()
     both = (DecidedEntry(slot(0), ballot(1, 2), payload("a")), beyond)
     assert follower.receive(2, Decided(both, decided_end=slot(2))).decided == (
-        DecidedValue(slot(0), payload("a"), None),
-        DecidedValue(slot(1), payload("b"), None),
+        DecidedValue(slot(0), payload("a"), proposal_id=None),
+        DecidedValue(slot(1), payload("b"), proposal_id=None),
     )
 
 
@@ -148,7 +149,7 @@ def test_snapshot_reports_decided_but_unapplied_proposal_as_lost() -> None:
 def test_votes_below_snapshot_are_not_served_as_decided() -> None:
     follower = Harness(1)
     follower.core.receive(
-        node(2), Accept(Ballot(1, node(2)), slot(0), Payload(b"never chosen"), decided_end=slot(0)), follower.now
+        node(2), Accept(Ballot(1, node(2)), slot(0), Payload(b"never decided"), decided_end=slot(0)), follower.now
     )
     follower.drain()
     configurations = (EffectiveConfiguration(slot(0), config_of(1, 2, 3)),)
@@ -163,6 +164,7 @@ def test_votes_below_snapshot_are_not_served_as_decided() -> None:
 
 
 def lagging_scheduler(known_end: int = 10, source: int = 3) -> CatchUpScheduler:
+    """Return a scheduler that has heard from node `source` that the slots below `known_end` are decided."""
     scheduler = CatchUpScheduler(AdaptiveTimeouts(PaxosConfig(node_id=node(1), election_timeout_s=1.0)))
     scheduler.observe(node(source), slot(known_end))
     return scheduler
@@ -225,6 +227,7 @@ def test_source_changes_only_for_higher_decided_end() -> None:
 
 
 def test_probes_are_round_robin() -> None:
+    """A probe is a catch-up request sent although no slots are known to be missing."""
     scheduler = lagging_scheduler(known_end=0)
     assert {scheduler.next_probe_target(PEERS) for _ in range(3)} == set(PEERS)
     assert scheduler.next_probe_target(()) is None
@@ -233,7 +236,7 @@ def test_probes_are_round_robin() -> None:
 def test_lagging_leader_learns_the_slots_that_a_promise_reports_as_decided() -> None:
     cluster = start_cluster()
     cluster.isolate(3)
-    cluster.propose(1, b"chosen")
+    cluster.propose(1, b"decided")
     cluster.run(0.2)
     cluster.heal()
     cluster.core(1).transfer_leadership(NodeId(3), cluster.clock(NodeId(1)))
@@ -244,4 +247,4 @@ def test_lagging_leader_learns_the_slots_that_a_promise_reports_as_decided() -> 
             cluster.deliver()
     cluster.propose(3, b"next")
     cluster.run(0.5)
-    assert cluster.log(3) == [Payload(b"chosen"), Payload(b"next")]
+    assert cluster.log(3) == [Payload(b"decided"), Payload(b"next")]

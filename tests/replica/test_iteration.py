@@ -3,8 +3,8 @@
 An *iteration* is one pass of a replica's main loop, and its *steps* are the I/O that it asks for. `Commit` is a write
 to the local log, which does not complete on a `stalled` node.
 
-`cluster.ready` and `elect` return the members, leader first. `iterate` runs one pass of a node's main loop, and
-`settle` runs all nodes until they are idle, without advancing time.
+`cluster.elect` waits for a leader and returns the members, leader first; `ready` also completes a first write through
+each. `iterate` runs one iteration of a node, and `settle` runs all nodes until they are idle, without advancing time.
 """
 
 import re

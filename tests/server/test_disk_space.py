@@ -24,6 +24,7 @@ async def test_only_disk_alarm_is_cleared(tmp_path: Path, monkeypatch: pytest.Mo
     monitor._free_min_bytes = 0
     await until(lambda: not replica.store.alarms())
 
+    # Raise the alarm without the monitor, as exceeding the backend quota does.
     replica.apply(Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=NOSPACE)))
     for _ in range(100):
         await asyncio.sleep(0)  # lets the monitor poll

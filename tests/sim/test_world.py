@@ -1,7 +1,8 @@
 """The simulated network, disks, clocks and processes behave like their real counterparts.
 
 A `World` is a simulated cluster. `applied_end` and `committed_end` are the first slots that a node has not applied and
-not committed to its database. With `inline_commits`, a node blocks on each log write.
+not committed to its SQLite database. The `Commit*` events instead concern writes to its Paxos log. Such a write takes
+about `commit_s` seconds, and with `inline_commits` the node does nothing else meanwhile.
 """
 
 import pytest
@@ -78,7 +79,7 @@ def test_paused_leader_serves_no_stale_read() -> None:
     assert [kv.value for kv in reply.kvs] == [b"new"]
 
 
-def test_only_majority_side_of_partition_commits() -> None:
+def test_only_majority_side_of_partition_completes_writes() -> None:
     world = start_world(nodes=5)
     leader = elect(world)
     small = (leader, leader % 5 + 1)
@@ -98,7 +99,7 @@ def test_only_majority_side_of_partition_commits() -> None:
 def test_state_reverted_by_power_loss_is_replayed_from_log() -> None:
     lost = 0
     for seed in range(1, 9):
-        world = start_world(seed=seed, checkpoint_chance=0.2)
+        world = start_world(seed=seed, checkpoint_chance=0.2)  # syncs a fifth of the SQLite commits
         leader = elect(world)
         for number in range(20):
             write(world, leader, b"k", b"%d" % number)
@@ -137,6 +138,7 @@ def test_pending_write_may_or_may_not_survive_crash(inline: bool) -> None:
         assert world.run_until(lambda: world.trace.counts["CommitStarted"] > start, within_s=5.0)  # noqa: B023
         world.crash(leader)
         lost = [e for e in events if isinstance(e, CommitLost)]
+        # `reported` is False if the process crashed before the write returned.
         persisted = [e for e in events if isinstance(e, CommitPersisted) and not e.reported]
         assert bool(lost) != bool(persisted)
         outcomes["lost" if lost else "persisted"] += 1
@@ -145,7 +147,8 @@ def test_pending_write_may_or_may_not_survive_crash(inline: bool) -> None:
     assert min(outcomes.values()) > 0
 
 
-@pytest.mark.parametrize("point", [point for point in FAILPOINTS if point != "truncate.before"])  # see test_scenarios
+# These few writes cause no log truncation, so test_scenarios.py covers that failpoint.
+@pytest.mark.parametrize("point", [point for point in FAILPOINTS if point != "truncate.before"])
 def test_recovery_from_crash_at_failpoint(point: str) -> None:
     world = start_world()
     leader = elect(world)
@@ -168,8 +171,8 @@ def test_link_faults_apply_in_one_direction_until_cleared() -> None:
     leader = elect(world)
     others = [n for n in world.node_ids if n != leader]
     link_faults = [LinkFault(loss=1.0), LinkFault(duplicate=1.0), LinkFault(delay_s=2.0), LinkFault(stalled=True)]
-    for fault, (node_id, link_fault) in enumerate(zip(others, link_faults, strict=True), 1):
-        world.network.add_fault(fault, leader, node_id, link_fault)
+    for fault_id, (node_id, link_fault) in enumerate(zip(others, link_faults, strict=True), 1):
+        world.network.add_fault(fault_id, leader, node_id, link_fault)
     events = record(world)
     start = world.scheduler.now
     world.run_for(1.0)
@@ -181,8 +184,8 @@ def test_link_faults_apply_in_one_direction_until_cleared() -> None:
         e for e in events if isinstance(e, MessageDelivered) and e.to in (delayed, stalled) and e.sent_at > start
     ]
     assert [e for e in events if isinstance(e, MessageDelivered) and e.to == leader]
-    for fault in range(1, 5):
-        world.network.clear(fault)
+    for fault_id in range(1, 5):
+        world.network.clear(fault_id)
     world.run_for(2.0)
     held = [e for e in events if isinstance(e, MessageDelivered) and e.to == stalled and e.sent_at < start + 1.0]
     assert [e.number for e in held] == sorted(e.number for e in held)
@@ -195,8 +198,9 @@ def test_duplicated_forward_is_applied_once() -> None:
     world = start_world()
     leader = elect(world)
     follower, other = (n for n in world.node_ids if n != leader)
+    fault_id = 1
     for sender, to in world.network.links:
-        world.network.add_fault(1, sender, to, LinkFault(duplicate=1.0))
+        world.network.add_fault(fault_id, sender, to, LinkFault(duplicate=1.0))
     duplicates: list[type] = []
     world.trace.subscribe(lambda e: duplicates.append(type(e.message)) if isinstance(e, MessageDuplicated) else None)
     for number in range(10):

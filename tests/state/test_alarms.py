@@ -11,6 +11,7 @@ from kvproto.command_pb2 import ExpireLeases, OpenSession, PublishMember, PutBat
 from kvproto.etcd.rpc_pb2 import CORRUPT, NONE, NOSPACE, AlarmMember, AlarmRequest, AlarmResponse, ResponseHeader
 
 from kvstore.state import PutBatchResult, Store
+from kvstore.state.results import Rejection
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -28,6 +29,7 @@ from tests.state.helpers import (
     txn,
 )
 
+# Rejections as `normalize` returns them: (gRPC status name, message).
 NO_SPACE = ("RESOURCE_EXHAUSTED", "etcdserver: mvcc: database space exceeded")
 CORRUPTED = ("DATA_LOSS", "etcdserver: corrupt cluster")
 
@@ -66,7 +68,7 @@ def test_nospace_blocks_only_commands_that_add_data():
     assert run(store, txn(success=[delete(b"b"), get(b"a")])).succeeded
     assert run(store, delete(b"a")).deleted == 1
     for command in (compact(3), revoke(7), ExpireLeases(ids=[8])):
-        assert not isinstance(normalize(run(store, command)), tuple)
+        assert not isinstance(run(store, command), Rejection)
     assert store.range(get(b"a")).count == 0
 
     run(store, deactivate(2, NOSPACE))

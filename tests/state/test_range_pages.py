@@ -33,19 +33,19 @@ def small_pages():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ranges, "_PAGE_ROWS", 2)
         patch.setattr(revisions, "_PAGE_ROWS", 3)
-        patch.setattr(index, "_JOURNAL_BYTES_MAX", 500)
+        patch.setattr(index, "_JOURNAL_BYTES_MAX", 500)  # the index's list of recently created and deleted keys
         patch.setattr(ranges, "_PAGE_BYTES", 4)
         yield
 
 
 @pytest.mark.slow
 @settings(deadline=None)
-@given(before=writes, during=writes, request=requests, age=st.integers(0, 3))
-def test_concurrent_writes_do_not_affect_result(before, during, request, age):
+@given(before=writes, during=writes, request=requests, revisions_back=st.integers(0, 3))
+def test_concurrent_writes_do_not_affect_result(before, during, request, revisions_back):
     store = new_store()
     for command in before:
         run(store, command)
-    request.revision = max(0, store.revision - age) if age else 0
+    request.revision = max(0, store.revision - revisions_back) if revisions_back else 0
     expected = store.range(request)
     assert interleave(store, store.range_in_steps(request), during) == expected
 

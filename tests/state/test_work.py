@@ -105,10 +105,10 @@ def test_a_half_applied_command_is_never_committed():
     assert visible_state(crash_and_reopen(store)) == before
 
 
-@pytest.mark.parametrize("idle_steps", range(0, 24, 3))
-def test_a_paused_read_stays_at_its_revision(idle_steps, monkeypatch):
+@pytest.mark.parametrize("steps_before_writes", range(0, 24, 3))
+def test_a_paused_read_stays_at_its_revision(steps_before_writes, monkeypatch):
     monkeypatch.setattr("kvstore.state.revisions._PAGE_ROWS", 2)
-    writes = [None] * idle_steps + [put(b"k09", b"new"), put(b"k10", lease=LEASE), revoke(LEASE), put(b"a")]
+    writes = [None] * steps_before_writes + [put(b"k09", b"new"), put(b"k10", lease=LEASE), revoke(LEASE), put(b"a")]
     store = filled_store()
     assert interleave(store, store.read_txn_in_steps(READ_TXN), writes) == filled_store().read_txn(READ_TXN)
     store = filled_store()
@@ -117,6 +117,7 @@ def test_a_paused_read_stays_at_its_revision(idle_steps, monkeypatch):
 
 @DELETIONS
 def test_state_hash_does_not_depend_on_its_buffer_size(command, monkeypatch):
+    """Changes that do not fit the hash's buffer are reread from the store at the end of the slot."""
     slot = batch(entry(put(b"x")), entry(command), entry(grant(8)), entry(put(b"y", b"1")), entry(grant(9)))
     buffered, reread = filled_store(), filled_store()
     apply_batches(buffered, slot)

@@ -53,12 +53,13 @@ from kvstore.transport.wire import NUMBER_MAX
 HYPOTHESIS_SETTINGS = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 NUMBERS = st.integers(0, 2**64 - 1)
+# NUMBER_MAX is SQLite's largest integer, which bounds the counters that nodes store.
 SLOTS = st.integers(0, NUMBER_MAX).map(Slot)
 NODE_IDS = st.integers(1, NUMBER_MAX).map(NodeId)
 VERSIONS = st.integers(0, 2**32 - 1)
 LEASE_IDS = st.integers(-(2**63), 2**63 - 1)
 SECONDS = st.floats(allow_nan=False, allow_infinity=False)
-ADDRESSES = st.text("az09.:-[]é\N{SNOWMAN}", max_size=20)
+ADDRESSES = st.text("az09.:-[]é\N{SNOWMAN}", max_size=20)  # also stands in for other free text
 CHANGE_IDS = st.just("1.2.3")  # identifies a membership change; opaque to the codec
 BALLOTS = st.builds(Ballot, st.integers(1, NUMBER_MAX), NODE_IDS)
 
@@ -105,7 +106,7 @@ VALUES = st.one_of(st.just(Noop()), st.binary(max_size=200).map(Payload), CONFIG
 
 @st.composite
 def _promises(draw: st.DrawFn) -> Promise:
-    # No larger: the rest of the page must fit below NUMBER_MAX.
+    # Leaves room below NUMBER_MAX for the slots of the entries.
     slot = from_slot = draw(st.integers(0, NUMBER_MAX - 10**4))
     entries = []
     for gap in draw(st.lists(st.integers(0, 100), max_size=5)):

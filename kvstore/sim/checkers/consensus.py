@@ -7,7 +7,8 @@ A value is *chosen* once a quorum has durably accepted it in one ballot (Raft: t
 first slot (log position) whose chosen value it has not learned.
 
 A *vote* is an acceptance in phase 2. A node that catches up instead stores values as *learned*, which is not a vote. A
-long promise is sent in several *pages*.
+long promise is sent in several *pages*. A *read lease* lets a leader serve reads without a heartbeat round, because a
+quorum has agreed not to elect another leader for some time.
 """
 
 from collections import defaultdict
@@ -135,6 +136,7 @@ class ConsensusChecker:
         """The values that each node has decided, across restarts."""
         self.read_leases = ReadLeaseChecker(tracker, elapsed_s=elapsed_s)
         self.identity = IdentityChecker(tracker)
+        """Its `lost` set holds the acceptors whose log was corrupted or destroyed."""
 
     def decided_end_of(self, node_id: NodeId) -> Slot:
         """Return the first slot that the node has not decided."""
@@ -165,7 +167,8 @@ class ConsensusChecker:
         node.decided_end = decided_end
         node.acked_rounds.clear()
         node.reads.clear()
-        # A restarted node has forgotten the read leases that it granted, and waits only for the current duration.
+        # A restarted node has forgotten the read leases that it granted. It waits out the lease duration configured
+        # now, even if an earlier configuration had a longer one.
         lease_ms = self.configuration_at(decided_end).lease_ms
         if any(
             entry.configuration.lease_ms > lease_ms for entry in self.configurations if entry.from_slot <= decided_end

@@ -3,6 +3,7 @@
 Each check starts a healthy cluster led by node 1, then silently blocks all links that are not in a given graph. A node
 is *quorum-connected* if it has links in both directions to a majority, counting itself. If there is such a node, a
 write must succeed within the liveness bound of four maximum election timeouts. If there is none, no write may succeed.
+Election timeouts are randomized, and the maximum is twice the configured value.
 """
 
 import itertools

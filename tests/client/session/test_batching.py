@@ -31,7 +31,7 @@ def test_consecutive_puts_share_an_entry(driver):
 
 
 def test_gets_and_their_results_are_columnar(driver):
-    """The result of an abandoned get only frees the window. Unknown request numbers are ignored."""
+    """An abandoned get's result is dropped, but makes room under `requests_max`. The unknown request 9 is ignored."""
     calls = [get("a"), get("b"), get("c")]
     driver.submit(*calls)
     driver.open(requests_max=3)

@@ -1,7 +1,7 @@
 """A `kv-server` that never updates its high-water file, to measure the file's cost. Unsafe for any other use.
 
-After every commit, a node records in that file where its Paxos log ends, so that it can detect a log that has lost its
-latest records.
+After every write to its Paxos log, a node records in that file where the log ends, so that it can detect the loss of
+its latest records.
 """
 
 from kvstore.cli.server import main

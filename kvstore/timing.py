@@ -69,8 +69,8 @@ class StageTimers:
 
     Attributes:
         log_sync: Appending to the replicated log and syncing it to disk.
-        apply: Executing committed commands.
-        state_commit: Committing or checkpointing the state database.
+        apply: Executing the commands that consensus has decided.
+        state_commit: Committing or checkpointing the SQLite database that holds the keys.
     """
 
     def __init__(self, clock: Callable[[], float] = lambda: 0.0, *, slow_apply_s: float = inf) -> None:

@@ -1,7 +1,8 @@
 """Decodes the acceptor log into JSON-compatible records, for `kv-admin dump-log`.
 
 A corrupt log is dumped as far as it is readable. Each record is verified against its checksum and its predecessor's
-chain hash. The chain check is skipped after a corrupt record, so that one error is reported only once.
+chain hash, a running hash of all records so far. The chain check is skipped after a corrupt record, so that one error
+is reported only once.
 
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. A slot is a position in the replicated log.
 """
@@ -30,6 +31,8 @@ from kvstore.storage.records import (
 from kvstore.storage.recovery import try_read_meta
 from kvstore.storage.schema import SQLITE_READ_ERRORS, format_sqlite_error
 
+# LEARN stores a decided value without voting for it. RECOVERY_DONE comes from old releases, which emptied a corrupt log
+# and wrote this record once they had recovered its votes from other nodes.
 _KINDS: Final = {PROMISE: "promise", ACCEPT: "accept", LEARN: "learn", RECOVERY_DONE: "recovered"}
 _SELECT: Final = "SELECT sequence, kind, slot, round, node, value, checksum, chain FROM records WHERE sequence"
 _NEXT: Final = f"{_SELECT} > ? ORDER BY sequence LIMIT 1"

@@ -4,6 +4,7 @@ Grants and revocations are replicated writes. Keep-alive and time-to-live reques
 the leader, which owns the lease timers (`kvstore.replica.leases`).
 
 A *read barrier* is etcd's ReadIndex wait. `Work` is a generator that yields its cost so that it can be paused.
+`_with_leader` ends a wait with an error if the leader is lost and the client set etcd's require-leader option.
 """
 
 import asyncio
@@ -109,7 +110,7 @@ class LeaseService(Service):
         return await self._with_deadline(self._backend.keep_alive(lease_ids), context)
 
     def _check_leases(self, lease_ids: list[int], context: Context, *, read: bool = False) -> Work[None]:
-        """Raise `AccessDenied` unless the caller may write all keys of the leases, or read them if `read` is set."""
+        """Deny access unless the caller may write all keys of the leases, or read them if `read` is set."""
         if not self._backend.store.auth.permissions(context.credential).is_root:
             for lease_id in lease_ids:
                 yield from self._backend.store.check_lease_in_steps(context.credential, lease_id, read=read)

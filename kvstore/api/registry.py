@@ -56,7 +56,7 @@ def all_methods(
     auth = AuthService(backend, tokens)
     sessions = SessionService(backend, metrics)
     kv = KvService(backend)
-    batched = BatchService(backend).handlers()
+    batched = BatchService(backend).handlers()  # these serve several unary calls of one method at once
     maintenance = MaintenanceService(backend)
     cluster = ClusterService(backend, peer_scheme=peer_scheme)
     watches = WatchService(backend, progress_interval_s=watch_progress_s)
@@ -65,7 +65,7 @@ def all_methods(
     locks = LockService(kv, queues)
     elections = ElectionService(kv, queues, watches)
     methods = (
-        _method("/etcdserverpb.KV/Range", Policy.USER, kv.range_in_parts),
+        _method("/etcdserverpb.KV/Range", Policy.USER, kv.range_in_parts),  # encodes a large response in parts
         _method("/etcdserverpb.KV/Put", Policy.USER, kv.put),
         _method("/etcdserverpb.KV/DeleteRange", Policy.USER, kv.delete_range),
         _method("/etcdserverpb.KV/Txn", Policy.USER, kv.txn),
@@ -101,7 +101,7 @@ def all_methods(
         _method("/etcdserverpb.Maintenance/HashKV", Policy.ROOT, maintenance.hash_kv),
         _method("/etcdserverpb.Maintenance/MoveLeader", Policy.ROOT, maintenance.move_leader),
         _method("/etcdserverpb.Maintenance/Snapshot", Policy.ROOT, stream_handler=maintenance.snapshot),
-        _method("/etcdserverpb.Cluster/MemberList", Policy.USER_OR_PEER, cluster.member_list),
+        _method("/etcdserverpb.Cluster/MemberList", Policy.USER_OR_PEER, cluster.member_list),  # joining nodes call it
         _method("/etcdserverpb.Cluster/MemberAdd", Policy.ROOT, cluster.member_add),
         _method("/etcdserverpb.Cluster/MemberRemove", Policy.ROOT, cluster.member_remove),
         _method("/etcdserverpb.Cluster/MemberUpdate", Policy.ROOT, cluster.member_update),

@@ -125,8 +125,8 @@ class Dispatcher:
         self._on_corruption = on_corruption
         self.methods: dict[str, Method] = {}  # by path; `Frontend.suspend` removes entries, so do not cache them
         self.fallback: Method | None = None  # serves all other paths
-        self.receive_budget = BufferQuota()  # bytes of incomplete requests
-        self.buffers = BufferTracker()
+        self.receive_budget = BufferQuota()  # bytes of incomplete requests; refuses more at its limit
+        self.buffers = BufferTracker()  # also counts unsent responses; closes connections at its limit
         self.requests = Quota(in_flight_max)  # unary calls only
         self.request_bytes = Quota(IN_FLIGHT_BYTES_MAX)
         self.streams = Quota(STREAMS_MAX)
@@ -157,7 +157,7 @@ class Dispatcher:
 
 
 def identify_caller(transport: asyncio.BaseTransport) -> Caller:
-    """Return the address and certificate identity of a connection's client."""
+    """Return a client's address, its certificate's common name, and whether that is a cluster node's certificate."""
     host, port, *_ = transport.get_extra_info("peername") or ("", 0)
     return Caller(f"{host}:{port}", client_common_name(transport) or "", bool(transport.get_extra_info("is_peer")))
 

@@ -1,4 +1,6 @@
-"""Cluster bootstrap: the initial peers agree on each other's storage ids, from which the cluster id is derived.
+"""Cluster bootstrap: the initial members agree on each other's storage ids, from which the cluster id is derived.
+
+A *storage id* identifies one acceptor log (a node's WAL) and changes if that log is recreated.
 
 Each node polls the others in `--peers` with `Hello`, and learns a peer's storage id only from that peer. It finishes
 when its set of ids is complete and every peer has replied with the same set.
@@ -10,9 +12,7 @@ last change, and thus t: a contradiction. A node announces the cluster id only a
 that is harmless.
 
 A node that reaches an already bootstrapped peer adopts its set if the set contains the node's own storage id. A
-different id means that its data directory was replaced, and it must not vote (the Stable identity invariant).
-
-A *storage id* identifies one acceptor log (a node's WAL) and changes if that log is recreated.
+different id means that its data directory was replaced, so it may have lost promises and must not vote.
 """
 
 import asyncio

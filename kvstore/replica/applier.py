@@ -1,4 +1,4 @@
-"""Applies decided slots (committed log entries) in order, with a bounded amount of work per loop iteration.
+"""Applies decided slots (agreed log entries) in order, with a bounded amount of work per loop iteration.
 
 Slots that do not fit into an iteration's budget wait in a backlog, and the first of them may be suspended in the middle
 of a command. Consensus does not depend on the state machine, so heartbeats and votes continue meanwhile.
@@ -41,7 +41,7 @@ class _QueuedSlot(NamedTuple):
 
 
 def member_set(configuration: Configuration) -> MemberSet:
-    """Return the voters' member ids, and each member's generation: how often its disk has been replaced."""
+    """Return the voters' node numbers (etcd's member ids), and each member's generation: how often it was replaced."""
     return MemberSet(
         voters=sorted(map(node_number, configuration.voters)),
         generations={node_number(member): generation_of(member) for member in configuration.members},
@@ -150,7 +150,8 @@ class Applier:
         if resumed is None:
             self._store.begin()
         else:
-            budget = min(budget, WORK_PER_ITERATION)  # a lease renewal takes several iterations: keep them short
+            # Keep iterations short during a long slot, because a lease renewal needs several of them to finish.
+            budget = min(budget, WORK_PER_ITERATION)
         while self._backlog and budget > 0:
             work = resumed or self._apply_slot(self._backlog[0])
             for cost in work:
@@ -161,7 +162,7 @@ class Applier:
             else:
                 slot_bytes = self._dequeue()
                 size_bytes += slot_bytes
-                # Commits happen only between slots. Stopping after a resumed slot keeps a backlog from starving them.
+                # SQLite can commit only between slots. Stop after a resumed slot, or a backlog could keep it waiting.
                 budget = 0 if resumed else budget - 1 - slot_bytes // BYTES_PER_UNIT
         if self._suspended is None:
             self._store.end_iteration()

@@ -1,8 +1,8 @@
 """The node's own deduplication session, for writes from clients that have none, such as etcd clients.
 
 A session numbers its writes, and the state machine remembers the result of each number. This lets the node resend a
-write after a leader change without applying it twice (the Exactly once invariant). It is opened through the log on
-first use. If it expires, writes that were certainly not applied move to a new one.
+write after a leader change without applying it twice. The session is opened through the log on first use.
+If it expires, writes that were certainly not applied move to a new one.
 """
 
 from collections import deque
@@ -107,11 +107,11 @@ class NodeSession:
                 entries.append(write.entry)
             self._queued.popleft()
         if entries:
-            entries[0].acknowledged_below = lowest
+            entries[0].acknowledged_below = lowest  # lets the state machine forget the results of lower numbers
             self._writes.submit(self._session, entries)
 
     def claim_session(self, number: int, session: int) -> bool:
-        """Adopt a newly opened session if `number` is this object's open request, and return whether it is."""
+        """Adopt the session that request `number` opened if this object made that request. Return whether it did."""
         if number != self._open_request:
             return False
         self._session, self._open_request = session, 0

@@ -126,7 +126,7 @@ class Executor:
             if not self._budget.enforced:  # the batch was logged by a release that had no `Budget`
                 # Its response size was not checked in advance. If too large, drop the response but keep the write.
                 try:
-                    self._budget.count_unmeasured_response(logical_size(result))
+                    self._budget.count_cached_or_legacy_response(logical_size(result))
                 except ResponseDropped as dropped:
                     return Rejection.from_error(dropped)
         else:

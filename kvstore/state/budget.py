@@ -12,8 +12,9 @@ Batches of limits version 0 predate the limits. Their writes may have been ackno
 a response of theirs is too large, the writes are applied and only the response is dropped.
 
 Each change of a key is a *row* with an increasing id, and `rows_end` is an exclusive bound on those ids. A row's
-*header* has its revisions, version and value length. A `Pin` keeps a revision from being garbage-collected. The *work
-units* that generators yield only tell the caller when to pause, and never affect an outcome.
+*header* has its revisions, version (0 for a tombstone) and value length. A `Pin` keeps a revision from being
+garbage-collected. The *work units* that generators yield only tell the caller when to pause, and never affect an
+outcome.
 """
 
 from bisect import bisect_left
@@ -83,17 +84,17 @@ class Budget:
         self.enforced = enforced
         self._compacted = self._revisions.compacted_revision  # a compaction within the slot counts from the next one
         self._tombstones_passed = 0
-        self._slot_points = self._slot_read_bytes = self._slot_response_bytes = self._unmeasured_bytes = 0
-        self._points = self._read_bytes = self._response_bytes = self._built_bytes = 0
+        self._slot_points = self._slot_read_bytes = self._slot_response_bytes = self._cached_or_legacy_bytes = 0
+        self._points = self._read_bytes = self._response_bytes = self._actual_response_bytes = 0
 
     def begin_command(self) -> None:
         """Add the previous command's cost to the slot and start counting from zero."""
-        if not (self._points or self._read_bytes or self._response_bytes or self._built_bytes):
+        if not (self._points or self._read_bytes or self._response_bytes or self._actual_response_bytes):
             return
         self._slot_points += min(self._points, _POINTS_MAX)
         self._slot_read_bytes += min(self._read_bytes, READ_BYTES_MAX)
-        self._slot_response_bytes += self._built_bytes
-        self._points = self._read_bytes = self._response_bytes = self._built_bytes = 0
+        self._slot_response_bytes += self._actual_response_bytes
+        self._points = self._read_bytes = self._response_bytes = self._actual_response_bytes = 0
 
     # Before a command runs
 
@@ -156,15 +157,15 @@ class Budget:
     @property
     def response_bytes_left(self) -> int:
         """How much the response may still grow. Only a command that was not measured can make this negative."""
-        return RESPONSE_BYTES_MAX - self._built_bytes
+        return RESPONSE_BYTES_MAX - self._actual_response_bytes
 
     def add_to_response(self, size_bytes: int) -> None:
         """Record that the response has grown."""
-        self._built_bytes += size_bytes
+        self._actual_response_bytes += size_bytes
 
     def check_response(self) -> None:
         """Raise `ResponseDropped` if the command, which has been applied, left its response incomplete."""
-        if self._built_bytes > RESPONSE_BYTES_MAX:
+        if self._actual_response_bytes > RESPONSE_BYTES_MAX:
             raise ResponseDropped
 
     def check_read_only_response(self) -> None:
@@ -173,16 +174,18 @@ class Budget:
         Such a transaction is measured on the newest state, which can hold less than the revision that it reads.
         """
         if self.response_bytes_left < 0:
-            self._charge(response_bytes=self._built_bytes)
+            self._charge(response_bytes=self._actual_response_bytes)
 
-    def count_unmeasured_response(self, size_bytes: int) -> None:
-        """Count a response that is served from the retry cache or belongs to a batch that predates the limits.
+    def count_cached_or_legacy_response(self, size_bytes: int) -> None:
+        """Count a response whose size was not charged in advance.
+
+        It is either the cached response to a retried write, or belongs to a legacy batch (limits version 0).
 
         Raises:
             ResponseDropped: If the slot holds too many such responses. The state is the same either way.
         """
-        self._unmeasured_bytes += size_bytes
-        if size_bytes > SMALL_BYTES and self._unmeasured_bytes > _SLOT_LIMIT_FACTOR * RESPONSE_BYTES_MAX:
+        self._cached_or_legacy_bytes += size_bytes
+        if size_bytes > SMALL_BYTES and self._cached_or_legacy_bytes > _SLOT_LIMIT_FACTOR * RESPONSE_BYTES_MAX:
             raise ResponseDropped
 
     # Measuring
@@ -210,7 +213,7 @@ class Budget:
     def _charge_scan(self, request: RangeRequest, *, matches_max: int = 0) -> Work[list[int]]:
         """Charge for reading a range.
 
-        With a positive `matches_max`, keys beyond that many matches are only charged as counted.
+        With a positive `matches_max`, keys beyond that many matches cost only their index entries, as in a count.
 
         Yields:
             The units of work done in each step.
@@ -229,7 +232,7 @@ class Budget:
         if request.revision > 0:
             self._charge(entries * _HISTORY_POINTS)  # even counting has to look up each key's row
         if changed:
-            # Walking back over n changes of a key takes at most min(n, 64 + n / 64) rows (see `rows.RowHeader`).
+            # Rows have skip links, so walking back over n changes of a key takes at most min(n, 64 + n / 64) rows.
             newer = revisions.rows.end - rows_end
             header = None if request.range_end else revisions.live_header(request.key)
             if header is not None and header.create_revision <= request.revision:
@@ -294,7 +297,9 @@ class Budget:
         self._tombstones_passed += garbage
         if not garbage or self._tombstones_passed <= _TOMBSTONES_PASSED_MAX:
             return garbage // _KEY_POINTS
-        _pin = Pin(self._revisions, self._compacted)  # later rows are still charged, and may be hashed with this slot
+        # Keep the rows that this slot itself compacts. Its scans are still charged for them, and they may yet have to
+        # enter the hash of its changes, which replicas compare.
+        _pin = Pin(self._revisions, self._compacted)
         rows = garbage // 2 + 1
         gc.step(rows)
         return rows

@@ -333,7 +333,7 @@ class Sessions:
         index = bisect_left(session.sizes, (sequence,))
         if index < len(session.sizes) and session.sizes[index][0] == sequence:
             # Raises `ResponseDropped` if the retries in this slot have fetched too many bytes from the cache.
-            self._budget.count_unmeasured_response(session.sizes[index][1])
+            self._budget.count_cached_or_legacy_response(session.sizes[index][1])
         if (columns := self._unflushed.get((session_id, sequence))) is not None:
             kind, number, _, body = columns
             return decode_result(kind, number, body)

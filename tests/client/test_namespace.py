@@ -44,6 +44,7 @@ def test_ranges_stay_inside(client, prefix, outside):
 
 
 def test_keys_transactions_watches_and_mirrors(client):
+    """A mirror is a local copy of the keys under a prefix, kept current by a watch."""
     view = client.namespace("a/").namespace("b/")
     with view.watch("", prefix=True, prev_kv=True) as watch, view.mirror("") as mirror:
         client.put("k", "outside")

@@ -17,7 +17,9 @@ from tests.frontend.helpers import HTTP2_HANDSHAKE, assert_serving, connect, hea
 from tests.state.helpers import put
 
 GET = b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n"
-OPEN_CALL = HTTP2_HANDSHAKE + headers_frame("KV/Range")
+OPEN_CALL = HTTP2_HANDSHAKE + headers_frame("KV/Range")  # starts a call, but sends no request message
+FRAME_HEADER_BYTES = 9
+GRPC_PREFIX = b"\0\0\1\0\0"  # announces an uncompressed message of 64 KiB
 
 
 @pytest.mark.parametrize(
@@ -58,9 +60,9 @@ SLOW_SENDERS = {
     "body": (b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 99999\r\n\r\n", b" "),
     "chunked body": (b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n", b"1\r\n \r\n"),
     "http2 preface": (PREFACE, b""),
-    "http2 frame": (OPEN_CALL + frame(DATA, 0, 1, bytes(16000))[:9], b"\0"),
+    "http2 frame": (OPEN_CALL + frame(DATA, 0, 1, bytes(16000))[:FRAME_HEADER_BYTES], b"\0"),
     "http2 headers": (HTTP2_HANDSHAKE + frame(HEADERS, 0, 1, b""), frame(CONTINUATION, 0, 1, b"\0")),
-    "grpc message": (OPEN_CALL + frame(DATA, 0, 1, b"\0\0\1\0\0"), frame(DATA, 0, 1, b"\0")),
+    "grpc message": (OPEN_CALL + frame(DATA, 0, 1, GRPC_PREFIX), frame(DATA, 0, 1, b"\0")),
 }
 
 

@@ -1,4 +1,7 @@
-"""Members of etcd or `kvstore-etcd` on separate hosts, with the flags and certificates that kubeadm generates."""
+"""Members of etcd or `kvstore-etcd` on separate hosts, with the flags and certificates that kubeadm generates.
+
+`kvstore-etcd` is the command that runs this project's server with etcd's flags.
+"""
 
 import json
 import shutil

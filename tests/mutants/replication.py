@@ -5,7 +5,7 @@ Each `Edit(function, old, new)` patches source text. The named test, or else a r
 A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
 their responses, so that a retry is not applied twice. Responses at or below the session's *floor* are evicted. A slot
 that takes long to apply is *suspended* between iterations of the node's main loop. An *incarnation* is one run of a
-node's process. Names in `_end` are exclusive bounds.
+node's process. Names that end in `_end` are exclusive bounds.
 """
 
 from typing import Final
@@ -46,7 +46,7 @@ MUTANTS: Final = (
     Mutant("hashes the changes of earlier slots again", Edit(StateHash.end_slot, "self._parts.clear()", "pass")),
     # Slots whose apply is suspended between iterations
     Mutant(
-        "commits a suspended slot",
+        "commits a suspended slot to SQLite",
         Edit(Store.commit, "if self.is_applying:", "if False:"),
         test="tests/state/test_work.py::test_a_half_applied_command_is_never_committed",
     ),
@@ -120,7 +120,7 @@ MUTANTS: Final = (
         test="tests/state/test_sessions.py::test_size_limit_evicts_all_but_newest_response",
     ),
     Mutant(
-        "does not persist the responses to plain puts",
+        "does not persist the cached revisions of puts",
         Edit(Sessions.flush, "s.puts.pack()", 'b""'),
         test="tests/state/test_sessions.py::test_retry_gets_cached_response_without_reapplying",
     ),
@@ -164,7 +164,7 @@ MUTANTS: Final = (
         test="tests/replica/test_node_session.py::test_entries_acknowledge_received_results",
     ),
     Mutant(
-        "exceeds the session's response window",
+        "has more writes outstanding than the session caches responses for",
         Edit(NodeSession._capacity, "self._lowest_pending + self._window - self._next_sequence", "self._window"),
         test="tests/replica/test_node_session.py::test_window_waits_for_lowest_pending_sequence",
     ),
@@ -277,7 +277,7 @@ MUTANTS: Final = (
         test="tests/state/test_index.py::test_work_of_a_page_with_its_count_does_not_grow_with_the_range",
     ),
     Mutant(
-        "keeps writing after a read has lost the transaction",
+        "keeps writing after a failed read made SQLite roll back",
         Edit(Store._fail, "if not isinstance(failure, StateCorrupt):", "if False:"),
         test="tests/state/test_index.py::test_nothing_is_committed_after_a_read_finds_the_disk_full",
     ),

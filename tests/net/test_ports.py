@@ -1,4 +1,7 @@
-"""Port reservation and availability checks."""
+"""Port reservation and availability checks.
+
+A `BasePort` is the first port of a block for a local cluster: an int that reserves the block while it is referenced.
+"""
 
 import socket
 

@@ -3,9 +3,10 @@
 A node numbers its writes in a *session*, by which the state machine recognizes retries. An *incarnation* is one run of
 a node, from start to crash.
 
-`cluster.ready` and `elect` return the members, leader first. `iterate` runs one pass of a node's main loop, and
-`settle` runs all nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that
-a node has not applied.
+`cluster.elect` returns the members, leader first; `ready` also opens their sessions. `iterate` runs one pass of a
+node's main loop, and `settle` runs all nodes until they are idle, without advancing time. Packets that match `hold_if`
+wait in `held` until `release`. A `Forward` carries a follower's writes to the leader. `applied_end` is the first slot
+(log position) that a node has not applied.
 """
 
 from kvproto.etcd.rpc_pb2 import PutResponse

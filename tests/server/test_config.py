@@ -37,7 +37,8 @@ def test_defaults_derive_from_id_and_peers(node_id: int, port: int) -> None:
 
 
 @pytest.mark.parametrize("flags", [{"listen_peer": "a:12"}, {"advertise_peer": "a:12"}, {"peer_addresses": "1=a:12"}])
-def test_client_address_follows_a_moved_first_node(flags: dict[str, str]) -> None:
+def test_client_address_derives_from_peer_address(flags: dict[str, str]) -> None:
+    """The client port is the peer port minus one. Without `--id`, clients are served on loopback only."""
     assert build(node_id=1, **flags).listen_client == Address("a", 11)
     assert build(**flags).listen_client == Address("127.0.0.1", 11)
 

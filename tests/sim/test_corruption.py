@@ -1,6 +1,7 @@
 """Detection of and recovery from acceptor log corruption on the simulated disk.
 
-A node that finds its log corrupt *resets* (discards) it, and rejoins the cluster as its own replacement.
+A node that finds its log corrupt *resets* (discards) it, and rejoins the cluster as its own replacement. A *commit*
+is one synced write to that log.
 """
 
 from collections.abc import Callable
@@ -44,7 +45,7 @@ def follower_with_history(world: World) -> NodeId:
 
 def assert_recovers(world: World, node_id: NodeId) -> None:
     """Wait until the node has replaced itself, then crash another node so that this node's vote is needed."""
-    wait(world, lambda: not world.unfinished_changes())
+    wait(world, lambda: not world.unfinished_changes())  # no membership change is in progress
     world.crash(next(n for n in world.node_ids if n not in (node_id, world.leader())))
     write(world, node_id, b"k", b"after")
     assert read(world, node_id, b"k") == b"after"
@@ -60,7 +61,7 @@ def test_corrupt_log_is_reset_and_node_recovers(name: str, seed: int) -> None:
     resets = record(world, LogReset)
     world.crash(follower)
     assert world.processes[follower].disk.corrupt(corruptor, Random(seed))
-    assert world.consensus.identity.lost == {follower}
+    assert world.consensus.identity.lost == {follower}  # the checker's set of acceptors with a damaged log
     world.restart(follower)
     (event,) = resets
     assert isinstance(event, LogReset)
@@ -89,10 +90,10 @@ def test_interrupted_write_is_not_corruption() -> None:
 def test_writes_after_a_torn_write_are_lost() -> None:
     lost_after_gap = 0
     for seed in range(1, 13):
-        world = start_world(seed=seed, inline_commits=False)
+        world = start_world(seed=seed, inline_commits=False)  # nodes keep running while log writes are pending
         leader = elect(world)
         follower = any_follower(world)
-        world.processes[follower].disk.slowdowns[1] = 1e6  # fault 1: a disk so slow that all writes stay pending
+        world.processes[follower].disk.slowdowns[1] = 1e6  # a latency factor that keeps writes pending; any key works
         for number in range(8):
             write(world, leader, b"k", b"%d" % number)
         events = record(world, CommitLost, CommitPersisted)

@@ -2,7 +2,8 @@
 
 In each heartbeat reply, an acceptor *grants* the leader a period in which it will not help elect another one. With
 grants from a quorum, the leader reads without a round trip. The checker reports violations as "Clock independence".
-`LOW_BALLOT` is node 1's and `HIGH_BALLOT` node 2's; `decided_end` is the first undecided slot.
+`LOW_BALLOT` is node 1's and `HIGH_BALLOT` node 2's; `decided_end` is the first undecided slot, and `read_round` numbers
+a leader's heartbeat rounds.
 """
 
 from random import Random
@@ -73,7 +74,7 @@ def test_lease_delays_election_and_old_leader_serves_no_stale_read() -> None:
     for other in others:
         world.network.break_connection(leader, other, detected_after_s=0.0)
     wait(world, lambda: any(n in others for n in world.leaders()))
-    last_heartbeat_at = cut_at - world.config.heartbeat_s * 1.1
+    last_heartbeat_at = cut_at - world.config.heartbeat_s * 1.1  # at the earliest, allowing for a slow clock
     assert world.scheduler.now >= last_heartbeat_at + LEASE_S / FASTEST_CLOCK_RATE
     write(world, others[0], b"k", b"new")
     before = world.consensus.read_leases.reads

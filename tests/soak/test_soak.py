@@ -127,7 +127,7 @@ async def inject(cluster: Cluster, fault: str, rng: Random, *, duration_s: float
     if fault == "isolate":  # shows that the partition is real
         async with cluster.connect("app", [node_id], pipelined=False, timeout=0.5) as client:
             with pytest.raises(KvError):
-                await client.get("mixed/0")
+                await client.get("mixed/0")  # any key that the user "app" may read
     for link in cut:
         await asyncio.to_thread(cluster.deliver_packets, *link)
     for i in killed:

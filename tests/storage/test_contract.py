@@ -1,8 +1,9 @@
 """The `AcceptorLog` contract, checked against both the SQLite and the in-memory implementation.
 
-The log holds a node's Paxos promises, votes (`accept`) and values known to be chosen (`learn`) for the slots
+The log holds a node's Paxos promises, votes (`accept`) and values known to be decided (`learn`) for the slots
 [first_slot, log_end). Its `sequence` is the number of its last record, its *storage id* identifies it, and the
-*incarnation* counts how often it was opened.
+*incarnation* counts how often it was opened. A cluster's `alpha` is the number of slots after which a membership change
+takes effect.
 """
 
 from collections.abc import Iterator
@@ -115,11 +116,11 @@ def test_all_value_kinds_round_trip(disk: Disk) -> None:
 def test_latest_record_of_slot_wins(disk: Disk) -> None:
     log = disk.reopen()
     log.append(write(accept(slot=0, round_=1, data=b"old"), accept(slot=0, round_=2, data=b"new")))
-    log.append(write(learn(slot=0, round_=1, data=b"chosen")))
+    log.append(write(learn(slot=0, round_=1, data=b"decided")))
     log = disk.reopen()
-    chosen = {Slot(0): AcceptedValue(ballot(1), Payload(b"chosen"), learned=True)}
-    assert log.recover(from_slot=Slot(0)).accepted == chosen
-    assert log.read_decided(Slot(0), Slot(1), bytes_max=1) == (DecidedEntry(Slot(0), ballot(1), Payload(b"chosen")),)
+    decided = {Slot(0): AcceptedValue(ballot(1), Payload(b"decided"), learned=True)}
+    assert log.recover(from_slot=Slot(0)).accepted == decided
+    assert log.read_decided(Slot(0), Slot(1), bytes_max=1) == (DecidedEntry(Slot(0), ballot(1), Payload(b"decided")),)
 
 
 def test_accept_raises_promise_but_learn_does_not(disk: Disk) -> None:

@@ -2,7 +2,8 @@
 
 A peer opens one stream per channel: *protocol* for votes and heartbeats, and *bulk* for large transfers. Its handshake
 has its incarnation (number of starts) and log sequence (number of its last log record), neither of which may decrease.
-`receiver.lost` lists the peers that the listener has reported as disconnected.
+`receiver.lost` lists the peers that the listener has reported as disconnected. `numbered(n)` is a small message that
+carries the number n, and a dialer's `send(n)` sends one.
 """
 
 import asyncio
@@ -42,8 +43,8 @@ from tests.waiting import until
 
 async def assert_still_serving(receiver: Receiver, address: str) -> None:
     """Check that a well-behaved peer can still connect and deliver a message."""
-    async with dialing(address, node_id=OTHER_PEER, storage_id=bytes([OTHER_PEER]) * 16) as third:
-        third.send(77)
+    async with dialing(address, node_id=OTHER_PEER, storage_id=bytes([OTHER_PEER]) * 16) as other_peer:
+        other_peer.send(77)
         await until(lambda: receiver.received_numbers(OTHER_PEER)[-1:] == [77])
 
 
@@ -63,7 +64,7 @@ async def test_messages_are_delivered_in_order_with_sender() -> None:
 
 async def test_streams_are_unavailable_before_bootstrap(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.WARNING)
-    async with listening(member=False) as (receiver, address):
+    async with listening(member=False) as (receiver, address):  # the node is not in a cluster yet
         async with raw_stream(address) as call:
             await call.write(handshake_frame())
             assert await final_status(call) == (grpc.StatusCode.UNAVAILABLE, "the node is still starting")
@@ -200,8 +201,8 @@ async def test_connection_limit_protects_established_streams(
     async with listening(handshake_timeout_s=0.5) as (receiver, address):
         async with raw_stream(address) as call:
             assert (await send_handshake(call)).accepted
-            async with dialing(address, node_id=OTHER_PEER, storage_id=STORAGE_IDS[OTHER_PEER]) as third:
-                await until(lambda: third.link.stats().dials > 1)
+            async with dialing(address, node_id=OTHER_PEER, storage_id=STORAGE_IDS[OTHER_PEER]) as other_peer:
+                await until(lambda: other_peer.link.stats().dials > 1)
                 assert receiver.lost == []
                 await call.write(encode_frame([encode(numbered(1))]))
                 await until(lambda: receiver.received_numbers() == [1])

@@ -2,6 +2,7 @@
 
 The watchdog probes a silent peer on a new connection, and gives up the old one if the probe is answered. A black-holed
 connection stays open but passes no data; `black_hole_next` is the number of future connections to treat that way.
+`forward(data)` builds a peer message that carries `data`, and `dialer.send(n)` sends one that carries the number n.
 """
 
 import asyncio
@@ -93,7 +94,7 @@ async def test_snapshot_survives_slow_creation_a_slow_link_and_a_slow_disk() -> 
 
     destination = SlowDisk()
     async with proxied(bytes_per_s=100_000, open_snapshot=create_slowly) as (_, _, address):
-        await fetch_snapshot(Connector(None), address, make_handshake(), destination)
+        await fetch_snapshot(Connector(tls=None), address, make_handshake(), destination)
     assert destination.content == content
 
 
@@ -108,7 +109,7 @@ async def test_snapshot_creation_has_its_own_timeout(monkeypatch: pytest.MonkeyP
 
     async with proxied(open_snapshot=never_finish) as (_, _, address):
         with pytest.raises(SnapshotTransferError, match=r"no chunk received for 0\.1 s"):
-            await fetch_snapshot(Connector(None), address, make_handshake(), MemoryDestination())
+            await fetch_snapshot(Connector(tls=None), address, make_handshake(), MemoryDestination())
 
 
 async def test_black_holed_snapshot_is_abandoned_and_resumed() -> None:
@@ -121,9 +122,9 @@ async def test_black_holed_snapshot_is_abandoned_and_resumed() -> None:
 
         destination = Interrupted()
         with pytest.raises(SnapshotTransferError, match=_STALL_REASON):
-            await fetch_snapshot(Connector(None), address, make_handshake(), destination)
+            await fetch_snapshot(Connector(tls=None), address, make_handshake(), destination)
         assert destination.offset > 0
-        await fetch_snapshot(Connector(None), address, make_handshake(), destination)
+        await fetch_snapshot(Connector(tls=None), address, make_handshake(), destination)
     assert destination.content == CONTENT
 
 
@@ -142,5 +143,5 @@ async def test_sender_releases_the_snapshot_of_a_black_holed_transfer(monkeypatc
 
     async with proxied(open_snapshot=provide) as (_, proxy, address):
         with pytest.raises(SnapshotTransferError):
-            await fetch_snapshot(Connector(None), address, make_handshake(), MemoryDestination())
+            await fetch_snapshot(Connector(tls=None), address, make_handshake(), MemoryDestination())
         await until(released.is_set)

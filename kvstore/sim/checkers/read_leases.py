@@ -7,6 +7,8 @@ starts when its HeartbeatReply leaves the acceptor, runs on that acceptor's cloc
   leadership transfer. It may accept in a higher ballot, because that leader was elected by other nodes' promises.
 - A leader that reads without a quorum round trip has received unexpired grants from a quorum, and has not begun a
   leadership transfer.
+
+Violations are reported under "Clock independence", the invariant that only read leases may rely on clocks for safety.
 """
 
 from collections.abc import Callable, Collection
@@ -29,7 +31,7 @@ class ReadLeaseChecker:
         self._grants: dict[NodeId, dict[Ballot, float]] = {}
         """Expiry times by grantor and ballot."""
         self._replies: dict[tuple[NodeId, Ballot, int], float] = {}
-        """Expiry time of the grant in a node's first reply to each heartbeat round."""
+        """Expiry time of the grant in a node's first reply to each heartbeat round, which `read_round` numbers."""
         self._received_grants: dict[Ballot, dict[NodeId, float]] = {}
         self._transferred: dict[Ballot, None] = {}
         self.reads = 0

@@ -1,4 +1,7 @@
-"""The Watch RPC handler: stream lifecycle, pacing and backpressure."""
+"""The Watch RPC handler: stream lifecycle, pacing and backpressure.
+
+`format_event` gives `revision key=value`. As in etcd, a progress response with watch id -1 covers the whole stream.
+"""
 
 import asyncio
 import itertools

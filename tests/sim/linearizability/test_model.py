@@ -68,12 +68,12 @@ def to_entries(kvs) -> tuple[KeyValue, ...]:
 
 
 @settings(max_examples=40, deadline=None)
-@given(seed=st.integers(0, 2**32), keys=st.integers(1, 4))
-def test_model_matches_store(seed, keys):
+@given(seed=st.integers(0, 2**32), key_count=st.integers(1, 4))
+def test_model_matches_store(seed, key_count):
     rng, model, store = Random(seed), Model(), new_store()
 
     for number in range(60):
-        action = make_action(rng, keys, b"v%d" % (number % 4), model.revision)
+        action = make_action(rng, key_count, b"v%d" % (number % 4), model.revision)
         assert model.apply(action).response == execute_on_store(store, action)
 
 
@@ -102,12 +102,12 @@ def test_lease_end_deletes_currently_attached_keys():
 @settings(max_examples=60, deadline=None)
 @given(seed=st.integers(0, 2**32))
 def test_undo_restores_state(seed):
-    rng, model = Random(seed), Model()
+    rng, model, key_count = Random(seed), Model(), 3
     for number in range(20):
-        model.apply(make_action(rng, 3, b"v%d" % number, model.revision))
+        model.apply(make_action(rng, key_count, b"v%d" % number, model.revision))
     before = (model.revision, model.snapshot(), model.select(b"k", b"\0"))
 
-    results = [model.apply(make_action(rng, 3, b"w%d" % number, model.revision)) for number in range(20)]
+    results = [model.apply(make_action(rng, key_count, b"w%d" % number, model.revision)) for number in range(20)]
     for result in reversed(results):
         model.undo(result)
 

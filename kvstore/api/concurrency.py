@@ -7,6 +7,8 @@ or leads the election. Each waiter watches the next older key, so a deletion wak
 A waiter succeeds only after a linearizable read has found its key and no older one. Its lease can still expire right
 afterwards, so writes to other systems should carry a fencing token. The key's create revision (`LeaderKey.rev`) and
 the response's `header.revision` both increase from one holder to the next; either can serve as the token.
+
+Cleanup after a failed call uses `INTERNAL`, the node's own credential, because the caller may have lost access.
 """
 
 import asyncio
@@ -119,7 +121,7 @@ class WaitQueues(Service):
         self._blocked: dict[asyncio.Timeout, tuple[int, bytes]] = {}
         """The credential (user identity) and key of each waiting call, by the timeout that can interrupt it."""
         self._auth_version = (False, 0)  # (is enabled, auth revision) when the waiters were last checked
-        backend.watch_applied(self._interrupt_unauthorized)
+        backend.watch_applied(self._interrupt_unauthorized)  # called whenever log entries have been applied
 
     async def wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
         """Enqueue a key and wait until it is the oldest in its queue.

@@ -114,7 +114,7 @@ def dump_log(*, directory: Path, from_slot: int | None, to_slot: int | None, out
     Records are promises, accepted values and learned values. A slot's last record supersedes its earlier ones, and an
     accepted value was not necessarily chosen. Corrupt records are preceded by a CORRUPT line and cause exit status 1.
     """
-    with copy_log(directory) as (log, meta_or_error):
+    with copy_log(directory) as (log, metadata_or_error):
         for record in dump(log, from_slot=from_slot, to_slot=to_slot):
             if output == "json":
                 click.echo(json.dumps(record))
@@ -126,8 +126,8 @@ def dump_log(*, directory: Path, from_slot: int | None, to_slot: int | None, out
             slot = f"slot {record.pop('slot')}: " if "slot" in record else ""
             prefix = f"{record.pop('sequence'):>8}  {record.pop('kind'):<7}  {record.pop('ballot'):>7}  {slot}"
             click.echo(prefix + " ".join(f"{name} {json.dumps(content)}" for name, content in record.items()))
-    if isinstance(meta_or_error, Exception):
-        raise meta_or_error
+    if isinstance(metadata_or_error, Exception):
+        raise metadata_or_error
 
 
 @cli.command(epilog='\b\nExample:\n  kv-admin sql kv-data/1 "select * from current_keys limit 5"')
@@ -210,6 +210,7 @@ def import_etcd_command(
     The backup has all keys at one revision, with their revisions, versions and leases, and is compared with etcd
     before FILE appears. etcd is only read, and may be in use. With authentication enabled, this needs the role root.
     """
+    # Pipelining (batching calls on one stream) is a kvstore extension that etcd lacks.
     with credentials.connect(Client, endpoint, timeout=timeout, pipelined=False) as client, _progress() as progress:
         task = progress.add_task("connecting", total=None)
         summary = import_etcd(

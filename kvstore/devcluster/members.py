@@ -1,6 +1,7 @@
 """The client calls with which local clusters change their membership and enable authentication.
 
-Failures raise `ClusterError`. `certs` holds the certificates of a secured cluster, and is None for any other.
+Failures raise `ClusterError`. `certs` holds the certificates of a secured cluster, and is None for any other. Clients
+pass `pipelined=False` because the stream for batched calls costs a write to open, which a few calls do not repay.
 """
 
 from collections.abc import Collection, Mapping, Sequence

@@ -5,6 +5,9 @@ These classes count promises, votes and heartbeat replies. `Proposer` owns them 
 A ballot is the Paxos counterpart of a Raft term. `decided_end` is the first log position (slot) not known to be
 decided. A *configuration* is a member list; it is *active* while it applies to an undecided slot, and *retired*
 afterwards. A *read lease* is a follower's undertaking to ignore other candidates for a while.
+
+A value is *chosen* once a quorum has accepted it. This node *decides* chosen values in slot order. `quorum_floor` is
+the highest time or heartbeat number that a quorum of every active configuration has reached.
 """
 
 from collections.abc import Iterator
@@ -30,7 +33,7 @@ class PhaseOne:
         resend_at: When to retransmit Prepare to the voters that have not promised.
         promised_by: Nodes whose promise has arrived in full. A promise can span several pages.
         start_slot: Earlier slots are decided on some acceptor, which no longer reports its votes for them. They must be
-            learned, never proposed (the Value selection invariant).
+            learned, never proposed, because a proposal could differ from the decided value.
         end_slot: One past the highest slot reported as accepted or decided.
         adopted: The highest-ballot vote reported for each slot. The leader must propose its value (§2.2, P2c).
     """

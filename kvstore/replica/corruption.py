@@ -1,4 +1,4 @@
-"""Corruption check: replicas compare their state hashes at the same slots (log positions).
+"""Corruption check: replicas compare their state hashes (digests) at the same slots (log positions).
 
 Equal logs produce equal states (the Determinism invariant), so a replica whose hash differs from that of a majority of
 voters is corrupt and must stop serving. If all voters report and no hash has a majority, each raises its CORRUPT alarm.
@@ -9,6 +9,9 @@ removes alarms that were decided late or whose cause an operator has repaired.
 
 A hash covers the slots from its `start_slot` up to, but excluding, its `end`. Hashes with different algorithm versions
 or start slots, as after a rolling upgrade, are not compared (`kvstore.state.state_hash`).
+
+Alarms name a node by its `node_number`, etcd's member id, which unlike its `NodeId` stays the same when the node is
+replaced.
 """
 
 from collections.abc import Callable, Collection
@@ -113,8 +116,8 @@ class CorruptionCheck:
         self._digests = DigestTable(node_id)
         self._alarm = AlarmMember(memberID=node_number(node_id), alarm=CORRUPT)
         self._alarm_slot = Slot(0)  # of the last activation; only a match at or after it clears the alarm
-        self._split_at: Slot | None = None
-        self._cleared_at: Slot | None = None
+        self._split_at: Slot | None = None  # the last check without a majority for which this node raised its alarm
+        self._cleared_at: Slot | None = None  # the last matching check for which it cleared the alarm
         self._check_started = False  # whether an activation has triggered a check since the last `recheck`
         self._backoff_s = _RECHECK_MIN_S
         self.recheck_at = inf

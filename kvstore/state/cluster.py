@@ -4,8 +4,8 @@ Alarms are replicated so that every replica rejects the same commands. NOSPACE b
 deletes and compaction. CORRUPT marks one member's database as wrong, and blocks all writes once the unaffected voters
 are no longer a majority. Neither alarm blocks reads.
 
-A *node number* is what etcd calls a member id. It stays the same when the node is replaced. The *state hash* is a
-running digest of all changes, which replicas compare to detect divergence.
+A *node number*, stored in the `node_id` fields, is what etcd calls a member id. It stays the same when the node is
+replaced. The *state hash* is a running digest of all changes, which replicas compare to detect divergence.
 """
 
 import json
@@ -51,7 +51,7 @@ class Members:
         self._hash = state_hash
 
     def all(self) -> list[PublishMember]:
-        """Return the members, sorted by node id."""
+        """Return the members, sorted by node number."""
         return [
             PublishMember(
                 node_id=node_id, name=name, client_urls=json.loads(client_urls), peer_urls=json.loads(peer_urls)

@@ -2,10 +2,11 @@
 
 The key index supplies the keys and their *headers*: the revisions, version, lease and value length. Counts, filters and
 `keys_only` need nothing else. The pairs of a response are the stored *records* (encoded `KeyValue` messages), joined
-unparsed. Methods that return `Work` yield their cost, so that the caller can pause them.
+unparsed. A *row* is one stored change of one key; row ids increase with revisions. Methods that return `Work` yield the
+estimated cost of each step, in units of about one small row write, so that the caller can pause them.
 
 `count` is the number of keys in the range, regardless of `limit` and the revision filters. There are two differences
-from etcd. Ties in the sort order are broken by key (the Determinism invariant). And the limit always applies after
+from etcd. Ties in the sort order are broken by key, so that all replicas agree. And the limit always applies after
 sorting, whereas etcd applies it first if a request has a sort target but no sort order.
 """
 
@@ -119,7 +120,7 @@ class RangeScan:
     def _read_sorted(self, rest: Interval | None) -> Work[None]:
         """Keep the rows that can still be within the limit. They arrive in key order, which the stable sort keeps."""
         field = _SORT_FIELDS.get(self._request.sort_target)
-        rows: list[tuple[Any, bytes, bytes, int]] = []  # the value to sort by, key, packed header, memory
+        rows: list[tuple[Any, bytes, bytes, int]] = []  # the value to sort by, key, packed header, size in bytes
         held_bytes = 0
 
         def sort() -> int:

@@ -1,6 +1,7 @@
 """The server side of a peer connection, which dispatches HTTP/2 events to per-call handlers.
 
 Handlers run directly in the socket callback, without a task or thread, because every Paxos round takes this path twice.
+The *handshake* is a call's first request message.
 """
 
 import asyncio
@@ -97,7 +98,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         self._ack_stream_id = 0
         self._next_ack_at = inf
         self._last_checked_stream_id = 0
-        self._unstarted: set[int] = set()
+        self._unstarted: set[int] = set()  # calls that had received no request message at the last idle check
         self._idle_timer: asyncio.TimerHandle | None = None
 
     def __str__(self) -> str:
@@ -132,7 +133,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
 
     def data_received(self, data: bytes) -> None:
         """Acknowledge incoming bytes if due, and dispatch the events that they complete."""
-        if not self._calls.last_id and self._transport is not None:
+        if not self._calls.last_id and self._transport is not None:  # no call has been opened yet
             warn_if_tls(data, self._transport)
         now = self._loop.time()
         if now >= self._next_ack_at and self._ack_stream_id in self._handlers:

@@ -177,7 +177,7 @@ def test_etcd_stream_limit_and_ping_policy(monkeypatch):
         async with AsyncClient(endpoint, timeout=WAIT_S) as client, AsyncExitStack() as stack:
             watches = [await stack.enter_async_context(client.watch("a")) for _ in range(10)]
             connections = [c for c in client._connections.pool().channels[endpoint].connections if not c.failure]
-            await asyncio.sleep(2)  # eight probes; etcd would disconnect at the fourth PING
+            await asyncio.sleep(2)  # eight probes; if they were HTTP/2 PINGs, etcd would disconnect at the fourth
             await asyncio.gather(*(client.put("a", "1") for _ in range(20)))
             for watch in watches:
                 assert (await watch.next(timeout=WAIT_S)).revision == 2

@@ -1,4 +1,7 @@
-"""Endpoint parsing, connect timeouts and endpoint selection."""
+"""Endpoint parsing, connect timeouts and endpoint selection.
+
+A *hint* is a leader address that a server advertises. A bad hint is one that did not work, and is ignored for a while.
+"""
 
 from random import Random
 

@@ -1,4 +1,4 @@
-"""Membership changes through both clients and `kv-client`, and following the member list."""
+"""Membership changes through both clients and `kv-client`, and refreshing a client's endpoints from the member list."""
 
 import json
 
@@ -11,7 +11,7 @@ from tests.waiting import WAIT_S, until_blocking
 
 
 def member_at(endpoint: str, *, is_learner: bool = False) -> Member:
-    return Member(1, "name", (), (f"http://{endpoint}",), is_learner)
+    return Member(member_id=1, name="name", peer_urls=(), client_urls=(f"http://{endpoint}",), is_learner=is_learner)
 
 
 def test_learner_is_added_moved_and_removed(connect, store):
@@ -50,12 +50,13 @@ def test_member_commands(kv_cluster, monkeypatch):
     assert json.loads(kv.ok("-o", "json", "member", "add", "127.0.0.1:2", "--learner"))["member"]["ID"] == 8
     kv.ok("member", "update", "7", "127.0.0.1:3")
     rows = [line.split("\t") for line in kv.ok("-o", "plain", "member", "list").decode().splitlines()]
+    # The columns are the role and whether the member is reachable.
     assert [row[2:4] for row in rows] == [["leader", "yes"], ["joining", "no"], ["learner", "no"]]
     assert rows[1][5] == "http://127.0.0.1:3"
     kv.ok("member", "remove", "7")
     for command, reason in [("promote 8", "has not joined"), ("remove 1", "last voter"), ("remove 7", "nodes 1, 8")]:
         result = kv("member", *command.split())
-        assert result.code == 3
+        assert result.code == 3  # the exit status of a failure that changed nothing
         assert reason in error_line(result.err)
 
 
@@ -72,13 +73,13 @@ def test_client_outlives_its_configured_node(connect, kv_cluster):
     until_blocking(lambda: client.endpoints == (endpoint,))
 
 
-def test_following_keeps_proxies_and_drops_departed_members():
+def test_refresh_keeps_proxies_and_drops_departed_members():
     context = ClientContext("a:1,proxy:1", timeout_s=1, refresh_interval_s=1)
     context.update_endpoints(
         [member_at("a:1"), member_at("b:1"), member_at("learner:1", is_learner=True), member_at("bad:url")]
     )
     assert context.endpoints == ["a:1", "proxy:1", "b:1"]
-    context.preferred = 2
+    context.preferred = 2  # the index of "b:1"
     selector = EndpointSelector(context.endpoints, first=2, rng=context.rng)
     context.update_endpoints([member_at("b:1")])
     context.update_endpoints([])

@@ -85,7 +85,8 @@ class ProxiedCluster:
 async def proxied_cluster(data_dir: Path) -> AsyncIterator[ProxiedCluster]:
     """Run three nodes whose advertised peer ports are proxies. Node N really listens on the port of a node N + 3."""
     base = free_base_port(nodes=6)
-    # The arguments begin with "--id N".
+    # Node N's ports start at base + (N - 1) * PORTS_PER_NODE, and the second is its advertised peer port.
+    # The server's arguments begin with "--id N", so $2 is N.
     script = f'exec "$0" "$@" --listen-peer 127.0.0.1:$(({base} + ($2 + 2) * {PORTS_PER_NODE}))'
     cluster = LocalCluster(
         data_dir, nodes=3, base_port=base, server_command=("sh", "-c", script, installed("kv-server"))

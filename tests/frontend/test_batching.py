@@ -1,6 +1,7 @@
 """Batching of unary calls that arrive in one socket read, and each connection's share of the request quota.
 
-A *read barrier* is etcd's ReadIndex wait. It blocks, as writes do, while `replica.quorum` is cleared.
+A *read barrier* is etcd's ReadIndex wait. It blocks, as writes do, while `replica.quorum` is cleared. An *entry* is one
+proposed command, possibly a batch of puts. A log position can hold several entries.
 """
 
 import asyncio
@@ -73,6 +74,7 @@ async def test_batch_shares_one_entry_or_read_barrier():
 
 
 async def test_leased_puts_share_an_entry_once_all_members_are_upgraded():
+    """A batch of puts can carry leases only from cluster version `VERSION_ENTRY_OPTIONS` on."""
     for version, entries in ((VERSION_ENTRY_OPTIONS - 1, 3), (VERSION_ENTRY_OPTIONS, 1)):
         async with serve() as server, http2_client(server) as client:
             replica = server.replica
@@ -131,7 +133,7 @@ async def test_invalid_requests_do_not_affect_their_batch():
 
 async def test_rejection_reaches_every_put_of_batch():
     async with serve() as server, http2_client(server) as client:
-        server.replica.apply(entry(PublishMember(node_id=1)))
+        server.replica.apply(entry(PublishMember(node_id=1)))  # registers the member that the alarm names
         server.replica.apply(entry(AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE")))
         calls = [client.call(put(b"k%d" % number).SerializeToString()) for number in range(3)]
         assert await client.statuses(*calls) == [Code.RESOURCE_EXHAUSTED] * 3

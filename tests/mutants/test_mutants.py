@@ -32,6 +32,7 @@ def test_a_seed_catches_the_mutant(mutant: Mutant) -> None:
 
 @pytest.mark.slow
 def test_named_tests_catch_their_mutants() -> None:
+    # The "scripted" mutants are those that name a test.
     subprocess.run([sys.executable, "-m", "tests.mutants", "--only", "scripted"], cwd=ROOT, check=True)
 
 
@@ -48,7 +49,7 @@ def test_tutorial_exercise_is_caught(description: str, command: str) -> None:
     with mutant.activate():
         result = CliRunner().invoke(kv_sim, command.split())
     assert result.exit_code == 1, result.output
-    assert "Value selection" in result.output
+    assert "Value selection" in result.output  # the name of the violated invariant
 
 
 def test_mutants_are_unique() -> None:

@@ -2,7 +2,8 @@
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
 ballot is (round, node id). `decided_end` is the first undecided slot (log position). `read_round` numbers a leader's
-heartbeats.
+heartbeats. A promise is sent in pages: `next_slot` is where the next page starts, and `first_slot` is the start of the
+sender's log. `Harness.tick` advances the clock, by default to the next timer.
 """
 
 from random import Random
@@ -75,14 +76,14 @@ def test_failover_after_election_timeout(seed: int) -> None:
 def test_lost_connections_speed_up_failover(seed: int) -> None:
     cluster = start_cluster(seed=seed)
     cluster.crash(node(1))
-    cluster.link_lost(2, 1)
-    cluster.link_lost(3, 1)
+    cluster.link_lost(2, peer=1)
+    cluster.link_lost(3, peer=1)
     assert cluster.run_until(lambda: bool(cluster.leaders()), within_s=4 * ELECTION_TIMEOUT_S) < ELECTION_TIMEOUT_S
 
 
 def test_one_lost_connection_does_not_depose_leader() -> None:
     cluster = start_cluster()
-    cluster.link_lost(2, 1)
+    cluster.link_lost(2, peer=1)
     cluster.run(2.0)
     assert cluster.leaders() == [1]
     assert cluster.core(1).status().ballot.round == 1

@@ -22,7 +22,7 @@ from tests.replica.cluster import (
     times_proposed,
 )
 
-RESEND_S = 1.0
+RESEND_S = 1.0  # the wait before resending an unanswered Forward; `RETRY_S` is the wait after a rejected one
 
 
 def test_follower_responds_after_its_own_apply(cluster: Cluster) -> None:
@@ -63,7 +63,9 @@ def test_follower_responds_to_write_learned_by_catch_up(cluster: Cluster) -> Non
 def test_non_leader_rejects_forward(cluster: Cluster) -> None:
     leader, follower, other = cluster.ready()
     before = len(cluster.messages(Forward))
-    stray = CommandBatch(entries=[session_put(1, 77, "k"), session_put(1, 78, "l")])
+    stray = CommandBatch(
+        entries=[session_put(session=1, sequence=77, key="k"), session_put(session=1, sequence=78, key="l")]
+    )
     other.replica.receive(follower.node_id, Forward(99, stray), cluster.now)
     cluster.settle()
     (reply,) = cluster.messages(ForwardRejected)

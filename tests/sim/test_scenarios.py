@@ -1,7 +1,8 @@
 """Scenarios in a simulated cluster: regressions, connection failures, high latency and snapshot recovery.
 
 Two nodes share four connections: in each direction, a *bulk* stream for large messages and a *protocol* stream for the
-rest. `applied_end` is the first slot that a node has not applied, and `first_slot` the start of its log.
+rest. `applied_end` is the first slot that a node has not applied, and `first_slot` the start of its log. A node's
+*cache* is the decided slots that it keeps in memory.
 """
 
 from itertools import combinations
@@ -117,15 +118,15 @@ def test_requests_and_failover_complete_at_high_latency() -> None:
 
 
 def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
-    """A leader with a slow disk applies slots chosen by its peers, and crashes before they learn the last decision."""
-    world = start_world(inline_commits=False)
+    """A leader with a slow disk applies slots accepted by its peers and crashes before they learn the last decision."""
+    world = start_world(inline_commits=False)  # nodes keep running while their log writes are pending
     old = elect(world)
     write(world, old, b"k", b"before")
     assert world.run_until(lambda: world.caught_up(world.node_ids), within_s=1.0)
-    world.processes[old].disk.slowdowns[1] = 1e6  # fault 1: a disk so slow that all writes stay pending
+    world.processes[old].disk.slowdowns[1] = 1e6  # all disk writes stay pending; 1 is an arbitrary fault id
     for number in range(10):
         assert isinstance(write(world, old, b"k", b"%d" % number), PutResponse)
-    world.processes[old].commit_state()
+    world.processes[old].commit_state()  # to SQLite, so that the applied slots survive the crash
     world.crash(old)
     world.processes[old].disk.slowdowns.clear()
     other, lagging = (n for n in world.node_ids if n != old)
@@ -150,7 +151,7 @@ def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
     assert world.processes[leader].disk.first_slot > world.state_checker.applied_end(lagging)
     world.heal()
     process = world.processes[lagging]
-    process.kill_at("truncate.before", hits=1, then=lambda: None)
+    process.kill_at("truncate.before", hits=1, then=lambda: None)  # crash just before the next log truncation
     wait(world, lambda: not process.is_up)
     assert world.trace.counts["SnapshotInstalled"] == 1
     end = world.state_checker.applied_end(lagging)
@@ -178,7 +179,7 @@ def test_batched_puts_expire_with_their_lease_after_a_failover() -> None:
 
 
 def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
-    """An entry without the newer fields, as an earlier release logged it, keeps its outcome."""
+    """Earlier releases logged no `txn_operations_max` or `allows_member_zero`; their entries keep their outcome."""
     world = start_world()
     elect(world)
     node, replies = any_follower(world), []

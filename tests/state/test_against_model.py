@@ -1,4 +1,7 @@
-"""Property tests: for random request sequences, the store is deterministic and agrees with the reference model."""
+"""Property tests: for random request sequences, the store is deterministic and agrees with the reference model.
+
+Each write is applied in its own slot (log position). A *commit* is an SQLite commit, and can cover several slots.
+"""
 
 import sqlite3
 
@@ -119,6 +122,7 @@ compactions = st.builds(CompactionRequest, revision=st.integers(-1, 20))
 requests = st.lists(
     st.one_of(puts, puts, puts, deletes, txns, leases, leases, compactions, reads), min_size=1, max_size=20
 )
+commit_flags = st.lists(st.booleans(), min_size=21, max_size=21)  # for the initial lease grant and up to 20 requests
 
 
 def read_result(store: Store, request):
@@ -130,7 +134,7 @@ def read_result(store: Store, request):
 
 @pytest.mark.slow
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
-@given(requests=requests, commit_flags=st.lists(st.booleans(), min_size=21, max_size=21))
+@given(requests=requests, commit_flags=commit_flags)
 def test_results_match_model(requests, commit_flags):
     """The final state must also be the same with a single commit, and with a restart after every slot."""
     store, model, slots = run_on_both(requests, commit_flags)
@@ -151,7 +155,7 @@ def test_results_match_model(requests, commit_flags):
 
 
 @settings(max_examples=50, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
-@given(requests=requests, commit_flags=st.lists(st.booleans(), min_size=21, max_size=21), gc_rows=st.integers(1, 5))
+@given(requests=requests, commit_flags=commit_flags, gc_rows=st.integers(1, 5))
 def test_results_match_model_with_tiny_buffers_and_concurrent_gc(requests, commit_flags, gc_rows):
     with pytest.MonkeyPatch.context() as patch:
         # Shrink every buffer, cache and threshold, so that a few requests reach the code for large data.

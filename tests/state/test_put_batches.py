@@ -1,8 +1,9 @@
 """A `PutBatch` behaves exactly like its puts sent as separate entries.
 
 A *session* is not etcd's lease-based one: it numbers a client's writes and caches their responses, so that a retry is
-applied only once. The puts of a batch have consecutive sequence numbers. A session's *floor* is the highest sequence
-number whose response was evicted.
+applied only once. The puts of a `PutBatch` have consecutive sequence numbers. A session's *floor* is the highest
+sequence number whose response was evicted. The helper `batch` is unrelated to `PutBatch`: it groups the entries of one
+slot (log position).
 """
 
 import sqlite3
@@ -21,7 +22,7 @@ from kvstore.state.sessions import PutRevisions
 from tests.state.helpers import apply_batches, batch, dump, entry, get, grant, new_store, put, run, run_all, txn
 
 LIMITS = Limits(sessions_max=2, responses_per_session_max=5, response_bytes_per_session_max=100)
-SEQUENCES_MAX = 2**64 - 1
+UINT64_MAX = 2**64 - 1
 
 
 def put_batch(
@@ -136,7 +137,7 @@ def test_partial_retry_applies_only_new_puts(store):
 
 def test_sequence_overflow_is_rejected(store):
     run(store, OpenSession())
-    (result,) = apply_batches(store, batch(put_batch((b"a", b""), (b"b", b""), session=1, sequence=SEQUENCES_MAX)))
+    (result,) = apply_batches(store, batch(put_batch((b"a", b""), (b"b", b""), session=1, sequence=UINT64_MAX)))
     assert [response.code for response in result.results()] == [Code.INVALID_ARGUMENT] * 2
     assert store.revision == 1
 

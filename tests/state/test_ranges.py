@@ -157,7 +157,8 @@ def test_milestones_shorten_historical_lookup():
     queries = []
     store._connection.set_trace_callback(queries.append)
     assert store.range(get(b"k", revision=6)).kvs[0].value == b"4"
-    assert len(queries) < 2000 / 64 + 64 + 15  # the last term is for finding the revision
+    milestone_jumps, single_steps, revision_search = 2000 / 64, 64, 15  # every 64th change is a milestone
+    assert len(queries) < milestone_jumps + single_steps + revision_search
 
 
 def test_value_cache_is_bounded_and_never_stale(monkeypatch):

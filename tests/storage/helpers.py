@@ -77,7 +77,7 @@ def contents(directory: Path) -> dict[str, bytes]:
 
 
 def hide_rows(state: Path) -> None:
-    """Lower the cell count of one B-tree leaf page, so that SQLite silently skips some keys."""
+    """Lower the cell count of one B-tree leaf page, so that SQLite silently skips some keys containing "key/"."""
     content = bytearray(state.read_bytes())
     # Offsets and the leaf page types 0x0A and 0x0D are from https://www.sqlite.org/fileformat.html.
     page_bytes = int.from_bytes(content[16:18], "big")

@@ -1,7 +1,8 @@
 """Formats trace events as single lines of text that are identical on every machine.
 
-A ballot is written ROUND.NODE and a batch NODE.INCARNATION.NUMBER, where the incarnation counts the node's starts. The
-pair (session, sequence) identifies a write across its retries.
+A ballot is written ROUND.NODE and a batch of commands NODE.INCARNATION.NUMBER, where the incarnation counts the node's
+starts. The pair (session, sequence) identifies a client's write across its retries. The `Commit...` events are about
+disk writes to the acceptor log, not about consensus.
 """
 
 from collections.abc import Sequence
@@ -51,6 +52,7 @@ def _describe_event(event: events.Event) -> str:
             unreported = "" if event.reported else " (unacknowledged)"
             return f"{event.node} has write {event.write.write_id} on disk{unreported}"
         case events.CommitLost():
+            # A write that reached the disk is still lost if an earlier one did not.
             note = " (after a lost write)" if event.reached_disk else ""
             return f"{event.node} loses write {event.write.write_id}{note}: {_write(event.write.records)}"
         case events.LogReset():
@@ -134,6 +136,7 @@ def describe_message(message: events.AnyMessage) -> str:
             return f"Heartbeat {message.ballot} round {message.read_round}, decided below {message.decided_end}"
         case paxos.HeartbeatReply():
             reply = f"HeartbeatReply {message.ballot} round {message.read_round}, decided below {message.decided_end}"
+            # Not an etcd lease: the follower ignores other candidates for this long.
             return reply + (f", lease of {message.lease_s * 1000:g} ms" if message.lease_s else "")
         case paxos.CatchUp(from_slot):
             return f"CatchUp from slot {from_slot}"
@@ -275,7 +278,7 @@ def _record(record: Record) -> str:
             return f"promise {ballot}"
         case AcceptRecord(slot, ballot):
             return f"accept slot {slot} {ballot}"
-        case LearnRecord(slot, ballot):
+        case LearnRecord(slot, ballot):  # a value known to be decided, as opposed to a vote
             return f"learn slot {slot} {ballot}"
         case _:
             assert_never(record)

@@ -55,7 +55,7 @@ class InstrumentedPaxos(Paxos):
         return effects
 
     def _check_proposals(self, effects: Effects) -> None:
-        """Check that each proposal is resolved once, and is reported as decided only with its own value."""
+        """Check that each proposal is decided or lost once, and is reported as decided only with its own value."""
         for decided in effects.decided:
             if decided.proposal_id is not None:
                 proposed = self._unresolved.pop(decided.proposal_id)
@@ -99,7 +99,7 @@ class InstrumentedStore(Store):
         return results
 
     def checkpoint(self) -> None:
-        """Checkpoint the simulated file too."""
+        """Checkpoint SQLite's write-ahead log, and tell the simulated database file."""
         super().checkpoint()
         self._file.on_checkpoint()
 
@@ -115,7 +115,7 @@ class InstrumentedStore(Store):
         self._on_iteration_end(self.applied_end, self.state_hash)
 
     def commit(self) -> None:
-        """Commit and report the new progress, unless a slot is partly applied."""
+        """Commit to SQLite and report the first unapplied slot and the state hash, unless a slot is partly applied."""
         super().commit()
         if self.is_applying:
             return

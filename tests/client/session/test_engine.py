@@ -3,7 +3,8 @@
 The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
 recognize a retried write by its sequence number. `driver` plays the server and the clock for the client's
 `SessionEngine`. A write is in doubt if an unanswered attempt may have been applied. `acknowledged_below` is the lowest
-sequence number whose response the client still awaits.
+sequence number whose response the client still awaits. `driver.submit` only queues calls; `driver.start` also opens a
+session and sends them.
 """
 
 import pytest
@@ -15,6 +16,8 @@ from kvclient.results import DeleteResult, KeyValue, PutResult
 from kvproto.session_pb2 import ServerBatch
 
 from tests.client.session.driver import CONNECTION_LOST, add_puts, delete, get, put, txn, unavailable
+
+PAST_ALL_DEADLINES_S = 200
 
 
 def test_queued_calls_share_one_batch(driver):
@@ -47,7 +50,7 @@ def test_responses_may_arrive_out_of_order(driver):
     assert deletion.future.outcome == DeleteResult(deleted=1, revision=0)
     assert read.future.outcome == KeyValue(b"k", b"v", create_revision=0, mod_revision=9, version=0, lease=0)
     driver.receive(batch)
-    driver.wait(200)
+    driver.wait(PAST_ALL_DEADLINES_S)
     assert all(len(call.future.outcomes) == 1 for call in calls), "each call completes once"
 
 
@@ -104,7 +107,7 @@ def test_cancelled_queued_call_is_not_sent(driver):
     assert not driver.engine.needs_stream
     driver.open()
     assert driver.take_batch() is None
-    driver.wait(200)
+    driver.wait(PAST_ALL_DEADLINES_S)
     assert first.future.outcomes == []
 
 
@@ -157,7 +160,7 @@ def test_shutdown_reports_unknown_outcome_only_for_sent_writes(driver):
         errors.ClientClosed,
         errors.ClientClosed,
     ]
-    driver.wait(200)
+    driver.wait(PAST_ALL_DEADLINES_S)
 
 
 @pytest.mark.slow

@@ -77,9 +77,9 @@ def test_mermaid_has_each_message_once(recorder: Recorder) -> None:
     statements = re.findall(r"^ +\w+(-x|->>).*?(?:\((\d+) times\))?$", source, re.MULTILINE)
     heads = [head for head, repeats in statements for _ in range(int(repeats or 1))]
     arrows = [item for item in recorder.timeline if isinstance(item, Arrow) and not item.is_idle]
-    assert heads == ["-x" if arrow.drop_reason else "->>" for arrow in arrows]
+    assert heads == ["-x" if arrow.drop_reason else "->>" for arrow in arrows]  # Mermaid's cross and plain arrowheads
     assert all(f"{fault.kind}: " in source for fault in recorder.faults)
-    assert not set(source) & set(";#")
+    assert not set(source) & set(";#")  # both are special characters in Mermaid
 
 
 def test_trace_prints_or_counts_every_message() -> None:

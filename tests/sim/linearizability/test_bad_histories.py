@@ -1,8 +1,9 @@
 """Hand-written non-linearizable histories, which both the fast checker and the exhaustive search must reject.
 
-Operations are written as (client, start time, end time, ...). An `unknown` one never returned, so it has no end time.
-`revision` is the one in the response header; an empty store is at revision 1. By default a `cas` (compare-and-swap)
-expects the key to be missing. Writes with the same `session` and `sequence` are retries of one request.
+Operations are written as (client, start time, end time, ...). An `unknown` one may or may not have been applied, and by
+default has no end time. A `failed` one was reported as not applied. `revision` is the one in the response header; an
+empty store is at revision 1. By default a `cas` (compare-and-swap) expects the key to be missing. Writes with the same
+`session` and `sequence` are retries of one request.
 """
 
 import math

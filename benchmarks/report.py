@@ -37,7 +37,7 @@ def describe_run(settings: Settings, requirements: Iterable[str]) -> Json:
         git = partial(subprocess.check_output, cwd=ROOT, text=True, timeout=30)
         commit = git(["git", "rev-parse", "--short=12", "HEAD"]).strip()
         if git(["git", "status", "--porcelain", "*.py"]):  # Results and pages change during a run.
-            commit += "+"
+            commit += "+"  # marks uncommitted code changes
     except (OSError, subprocess.SubprocessError):
         commit = "unknown"
     return {
@@ -119,6 +119,7 @@ def draw_charts(results: Mapping[str, Json], directory: Path) -> None:
 
 
 def _draw_workloads(axes: Any, results: Mapping[str, Json]) -> None:
+    """Draw each row's `advantage`, the factor by which kvstore is better than etcd."""
     rows: list[Row] = []
     versions = set()
     for suite in (compare.SUITE, keys.SUITE, compare.FAILOVER_SUITE):
@@ -142,6 +143,7 @@ def _draw_workloads(axes: Any, results: Mapping[str, Json]) -> None:
 
 
 def _draw_keys(axes: Any, results: Mapping[str, Json]) -> None:
+    """Draw put throughput by key count, relative to a baseline run with `small_keys` keys."""
     points: dict[int, float] = {}
     for name, benchmark in keys.SUITE.benchmarks.items():
         if name in results and name.startswith("keys-"):

@@ -1,12 +1,12 @@
 """Detection of on-disk corruption: verification after an unclean shutdown, and a periodic background scrub.
 
-A corrupt SQLite page can hide rows without any read failing. Loading the key index accounts for every row of keys, and
-the server verifies the other tables before serving from them. It skips that if a clean shutdown left a marker with
-the file's current size and mtime.
+A corrupt SQLite page can hide rows without any read failing. Missing key revisions are noticed at start-up, when the
+in-memory key index is loaded. The server verifies the other tables before serving from them, unless a clean shutdown
+left a marker with the file's current size and mtime.
 
 The marker does not rule out bit rot. The scrub finds that by re-reading both databases, at about 2% of one core.
 Nothing is repaired here: a corrupt state quarantines the node until it is rebuilt, and a corrupt log stops the node
-from voting (the Log integrity invariant).
+from voting, since it may have forgotten earlier votes (the Log integrity invariant).
 
 A *quarantined* node has found its state corrupt: it still votes, but serves no clients.
 
@@ -35,9 +35,9 @@ T = TypeVar("T")
 _SHUTDOWN_MARKER: Final = "state-closed"
 _ROWS_PER_STEP: Final = 5000  # amortizes opening the database and switching threads
 _SCRUB_ROWS_PER_STEP: Final = 500  # a step competes with requests for the GIL
-_LOG_PAGE_BYTES: Final = 64 << 10
-_LOG_PAGE_PAUSE_S: Final = 0.1
-_SCRUB_CPU_SHARE: Final = 0.0125
+_LOG_READ_BYTES: Final = 64 << 10
+_LOG_READ_PAUSE_S: Final = 0.1
+_SCRUB_CPU_SHARE: Final = 0.0125  # for the state's rows; checking its pages and the log costs extra
 _SCRUB_INTERVAL_S: Final = 600.0
 _OPEN_RETRY_S: Final = 5.0
 
@@ -99,9 +99,9 @@ async def scrub(log: SqliteAcceptorLog) -> None:
 async def _verify_log(log: SqliteAcceptorLog) -> None:
     start, end = log.slot_range
     while (start := max(start, log.slot_range[0])) < end:  # the log may be truncated meanwhile
-        page = log.read_decided(start, end, bytes_max=_LOG_PAGE_BYTES)
-        start = Slot(page[-1].slot + 1 if page else start + 1)
-        await asyncio.sleep(_LOG_PAGE_PAUSE_S)
+        entries = log.read_decided(start, end, bytes_max=_LOG_READ_BYTES)
+        start = Slot(entries[-1].slot + 1 if entries else start + 1)
+        await asyncio.sleep(_LOG_READ_PAUSE_S)
 
 
 class _OpenFailed(StateFailed):

@@ -1,1 +1,1 @@
-"""Load generation: with one minimal gRPC client for both stores (`workloads`), or with their Python libraries."""
+"""Load generation for kvstore and etcd, with one minimal gRPC client (`workloads`) or their Python libraries."""

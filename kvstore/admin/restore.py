@@ -178,7 +178,7 @@ def replay_log(log: sqlite3.Connection, state: Path) -> int:
             store.apply(store.applied_end, None, configuration=encode_value(value), members=member_set(value))
         else:
             store.apply(store.applied_end, decode_batch(value.data) if isinstance(value, Payload) else None)
-    store.end_iteration()
+    store.end_iteration()  # the counterpart of `begin`; does not commit
     is_detached = store.detach()  # commits and closes the database
     assert is_detached, "the private copy has another reader"
     return store.applied_end - first
@@ -231,6 +231,7 @@ def reset_acceptor_log(data_dir: Path) -> None:
     meta = try_read_meta(data_dir / "acceptor.db")
     if meta is not None and meta.cluster_info is not None:
         configuration = meta.cluster_info.configuration
+        # A voter's id combines its node's `--id`, which `node_number` extracts, with a count of its earlier logs.
         others = [voter for voter in configuration.voters if node_number(voter) != meta.identity.node_id]
         if len(others) < configuration.quorum_size:
             raise AdminError(

@@ -39,7 +39,7 @@ _CLIENT_TIMEOUT_FRACTION: Final = 0.95  # leaves time for the error to reach the
 _BUSY_GRACE_S: Final = 2.0  # time for the calls that queued behind a long apply to complete after it
 _SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_UNIT  # a read up to this size is never restarted
 _SHARED_READ_UNITS: Final = (64 << 20) // BYTES_PER_UNIT  # the memory allowance of all unfinished reads
-_UNPACED_UNITS: Final = 64  # a read this cheap costs about as much as any request and is not charged to the budget
+_UNPACED_UNITS: Final = 64  # a read this cheap, like any ordinary request, does not count towards WORK_PER_ITERATION
 _YIELD_PASSES: Final = 16  # event loop iterations
 _YIELD_MAX_S: Final = 0.05
 _GC_STEP_ROWS: Final = 1000
@@ -485,7 +485,7 @@ class Service:
 
     async def _wait_for_slot_boundary(self) -> None:
         """Wait until no slot is partly applied."""
-        while self._backend.store.is_applying:  # noqa: ASYNC110  the gap between two long slots may last one iteration
+        while self._backend.store.is_applying:  # noqa: ASYNC110  the next slot may start one event loop pass later
             await asyncio.sleep(0)
 
     async def _collect_garbage(self) -> None:

@@ -8,6 +8,8 @@ Writes are authorized when they are applied. A node that has not heard of a revo
 
 All data is held in memory, and stored as JSON in the rows of the `meta` table whose names start with `auth/`. Every
 change of a row enters the hash by which replicas compare their states. Passwords and tokens are stored only as hashes.
+
+A check that returns `Work` is a generator. It yields the cost of each step, so that the caller can pause a long check.
 """
 
 import json
@@ -202,7 +204,7 @@ class Auth:
         """Raise `AccessDenied` unless the entry, which is about to be applied, is permitted."""
         command = entry.WhichOneof("command")
         if command is None or command in _NODE_COMMANDS:
-            return  # an unknown command stops the replica
+            return  # None is a command from a newer release: the replica stops instead of applying it
         permissions, request = self.permissions(entry.credential), getattr(entry, command)
         if command == "auth" and request.HasField("store_token"):  # every user may log in
             return
@@ -213,7 +215,7 @@ class Auth:
             if type(part) is rpc.PutRequest and part.lease:
                 leases.add(part.lease)
             if not count % 8:
-                yield 1  # the cost so far; lets the caller pause a large transaction
+                yield 1  # eight checks cost one unit of work
         if leases:
             yield from self.authorize_leases(entry.credential, leases)
 

@@ -30,7 +30,9 @@ from kvstore.state.errors import (
 )
 
 LIMITS_VERSION: Final = 1
-"""Version of the limits below and of how `budget` counts. The leader records it in every batch that it proposes."""
+"""Version of the limits below, and of how `kvstore.state.budget` measures a command (a request in the log) against
+them. The leader records it in every batch that it proposes.
+"""
 
 READ_KEYS_MAX: Final = 100_000
 """Keys that one command may read. A key that is only counted or skipped costs a fraction."""
@@ -290,7 +292,7 @@ def _check_writes(branch: Iterable[Operation]) -> tuple[list[bytes], list[Interv
 def _check_overlaps(puts: dict[bytes, int], deletes: list[tuple[Interval, int]]) -> None:
     """Check a branch's puts against its deletes, in one pass over the sorted keys.
 
-    A small request can hold some 100,000 operations in nested transactions: comparing all pairs would stall a replica.
+    Nested transactions can hold tens of thousands of operations: comparing all pairs would stall a replica.
 
     Raises:
         DuplicateKey: If one operation puts a key that another deletes.

@@ -132,8 +132,8 @@ class SqliteAcceptorLog:
         self._replaced_log = meta.replaced_log
         self._index = index
         self._peer_log_sequences = dict(meta.peer_log_sequences)
-        self._peers_changed = False
-        self._peers_due = 0  # commit count at which the peer sequences are next stored
+        self._peer_sequences_changed = False
+        self._peer_sequences_due_at = 0  # commit count at which the peer sequences are next stored
         self._commits = 0
         self._wal_bytes = 0
         self._failure: str | None = None
@@ -151,7 +151,10 @@ class SqliteAcceptorLog:
 
     @property
     def acceptor_id(self) -> NodeId:
-        """The id under which this log votes: the node id and the count of its earlier logs. Final after joining."""
+        """The id under which this log votes, which can change until the node has joined a cluster.
+
+        It combines the node id with the generation, which is the number of logs that the node had before this one.
+        """
         return acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
 
     @property
@@ -235,7 +238,7 @@ class SqliteAcceptorLog:
         """Remember the number of a peer's last record, to detect if it loses some. Stored with a later commit."""
         if log_sequence > self.peer_log_sequence(node_id):
             self._peer_log_sequences[node_id] = log_sequence
-            self._peers_changed = True
+            self._peer_sequences_changed = True
 
     def peer_log_sequence(self, node_id: NodeId) -> int:
         """Return the highest sequence recorded for a peer, or 0."""
@@ -255,8 +258,8 @@ class SqliteAcceptorLog:
             steps.callback(self.directory.unlock)
             steps.callback(self._connection.close)
             steps.callback(self._high_water.close)
-            if self._peers_changed and self._failure is None:
-                self._peers_due = self._commits
+            if self._peer_sequences_changed and self._failure is None:
+                self._peer_sequences_due_at = self._commits
                 with suppress(DiskFull), self._transaction():
                     pass  # The commit stores the peer sequences. Losing them only weakens rollback detection.
 
@@ -281,7 +284,7 @@ class SqliteAcceptorLog:
 
     def _insert(self, rows: list[Row]) -> None:
         """Commit `rows`. A single statement is atomic by itself, so one row needs no BEGIN and COMMIT."""
-        if len(rows) > 1 or self._peers_are_due or self._failure is not None:
+        if len(rows) > 1 or self._peer_sequences_are_due or self._failure is not None:
             with self._transaction():
                 self._connection.executemany(_INSERT, map(tuple, rows))  # a fifth faster than named tuples
             return
@@ -293,8 +296,8 @@ class SqliteAcceptorLog:
         self._commits += 1
 
     @property
-    def _peers_are_due(self) -> bool:
-        return self._peers_changed and self._commits >= self._peers_due
+    def _peer_sequences_are_due(self) -> bool:
+        return self._peer_sequences_changed and self._commits >= self._peer_sequences_due_at
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
@@ -304,16 +307,16 @@ class SqliteAcceptorLog:
         try:
             self._connection.execute("BEGIN IMMEDIATE")
             yield
-            peers_due = self._peers_are_due
-            if peers_due:
+            stores_peer_sequences = self._peer_sequences_are_due
+            if stores_peer_sequences:
                 write_peer_log_sequences(self._connection, self._peer_log_sequences)
             self._connection.execute("COMMIT")
         except sqlite3.Error as error:
             raise self._write_error(error) from error
         self._commits += 1
-        if peers_due:
-            self._peers_changed = False
-            self._peers_due = self._commits + _PEER_SEQUENCE_INTERVAL
+        if stores_peer_sequences:
+            self._peer_sequences_changed = False
+            self._peer_sequences_due_at = self._commits + _PEER_SEQUENCE_INTERVAL
 
     def _write_error(self, error: sqlite3.Error) -> StorageError:
         try:

@@ -1,4 +1,7 @@
-"""`kv-admin force-new-cluster` on the survivor of a real cluster."""
+"""`kv-admin force-new-cluster` on the survivor of a real cluster.
+
+A client with `pipelined=False` uses etcd's unary RPCs instead of kvstore's stream of batched calls.
+"""
 
 import itertools
 import shutil
@@ -70,7 +73,7 @@ def test_interrupted_recovery_is_finished_by_another_run(kv_cluster, survivor, t
             patch.setattr(Path, "rename", failing_rename)
             if force_new_cluster(survivor).exit_code == 0:
                 break
-        if (survivor / "new-cluster").exists():
+        if (survivor / "new-cluster").exists():  # exists while the command swaps the files
             with pytest.raises(DirectoryUnusable, match="run it again"):
                 open_log(survivor, node_id=1, has_peers=True, lease_ms=0)
         assert force_new_cluster(survivor).exit_code == 0

@@ -109,7 +109,7 @@ def test_clients_fail_over_during_verification(tmp_path: Path) -> None:
 
         cluster.restart(victim)
         wait_for_log(cluster, victim, "verifying state.db")
-        for pipelined in (True, False):
+        for pipelined in (True, False):  # kvstore's stream of batched calls, then etcd's unary RPCs
             with connect(cluster, victim, *peers_of(cluster, victim), pipelined=pipelined) as client:
                 client.put("key/0", "0")
                 assert [kv.value for kv in client.get_prefix("key/", serializable=True)] == expected

@@ -1,5 +1,6 @@
 """Real `kv-server` processes join, leave, move and replace each other, and refuse the operator's mistakes.
 
+`machines` yields unstarted nodes, each with a data directory and the addresses `client` and `peer`.
 `wait_exit` checks the exit status: 0 after a removal or a clean stop, and 2 if the node refuses to start.
 """
 
@@ -203,7 +204,7 @@ def test_overlapping_change_is_refused(nodes: Nodes) -> None:
 
 @pytest.mark.slow
 def test_members_move_one_by_one_and_all_at_once(nodes: Nodes) -> None:
-    """Client addresses stay the same. Only the peer addresses of the other machines are used."""
+    """Client addresses stay the same. Nodes 3 to 6 never start: they only supply free peer addresses to move to."""
     one, two = nodes[1], nodes[2]
     bootstrap(one)
     first = (*one.command, "--listen-client", one.client)

@@ -1,4 +1,7 @@
-"""Membership changes of real processes under load stay linearizable and lose no acknowledged write."""
+"""Membership changes of real processes under load stay linearizable and lose no acknowledged write.
+
+A client with `pipelined=False` uses etcd's unary RPCs instead of kvstore's stream of batched calls.
+"""
 
 import signal
 import time

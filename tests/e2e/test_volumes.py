@@ -1,4 +1,8 @@
-"""Nodes start and restore on volumes as Kubernetes and Docker provide them, and keep their own files private."""
+"""Nodes start and restore on volumes as Kubernetes and Docker provide them, and keep their own files private.
+
+`machines` yields unstarted nodes, each with a data directory and the addresses `client` and `peer`.
+Their `put` and `get` use one fixed key.
+"""
 
 import os
 import subprocess

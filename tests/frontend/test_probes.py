@@ -21,7 +21,7 @@ def raise_alarm(server: Server, alarm: str, *member_ids: int) -> None:
 
 def lose_quorum(server: Server) -> None:
     server.replica.has_leader = False
-    server.replica.quorum.clear()
+    server.replica.quorum.clear()  # writes and linearizable reads wait for this event
 
 
 # How to cause each condition on member 1, and the paths that must then fail.

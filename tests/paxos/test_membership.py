@@ -6,7 +6,8 @@ nodes run but are not members yet.
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
 ballot is (round, node id). `decided_end` is the first undecided slot (log position). `read_round` numbers a leader's
-heartbeats. `window_free` is how many more values a leader may propose.
+heartbeats. `window_free` is how many more values a leader may propose. `drain` takes the messages and disk writes that
+`core` has queued.
 """
 
 import itertools
@@ -279,7 +280,7 @@ def test_non_voter_discovers_its_promotion_without_leader() -> None:
     cluster.run(0.1)
     cluster.propose(1, b"last")
     cluster.run(0.1)
-    cluster.checkpoint(node(1))
+    cluster.checkpoint(node(1))  # its applied state survives the crash
     cluster.crash(node(1))
     cluster.restart(node(1))
     cluster.heal()

@@ -145,6 +145,7 @@ def test_acknowledged_writes_survive_full_restart(size: int) -> None:
 
 @pytest.mark.parametrize("size", [1, 3])
 def test_restart_with_state_behind_log(size: int) -> None:
+    """The crash reverts each key-value database to a copy taken before the writes, while the logs keep them."""
     cluster = Cluster(size)
     leader, *_ = cluster.elect()
     states = {node_id: cluster[node_id].committed_state() for node_id in cluster.members}

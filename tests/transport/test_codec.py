@@ -110,7 +110,7 @@ def test_frame_round_trip_matches_protobuf(messages: list[PeerMessage], has_hand
 
 @pytest.mark.parametrize("size", [0, 1, 127, 128, 16_383, 16_384, 300_000])
 def test_frame_length_prefix_boundaries(size: int) -> None:
-    large = Accept(Ballot(1, NodeId(1)), Slot(0), Payload(b"x" * size), Slot(0))
+    large = Accept(Ballot(1, NodeId(1)), Slot(0), Payload(b"x" * size), decided_end=Slot(0))
     small = Heartbeat(Ballot(1, NodeId(1)), decided_end=Slot(0), read_round=0, sent_at=0.0)
 
     assert decode_messages(parse_frame(encode_frame([encode(large), encode(small)]))) == [large, small]
@@ -234,7 +234,7 @@ def test_invalid_configuration_is_rejected(configuration: dict[str, object], err
 def test_addresses_are_decoded_in_node_order() -> None:
     configuration = Configuration(epoch=1, voters=(NodeId(1), NodeId(2)), addresses={NodeId(2): "b", NodeId(1): "a"})
 
-    decoded = decode(encode(Accept(Ballot(1, NodeId(1)), Slot(0), configuration, Slot(0))))
+    decoded = decode(encode(Accept(Ballot(1, NodeId(1)), Slot(0), configuration, decided_end=Slot(0))))
 
     assert isinstance(decoded, Accept)
     assert isinstance(decoded.value, Configuration)

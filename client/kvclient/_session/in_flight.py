@@ -3,7 +3,7 @@
 For speed, the engine updates the public counters of these classes directly in its per-batch loops.
 
 The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
-recognize a retried write by its sequence number.
+recognize a retried write by its sequence number. A call is *abandoned* if its caller has stopped waiting for it.
 """
 
 import math

@@ -1,4 +1,8 @@
-"""`kv-sim run`: runs rounds of writes or a named scenario, and prints the message trace and a summary."""
+"""`kv-sim run`: runs rounds of writes or a named scenario, and prints the message trace and a summary.
+
+A slot (log position) is *chosen* once a majority has accepted its value in one ballot, and *decided* by each node that
+learns this. A *script* is the function that drives the simulated cluster through the writes or the scenario.
+"""
 
 from collections import Counter
 from collections.abc import Callable

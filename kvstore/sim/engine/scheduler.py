@@ -52,7 +52,7 @@ class Clock:
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
-        self._since = 0.0
+        self._since = 0.0  # the true time at which `_reading` and `_elapsed_s` were recorded
         self._reading = 0.0
         self._elapsed_s = 0.0
         self._jumped_s = 0.0
@@ -127,7 +127,8 @@ class _Handle:
 class SimulatedEventLoop:
     """The part of `asyncio.AbstractEventLoop` that tasks, futures and timers need, for one run of a process.
 
-    Ready callbacks run at the end of an iteration. Timers follow the node's clock and trigger an iteration.
+    Ready callbacks run at the end of an iteration of the node's main loop. Timers follow the node's clock and trigger
+    an iteration.
     """
 
     def __init__(self, scheduler: Scheduler, clock: Clock, post: Post) -> None:

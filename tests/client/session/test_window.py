@@ -2,7 +2,8 @@
 
 The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
 recognize a retried write by its sequence number. `driver` plays the server and the clock for the client's
-`SessionEngine`. A write is in doubt if an unanswered attempt may have been applied.
+`SessionEngine`. A write is in doubt if an unanswered attempt may have been applied. `driver.deliver` passes the
+engine's results and errors to the calls' futures.
 """
 
 import pytest
@@ -112,8 +113,8 @@ def test_server_switch_waits_for_drain(driver):
     assert not driver.engine.is_drained(driver.now)
     driver.ack_put(sequence=1, revision=5)
     assert driver.engine.is_drained(driver.now)
-    driver.lose_stream(None)
-    assert driver.open(session=7) == 7
+    driver.lose_stream(failure=None)
+    assert driver.open(session=7) == 7, "the engine asks to resume the session that `start` opened"
     batch = driver.take_batch()
     assert ([e.sequence for e in batch.entries], len(batch.reads)) == ([2], 1)
     assert not second.in_doubt

@@ -21,6 +21,16 @@ os.environ["PATH"] = f"{Path(__file__).parents[1] / '.tools/bin'}{os.pathsep}{os
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")
 
+# Their slow tests are few, but take about a minute or more.
+LONGEST_FILES = {
+    "test_kill_loop",
+    "test_mutants",
+    "test_chart",
+    "test_control_plane",
+    "test_membership_load",
+    "test_soak",
+}
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--fail-on-skip", action="store_true", help="fail the run if any test is skipped")
@@ -48,12 +58,12 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Alternate files of end-to-end tests, which often wait, with other files, which keep the cores busy.
 
-    Files with many slow tests come first, so that the workers finish at about the same time.
+    The longest files come first, then those with many slow tests, so that the workers finish together.
     """
     by_path: dict[Path, list[pytest.Item]] = defaultdict(list)
     for item in items:
         by_path[item.path].append(item)
-    files = sorted(by_path.values(), key=lambda file: -_count(file, "slow"))
+    files = sorted(by_path.values(), key=lambda file: (file[0].path.stem not in LONGEST_FILES, -_count(file, "slow")))
     waiting = [file for file in files if _count(file, "e2e")]
     computing = [file for file in files if not _count(file, "e2e")]
     items[:] = [item for pair in zip_longest(waiting, computing, fillvalue=()) for file in pair for item in file]

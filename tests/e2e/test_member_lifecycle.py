@@ -190,7 +190,7 @@ def test_overlapping_change_is_refused(nodes: Nodes) -> None:
 
     def changes_overlap() -> bool:
         with ThreadPoolExecutor(8) as pool:
-            calls = {n: pool.submit(one.member, "Add", ID=n, peerURLs=[f"http://host:{n}"]) for n in range(2, 10)}
+            calls = {n: pool.submit(one.member_rpc, "Add", ID=n, peerURLs=[f"http://host:{n}"]) for n in range(2, 10)}
         errors = {n: call.exception().details() for n, call in calls.items() if call.exception()}
         assert all("another membership change is in progress" in error for error in errors.values())
         added = calls.keys() - errors.keys()

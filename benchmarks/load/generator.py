@@ -38,7 +38,7 @@ class LoadGenerator:
         assert self._process.stdout is not None
         self._requests, self._responses = self._process.stdin, self._process.stdout
         try:
-            self._receive()
+            self._receive()  # The worker prints "ready" once it has started.
         except BaseException:
             self.close()
             raise

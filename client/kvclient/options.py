@@ -15,8 +15,8 @@ class ClientOptions(TypedDict, total=False):
     """The keyword arguments of `Client` and `AsyncClient`."""
 
     timeout: float
-    pipelined: bool
-    refresh_members: float | None
+    pipelined: bool  # whether to batch calls on one stream, a kvstore extension
+    refresh_members: float | None  # seconds between updates of the endpoints from the member list
     ca_cert: str | os.PathLike[str] | None
     cert: str | os.PathLike[str] | None
     key: str | os.PathLike[str] | None
@@ -40,7 +40,8 @@ def _parse_bool(text: str) -> bool:
     return text.lower() == "true"
 
 
-# Each maps a name to the option that it sets and the parser of its value. Of two that set one option, the later wins.
+# Maps a URL parameter or environment variable to the option that it sets and the parser of its value.
+# If two entries set the same option, the later one wins.
 _Sources = dict[str, tuple[str, Callable[[str], Any]]]
 _QUERY_PARAMETERS: Final[_Sources] = {
     "timeout": ("timeout", float),

@@ -1,7 +1,7 @@
 """gRPC server reflection, for tools such as grpcurl.
 
 The generated messages are in the package `kvproto.etcd` and have no service descriptors. Reflection therefore uses a
-separate descriptor pool, with the messages moved to etcd's packages and the services built from the method table.
+separate descriptor pool, with the messages moved to etcd's packages and the services built from the served methods.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -26,9 +26,9 @@ def reflection_method(methods: Collection[Method]) -> Method:
     servicer = aio.ReflectionServicer(services, _pool(methods))  # type: ignore[attr-defined]
     return Method(
         f"/{SERVICE_NAME}/ServerReflectionInfo",
-        None,
-        reflection_pb2.ServerReflectionRequest,
-        reflection_pb2.ServerReflectionResponse,
+        handler=None,
+        request_class=reflection_pb2.ServerReflectionRequest,
+        response_class=reflection_pb2.ServerReflectionResponse,
         stream_handler=servicer.ServerReflectionInfo,
         policy=Policy.PUBLIC,
     )

@@ -4,6 +4,7 @@ A `decided_end` field is always the sender's first undecided slot. Prepare, Prom
 log write (see `durability`); all other messages are sent immediately.
 
 A slot is a log position; *decided* is Raft's *committed*. A ballot is the Paxos counterpart of a Raft term.
+A *read lease* is a period in which no other leader can be elected, so the leader serves reads without asking a quorum.
 """
 
 from dataclasses import dataclass
@@ -109,7 +110,7 @@ class HeartbeatReply:
 
     The sender will also ignore other candidates for `lease_s` seconds after receiving the heartbeat (see `read_lease`).
     `durable_epoch` is the number of the newest member list that is in effect in the sender's state machine on disk.
-    `version` is the highest cluster version that it supports.
+    `version` is the highest version of the cluster's message and command formats that the sender supports.
     """
 
     ballot: Ballot
@@ -130,7 +131,7 @@ class CatchUp:
 
 @dataclass(frozen=True, slots=True)
 class DecidedEntry:
-    """A chosen value. Some acceptor accepted it in `ballot`, which does not affect the receiver's promise."""
+    """A decided value and a ballot in which it was accepted. The receiver's promised ballot does not change."""
 
     slot: Slot
     ballot: Ballot

@@ -3,6 +3,7 @@
 A follower sends only while its link to the leader is up, backs off after a rejection, and retries on timeout.
 
 Paxos limits the number of uncommitted log entries (slots); `window_free` is how many more the leader may propose.
+`quorum_rto_s` is the leader's retransmission timeout for a round trip to a quorum. Leases here are etcd's key leases.
 """
 
 from collections.abc import Callable
@@ -73,14 +74,14 @@ class Router:
         self._backoff_until = now + self._config.retry_s
 
     def on_leadership_changed(self, now: float) -> None:
-        """End the backoff, so that the next iteration sends to the new leader."""
+        """End the backoff, so that the next `dispatch` sends to the new leader."""
         self._backoff_until = now
 
     def link_up(self, node_id: NodeId) -> None:
         """Mark a peer as reachable."""
         self._reachable[node_id] = None
         if node_id == self._paxos.leader:
-            self._writes.resend(())  # forwards may have been lost with the old connection
+            self._writes.resend(proposals=())  # forwarded writes may have been lost with the old connection
 
     def link_lost(self, node_id: NodeId) -> None:
         """Mark a peer as unreachable."""
@@ -96,7 +97,7 @@ class Router:
         if not self._applier.is_behind:  # otherwise overdue writes are probably committed, and wait to be applied
             self._writes.resend_overdue(now)
         if self._leases.requests.has_queued:
-            is_leader = self._paxos.is_leader and self._leases.is_leader
+            is_leader = self._paxos.is_leader and self._leases.is_leader  # the lease manager learns of elections later
             leader = self._config.node_id if is_leader else self._available_leader()
             if leader is not None:
                 self._leases.dispatch(leader, now)
@@ -107,7 +108,11 @@ class Router:
             self._dispatch_writes(now)
 
     def flush_writes(self, now: float) -> None:
-        """Propose or forward all queued writes at once. Replaces `dispatch` once the state is found corrupt."""
+        """Propose or forward all queued writes at once.
+
+        The replica calls this instead of `dispatch` once its database is found corrupt: it can no longer serve reads or
+        leases, but other nodes can still apply its writes.
+        """
         self._expire_backoff(now)
         self._writes.resend_overdue(now)
         if self._paxos.is_leader:
@@ -157,7 +162,7 @@ class Router:
             lease_due = self._leases.next_due() <= now and self._paxos.window_free
             if lease_due and (expired := self._leases.take_due(now)) is not None:
                 self._proposals.propose(self._writes.make_proposal(Entry(expire_leases=expired)), now)
-            if not self._applier.is_behind:  # backpressure: decide no faster than slots are applied
+            if not self._applier.is_behind:  # backpressure: commit slots no faster than they are applied
                 self._proposals.propose_queued(now)
             return
         for forwarded in self._writes.take_received():

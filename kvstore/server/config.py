@@ -172,11 +172,11 @@ class ServerConfig:
     heartbeat_ms: int
     election_timeout_ms: int
     may_bootstrap: bool = True  # whether a node without a cluster forms a new one with `peers`, or joins one
-    join: tuple[Address, ...] = ()  # client endpoints
+    join: tuple[Address, ...] = ()  # client endpoints of the running cluster to join
     learner: bool = False
     replace: bool = False  # take the place of the failed member with this id
     auto_join: bool = False  # choose between bootstrap, join and replace by asking `peers`
-    peer_addresses: dict[NodeId, Address] = field(default_factory=dict)  # take precedence over the member list
+    peer_addresses: dict[NodeId, Address] = field(default_factory=dict)  # override the addresses in the member list
     name: str = ""  # member name; "node<id>" if empty
     extra_listen_client: tuple[Address, ...] = ()
     extra_listen_peer: tuple[Address, ...] = ()
@@ -185,7 +185,7 @@ class ServerConfig:
     http_addresses: frozenset[Address] = frozenset()  # client and metrics addresses that do not use `client_tls`
     cluster_token: str = ""  # must be equal on all nodes
     lease_ms: int = 0  # duration of the leader's read lease; with 0, a quorum confirms every read
-    log_retention_slots: int = LOG_SLOTS_MAX
+    log_retention_slots: int = LOG_SLOTS_MAX  # a slot is one position in the Paxos log
     log_retention_mib: int = LOG_BYTES_MAX >> 20
     auto_compaction: HistoryRetention = RETAIN_ALL
     quota_bytes: int | None = None  # size limit of the state database
@@ -323,6 +323,7 @@ class ServerConfig:
             node_id=own_id,
             peers=members,
             may_bootstrap=is_standalone or (peers is not None and join is None and not replace),
+            # An empty --join becomes ",", which fails to parse, instead of meaning no endpoints.
             join=() if join is None else tuple(parse_client_urls(join or ",", flag="--join", tls=client_tls)),
             learner=learner,
             replace=replace,

@@ -31,10 +31,12 @@ class _Pass:
 class GarbageCollector:
     """Deletes, in small steps, the rows that compaction made unreadable.
 
-    Collection is local to a replica and is not hashed. After a compaction at revision C, each key keeps its newest row
-    up to C and all later ones. A pass visits only the rows added since the previous compaction, and deletes the
-    row that each one replaced. Tombstones older than C are deleted too, with their index entries. Tombstones
-    at C survive until the next compaction, because a watch that starts at C must receive them.
+    Collection is local to a replica and does not affect the running hash by which replicas compare their states.
+
+    After a compaction at revision C, each key keeps its newest row up to C and all later ones. A pass visits only the
+    rows added since the previous compaction, and deletes the row that each one replaced. Tombstones older than C are
+    deleted too, with their index entries. Tombstones at C survive until the next compaction, because a watch that
+    starts at C must receive them.
 
     Attributes:
         gc_revision: Revision of the last completed pass. A restart repeats an interrupted pass.
@@ -89,6 +91,7 @@ class GarbageCollector:
             if size >= _GC_BYTES_MAX:
                 break
         rows.delete(garbage)
+        # The key index keeps a journal of creations and deletions, to count the keys at past revisions.
         self._revisions.index.discard_journal_before(current.next_row)
         if not page or current.next_row >= current.rows_end:
             self.gc_revision = current.revision
@@ -174,13 +177,13 @@ class KvHash:
         revisions.check_readable(revision, current=revisions.revision)
         self.hash = 0
         self.hashed_revision = revision if revision > 0 else revisions.revision
-        self.compacted_revision = self.revision = revisions.compacted_revision  # pinned against garbage collection
+        self.compacted_revision = self.revision = revisions.compacted_revision
         self._revisions = revisions
         self._rows_end = revisions.rows_end_at(self.hashed_revision)
-        revisions.readers.add(self)
+        revisions.readers.add(self)  # pins `self.revision`
 
     def run(self) -> Work[int]:
-        """Hash all pages and return the result."""
+        """Hash the rows and return the result. After each page, yield its cost so that the caller can pause."""
         for page in self._revisions.logical_rows(range(self._rows_end)):
             for row in page:
                 self.hash = crc32(row_checksum(*row).to_bytes(4, "little"), self.hash)

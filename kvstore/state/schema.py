@@ -4,8 +4,8 @@
 - `leases`: the leases. Their keys, like the order of all keys, are only in the in-memory index.
 - `sessions`, `answers`: the clients' sequence numbers and cached responses, which deduplicate retried writes.
 - `members`, `configurations`, `alarms`: cluster metadata.
-- `progress`: one row of counters, updated in the same transaction as the data (the Atomic apply invariant).
-- `meta`: the format version, the `Limits`, a schema fingerprint, and hashes of session tokens.
+- `progress`: one row of counters, updated in the same transaction as the data, so that the two agree after a crash.
+- `meta`: the format version, the `Limits`, a schema fingerprint, and hashes of the secrets that resume sessions.
 
 The views `current_keys` and `history` exist for inspection with SQLite tools. The server does not read them.
 """
@@ -27,7 +27,7 @@ from kvstore.state.validation import Limits
 FORMAT_VERSION: Final = 9
 """Incremented by every incompatible change to the file format."""
 
-_READABLE_FORMATS = ("8", str(FORMAT_VERSION))  # see `migration`
+_READABLE_FORMATS = ("8", str(FORMAT_VERSION))  # `kvstore.state.migration` converts format 8
 
 _CACHE_KIB = 16 * 1024
 PAGE_BYTES = 16 << 10  # a 4 KiB page holds only one value of 2 kB, and each page costs system calls
@@ -76,7 +76,7 @@ def write_progress(connection: sqlite3.Connection, progress: Progress) -> None:
 def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
     """Open the writing connection to `state.db`.
 
-    It uses WAL mode with `synchronous=NORMAL`, which suffices because the acceptor log is the durable copy. Settings
+    It uses WAL mode with `synchronous=NORMAL`, which suffices because the Paxos log is the durable copy. Settings
     are read back, since SQLite silently ignores those it cannot apply.
 
     Returns:
@@ -100,7 +100,7 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
             connection.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_BYTES // page_bytes}")
             connection.execute("PRAGMA secure_delete = FAST")  # some builds would write zeros to every freed page
             connection.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
-            connection.execute(f"PRAGMA journal_size_limit = {_WAL_BYTES}")  # shrink it after a long read
+            connection.execute(f"PRAGMA journal_size_limit = {_WAL_BYTES}")  # shrink a WAL that grew in a long read
             if (journal_mode, synchronous) != ("wal", _NORMAL):
                 raise StateFormatError(
                     f"{os.fspath(path)}: journal_mode and synchronous read back as {(journal_mode, synchronous)}, "

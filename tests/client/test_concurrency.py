@@ -1,4 +1,4 @@
-"""Locks and elections against kvstore and etcd."""
+"""Locks and elections against kvstore and etcd. The `store` fixture is the endpoint of the server under test."""
 
 import asyncio
 import shutil

@@ -51,7 +51,7 @@ async def receive(frames: bytes) -> tuple[list[bytes], str | None, bytes]:
 
 
 async def test_padding_and_data_of_other_streams_are_skipped_but_acknowledged(monkeypatch):
-    monkeypatch.setattr(_grpc, "CONNECTION_WINDOW_BYTES", 16 * 100)  # acknowledged in sixteenths
+    monkeypatch.setattr(_grpc, "CONNECTION_WINDOW_BYTES", 16 * 100)  # a WINDOW_UPDATE is due at 1/16 of the window
     padded = frame(DATA, PADDED, 1, b"\3" + message(b"a") + bytes(3))
     messages, error, sent = await receive(frame(DATA, 0, 3, bytes(90)) + padded + OK_TRAILERS)
     assert (messages, error) == ([b"a"], None)

@@ -67,7 +67,7 @@ def test_start_and_stop(tmp_path: Path) -> None:
     assert process_states(cluster) == [ProcessState.RUNNING] * 3
     assert (tmp_path / "data").stat().st_mode & 0o777 == 0o700
 
-    assert cluster.stop() == ()
+    assert cluster.stop() == (), "these nodes needed SIGKILL"
     assert not any(is_alive(process) for process in processes if process)
     assert not (tmp_path / "data" / "cluster.json").exists()
     assert "ready to serve" in cluster.log_path(1).read_text()
@@ -261,7 +261,8 @@ def test_reused_pid_is_not_signalled() -> None:
 def test_free_base_port_covers_all_nodes() -> None:
     base = free_base_port(nodes=5)
 
-    assert all(is_free(f"127.0.0.1:{base + 10 * i + peer}") for i in range(5) for peer in (0, 1))
+    # Client ports are 10 apart, and each peer port is one above its client port.
+    assert all(is_free(f"127.0.0.1:{base + 10 * i + offset}") for i in range(5) for offset in (0, 1))
 
 
 EXIT_MAIN_THREAD_PROGRAM = """

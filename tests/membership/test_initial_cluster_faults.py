@@ -1,6 +1,7 @@
 """Randomized cluster bootstrap with message loss, reordering, restarts and wiped disks.
 
 The initial members must agree on one set of *storage ids*, which identify their disks. The cluster id is its hash.
+Nodes poll each other with `Hello` calls. A node's `outcome` is the agreed identity, a failure, or None until it knows.
 """
 
 from dataclasses import dataclass, field
@@ -91,7 +92,7 @@ class World:
                 self.wipe(node_id)
 
     def settle(self) -> None:
-        """Let all nodes poll each other without faults."""
+        """Let all nodes poll each other without faults, for enough rounds that each reaches an outcome."""
         for _ in range(6):
             for node_id in self.running:
                 self.send_queries(node_id)

@@ -3,6 +3,7 @@
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
 A log entry's *credential* names the user or login that sent it. A *session* is a client's resumable stream of writes.
+A *put batch* is one log entry with several independent puts. A *foreign* key is one that the user may not write.
 """
 
 from typing import Final
@@ -77,7 +78,7 @@ MUTANTS: Final = (
         test=_CONFIDENTIALITY,
     ),
     Mutant(
-        "permits all keys from a permitted one on",
+        "checks only the first key of an open-ended range",
         Edit(KeySet.covers, "if not range_end:", 'if range_end <= b"\\0":'),
         test=_CONFIDENTIALITY,
     ),

@@ -4,6 +4,8 @@ Each `Edit(function, old, new)` patches source text. The named test, or else a r
 
 A *session* is a client's stream of writes, which it resumes after a reconnect by showing the cluster id and a secret
 token. It is unrelated to etcd's lease-based sessions.
+
+A restore *bumps* (raises) the revision according to the time, so that revisions that clients have seen are not reused.
 """
 
 from typing import Final

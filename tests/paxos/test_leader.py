@@ -2,6 +2,9 @@
 
 A ballot is (round, node id). `decided_end` is a node's first undecided slot (log position), and `first_slot` the oldest
 in its log. A new leader must propose again in the slots [start_slot, end_slot). A long promise arrives in *pages*.
+
+A value is *chosen* once a quorum has accepted it; a node *decides* chosen values in slot order. A configuration (set of
+voters) takes effect `alpha` slots after the slot that holds it. `read_round` numbers the leader's heartbeats.
 """
 
 import pytest

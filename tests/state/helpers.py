@@ -46,7 +46,7 @@ def batch(*entries: Entry) -> CommandBatch:
 
 
 def apply_batches(store: Store, *batches: CommandBatch):
-    """Apply each batch in its own slot, commit once, and return the results of all entries."""
+    """Apply each batch in its own slot (log position), commit to SQLite once, and return the results of all entries."""
     store.begin()
     results = [result for value in batches for result in store.apply(store.applied_end, value)]
     store.commit()
@@ -77,7 +77,7 @@ def interleave(store: Store, work, commands):
 
 
 def normalize(result):
-    """Convert a rejection to (status name, message) and an expiry to its number of leases, as `model` does."""
+    """Convert a rejection to (status name, message) and an expiry to its lease count, like `tests.state.model`."""
     match result:
         case Rejection(code, text):
             return code.name, text
@@ -105,7 +105,7 @@ def verify(store: Store, rows_max: int = 3) -> None:
 
 
 def decode(record: bytes) -> KeyValue | None:
-    """Parse a stored pair, which is encoded as a field of a response. Empty bytes give None."""
+    """Parse a stored `KeyValue`, which is encoded as the `kvs` field of a `RangeResponse`. Empty bytes give None."""
     return next(iter(RangeResponse.FromString(record).kvs), None)
 
 

@@ -2,6 +2,8 @@
 
 The first write has revision 2. Methods named `*_in_steps` return generators, which `next` advances and `finish`
 completes. The *state hash* is a running digest of all changes, which replicas compare to detect divergence.
+
+`store.collect_garbage` and `store.vacuum` do one step and return whether work remains. *Committed* refers to SQLite.
 """
 
 import sqlite3

@@ -174,7 +174,7 @@ def test_state_hash_encoding_is_stable(store):
 
 
 def test_state_hashes_realign_after_rolling_upgrade():
-    """Each replica restarts its hash when it is upgraded, and all do so at the next restart interval."""
+    """Each replica resets its hash when it is upgraded, and all do at the next multiple of `RESTART_INTERVAL_SLOTS`."""
     ends = []
     for applied_end in (10, 20):
         store = new_store()

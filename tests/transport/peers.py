@@ -2,7 +2,7 @@
 
 A *link* is an outbound connection to a peer, which makes the streaming `Link` call. Its handshake has the dialer's
 storage id (the id of its data directory), incarnation (number of starts) and log sequence (number of its last log
-record).
+record). Its `Channel` is a traffic class, protocol or bulk. `Hello` is the call by which nodes form a new cluster.
 """
 
 import asyncio
@@ -59,7 +59,7 @@ def numbered(number: int) -> CatchUp:
 
 def forward(value: bytes) -> Forward:
     """Return a message whose size is set by `value`."""
-    return Forward(1, CommandBatch(entries=[Entry(put=PutRequest(value=value))]))
+    return Forward(number=1, batch=CommandBatch(entries=[Entry(put=PutRequest(value=value))]))
 
 
 def make_handshake(**changes: Any) -> Handshake:

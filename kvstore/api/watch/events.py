@@ -45,7 +45,7 @@ class WatchLimits:
     pages_max: int = 8
     """Number of cached history pages."""
     step_matches_max: int = 1000
-    """Events matched, and watches scheduled, in one step of the hub."""
+    """Soft limit on the events matched, and on the watches queued for delivery, in one step of the hub."""
     step_responses_max: int = 256
 
 

@@ -1,7 +1,7 @@
 """Per-stream state, gRPC message framing, and the events that `Connection.receive` returns.
 
 A gRPC message is prefixed by a one-byte compression flag and a four-byte length. Message boundaries are independent of
-DATA frame boundaries.
+DATA frame boundaries. Each gRPC call is one HTTP/2 stream; the class `Calls` holds those of one connection.
 """
 
 import zlib
@@ -122,9 +122,9 @@ class Stream:
     unconsumed_bytes = 0
     """Size of the messages that the application has not yet passed to `Calls.consume`."""
     header_bytes = 0
-    """Memory used by the headers, unless they are shared through the cache."""
+    """Memory used by the headers, unless they are shared through the connection's cache of decoded headers."""
     buffered_bytes = 0
-    """Bytes currently charged to the `BufferQuota`."""
+    """Bytes currently charged to the connection's `BufferQuota`, which accounts for buffered request data."""
 
     # Sending
     headers_sent = False

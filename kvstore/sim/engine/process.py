@@ -127,7 +127,7 @@ class Process:
             applied_end=applied_end,
             state_hash=state_hash,
             power_lost=self._power_lost,
-            uncommitted_rows=self._state_file.uncommitted_rows(),
+            uncommitted_rows=self._state_file.rows_ahead_of_progress(),
             exceeded_limits=self._state_file.exceeded_limits(self._settings.limits),
         )
         self._power_lost = False

@@ -1,6 +1,6 @@
 """The simulated `state.db` of a node: its key-value database, which contains the log slots below `applied_end`.
 
-Production does not sync this database on every commit, because the acceptor log is the durable copy. A process crash
+Production does not sync this database on every commit, because the Paxos log is the durable copy. A process crash
 keeps the last commit, but a power loss may revert to any commit since the last complete checkpoint. The simulation
 takes checkpoints at random and may revert to one of the latest two.
 
@@ -46,7 +46,7 @@ class StateFile:
         (self.durable_end,) = self.connection.execute("SELECT applied_end FROM progress").fetchone()
 
     def replace(self, content: bytes) -> None:
-        """Durably replace the database with a snapshot, and mark it as installed."""
+        """Durably replace the database with a snapshot, and mark it as received from a peer."""
         self._reopen(content)
         mark_installed(self.connection)
         self.on_checkpoint()
@@ -72,7 +72,7 @@ class StateFile:
         """Replace the file with a copy while the node is down, as an operator would."""
         self._reopen(content)
 
-    def uncommitted_rows(self) -> list[str]:
+    def rows_ahead_of_progress(self) -> list[str]:
         """Describe the rows that are newer than the `progress` row, although both must be committed together."""
         applied_end, rows_end, opened = self.connection.execute(
             "SELECT applied_end, rows_end, sessions_opened FROM progress"

@@ -37,6 +37,7 @@ async def test_login_is_audited_and_leaves_no_secret_behind(tmp_path):
     assert [(r["event"], r["method"], r["user"], r.get("request")) for r in records] == [
         ("admin", "UserChangePassword", "root", {"name": "alice"}),
         ("login", "Authenticate", "alice", None),
+        # An unknown user name is left out, since it may be a password.
         *(("login_failed", "Authenticate", user, None) for user in ("alice", "", "bob")),
         ("denied", "Put", "alice", {"key": "b/\n"}),
         ("denied", "Watch", "alice", None),
@@ -103,7 +104,7 @@ async def test_flood_of_guesses_is_bounded_and_lets_others_log_in():
     checker, stored = passwords.Passwords(), passwords.hash_password("right")
 
     async def log_in(password: str, address: str, user: str = "root") -> bool:
-        async with checker.turn(address, user):
+        async with checker.turn(address, user):  # wait in the queue for password checks
             return await checker.verify(stored, password)
 
     guesses = [asyncio.create_task(log_in("wrong", "attacker:1")) for _ in range(100)]
@@ -135,7 +136,7 @@ async def test_connection_that_floods_is_paused(monkeypatch):
         paused.cancel()
 
 
-def test_flood_of_denials_does_not_suppress_changes(tmp_path, monkeypatch):
+def test_flood_of_denials_does_not_suppress_admin_events(tmp_path, monkeypatch):
     log, limit, now_s = audit.AuditLog(tmp_path / "audit"), audit.EVENTS_PER_MINUTE_MAX["denied"], 0
     monkeypatch.setattr(audit, "time", SimpleNamespace(monotonic=lambda: now_s))
     for event in ["denied"] * (limit + 5) + ["admin"]:

@@ -3,10 +3,11 @@
 Clients start at random revisions, stall, disconnect and resume. Tiny limits make them switch between feeds and history
 pages. In the end, each must have received exactly the matching events of the full history.
 
-A *feed* is the in-memory cache of recent events that equal watches share. *History pages* are read from the database.
+A *feed* is the in-memory cache of recent events that watches with the same keys and options share. *History pages* are
+read from the database.
 
 The *hub* matches changes to watches, a bounded amount per `step`. A watcher's *bookmark* is the revision up to which it
-has received everything.
+has received everything. The hub's *inbox* holds the changes that it has yet to match.
 """
 
 from random import Random
@@ -206,7 +207,7 @@ def test_concatenated_response_is_canonical_protobuf() -> None:
     stream.create(WatchCreateRequest(key=b"a", range_end=b"c", watch_id=1000, prev_kv=True))
     for _ in range(2):
         harness.write_and_settle(put(b"a", b"1"))
-        stream.mark_ready()
+        stream.mark_ready()  # the client can take the next response
         harness.settle()
 
     assert len(raw) == 3

@@ -4,6 +4,10 @@ The session stream is kvstore's RPC for batched calls. Its session, unlike etcd'
 recognize a retried write by its sequence number. `driver` plays the server and the clock for the client's
 `SessionEngine`. A write is in doubt if an unanswered attempt may have been applied. `acknowledged_below` is the lowest
 sequence number whose response the client still awaits.
+
+`driver.start` sends calls in session 7. `driver.open(session)` grants that session id and returns the one that the
+client asked to resume, or 0 for a new one. To *renew* is to replace the session: the client awaits the outstanding
+responses (*drains*) and closes the stream, which `lose_stream(None)` simulates.
 """
 
 import pytest

@@ -126,7 +126,7 @@ def test_initial_member_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Pat
             grown = next_configuration(grown, Join(number, f"node{number}:1", bytes([number]) * 16))
             grown = next_configuration(grown, PromoteMember(number))
         log.store_configuration(grown)
-        log.store_configuration(log.cluster_info.initial_configuration)
+        log.store_configuration(log.cluster_info.initial_configuration)  # ignored, because it is older
         log.truncate(first_slot=Slot(1))
         log.directory.state.write_bytes(GARBAGE)
     with closing(open_sqlite(tmp_path / "data")) as log, closing(open_store(log)[1]):

@@ -5,6 +5,9 @@ node returning from a partition therefore cannot depose a healthy leader, and a 
 This module affects only liveness: clocks decide when to campaign, never what is chosen.
 
 A ballot is the Paxos counterpart of a Raft term. *Phase 1* is the campaign; a *Nack* rejects an outdated ballot.
+
+Failure detection uses the fixed `config.election_timeout_s`. Campaigns use `timeouts.election_timeout_s`, which grows
+with the measured round-trip time.
 """
 
 from random import Random

@@ -7,7 +7,8 @@ A node learns that a value is chosen in one of three ways:
 - It fetches the value from a peer (`learn`), as directed by `CatchUpScheduler`.
 
 A value is *chosen* once a quorum has accepted it. A slot (log position) is *decided* once this node knows its chosen
-value and all earlier ones; `decided_end` is the first slot that is not.
+value and all earlier ones; `decided_end` is the first slot that is not. A stored value is marked `learned` if it is
+known to be chosen. If it replaces a different value, its slot is decided only once that log write is durable.
 """
 
 from collections.abc import Callable
@@ -150,7 +151,7 @@ class Learner:
         return tuple(decided)
 
     def take_lost(self) -> tuple[ProposalId, ...]:
-        """Return the proposals lost since the last call."""
+        """Return the local proposals whose slot another value won, or a snapshot skipped, since the last call."""
         lost, self._lost = self._lost, []
         return tuple(lost)
 

@@ -6,6 +6,9 @@ proposer reaches the local acceptor only through messages, like any other accept
 slot, and the *window* is the range of slots from there that may be in flight. Times are in seconds. A *configuration*
 is a member list. It takes effect `alpha` slots after the one that decides it, and the leader *pads* the slots in
 between with no-ops. A *joint quorum* is a majority of each configuration that applies to an undecided slot.
+
+A value is *chosen* once a quorum has accepted it. Its slot is *decided* once this node knows that value and all earlier
+ones. A large promise arrives in several *pages*.
 """
 
 from kvstore.paxos.configurations import ConfigurationSchedule
@@ -228,7 +231,7 @@ class Proposer:
             self._send_accepts(self._leader_state, Noop(), now)
 
     def progress(self) -> ClusterProgress | None:
-        """Return the members' latest reports, or None if this node is not the leader."""
+        """Return the members' progress as of their last heartbeat replies, or None if this node is not the leader."""
         if self._leader_state is None:
             return None
         own = MemberReport(
@@ -291,7 +294,7 @@ class Proposer:
         return decided_end < leader_state.phase_one.start_slot and now - leader_state.last_decided_at >= 2 * timeout_s
 
     def on_heartbeat_reply(self, sender: NodeId, message: HeartbeatReply, now: float) -> None:
-        """Record a follower's confirmation and lease, and sample the quorum's round-trip time."""
+        """Record a follower's confirmation of leadership and read lease, and sample the quorum's round-trip time."""
         leader_state = self._leader_state
         if leader_state is None or message.ballot != leader_state.ballot:
             return
@@ -321,7 +324,7 @@ class Proposer:
         return read_id
 
     def release_confirmed_reads(self, now: float) -> None:
-        """Move the reads for which leadership is confirmed to the next effects."""
+        """Queue the reads for which leadership is confirmed for `take_reads_ready`."""
         if self._leader_state is not None and self._leader_state.reads:
             self._reads_ready += self._leader_state.take_confirmed_reads(self._learner.decided_end, now=now)
 

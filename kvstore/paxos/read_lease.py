@@ -2,7 +2,7 @@
 
 With each HeartbeatReply an acceptor undertakes to ignore other candidates for the lease duration. While a quorum of
 these grants is unexpired, no other leader can be elected. The leader counts each lease from when it *sent* the
-heartbeat, which precedes the acceptor's start, and shortens it by `clock_drift_max`.
+heartbeat, which is before the acceptor starts counting, and shortens it by `clock_drift_max`.
 
 This is the only place where safety depends on clocks, which is why leases are off by default. Clock rates must differ
 by less than `clock_drift_max`, and no clock may stop while its process runs.
@@ -23,7 +23,10 @@ from kvstore.paxos.types import ZERO_BALLOT, Ballot
 
 
 class LeaseGrants:
-    """The acceptor's side of read leases. Grants from before a restart may last until `restart_hold_until`."""
+    """The acceptor's side of read leases.
+
+    `barrier` tracks which log writes are durable. Grants from before a restart may last until `restart_hold_until`.
+    """
 
     def __init__(self, barrier: DurabilityBarrier, *, restart_hold_until: float) -> None:
         self._barrier = barrier
@@ -54,7 +57,8 @@ class LeaseGrants:
         """Return whether an unexpired lease requires ignoring the candidate with `ballot`.
 
         The holder itself is exempt, because it resumes phase 1 when the voters change, and so is the target of its
-        leadership transfer. After a restart the holder is unknown and no candidate is exempt.
+        leadership transfer, whose `transferred_from` is the holder. After a restart the holder is unknown and no
+        candidate is exempt.
         """
         return now < self._restart_hold_until or (now < self._until and self._holder not in (ballot, transferred_from))
 

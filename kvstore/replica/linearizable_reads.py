@@ -2,8 +2,9 @@
 
 Reads that arrive in one iteration of the node's loop share one confirmation of leadership, which yields their read
 index. The leader gets it from its `Paxos` instance; a follower sends `ReadIndex` to the leader. A read may be served
-once the local state has applied every slot (log position) below its index. Every retry is a fresh confirmation (the
-Linearizable reads invariant).
+once the local state has applied every slot (log position) below its index. A retry starts a new confirmation.
+
+A *request id* identifies a local read, a *message id* a `ReadIndex` message, and a `ReadId` a confirmation.
 """
 
 from dataclasses import dataclass
@@ -18,7 +19,7 @@ class RemoteReader:
     """A follower's ReadIndex request."""
 
     node_id: NodeId
-    request: int
+    request: int  # the id of the follower's message, which the reply repeats
 
 
 @dataclass(slots=True)

@@ -1,8 +1,8 @@
 """Background maintenance of a replica, run by `MaintenanceScheduler`.
 
-Every replica commits its state machine, collects garbage, checks its quota and truncates its log. The leader also
-expires unused sessions and compacts MVCC history. Its clock decides when, but both take effect through the log, so that
-all replicas agree (the Determinism and Clock independence invariants).
+Every replica commits its state machine's SQLite transaction, collects garbage, checks its quota and truncates its log.
+The leader also expires unused sessions and compacts MVCC history. Its clock decides when, but both take effect through
+the log, so that all replicas agree whatever their own clocks say.
 
 A *session* numbers a client's writes so that retries are applied once. A *slot* is a log position. The store's
 `applied_end` and `durable_end` are its first slot that is not applied, and not synced to disk, respectively.
@@ -23,7 +23,7 @@ from kvstore.state.auth import INTERNAL
 from kvstore.state.store import Store
 
 _SAMPLES_PER_AGE: Final = 8  # samples that a `CounterSampler` takes per `age_s`
-_REVISIONS_STEP_MIN: Final = 1000
+_REVISIONS_STEP_MIN: Final = 1000  # fewest revisions between two compactions, if retention is by revisions
 _QUOTA_CHECK_INTERVAL_S: Final = 0.1
 _ALARM_RETRY_S: Final = 2.0
 _COMMIT_INTERVAL_S: Final = 0.1
@@ -189,7 +189,7 @@ class GarbageCollector:
         more = store.collect_garbage(rows_max=_GC_ROWS + new_rows) or store.vacuum(pages_max=_VACUUM_PAGES_MAX)
         self.next_deadline = now + _GC_INTERVAL_S if more else inf
         if not more:
-            store.checkpoint()  # the file shrinks only at a checkpoint
+            store.checkpoint()  # the file shrinks only at a checkpoint of SQLite's WAL
 
 
 class MaintenanceScheduler:
@@ -246,7 +246,7 @@ class MaintenanceScheduler:
         return min(target, Slot(self._store.durable_end))
 
     def run_due(self, now: float) -> Entry | None:
-        """Run the tasks that are due, and return an alarm to propose, if any. Call only between slots."""
+        """Run the due tasks, and return an alarm to propose, if any. Never call while a slot is partly applied."""
         self._collector.run_due(now)
         alarm = self._quota.check(now)
         self._committer.run_due(now)

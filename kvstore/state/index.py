@@ -25,8 +25,8 @@ LEASED_KEY_BYTES: Final = 60
 """A key with a lease takes this much more, and its length once more."""
 
 _SHARDS: Final = 64  # growing a single dict of millions of keys would stall the node for longer than a heartbeat
-_PAGE_KEY_BYTES = 1 << 20
-_LARGE_DELETE_BYTES = 4 << 10
+_PAGE_KEY_BYTES = 1 << 20  # approximate limit on the total length of the keys in a page
+_LARGE_DELETE_BYTES = 4 << 10  # `deleted_bytes` may forget a revision that deleted less
 _JOURNAL_BYTES_MAX = 8 << 20
 _JOURNAL_ENTRY_BYTES = 150
 _JOURNAL_ENTRIES_PER_KEY = 8  # scanning this many costs about as much as looking up one key
@@ -34,7 +34,7 @@ _JOURNAL_ENTRIES_PER_KEY = 8  # scanning this many costs about as much as lookin
 # Fields of a packed header.
 _ROW: Final = slice(0, 8)
 _REVISION: Final = slice(8, 16)
-_VERSION: Final = slice(24, 32)
+_VERSION: Final = slice(24, 32)  # 0 in a tombstone
 _LEASE: Final = slice(32, 40)
 _ZERO: Final = bytes(8)
 
@@ -301,10 +301,10 @@ class KeyIndex:
             self._journal_start = oldest[-1][0] + 1
             self._journal_bytes -= sum([len(entry[1]) for entry in oldest]) + len(oldest) * _JOURNAL_ENTRY_BYTES
 
-    def forget(self, key: bytes, tombstone: int) -> None:
-        """Remove a key whose row `tombstone` is being garbage-collected, unless the key has a newer row."""
+    def forget(self, key: bytes, tombstone_row: int) -> None:
+        """Remove a key whose tombstone is being garbage-collected, unless the key has a newer row."""
         shard = self._shards[hash(key) % _SHARDS]
-        if int.from_bytes(shard[key][_ROW]) == tombstone:
+        if int.from_bytes(shard[key][_ROW]) == tombstone_row:
             self._subtract_deleted_bytes(shard.pop(key), key)
             self._deleted.remove(key)
             self.memory_bytes -= len(key) + KEY_BYTES

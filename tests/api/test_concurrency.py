@@ -134,6 +134,7 @@ def test_lock_with_unknown_lease_is_rejected():
 
 
 async def test_implicit_lease_is_renewed_while_waiting(monkeypatch):
+    """The server grants an implicit lease to a Lock call that names none."""
     monkeypatch.setattr(concurrency, "_RENEW_EVERY_S", 0.001)
     node = Node()
     await node.lock(0xA)
@@ -226,7 +227,9 @@ async def test_call_abandoned_while_enqueuing_leaves_no_key(kind, attempts):
     node.quorum.clear()
     for _ in range(attempts):
         if kind == "deadline":
-            call = node.methods["/v3lockpb.Lock/Lock"].handler(LockRequest(name=b"x", lease=0xA), Context(0.001))
+            call = node.methods["/v3lockpb.Lock/Lock"].handler(
+                LockRequest(name=b"x", lease=0xA), Context(timeout_s=0.001)
+            )
         else:
             call = await node.enqueue(node.lock(0xA) if kind == "lock" else node.campaign(0xA, b"value"))
             call.cancel()

@@ -3,6 +3,7 @@
 The acceptor log, acceptor.db, holds the node's Paxos promises and votes. A node that cannot trust it discards it and
 rejoins the cluster as its own replacement. In its handshakes with peers, a node reports its *log sequence* (the number
 of its last log record) and its *incarnation* (how often it has started), so that they notice if either decreases.
+`read_log` and `wait_for_log` read the node's logging output, not its acceptor log.
 """
 
 import shutil

@@ -1,7 +1,8 @@
 """Joining a running cluster, and replacing a member's lost or corrupt disk.
 
 A node's *number* is its member id. Its *acceptor id* identifies it in Paxos and changes with each new log. A *reset*
-replaces a corrupt log with an empty one. The member list's *epoch* increases with each change.
+replaces a corrupt log with an empty one. The member list's *epoch* increases with each change. `has_data` means that
+the joining node's key-value database (its *state*) has already applied log entries.
 """
 
 from copy import deepcopy
@@ -181,7 +182,7 @@ def test_membership_survives_the_loss_of_the_state() -> None:
     cluster = Cluster(1)
     cluster.join(2)
     cluster.put()
-    cluster.stop(1).load_state(b"")
+    cluster.stop(1).load_state(b"")  # an empty database
     cluster.start(cluster[1])
     assert cluster[1].replica.membership.configuration.voters == (1, 2)
     cluster.run(3.0)
@@ -189,6 +190,7 @@ def test_membership_survives_the_loss_of_the_state() -> None:
 
 
 def auto_join(cluster: Cluster, node: Node) -> None:
+    """Join as the replacement of the member with this node's number, or as a new member if there is none."""
     joiner = Joiner(node.log, address=f"node{node.number}:1", seeds=["seed:1"], auto_join=True)
     info = cluster.leader().log.cluster_info
     assert any(joiner.on_reply(join_reply(info, cluster.change(parse_join(joiner.request, info)))) for _ in range(2))

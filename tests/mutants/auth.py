@@ -35,7 +35,7 @@ MUTANTS: Final = (
     Mutant(
         "does not authorize the leases of a put batch",
         Edit(Executor._may_attach, "self._auth.is_enabled", "False"),
-        test=f"{_STATE}::test_put_batch_cannot_use_a_lease_with_a_foreign_key",
+        test=f"{_STATE}::test_put_batch_cannot_use_a_lease_with_a_forbidden_key",
     ),
     Mutant(
         "authorizes only the first key of a put batch",
@@ -55,7 +55,7 @@ MUTANTS: Final = (
     Mutant(
         "trusts an earlier check of a lease's keys",
         Edit(Auth.authorize_leases, "[lease_id] = permissions", ".setdefault(lease_id, permissions)"),
-        test=f"{_STATE}::test_lease_with_a_foreign_key_can_be_neither_used_nor_revoked",
+        test=f"{_STATE}::test_lease_with_a_forbidden_key_can_be_neither_used_nor_revoked",
     ),
     Mutant(
         "believes the identity in a client's entry",

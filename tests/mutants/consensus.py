@@ -4,7 +4,7 @@ Each `Edit(function, old, new)` patches source text. The named test, or else a r
 
 A *vote* is an acceptance in phase 2; a *learned* value was copied from a peer that knew it to be decided. The *decided
 end* is the first slot that a node has not decided. A configuration (member list) takes effect *alpha* slots after it is
-decided. The *window* limits a leader's undecided proposals.
+decided. The *window* limits a leader's undecided proposals. A large promise is sent in several *pages*.
 """
 
 from typing import Final
@@ -210,7 +210,7 @@ MUTANTS: Final = (
         test="tests/paxos/test_membership.py::test_quorum_is_majority_of_voters",
     ),
     Mutant(
-        "counts the votes of learners",
+        "counts the votes of non-voting members",
         Edit(
             LeaderState.record_votes,
             "is_quorum(self._configurations.at(slot), proposal.accepted_by)",
@@ -258,6 +258,7 @@ MUTANTS: Final = (
         "returns a read index below the decided end at arrival",
         Edit(LeaderState.take_confirmed_reads, "max(r.index, end)", "end"),
     ),
+    # A busy leader confirms reads with the majority that answers fastest, and delays its heartbeats to the others.
     Mutant(
         "never sends the heartbeats that it delayed",
         Edit(ThriftyHeartbeats.select, "selected += self._delayed.values()", "pass"),

@@ -1,4 +1,7 @@
-"""Metrics and the slow-request log report what really happened on a node."""
+"""Metrics and the slow-request log report what really happened on a node.
+
+`scrape` returns a function, `metric(name, **labels)`, that adds up the matching samples.
+"""
 
 import asyncio
 import time
@@ -51,7 +54,7 @@ async def test_each_request_counts_once_under_its_method_and_code(tmp_path, pipe
         await client.delete("key/0")
         await client.compare_and_swap("key/1", "other", "new")
         await asyncio.gather(
-            client.put("key/1", "", lease=404),
+            client.put("key/1", "", lease=404),  # no such lease
             client.put("key/2", ""),
             client.get("key/1", revision=9999),
             return_exceptions=True,

@@ -214,6 +214,8 @@ def test_log_write_failure_stops_the_node_without_a_response(cluster: InProcessC
 
 @single_node
 def test_publishing_an_unchanged_member_writes_nothing(cluster: InProcessCluster, monkeypatch) -> None:
+    """A node publishes its name and URLs by writing them to the replicated member list."""
+
     async def check(node: Node) -> None:
         (member,) = node.store.members()
         monkeypatch.setattr(node, "write_all", write_all := AsyncMock())
@@ -248,7 +250,7 @@ def test_snapshot_is_not_installed_while_decided_slots_are_unapplied(cluster: In
         await cluster._member(1).server._node_task
         replica, now = node.replica, monotonic_clock()
         replica.write(put(b"key"))
-        (commit,) = (step for step in replica.run_iteration(now) if isinstance(step, Commit))
+        (commit,) = (step for step in replica.run_iteration(now) if isinstance(step, Commit))  # the log write
         replica.on_persisted(commit.write.write_id, now)
         assert replica.has_unapplied_slots
         task = await start_task(node.replace_state(lambda: pytest.fail("the state was replaced")))

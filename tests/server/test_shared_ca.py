@@ -1,4 +1,7 @@
-"""One CA signs for nodes and clients, and every certificate has a host and both key usages. No client is a peer."""
+"""A client must not be able to act as a cluster member, even if one CA signs the certificates of both.
+
+Every certificate here names a host and is valid for both server and client authentication.
+"""
 
 from dataclasses import replace
 
@@ -56,7 +59,7 @@ def victim():
 
 
 @pytest.mark.parametrize(
-    ("name", "host", "number", "join_refusal", "stream_refusal"),
+    ("name", "host", "member_id", "join_refusal", "stream_refusal"),
     [
         pytest.param("app", "app.example", 9, "member add --id 9 app.example:1", "known members", id="new member"),
         pytest.param("app", NODE_HOST, 9, "member add", "known members", id="new member on a node's host"),
@@ -65,7 +68,7 @@ def victim():
     ],
 )
 async def test_client_cannot_join_copy_data_or_forge_members(
-    victim, caplog, *, name, host, number, join_refusal, stream_refusal
+    victim, caplog, *, name, host, member_id, join_refusal, stream_refusal
 ):
     connector = Connector(presenting(victim.certs, issue_for_host(victim.certs, host, name)))
     address = peer_address(victim, 1)
@@ -75,14 +78,14 @@ async def test_client_cannot_join_copy_data_or_forge_members(
         return await connector.call_unary(address, JOIN_METHOD, request, pb.JoinReply, timeout_s=WAIT_S)
 
     before = await call_join()  # an empty request lists the members
-    join = Join(number, f"{host}:1", b"x" * STORAGE_ID_BYTES, replace=number == 3)
+    join = Join(member_id, f"{host}:1", b"x" * STORAGE_ID_BYTES, replace=member_id == 3)
     assert await call_join(join=join_to_wire(join)) is None
     assert join_refusal in connector.refusals[address]
 
     forged = next_configuration(configuration_from_wire(before.configuration), join)
     claims = {
         "cluster_id": before.cluster_id,
-        "node_id": forged.find(number),
+        "node_id": forged.find(member_id),
         "storage_id": join.storage_id,
         "address": join.address,
         "configuration": forged,
@@ -119,7 +122,7 @@ def test_lagging_node_follows_a_leader_that_was_added_meanwhile(monkeypatch, is_
 
 
 @pytest.mark.parametrize("settings", [{"allowed_cns": ("db1", "db2")}, {"allowed_hostnames": (NODE_HOST,)}], ids=str)
-def test_allowed_name_joins_by_itself_even_if_it_is_a_user(monkeypatch, settings):
+def test_allowed_name_joins_without_member_add_even_if_it_is_a_user(monkeypatch, settings):
     use_host_certificates(monkeypatch, **settings)
     with InProcessCluster(nodes=1, secure=True) as cluster, connect_as_root(cluster) as root:
         root.auth.add_user("db2", None)

@@ -1,7 +1,9 @@
 """Authorization of log entries, and the storage of users, roles and tokens.
 
 An entry's *credential* is a number that names its sender: a user's `id` after a certificate login, or `password_id`
-after a password login. An entry with the `session` and `sequence` of an earlier one is a retry.
+after a password login. An entry with the `session` and `sequence` of an earlier one is a retry. `admin` builds an
+entry that changes users, roles or tokens and needs no permission; its `.auth` is the bare command. `grant` and `revoke`
+act on leases, whereas `REVOCATIONS` are the ways to take away alice's access.
 """
 
 from itertools import product
@@ -97,7 +99,7 @@ def test_put_batch_is_checked_key_by_key():
     assert result.rejections[1].message == DENIED
 
 
-def test_put_batch_cannot_use_a_lease_with_a_foreign_key():
+def test_put_batch_cannot_use_a_lease_with_a_forbidden_key():
     store = secured(Entry(open_session=OpenSession()))
     assert outcome(store, "alice", grant(7)) == "ok"
     steps = (("alice", b"a/1", [2, 3]), ("root", b"secret", [4, 5]), ("alice", b"a/2", [6, 0]))  # 0: rejected
@@ -108,7 +110,7 @@ def test_put_batch_cannot_use_a_lease_with_a_foreign_key():
     assert result.rejections[1].message == DENIED
 
 
-def test_lease_with_a_foreign_key_can_be_neither_used_nor_revoked():
+def test_lease_with_a_forbidden_key_can_be_neither_used_nor_revoked():
     store = secured()
     for command in (grant(7), put(b"a/1", lease=7), put(b"a/2", lease=7)):
         assert outcome(store, "alice", command) == "ok"

@@ -88,6 +88,7 @@ def versioned_batch(*entries, limits_version: int) -> CommandBatch:
 
 
 # The operations of a transaction, and the limit that its rejection must name.
+# The test adds one put, so 127 operations reach the default --max-txn-ops of 128.
 EXPENSIVE = {
     "large values": ([get(b"big/", b"big/08")] * 127, "16 MiB"),
     "many keys": ([get(*SMALL)] * 127, "100000 keys"),
@@ -104,8 +105,8 @@ EXPENSIVE = {
     "value compares": ([txn(compare=[compare_range((b"big/00", b""), Compare.VALUE)] * 100)], "64 MiB"),
     "delete prev_kv": ([delete(*BIG, prev_kv=True)], "16 MiB"),
     "put prev_kv": ([put(b"big/%02d" % n, prev_kv=True) for n in range(18)], "16 MiB"),
-    "own put": ([put(b"new", bytes(MB)), *[get(b"n", b"o")] * 100], "16 MiB"),
-    "own key": ([put(b"n" * MB), *[get(b"n", b"o", keys_only=True)] * 100], "16 MiB"),
+    "reads of a large value that it put": ([put(b"new", bytes(MB)), *[get(b"n", b"o")] * 100], "16 MiB"),
+    "reads of a long key that it put": ([put(b"n" * MB), *[get(b"n", b"o", keys_only=True)] * 100], "16 MiB"),
     "operations": ([fan_out(get(b"absent"), 40, 40)] * 40, "40000 compares and operations"),
 }
 

@@ -98,7 +98,7 @@ def test_lease_is_usable_in_the_slot_that_grants_it(store):
 
 
 def test_lease_changes_cover_last_iteration_only(store):
-    """Each call of `run` or `apply_batches` is one iteration. A TTL of 0 reports a revoked lease."""
+    """Each call of `run` or `apply_batches` is one iteration of a node's loop. A TTL of 0 reports a revoked lease."""
     run(store, grant(1))
     apply_batches(
         store, batch(entry(grant(7)), entry(grant(8)), entry(revoke(1))), batch(entry(revoke(8)), entry(grant(9, 5)))

@@ -3,8 +3,6 @@
 The log holds a node's Paxos promises and votes. Each record has a `sequence` number and a `chain` hash over all records
 up to it. The `high-water` file holds three copies (*blocks*) of a *mark*: the last sequence and hash, and the
 *incarnation*, which counts how often the log was opened.
-
-8, bit=1) => §§  # turns the version field from 1 into 3
 """
 
 import re
@@ -147,7 +145,7 @@ def test_rolled_back_database_is_detected(directory: Path, tmp_path: Path) -> No
 @pytest.mark.parametrize("file", ["acceptor.db", "high-water"])
 @pytest.mark.parametrize("node_id", [1, 2], ids=["of another cluster", "of another node"])
 def test_foreign_file_is_reported_with_its_owner(directory: Path, tmp_path: Path, file: str, node_id: int) -> None:
-    """This is an operator error, so it counts as corruption, which allows a reset, only once the file is removed."""
+    """A node may discard a corrupt log. Mixed files are an operator error, and not corruption until one is removed."""
     open_sqlite(tmp_path / "other", node_id).close()
     shutil.copy(tmp_path / "other" / file, directory / file)
     before = contents(directory)
@@ -219,7 +217,7 @@ def test_unknown_format_versions_are_rejected(directory: Path, tmp_path: Path) -
         open_sqlite(newer)
 
     for block in range(BLOCKS):
-        flip(directory / "high-water", block * BLOCK_BYTES + 8, bit=1)
+        flip(directory / "high-water", block * BLOCK_BYTES + 8, bit=1)  # turns the version field from 1 into 3
     with pytest.raises(UnknownFormat, match="high-water has format version 3"):
         open_sqlite(directory)
 

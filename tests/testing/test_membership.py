@@ -40,6 +40,7 @@ def test_learner_is_no_part_of_a_quorum(kv_cluster, kv_client):
 
 
 def test_node_ids_stay_within_the_reserved_ports():
+    """A node's id determines its ports, so after id 9 the lowest free id is reused."""
     assert [next_node_id(ids) for ids in ([2, 3], [1, 8, 9])] == [4, 2]
     with pytest.raises(ClusterError, match="at most 9"):
         next_node_id(range(1, 10))

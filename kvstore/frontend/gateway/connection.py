@@ -105,8 +105,9 @@ ROUTES: Final = {prefix + path: f"/{name}" for name, paths in _PATHS.items() for
 
 
 class HttpConnection(asyncio.Protocol):
-    """Serves one HTTP/1.1 connection, and calls `on_closed` when it ends. With `probes_only`, it serves no API.
+    """Serves one HTTP/1.1 connection, and calls `on_closed` when it ends.
 
+    With `probes_only`, it serves monitoring endpoints such as /health and /metrics, but no API.
     `trusted_hosts` are the lower-case DNS names, or `*`, under which browsers may call the API without TLS.
     """
 
@@ -122,7 +123,7 @@ class HttpConnection(asyncio.Protocol):
     ) -> None:
         self._trusted_hosts = trusted_hosts
         self._routes = {} if probes_only else ROUTES
-        self._console = {} if probes_only else console_responses()
+        self._console = {} if probes_only else console_responses()  # the web UI's files, by URL path
         self._body_bytes_max = 2 * dispatcher.message_bytes_max  # allows for base64 and field names
         self._dispatcher = dispatcher
         self._admission = Admission(dispatcher)
@@ -408,7 +409,7 @@ def _is_cross_origin(request: h11.Request) -> bool:
     """Return whether a browser sent the request for a page that this node did not serve.
 
     Any page can make a browser POST to any address, with the user's client certificate (cross-site request forgery).
-    Pages cannot forge either header. Browsers send `Sec-Fetch-Site` only over TLS or loopback, but unlike `Origin` it
+    Pages can forge neither `Sec-Fetch-Site` nor `Origin`. Browsers send the former only over TLS or loopback, but it
     stays meaningful behind a proxy that rewrites `Host`.
     """
     headers = dict(request.headers)

@@ -1,7 +1,9 @@
 """The life cycle of the gRPC calls on one connection, each of which is an HTTP/2 stream.
 
 The application responds through `Calls`. A call that is aborted produces one `Cancelled` event, and later responses to
-it are discarded.
+it are discarded. A stream `is_new` until the application gets its first event: `CallReceived` for a complete unary
+request, otherwise `CallStarted`. The *quota* limits the memory of buffered requests, and the *flood limit* the rate of
+frames that are cheap to send but costly to handle.
 """
 
 from typing import Final

@@ -4,7 +4,8 @@ In every event, `at` is the simulated time in seconds. A message keeps its `numb
 formatted only on demand, by `event_text`. Nodes are named by the number of their machine.
 
 An *iteration* is one pass of a node's main loop, which handles everything in its inbox. `acceptor` is a node's id in
-Paxos, which changes when the node is replaced.
+Paxos, which changes when the node is replaced. A *commit* is a write to the acceptor log on disk, not a consensus
+decision.
 """
 
 import enum
@@ -242,7 +243,7 @@ class ProcessCrashed:
 
 @dataclass(frozen=True, slots=True)
 class ProcessExited:
-    """A process stopped for good, because it was removed, replaced or refused."""
+    """A process stopped for good, because it was removed or replaced, or the cluster refused to admit it."""
 
     at: float
     node: NodeId
@@ -315,7 +316,7 @@ class LinkLost:
 
 @dataclass(frozen=True, slots=True)
 class FaultBegan:
-    """The fault at position `number` of the plan took effect."""
+    """The fault at position `number` of the simulation's list of planned faults took effect."""
 
     at: float
     number: int

@@ -3,6 +3,9 @@
 A node cannot tell that its whole data directory was restored from an old copy, but its peers can. A handshake carries
 the random id of the sender's log (*storage id*), its number of starts (*incarnation*) and the number of its last log
 record (*log sequence*). Peers remember the highest numbers that they have seen, and reject lower ones.
+
+A `NodeId` is either the number of a machine (*host*) or an *acceptor id*, which identifies a member in Paxos and in
+handshakes. The two are equal for the initial members; a node that is replaced gets a new acceptor id.
 """
 
 from collections.abc import Mapping

@@ -54,7 +54,7 @@ class WatchServer:
         return HeaderFields(cluster_id=1, member_id=self._node_id, raft_term=1)
 
     def on_iteration_end(self) -> None:
-        """Dispatch the events of newly applied slots."""
+        """Dispatch the events of the log entries that this pass of the node's loop applied."""
         self.hub.ingest()
         self.drain()
 
@@ -155,7 +155,7 @@ class Watcher:
         self._request.start_revision = self.revision + 1
         stream.create(self._request)
         stream.request_progress()
-        stream.mark_ready()
+        stream.mark_ready()  # allows the server one more delivery
 
     def _receive(self, connection: int, responses: Sequence[bytes]) -> None:
         stream = self._stream

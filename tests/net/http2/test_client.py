@@ -34,9 +34,18 @@ def test_flow_control_in_both_directions_and_status():
     assert (call.end_reason, call.can_send) == ("ABORTED a b", False)
 
 
-@given(st.lists(st.builds(frame, st.integers(0, 10), st.integers(0, 255), st.integers(0, 2), st.binary(max_size=20))))
+FRAMES = st.builds(
+    frame,
+    kind=st.integers(0, 10),
+    flags=st.integers(0, 255),
+    stream_id=st.integers(0, 2),
+    payload=st.binary(max_size=20),
+)
+
+
+@given(st.lists(FRAMES))
 def test_arbitrary_frames_raise_nothing(frames):
     call = ClientCall("/a/b", authority="h:1", scheme="http")
-    call.send(bytes(70_000))
+    call.send(bytes(70_000))  # more than the initial flow-control window
     for data in frames:
         call.receive(data)

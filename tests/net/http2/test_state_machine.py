@@ -35,7 +35,7 @@ class ConnectionMachine(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.peer = Peer()
+        self.peer = Peer()  # an h2 client connected to the server under test
         self.calls: dict[int, Call] = {}
 
     @rule(target=open_calls, data=MESSAGES, extra=st.sampled_from(["", "a", "b"]), chunk_size=CHUNK_SIZES)

@@ -3,7 +3,8 @@
 All methods are called on the event loop that owns the store, between replica iterations.
 
 An *iteration* is one pass of the replica's loop, like raft's Ready cycle. A slot is a position in the replicated log. A
-*session* deduplicates a client's writes by sequence number.
+*session* deduplicates a client's writes by sequence number. *Decided* is Raft's *committed*; a *commit* here is always
+SQLite's.
 """
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -46,7 +47,7 @@ class NodeStatus:
     """A node's view of consensus. `leader` is a member id, or None if no leader is known."""
 
     leader: int | None
-    decided_end: int  # the first slot not known to be committed
+    decided_end: int  # the first slot not known to be decided
     is_learner: bool
     pending_voters: tuple[int, ...] = ()
     """Members whose promotion is decided but not yet in effect. They cannot make up for a stopped voter."""

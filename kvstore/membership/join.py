@@ -8,7 +8,8 @@ A node that has *reset* its corrupt log, that is, replaced it with an empty one,
 acceptor, so the promises that it has lost belong to an id that never votes again (the Stable identity invariant).
 
 A *storage id* identifies one acceptor log (a node's WAL) and changes if that log is recreated. An *acceptor id* is the
-id under which that log votes: the node number plus a count of its earlier logs.
+id under which that log votes: it combines the *node number* (the operator's `--id`, stored as `identity.node_id`) with
+a count of that node's earlier logs.
 """
 
 import itertools
@@ -88,7 +89,7 @@ class Joiner:
             )
         self._log = log
         self._address = address
-        self._chooses_replace = auto_join and not must_rejoin(log)
+        self._may_add_or_replace = auto_join and not must_rejoin(log)
         replaced_log = log.replaced_log
         join = Join(
             number=log.identity.node_id,
@@ -163,7 +164,7 @@ class Joiner:
             self._add_seeds(_started_addresses(configuration))
             return
         join = self.request.join
-        if self._chooses_replace and refusal.reason is (Reason.NOT_FOUND if join.replace else Reason.ID_EXISTS):
+        if self._may_add_or_replace and refusal.reason is (Reason.NOT_FOUND if join.replace else Reason.ID_EXISTS):
             join.replace = not join.replace
             self.waiting_for = f"asking to {'replace' if join.replace else 'add'} member {join.number}"
             return
@@ -216,6 +217,7 @@ def join_reply(cluster: ClusterInfo, outcome: ChangeOutcome) -> pb.JoinReply:
 
 
 def _started_addresses(configuration: Configuration) -> list[str]:
+    """Return the addresses of the members that have started at least once, and therefore have a storage id."""
     return [address for member, address in configuration.addresses.items() if member in configuration.storage_ids]
 
 

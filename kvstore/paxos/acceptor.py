@@ -4,7 +4,8 @@ It enforces the Promise invariant: never promise or accept below the promised ba
 messages.
 
 A slot is a position in the replicated log. A ballot is the Paxos counterpart of a Raft term. A value is *chosen* once a
-quorum has accepted it, and *decided* on a node that knows this of its slot and all earlier ones.
+quorum has accepted it, and *decided* on a node that knows the chosen values of its slot and all earlier ones. A record
+is marked `learned` when this node is told that its value is chosen, even if earlier slots are still unknown.
 """
 
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord, DurabilityBarrier, LearnRecord, PromiseRecord

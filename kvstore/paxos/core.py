@@ -80,6 +80,7 @@ class Paxos:
             accepted={slot: stored for slot, stored in recovered.accepted.items() if slot >= recovered.decided_end},
             first_slot=recovered.first_slot,
         )
+        # A read lease lets the leader read without asking a quorum. One granted before the restart may still be valid.
         self._lease_grants = LeaseGrants(self._barrier, restart_hold_until=now + recovered.lease_s)
         self._learner = Learner(config, recovered, self._acceptor, self._on_slot_decided)
         self._timeouts = AdaptiveTimeouts(config)
@@ -394,7 +395,8 @@ class Paxos:
     def _make_progress(self) -> None:
         """Send and decide everything that the last input made possible.
 
-        This needs a loop: deciding a slot opens the window for another recovered value, whose Accept also goes to self.
+        This needs a loop: deciding a slot opens the window for another *recovered value*, one that a new leader must
+        propose again after phase 1, and this node is among the receivers of that Accept.
         """
         while True:
             while self._outbox.to_self:
@@ -406,6 +408,7 @@ class Paxos:
         self._learner.decide_learned()
         self._proposer.release_confirmed_reads(self._now)
         self._proposer.send_transfer_if_ready()
+        # The first slot whose chosen value is unknown. `decided_end` lags behind it while slots wait for a log write.
         learned_end = self._learner.learned_end
         if not self._catch_up.is_idle(learned_end):
             source = self._catch_up.start_request(decided_end=learned_end, peers=self._catch_up_peers, now=self._now)

@@ -4,6 +4,8 @@ A worker thread runs `VACUUM INTO` on a separate read-only connection. Its read 
 while the node keeps writing. That connection never checkpoints, because SQLite 3.7.0 to 3.51.2 can corrupt a WAL
 database that two connections write and checkpoint. SQLite releases the GIL during the copy. The WAL cannot be reset
 until the copy is finished, so it grows by whatever is written meanwhile.
+
+"Committed" refers to SQLite transactions here, not to consensus. A slot is a position in the replicated log.
 """
 
 import asyncio

@@ -110,13 +110,13 @@ def plan_txn(revisions: Revisions, request: ParsedTxn, budget: Budget, at: int |
         revisions: The key space.
         request: The transaction.
         budget: Limits what the transaction reads and returns.
-        at: For a read-only transaction outside the log, the pinned revision that all its reads see.
+        at: For a read-only transaction that bypasses the log, the pinned revision that all its reads see.
 
     Yields:
         The units of work done in each step.
 
     Returns:
-        Whether the compares succeeded, and the responses of the branch that ran.
+        Whether the compares succeeded, and the operations that will run.
 
     Raises:
         KeyNotFound: If a put reuses the value or lease of an absent key.
@@ -127,7 +127,8 @@ def plan_txn(revisions: Revisions, request: ParsedTxn, budget: Budget, at: int |
     """
     plan = yield from _choose_branches(revisions, request, budget, at)
     operations = list(_operations(plan)) if plan.nested else plan.operations
-    only_plain_puts = len(operations) * ITEM_BYTES <= SMALL_BYTES  # puts that read nothing are the usual case
+    # The usual case skips `budget`: only puts that do not read the previous pair, and few enough for a small response.
+    only_plain_puts = len(operations) * ITEM_BYTES <= SMALL_BYTES
     # etcd checks all puts before any range, which determines the error if both are invalid.
     for kind, operation in operations:
         if kind != "request_put":
@@ -196,6 +197,7 @@ def execute_delete_range(
     for keys in pages:
         for key in keys if with_previous else ():
             if budget.response_bytes_left >= 0 and (header := revisions.header(key)):
+                # Protobuf field 3 of the response is `prev_kvs`.
                 response.MergeFromString(as_field_3(_previous_record(revisions, key, header, budget)))
                 yield 1 + header.value_length // BYTES_PER_UNIT
         yield from revisions.delete(keys)

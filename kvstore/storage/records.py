@@ -81,7 +81,7 @@ def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
 
 
 def configuration_from_json(fields: dict[str, Any]) -> Configuration:
-    """Read a stored configuration. One from before membership could change lacks the fields after `lease_ms`."""
+    """Read a stored configuration. Releases with fixed membership did not write the fields after `lease_ms`."""
     return Configuration(
         epoch=fields["epoch"],
         voters=tuple(NodeId(n) for n in fields["voters"]),
@@ -158,8 +158,9 @@ def verify_checksum(row: Row) -> None:
 class Anchor:
     """The start of the hash chain, and a summary of the truncated records up to and including `sequence`.
 
-    `was_reset_in_place` is set only in logs of format 1, whose releases emptied a corrupt log but kept its identity.
-    Such a log has lost votes, unless a RECOVERY_DONE record shows that it has since recovered them from its peers.
+    `was_reset_in_place` is set only in logs of format 1. The kvstore releases that wrote that format emptied a corrupt
+    log and let the node continue as the same acceptor, whereas it now rejoins as a new one. Such a node has forgotten
+    its votes, unless a RECOVERY_DONE record shows that it has since recovered them from its peers.
     """
 
     sequence: int

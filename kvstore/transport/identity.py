@@ -3,13 +3,16 @@
 A certificate from `kv-admin certs` names its node id. Any other must be valid for the host of the member's peer
 address. That address comes from this node's own member list or flags, never from the message being checked.
 
-A host does not prove that the holder is a node, since a CA may also sign for clients and for other servers. Proof is a
-node id, or a name that `--peer-cert-allowed-cn` or `--peer-cert-allowed-hostname` lists. Only with such proof may a
-caller claim an id that is not in the member list, or replace a member from another host. Without it, an administrator
-adds the member first, and a node that has missed this learns of it from a member that it knows.
+A matching host does not prove that the holder is a node, since a CA may also sign for clients and for other servers;
+`Certificate.is_for_nodes` says only that the holder is a server. Proof is a node id in the certificate, or a name that
+`--peer-cert-allowed-cn` or `--peer-cert-allowed-hostname` lists. Only with such proof may a caller claim an id that is
+not in the member list, or replace a member from another host. Without it, an administrator must add the member first.
+A node that has missed the addition refuses the new member until it gets the new member list from an existing one.
 
 Peers make four calls: `Link` streams messages, `Snapshot` downloads the database, `Hello` asks for a node's identity,
-and `Join` asks to become a member. A node's *number* is its `--id`, and its *storage id* identifies its data directory.
+and `Join` asks to become a member. A node's *number* is its `--id`, which is also the node id in certificates and in
+`Hello`. Handshakes and member lists use a wider id that also tells a node from its replacements; `node_number` extracts
+the number from it. A node's *storage id* identifies its data directory.
 """
 
 from collections.abc import Callable, Mapping

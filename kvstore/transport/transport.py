@@ -66,7 +66,8 @@ class PeerTransport:
         on_stale_incarnation: Called with the reason when a peer has seen a later incarnation of this node: the log is
             an old copy, or the node also runs elsewhere.
         on_wrong_cluster: Called with the reason when so many peers belong to another cluster that no quorum is left.
-            Peers that have completed a handshake with this process do not count: they are the ones that changed.
+            A peer that once completed a handshake with this process is not counted, since it is then that peer
+            which has switched clusters.
         message_filter: Drops inbound and outbound messages without closing connections.
     """
 
@@ -261,6 +262,7 @@ class PeerTransport:
         self._state.opened(peer, Direction.OUTBOUND, channel)
 
     def _handle_rejection(self, peer: NodeId, rejection: HandshakeRejection) -> None:
+        """React to a rejection. It has the peer's value, such as its `cluster_id`, only for a check that failed."""
         logger.warning("handshake rejected by peer", extra={"peer": node_number(peer), "reason": rejection.reason})
         if rejection.configuration is not None and not rejection.cluster_id:
             self._on_configuration(rejection.configuration)

@@ -139,7 +139,7 @@ def test_server_error_is_tried_once_per_endpoint(connect):
     for fault in (
         Reject(StatusCode.INTERNAL, "internal error"),
         Respond(b"\xff"),
-        Reject(StatusCode.RESOURCE_EXHAUSTED, "not etcd's"),
+        Reject(StatusCode.RESOURCE_EXHAUSTED, "a message that etcd never sends"),
     ):
         with scripted_server(fault) as first, scripted_server(fault) as second:
             with pytest.raises(ServerFailed) as error:

@@ -142,7 +142,7 @@ class Kubelet:
             pod.has_started = pod.has_started or pod.probe("startup").startswith("200")
             pod.is_ready = pod.has_started and pod.probe("readiness").startswith("200")
             pod.has_been_ready |= pod.is_ready
-            # No answer is tolerated: a node reopens its port when it starts to join, or to wait after its removal.
+            # The probe may go unanswered, because a node reopens its port when it starts to join or has been removed.
             assert pod.probe("liveness")[:3] in ("200", ""), f"{name} is not live"
         phase, ready = "Running" if exit_status is None else "Succeeded", str(pod.is_ready)
         if (reported["phase"], [each["status"] for each in reported.get("conditions", ())]) != (phase, [ready]):

@@ -269,12 +269,12 @@ MUTANTS: Final = (
     Mutant(
         "counts the current keys at an older revision",
         Edit(KeyIndex.count_before, "count - added", "count"),
-        test="tests/state/test_index.py::test_work_of_a_page_with_its_count_does_not_grow_with_the_range",
+        test="tests/state/test_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
     ),
     Mutant(
         "omits keys deleted since an older revision",
         Edit(Revisions.page, "self.index.last_tombstone_row >= rows_end", "False"),
-        test="tests/state/test_index.py::test_work_of_a_page_with_its_count_does_not_grow_with_the_range",
+        test="tests/state/test_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
     ),
     Mutant(
         "keeps writing after a failed read made SQLite roll back",

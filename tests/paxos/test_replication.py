@@ -2,7 +2,8 @@
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
 ballot is (round, node id). `decided_end` is the first undecided slot (log position). `read_round` numbers a leader's
-heartbeats. `window_free` is how many more values a leader may propose.
+heartbeats. `window_free` is how many more values a leader may propose. `drain` returns the node's pending `Effects`.
+`receive_vote(n, ballot, start=s)` delivers node n's vote for slot s.
 """
 
 import pytest
@@ -68,7 +69,16 @@ def test_late_vote_has_no_effect() -> None:
     assert leader.core.status().decided_end == 1
     assert (leader.core.is_late(vote), leader.core.is_late(both)) == (True, False)
     before = leader.core.status()
-    no_effects = Effects(None, (), (), (), (), (), (), None)
+    no_effects = Effects(
+        write=None,
+        messages=(),
+        decided=(),
+        proposals_lost=(),
+        reads_ready=(),
+        reads_failed=(),
+        log_reads=(),
+        leadership_change=None,
+    )
     assert (leader.receive(3, vote), leader.core.status()) == (no_effects, before)
 
 

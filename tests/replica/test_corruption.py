@@ -2,6 +2,9 @@
 
 Replicas compare hashes of their states at the same slots (log positions). One that differs from the majority is
 *quarantined*: it still votes, but applies nothing and serves no clients. A *split* means that no hash has a majority.
+
+A member's `quarantine_steps` are its notices of quarantine: one at once, and one when its alarm has passed consensus.
+`cluster.crash(node_id, state=...)` also replaces the node's database, here to repair it with another member's copy.
 """
 
 import pytest
@@ -96,9 +99,10 @@ def published_cluster(**limits: object) -> tuple[Cluster, Member, Member, Member
     return cluster, leader, second, third
 
 
-def corrupt_hash(member: Member, bit: bytes = b"flipped") -> None:
+def make_hash_diverge(member: Member, extra: bytes = b"flipped") -> None:
+    """Mix `extra` into the member's state hash, as if it had applied a change that the others did not."""
     member.store.begin()
-    member.store._hash.add_event("a bit", bit)
+    member.store._hash.add_event("a bit", extra)
     list(member.store._hash.end_slot(0, lambda _ids: ()))
     member.store.end_iteration()
 
@@ -109,7 +113,7 @@ def assert_puts_succeed(cluster: Cluster, member: Member, *, puts: int = 20) -> 
         assert isinstance(result, PutResponse), result
 
 
-def corrupt_members(member: Member) -> list[int]:
+def alarmed_ids(member: Member) -> list[int]:
     return [alarm.memberID for alarm in member.store.alarms() if alarm.alarm == CORRUPT]
 
 
@@ -118,30 +122,30 @@ def test_split_rejects_writes_until_a_majority_matches() -> None:
     cluster, leader, second, third = published_cluster()
     members = (leader, second, third)
     for member in members:
-        corrupt_hash(member, bytes([member.node_id]))
+        make_hash_diverge(member, bytes([member.node_id]))
     for _ in range(20):
         leader.replica.write(put("key"))
         cluster.run(0.05)
     for member in members:
-        assert corrupt_members(member) == [1, 2, 3]
+        assert alarmed_ids(member) == [1, 2, 3]
         assert not member.quarantine_steps
     assert isinstance(cluster.write(leader, put("key")), Rejection)
 
     state = leader.committed_state()
     cluster.crash(second.node_id, state=state)
     cluster.start(second.node_id)
-    cluster.run_until(lambda: corrupt_members(leader) == [third.node_id], within_s=120)
+    cluster.run_until(lambda: alarmed_ids(leader) == [third.node_id], within_s=120)
     assert_puts_succeed(cluster, leader, puts=1)
 
 
 @pytest.mark.usefixtures("frequent_checks")
 def test_diverged_replica_is_quarantined_and_clears_alarm_after_repair() -> None:
     cluster, leader, victim, other = published_cluster()
-    corrupt_hash(victim)
+    make_hash_diverge(victim)
     assert_puts_succeed(cluster, leader)
     assert [step.alarm_decided for step in victim.quarantine_steps] == [False, True]
     assert "state hash mismatch" in str(victim.quarantine_steps[0].reason)
-    assert corrupt_members(leader) == corrupt_members(other) == [victim.node_id]
+    assert alarmed_ids(leader) == alarmed_ids(other) == [victim.node_id]
     applied_end = victim.store.applied_end
     request_id = victim.replica.write(put("key"))
     read = victim.replica.read()
@@ -152,7 +156,7 @@ def test_diverged_replica_is_quarantined_and_clears_alarm_after_repair() -> None
 
     cluster.crash(victim.node_id, state=other.committed_state())
     cluster.start(victim.node_id)
-    cluster.run_until(lambda: not corrupt_members(leader))
+    cluster.run_until(lambda: not alarmed_ids(leader))
     cluster.run_until(cluster.converged)
     assert not victim.quarantine_steps
 
@@ -161,7 +165,7 @@ def test_quarantined_leader_keeps_leading_and_voting() -> None:
     cluster, leader, other, offline = published_cluster()
     cluster.crash(offline.node_id)
     leader.replica.quarantine(StateCorrupt("injected"))
-    cluster.run_until(lambda: corrupt_members(other) == [leader.node_id])
+    cluster.run_until(lambda: alarmed_ids(other) == [leader.node_id])
     assert [step.alarm_decided for step in leader.quarantine_steps] == [False, True]
     assert leader.replica.transfer_leadership(cluster.now) == other.node_id
     cluster.run_until(lambda: other.replica.status().leader == other.node_id)
@@ -171,5 +175,5 @@ def test_quarantined_leader_keeps_leading_and_voting() -> None:
 def test_alarm_on_healthy_node_clears_itself() -> None:
     cluster, leader, second, _ = published_cluster()
     cluster.write(leader, corrupt_alarm_entry(second.node_id))
-    cluster.run_until(lambda: not corrupt_members(leader))
+    cluster.run_until(lambda: not alarmed_ids(leader))
     assert_puts_succeed(cluster, second, puts=1)

@@ -2,7 +2,7 @@
 
 The linearizability checker knows only reads and writes, so the rest is recorded in those terms:
 
-- A watch event is a read of its key that began with the test and returned the event's revision.
+- A watch event is a read of its key that was invoked when the test started and returned the event's revision.
 - The end of a lease is a delete of its only key. It begins when the lease is revoked or may first expire.
 """
 
@@ -59,6 +59,7 @@ class Load:
         self._is_stopping = True
 
     def _connect(self, first: int, **options: object) -> AsyncClient:
+        """Return a client of all nodes that tries the node `first` before the others."""
         return self._cluster.connect("app", sorted(NODE_IDS, key=lambda i: i != first), **options)
 
     async def _read_and_write(self, node_id: int, *, pipelined: bool) -> None:

@@ -1,7 +1,7 @@
 """The in-memory key index and the encoded rows that it points to.
 
 A *row* is one change of a key, and its *record* is the encoded `KeyValue`. `range_in_steps` is a generator that yields
-the cost of each part of a read. `applied_end` is the next slot to apply.
+the cost of each part of a read. `applied_end` is the next slot (log position) to apply. "Committed" refers to SQLite.
 """
 
 import sqlite3
@@ -62,7 +62,7 @@ def test_record_parses_as_protobuf(key, length, revision, version, lease):
     )
 
 
-def test_work_of_a_page_with_its_count_does_not_grow_with_the_range():
+def test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts():
     costs = []
     for count in (100, 3000):
         store = store_with_keys(count)
@@ -190,6 +190,7 @@ def test_bit_flip_in_the_rows_never_changes_a_response(flips, while_running):
     passed = 0
     for _ in range(flips):
         content = bytearray(intact)
+        # Half of the flips aim at the first 100 bytes of a page, which hold its header and cell pointers.
         content[rng.choice(pages) + rng.randrange(rng.choice([100, 4096]))] ^= 1 << rng.randrange(8)
         with closing(sqlite3.connect(":memory:")) as connection, suppress(StateCorrupt):
             connection.deserialize(content)
@@ -206,7 +207,7 @@ def test_imported_keys_keep_their_revisions_and_leases(store):
         KeyValue(key=b"a", value=b"1", create_revision=5, mod_revision=40, version=9, lease=7),
         KeyValue(key=b"b", create_revision=40, mod_revision=40, version=1),
     ]
-    store.import_keys(pairs, [(7, 60)], 100)
+    store.import_keys(pairs, leases=[(7, 60)], revision=100)  # lease 7 has a TTL of 60 s
     store = crash_and_reopen(store)
     run_all(store, put(b"b"), revoke(7))
     assert list(store.range(get(*ALL, revision=100)).kvs) == pairs

@@ -114,16 +114,16 @@ async def test_sender_stops_reading_when_receiver_stalls() -> None:
     source = HugeSource()
     request = pb.SnapshotRequest(handshake=handshake_to_wire(make_handshake(channel=Channel.BULK)))
     async with (
-        listening(open_snapshot=source.provide) as (receiver, address),
+        listening(open_snapshot=source.provide) as (sender, address),
         grpc.aio.insecure_channel(address, options=GRPC_OPTIONS) as channel,
     ):
         call = channel.unary_stream(SNAPSHOT_METHOD, pb.SnapshotRequest.SerializeToString)(request)
         await call.read()
-        (connection,) = receiver.listener._connections
+        (connection,) = sender.listener._connections
         await until(lambda: any(not stream._writable for stream in connection._streams.values()))
         assert source.reads[-1] < size_bytes // 4
         call.cancel()
-        await until(lambda: not receiver.listener._snapshots._tasks)
+        await until(lambda: not sender.listener._snapshots._tasks)
 
 
 async def test_throttle_limits_average_rate() -> None:

@@ -130,7 +130,7 @@ class Connection:
         parts: set[Hashable] = {
             ("message", stream_id, stream.messages_received)
             for stream_id, stream in self.calls.open.items()
-            # Behind unprocessed messages, the client may be waiting for flow control.
+            # While the server has not consumed a stream's earlier messages, flow control may be blocking the client.
             if stream.reader is not None and stream.reader.incomplete_bytes and not stream.unconsumed_bytes
         }
         if not self._has_settings:
@@ -142,7 +142,7 @@ class Connection:
         return parts
 
     def disable_flood_limit(self) -> None:
-        """Exempt a trusted client, such as a cluster peer, from flood protection."""
+        """Exempt a trusted client, such as another node of the cluster, from flood protection."""
         self._flood_limiter.disable()
 
     @property

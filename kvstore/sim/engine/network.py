@@ -52,14 +52,14 @@ class LinkFault:
 
 @dataclass(frozen=True, slots=True)
 class Packet:
-    """A message in flight. `connection` is the `Connection.number` at the time of sending."""
+    """A message in flight. It is lost if its connection breaks, after which `connection_number` no longer matches."""
 
     number: int
     sender: NodeId
     to: NodeId
     message: AnyMessage
     sent_at: float
-    connection: int
+    connection_number: int
 
 
 @dataclass(slots=True)
@@ -88,7 +88,7 @@ class Link:
 
 @dataclass(slots=True)
 class Connection:
-    """One of the four connections of a pair, across redials. `number` counts how often it broke."""
+    """One of the four connections between two nodes. It is reused for redials; `number` counts how often it broke."""
 
     sender: NodeId
     to: NodeId
@@ -148,7 +148,7 @@ class Network:
     # Messages
 
     def send(self, sender: NodeId, to: NodeId, message: AnyMessage, *, causes: tuple[int, ...]) -> None:
-        """Send a message. `causes` is only recorded in the trace."""
+        """Send a message. `causes`, used only in the trace, has the numbers of the messages `sender` just received."""
         now = self._scheduler.now
         number = next(self._numbers)
         self._trace.emit(MessageSent(now, number, sender, to, message, causes))
@@ -188,7 +188,7 @@ class Network:
 
     def _arrive(self, link: Link, packet: Packet) -> None:
         connection = self._connections[packet.sender, packet.to, isinstance(packet.message, BULK_MESSAGES)]
-        if packet.connection != connection.number:
+        if packet.connection_number != connection.number:
             self._drop(packet, DropCause.RESET)
         elif link.effect.cut:
             self._drop(packet, DropCause.CUT)

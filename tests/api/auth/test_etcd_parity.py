@@ -30,7 +30,7 @@ ETCD_FLAGS = (
 STORE_SPECIFIC = {"Status", "Hash", "HashKV", "MemberList", "Snapshot", "Authenticate"}
 """Of these methods, only errors are compared."""
 
-# Locking again with the same lease writes the key here but not in etcd, so revisions and versions drift apart.
+# Locking again with the same lease writes the key in kvstore but not in etcd, so revisions and versions drift apart.
 IGNORED_FIELDS = {"header", "TTL", "rev", "create_revision", "mod_revision", "version"}
 
 

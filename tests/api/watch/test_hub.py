@@ -166,7 +166,7 @@ def test_equal_watches_keep_their_own_ids_and_positions():
     assert revisions == [[2, 3, 4], [2, 3, 4], [3, 4], [3, 4], [2, 3, 4]]
 
 
-def test_new_watch_skips_earlier_unmatched_events():
+def test_new_watch_skips_earlier_events_still_in_the_inbox():
     harness = HubHarness()
     first = harness.client()
     first.watch(b"a")
@@ -392,4 +392,4 @@ def test_compaction_after_inbox_overflow_cancels_affected_watches():
     assert (event.events[0].kv.value, cancellation.watch_id, cancellation.compact_revision) == (b"1", 0, 4)
     client.watch(b"a")
     harness.write_and_settle(put(b"a", b"4"))
-    assert client.events(2) == ["5 a=4"]
+    assert client.events(watch_id=2) == ["5 a=4"]

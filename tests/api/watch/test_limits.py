@@ -1,7 +1,8 @@
 """Bounds on the memory and per-step work that many or slow watchers can cause.
 
 The *hub* matches changes to watches, a bounded amount per *step*; `settle` runs it until it is idle. A *feed* is the
-buffer of recent events that equal watches share.
+buffer of recent events that watches with the same range and options share. The hub *ingests* changes by reading them
+from the store. A client's `take` returns and clears the responses that it has received.
 """
 
 import tracemalloc
@@ -53,7 +54,7 @@ def test_progress_notifications_do_not_accumulate():
         harness.hub.notify_progress()
         harness.settle()
 
-    assert len(client.stream._due) <= 1
+    assert len(client.stream._due) <= 1  # the queue of watches that may have something to send
     client.resume()
     harness.settle()
     assert len(client.take()) <= 2

@@ -45,6 +45,7 @@ class Store:
         self.applied = 0
 
     def open(self, session: int) -> int:
+        """Return the id of the session to resume, or of a new one if `session` is 0."""
         if session:
             return session
         self.last_session += 1
@@ -185,7 +186,7 @@ class StreamServer:
         push_task = asyncio.create_task(self._push(context))
         try:
             async for payload in requests:
-                batch = expand_batch(ClientBatch.FromString(payload))
+                batch = expand_batch(ClientBatch.FromString(payload))  # unpacks grouped puts and gets
                 self.batches.append(batch)
                 handler = serve
                 if self.handlers:

@@ -25,7 +25,7 @@ class ProxiedConnection:
 
     @property
     def handshake(self) -> pb.Handshake:
-        """The handshake in the first HTTP/2 DATA frame; empty if there is none."""
+        """The peer protocol's handshake in the first HTTP/2 DATA frame; empty if there is none."""
         data = self.first_bytes[_PREFACE_BYTES:]
         while len(data) >= _FRAME_HEADER_BYTES:
             end = _FRAME_HEADER_BYTES + int.from_bytes(data[:3])

@@ -253,7 +253,8 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 @click.option(
     "--advertise-client",
     metavar="URL,…",
-    help="Client URLs in the member list. A wildcard host is replaced.  [default: from --listen-client]",
+    help="Client URLs in the member list. A host such as 0.0.0.0 is replaced by this machine's address.  "
+    "[default: from --listen-client]",
 )
 @click.option("--listen-metrics-urls", metavar="URL,…", help=METRICS_URLS_HELP)
 @click.option("--data-dir", metavar="DIR", help="Data directory, created with mode 0700.  [default: kv-data/ID]")

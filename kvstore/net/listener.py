@@ -181,7 +181,7 @@ class Listener:
         limit: Maximum number of connections.
         limit_per_host: Maximum number of connections from one IP address.
         tcp_timeout_s: Seconds without a TCP acknowledgement after which the kernel drops a connection.
-        check_certificate: A further condition on verified client certificates.
+        check_certificate: Returns why a verified client certificate must still be rejected, or None to accept it.
     """
 
     def __init__(
@@ -313,7 +313,7 @@ class Listener:
         [(host, count)] = Counter(connection.host for connection in unfinished).most_common(1)
         victim = next(connection for connection in unfinished if connection.host == host)
         is_young = asyncio.get_running_loop().time() < victim.accepted_at + _TLS_HANDSHAKE_MIN_S
-        # Waiting holds up the whole backlog. A host that fills half of the port must not delay the others.
+        # Waiting holds up the whole backlog. A host that takes half of the connection limit must not delay others.
         if is_young and count < self._limit / 2:
             await asyncio.sleep(_PACE_PERIOD_S)
             return True
@@ -359,7 +359,7 @@ class Listener:
             tls.handshake_failures += 1
             _, port, *_ = secured.get_extra_info("sockname") or ("", 0)
             logger.warning("TLS handshake failed", extra={"port": port, "remote": connection.host, "reason": error})
-            await secured.linger()
+            await secured.linger()  # lets the client read the TLS alert before the connection closes
             raise
         finally:
             connection.handshake = None

@@ -107,6 +107,8 @@ _LEASES_EXIST: Final = _Rule(
 
 
 def _check_old_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
+    # The stored checksum is that of the first seven columns, plus the three integers that form a skip list of the
+    # key's older rows: `previous`, `milestone` and `ordinal`.
     columns = "id, revision, key, value, create_revision, version, lease, checksum - previous - milestone - ordinal"
     for *row, checksum in connection.execute(f"SELECT {columns} {clause}", parameters):
         if list(map(type, row)) != [int, int, bytes, bytes, int, int, int] or row_checksum(*row) != checksum:

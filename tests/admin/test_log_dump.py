@@ -101,6 +101,7 @@ def test_text_output_marks_corruption_outside_slot_range(directory: Path) -> Non
 
 
 def test_missing_tail_is_reported(directory: Path) -> None:
+    """The high-water file, kept beside the database, holds the sequence number of the last record."""
     edit(directory, f"DELETE FROM records WHERE sequence = {RECORDS}")
     result, records = dump_log(directory)
     assert (result.exit_code, len(records)) == (1, RECORDS - 1)

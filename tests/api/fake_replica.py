@@ -57,7 +57,7 @@ class FakeReplica:
         self.quorum = asyncio.Event()
         self.quorum.set()
         self.has_leader = True
-        self.election_grace_s = 0.0
+        self.election_grace_s = 0.0  # how long calls may wait for a leader
         self.members = members(1)
         self.is_learner = False
         self.proposed: list[Entry] = []
@@ -68,9 +68,9 @@ class FakeReplica:
         self.has_waiters = asyncio.Event()
         self.no_waiters = asyncio.Event()
         self.sinks: dict[int, SessionSink] = {}
-        self.withdrawn: list[tuple[int, int]] = []
+        self.withdrawn: list[tuple[int, int]] = []  # (session, sequence) of writes taken back after `submit`
         self.leader_urls = ["http://127.0.0.1:2379"]
-        self.watchers: list[Callable[[], None]] = []
+        self.watchers: list[Callable[[], None]] = []  # called when the leader changes
         self.applied_watchers: list[Callable[[], None]] = []
 
     async def write(self, entry: Entry) -> Message:

@@ -1,7 +1,7 @@
 """Behaviour that all services share: deadlines, waiting for a leader, and time and memory budgets for reads.
 
 A *session* is kvclient's request stream. `election_grace_s` is how long a node without a leader lets calls wait for
-one.
+one. `_SHARED_READ_UNITS` is the memory that all unfinished reads may hold together, in multiples of `BYTES_PER_UNIT`.
 """
 
 import asyncio
@@ -81,7 +81,7 @@ async def test_deadline_applies_during_cleanup_of_cancelled_task():
 
 
 async def test_calls_and_streams_outlast_an_election(monkeypatch):
-    monkeypatch.setattr(base, "NO_LEADER_DELAY_S", 0)  # the shorter delay of sessions must not apply
+    monkeypatch.setattr(base, "NO_LEADER_DELAY_S", 0)  # how long sessions wait for a leader; must not apply here
     replica, context = FakeReplica(), Context(metadata=LEADER_METADATA)
     watches, creates = WatchService(replica), [WatchCreateRequest(key=b"a", start_revision=1)]
     streams = [_watch_events(watches, creates, context) for _ in range(2)]
@@ -106,7 +106,7 @@ async def test_calls_and_streams_outlast_an_election(monkeypatch):
     ("grace_s", "context"),
     [
         (0.01, Context(metadata=LEADER_METADATA)),
-        (600, Context(0.02, LEADER_METADATA)),
+        (600, Context(timeout_s=0.02, metadata=LEADER_METADATA)),
         (600, Context(metadata=(*LEADER_METADATA, ("kvstore-fail-fast", "true")))),
     ],
     ids=["grace period", "deadline", "fail fast"],

@@ -2,7 +2,8 @@
 
 This is kvclient's RPC for pipelined requests. `client.write(n, ...)` builds the write with sequence number n, by which
 a retry is deduplicated. A *read barrier* is etcd's ReadIndex wait. It blocks, as writes do, while `replica.quorum` is
-cleared.
+cleared. Results of plain puts are run-length encoded: `put_counts[i]` consecutive sequence numbers from
+`put_sequences[i]` got consecutive revisions from `put_revisions[i]`.
 """
 
 from collections.abc import AsyncIterator

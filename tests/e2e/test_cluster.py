@@ -43,6 +43,7 @@ Clients = Mapping[int, Client]
 
 @pytest.fixture
 def stable_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    """Run a cluster that never truncates its log, with an election timeout long enough to avoid spurious elections."""
     with run_cluster(tmp_path / "cluster", flags=(*FULL_LOG, *STABLE_LEADER)) as cluster:
         yield cluster
 
@@ -85,7 +86,7 @@ def test_full_restart_keeps_data_revisions_and_ballots(cluster: LocalCluster, cl
     last = [client.put(f"key {number}", f"value {number}").revision for number, client in clients.items()][-1]
     rounds = {node_id: status.raftTerm for node_id, status in statuses(cluster).items()}
 
-    assert cluster.stop() == (), "some nodes had to be killed"
+    assert cluster.stop() == (), "these nodes did not stop gracefully and were killed"
     cluster.start()
     cluster.wait_serving()
 

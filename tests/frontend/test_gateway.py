@@ -1,4 +1,8 @@
-"""The JSON gateway: encoding, streams, HTTP/1.1 framing and memory limits."""
+"""The JSON gateway: encoding, streams, HTTP/1.1 framing and memory limits.
+
+The dispatcher's `receive_budget` counts the bytes of unfinished requests, and refuses more at its limit. Its `buffers`
+also counts unsent responses, and closes connections at its limit.
+"""
 
 import asyncio
 import base64

@@ -4,7 +4,8 @@ A read is *allowed* once the local state is recent enough to serve it.
 
 `cluster.ready` and `elect` return the members, leader first. `iterate` runs one pass of a node's main loop, and
 `settle` runs all nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that
-a node has not applied.
+a node has not applied. `allowed_reads` maps a request id to the `applied_end` at which the read was allowed. The
+`incarnation` counts a node's starts.
 """
 
 import pytest
@@ -28,7 +29,7 @@ def test_local_and_remote_reads_share_one_heartbeat_round(cluster: Cluster) -> N
     local = [leader.replica.read() for _ in range(48)]
     before = len(cluster.messages(Heartbeat))
     cluster.settle()
-    assert len(cluster.messages(Heartbeat)) == before + 2
+    assert len(cluster.messages(Heartbeat)) == before + len(followers)
     assert sorted(leader.allowed_reads) == local
     assert all(request_id in follower.allowed_reads for follower, request_id in remote)
 
@@ -131,7 +132,7 @@ def test_read_index_retry_ignores_reply_to_first_attempt(cluster: Cluster) -> No
 
 def test_non_leader_rejects_read_index_and_sender_backs_off(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect()
-    other.replica.receive(follower.node_id, ReadIndex(99), cluster.now)
+    other.replica.receive(follower.node_id, ReadIndex(request=99), cluster.now)
     cluster.settle()
     (reply,) = cluster.messages(ReadIndexReply)
     assert reply.message == ReadIndexReply(99, confirmed=False, index=Slot(0))
@@ -211,7 +212,7 @@ def test_pending_reads_are_bounded() -> None:
 
 
 def test_cancelled_read_is_never_allowed() -> None:
-    reads = LinearizableReads(1, pending_max=10)
+    reads = LinearizableReads(incarnation=1, pending_max=10)
     queued, in_flight, survivor = reads.add(), reads.add(), reads.add()
     reads.cancel(queued)
     request = reads.start_request(now=1.0)
@@ -224,7 +225,7 @@ def test_cancelled_read_is_never_allowed() -> None:
 
 
 def test_retried_reads_precede_newer_ones() -> None:
-    reads = LinearizableReads(1, pending_max=10)
+    reads = LinearizableReads(incarnation=1, pending_max=10)
     older = [reads.add(), reads.add()]
     request = reads.start_request(now=1.0)
     newer = reads.add()
@@ -234,11 +235,11 @@ def test_retried_reads_precede_newer_ones() -> None:
     reads.retry(now=1.4, timeout_s=0.3)
     assert reads.next_retry(timeout_s=0.3) == float("inf")
     reads.on_reply(request, confirmed=True, index=Slot(0))
-    assert reads.take_allowed(Slot(9)) == [], "too late"
-    reads.add_remote(RemoteReader(NodeId(2), 7))
+    assert reads.take_allowed(Slot(9)) == [], "a reply to a request that has timed out is ignored"
+    reads.add_remote(RemoteReader(NodeId(2), request=7))
     group = reads.take_group()
     assert group.request_ids == [*older, newer]
-    assert group.remote == [RemoteReader(NodeId(2), 7)]
+    assert group.remote == [RemoteReader(NodeId(2), request=7)]
 
 
 def test_read_does_not_join_read_index_request_in_flight(cluster: Cluster) -> None:

@@ -1,8 +1,8 @@
 """The write pipeline: batching, put batches, resending and queue limits.
 
 A *session* gives a client's writes sequence numbers so that retries are applied once; *sessionless* writes share the
-node's. Each slot (log position) holds a batch of entries, and a *put batch* is one entry with several puts. A *forward*
-carries a follower's writes to the leader.
+node's own session. Each slot (log position) holds a batch of entries, and a *put batch* is one entry with several puts.
+A *forward* carries a follower's writes to the leader. `cancel` returns whether a write is certain never to be proposed.
 
 `cluster.ready` returns the members, leader first. `iterate` runs one pass of a node's main loop, and `settle` runs all
 nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that a node has not
@@ -25,9 +25,9 @@ PUT_BYTES = session_put(1, 1, "k00", "x" * 50).ByteSize()
 
 
 def make_pipeline(**limits: int) -> WritePipeline:
-    """Return a pipeline with session 1 attached."""
+    """Return a pipeline that accepts the writes of session 1."""
     settings = {"pending_max": 100, "entries_max": 10, "bytes_max": 10_000} | limits
-    pipeline = WritePipeline(NodeId(1), 1, resend_s=1.0, **settings)
+    pipeline = WritePipeline(NodeId(1), incarnation=1, resend_s=1.0, **settings)
     pipeline.attach(SESSION)
     return pipeline
 
@@ -161,7 +161,7 @@ def test_busy_leader_waits_until_queue_matches_requests_in_flight() -> None:
     before = node.store.applied_end
     cluster.settle()
     assert node.store.applied_end == before + 3
-    assert len(node.results) == 1 + 8 + 8 + 1
+    assert len(node.results) == 1 + 8 + 8 + 1  # the write made by `ready`, then the keys a, b and c
 
 
 def test_full_batch_is_proposed_immediately() -> None:
@@ -359,7 +359,7 @@ def test_limits_count_each_put_of_a_batch() -> None:
     assert [proposal.requests for proposal in batches if proposal] == [5, 4, 10]
     assert pipeline.queued_count == 0
     assert not pipeline.cancel(SESSION, 1), "it was proposed"
-    assert pipeline.capacity == 20 - 14
+    assert pipeline.capacity == 20 - (4 + 10)  # the two put batches that were not cancelled
 
 
 @pytest.mark.parametrize("decided", [[(1, 8)], [(1, 3), (4, 5)], [(1, 1), (2, 1), (3, 6)]])
@@ -399,7 +399,7 @@ def test_coalesced_puts_get_individual_results(cluster: Cluster) -> None:
 
 def test_only_consecutive_plain_puts_of_a_session_are_coalesced() -> None:
     with_ack = session_put(1, 6, "f")
-    with_ack.acknowledged_below = 4
+    with_ack.acknowledged_below = 4  # the client has received the results of sequences 1 to 3
     entries = [
         Entry(put=PutRequest(key=b"0")),
         session_put(1, 1, "a"),

@@ -55,7 +55,8 @@ class AuthService(Service):
         return rpc.AuthenticateResponse(header=self._header(), token=token)
 
     async def _verify_login(self, request: rpc.AuthenticateRequest, context: Context) -> User:
-        # The queue comes first, so that a flood takes up neither linearizable reads nor the node's quota of calls.
+        # Wait in the bounded queue for password hashing first, so that a flood of logins causes no flood of read
+        # barriers and cannot exhaust the node's limit on concurrent calls.
         async with self._passwords.turn(context.caller.address, request.name):
             await self._backend.read_barrier()
             auth = self._backend.store.auth
@@ -91,7 +92,7 @@ class AuthService(Service):
         password, request.password = request.password, ""
         is_unusable = request.options.no_password if isinstance(request, rpc.AuthUserAddRequest) else not password
         if not is_unusable:
-            # Queued under no name, so that guesses at a password cannot hold up changing it.
+            # Queue under an empty user name, so that attempts to guess this user's password cannot delay the change.
             async with self._passwords.turn(context.caller.address, ""):
                 request.hashedPassword = await self._passwords.hash(password)
 

@@ -57,11 +57,12 @@ class Sender:
         self.queued_bytes = 0
         """The size of the data that is blocked by flow control."""
         self.framed_bytes = 0
-        """The size of the data from `send` in the output buffer, where exactly those parts are memoryviews."""
+        """Bytes from `send` in the output buffer. `take` recognizes them as the only memoryviews in `_parts`."""
         self.data_frames_sent = 0
         self._parts: list[bytes | memoryview] = []
         self._ready: dict[int, Stream] = {}  # streams with queued data that wait only for the connection's window
-        self._table_size_update = NO_TABLE  # precedes the first header block; empty afterwards
+        # Sets the size of HPACK's dynamic table to zero. It precedes the first header block and is empty afterwards.
+        self._table_size_update = NO_TABLE
 
     def take(self, *, partial: bool = False) -> bytes:
         """Remove and return the output buffer, or with `partial` only the start of a large one."""
@@ -103,11 +104,11 @@ class Sender:
                 _HEADERS_FRAME_START,
                 stream_id,
                 RESPONSE_HEADERS,
-                size >> 8,
+                size >> 8,  # the 24-bit frame length is packed as 16 + 8 bits
                 size & 255,
-                DATA << 8,
+                DATA << 8,  # the frame type, and no flags
                 stream_id,
-                0,
+                0,  # not compressed
                 len(message),
             ),
             message,

@@ -70,8 +70,8 @@ class _Coverage:
     events: int
     faults: dict[str, int]
     checks: dict[str, int]
-    changes: dict[str, int]
-    lease_seeds: int
+    changes: dict[str, int]  # membership changes, by kind
+    lease_seeds: int  # seeds with read leases, under which a leader serves reads without a quorum round trip
     lease_reads: int
     medians: dict[str, float]
 

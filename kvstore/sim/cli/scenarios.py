@@ -2,6 +2,9 @@
 
 A scenario waits for a precise event, such as a persisted acceptance, before it injects a fault. It therefore works with
 any seed; the seed only affects timing, such as which node campaigns first.
+
+A value is *chosen* once a quorum has accepted it, and *decided* once a node knows that. `cluster.settle` waits for its
+condition, and for all running nodes to follow one leader and apply every decided slot.
 """
 
 from collections.abc import Callable
@@ -138,7 +141,7 @@ def _run_leader_crash(cluster: ScriptedCluster) -> None:
     _wait_for_record(cluster, AcceptRecord, nodes=(2, 3), proposer=1)
     cluster.world.crash(1)
     cluster.recorder.add_note("The value may be chosen, but no running node knows. The next leader must recover it.")
-    cluster.settle("a new leader to decide the slot", lambda: cluster.has_decided(1))
+    cluster.settle("a new leader to decide the slot", lambda: cluster.has_decided(slots=1))
     _restart_and_catch_up(cluster, 1)
 
 
@@ -167,7 +170,7 @@ def _run_adoption(cluster: ScriptedCluster) -> None:
     world.restart(2)
     cluster.wait_for("nodes 1 and 2 to connect", lambda: world.network.is_connected(*world.node_ids[:2]))
     cluster.campaign(1)
-    cluster.settle("the slot to be decided", lambda: cluster.has_decided(1))
+    cluster.settle("the slot to be decided", lambda: cluster.has_decided(slots=1))
     _restart_and_catch_up(cluster, 3)
 
 
@@ -185,7 +188,7 @@ def _run_gap(cluster: ScriptedCluster) -> None:
     _wait_for_record(cluster, AcceptRecord, nodes=(2, 3), proposer=1)
     cluster.world.crash(1)
     cluster.recorder.add_note("Only the second slot reached a follower, so the log has a gap.")
-    cluster.settle("a new leader to fill the gap", lambda: cluster.has_decided(2))
+    cluster.settle("a new leader to fill the gap", lambda: cluster.has_decided(slots=2))
     _restart_and_catch_up(cluster, 1)
 
 

@@ -5,6 +5,8 @@ and symbols show its state changes. The HTML page (`page.html`, `page.css` and `
 the reader step through the events with each acceptor's state beside them.
 
 A *mark* is a state change at one node, and an *idle* heartbeat one that had no effect. Coordinates are in pixels.
+A value is *chosen* once a quorum has accepted it, *decided* at a node that knows this, and *learned* by a node that
+stores it, already chosen, from a peer. A *break* is a long idle period that the time axis compresses.
 """
 
 import json
@@ -142,6 +144,7 @@ def _encode_steps(layout: Layout) -> str:
     """Return the JSON that `page.js` reads, escaped so that no text can end its script element."""
     recorder = layout.recorder
     hint = "Press → and ← to step through the events, or click one in the diagram."
+    # A step's "changes" is the number of acceptor state changes, in `recorder.changes`, that have happened so far.
     steps = [{"y": 0, "text": hint, "changes": recorder.initial_changes}]
     steps += [{"y": round(p.y), "text": _describe(p), "changes": p.point.changes} for p in layout.placements]
     return json.dumps({"nodes": recorder.nodes, "steps": steps, "changes": recorder.changes}).replace("<", "\\u003c")

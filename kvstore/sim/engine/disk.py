@@ -9,6 +9,9 @@ a separate file with the latest sequence and the number of starts (the *incarnat
 
 Losses beyond the high-water mark are not injected, because the node cannot detect them. The mark is synced a few
 milliseconds late, so a real drive that lost both the latest synced commits and their marks would go unnoticed.
+
+A disk belongs to one simulated machine. The node on it has a *number*, its `--id`, and votes under an *acceptor id*,
+which changes whenever its log is replaced.
 """
 
 from collections import deque
@@ -276,14 +279,14 @@ class SimulatedDisk:
         self._files = LogFiles(node_id, scheduler)
         if node_id in cluster.peers:
             self._files.bootstrap(cluster)
-        self._log_number = 1
+        self._log_number = 1  # counts the logs that this disk has held
         self.acceptor_id: NodeId | None = None
         self.is_rolled_back = False
         self._log: MemoryAcceptorLog | None = None
         self._pending: deque[tuple[Write, Callable[[], None]]] = deque()
         self._busy_until = 0.0
         self.slowdowns: dict[int, float] = {}
-        """Latency factors by fault number; the largest applies."""
+        """The latency factor of each active fault, by its number in the fault plan. The largest applies."""
         self.next_write_fails = False
         self.next_write_stalls_s = 0.0
         self._stale_reason = ""

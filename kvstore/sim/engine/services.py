@@ -179,7 +179,7 @@ class RequestHandler:
             self.cancel_change(request_id)
 
     def _submit(self, call: Call, entry: Entry) -> None:
-        self._replica.writes.attach(entry.session)
+        self._replica.writes.attach(entry.session)  # makes this node accept the session's writes and report results
         self._replica.writes.submit(entry.session, [entry])
         self._session_writes.setdefault((entry.session, entry.sequence), []).append(call)
 
@@ -206,7 +206,8 @@ class RequestHandler:
 class LockHandler:
     """Runs the production lock service on the simulated event loop.
 
-    The service's own requests go through `handler`, so they are checked like those of any client.
+    The service's own requests go through `handler`, so they are checked like those of any client. `post` queues a
+    callback for the next iteration of the node's main loop.
     """
 
     def __init__(

@@ -7,7 +7,7 @@ A session is unrelated to etcd's lease-based one: it numbers a client's writes w
 their responses, so that a retry is not applied twice.
 
 A worker without a session retries only writes that definitely failed. A worker with a session retries the same sequence
-number at any node, and sometimes resends a completed write to test the Exactly once invariant.
+number at any node, and sometimes resends a completed write to check that it is applied only once.
 """
 
 from collections.abc import Callable, Generator, Sequence
@@ -90,7 +90,7 @@ class ClientLink:
         self._rng = rng
         self._latency_s = latency_s
         self.loss: dict[int, float] = {}
-        """Loss probabilities by fault number."""
+        """The loss probability of each active fault, by its number in the fault plan."""
 
     def send(self, deliver: Callable[[], None]) -> None:
         """Call `deliver` after a delay, unless the message is lost."""
@@ -347,7 +347,7 @@ class Worker:
         self._client.end(operation, _response(reply, attempt) or Unknown(str(reply)))
 
     def _write_attempt(self, action: Write, session: int = 0, sequence: int = 0) -> Attempt:
-        """Omit `prev_kv` from every second put, because the store caches such responses in another format."""
+        """Omit `prev_kv` from every second put, to also cover responses that are cached as a bare revision."""
         prev_kv = not (isinstance(action, Put) and action.value.endswith((b"0", b"2", b"4", b"6", b"8")))
         return Attempt(self._node, action, self._timeout_s, session, sequence, prev_kv=prev_kv)
 

@@ -13,6 +13,7 @@ from kvclient.cli.common import ExitCode
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
 from tests.waiting import WAIT_S
 
+# The `store` fixture starts a single node, here kvstore rather than etcd, and yields its endpoint.
 pytestmark = pytest.mark.parametrize("store", ["kvstore"], indirect=True)
 
 
@@ -55,7 +56,7 @@ def test_watch_prints_changes_until_interrupted(start, client):
     lines = [watch.stdout.readline() for _ in range(12)]
     assert "".join(lines) == "PUT\na/1\none\n\n" + "PUT\na/1\ntwo\none\n" + "DELETE\na/1\n\ntwo\n"
     watch.send_signal(signal.SIGINT)
-    assert (watch.wait(WAIT_S), watch.stderr.read()) == (130, "")
+    assert (watch.wait(WAIT_S), watch.stderr.read()) == (128 + signal.SIGINT, "")
 
 
 def test_watch_json(start, client):
@@ -124,7 +125,7 @@ def test_lock_passes_token_and_exit_code_then_releases(kv, client, tmp_path):
     result = kv("lock", "job", "--", "sh", "-c", f'echo "$KV_LOCK_KEY $KV_FENCING_TOKEN" > {output}; exit 7')
     assert (result.code, result.out, result.err) == (7, b"", "")
     key, token = output.read_text().split()
-    assert (key.startswith("job/"), int(token)) == (True, 2)
+    assert (key.startswith("job/"), int(token)) == (True, 2)  # the token is the lock key's create revision
     assert client.get_prefix("job/").count == 0
 
 

@@ -6,11 +6,11 @@ Frames are written as `frame(type, flags, stream id, payload)`.
 import pytest
 
 from kvstore.net.http2 import CallReceived, Cancelled
-from kvstore.net.http2.frames import RST_STREAM, frame
+from kvstore.net.http2.frames import frame
 from tests.net.http2.peer import HEADERS as REQUEST_HEADERS
 from tests.net.http2.peer import established_connection, header_block, message, new_connection
 
-DATA, HEADERS, PRIORITY, RESET, SETTINGS, PUSH, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
+DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
 END_STREAM, END_HEADERS, PADDED, HAS_PRIORITY, ACK = 1, 4, 8, 0x20, 1
 PROTOCOL_ERROR, FLOW_CONTROL_ERROR, STREAM_CLOSED, FRAME_SIZE_ERROR, COMPRESSION_ERROR = 1, 3, 5, 6, 9
 OPEN_STREAM_1 = frame(HEADERS, END_HEADERS, 1, header_block())
@@ -48,9 +48,9 @@ def last_frame(output: bytes) -> tuple[int, int, bytes]:
         pytest.param(frame(HEADERS, END_HEADERS, 1, b"\x3f\xe1\xff\x03"), COMPRESSION_ERROR, id="oversized table"),
         pytest.param(frame(HEADERS, END_HEADERS, 1, b" ?\0 "), COMPRESSION_ERROR, id="three table resizes"),
         pytest.param(frame(PRIORITY, 0, 0, bytes(5)), PROTOCOL_ERROR, id="priority on stream 0"),
-        pytest.param(frame(RESET, 0, 2, bytes(4)), PROTOCOL_ERROR, id="reset of even stream"),
-        pytest.param(frame(RESET, 0, 0, bytes(4)), PROTOCOL_ERROR, id="reset of stream 0"),
-        pytest.param(OPEN_STREAM_1 + frame(RESET, 0, 1, bytes(3)), FRAME_SIZE_ERROR, id="a short reset"),
+        pytest.param(frame(RST_STREAM, 0, 2, bytes(4)), PROTOCOL_ERROR, id="reset of even stream"),
+        pytest.param(frame(RST_STREAM, 0, 0, bytes(4)), PROTOCOL_ERROR, id="reset of stream 0"),
+        pytest.param(OPEN_STREAM_1 + frame(RST_STREAM, 0, 1, bytes(3)), FRAME_SIZE_ERROR, id="a short reset"),
         pytest.param(frame(SETTINGS, 0, 1), PROTOCOL_ERROR, id="settings on a stream"),
         pytest.param(frame(SETTINGS, 0, 0, bytes(5)), FRAME_SIZE_ERROR, id="truncated settings"),
         pytest.param(frame(SETTINGS, ACK, 0, bytes(6)), FRAME_SIZE_ERROR, id="settings ack with payload"),
@@ -141,7 +141,7 @@ def test_stream_error_resets_only_that_stream(sent, code):
 def test_reset_of_idle_stream_is_tolerated():
     """grpcio sends this for a call that is cancelled immediately."""
     connection = established_connection()
-    assert connection.receive(frame(RESET, 0, 1, bytes(4)), 0.0) == []
+    assert connection.receive(frame(RST_STREAM, 0, 1, bytes(4)), 0.0) == []
     next_call = frame(HEADERS, END_HEADERS, 3, header_block()) + frame(DATA, END_STREAM, 3, message(b"b"))
     (event,) = connection.receive(next_call, 0.0)
     assert isinstance(event, CallReceived)

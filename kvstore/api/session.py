@@ -433,12 +433,19 @@ class SessionService(Service):
         """Wait for a read barrier, raising `NoLeader` as soon as `leader_monitor` reports an outage."""
         if self.leader_monitor.is_leaderless:
             raise NoLeader
-        barrier = asyncio.ensure_future(self._read_barrier(context or Context()))
-        unsubscribe = self.leader_monitor.subscribe(barrier.cancel)
+        task = asyncio.current_task()
+        assert task is not None, "must be called from a task"
+        is_interrupted = False
+
+        def interrupt() -> None:
+            nonlocal is_interrupted
+            is_interrupted = task.cancel()
+
+        unsubscribe = self.leader_monitor.subscribe(interrupt)
         try:
-            await barrier
+            await self._read_barrier(context or Context())
         except asyncio.CancelledError:
-            if self.leader_monitor.is_leaderless:
+            if is_interrupted and not task.uncancel():  # a simultaneous cancellation from outside takes precedence
                 raise NoLeader from None
             raise
         finally:

@@ -114,6 +114,7 @@ class _StreamCall(StreamWriter):
             await self._waiter
         message = self._messages.popleft()
         self._calls.consume(self._stream_id, len(message))
+        self._flush_soon()  # the client may be waiting for a window update
         assert self.method is not None, f"{self.headers.path} has no handler"
         return parse_request(self.method, message)
 
@@ -215,7 +216,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             groups, self._groups = self._groups, {}
             for method, headers, calls in groups.values():
                 self._start_group(method, headers, calls)
-        if self._streams or self._connection.has_output:
+        if self._connection.has_output:
             self._flush_soon()
         else:
             self._report_buffered()
@@ -363,7 +364,17 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def _on_call_started(self, stream_id: int, headers: RequestHeaders) -> None:
         method = self._dispatcher.find(headers.path)
-        self._streams[stream_id] = _StreamCall(stream_id, method, headers, self._calls, self._flush_soon)
+        self._streams[stream_id] = _StreamCall(stream_id, method, headers, self._calls, self._flush_streams)
+
+    def _flush_streams(self) -> None:
+        """Write the first output of an event loop pass at once, and whatever follows it together in the next pass."""
+        if self._flush_scheduled:
+            return
+        if self._connection.has_output:
+            self._flush()  # now, because the node may be about to block on its disk
+            self._flush_soon()
+        else:
+            self._report_buffered()
 
     def _on_message(self, stream_id: int, message: bytes) -> None:
         stream = self._streams.get(stream_id)

@@ -40,7 +40,7 @@ class ConfigurationSchedule:
 
     def effective_from(self, slot: Slot) -> Slot:
         """Return the first slot of the configuration in effect at `slot`."""
-        return next(entry.from_slot for entry in reversed(self._entries) if entry.from_slot <= slot)
+        return max([entry.from_slot for entry in self._entries if entry.from_slot <= slot])
 
     def active(self, decided_end: Slot) -> tuple[Configuration, ...]:
         """Return the configurations that apply to slots ≥ `decided_end`, in slot order."""
@@ -76,7 +76,7 @@ class ConfigurationSchedule:
 
     def lease_s(self, decided_end: Slot) -> float:
         """Return the shortest read lease among the active configurations; 0 disables lease reads."""
-        return min(configuration.lease_ms for configuration in self.active(decided_end)) / 1000
+        return min([configuration.lease_ms for configuration in self.active(decided_end)]) / 1000
 
     def is_joint_quorum(self, decided_end: Slot, nodes: Collection[NodeId]) -> bool:
         """Return whether `nodes` include a majority of every active configuration."""
@@ -95,7 +95,7 @@ class ConfigurationSchedule:
 
     def members(self, decided_end: Slot) -> tuple[NodeId, ...]:
         """Return the voters and learners of all active configurations."""
-        return tuple(dict.fromkeys(m for c in self.active(decided_end) for m in c.members))
+        return tuple(dict.fromkeys([m for c in self.active(decided_end) for m in c.members]))
 
     def voters(self, decided_end: Slot) -> tuple[NodeId, ...]:
         """Return the voters of all active configurations."""

@@ -12,6 +12,7 @@ the highest time or heartbeat number that a quorum of every active configuration
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from math import inf
 
 from kvstore.paxos.configurations import ConfigurationSchedule, is_quorum
 from kvstore.paxos.effects import MemberReport, ReadReady
@@ -42,7 +43,7 @@ class PhaseOne:
         self.ballot = ballot
         self.from_slot = from_slot
         self.transferred_from = transferred_from
-        self.resend_at = float("inf")
+        self.resend_at = inf
         self.promised_by: dict[NodeId, None] = {}
         self.start_slot = from_slot
         self.end_slot = from_slot
@@ -126,6 +127,7 @@ class LeaderState:
         self._node_id = node_id
         self._configurations = configurations
         self.phase_one = phase_one
+        self.ballot = phase_one.ballot
         self._next_slot = decided_end
         self.last_decided_at = now
         self.in_flight: dict[Slot, Proposal] = {}
@@ -141,12 +143,7 @@ class LeaderState:
         self.rtt_sampled_at = now
         self.heartbeat_at = now  # the first heartbeat is due immediately
         self.announced_end = decided_end  # last decided_end sent to the followers
-        self._announce_at = float("inf")
-
-    @property
-    def ballot(self) -> Ballot:
-        """The ballot of this leadership."""
-        return self.phase_one.ballot
+        self._announce_at = inf
 
     # Phase 2
 
@@ -242,7 +239,7 @@ class LeaderState:
     def mark_announced(self, decided_end: Slot) -> None:
         """Record that `decided_end` was sent to all followers."""
         self.announced_end = decided_end
-        self._announce_at = float("inf")
+        self._announce_at = inf
 
     def is_heartbeat_due(self, now: float) -> bool:
         """Return whether the interval has passed, an announcement is due or a read needs confirming."""
@@ -251,11 +248,10 @@ class LeaderState:
     @property
     def next_deadline(self) -> float:
         """Time of the next heartbeat, retransmission or transfer timeout."""
-        deadlines = [self.heartbeat_at, self._announce_at, self.phase_one.resend_at]
-        deadlines += [proposal.resend_at for proposal in self.in_flight.values()]
-        if self.transfer is not None:
-            deadlines.append(self.transfer.deadline)
-        return min(deadlines)
+        deadline = min(self.heartbeat_at, self._announce_at, self.phase_one.resend_at)
+        for proposal in self.in_flight.values():
+            deadline = min(deadline, proposal.resend_at)
+        return deadline if self.transfer is None else min(deadline, self.transfer.deadline)
 
     # Quorum contact and linearizable reads
 
@@ -287,19 +283,24 @@ class LeaderState:
         """
         if self.transfer is not None:
             return False
-        expiries = self._lease_expiries | {self._node_id: float("inf")}
+        expiries = self._lease_expiries | {self._node_id: inf}
         return now < self._configurations.quorum_floor(decided_end, expiries)
 
     def take_confirmed_reads(self, decided_end: Slot, *, now: float) -> list[ReadReady]:
-        """Remove and return the reads confirmed by a quorum or covered by the lease (Raft thesis, §6.4)."""
+        """Remove and return the reads confirmed by a quorum or covered by the lease (Raft thesis, §6.4).
+
+        At least one read must be waiting.
+        """
+        acked_rounds = self._acked_rounds | {self._node_id: self.read_round}
+        confirmed_round = self._configurations.quorum_floor(decided_end, acked_rounds)
+        if confirmed_round < self.reads[-1].round and self.holds_lease(decided_end, now=now):
+            confirmed_round = inf
+        if confirmed_round < self.reads[0].round:
+            return []
         # Recovered slots may contain a configuration whose voters chose later slots without any node that has promised
         # so far. The right quorum is known only once those slots are decided and phase 1 covers the new voters.
         if decided_end < self.phase_one.end_slot or self.unprepared_configurations(decided_end):
             return []
-        acked_rounds = self._acked_rounds | {self._node_id: float(self.read_round)}
-        confirmed_round = self._configurations.quorum_floor(decided_end, acked_rounds)
-        if self.holds_lease(decided_end, now=now):
-            confirmed_round = float("inf")
         # A retired configuration no longer confirms reads. It may have chosen values under another leader before the
         # read arrived, so the read index must cover all its slots.
         end = max(self.phase_one.end_slot, self._configurations.effective_from(decided_end))
@@ -309,5 +310,5 @@ class LeaderState:
 
     def best_successor(self, voters: tuple[NodeId, ...], *, now: float, timeout_s: float) -> NodeId | None:
         """Return the most up-to-date of the voters that replied within `timeout_s`, if any."""
-        live = [v for v in voters if v != self._node_id and now - self._last_contact.get(v, float("-inf")) <= timeout_s]
+        live = [v for v in voters if v != self._node_id and now - self._last_contact.get(v, -inf) <= timeout_s]
         return max(live, key=lambda v: (self.reports[v].decided_end if v in self.reports else 0, -v), default=None)

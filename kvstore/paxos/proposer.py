@@ -11,6 +11,8 @@ A value is *chosen* once a quorum has accepted it. Its slot is *decided* once th
 ones. A large promise arrives in several *pages*.
 """
 
+from math import inf
+
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.durability import DurabilityBarrier, Outbox
 from kvstore.paxos.effects import ClusterProgress, MemberReport, ReadFailed, ReadReady, Role
@@ -67,7 +69,7 @@ class Proposer:
         """Time of the next retransmission, heartbeat or transfer timeout."""
         if self._leader_state is not None:
             return self._leader_state.next_deadline
-        return self._candidacy.resend_at if self._candidacy is not None else float("inf")
+        return self._candidacy.resend_at if self._candidacy is not None else inf
 
     def check_invariants(self, *, promised: Ballot) -> None:
         """Assert that role, ballot and window are consistent with each other and with the local promise."""
@@ -97,7 +99,7 @@ class Proposer:
         unprepared = self._configurations.active(self._learner.decided_end)
         if self._leader_state is not None:
             unprepared = self._leader_state.unprepared_configurations(self._learner.decided_end)
-        phase_one.resend_at = now + self._timeouts.resend_s if unprepared else float("inf")
+        phase_one.resend_at = now + self._timeouts.resend_s if unprepared else inf
         for voter in dict.fromkeys(v for c in unprepared for v in c.voters):
             next_page = phase_one.next_page(voter)
             if voter != self._node_id and next_page is not None:
@@ -126,7 +128,7 @@ class Proposer:
         self._leader_state = LeaderState(
             self._node_id, phase_one, self._configurations, decided_end=self._learner.decided_end, now=now
         )
-        phase_one.resend_at = float("inf")
+        phase_one.resend_at = inf
         self._election.set_leader(self._node_id, phase_one.ballot)
 
     # Phase 2
@@ -234,9 +236,7 @@ class Proposer:
         """Return the members' progress as of their last heartbeat replies, or None if this node is not the leader."""
         if self._leader_state is None:
             return None
-        own = MemberReport(
-            float("inf"), self._learner.decided_end, 0, self._learner.durable_epoch, self._config.version
-        )
+        own = MemberReport(inf, self._learner.decided_end, 0, self._learner.durable_epoch, self._config.version)
         reports = self._leader_state.reports | {self._node_id: own}
         return ClusterProgress(reports, self._leader_state.elected_at, self._timeouts.election_timeout_s)
 
@@ -283,7 +283,6 @@ class Proposer:
                 self._outbox.send(member, heartbeat)
         leader_state.heartbeat_at = now + self._config.heartbeat_s
         leader_state.mark_announced(decided_end)
-        self.release_confirmed_reads(now)
 
     def _is_stalled(self, leader_state: LeaderState, now: float) -> bool:
         decided_end, timeout_s = self._learner.decided_end, self._timeouts.election_timeout_s

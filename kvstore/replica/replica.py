@@ -22,7 +22,17 @@ from kvproto.command_pb2 import Entry
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import EffectiveConfiguration, Write
 from kvstore.paxos.effects import ClusterProgress, DecidedValue, LeadershipChanged, LogRead, Status
-from kvstore.paxos.messages import Accept, Accepted, Decided, DecidedEntry, Envelope, Message, SnapshotOffer
+from kvstore.paxos.messages import (
+    Accept,
+    Accepted,
+    Decided,
+    DecidedEntry,
+    Envelope,
+    Heartbeat,
+    HeartbeatReply,
+    Message,
+    SnapshotOffer,
+)
 from kvstore.paxos.types import Ballot, Configuration, NodeId, Payload, ProposalId, Slot, WriteId, node_number
 from kvstore.replica.applier import Applier
 from kvstore.replica.config import ReplicaConfig
@@ -175,6 +185,11 @@ class Replica:
     def receive(self, sender: NodeId, message: Message | ReplicaMessage, now: float) -> None:
         """Handle a peer's message. Messages may be reordered or duplicated."""
         match message:
+            case Accepted() | Heartbeat() | HeartbeatReply():  # the most frequent cases come first
+                self._paxos.receive(sender, message, now)
+            case Accept() | Decided():
+                if not self.is_backlogged:  # otherwise retransmission or catch-up brings these slots again
+                    self._paxos.receive(sender, message, now)
             case Forward() | ForwardRejected() | ReadIndex() | ReadIndexReply():
                 self._router.receive(sender, message, now)
             case LeaseTtl():
@@ -185,8 +200,6 @@ class Replica:
                 self._leases.requests.on_reply(message)
                 if not message.remaining_s:  # an empty reply means that the sender is overloaded or not the leader
                     self._router.back_off(now)
-            case Accept() | Decided() if self.is_backlogged:
-                pass  # dropped as if by the network; retransmission or catch-up brings these slots again
             case ChangeRequest() | ChangeReply():
                 self.membership.receive(sender, message, now)
             case _:

@@ -102,7 +102,11 @@ class _PendingRequests(Generic[T]):
         self._futures: dict[int, asyncio.Future[T]] = {}
 
     async def wait(self, request_id: int) -> T:
-        return (await self.wait_all([request_id]))[0]
+        self._futures[request_id] = asyncio.get_running_loop().create_future()
+        try:
+            return await self._futures[request_id]
+        finally:
+            del self._futures[request_id]
 
     async def wait_all(self, request_ids: Sequence[int]) -> list[T]:
         create_future = asyncio.get_running_loop().create_future

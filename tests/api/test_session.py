@@ -174,6 +174,20 @@ async def test_leader_loss_rejects_unproposed_write():
         assert replica.withdrawn == [(client.session, response.sequence)]
 
 
+async def test_leader_loss_rejects_waiting_read():
+    replica = FakeReplica()
+    async with session_client(replica) as client:
+        await client.open()
+        replica.quorum.clear()
+        replica.has_leader = False
+        client.send(reads=(Read(number=1, range=get(b"a")),))
+        await replica.has_waiters.wait()
+        replica.notify_leadership()
+        while not (batch := await client.receive()).reads:
+            pass
+        assert [(read.number, read.error.message) for read in batch.reads] == [(1, "etcdserver: no leader")]
+
+
 async def test_new_stream_on_leaderless_node_rejects_writes_immediately():
     replica = FakeReplica()
     sessions = SessionService(replica)

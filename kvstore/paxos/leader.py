@@ -287,10 +287,8 @@ class LeaderState:
         return now < self._configurations.quorum_floor(decided_end, expiries)
 
     def take_confirmed_reads(self, decided_end: Slot, *, now: float) -> list[ReadReady]:
-        """Remove and return the reads confirmed by a quorum or covered by the lease (Raft thesis, §6.4).
-
-        At least one read must be waiting.
-        """
+        """Remove and return the reads confirmed by a quorum or covered by the lease (Raft thesis, §6.4)."""
+        assert self.reads, "no read is waiting"
         acked_rounds = self._acked_rounds | {self._node_id: self.read_round}
         confirmed_round = self._configurations.quorum_floor(decided_end, acked_rounds)
         if confirmed_round < self.reads[-1].round and self.holds_lease(decided_end, now=now):

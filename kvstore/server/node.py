@@ -47,7 +47,7 @@ from kvstore.failpoints import failpoint
 from kvstore.paxos.durability import Write
 from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.membership import Change, ChangeOutcome
-from kvstore.paxos.messages import Envelope, HeartbeatReply, Message
+from kvstore.paxos.messages import Envelope, Message
 from kvstore.paxos.types import Ballot, Configuration, NodeId, node_number
 from kvstore.platform import monotonic_clock
 from kvstore.replica.messages import ReplicaMessage
@@ -78,7 +78,7 @@ from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import Rejection, Result
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.errors import DiskFull, StorageError
-from kvstore.transport.thrifty import ThriftyHeartbeats
+from kvstore.transport.thrifty import ThriftySender
 from kvstore.transport.transport import PeerTransport
 
 logger = logging.getLogger(__name__)
@@ -188,7 +188,7 @@ class Node:
         self._free_space = free_space
         self._log = log
         self._transport = transport
-        self._thrifty = ThriftyHeartbeats()  # delays the heartbeats that a read quorum does not need
+        self._thrifty = ThriftySender()  # delays the messages that a quorum does not need
         self._connected = frozenset({log.acceptor_id})
         self._election_grace_s = _ELECTION_GRACE_TIMEOUTS * election_timeout_s
         self._leaderless_since: float | None = monotonic_clock()
@@ -226,9 +226,9 @@ class Node:
         if len(self._inbox) > _INBOX_MAX:
             self.dropped_messages += len(messages)  # Paxos tolerates message loss
             return
+        voters, now = self.configuration().voters, monotonic_clock()
         for message in messages:
-            if type(message) is HeartbeatReply:
-                self._thrifty.on_reply(sender, message, self.configuration().voters)
+            self._thrifty.observe(sender, message, voters, now)
             if not self.replica.is_redundant(message):  # a vote beyond the quorum changes nothing
                 self._post(partial(self.replica.receive, sender, message))
 

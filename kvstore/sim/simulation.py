@@ -35,7 +35,7 @@ from kvstore.state.validation import Limits
 
 _READ_LEASE_CHANCE: Final = 0.25
 _SHORT_LOG_CHANCE: Final = 0.5  # that nodes truncate their logs to a few dozen slots
-_THRIFTY_HEARTBEATS_CHANCE: Final = 0.5  # that a busy leader delays heartbeats to its slower followers
+_THRIFTY_LEADER_CHANCE: Final = 0.5  # that a busy leader delays messages to its slower followers
 _COMPACTIONS_CHANCE: Final = 0.5
 _LEASE_EXPIRY_CHANCE: Final = 0.5
 _MEMBERSHIP_CHANGES_CHANCE: Final = 0.3
@@ -109,8 +109,8 @@ class SimulationConfig:
             world = replace(world, log_slots_max=option_rng.choice((32, 48, 96)))
         if Random(f"{seed} history").random() < _COMPACTIONS_CHANCE:  # noqa: S311
             world = replace(world, history_s=2 * world.election_timeout_s)
-        if Random(f"{seed} thrifty").random() < _THRIFTY_HEARTBEATS_CHANCE:  # noqa: S311
-            world = replace(world, thrifty_heartbeats=True)
+        if Random(f"{seed} thrifty").random() < _THRIFTY_LEADER_CHANCE:  # noqa: S311
+            world = replace(world, thrifty_leader=True)
         safety_s = world.election_timeout_s * rng.uniform(16.0, 24.0) * (0.6 if membership_profile else 1.0)
         clients = rng.randint(4, 10)
         node_ids = tuple(NodeId(n) for n in range(1, world.nodes + 1))

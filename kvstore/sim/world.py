@@ -57,7 +57,7 @@ class WorldConfig:
         latency_s: Mean one-way network latency.
         commit_s: Mean latency of a log write.
         inline_commits: Whether a node's main loop blocks on each log write, instead of running on meanwhile.
-        thrifty_heartbeats: Whether a busy leader delays heartbeats to members outside its fastest majority.
+        thrifty_leader: Whether a busy leader delays messages to members outside its fastest majority.
         lease_ms: Duration of the lease under which a leader reads without asking a quorum; 0 disables it.
         clock_drift: Largest relative difference between two clocks' rates; 0 for exact clocks.
         clock_drift_max: The drift that the nodes are configured to tolerate.
@@ -81,7 +81,7 @@ class WorldConfig:
     latency_s: float = 0.001
     commit_s: float = 0.001
     inline_commits: bool = True
-    thrifty_heartbeats: bool = False
+    thrifty_leader: bool = False
     lease_ms: int = 0
     clock_drift: float = 0.0
     clock_drift_max: float = 0.1
@@ -475,5 +475,5 @@ def _settings(config: WorldConfig) -> ProcessSettings:
         ),
         limits=config.limits,
         inline_commits=config.inline_commits,
-        thrifty_heartbeats=config.thrifty_heartbeats,
+        thrifty_leader=config.thrifty_leader,
     )

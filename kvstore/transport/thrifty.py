@@ -1,7 +1,8 @@
-"""Thrifty heartbeats: a busy leader confirms reads with the fastest majority only.
+"""A thrifty leader: when busy, it sends at once to its fastest majority only, and to the other members in batches.
 
-Linearizable reads wait until a majority has answered a new heartbeat. Further answers only cost CPU time, so the other
-members get just the newest such heartbeat every few milliseconds. If a voter of the fastest majority stalls, reads wait
+A write waits until a majority has voted for its Accept, and a linearizable read until a majority has answered a new
+heartbeat. The other members can therefore get a few milliseconds of Accepts together, which they handle with one
+wake-up and one fsync, and just the newest heartbeat. If a voter of the fastest majority stalls, requests wait
 `DELAY_MAX_S` longer once, and the voter that answers takes its place.
 
 This only delays and drops messages, as any network may, so it cannot affect safety: a reply confirms only the reads
@@ -10,18 +11,43 @@ Moraru, Andersen and Kaminsky, "There Is More Consensus in Egalitarian Parliamen
 """
 
 from collections.abc import Collection, Sequence
+from itertools import chain
 from math import inf
 from typing import Final
 
-from kvstore.paxos.messages import Envelope, Heartbeat, HeartbeatReply
-from kvstore.paxos.types import ZERO_BALLOT, NodeId
+from kvstore.paxos.messages import Accept, Accepted, Envelope, Heartbeat, HeartbeatReply
+from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId
+from kvstore.replica.messages import Forward, ReadIndex
 from kvstore.transport.codec import PeerMessage
 
 DELAY_MAX_S: Final = 0.005
+CLIENTS_IDLE_S: Final = 1.0
+"""A follower gets every Accept at once for this long after it passed on a client's read or write."""
 
 
-class ThriftyHeartbeats:
-    """Filters a node's outgoing messages. Times are monotonic seconds.
+class _FastestMajority:
+    """Tracks which voters were the first to answer the newest of a series of numbered messages."""
+
+    def __init__(self) -> None:
+        self._newest = (ZERO_BALLOT, 0)  # the leader's ballot, and the number of the message within it
+        self._responders: set[NodeId] = set()  # the voters that have answered `_newest`
+        self._fastest: set[NodeId] = set()
+
+    def on_reply(self, sender: NodeId, answered: tuple[Ballot, int], voters: Collection[NodeId]) -> None:
+        if sender not in voters or answered < self._newest:
+            return
+        if answered > self._newest:
+            self._newest, self._responders = answered, set()
+        self._responders.add(sender)
+        if len(self._responders) == len(voters) // 2:  # the leader itself completes the majority
+            self._fastest = set(self._responders)
+
+    def excludes(self, member: NodeId) -> bool:
+        return bool(self._fastest) and member not in self._fastest
+
+
+class ThriftySender:
+    """Filters a node's outgoing messages. Each peer's stay in order. Times are monotonic seconds.
 
     Attributes:
         deadline: When `select` must be called, with or without new messages.
@@ -29,45 +55,57 @@ class ThriftyHeartbeats:
 
     def __init__(self) -> None:
         self.deadline = inf
-        self._delayed: dict[NodeId, Envelope[PeerMessage]] = {}
-        self._sent: dict[NodeId, Heartbeat] = {}  # the last heartbeat that each peer got without delay
-        self._newest_round = (ZERO_BALLOT, 0)  # the leader's ballot, and the number of the heartbeat within it
-        self._responders: set[NodeId] = set()  # the voters that have answered `_newest_round`
-        self._fastest: set[NodeId] = set()
+        self._delayed: dict[NodeId, list[Envelope[PeerMessage]]] = {}
+        # The two can differ, because only writes wait for a disk.
+        self._read_majority = _FastestMajority()
+        self._write_majority = _FastestMajority()
+        self._last_heartbeat: dict[NodeId, Heartbeat] = {}  # the last one that each peer got without delay
+        self._last_accept_at: dict[NodeId, float] = {}  # likewise
+        self._has_clients_until: dict[NodeId, float] = {}
 
-    def on_reply(self, sender: NodeId, reply: HeartbeatReply, voters: Collection[NodeId]) -> None:
-        """Note which of `voters` are the first to form a majority with the leader."""
-        read_round = (reply.ballot, reply.read_round)
-        if sender not in voters or read_round < self._newest_round:
-            return
-        if read_round > self._newest_round:
-            self._newest_round, self._responders = read_round, set()
-        self._responders.add(sender)
-        if len(self._responders) == len(voters) // 2:  # the leader itself completes the majority
-            self._fastest = set(self._responders)
+    def observe(self, sender: NodeId, message: PeerMessage, voters: Collection[NodeId], now: float) -> None:
+        """Learn from an incoming message which of `voters` are the fastest, or that its sender has clients waiting."""
+        if type(message) is Accepted:
+            self._write_majority.on_reply(sender, (message.ballot, message.end), voters)
+        elif type(message) is HeartbeatReply:
+            self._read_majority.on_reply(sender, (message.ballot, message.read_round), voters)
+        elif type(message) in (Forward, ReadIndex):
+            self._has_clients_until[sender] = now + CLIENTS_IDLE_S
 
     def select(self, messages: Sequence[Envelope[PeerMessage]], now: float) -> list[Envelope[PeerMessage]]:
         """Take new messages, and return those to send now, including delayed ones that are due."""
-        selected = []
+        selected: list[Envelope[PeerMessage]] = []
         for envelope in messages:
             to, message = envelope.to, envelope.message
-            if type(message) is Heartbeat:
-                if self._can_wait(to, message):
-                    self._delayed[to] = envelope
-                    self.deadline = min(self.deadline, now + DELAY_MAX_S)
-                    continue
-                self._sent[to] = message
-                self._delayed.pop(to, None)
-            selected.append(envelope)
-        if now >= self.deadline or not self._delayed:
-            selected += self._delayed.values()
-            self._delayed, self.deadline = {}, inf
+            queue = self._delayed.pop(to, [])
+            if queue and type(message) is Heartbeat and type(queue[-1].message) is Heartbeat:
+                queue.pop()
+            queue.append(envelope)
+            if self._can_wait(to, message, now):
+                self._delayed[to] = queue
+                self.deadline = min(self.deadline, now + DELAY_MAX_S)
+                continue
+            selected += queue
+            if type(message) is Accept:
+                self._last_accept_at[to] = now
+            elif type(message) is Heartbeat:
+                self._last_heartbeat[to] = message
+        if now >= self.deadline:
+            selected += chain(*self._delayed.values())
+            self._delayed.clear()
+        if not self._delayed:
+            self.deadline = inf
         return selected
 
-    def _can_wait(self, to: NodeId, heartbeat: Heartbeat) -> bool:
-        """Return whether the peer is not needed, and has just been told the same leader and commit position."""
-        last = self._sent.get(to)
-        if last is None or not self._fastest or to in self._fastest:
-            return False
-        is_repeated = (heartbeat.ballot, heartbeat.decided_end) == (last.ballot, last.decided_end)
-        return is_repeated and heartbeat.sent_at < last.sent_at + DELAY_MAX_S
+    def _can_wait(self, to: NodeId, message: PeerMessage, now: float) -> bool:
+        """Return whether the peer is not needed, and has just got a similar message without delay.
+
+        The second condition spares a quiet cluster any delay, and regularly lets all voters compete to be fastest.
+        """
+        if type(message) is Accept and self._write_majority.excludes(to):
+            has_clients = now < self._has_clients_until.get(to, -inf)
+            return not has_clients and now < self._last_accept_at.get(to, -inf) + DELAY_MAX_S
+        if type(message) is Heartbeat and self._read_majority.excludes(to) and (last := self._last_heartbeat.get(to)):
+            is_repeated = (message.ballot, message.decided_end) == (last.ballot, last.decided_end)
+            return is_repeated and message.sent_at < last.sent_at + DELAY_MAX_S
+        return False

@@ -16,7 +16,7 @@ from kvstore.paxos.leader import LeaderState, PhaseOne
 from kvstore.paxos.learner import CatchUpScheduler, Learner
 from kvstore.paxos.proposer import Proposer
 from kvstore.paxos.types import Configuration
-from kvstore.transport.thrifty import ThriftyHeartbeats
+from kvstore.transport.thrifty import ThriftySender, _FastestMajority
 from tests.mutants.mutant import Edit, Mutant
 
 MUTANTS: Final = (
@@ -261,12 +261,17 @@ MUTANTS: Final = (
     # A busy leader confirms reads with the majority that answers fastest, and delays its heartbeats to the others.
     Mutant(
         "never sends the heartbeats that it delayed",
-        Edit(ThriftyHeartbeats.select, "selected += self._delayed.values()", "pass"),
-        test="tests/sim/test_thrifty_heartbeats.py::test_stalled_voter_delays_one_read_briefly",
+        Edit(ThriftySender.select, "selected += chain(*self._delayed.values())", "pass"),
+        test="tests/sim/test_thrifty_leader.py::test_stalled_voter_delays_one_read_briefly",
+    ),
+    Mutant(
+        "drops the Accepts that it delayed",
+        Edit(ThriftySender.select, "self._delayed[to] = queue", "pass"),
+        test="tests/sim/test_thrifty_leader.py::test_stalled_voter_delays_one_write_briefly",
     ),
     Mutant(
         "keeps a stalled voter in the fastest majority",
-        Edit(ThriftyHeartbeats.on_reply, "set(self._responders)", "self._fastest or set(self._responders)"),
-        test="tests/sim/test_thrifty_heartbeats.py::test_stalled_voter_delays_one_read_briefly",
+        Edit(_FastestMajority.on_reply, "set(self._responders)", "self._fastest or set(self._responders)"),
+        test="tests/sim/test_thrifty_leader.py::test_stalled_voter_delays_one_read_briefly",
     ),
 )

@@ -1,4 +1,4 @@
-"""Which heartbeats a leader, node 1, withholds from the members that it does not need to confirm a read.
+"""Which messages a leader, node 1, withholds from the members that it does not need for a majority.
 
 Linearizable reads wait for a majority to answer a heartbeat. `read_round` numbers the heartbeats, and `decided_end` is
 the leader's commit position.
@@ -8,10 +8,12 @@ from dataclasses import replace
 from math import inf
 
 import pytest
+from kvproto.command_pb2 import CommandBatch
 
-from kvstore.paxos.messages import Accept, Envelope, Heartbeat, HeartbeatReply
+from kvstore.paxos.messages import Accept, Accepted, Envelope, Heartbeat, HeartbeatReply
 from kvstore.paxos.types import Ballot, Noop
-from kvstore.transport.thrifty import DELAY_MAX_S, ThriftyHeartbeats
+from kvstore.replica.messages import Forward, ReadIndex
+from kvstore.transport.thrifty import CLIENTS_IDLE_S, DELAY_MAX_S, ThriftySender
 
 BALLOT = Ballot(1, 1)
 VOTERS, LEARNER = (1, 2, 3, 4, 5), 6
@@ -22,25 +24,25 @@ def heartbeat(read_round: int, now: float = 0.0) -> Heartbeat:
     return Heartbeat(BALLOT, decided_end=10, read_round=read_round, sent_at=now)
 
 
-def recipients(thrifty: ThriftyHeartbeats, message, now: float = 0.0) -> list[int]:
+def recipients(thrifty: ThriftySender, message, now: float = 0.0) -> list[int]:
     return [envelope.to for envelope in thrifty.select([Envelope(peer, message) for peer in PEERS], now)]
 
 
-def answer(thrifty: ThriftyHeartbeats, *, read_round: int, senders: list[int]) -> None:
+def answer(thrifty: ThriftySender, *, read_round: int, senders: list[int]) -> None:
     for sender in senders:
-        thrifty.on_reply(sender, HeartbeatReply(BALLOT, read_round, sent_at=0.0, decided_end=10), VOTERS)
+        thrifty.observe(sender, HeartbeatReply(BALLOT, read_round, sent_at=0.0, decided_end=10), VOTERS, now=0.0)
 
 
 @pytest.fixture
-def thrifty() -> ThriftyHeartbeats:
+def thrifty() -> ThriftySender:
     """Return a filter for which nodes 3 and 5 are the fastest voters."""
-    thrifty = ThriftyHeartbeats()
+    thrifty = ThriftySender()
     assert recipients(thrifty, heartbeat(1)) == PEERS
     answer(thrifty, read_round=1, senders=[LEARNER, 5, 3, 2, 4])
     return thrifty
 
 
-def test_others_get_only_the_newest_heartbeat_at_the_deadline(thrifty: ThriftyHeartbeats) -> None:
+def test_others_get_only_the_newest_heartbeat_at_the_deadline(thrifty: ThriftySender) -> None:
     assert recipients(thrifty, heartbeat(2)) == [3, 5]
     assert recipients(thrifty, newest := heartbeat(3, 0.001), 0.001) == [3, 5]
     assert thrifty.deadline == DELAY_MAX_S
@@ -48,7 +50,7 @@ def test_others_get_only_the_newest_heartbeat_at_the_deadline(thrifty: ThriftyHe
     assert thrifty.deadline == inf
 
 
-def test_stalled_voter_is_replaced(thrifty: ThriftyHeartbeats) -> None:
+def test_stalled_voter_is_replaced(thrifty: ThriftySender) -> None:
     answer(thrifty, read_round=2, senders=[3])
     answer(thrifty, read_round=1, senders=[5])  # a late reply does not count
     answer(thrifty, read_round=2, senders=[4, 2])
@@ -64,5 +66,38 @@ def test_stalled_voter_is_replaced(thrifty: ThriftyHeartbeats) -> None:
         Accept(BALLOT, slot=10, value=Noop(), decided_end=10),
     ],
 )
-def test_new_information_and_infrequent_heartbeats_go_to_everyone(thrifty: ThriftyHeartbeats, message) -> None:
+def test_new_information_and_infrequent_heartbeats_go_to_everyone(thrifty: ThriftySender, message) -> None:
     assert recipients(thrifty, message) == PEERS
+
+
+def accept(slot: int) -> Accept:
+    return Accept(BALLOT, slot, Noop(), slot)
+
+
+@pytest.fixture
+def writing(thrifty: ThriftySender) -> ThriftySender:
+    """Return a filter for which nodes 2 and 3 vote first, although node 5 answers heartbeats faster."""
+    assert recipients(thrifty, accept(10)) == PEERS
+    for sender in (LEARNER, 2, 3, 4, 5):
+        thrifty.observe(sender, Accepted(BALLOT, 10, 11), VOTERS, 0.0)
+    return thrifty
+
+
+def test_others_get_all_accepts_at_the_deadline(writing: ThriftySender) -> None:
+    assert recipients(writing, accept(11)) == recipients(writing, accept(12)) == [2, 3]
+    expected = [Envelope(peer, accept(slot)) for peer in (4, 5, LEARNER) for slot in (11, 12)]
+    assert writing.select((), DELAY_MAX_S) == expected
+
+
+def test_decision_does_not_overtake_its_accept(writing: ThriftySender) -> None:
+    recipients(writing, accept(11))
+    decision = Envelope(4, replace(heartbeat(2), decided_end=12))
+    assert writing.select([decision], 0.0) == [Envelope(4, accept(11)), decision]
+
+
+@pytest.mark.parametrize("message", [Forward(1, CommandBatch()), ReadIndex(1)])
+def test_follower_gets_accepts_at_once_while_it_has_clients(writing: ThriftySender, message) -> None:
+    writing.observe(4, message, VOTERS, 0.0)
+    assert recipients(writing, accept(11)) == [2, 3, 4]
+    assert set(recipients(writing, accept(12), CLIENTS_IDLE_S)) == set(PEERS)
+    assert recipients(writing, accept(13), CLIENTS_IDLE_S) == [2, 3]

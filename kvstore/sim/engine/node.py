@@ -19,7 +19,7 @@ from kvstore.bootstrap import load_configurations, recover_replica
 from kvstore.paxos.durability import DurableState, Write
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.membership import exit_reason
-from kvstore.paxos.messages import Envelope, HeartbeatReply
+from kvstore.paxos.messages import Envelope
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, ReadId, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.steps import (
@@ -58,7 +58,7 @@ from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.state.validation import Limits
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.handshake import Handshake, HandshakeRejection
-from kvstore.transport.thrifty import ThriftyHeartbeats
+from kvstore.transport.thrifty import ThriftySender
 
 _LOG_PAGE_BYTES_MAX: Final = 1 << 20
 _WAKE_DELAY_S: Final = 1e-4
@@ -72,14 +72,14 @@ class ProcessSettings:
     With `inline_commits` a node waits for each log write within the iteration, as the server does. Without it,
     iterations continue and several writes may be pending at a crash, which `Paxos` also supports.
 
-    With `thrifty_heartbeats` a busy leader delays heartbeats to members outside its fastest majority, like the server.
+    With `thrifty_leader` a busy leader delays messages to members outside its fastest majority, like the server.
     """
 
     paxos: PaxosConfig
     replica: ReplicaConfig
     limits: Limits
     inline_commits: bool
-    thrifty_heartbeats: bool = False
+    thrifty_leader: bool = False
 
 
 class _Killed(BaseException):
@@ -124,7 +124,7 @@ class Incarnation:
     ) -> None:
         self._node_id = node_id
         self._inline_commits = settings.inline_commits
-        self._thrifty = ThriftyHeartbeats() if settings.thrifty_heartbeats else None
+        self._thrifty = ThriftySender() if settings.thrifty_leader else None
         self._scheduler = scheduler
         self._clock = clock
         self._network = network
@@ -295,8 +295,8 @@ class Incarnation:
             if isinstance(item, Packet):
                 causes.append(item.number)
                 self._consensus.on_receive(self._acceptor_id, item.sender, item.message)
-                if self._thrifty and isinstance(item.message, HeartbeatReply):
-                    self._thrifty.on_reply(item.sender, item.message, self.replica.membership.configuration.voters)
+                if self._thrifty:
+                    self._thrifty.observe(item.sender, item.message, self.replica.membership.configuration.voters, now)
                 self.replica.receive(item.sender, item.message, now)
             else:
                 item(now)
@@ -364,7 +364,7 @@ class Incarnation:
         self._hit_failpoint("send.before")
         for envelope in messages:
             self._consensus.on_send(self._acceptor_id, envelope.message)
-        if self._thrifty:  # The checker treats a heartbeat that waits here like one that the network delays.
+        if self._thrifty:  # The checker treats a message that waits here like one that the network delays.
             messages = self._thrifty.select(messages, self._clock.now())
         for envelope in messages:
             if envelope.to in self.routes:

@@ -1,8 +1,8 @@
-"""Simulated reads on a leader that sends heartbeats to its fastest majority at once, and delays those to the others."""
+"""A simulated leader that sends messages to its fastest majority at once, and delays those to the others."""
 
 from kvproto.etcd.rpc_pb2 import RangeResponse
 
-from kvstore.paxos.messages import Heartbeat
+from kvstore.paxos.messages import Accept, Heartbeat
 from kvstore.paxos.types import NodeId
 from kvstore.sim import World
 from kvstore.sim.engine.events import MessageSent
@@ -13,7 +13,7 @@ from tests.sim.helpers import elect, read, record, send, start_world, wait, writ
 
 def start_busy_leader() -> tuple[World, NodeId, NodeId]:
     """Return a three-node cluster, its leader, and the only follower that got the latest read's heartbeat."""
-    world = start_world(thrifty_heartbeats=True, latency_s=DELAY_MAX_S / 100)
+    world = start_world(thrifty_leader=True, latency_s=DELAY_MAX_S / 100, commit_s=DELAY_MAX_S / 100)
     leader = elect(world)
     write(world, leader, b"k", b"old")
     read(world, leader, b"k")  # Both followers get this heartbeat, and the leader sees which one answers first.
@@ -47,3 +47,19 @@ def test_heartbeat_delayed_beyond_an_election_confirms_no_stale_read() -> None:
     wait(world, lambda: bool(late_read.replies))
     assert isinstance(late_read.reply, RangeResponse)
     assert late_read.reply.kvs[0].value == b"new"
+
+
+def test_stalled_voter_delays_one_write_briefly() -> None:
+    world, leader, _ = start_busy_leader()
+
+    def time_write() -> float:
+        started_at = world.scheduler.now
+        write(world, leader, b"k", b"new")
+        return world.scheduler.now - started_at
+
+    sent = record(world, MessageSent)
+    time_write()
+    (fast_follower,) = (event.to for event in sent if isinstance(event.message, Accept))
+    world.pause(fast_follower)
+    assert DELAY_MAX_S / 2 < time_write() < 2 * DELAY_MAX_S
+    assert max(time_write() for _ in range(3)) < DELAY_MAX_S / 2

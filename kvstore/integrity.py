@@ -1,16 +1,14 @@
 """Detection of on-disk corruption: verification after an unclean shutdown, and a periodic background scrub.
 
+A node has two databases: the *state* holds its keys and values, and the *log* its Paxos promises and votes.
+
 A corrupt SQLite page can hide rows without any read failing. Missing key revisions are noticed at start-up, when the
 in-memory key index is loaded. The server verifies the other tables before serving from them, unless a clean shutdown
 left a marker with the file's current size and mtime.
 
 The marker does not rule out bit rot. The scrub finds that by re-reading both databases, at about 2% of one core.
-Nothing is repaired here: a corrupt state quarantines the node until it is rebuilt, and a corrupt log stops the node
-from voting, since it may have forgotten earlier votes (the Log integrity invariant).
-
-A *quarantined* node has found its state corrupt: it still votes, but serves no clients.
-
-The *state* is the key-value database, and the *log* holds the node's Paxos promises and votes by slot (log position).
+Nothing is repaired here: a node with a corrupt state still votes, but serves no clients until the state is rebuilt.
+A corrupt log stops the node from voting, since it may have forgotten earlier votes (the Log integrity invariant).
 """
 
 import asyncio

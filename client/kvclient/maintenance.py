@@ -103,6 +103,7 @@ async def _download_from(
                 progress(size, response.remaining_bytes)
     if result is None and not digest.is_valid:
         return Failure(Code.DATA_LOSS, "snapshot SHA-256 checksum mismatch", endpoint)
+    # `prepare_retry` discards a stale auth token or suspect connection, and returns the failure.
     return size if result is None else pool.prepare_retry(stream, result)
 
 
@@ -168,7 +169,7 @@ class AsyncMaintenance:
         if not leaders:
             text = "the leader is not among the endpoints"
             raise NoLeader(code=Code.UNAVAILABLE, message=text, endpoint=",".join(self._connections.context.endpoints))
-        leader = max(leaders, key=lambda status: status.ballot_round)
+        leader = max(leaders, key=lambda status: status.ballot_round)  # the counterpart of Raft's term
         request = rpc.MoveLeaderRequest(targetID=member_id)
         call = Call(f"{_SERVICE}/MoveLeader", request, rpc.MoveLeaderResponse, lambda _: None, is_read=False)
         await self._call_endpoint(call, leader.endpoint, remaining_s(deadline, time.monotonic()))

@@ -3,10 +3,12 @@
 A node's messages to itself pass through the same wait for fsync as all others, so a leader's own vote counts only
 once it is on disk.
 
-A slot is a log position; *decided* is Raft's *committed*. A ballot is the Paxos counterpart of a Raft term. The
-*window* limits the proposed but undecided slots. α (`alpha`) is the fixed number of slots after which a decided
-membership change takes effect. Each member list, or *configuration*, is numbered by its *epoch*. `decided_end` is the
-first slot that is not decided. The *cluster version* says which protocol features all members support.
+The value of a slot (log position) is *chosen* once a quorum has accepted it, and *learned* once this node is told so.
+The slot is *decided*, Raft's *committed*, once this node knows its chosen value and all earlier ones. `decided_end` is
+the first undecided slot, and the *window* limits the proposed but undecided slots.
+
+Each member list, or *configuration*, is numbered by its *epoch* and takes effect α (`alpha`) slots after the one that
+decides it. The *cluster version* says which protocol features all members support.
 """
 
 from random import Random

@@ -100,7 +100,7 @@ class Plan:
     succeeded: bool
     operations: list[Operation]
     nested: list["Plan"]
-    only_puts: bool = False  # all operations are puts that do not read the previous pair
+    only_puts: bool = False  # all operations are puts that do not read the existing key
 
 
 def plan_txn(revisions: Revisions, request: ParsedTxn, budget: Budget, at: int | None = None) -> Work[Plan]:
@@ -127,7 +127,7 @@ def plan_txn(revisions: Revisions, request: ParsedTxn, budget: Budget, at: int |
     """
     plan = yield from _choose_branches(revisions, request, budget, at)
     operations = list(_operations(plan)) if plan.nested else plan.operations
-    # The usual case skips `budget`: only puts that do not read the previous pair, and few enough for a small response.
+    # The usual case skips `budget`: only puts that do not read the existing key, and few enough for a small response.
     only_plain_puts = len(operations) * ITEM_BYTES <= SMALL_BYTES
     # etcd checks all puts before any range, which determines the error if both are invalid.
     for kind, operation in operations:

@@ -102,7 +102,7 @@ def run_prometheus(directory, cluster):
     """Scrape a secured cluster as the guide says, but more often and with alerts that fire at once.
 
     Yields:
-        A function that returns the labels of a query's results, except those that are not a number.
+        A function that returns the labels of a query's results, except those whose value is NaN.
     """
     kv_admin("certs", "client", "prometheus", "--certs-dir", cluster.certs.path)
     (directory / "certs").symlink_to(cluster.certs.path)

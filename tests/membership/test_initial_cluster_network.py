@@ -49,7 +49,7 @@ async def serve_hello(node_id: NodeId, addresses: dict[NodeId, str]) -> AsyncIte
 
 async def run_bootstrap(bootstrap: ClusterBootstrap, *, persist: bool = True) -> ClusterIdentity | BootstrapFailure:
     async with asyncio.timeout(DEADLINE_S):
-        result = await bootstrap_cluster(bootstrap, Connector(None), rng=Random(bootstrap.node_id))
+        result = await bootstrap_cluster(bootstrap, Connector(tls=None), rng=Random(bootstrap.node_id))
     if persist and isinstance(result, ClusterIdentity):
         bootstrap.on_persisted(result)
     return result
@@ -119,7 +119,7 @@ async def test_malformed_replies_and_errors_are_retried(addresses, caplog: pytes
 async def test_cancellation_leaks_no_tasks(addresses) -> None:
     async with serve_hello(ONE, addresses) as one:
         before = asyncio.all_tasks()
-        task = asyncio.create_task(bootstrap_cluster(one, Connector(None), rng=Random(1)))
+        task = asyncio.create_task(bootstrap_cluster(one, Connector(tls=None), rng=Random(1)))
         await until(lambda: len(asyncio.all_tasks()) >= len(before) + 3)  # the task, and one for each peer
         task.cancel()
         with pytest.raises(asyncio.CancelledError):

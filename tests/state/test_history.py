@@ -114,14 +114,14 @@ def test_gc_resumes_after_restart(store):
 
 
 def test_state_hash_covers_compaction_but_not_gc():
-    collected, uncollected, uncompacted = new_store(), new_store(), new_store()
-    for store in (collected, uncollected, uncompacted):
+    collected, uncollected, less_compacted = new_store(), new_store(), new_store()
+    for store in (collected, uncollected, less_compacted):
         run_all(store, put(b"a"), put(b"a"))
     for store in (collected, uncollected):
         run(store, compact(3))
-    run(uncompacted, compact(2))
+    run(less_compacted, compact(2))
     collect_garbage(collected)
-    assert collected.state_hash == uncollected.state_hash != uncompacted.state_hash
+    assert collected.state_hash == uncollected.state_hash != less_compacted.state_hash
 
 
 def kv_hash(store, revision=0):
@@ -151,7 +151,7 @@ def test_kv_hash_includes_uncommitted_rows():
     apply_batches(committed, command)
     applied.begin()
     applied.apply(applied.applied_end, command)
-    applied.end_iteration()
+    applied.end_iteration()  # pairs with `begin`, but does not commit
     assert kv_hash(applied) == kv_hash(committed) != kv_hash(new_store())
 
 

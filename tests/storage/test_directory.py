@@ -24,7 +24,7 @@ from tests.storage.helpers import accept, open_sqlite, write
 log = open_sqlite(Path(sys.argv[1]))
 slot = 0
 while True:
-    log.append(write(accept(slot, 1, b"value")))
+    log.append(write(accept(slot, round_=1, data=b"value")))
     slot += 1
     print(log.sequence, flush=True)
 """

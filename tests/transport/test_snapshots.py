@@ -65,7 +65,7 @@ class MemoryDestination:
 async def test_complete_transfer() -> None:
     source, destination = FakeSource(), MemoryDestination()
     async with listening(open_snapshot=source.provide) as (_, address):
-        await fetch_snapshot(Connector(None), address, make_handshake(channel=Channel.BULK), destination)
+        await fetch_snapshot(Connector(tls=None), address, make_handshake(channel=Channel.BULK), destination)
     assert destination.content == CONTENT
     assert len(source.reads) == len(set(source.reads)) > 1
 
@@ -74,11 +74,11 @@ async def test_interrupted_transfer_resumes() -> None:
     source, destination = FakeSource(fail_at=len(CONTENT) // 2), MemoryDestination()
     async with listening(open_snapshot=source.provide) as (_, address):
         with pytest.raises(SnapshotTransferError, match="the disk is gone"):
-            await fetch_snapshot(Connector(None), address, make_handshake(channel=Channel.BULK), destination)
+            await fetch_snapshot(Connector(tls=None), address, make_handshake(channel=Channel.BULK), destination)
         offset = destination.offset
         assert 0 < offset < len(CONTENT)
         source.reads.clear()
-        await fetch_snapshot(Connector(None), address, make_handshake(channel=Channel.BULK), destination)
+        await fetch_snapshot(Connector(tls=None), address, make_handshake(channel=Channel.BULK), destination)
     assert destination.content == CONTENT
     assert source.reads[0] == offset
 
@@ -86,7 +86,7 @@ async def test_interrupted_transfer_resumes() -> None:
 async def test_different_snapshot_restarts_at_offset_zero() -> None:
     destination = MemoryDestination(snapshot_id=b"first", content=b"x" * 1000)
     async with listening(open_snapshot=FakeSource(name=b"second").provide) as (_, address):
-        await fetch_snapshot(Connector(None), address, make_handshake(channel=Channel.BULK), destination)
+        await fetch_snapshot(Connector(tls=None), address, make_handshake(channel=Channel.BULK), destination)
     assert (destination.snapshot_id, destination.content) == (b"second", CONTENT)
 
 
@@ -95,7 +95,9 @@ async def test_rejected_handshake_gets_no_snapshot() -> None:
     source = FakeSource()
     async with listening(open_snapshot=source.provide) as (_, address):
         with pytest.raises(SnapshotTransferError, match=r"PERMISSION_DENIED: node 2 has storage id"):
-            await fetch_snapshot(Connector(None), address, make_handshake(storage_id=b"x" * 16), MemoryDestination())
+            await fetch_snapshot(
+                Connector(tls=None), address, make_handshake(storage_id=b"x" * 16), MemoryDestination()
+            )
     assert not source.reads
 
 

@@ -41,6 +41,7 @@ class WatchLimits:
     revision_bytes_max: int = 64 << 20
     """A watch is canceled at a revision whose matching events exceed this size, because a revision is sent whole."""
     page_rows_max: int = 1000
+    """Soft limit on a *page*: the history that is read at once for watches that are catching up."""
     page_bytes_max: int = 1 << 20
     pages_max: int = 8
     """Number of cached history pages."""

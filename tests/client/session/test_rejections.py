@@ -168,7 +168,7 @@ def test_unavailable_read_is_retried(driver):
     batch = ServerBatch()
     batch.reads.add(number=2).range.SetInParent()
     driver.receive(batch)
-    assert call.future.outcome is None
+    assert call.future.outcome is None  # the read succeeded and found no key
 
 
 def test_failover_from_leaderless_server_needs_another_endpoint():

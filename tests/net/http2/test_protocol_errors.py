@@ -119,7 +119,7 @@ def test_connection_error_sends_goaway(sent, code):
                 ("a space in a name", headers(("na me", "a"))),
                 ("a line break in a value", headers(("name", "a\r\nb"))),
                 ("a header of HTTP/1.1", headers(("connection", "close"))),
-                ("te", headers(("te", "gzip"))),
+                ("a te header other than trailers", headers(("te", "gzip"))),
                 ("a timeout of nine digits", headers(("grpc-timeout", "123456789S"))),
                 ("a timeout without a unit", headers(("grpc-timeout", "12"))),
                 ("broken base64", headers(("a-bin", "a"))),

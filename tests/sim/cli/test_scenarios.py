@@ -78,7 +78,7 @@ def test_only_majority_decides_during_partition(seed: int) -> None:
     assert list_commands(result)[0] == "put x=majority"
     during, after = "\n".join(result.trace).split("The partition heals")
     assert "→ bob      OK" in during
-    assert "1 applies" not in during
+    assert "1 applies" not in during, "node 1 is in the minority"
     assert "→ alice    OK" in after
 
 

@@ -14,11 +14,12 @@ def _clusters(harness: Harness) -> dict[str, Cluster]:
 
 
 def _compare(
-    label: str, workload: Callable[[workloads.Runner], Awaitable[Json]], field: str, **target: float
+    label: str, workload: Callable[[workloads.Runner], Awaitable[Json]], field: str, **ratio_bounds: float
 ) -> Benchmark:
+    """Return a benchmark whose target is a bound on the secure-to-plaintext ratio of the result's `field`."""
     return Benchmark(
         lambda harness: harness.compare_clusters(_clusters(harness), workload),
-        lambda data: [compare_rounds(label, data["secure"], data["plaintext"], field, **target)],
+        lambda data: [compare_rounds(label, data["secure"], data["plaintext"], field, **ratio_bounds)],
     )
 
 

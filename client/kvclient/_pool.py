@@ -69,7 +69,7 @@ class Channel:
         return None
 
     async def _dial(self) -> Failure | None:
-        """Try each address without abandoning slow ones. Return None if one is connected or may yet be."""
+        """Try each address without abandoning slow ones. Return None if one connects or none has failed yet."""
         self.connections = [connection for connection in self.connections if not connection.task.done()]
         if len(self.connections) >= CONNECTIONS_MAX:
             return self._failure(f"all {CONNECTIONS_MAX} connections are at their limit of concurrent calls")
@@ -211,5 +211,5 @@ class ConnectionPool:
 
 
 def timeout_header(timeout_s: float) -> tuple[str, str]:
-    """Return the header that tells the server when to give up. Rounded up, so that it repeats and compresses well."""
+    """Return the header that tells the server when to give up, in whole seconds so that HPACK can reuse it."""
     return ("grpc-timeout", f"{math.ceil(timeout_s)}S")

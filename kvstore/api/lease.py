@@ -63,8 +63,8 @@ class LeaseService(Service):
     ) -> AsyncIterator[LeaseKeepAliveResponse]:
         """Renew leases until the client closes its side. Requests that arrive together are renewed together.
 
-        Responses keep the order of the requests, except that others overtake a slow renewal. Renewing a lease waits
-        for its pending revoke, which can take longer than the TTL of the stream's other leases.
+        Responses keep the order of the requests, except that others overtake a slow renewal. If a lease is being
+        revoked, its renewal waits for the outcome, which can take longer than the TTL of the stream's other leases.
 
         Yields:
             One response per request, with a TTL of 0 if the lease is gone.

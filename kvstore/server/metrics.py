@@ -2,6 +2,8 @@
 
 A metric has etcd's name if etcd has one with the same meaning, so that existing alerts and dashboards work. Values are
 read when Prometheus asks for them. `/metrics` needs no login, so they must be cheap to read and reveal no keys.
+
+A log *entry* is "committed" once consensus has decided it. A "commit" of the log or database is a local disk write.
 """
 
 import asyncio

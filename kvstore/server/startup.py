@@ -1,4 +1,4 @@
-"""How a starting node gets a cluster and a state: it bootstraps a new cluster or joins one, and fetches a snapshot.
+"""How a starting node becomes a member: it bootstraps a new cluster, or joins one and fetches a snapshot.
 
 The decisions are made in `kvstore.membership`. This module makes the network calls and retries them for as long as it
 takes. Every step can be interrupted, and the next start with the same settings continues it.
@@ -278,7 +278,7 @@ def _describe_refusals(refusals: dict[str, str]) -> str:
 
 
 async def _describe_cluster(connector: Connector, peers: Sequence[str]) -> list[pb.JoinReply]:
-    """Return the descriptions of the cluster from those peer addresses that answer."""
+    """Return the cluster id and membership from each peer that answers. An empty `JoinRequest` adds no member."""
     calls = (
         connector.call_unary(peer, JOIN_METHOD, pb.JoinRequest(), pb.JoinReply, timeout_s=_QUERY_TIMEOUT_S)
         for peer in peers
@@ -299,5 +299,5 @@ async def _list_members(connector: Connector, endpoints: Sequence[Address]) -> l
 
 
 async def _install_now(install: Callable[[], bool]) -> bool:
-    """Install a snapshot immediately: the node loop does not run yet."""
+    """Install a snapshot immediately: the node is not applying log entries yet, so nothing has to pause."""
     return install()

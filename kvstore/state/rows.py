@@ -75,10 +75,10 @@ COLUMNS: Final[dict[str, type]] = {
 }
 _WIDTH: Final = len(COLUMNS)
 
-_COLLECTED: Final = "rows_collected"  # in `meta`: the number of rows that garbage collection has deleted
+_COLLECTED: Final = "rows_collected"  # in the `meta` table: the number of rows that garbage collection has deleted
 
 _PENDING_BYTES_MAX = 4 << 20
-_PENDING_ROW_BYTES = 2048  # charged per row, which also limits the number of rows that one flush writes
+_PENDING_ROW_BYTES = 2048  # added to each buffered row's size, so that the byte limit also bounds the row count
 _ROWS_PER_INSERT = 64
 # If the records of one multi-row INSERT exceed this, they are inserted one by one, so that copies fit the CPU cache.
 _COPIED_BYTES_MAX = 256 << 10

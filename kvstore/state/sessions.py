@@ -126,7 +126,7 @@ def _pair_size(kv: KeyValue) -> int:
 
 
 def encode_result(result: CommandResult) -> tuple[str, int, bytes]:
-    """Encode a result as the (kind, number, body) columns of the response cache."""
+    """Encode a result as the (kind, number, body) columns of the response cache. `kind` says what the others hold."""
     match result:
         case Message():
             return _MESSAGE_KINDS[type(result)], result.header.revision, result.SerializeToString(deterministic=True)
@@ -332,7 +332,8 @@ class Sessions:
             return response
         index = bisect_left(session.sizes, (sequence,))
         if index < len(session.sizes) and session.sizes[index][0] == sequence:
-            # Raises `ResponseDropped` if the retries in this slot have fetched too many bytes from the cache.
+            # Raises `ResponseDropped` if the retries in this slot have fetched too many bytes from the cache. That
+            # limit is shared with "legacy" log entries, from releases that did not limit responses in advance.
             self._budget.count_cached_or_legacy_response(session.sizes[index][1])
         if (columns := self._unflushed.get((session_id, sequence))) is not None:
             kind, number, _, body = columns
@@ -381,7 +382,8 @@ class Sessions:
         large = [session for session in self._sessions.values() if session.cached_bytes > SMALL_BYTES]
         total = 0
         for session in sorted(large, key=lambda session: (session.last_slot, session.id), reverse=True):
-            total += min(session.cached_bytes, RESPONSE_BYTES_MAX)  # the same whether or not a response was dropped
+            # The cap makes an oversized response count the same as the rejection that may have replaced it.
+            total += min(session.cached_bytes, RESPONSE_BYTES_MAX)
             if total > CACHED_BYTES_MAX:
                 session.floor = max(session.floor, session.sizes[-1][0])
                 self._evict_responses(session)
@@ -400,7 +402,8 @@ class Sessions:
             self._sessions[session.id] = self._sessions.pop(session.id)
         if acknowledged_below > session.floor + 1:  # the floor never falls: those responses are gone
             session.floor = max(session.floor, min(acknowledged_below, sequence) - 1)
-        while session.sizes and session.sizes[0][0] <= session.floor:  # as after a restart: `flush` deletes these
+        # `flush` deletes the responses up to the floor. Stop counting them, to agree with a replica that has restarted.
+        while session.sizes and session.sizes[0][0] <= session.floor:
             session.cached_bytes -= session.sizes.pop(0)[1]
 
     def _advance(self, session: _Session, sequence: int, count: int) -> None:

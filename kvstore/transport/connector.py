@@ -1,7 +1,7 @@
 """Outgoing connections to other nodes. All are opened here, so all get the same certificate checks.
 
 grpcio makes the calls `Hello` (ask for a node's identity), `Join` (ask to become a member) and `Snapshot`.
-Its own TLS cannot check a revocation list or a node id, so it connects to a private Unix socket whose bytes are
+grpcio's TLS cannot check a revocation list or a node id, so it connects to a private Unix socket whose bytes are
 relayed over a connection that has already been verified.
 """
 

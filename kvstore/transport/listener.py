@@ -9,7 +9,8 @@ input ends only the call that sent it.
 
 The *incarnation* counts a node's starts. Each peer has two *channels*: protocol (votes, heartbeats) and bulk.
 
-A peer's *log sequence* is the number of its last durable log record.
+A peer periodically *refreshes* (resends) its handshake to report its *log sequence*, the number of its last durable log
+record. The handshake's `storage_id` is the random id of the peer's data directory.
 """
 
 import asyncio

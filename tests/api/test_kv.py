@@ -56,6 +56,7 @@ async def test_delete_range_returns_count():
 
 
 async def test_physical_compaction_deletes_old_rows():
+    """`collect_garbage` returns whether compacted rows remain to be deleted."""
     replica = FakeReplica()
     kv = KvService(replica)
     for value in range(5):

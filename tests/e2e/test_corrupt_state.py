@@ -1,7 +1,8 @@
 """A node with a corrupt state.db stops serving, raises the CORRUPT alarm and rebuilds the database.
 
 state.db is the node's key-value database. Its *state hash* is a running hash of all applied changes, which the nodes
-compare every `CHECK_INTERVAL_SLOTS` log entries.
+compare every `CHECK_INTERVAL_SLOTS` Paxos log entries. `write_keys` sets `KEY_COUNT` keys to each given value in turn,
+with one entry per put. `read_log` and `wait_for_log` look at a node's logging output.
 """
 
 import json

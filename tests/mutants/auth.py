@@ -3,7 +3,7 @@
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
 A log entry's *credential* names the user or login that sent it. A *session* is a client's resumable stream of writes.
-A *put batch* is one log entry with several independent puts. A *foreign* key is one that the user may not write.
+A *put batch* is one log entry with several independent puts.
 """
 
 from typing import Final

@@ -111,8 +111,8 @@ def test_decision_waits_until_losing_vote_is_overwritten_on_disk() -> None:
             own_ballot, from_slot=slot(0), accepted=reported, next_slot=None, decided_end=slot(0), first_slot=slot(0)
         ),
     )
-    via_quorum.receive_vote(2, own_ballot, start=0)
-    assert via_quorum.receive_vote(3, own_ballot, start=0).decided == ()
+    via_quorum.receive_vote(2, own_ballot, start=slot(0))
+    assert via_quorum.receive_vote(3, own_ballot, start=slot(0)).decided == ()
     assert [d.value for d in via_quorum.sync().decided] == [payload("new")]
 
 

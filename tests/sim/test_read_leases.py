@@ -3,7 +3,7 @@
 In each heartbeat reply, an acceptor *grants* the leader a period in which it will not help elect another one. With
 grants from a quorum, the leader reads without a round trip. The checker reports violations as "Clock independence".
 `LOW_BALLOT` is node 1's and `HIGH_BALLOT` node 2's; `decided_end` is the first undecided slot, and `read_round` numbers
-a leader's heartbeat rounds.
+a leader's heartbeat rounds. `consensus.read_leases` is the checker, and its `reads` counts reads served under a lease.
 """
 
 from random import Random
@@ -147,7 +147,7 @@ def grant(harness: CheckerHarness, grantor: NodeId, *, ballot: Ballot = LOW_BALL
 
 
 def serve_read(harness: CheckerHarness, leader: NodeId = NODE_1) -> None:
-    """Serve a read immediately, without a heartbeat round."""
+    """Serve a read immediately, without a heartbeat round. `decided_before` is the leader's prior `decided_end`."""
     harness.consensus.on_confirm_requested(leader, ReadId(1))
     harness.consensus.on_read_ready(leader, ReadReady(ReadId(1), index=SLOT_0), decided_before=SLOT_0)
 

@@ -45,7 +45,7 @@ class IdentityChecker:
             self._fail("Stable identity", f"acceptor {node_id} starts with a new log on machine {host}")
 
     def on_log_reset(self, node_id: NodeId | None) -> None:
-        """Check that a discarded log was corrupt. Its votes still count toward chosen values."""
+        """Check that a discarded log was corrupt. Discarding an intact one loses votes that had to stay durable."""
         self._checks["Persist before send"] += 1
         if node_id not in self.lost:
             self._fail("Persist before send", f"node {node_id} reset an intact log")
@@ -115,7 +115,7 @@ class ChangeChecker:
         name = f"configuration {chosen.epoch}"
         if chosen.epoch != previous.epoch + 1 or not self.is_settled(previous):
             self._fail("Reconfiguration", f"{name} is chosen before its predecessor is durably in effect")
-        # The last id names the request behind this change. It is empty if the leader acted on its own.
+        # `change_ids` ends with the id of the request for this change, which is empty if the leader acted on its own.
         if chosen.change_ids[-1] and chosen.change_ids[-1] in previous.change_ids:
             self._fail("Reconfiguration", f"{name} carries out request {chosen.change_ids[-1]} again")
         for voter in set(chosen.voters) - set(previous.voters):

@@ -2,6 +2,9 @@
 
 A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
 their responses, so that a retry is not applied twice.
+
+A `Call` is one attempt of a client's request, identified by its `number`. A *request id* is assigned by the replica,
+which repeats it in its response.
 """
 
 import asyncio
@@ -141,9 +144,9 @@ class RequestHandler:
                     for call in self._session_writes.pop((session, sequence), []):
                         if call in self._waiting:
                             self._respond(call, result)
-            case SessionReady(number, session):
+            case SessionReady(request_id, session):
                 self._checker.on_client_session(session)
-                call = self._session_opens.pop(number)
+                call = self._session_opens.pop(request_id)
                 if call in self._waiting:
                     self._respond(call, SessionOpened(session))
             case LeaseTtlResult(request_id, left_s):
@@ -307,8 +310,13 @@ class _Backend:
         if self.ended:
             raise ApiError(Code.UNAVAILABLE, "the process has ended")
         future: asyncio.Future[Reply] = self._loop.create_future()
-        number = next(self._numbers)
-        call = Call(number, "", self._node_id, request, lambda r: None if future.done() else future.set_result(r))
+        call = Call(
+            number=next(self._numbers),
+            client="",
+            node=self._node_id,
+            request=request,
+            respond=lambda reply: None if future.done() else future.set_result(reply),
+        )
         self._handler.register(call)
         self._post(lambda _now: self._handler.handle(call))
         try:

@@ -1,4 +1,8 @@
-"""The counter in application.py under real gunicorn, uvicorn and Celery processes."""
+"""The counter in application.py under real gunicorn, uvicorn and Celery processes.
+
+A request for `/` increments the counter. `/wait` sets the key "waiting" and blocks until the next increment. The Celery
+worker queues 20 increments for itself. On import, the application stores its process id under "imported-by".
+"""
 
 import os
 import signal

@@ -19,6 +19,7 @@ from kvstore.net.http2.frames import (
 )
 from tests.net.http2.peer import MESSAGE_BYTES_MAX, header_block, message
 
+# Valid inputs for the fuzzer to mutate. The arguments of `frame` are type, flags, stream id and payload.
 SEEDS = (
     frame(HEADERS, END_HEADERS, 1, header_block()) + frame(DATA, END_STREAM, 1, message(b"a")),
     frame(HEADERS, 0, 1, header_block()[:9])
@@ -42,8 +43,8 @@ def fuzz_connection(data: bytes) -> None:
     output = b""
     started: set[int] = set()
     for start in range(0, len(sent), chunk_size):
-        for event in connection.receive(sent[start : start + chunk_size], start / 1000):
-            match event:
+        for event in connection.receive(sent[start : start + chunk_size], now=start / 1000):
+            match event:  # the arbitrary moduli vary the response sizes and whether a call fails
                 case CallReceived(stream_id, _, body):
                     connection.calls.respond(stream_id, body * (chunk_size % 5))
                 case CallStarted(stream_id):

@@ -29,6 +29,7 @@ T = TypeVar("T")
 
 _SIGNAL_POLL_S: Final = 0.5  # a signal that arrives just as the main thread blocks is handled only when it wakes
 
+# The standard library's originals, even if gevent has monkey-patched them.
 _new_lock = unpatched("_thread", "allocate_lock")
 _new_reentrant_lock = unpatched("_thread", "RLock")
 _sleep = unpatched("time", "sleep")
@@ -59,7 +60,7 @@ class Bridge:
         _process.reset_in_child.add(self)
 
     def reset_after_fork(self) -> object:
-        """Forget the thread and its calls, and return the old state."""
+        """Forget the thread and its calls, and return the old state, which is kept so that no finalizer runs."""
         inherited = vars(self).copy()
         self.pid = os.getpid()
         self._main_thread = threading.main_thread().ident

@@ -25,12 +25,13 @@ class ReplicaConfig:
         session_ttl_s: Minimum time before an unused session expires.
         sessionless_writes_max: Limit on pending writes from clients without a session.
         pending_max: Separate limit on each of pending local writes, forwarded writes, reads and lease requests.
-        log_slots_max: Committed log entries retained for lagging followers. `log_bytes_max` limits their size.
+        batch_entries_max: Limit on the writes that share one slot (log position). `batch_bytes_max` limits their size.
+        log_slots_max: Decided slots retained for lagging followers. `log_bytes_max` limits their size.
         history: MVCC history that auto-compaction retains.
         quota_bytes: Database size above which the NOSPACE alarm is raised, or None for no quota.
         index_quota_bytes: The same for the memory of the key index.
         apply_work_max: Work units (about one small row write each) spent on applying per loop iteration.
-        backlog_bytes_max: Size of committed but unapplied log entries at which the replica stops accepting new ones.
+        backlog_bytes_max: Size of decided but unapplied slots at which the replica stops accepting new ones.
     """
 
     node_id: NodeId

@@ -38,6 +38,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_at_
     connection.execute("BEGIN IMMEDIATE")
     for table in _CLUSTER_TABLES:
         connection.execute(f"DELETE FROM {table}")  # noqa: S608  constants
+    # TOKEN_HASH_PREFIX matches the hashes of the secrets that resume sessions, and TOKEN_ROWS the auth tokens.
     connection.execute("DELETE FROM meta WHERE name GLOB ? OR name = ?", (f"{TOKEN_HASH_PREFIX}*", _BUMP_PENDING))
     connection.execute("DELETE FROM meta WHERE name GLOB ? OR name = ?", (TOKEN_ROWS, MEMBER_SET))
     progress = read_progress(connection)
@@ -64,7 +65,7 @@ def finish_restore(connection: sqlite3.Connection, store: Store, *, bootstrap_ti
     if not list(META.read(connection, "WHERE name = ? AND value = ?", _BUMP_PENDING, str(store.applied_end))):
         return
     bootstrap_time_us = bootstrap_time_ms * 1000
-    connection.execute("BEGIN IMMEDIATE")
+    connection.execute("BEGIN IMMEDIATE")  # committed by `bump_revision`
     connection.execute("DELETE FROM meta WHERE name = ?", (_BUMP_PENDING,))
     store.bump_revision(bootstrap_time_us if bootstrap_time_us > store.revision else store.revision + _FALLBACK_BUMP)
 

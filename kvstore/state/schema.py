@@ -1,6 +1,6 @@
 """The file format of `state.db`, and the code that creates, opens and validates it.
 
-- `revisions`: every change of a key, in the order of application.
+- `revisions`: every change of a key, in the order of application. `previous` is the id of the key's preceding row.
 - `leases`: the leases. Their keys, like the order of all keys, are only in the in-memory index.
 - `sessions`, `answers`: the clients' sequence numbers and cached responses, which deduplicate retried writes.
 - `members`, `configurations`, `alarms`: cluster metadata.
@@ -53,7 +53,7 @@ class Progress(NamedTuple):
     gc_revision: int = 0  # revision of the last completed garbage collection
     rows_end: int = 1  # the next id in `revisions`; starts at 1 so that 0 can mean "none"
     sessions_opened: int = 0
-    leader_round: int = 0  # with `leader_node`, the highest Paxos ballot of an applied batch
+    leader_round: int = 0  # with `leader_node`, the highest Paxos ballot of an applied batch of commands
     leader_node: int = 0
     state_hash: str = EMPTY_DIGEST.hex()  # running digest of all changes since `hash_start_slot`
     hash_version: int = HASH_VERSION
@@ -218,7 +218,8 @@ def create_schema(connection: sqlite3.Connection) -> None:
     for table in CHECKSUMMED_TABLES:
         if table.name not in existing:
             _create_table(db, table.name, table.columns, pk=table.key, without_rowid=table.without_rowid)
-    pair = f"{_readable('r.key')} AS key, {_readable('substr(record, length(record) - value_length + 1)')} AS value"
+    value = "substr(record, length(record) - value_length + 1)"
+    pair = f"{_text_if_printable('r.key')} AS key, {_text_if_printable(value)} AS value"
     connection.execute(
         f"CREATE VIEW IF NOT EXISTS current_keys AS SELECT {pair},"  # noqa: S608 - constants
         " create_revision, revision AS mod_revision, version, lease FROM revisions r"
@@ -239,7 +240,7 @@ def _create_table(
     db.execute(sql.rstrip().rstrip(";") + (" WITHOUT ROWID" if without_rowid else ""))
 
 
-def _readable(column: str) -> str:
+def _text_if_printable(column: str) -> str:
     """Return SQL that shows a BLOB column as text if it is printable ASCII."""
     text = f"CAST({column} AS TEXT)"
     printable = f"{text} NOT GLOB '*[^ -~' || char(9, 10, 13) || ']*' AND instr({column}, x'00') = 0"

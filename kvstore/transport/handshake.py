@@ -1,9 +1,9 @@
 """The handshake that opens every peer stream, and its verification. Free of I/O, so that the simulator runs it too.
 
-A node whose data directory was wiped or restored from an old copy may have lost promises, so its peers reject it (the
-Log integrity invariant). A wiped node has a new *storage id*, the random id of its data directory. A restored node
-shows a lower *log sequence*, the number of its last durable log record: each node reports it periodically, and its
-peers persist the highest value. A node's *incarnation* counts its starts.
+A node whose data directory was wiped or restored from an old copy may have lost promises, so its peers reject it. A
+wiped node has a new *storage id*, the random id of its data directory. A restored node shows a lower *log sequence*,
+the number of its last durable log record: each node reports it periodically, and its peers persist the highest value. A
+node's *incarnation* counts its starts.
 
 Each side brings the newest configuration (member list) that it knows to be decided. The one with the higher *epoch*,
 which counts membership changes, says who is a member. A lagging node thus admits a leader that it has never heard of,
@@ -43,10 +43,10 @@ class Handshake:
     """The dialing node's identity.
 
     Attributes:
-        configuration: The newest that it knows to be decided. None from a release without membership changes.
+        configuration: The newest that it knows to be decided, or None if its software predates membership changes.
         log_sequence: Sequence number of its last durable log record.
         address: Its advertised peer address.
-        version: Highest cluster version that it supports.
+        version: Highest cluster version that it supports. As in etcd, that version gates features during an upgrade.
     """
 
     cluster_id: bytes

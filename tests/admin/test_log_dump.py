@@ -22,12 +22,12 @@ RECORDS = 40
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
-    """Create a log with one promise followed by accepts for slots 0 to 38. Slot n has sequence n + 2."""
+    """Create a log with one promise followed by accepts for slots 0 to 38. Slot n is in record number n + 2."""
     log = open_sqlite(tmp_path / "node")
-    log.append(write(promise(1)))
+    log.append(write(promise(round_=1)))
     for slot in range(RECORDS - 1):
         put = Entry(put=PutRequest(key=b"key/%02d" % slot, value=b"v" * (PAGE_BYTES // 4)))  # three fit in a page
-        log.append(write(accept(slot, 1, CommandBatch(entries=[put]).SerializeToString())))
+        log.append(write(accept(slot, round_=1, data=CommandBatch(entries=[put]).SerializeToString())))
     log.close()
     return tmp_path / "node"
 

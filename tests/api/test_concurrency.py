@@ -1,7 +1,7 @@
 """The Lock and Election services.
 
 Contenders for "x" own the keys `x/<lease id in hex>`. While `node.quorum` is cleared, writes and linearizable reads
-block.
+block. `node.read_barriers` counts the waits that precede linearizable reads (etcd's ReadIndex).
 """
 
 import asyncio

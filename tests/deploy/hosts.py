@@ -31,7 +31,7 @@ _CLONE_NEWNET = 0x40000000
 
 
 class Host:
-    """A network and a mount namespace, in which commands run as `user` (`UID:GID`) with the variables `env`."""
+    """Network and mount namespaces in which commands run as `user` (`UID:GID`) with the environment `env`."""
 
     def __init__(self, directory: Path, address: str, namespaces_pid: int, user: str) -> None:
         self.address = address

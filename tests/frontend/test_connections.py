@@ -118,10 +118,11 @@ def test_host_at_its_limit_loses_its_own_unfinished_tls_handshake(run, tmp_path)
         listener.start()
         hosts = ("127.0.0.2", "127.0.0.1", "127.0.0.1")
         streams = [await asyncio.open_connection("127.0.0.1", port, local_addr=(host, 0)) for host in hosts]
+        other_host, older_of_same_host, _ = (reader for reader, _ in streams)
 
-        await until_closed(streams[1][0])
+        await until_closed(older_of_same_host)
         assert listener.connections == 2
-        assert not streams[0][0].at_eof()
+        assert not other_host.at_eof()
 
         await listener.close()
         assert listener.connections == 0

@@ -51,6 +51,7 @@ async def test_range_in_parts_equals_the_whole_response_in_every_protocol(option
 
 
 async def test_large_response_is_written_as_fast_as_the_socket_takes_it():
+    """A `Peer` holds both ends of an in-memory HTTP/2 connection. This test moves them onto a real socket pair."""
     peer, response = Peer(), bytes(range(256)) * (32 << 10)
     call = peer.call(b"")
     for stream_id in (None, call):

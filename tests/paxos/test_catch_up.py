@@ -25,11 +25,11 @@ from tests.paxos.harness import Harness, ballot, config_of, node, payload, slot
 PEERS = (node(2), node(3), node(4))
 
 
-def lagging_cluster(number: int, **settings: float) -> Cluster:
-    """Return a cluster in which node 3 has just reconnected after missing `number` slots."""
+def lagging_cluster(missed_slots: int, **settings: float) -> Cluster:
+    """Return a cluster in which node 3 has just reconnected and is `missed_slots` behind."""
     cluster = start_cluster(**settings)
     cluster.isolate(3)
-    for count in range(number):
+    for count in range(missed_slots):
         cluster.propose(1, b"%d" % count)
         cluster.run(0.02)
     cluster.heal()

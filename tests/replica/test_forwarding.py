@@ -51,7 +51,7 @@ def test_follower_responds_to_write_learned_by_catch_up(cluster: Cluster) -> Non
     cluster.blocked_links.add((leader.node_id, follower.node_id))
     cluster.settle()
     assert other.value("k") == "v"
-    accept = [w.message for w in cluster.messages(Accept) if isinstance(w.message.value, Payload)][-1]
+    accept = [packet.message for packet in cluster.messages(Accept) if isinstance(packet.message.value, Payload)][-1]
     ballot = leader.replica.status().ballot
     page = Decided((DecidedEntry(accept.slot, ballot, accept.value),), decided_end=Slot(accept.slot + 1))
     follower.replica.receive(other.node_id, page, cluster.now)
@@ -66,7 +66,7 @@ def test_non_leader_rejects_forward(cluster: Cluster) -> None:
     stray = CommandBatch(
         entries=[session_put(session=1, sequence=77, key="k"), session_put(session=1, sequence=78, key="l")]
     )
-    other.replica.receive(follower.node_id, Forward(99, stray), cluster.now)
+    other.replica.receive(follower.node_id, Forward(number=99, batch=stray), cluster.now)
     cluster.settle()
     (reply,) = cluster.messages(ForwardRejected)
     assert (reply.sender, reply.to, reply.message) == (other.node_id, follower.node_id, ForwardRejected(99))

@@ -71,7 +71,8 @@ def test_new_leader_restarts_ttl() -> None:
     world.run_for(0.8 * TTL_S)
     world.crash(leader)
     elect(world)
-    assert TTL_S <= wait_for_expiry(world) <= world.config.lease_bound_s(TTL_S)
+    latest_expiry_s = world.config.lease_bound_s(TTL_S)
+    assert TTL_S <= wait_for_expiry(world) <= latest_expiry_s
 
 
 def test_renewal_at_follower_waits_for_election() -> None:
@@ -102,6 +103,7 @@ class LeaseHarness:
         self.checker.on_success(self._calls)
 
     def request(self, lease_id: int = SHORT_LEASE) -> int:
+        """Report the arrival of a grant or renewal request, and return its call number."""
         self._calls += 1
         self.checker.on_request(self._calls, lease_id)
         return self._calls

@@ -52,8 +52,9 @@ def model() -> SessionModel:
 @pytest.fixture
 def checker() -> StateChecker:
     tracker = InvariantTracker()
-    first = Configuration(epoch=1, voters=NODES)
-    consensus = ConsensusChecker(tracker, NODES, first, alpha=4, inflight_slots_max=2, elapsed_s=lambda _: 0.0)
+    initial = Configuration(epoch=1, voters=NODES)
+    # `alpha` is the number of slots after which a membership change takes effect.
+    consensus = ConsensusChecker(tracker, NODES, initial, alpha=4, inflight_slots_max=2, elapsed_s=lambda _: 0.0)
     return StateChecker(tracker, NODES, consensus, LIMITS)
 
 

@@ -9,8 +9,8 @@ request number; it is 0 until the call is sent. A write is *in doubt* if an earl
 Times, such as `now`, are in seconds on a monotonic clock.
 
 At its deadline, a write that is in flight or in doubt fails with `UnknownOutcome`, and any other write with
-`Unavailable` (see `InFlightWrites`). Before renewing the session or switching servers, the engine pauses and drains
-the stream so that the switch leaves no write in doubt.
+`Unavailable` (see `InFlightWrites`). Before *renewing* the session (replacing it with a new one) or switching servers,
+the engine pauses and drains the stream so that the switch leaves no write in doubt.
 """
 
 import enum

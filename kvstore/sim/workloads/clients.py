@@ -1,7 +1,8 @@
 """Simulated clients and the random key-value workload.
 
 A client runs a script: a generator that yields a `Pause` or an `Attempt` and is sent the reply. Operations are recorded
-in a history for the linearizability checker.
+in a history for the linearizability checker. A `Reply` is whatever ends an attempt, including a failure or a timeout;
+a `Response` is a successful result in the checker's model.
 
 A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
 their responses, so that a retry is not applied twice.
@@ -111,6 +112,7 @@ class Client:
     recorder: Recorder
     link: ClientLink
     next_call: Callable[[], int]
+    """Returns an unused number for a `Call`."""
     deliver: Callable[[Call], None]
     cancel: Callable[[Call], None]
     serializable_reads: list[SerializableRead]

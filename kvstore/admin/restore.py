@@ -1,8 +1,8 @@
-"""Disaster recovery: restore a backup, make one without a quorum, or reset a node's databases.
+"""Disaster recovery: restore a backup, create one from a node's files, or reset a node's databases.
 
 A backup is a complete `state.db`, optionally followed by its SHA-256, as written by `etcdctl snapshot save`. Every
 node of a new cluster is restored from the same backup, and the cluster gets a new id when it bootstraps.
-`kvstore.state.restore` explains how its first revision is chosen.
+`kvstore.state.restore` explains how the new cluster's first revision is chosen.
 """
 
 import hashlib
@@ -82,7 +82,7 @@ def restore(
     incoming = directory.state.with_name("state.db.restoring")
     try:
         with backup.open("rb") as source, incoming.open("xb") as target:
-            origin = _extract_database(source, target, backup, progress)
+            digest_prefix = _extract_database(source, target, backup, progress)
         with closing(sqlite3.connect(incoming)) as connection:
             if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():  # `Store` would initialize it
                 raise AdminError(f"{backup} is not a valid backup: it is empty; use another one")
@@ -92,8 +92,9 @@ def restore(
             store = Store(connection)
             _verify_rows(incoming)
             keys = store.index.count(Interval(b"", None))
-            summary = RestoreSummary(revision=store.revision, keys=keys, origin=origin)
-            # Nodes compare `origin` at bootstrap, to check that they restored the same backup in the same way.
+            summary = RestoreSummary(revision=store.revision, keys=keys, origin=digest_prefix)
+            # Nodes compare this text at bootstrap, to check that they restored the same backup with the same options.
+            origin = digest_prefix
             if bump_revision is not None:
                 origin += f" --bump-revision {bump_revision}"
                 if bump_revision > (bump_max := _REVISION_MAX - store.revision):
@@ -178,7 +179,7 @@ def replay_log(log: sqlite3.Connection, state: Path) -> int:
             store.apply(store.applied_end, None, configuration=encode_value(value), members=member_set(value))
         else:
             store.apply(store.applied_end, decode_batch(value.data) if isinstance(value, Payload) else None)
-    store.end_iteration()  # the counterpart of `begin`; does not commit
+    store.end_iteration()  # ends the run of `apply` calls that `begin` started, without committing
     is_detached = store.detach()  # commits and closes the database
     assert is_detached, "the private copy has another reader"
     return store.applied_end - first

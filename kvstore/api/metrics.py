@@ -90,7 +90,11 @@ class Measurement:
             self.end(self.pending)
 
     def _log_slow(self, duration_s: float, count: int, code: int) -> None:
-        """Log where the time went. Storage work blocks the event loop, so it delays every request in progress."""
+        """Log where the time went. Storage work blocks the event loop, so it delays every request in progress.
+
+        The storage times are therefore the node's totals during the request: syncing the Paxos log, applying commands,
+        and committing the key-value state to SQLite.
+        """
         context, timers = self._context, self._timers
         log_sync_s, apply_s, state_commit_s = self._stages_before
         consensus_s = min(context.consensus_s, duration_s)

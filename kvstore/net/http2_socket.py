@@ -37,7 +37,10 @@ class StreamWriter:
             self._drain_waiter.set_result(None)
 
     async def send(self, message: bytes | list[bytes] | tuple[bytes, ...]) -> None:
-        """Queue a message, a list of its parts or a tuple of messages, then wait until the stream is writable."""
+        """Queue `message`, then wait until the stream is writable.
+
+        A list holds the consecutive pieces of one message, whereas a tuple holds several whole messages.
+        """
         self._writable &= self._calls.send(self._stream_id, message)
         self._flush_soon()
         if not self._writable:
@@ -147,7 +150,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             for stream in self._streams.values():
                 stream.pause()
             return
-        output = self._connection.take_output(partial=is_open)
+        output = self._connection.take_output(partial=is_open)  # `partial` takes only the start of large responses
         if output and not self._transport.is_closing():  # uvloop raises on writes to a closed transport
             self._bytes_sent += len(output)
             self._transport.write(output)

@@ -12,7 +12,8 @@ Changes name members by node number. `kvstore.replica.reconfiguration` decides w
 
 A *node number* is the operator's `--id`. With a *generation*, which counts that node's earlier disks, it forms the
 *acceptor id*, which is what a `NodeId` holds. A *storage id* identifies one disk's log. An *epoch* is the sequence
-number of a membership configuration.
+number of a membership configuration. The *cluster version* is the protocol version that all members support.
+`Configuration.promoting` lists the learners that become voters automatically once they have caught up.
 """
 
 import enum

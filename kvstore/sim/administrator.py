@@ -111,6 +111,7 @@ class Administrator:
 
         def on_outcome(outcome: ChangeOutcome | None) -> None:
             if outcome and not outcome.refusal and isinstance(change, RemoveMember) and rng.random() < 0.5:
+                # The reply has to cross the client network before the administrator can act on it.
                 world.client_link.send(lambda: destroy_removed(outcome))
 
         world.processes[rng.choice(world.up)].change_membership(change, on_outcome)

@@ -183,7 +183,7 @@ class Nemesis:
         return lambda: self._world.network.clear(fault.number)
 
     def _cut(self, fault: Fault, node: NodeId) -> _Undo | None:
-        """Drop all messages on the links. Without `detection_s` the connections appear to stay open."""
+        """Drop all messages on the links. Connections break after `fault.detection_s`, or seem open if it is None."""
         undo = self._degrade(fault, node, LinkFault(cut=True))
         if undo is not None and fault.detection_s is not None:
             for one, other in dict.fromkeys((min(link), max(link)) for link in self._links(fault, node)):

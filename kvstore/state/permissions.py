@@ -1,7 +1,8 @@
-"""What a user may do: the one place that maps a request to the permissions it needs (the Default deny invariant).
+"""What a user may do: the one place that maps a request to the permissions it needs.
 
 The rules are etcd's. A range must be permitted as a whole, whichever keys exist in it. A transaction needs the
-permissions of its comparisons and of both branches, and `prev_kv` makes a write a read too.
+permissions of its comparisons and of both branches, and `prev_kv` makes a write a read too. Whatever no rule permits
+is denied (the Default deny invariant).
 """
 
 from bisect import bisect_right
@@ -69,13 +70,16 @@ class Permissions:
         self.writable = KeySet(interval(key, end) for key, end, kind in grants if kind != rpc.Permission.READ)
 
     def allows(self, request: Any) -> bool:
-        """Return whether the keys that `request` names are permitted. A request not listed here needs the root role."""
+        """Return whether the keys that `request` names are permitted. Unlisted request types need the root role.
+
+        Lease requests name no keys. `kvstore.state.auth` checks the keys that are attached to a lease.
+        """
         if self.is_root:
             return True
         kind = type(request)  # `match` is several times slower, and every replica runs this for every write
         if kind is rpc.PutRequest:
             return self.writable.covers(request.key) and (not request.prev_kv or self.readable.covers(request.key))
-        if kind in _READS:
+        if kind in _READS:  # an empty key stands for the smallest valid key, a zero byte
             return self.readable.covers(request.key or b"\0", request.range_end)
         if kind is rpc.DeleteRangeRequest:
             keys = request.key, request.range_end

@@ -1,12 +1,12 @@
 """The in-memory index of the acceptor log (a node's Paxos promises and votes), for SQLite and in-memory logs alike.
 
-It is rebuilt from verified records at every start. An index on disk would cost an extra page write per commit, and a
+It is rebuilt from verified records at every start. An index on disk would cost an extra page write per append, and a
 flipped bit in it could silently hide a vote.
 
 A *sequence* numbers a record in append order. A *slot* is a position in the replicated log and can have several
 records. The *anchor* summarizes the log's truncated prefix. The *high-water mark* records the log's end in a separate
-file, to detect lost commits. A record's *chain* hash covers it and all earlier records. A `LEARN` record holds a
-value that a peer reported as decided. The *storage id* identifies a log, and the *incarnation* counts its starts.
+file, to detect lost records. A record's *chain* hash covers it and all earlier records. A `LEARN` record holds a
+value that a peer reported as decided. The *storage id* identifies a log, and the *incarnation* counts node starts.
 """
 
 from array import array

@@ -262,7 +262,7 @@ class PeerTransport:
         self._state.opened(peer, Direction.OUTBOUND, channel)
 
     def _handle_rejection(self, peer: NodeId, rejection: HandshakeRejection) -> None:
-        """React to a rejection. It has the peer's value, such as its `cluster_id`, only for a check that failed."""
+        """React to a rejection. Each field, such as the peer's `cluster_id`, is set only if its check failed."""
         logger.warning("handshake rejected by peer", extra={"peer": node_number(peer), "reason": rejection.reason})
         if rejection.configuration is not None and not rejection.cluster_id:
             self._on_configuration(rejection.configuration)

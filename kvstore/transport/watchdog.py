@@ -17,9 +17,9 @@ from kvstore.transport.handshake import PROTOCOL_VERSION
 from kvstore.transport.wire import HELLO_TIMEOUT_S, IDLE_TIMEOUT_S, KEEPALIVE_S
 
 _PROBE_AFTER_S: Final = 2.5 * KEEPALIVE_S
-"""Silence is counted in whole keepalive intervals, so the probe is sent after three.
+"""Silence after which the peer is probed. It is checked once per keepalive interval, so the third check probes.
 
-If it is answered, the stall is reported after the fourth, which is before the default election timeout.
+If the probe is answered, the fourth check reports the stall, which is before the default election timeout.
 """
 
 

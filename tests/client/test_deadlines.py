@@ -19,6 +19,7 @@ FOREVER_S = 3600
 
 @pytest.fixture
 def client(kv_cluster):
+    """A client that sends each request as its own RPC, instead of batching them on one stream."""
     return AsyncClient(kv_cluster.endpoints, timeout=FOREVER_S, pipelined=False)
 
 
@@ -35,7 +36,8 @@ def begin_outage(monkeypatch, *, after_requests: int) -> None:
 
 async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
     async with client:
-        await client.txn().then(*(Put(f"c/{number}", "") for number in range(120))).commit()  # more than one page
+        # Enough keys that `mirror`, which keeps a local copy of a prefix, loads them in several requests.
+        await client.txn().then(*(Put(f"c/{number}", "") for number in range(120))).commit()
         timeouts, run_unary = [], ConnectionManager.run_unary
 
         def record(connections, call, timeout_s, **options):

@@ -193,6 +193,7 @@ def auto_join(cluster: Cluster, node: Node) -> None:
     """Join as the replacement of the member with this node's number, or as a new member if there is none."""
     joiner = Joiner(node.log, address=f"node{node.number}:1", seeds=["seed:1"], auto_join=True)
     info = cluster.leader().log.cluster_info
+    # The joiner may need two requests, one for each way of joining. `on_reply` returns whether it was admitted.
     assert any(joiner.on_reply(join_reply(info, cluster.change(parse_join(joiner.request, info)))) for _ in range(2))
     cluster.nodes[node.number] = node
     cluster.start(node)

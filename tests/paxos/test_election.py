@@ -514,7 +514,7 @@ def test_granting_pre_vote_never_shortens_timer() -> None:
 
 def test_latency_stretches_elections_but_not_failure_detection() -> None:
     slow_network = AdaptiveTimeouts(CONFIG)
-    slow_network.adopt_leader_estimate(2.0)
+    slow_network.adopt_leader_estimate(2.0)  # the leader's timeout for a round trip to a quorum, in seconds
     for seed in range(20):
         election = make_election(seed, slow_network)
         election.start_pre_vote(node(1), 10.0)

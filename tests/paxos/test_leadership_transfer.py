@@ -23,7 +23,7 @@ def test_transfer_drains_proposals_and_rejects_new_ones() -> None:
         leader.core.propose(b"w", leader.now)
     assert caught.value.hint == 2
     assert not [e for e in leader.drain().messages if isinstance(e.message, Transfer)]
-    leader.receive_vote(3, own_ballot, start=0)
+    leader.receive_vote(3, own_ballot, start=0)  # node 3 accepts "v" at log position 0
     effects = leader.receive_vote(2, own_ballot, start=0)
     assert Envelope(node(2), Transfer(own_ballot)) in effects.messages
 

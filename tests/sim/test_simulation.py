@@ -1,7 +1,8 @@
 """Randomized runs: the invariants hold, and the runs exercise every fault and check.
 
-A *plan* is a run's list of faults. After them, either all nodes or only a majority are *healed*. A *read lease* lets
-the leader read without asking a quorum; the invariant "Clock independence" covers it.
+A *plan* is a run's list of faults. After them, either all nodes or only a majority are *healed*: running and connected
+again. A *read lease* lets the leader read without asking a quorum. It is the only feature whose safety depends on
+clocks, so its checks count under the invariant "Clock independence".
 """
 
 import statistics

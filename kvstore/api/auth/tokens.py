@@ -1,8 +1,8 @@
 """Auth tokens: random strings whose hashes are replicated, so that they work on every node and across restarts.
 
-Like etcd's simple tokens, they expire only when unused. Expiry is a Unix time, which a node extends through the log
-when less than the TTL is left. A token ends in the log position at which it was issued, which tells a node that does
-not know the token whether it is merely behind.
+Like etcd's simple tokens, they expire only when unused. When a token is used with less than the TTL left, the node
+replicates a later expiry time. A token has the form `<secret>.<log position when it was issued>`, so a node that does
+not know the token can tell whether its own state is merely behind.
 
 A *credential* is the number that identifies a user in the log; see `kvstore.state.auth`.
 """

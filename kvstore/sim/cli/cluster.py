@@ -20,14 +20,14 @@ from kvstore.sim.workloads.clients import Attempt, Client, Pause, Script
 
 
 def make_trace_config(nodes: int) -> WorldConfig:
-    """Return settings for readable traces: short latencies, and log writes (commits) that do not block the node."""
+    """Return settings for readable traces: short latencies, and log writes that do not block the node."""
     return WorldConfig(
         nodes=nodes,
         heartbeat_s=0.1,
         election_timeout_s=0.5,
         latency_s=0.005,
-        commit_s=0.002,
-        inline_commits=False,
+        commit_s=0.002,  # duration of a log write
+        inline_commits=False,  # the node's main loop does not wait for log writes
         checkpoint_chance=0.0,  # no random syncs of the key-value database
     )
 

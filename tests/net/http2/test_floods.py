@@ -113,7 +113,7 @@ def test_many_header_fields_count_toward_flood_limit():
     for call in range(1, 100, 2):
         connection.receive(frame(HEADERS, END_HEADERS, call, header_block()), 0.0)
     assert not connection.closed
-    for call in (101, 103):
+    for call in (101, 103):  # about 1,000 fields each, at 16 per token; the blocks differ, to miss the header cache
         connection.receive(frame(HEADERS, END_HEADERS, call, header_block() + b"\x90" * (900 + call)), 0.0)
     assert ends_with_enhance_your_calm(connection.take_output())
 

@@ -21,7 +21,7 @@ os.environ["PATH"] = f"{Path(__file__).parents[1] / '.tools/bin'}{os.pathsep}{os
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")
 
-# Their slow tests are few, but take about a minute or more.
+# Files that run for about a minute or more, although they have few slow tests.
 LONGEST_FILES = {
     "test_kill_loop",
     "test_mutants",

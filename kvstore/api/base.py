@@ -33,14 +33,14 @@ from kvstore.state.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 
 REQUEST_TIMEOUT_S: Final = 7.0  # etcd's default: five seconds plus two election timeouts
 DEADLINE_CHECK_S: Final = 0.02
-NO_LEADER_DELAY_S: Final = 0.5
+NO_LEADER_DELAY_S: Final = 0.5  # how long `NoLeaderMonitor` tolerates having no leader, by default
 
 _CLIENT_TIMEOUT_FRACTION: Final = 0.95  # leaves time for the error to reach the client
 _BUSY_GRACE_S: Final = 2.0  # time for the calls that queued behind a long apply to complete after it
 _SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_UNIT  # a read up to this size is never restarted
 _SHARED_READ_UNITS: Final = (64 << 20) // BYTES_PER_UNIT  # the memory allowance of all unfinished reads
 _UNPACED_UNITS: Final = 64  # a read this cheap, like any ordinary request, does not count towards WORK_PER_ITERATION
-_YIELD_PASSES: Final = 16  # event loop iterations
+_YIELD_PASSES: Final = 16  # a pass is one iteration of the event loop
 _YIELD_MAX_S: Final = 0.05
 _GC_STEP_ROWS: Final = 1000
 

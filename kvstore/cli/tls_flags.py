@@ -96,6 +96,7 @@ class TlsFlags:
         client = replace(
             client,
             require_certificate=self.client_cert_auth is not False or bool(client.allowed_hostnames),
+            # The trusted CA must have signed the node's certificate only if both come from `directory`.
             verify_own_certificate=not (self.cert_file or self.trusted_ca_file),
         )
         return client, peer

@@ -1,7 +1,7 @@
 """The client calls with which local clusters change their membership and enable authentication.
 
 Failures raise `ClusterError`. `certs` holds the certificates of a secured cluster, and is None for any other. Clients
-pass `pipelined=False` because the stream for batched calls costs a write to open, which a few calls do not repay.
+pass `pipelined=False` to use plain unary RPCs: opening kvclient's stream for batched calls would cost an extra write.
 """
 
 from collections.abc import Collection, Mapping, Sequence

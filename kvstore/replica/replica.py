@@ -331,7 +331,10 @@ class Replica:
             self.quarantine(error)
 
     def _dispatch(self, now: float) -> None:
-        """Propose in order of priority: a membership change, client writes, then no-ops that put a change in effect."""
+        """Propose in order of priority: a membership change, client writes, then no-ops.
+
+        The no-ops pad the log up to the slot at which a decided membership change takes effect.
+        """
         if self.membership.is_active:
             self.membership.run(now)
         self._node_session.submit()
@@ -457,7 +460,7 @@ class Replica:
                 self.quarantine(error)
 
     def _collect_responses(self, now: float) -> list[ClientResponse]:
-        """Return the responses for clients. Reads and sessions started internally are claimed by their owners."""
+        """Return the responses for clients. Reads and sessions that the replica requested for itself get none."""
         allowed = self._reads.take_allowed(Slot(self.store.applied_end))
         responses: list[ClientResponse] = [ReadAllowed(read) for read in allowed if not self._leases.claim_read(read)]
         self._leases.send_replies(now)

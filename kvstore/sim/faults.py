@@ -32,7 +32,7 @@ Links = tuple[tuple[NodeId, NodeId], ...]
 class FaultKind(enum.Enum):
     """The faults that the simulator can inject."""
 
-    # Links
+    # Links: all traffic from one node to another
     LOSS = "loss"
     DUPLICATION = "duplication"
     REORDERING = "reordering"
@@ -46,7 +46,7 @@ class FaultKind(enum.Enum):
     QUORUM_LOSS = "quorum loss"  # a star: only the links of one central node work
     CHAIN_PARTITION = "chain partition"  # the nodes form a line, and each reaches only its neighbors
     FLAPPING = "flapping"
-    # Connections
+    # Connections, also called streams; two nodes share several
     RESET = "reset"  # all connections between two nodes break
     STREAM_RESET = "stream reset"  # only some of them break
     HALF_CLOSE = "half-close"
@@ -63,7 +63,7 @@ class FaultKind(enum.Enum):
     LEADERSHIP_TRANSFER = "leadership transfer"
     # The administrator
     MEMBERSHIP = "membership"  # a node is added, promoted or removed
-    REPLACEMENT = "replacement"
+    REPLACEMENT = "replacement"  # a node with an empty disk takes the place of a member
     # Disks and clocks
     SLOW_DISK = "slow disk"
     DISK_STALL = "disk stall"

@@ -23,7 +23,7 @@ FRAME_BYTES_MAX: Final = 64 << 20
 """Size limit of a frame, and therefore of a message."""
 
 IDLE_TIMEOUT_S: Final = 8
-"""A connection is closed after this much silence at the latest; sooner if the peer answers on a new connection."""
+"""How long a silent connection is kept. It is closed sooner if a probe on a new connection finds the peer alive."""
 
 KEEPALIVE_S: Final = 0.2
 """Interval of keepalives. gRPC's own pings are not used: they queue behind data, and so time out on a slow link."""

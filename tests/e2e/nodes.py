@@ -34,7 +34,7 @@ class Node:
         return self.start("--id", node_id, "--listen-peer", self.peer, "--join", via.client, *flags, **environment)
 
     def run(self, command: Sequence[str], **environment: str) -> "Node":
-        """Kill the current process, and start `command` with an empty log."""
+        """Kill the current process, and start `command`. Its output replaces the previous `log`."""
         self.kill()
         self.command = command
         with self._log.open("wb") as log:

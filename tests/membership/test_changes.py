@@ -263,5 +263,5 @@ def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes() 
 def test_formats_change_only_with_the_cluster_version() -> None:
     """If this fails, raise `VERSION` and use the new format only once `Configuration.version` has reached it."""
     field_counts = [len(message.DESCRIPTOR.fields) for message in (Entry, PeerMessage, WireConfiguration)]
-    # The versions of the cluster, of the limits on a command's cost and of state.db.
+    # `LIMITS_VERSION` identifies the limits on a command's cost, and `FORMAT_VERSION` the state database's schema.
     assert (VERSION, LIMITS_VERSION, FORMAT_VERSION, field_counts) == (4, 1, 9, [19, 22, 11])

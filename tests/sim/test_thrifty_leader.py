@@ -1,4 +1,7 @@
-"""A simulated leader that sends messages to its fastest majority at once, and delays those to the others."""
+"""A simulated leader that sends messages to its fastest majority at once, and delays those to the others.
+
+For each read, the leader confirms its leadership with a round of heartbeats. `commit_s` is the latency of a log write.
+"""
 
 from kvproto.etcd.rpc_pb2 import RangeResponse
 

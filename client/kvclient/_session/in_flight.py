@@ -19,7 +19,7 @@ from kvclient.results import KeyValue
 
 REQUESTS_MAX: Final = 4096  # caps the server's window, and thus the span of unacknowledged sequence numbers
 DEFAULT_WINDOW_BYTES: Final = 3 * 512 * 1024  # used if the server announces no limit
-DRAIN_TIMEOUT_S: Final = 0.5
+DRAIN_TIMEOUT_S: Final = 0.5  # how long a stream that is about to be replaced waits for outstanding responses
 IDLE_MAX_S: Final = 300.0  # servers keep an idle session for ten minutes at least
 FAILOVER_AFTER_S: Final = 0.5  # how long a server may keep rejecting calls before another is tried
 

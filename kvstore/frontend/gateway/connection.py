@@ -220,6 +220,7 @@ class HttpConnection(asyncio.Protocol):
         self._on_closed()
 
     def _report_buffered(self) -> None:
+        """Update the server-wide count of buffered bytes. Above its limit, the largest connections are aborted."""
         assert self._transport is not None
         unread_bytes = 0 if self._can_write.is_set() else self._transport.get_write_buffer_size()
         self._dispatcher.buffers.update(self, self._receive_budget.bytes + unread_bytes)

@@ -40,7 +40,7 @@ _CACHE_ENTRY_BYTES_MAX: Final = 4 << 10
 _INTERNED_MAX: Final = 8  # distinct `RequestHeaders` objects kept for reuse
 
 _FIELDS_PER_TOKEN: Final = 16
-"""Header fields per flood limiter token. An ordinary request has fewer and is free."""
+"""Decoding this many fields costs one token of `FloodLimiter`'s token bucket. An ordinary request has fewer."""
 
 _MANY_RESIZES: Final = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){3}")
 """Matches three dynamic table size updates. An encoder needs at most two (RFC 7541, section 4.2)."""

@@ -28,7 +28,7 @@ def main(context: click.Context) -> None:
 
 @main.command()
 def render() -> None:
-    """Regenerate the page and charts from the saved results."""
+    """Regenerate docs/performance.md and its charts from the saved results."""
     report.update_docs()
 
 

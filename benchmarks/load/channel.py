@@ -1,6 +1,6 @@
 """A minimal gRPC client for load generation.
 
-A grpcio call costs more CPU time than either store needs to answer it, so a benchmark with grpcio would measure the
+A grpcio call costs more CPU time than kvstore or etcd needs to answer it, so a benchmark with grpcio would measure the
 client. This client implements only as much of HTTP/2 as a well-behaved server needs. Like etcd's Go client, it accepts
 frames of up to 16 KiB and compresses headers with HPACK's dynamic table.
 """

@@ -28,12 +28,12 @@ from kvstore.replica.steps import LeaseTtlResult
 from kvstore.replica.writes import Overloaded
 from kvstore.state import Store
 
-_NO_LEASE = -1
+_NO_LEASE = -1  # the remaining time reported for a lease that does not exist
 _RETRIED_MAX = 64  # retried messages whose late replies still count
 # A longer gap between loop iterations is a stall. A lease with the minimum TTL of 2 s that is renewed after a third of
 # it survives any shorter gap.
 _STALL_S = 1.2
-_STALL_GRACE_S = 1.0
+_STALL_GRACE_S = 1.0  # how long no lease expires after a stall
 _STALL_GRACE_MAX_S = 10.0
 
 

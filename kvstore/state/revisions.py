@@ -198,8 +198,8 @@ class Revisions:
     def count(self, span: Interval, rows_end: int) -> Work[int]:
         """Count the keys of an interval that were live before row `rows_end`, which the caller has pinned."""
         if (known := self.index.count_before(span, rows_end)) is not None:
-            count, changes = known
-            yield 1 + changes // 128
+            count, changes_examined = known
+            yield 1 + changes_examined // 128
             return count
         count = 0
         rest: Interval | None = span

@@ -120,7 +120,7 @@ class SnapshotSender:
         rejection = self._verify(peer, reply.connection.certificate)
         if rejection is not None:
             raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
-        member_id = node_number(peer.node_id)  # the id that operators know, without the count of replacements
+        member_id = node_number(peer.node_id)  # unlike `node_id`, this stays the same when a node is replaced
         task = asyncio.get_running_loop().create_task(self._serve(request, member_id, reply))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -1,11 +1,11 @@
 """Deliberate bugs in session ownership and backup restore.
 
-Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
+Each `Edit(function, old, new)` patches source text. The mutant's `test` must then fail.
 
 A *session* is a client's stream of writes, which it resumes after a reconnect by showing the cluster id and a secret
 token. It is unrelated to etcd's lease-based sessions.
 
-A restore *bumps* (raises) the revision according to the time, so that revisions that clients have seen are not reused.
+A restore *bumps* (raises) the revision to a value based on the clock, so that no revision seen by a client is reused.
 """
 
 from typing import Final

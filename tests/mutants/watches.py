@@ -1,6 +1,6 @@
 """Deliberate bugs in watch delivery: response boundaries, progress notifications and the event cache.
 
-Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
+Each `Edit(function, old, new)` patches source text. A random simulation must then fail.
 
 A node's `Hub` reads new events from the store and distributes them. A `Feed` caches the events for identical watches,
 and a `Stream` serves one client's gRPC stream.

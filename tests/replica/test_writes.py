@@ -5,8 +5,8 @@ node's own session. Each slot (log position) holds a batch of entries, and a *pu
 A *forward* carries a follower's writes to the leader. `cancel` returns whether a write is certain never to be proposed.
 
 `cluster.ready` returns the members, leader first. `iterate` runs one pass of a node's main loop, and `settle` runs all
-nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that a node has not
-applied. A `stalled` node's disk writes do not complete.
+nodes until they are idle, without advancing time. `applied_end` is the first slot that a node has not applied. A
+`stalled` node's disk writes do not complete. `put` writes "" by default, and `value` returns None for an absent key.
 """
 
 import pytest

@@ -46,6 +46,7 @@ class CheckerHarness:
         self.tracker = InvariantTracker()
         self.elapsed_s = 0.0
         first = Configuration(epoch=1, voters=NODES)
+        # `alpha` is the number of slots after which a new configuration takes effect.
         self.consensus = ConsensusChecker(
             self.tracker, NODES, first, alpha=4, inflight_slots_max=2, elapsed_s=lambda _: self.elapsed_s
         )
@@ -119,6 +120,7 @@ def test_detects_needless_reset_and_votes_with_corrupt_log(harness: CheckerHarne
 
 
 def test_detects_a_second_disk_for_one_acceptor(harness: CheckerHarness) -> None:
+    """`log_number` tells apart the logs that one machine has had."""
     identity = harness.consensus.identity
     identity.on_start(NODE_3, host=NODE_3, log_number=1)
     identity.on_start(NODE_3, host=NODE_3, log_number=1)

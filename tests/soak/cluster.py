@@ -17,6 +17,7 @@ from tests.waiting import WAIT_S
 
 NODE_IDS = (1, 2, 3)
 PASSWORD = "soak test"  # of the user `app`
+_APP_KEY_PREFIX = "mixed/"
 _METRICS_PORT = 2381
 _UNUSED_MAC = "02:00:00:00:00:ff"
 
@@ -70,7 +71,7 @@ class Cluster:
                 with suppress(AlreadyExists, FailedPrecondition):
                     await root.auth.add_role(name)
                 await root.auth.grant_role(name, name)
-            await root.auth.grant_permission("app", "readwrite", "mixed/", prefix=True)
+            await root.auth.grant_permission("app", "readwrite", _APP_KEY_PREFIX, prefix=True)
             await root.auth.enable()
             return (await root.auth.status()).enabled
 

@@ -64,7 +64,7 @@ def keys(response) -> str:
         (ALL | {"revision": -1}, ("abc", 3, False)),
         ({"key": b"c", "revision": 6}, ("", 0, False)),
         ({"key": b"c", "revision": 4}, ("c", 1, False)),
-        # revision filters affect neither `count` nor `more`
+        # revision filters apply before the limit, and do not affect `count`
         (ALL | {"min_mod_revision": 6}, ("ac", 3, False)),
         (ALL | {"max_mod_revision": 6}, ("ab", 3, False)),
         (ALL | {"min_create_revision": 3}, ("bc", 3, False)),

@@ -1,4 +1,4 @@
-"""Which messages a leader, node 1, withholds from the members that it does not need for a majority.
+"""A *thrifty* leader, node 1, sends at once to its fastest majority only, and to the other members at a deadline.
 
 Linearizable reads wait for a majority to answer a heartbeat. `read_round` numbers the heartbeats, and `decided_end` is
 the leader's commit position.
@@ -35,7 +35,7 @@ def answer(thrifty: ThriftySender, *, read_round: int, senders: list[int]) -> No
 
 @pytest.fixture
 def thrifty() -> ThriftySender:
-    """Return a filter for which nodes 3 and 5 are the fastest voters."""
+    """Return a sender for which nodes 3 and 5 are the fastest voters."""
     thrifty = ThriftySender()
     assert recipients(thrifty, heartbeat(1)) == PEERS
     answer(thrifty, read_round=1, senders=[LEARNER, 5, 3, 2, 4])
@@ -75,29 +75,29 @@ def accept(slot: int) -> Accept:
 
 
 @pytest.fixture
-def writing(thrifty: ThriftySender) -> ThriftySender:
-    """Return a filter for which nodes 2 and 3 vote first, although node 5 answers heartbeats faster."""
+def after_write(thrifty: ThriftySender) -> ThriftySender:
+    """Return a sender for which nodes 2 and 3 vote first, although node 5 answers heartbeats faster."""
     assert recipients(thrifty, accept(10)) == PEERS
     for sender in (LEARNER, 2, 3, 4, 5):
         thrifty.observe(sender, Accepted(BALLOT, 10, 11), VOTERS, 0.0)
     return thrifty
 
 
-def test_others_get_all_accepts_at_the_deadline(writing: ThriftySender) -> None:
-    assert recipients(writing, accept(11)) == recipients(writing, accept(12)) == [2, 3]
+def test_others_get_all_accepts_at_the_deadline(after_write: ThriftySender) -> None:
+    assert recipients(after_write, accept(11)) == recipients(after_write, accept(12)) == [2, 3]
     expected = [Envelope(peer, accept(slot)) for peer in (4, 5, LEARNER) for slot in (11, 12)]
-    assert writing.select((), DELAY_MAX_S) == expected
+    assert after_write.select((), DELAY_MAX_S) == expected
 
 
-def test_decision_does_not_overtake_its_accept(writing: ThriftySender) -> None:
-    recipients(writing, accept(11))
+def test_decision_does_not_overtake_its_accept(after_write: ThriftySender) -> None:
+    recipients(after_write, accept(11))
     decision = Envelope(4, replace(heartbeat(2), decided_end=12))
-    assert writing.select([decision], 0.0) == [Envelope(4, accept(11)), decision]
+    assert after_write.select([decision], 0.0) == [Envelope(4, accept(11)), decision]
 
 
 @pytest.mark.parametrize("message", [Forward(1, CommandBatch()), ReadIndex(1)])
-def test_follower_gets_accepts_at_once_while_it_has_clients(writing: ThriftySender, message) -> None:
-    writing.observe(4, message, VOTERS, 0.0)
-    assert recipients(writing, accept(11)) == [2, 3, 4]
-    assert set(recipients(writing, accept(12), CLIENTS_IDLE_S)) == set(PEERS)
-    assert recipients(writing, accept(13), CLIENTS_IDLE_S) == [2, 3]
+def test_follower_gets_accepts_at_once_while_it_has_clients(after_write: ThriftySender, message) -> None:
+    after_write.observe(4, message, VOTERS, 0.0)
+    assert recipients(after_write, accept(11)) == [2, 3, 4]
+    assert set(recipients(after_write, accept(12), CLIENTS_IDLE_S)) == set(PEERS)
+    assert recipients(after_write, accept(13), CLIENTS_IDLE_S) == [2, 3]

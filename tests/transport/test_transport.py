@@ -64,7 +64,7 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
         addresses = {NodeId(n): address if n == LISTENER else "127.0.0.1:1" for n in range(1, nodes + 1)}
         storage_ids = {node_id: STORAGE_IDS[node_id] for node_id in addresses}
         transport.connect(CLUSTER_ID, Configuration(1, tuple(addresses), addresses=addresses, storage_ids=storage_ids))
-        await until(lambda: min(attempts.values()) >= 3)
+        await until(lambda: min(attempts.values()) >= 3)  # a third attempt shows that the second was rejected
         await transport.close(0)
     return events
 

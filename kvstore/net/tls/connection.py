@@ -20,6 +20,7 @@ logger = logging.getLogger(__name__)
 
 _HANDSHAKE_RECORD: Final = b"\x16"
 _ALERT_RECORD: Final = b"\x15"
+_HTTP2_PREFACE_START: Final = b"PRI"
 _RECORD_BYTES_MAX: Final = 16384
 _WRITE_BYTES_MAX: Final = 256 << 10  # a `MemoryBIO` keeps the size of the most that it has ever held
 _LINGER_S: Final = 1.0
@@ -151,7 +152,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             raise TlsError("the other side answered in plaintext; its port does not use TLS")
         problem = "plaintext was sent to a port that requires TLS"
         if not self.is_closing():
-            self._socket.write(_refusal(problem, is_http2=self._first_bytes == b"PRI"))
+            self._socket.write(_refusal(problem, is_http2=self._first_bytes == _HTTP2_PREFACE_START))
         raise TlsError(problem)
 
     async def _wait_for_input(self) -> None:
@@ -182,7 +183,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         """Decrypt all complete records, and deliver them in one piece so that the application can batch."""
         self._incoming.write(data)
         if self._protocol is None:
-            self._first_bytes = self._first_bytes or data[:3]
+            self._first_bytes = self._first_bytes or data[: len(_HTTP2_PREFACE_START)]
             self._socket.pause_reading()  # until the handshake asks for more
             self._has_input.set()
             return

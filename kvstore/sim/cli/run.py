@@ -2,6 +2,7 @@
 
 A slot (log position) is *chosen* once a majority has accepted its value in one ballot, and *decided* by each node that
 learns this. A *script* is the function that drives the simulated cluster through the writes or the scenario.
+In a *round of writes*, each proposer writes once; this is unrelated to a ballot's round.
 """
 
 from collections import Counter

@@ -47,14 +47,15 @@ def _describe_event(event: events.Event) -> str:
         case events.MessageDuplicated():
             return f"{event.sender} ⇉ {event.to} #{event.copy} is a copy of #{event.number}"
         case events.CommitStarted():
-            return f"{event.node} writes {_write(event.write.records)} (write {event.write.write_id})"
+            return f"{event.node} writes {_records(event.write.records)} (write {event.write.write_id})"
         case events.CommitPersisted():
+            # A write is not reported if the process crashed before the write returned.
             unreported = "" if event.reported else " (unacknowledged)"
             return f"{event.node} has write {event.write.write_id} on disk{unreported}"
         case events.CommitLost():
             # A write that reached the disk is still lost if an earlier one did not.
             note = " (after a lost write)" if event.reached_disk else ""
-            return f"{event.node} loses write {event.write.write_id}{note}: {_write(event.write.records)}"
+            return f"{event.node} loses write {event.write.write_id}{note}: {_records(event.write.records)}"
         case events.LogReset():
             return f"{event.node} resets its log: {event.reason}"
         case events.TimerFired():
@@ -132,7 +133,7 @@ def describe_message(message: events.AnyMessage) -> str:
             return f"Accepted {ballot} slots [{start}, {end})"
         case paxos.Nack(promised):
             return f"Nack, promised {promised}"
-        case paxos.Heartbeat():
+        case paxos.Heartbeat():  # `read_round` numbers the heartbeats, and is unrelated to the ballot's round
             return f"Heartbeat {message.ballot} round {message.read_round}, decided below {message.decided_end}"
         case paxos.HeartbeatReply():
             reply = f"HeartbeatReply {message.ballot} round {message.read_round}, decided below {message.decided_end}"
@@ -268,7 +269,7 @@ def _with_lease(lease: int) -> str:
     return f" with lease {lease}" if lease else ""
 
 
-def _write(records: tuple[Record, ...]) -> str:
+def _records(records: tuple[Record, ...]) -> str:
     return ", ".join(map(_record, records))
 
 

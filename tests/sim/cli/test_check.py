@@ -50,6 +50,7 @@ def test_printed_command_reproduces_violation(monkeypatch: pytest.MonkeyPatch, o
 
 @pytest.mark.slow
 def test_fired_min_fails_on_low_coverage() -> None:
+    """`--fired-min` is the number of times that each fault type must occur."""
     output = invoke("check --seeds 1 --faults crash --nodes 3 --fired-min 1000", exit_code=1)
     assert "insufficient coverage: crash fired" in output
 

@@ -3,8 +3,8 @@
 The wire format is described in https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md. Failures are returned
 as values, and say whether the server can have seen the request.
 
-Two kinds of received frames bypass h2. It would copy DATA several times, so this module delivers that and keeps the
-receive windows. After GOAWAY, it would reject the responses that are still due.
+Two kinds of received frames bypass h2: DATA, which h2 would copy several times, and GOAWAY, after which h2 would reject
+the responses that are still due. This module therefore does the flow control for received data itself.
 """
 
 import asyncio
@@ -152,13 +152,13 @@ class Stream:
             self.fail(Code.INTERNAL, "the server exceeded the flow control window")
         start = 0
         while start < len(data) and not self._has_ended:
-            body = start + _MESSAGE_HEADER_BYTES - len(self._header)
-            self._header += data[start:body]
+            body_start = start + _MESSAGE_HEADER_BYTES - len(self._header)
+            self._header += data[start:body_start]
             if self._header[0]:
                 self.fail(Code.INTERNAL, "malformed response: not an uncompressed gRPC message")
                 return
-            start = body + int.from_bytes(self._header) - self._body.tell()
-            self._body.write(data[body:start])
+            start = body_start + int.from_bytes(self._header) - self._body.tell()
+            self._body.write(data[body_start:start])
             if start > len(data):
                 break
             message, self._header, self._body = self._body.getvalue(), b"", io.BytesIO()
@@ -443,16 +443,16 @@ class Connection(asyncio.BufferedProtocol):
     def _receive_frames(self, received: memoryview) -> None:
         """Handle the complete frames, and move the rest to the start of the buffer."""
         start = 0
-        while self.failure is None and (body := start + _FRAME_HEADER_BYTES) <= len(received):
+        while self.failure is None and (body_start := start + _FRAME_HEADER_BYTES) <= len(received):
             size_high, size_low, kind, flags, stream_id = _FRAME_HEADER.unpack_from(received, start)
             if (size := size_high << 16 | size_low) > FRAME_BYTES_MAX:
                 raise ProtocolError(f"frame of {size} bytes")
-            if (end := body + size) > len(received):
+            if (end := body_start + size) > len(received):
                 break
             if kind == _DATA:
-                self._on_data(stream_id & _STREAM_ID_MAX, flags, received[body:end])
+                self._on_data(stream_id & _STREAM_ID_MAX, flags, received[body_start:end])
             elif kind == _GOAWAY and size >= _GOAWAY_TEXT.start:
-                payload = bytes(received[body:end])
+                payload = bytes(received[body_start:end])
                 detail = payload[_GOAWAY_TEXT].decode(errors="replace")
                 self._on_goaway(int.from_bytes(payload[:4]) & _STREAM_ID_MAX, detail)
             else:

@@ -130,8 +130,8 @@ class NodeState:
     """A node's launch settings and its current or last process."""
 
     node_id: int
-    client: str
-    peer: str
+    client: str  # host:port on which it serves clients
+    peer: str  # host:port on which it serves other nodes
     command: tuple[str, ...]
     environment: dict[str, str] = field(default_factory=dict)
     log: str

@@ -9,9 +9,10 @@ Everything that remains to be done is recorded in the configuration, so any lead
 members, promotes learners that have caught up, and raises the cluster version once every member supports a newer one.
 
 A slot is a position in the replicated log. α (`alpha`) is the fixed number of slots after which a decided membership
-change takes effect. An *epoch* is the sequence number of a membership configuration. Its `storage_ids` name the members
-that have started at least once, `promoting` the learners that are to become voters, and `leaving` the former voters
-being removed.
+change takes effect. A configuration's `epoch` is its sequence number. Its `storage_ids` name the members that have
+started at least once, `promoting` the learners that are to become voters, `leaving` the former voters being removed,
+and `change_ids` the latest requests that led to it. Operators know a member by its *node number*; a replacement keeps
+that number but gets a new `NodeId`.
 """
 
 from collections.abc import Callable
@@ -197,7 +198,7 @@ class Coordinator:
     def run(self, current: Configuration, now: float) -> bool:
         """Answer requests and propose the next configuration if possible. Return whether a leader has more to do."""
         progress = self._paxos.progress()
-        if progress is None:
+        if progress is None:  # this node is not the leader
             self._requests.clear()
         else:
             if self._may_propose(current, progress):
@@ -212,7 +213,7 @@ class Coordinator:
             or current.leaving
             or any(member in current.storage_ids for member in current.promoting)
             or current.version < self._paxos.version
-            or len(self._paxos.configurations()) > 1
+            or len(self._paxos.configurations()) > 1  # a decided change is not yet in effect
         )
 
     def _is_settled(self, current: Configuration, progress: ClusterProgress) -> bool:

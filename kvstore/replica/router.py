@@ -81,7 +81,8 @@ class Router:
         """Mark a peer as reachable."""
         self._reachable[node_id] = None
         if node_id == self._paxos.leader:
-            self._writes.resend(proposals=())  # forwarded writes may have been lost with the old connection
+            # Resend only the forwarded writes, which may have been lost with the old connection.
+            self._writes.resend(proposals=())
 
     def link_lost(self, node_id: NodeId) -> None:
         """Mark a peer as unreachable."""

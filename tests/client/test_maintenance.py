@@ -51,10 +51,10 @@ def test_snapshot_is_private_even_after_an_interrupted_download(client, tmp_path
 
 def test_snapshot_has_valid_checksum(client, tmp_path):
     client.put("a", "1")
-    steps = []
+    received_bytes = []
     path = tmp_path / "backup.db"
-    size = client.maintenance.snapshot(path, progress=lambda *byte_counts: steps.append(byte_counts))
+    size = client.maintenance.snapshot(path, progress=lambda received, _remaining: received_bytes.append(received))
     data = path.read_bytes()
-    assert len(data) == size == steps[-1][0]
+    assert len(data) == size == received_bytes[-1]
     assert hashlib.sha256(data[:-32]).digest() == data[-32:]
     assert list(tmp_path.iterdir()) == [path]

@@ -1,8 +1,9 @@
 """A harness for one Paxos core: the test plays the peers, disk and clock, and inspects the effects.
 
 The *core* is a node's `Paxos` object, and *effects* are the messages, log writes and decisions that it outputs.
-`decided_end` is the first slot (log position) not known to be decided. A *configuration* is a member list, numbered by
-its *epoch*; a `schedule` lists configurations with the slots at which they take effect.
+`decided_end` is the first slot (log position) not known to be decided, and `first_slot` the oldest one still in the
+log. A *configuration* is a member list, numbered by its *epoch*; a `schedule` lists configurations with the slots at
+which they take effect.
 """
 
 from random import Random

@@ -9,6 +9,7 @@ import pytest
 from kvclient import Client
 from kvproto import paxos_pb2 as pb
 
+from kvstore.net.ports import PORTS_PER_NODE
 from kvstore.paxos.membership import Join, next_configuration
 from kvstore.storage.interface import STORAGE_ID_BYTES
 from kvstore.testing.cluster import InProcessCluster
@@ -45,7 +46,8 @@ def connect_as_root(cluster, node_id=1) -> Client:
 
 def peer_address(cluster, node_id: int) -> str:
     first_port = int(cluster.endpoint(1).partition(":")[2])
-    return f"{NODE_HOST}:{first_port + 10 * (node_id - 1) + 1}"
+    client_port = first_port + PORTS_PER_NODE * (node_id - 1)
+    return f"{NODE_HOST}:{client_port + 1}"
 
 
 @pytest.fixture(scope="module")

@@ -20,6 +20,7 @@ NOW_MS = 1_800_000_000_000
 
 
 def restore(bootstrap_time_ms: int = NOW_MS) -> tuple[sqlite3.Connection, Store]:
+    """Return a small backup as it is after the restored cluster's first start, which bumps the revision."""
     connection = sqlite3.connect(":memory:")
     store = Store(connection)
     run_all(store, OpenSession(token_hash=b"hash"), put(b"a", b"1"), put(b"b"), delete(b"b"))

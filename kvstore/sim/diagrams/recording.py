@@ -159,7 +159,8 @@ class Recorder:
         self.chosen_ballots: dict[Slot, Ballot] = {}
         self.leader_ballots: list[str] = []
         self._configuration_at = configuration_at
-        self._acceptors: dict[NodeId, NodeId] = {}  # the id under which each node votes; a new log gets a new one
+        # The acceptor id under which each node votes. A node that rejoins after losing its log gets a new id.
+        self._acceptors: dict[NodeId, NodeId] = {}
         self._in_flight: dict[int, Arrow] = {}
         self._deliveries = {node: deque[Arrow](maxlen=_RECENT_DELIVERIES_MAX) for node in self.nodes}
         self._voters: dict[tuple[Slot, Ballot], set[NodeId]] = {}
@@ -180,7 +181,7 @@ class Recorder:
             case events.MessageDropped():
                 self.drop_counts[event.cause.value] += 1
                 self._end_arrow(event.number, event.cause.value)
-            case events.CommitPersisted():
+            case events.CommitPersisted():  # a write to the node's own log is durable
                 for record in event.write.records:
                     self._record_durable(event.node, record)
             case events.CommitLost():

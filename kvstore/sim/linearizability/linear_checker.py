@@ -5,6 +5,7 @@ returns every recorded response. Every response carries a revision, so only the 
 need a position. `decided_log` takes it from the replicas' logs; without logs, `unknown_writes` searches for it.
 
 The write that created revision r has position 2r, and the requests that read that revision have position 2r + 1.
+An *operation* is one attempt by a client; a *request* groups an operation with its retries.
 """
 
 import itertools

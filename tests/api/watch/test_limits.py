@@ -168,7 +168,7 @@ def test_large_revision_is_delivered_whole(joins_after_steps):
     same_feed.watch(b"k", b"l", prev_kv=True, start_revision=revision)
     own_feed.watch(b"k", b"m", prev_kv=True, start_revision=revision)
     harness.settle()
-    deletions = [f"{revision} -{key.decode()} (v)" for key in KEYS]
+    deletions = [f"{revision} -{key.decode()} (v)" for key in KEYS]  # "(v)" is the previous value
     last = [f"{revision + 1} k=next"]
     for client in (live, same_feed, own_feed):
         responses = [list(map(format_event, response.events)) for response in client.take() if response.events]

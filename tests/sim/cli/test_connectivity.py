@@ -17,7 +17,8 @@ DISTINCT_GRAPHS = drop_isomorphic(generate_graphs())
 
 def test_graph_counts() -> None:
     assert Counter(graph.nodes for graph in set(generate_graphs())) == {5: 1024, 3: 64}
-    assert sum(graph.nodes == 5 for graph in DISTINCT_GRAPHS) == 90  # Rooted graphs on five nodes: OEIS A000666.
+    # Only followers are interchangeable, so these are the graphs on five nodes rooted at the leader: OEIS A000666.
+    assert sum(graph.nodes == 5 for graph in DISTINCT_GRAPHS) == 90
 
 
 def test_graph_text_round_trip() -> None:

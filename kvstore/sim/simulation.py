@@ -104,8 +104,7 @@ class SimulationConfig:
             kinds = tuple(kind for kind in kinds if kind is not FaultKind.CLOCK_JUMP)
             world = replace(world, lease_ms=_lease_ms(world), clock_drift=_CLOCK_DRIFT)
         option_rng = Random(f"{seed} retention")  # noqa: S311
-        # With `inline_commits`, a node blocks on its log writes instead of running them in the background.
-        if world.inline_commits and option_rng.random() < _SHORT_LOG_CHANCE:
+        if world.blocks_on_log_writes and option_rng.random() < _SHORT_LOG_CHANCE:
             world = replace(world, log_slots_max=option_rng.choice((32, 48, 96)))
         if Random(f"{seed} history").random() < _COMPACTIONS_CHANCE:  # noqa: S311
             world = replace(world, history_s=2 * world.election_timeout_s)
@@ -131,7 +130,7 @@ class SimulationConfig:
             keys=rng.choice((2, 5, 12)),
             # The divisor is roughly the number of operations in the run.
             think_s=(clients - _LEASE_HOLDERS) * safety_s / rng.choice((350.0, 500.0, 750.0)),
-            heal_majority_only=world.inline_commits and not changes_members and rng.random() < 0.3,
+            heal_majority_only=world.blocks_on_log_writes and not changes_members and rng.random() < 0.3,
             await_lease_expiry=Random(f"{seed} end").random() < _LEASE_EXPIRY_CHANCE,  # noqa: S311
         )
         if membership_profile:
@@ -448,7 +447,7 @@ def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_pr
         batch_entries_max=rng.choice((1, 4, 512)),
         latency_s=rng.choice((0.0003, 0.001, 0.003)),
         commit_s=rng.choice((0.0005, 0.002, 0.005)),
-        inline_commits=rng.random() < 0.6,
+        blocks_on_log_writes=rng.random() < 0.6,
         checkpoint_chance=rng.choice((0.01, 0.1)),
         # Either far longer than a run, or short enough for idle clients' deduplication sessions to expire.
         session_ttl_s=rng.choice((600.0, 600.0, 4 * election_timeout_s)),

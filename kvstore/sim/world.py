@@ -56,7 +56,7 @@ class WorldConfig:
         backlog_bytes_max: Size of decided but unapplied entries at which a node stops accepting new ones.
         latency_s: Mean one-way network latency.
         commit_s: Mean latency of a log write.
-        inline_commits: Whether a node's main loop blocks on each log write, instead of running on meanwhile.
+        blocks_on_log_writes: Whether a node's main loop blocks on each log write, instead of running on meanwhile.
         thrifty_leader: Whether a busy leader delays messages to members outside its fastest majority.
         lease_ms: Duration of the lease under which a leader reads without asking a quorum; 0 disables it.
         clock_drift: Largest relative difference between two clocks' rates; 0 for exact clocks.
@@ -80,7 +80,7 @@ class WorldConfig:
     backlog_bytes_max: int = 32 << 20
     latency_s: float = 0.001
     commit_s: float = 0.001
-    inline_commits: bool = True
+    blocks_on_log_writes: bool = True
     thrifty_leader: bool = False
     lease_ms: int = 0
     clock_drift: float = 0.0
@@ -474,6 +474,6 @@ def _settings(config: WorldConfig) -> ProcessSettings:
             history=HistoryRetention(seconds=config.history_s),
         ),
         limits=config.limits,
-        inline_commits=config.inline_commits,
+        blocks_on_log_writes=config.blocks_on_log_writes,
         thrifty_leader=config.thrifty_leader,
     )

@@ -134,7 +134,7 @@ class Member(Process):
         self.iterations.append([])
         while not stalled and self._disk_events.step():
             pass
-        self.current.run_iteration(inline_commits=not stalled)
+        self.current.run_iteration(blocks_on_log_writes=not stalled)
         while not stalled and self._disk_events.step():
             pass
         return self.iterations[-1] or self.iterations.pop()
@@ -239,7 +239,7 @@ class Cluster:
             paxos=paxos_config,
             replica=ReplicaConfig(node_id=nodes[0], incarnation=1, retry_s=RETRY_S, **limits),  # type: ignore[arg-type]
             limits=Limits(responses_per_session_max=session_window),
-            inline_commits=False,
+            blocks_on_log_writes=False,
         )
         self.consensus = ConsensusChecker(
             InvariantTracker(),

@@ -90,7 +90,7 @@ def test_interrupted_write_is_not_corruption() -> None:
 def test_writes_after_a_torn_write_are_lost() -> None:
     lost_after_gap = 0
     for seed in range(1, 13):
-        world = start_world(seed=seed, inline_commits=False)  # nodes keep running while log writes are pending
+        world = start_world(seed=seed, blocks_on_log_writes=False)
         leader = elect(world)
         follower = any_follower(world)
         world.processes[follower].disk.slowdowns[1] = 1e6  # a latency factor that keeps writes pending; any key works

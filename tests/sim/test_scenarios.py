@@ -119,7 +119,7 @@ def test_requests_and_failover_complete_at_high_latency() -> None:
 
 def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
     """A leader with a slow disk applies slots accepted by its peers and crashes before they learn the last decision."""
-    world = start_world(inline_commits=False)  # nodes keep running while their log writes are pending
+    world = start_world(blocks_on_log_writes=False)
     old = elect(world)
     write(world, old, b"k", b"before")
     assert world.run_until(lambda: world.caught_up(world.node_ids), within_s=1.0)

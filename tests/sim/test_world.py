@@ -2,7 +2,7 @@
 
 A `World` is a simulated cluster. `applied_end` and `committed_end` are the first slots that a node has not applied and
 not committed to its SQLite database. The `Commit*` events instead concern writes to its Paxos log. Such a write takes
-about `commit_s` seconds, and with `inline_commits` the node does nothing else meanwhile.
+about `commit_s` seconds, and with `blocks_on_log_writes` the node does nothing else meanwhile.
 """
 
 import pytest
@@ -130,7 +130,7 @@ def test_committed_state_survives_process_crash() -> None:
 def test_pending_write_may_or_may_not_survive_crash(inline: bool) -> None:
     outcomes = {"lost": 0, "persisted": 0}
     for seed in range(1, 17):
-        world = start_world(seed=seed, commit_s=0.05, inline_commits=inline)
+        world = start_world(seed=seed, commit_s=0.05, blocks_on_log_writes=inline)
         events = record(world)
         leader = elect(world)
         send(world, leader, Put(b"k", b"1"))

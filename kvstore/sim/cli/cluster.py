@@ -27,7 +27,7 @@ def make_trace_config(nodes: int) -> WorldConfig:
         election_timeout_s=0.5,
         latency_s=0.005,
         commit_s=0.002,  # duration of a log write
-        inline_commits=False,  # the node's main loop does not wait for log writes
+        blocks_on_log_writes=False,
         checkpoint_chance=0.0,  # no random syncs of the key-value database
     )
 

@@ -69,7 +69,7 @@ _DEADLINE_SLACK_S: Final = 1e-6  # so that rounding never fires a timer before i
 class ProcessSettings:
     """Settings shared by all nodes. Each node substitutes its own id in `paxos` and `replica` when it starts.
 
-    With `inline_commits` a node waits for each log write within the iteration, as the server does. Without it,
+    With `blocks_on_log_writes` a node waits for each log write within the iteration, as the server does. Without it,
     iterations continue and several writes may be pending at a crash, which `Paxos` also supports.
 
     With `thrifty_leader` a busy leader delays messages to members outside its fastest majority, like the server.
@@ -78,7 +78,7 @@ class ProcessSettings:
     paxos: PaxosConfig
     replica: ReplicaConfig
     limits: Limits
-    inline_commits: bool
+    blocks_on_log_writes: bool
     thrifty_leader: bool = False
 
 
@@ -123,7 +123,7 @@ class Incarnation:
         intercept: Callable[[Step], bool],
     ) -> None:
         self._node_id = node_id
-        self._inline_commits = settings.inline_commits
+        self._blocks_on_log_writes = settings.blocks_on_log_writes
         self._thrifty = ThriftySender() if settings.thrifty_leader else None
         self._scheduler = scheduler
         self._clock = clock
@@ -252,9 +252,9 @@ class Incarnation:
 
     # The loop
 
-    def run_iteration(self, *, inline_commits: bool) -> None:
-        """Run an iteration now and set `inline_commits`, for tests that drive the node without the scheduler."""
-        self._inline_commits = inline_commits
+    def run_iteration(self, *, blocks_on_log_writes: bool) -> None:
+        """Run an iteration now and set `blocks_on_log_writes`, for tests that drive the node without the scheduler."""
+        self._blocks_on_log_writes = blocks_on_log_writes
         self._iterate()
 
     def wake(self) -> None:
@@ -374,7 +374,7 @@ class Incarnation:
 
     def _commit(self, write: Write) -> None:
         self._hit_failpoint("commit.before")
-        self._blocked = self._inline_commits
+        self._blocked = self._blocks_on_log_writes
         if not self._disk.commit(write, then=lambda: self._on_persisted(write)):
             self._kill("disk error")
 

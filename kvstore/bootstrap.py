@@ -227,7 +227,7 @@ def recover_replica(
     Args:
         log: The open log of a bootstrapped cluster. It is truncated if the state is ahead of it.
         store: The open state machine.
-        paxos_config: Consensus settings. The node id and alpha (reconfiguration delay) are taken from the log.
+        paxos_config: Consensus settings. The node id and reconfiguration delay are taken from the log.
         replica_config: Replica settings. The node id and incarnation (start count) are taken from the log.
         rng: Source of election jitter.
         now: Monotonic time in seconds.
@@ -259,7 +259,12 @@ def recover_replica(
     )
     return Replica(
         replace(replica_config, node_id=log.acceptor_id, incarnation=identity.incarnation),
-        make_paxos(replace(paxos_config, node_id=log.acceptor_id, alpha=cluster.alpha), durable, rng=rng, now=now),
+        make_paxos(
+            replace(paxos_config, node_id=log.acceptor_id, reconfig_delay_slots=cluster.reconfig_delay_slots),
+            durable,
+            rng=rng,
+            now=now,
+        ),
         store,
         configurations=durable.configurations,
         known_configuration=cluster.configuration,

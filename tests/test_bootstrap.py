@@ -37,7 +37,9 @@ GARBAGE = b"this is no database" * 100
 def store_initial_members(log: SqliteAcceptorLog, size: int) -> None:
     peers = {NodeId(number): f"127.0.0.1:{number}" for number in range(1, size + 1)}
     storage_ids = dict.fromkeys(peers, log.identity.storage_id)
-    log.store_cluster_info(ClusterInfo(cluster_id=b"cluster1", storage_ids=storage_ids, peers=peers, alpha=64))
+    log.store_cluster_info(
+        ClusterInfo(cluster_id=b"cluster1", storage_ids=storage_ids, peers=peers, reconfig_delay_slots=64)
+    )
 
 
 def recover(log: SqliteAcceptorLog, store: Store) -> Replica:

@@ -23,7 +23,7 @@ from kvproto.status import Code
 
 from kvstore.api.backend import Backend
 from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut, write_error
-from kvstore.paxos.types import VERSION_ENTRY_OPTIONS
+from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
 from kvstore.state.auth import ANONYMOUS
 from kvstore.state.errors import LimitExceeded, RequestRejected
 from kvstore.state.results import Rejection, Result
@@ -312,7 +312,10 @@ class Service:
     def txn_limit_for_entry(self) -> int:
         """Return the value for `Entry.txn_operations_max`: this node's limit, once every member can read that field."""
         limit = self._backend.limits.txn_operations_max
-        if limit == TXN_OPERATIONS_MAX or self._backend.configuration().version < VERSION_ENTRY_OPTIONS:
+        if (
+            limit == TXN_OPERATIONS_MAX
+            or self._backend.configuration().version < CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
+        ):
             return 0  # stands for the default limit
         return limit
 

@@ -23,7 +23,7 @@ from kvproto.etcd.rpc_pb2 import (
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, TooManyRequests, write_error
 from kvstore.api.lease import grant_entry
-from kvstore.paxos.types import VERSION_ENTRY_OPTIONS
+from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
 from kvstore.state import PutBatchResult, Rejection, txn_is_readonly
 from kvstore.state.auth import AccessDenied
 from kvstore.state.errors import RequestRejected
@@ -79,7 +79,7 @@ class BatchService(Service):
         if len(puts) > 1 and not any(put.prev_kv or put.ignore_value or put.ignore_lease for put in puts):
             leases = [put.lease for put in puts]
             # Members that run an older release do not support leases in a `put_batch`.
-            if not any(leases) or self._backend.configuration().version >= VERSION_ENTRY_OPTIONS:
+            if not any(leases) or self._backend.configuration().version >= CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS:
                 entry = Entry()
                 entry.put_batch.keys.extend([put.key for put in puts])
                 entry.put_batch.values.extend([put.value for put in puts])

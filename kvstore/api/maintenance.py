@@ -35,7 +35,7 @@ from kvproto.status import Code
 
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, NoLeader, SnapshotFailed, TimedOut
-from kvstore.paxos.types import VERSION_ENTRY_OPTIONS, node_number
+from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS, node_number
 from kvstore.state.errors import RequestRejected
 
 ETCD_API_VERSION = "3.6.0"
@@ -84,7 +84,7 @@ class MaintenanceService(Service):
         await self._check_call(context)
         if request.action != AlarmRequest.GET:
             # Older releases reject an alarm for member 0 (no member in particular), and all replicas must agree.
-            is_upgraded = self._backend.configuration().version >= VERSION_ENTRY_OPTIONS
+            is_upgraded = self._backend.configuration().version >= CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
             return await self._write(Entry(alarm=request, allows_member_zero=is_upgraded), AlarmResponse, context)
         # Listing bypasses the log, because `etcdctl endpoint health` does it with every probe.
         await self._read_barrier(context)

@@ -20,7 +20,7 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.membership import ChangeOutcome, Join, Reason, Refusal
-from kvstore.paxos.types import NODE_NUMBER_MAX, VERSION, Configuration, generation_of
+from kvstore.paxos.types import LATEST_CLUSTER_VERSION, NODE_NUMBER_MAX, Configuration, generation_of
 from kvstore.storage.interface import STORAGE_ID_BYTES, AcceptorLog, ClusterInfo
 from kvstore.transport.codec import (
     configuration_from_wire,
@@ -80,7 +80,7 @@ class Joiner:
         is_learner: bool = False,
         replace: bool = False,
         auto_join: bool = False,
-        version: int = VERSION,
+        version: int = LATEST_CLUSTER_VERSION,
     ) -> None:
         assert log.cluster_info is None, "the node has already joined"
         if has_data and not must_rejoin(log):
@@ -149,7 +149,7 @@ class Joiner:
                 cluster_id=reply.cluster_id,
                 storage_ids=initial.storage_ids,
                 peers=initial.addresses,
-                alpha=reply.alpha,  # log positions after which a membership change takes effect
+                reconfig_delay_slots=reply.reconfig_delay_slots,
                 lease_ms=initial.lease_ms,
                 version=initial.version,
                 generation=generation_of(member),  # the count of this node's earlier logs
@@ -209,7 +209,7 @@ def join_reply(cluster: ClusterInfo, outcome: ChangeOutcome) -> pb.JoinReply:
     """Build the reply to a joining node from the outcome of its change."""
     return pb.JoinReply(
         cluster_id=cluster.cluster_id,
-        alpha=cluster.alpha,
+        reconfig_delay_slots=cluster.reconfig_delay_slots,
         initial=configuration_to_wire(cluster.initial_configuration),
         configuration=configuration_to_wire(outcome.configuration),
         refusal=None if outcome.refusal is None else refusal_to_wire(outcome.refusal),

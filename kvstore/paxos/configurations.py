@@ -6,8 +6,8 @@ leader always knows the voters of a slot that it proposes in.
 A configuration is *active* while it applies to an undecided slot. Phase 1 and leadership confirmation cover all
 undecided slots, so they need a *joint quorum*: a majority of every active configuration.
 
-α (`alpha`) is a number of slots, fixed at cluster bootstrap. `decided_end` is the first log position (slot) not known
-to be decided. An *epoch* is the sequence number of a membership configuration.
+α (`reconfig_delay_slots`) is a number of slots, fixed at cluster bootstrap. `decided_end` is the first log position
+(slot) not known to be decided. An *epoch* is the sequence number of a membership configuration.
 """
 
 from collections.abc import Collection, Mapping
@@ -25,9 +25,9 @@ def is_quorum(configuration: Configuration, nodes: Collection[NodeId]) -> bool:
 class ConfigurationSchedule:
     """Maps each slot to the configuration in effect there."""
 
-    def __init__(self, entries: tuple[EffectiveConfiguration, ...], *, alpha: int) -> None:
+    def __init__(self, entries: tuple[EffectiveConfiguration, ...], *, reconfig_delay_slots: int) -> None:
         assert entries, "at least one configuration is required"
-        self._alpha = alpha
+        self._reconfig_delay_slots = reconfig_delay_slots
         self._entries = list(entries)
         self._assert_ordered()
 
@@ -60,7 +60,7 @@ class ConfigurationSchedule:
         """
         if configuration.epoch <= self._entries[-1].configuration.epoch:
             return False
-        self._entries.append(EffectiveConfiguration(Slot(slot + self._alpha), configuration))
+        self._entries.append(EffectiveConfiguration(Slot(slot + self._reconfig_delay_slots), configuration))
         self._assert_ordered()
         return True
 

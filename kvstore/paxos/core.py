@@ -7,8 +7,8 @@ The value of a slot (log position) is *chosen* once a quorum has accepted it, an
 The slot is *decided*, Raft's *committed*, once this node knows its chosen value and all earlier ones. `decided_end` is
 the first undecided slot, and the *window* limits the proposed but undecided slots.
 
-Each member list, or *configuration*, is numbered by its *epoch* and takes effect α (`alpha`) slots after the one that
-decides it. The *cluster version* says which protocol features all members support.
+Each member list, or *configuration*, is numbered by its *epoch* and takes effect α (`reconfig_delay_slots`) slots after
+the one that decides it. The *cluster version* says which protocol features all members support.
 """
 
 from random import Random
@@ -303,9 +303,9 @@ class Paxos:
         return self._config.clock_drift_max
 
     @property
-    def alpha(self) -> int:
+    def reconfig_delay_slots(self) -> int:
         """The number of slots after its own at which a decided configuration takes effect."""
-        return self._config.alpha
+        return self._config.reconfig_delay_slots
 
     def configurations(self) -> tuple[EffectiveConfiguration, ...]:
         """Return the configurations that apply to undecided slots."""

@@ -39,7 +39,9 @@ class Learner:
         self._config = config
         self._acceptor = acceptor
         self._on_decided = on_decided
-        self.configurations = ConfigurationSchedule(recovered.configurations, alpha=config.alpha)
+        self.configurations = ConfigurationSchedule(
+            recovered.configurations, reconfig_delay_slots=config.reconfig_delay_slots
+        )
         self.configurations.prune(recovered.decided_end)
         self.decided_end = recovered.decided_end
         self.cache_start = recovered.decided_end  # first decided slot still in memory
@@ -190,7 +192,9 @@ class Learner:
         self._decided.clear()
         self.decided_end = self.cache_start = self._snapshot_end = decided_end
         self._cached_bytes = 0
-        self.configurations = ConfigurationSchedule(configurations, alpha=self._config.alpha)
+        self.configurations = ConfigurationSchedule(
+            configurations, reconfig_delay_slots=self._config.reconfig_delay_slots
+        )
         self.configurations.prune(decided_end)
         self.decide_learned()
 

@@ -22,9 +22,9 @@ from dataclasses import dataclass, replace
 from typing import Final, assert_never
 
 from kvstore.paxos.types import (
+    LATEST_CLUSTER_VERSION,
     NODE_NUMBER_MAX,
-    VERSION,
-    VERSION_MIN,
+    OLDEST_CLUSTER_VERSION,
     Configuration,
     NodeId,
     acceptor_id,
@@ -65,7 +65,7 @@ class Join:
     replace: bool = False
     replaced_storage_ids: tuple[bytes, ...] = ()
     was_member: bool = False
-    version: int = VERSION
+    version: int = LATEST_CLUSTER_VERSION
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +165,7 @@ def next_epoch(changed: Configuration, *, change_id: str = "") -> Configuration:
     return replace(changed, epoch=changed.epoch + 1, change_ids=(*changed.change_ids, change_id)[-CHANGE_IDS_MAX:])
 
 
-def exit_reason(configuration: Configuration, node_id: NodeId, *, version: int = VERSION) -> str | None:
+def exit_reason(configuration: Configuration, node_id: NodeId, *, version: int = LATEST_CLUSTER_VERSION) -> str | None:
     """Return why a node that was once admitted can no longer take part in the cluster, or None if it can."""
     number = node_number(node_id)
     if node_id in configuration.members:
@@ -182,10 +182,10 @@ def check_version(configuration: Configuration, number: int, version: int) -> st
     """Return an error message if a node that supports cluster versions up to `version` is too old."""
     if version >= configuration.version:
         return None
-    if version < VERSION_MIN:  # Such a release predates cluster versions, which a rolling upgrade needs.
+    if version < OLDEST_CLUSTER_VERSION:  # Such a release predates cluster versions, which a rolling upgrade needs.
         return (
             f"node {number} runs an earlier release with peer protocol {version}, which cannot share a cluster "
-            f"with protocol {VERSION_MIN} or later; stop and upgrade all nodes"
+            f"with protocol {OLDEST_CLUSTER_VERSION} or later; stop and upgrade all nodes"
         )
     return (
         f"node {number} supports version {version}, but the cluster is at version {configuration.version}; upgrade it"

@@ -10,7 +10,7 @@ A *read lease* is a period in which no other leader can be elected, so the leade
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from kvstore.paxos.types import VERSION, Ballot, NodeId, Slot, Value
+from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Ballot, NodeId, Slot, Value
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +119,7 @@ class HeartbeatReply:
     decided_end: Slot
     lease_s: float = 0.0
     durable_epoch: int = 0
-    version: int = VERSION
+    version: int = LATEST_CLUSTER_VERSION
 
 
 @dataclass(frozen=True, slots=True)

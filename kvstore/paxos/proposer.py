@@ -4,8 +4,8 @@
 recovered in phase 1, and then takes new proposals. It steps down when it sees a higher ballot or loses its quorum. The
 proposer reaches the local acceptor only through messages, like any other acceptor. `decided_end` is the first undecided
 slot, and the *window* is the range of slots from there that may be in flight. Times are in seconds. A *configuration*
-is a member list. It takes effect `alpha` slots after the one that decides it, and the leader *pads* the slots in
-between with no-ops. A *joint quorum* is a majority of each configuration that applies to an undecided slot.
+is a member list. It takes effect `reconfig_delay_slots` after the one that decides it, and the leader *pads* the slots
+in between with no-ops. A *joint quorum* is a majority of each configuration that applies to an undecided slot.
 
 A value is *chosen* once a quorum has accepted it. Its slot is *decided* once this node knows that value and all earlier
 ones. A large promise arrives in several *pages*.
@@ -80,7 +80,7 @@ class Proposer:
         if self._leader_state is not None:
             assert self._leader_state.ballot == promised, "the leader promised another ballot but did not step down"
             for slot in self._leader_state.in_flight:
-                assert self._learner.decided_end <= slot < self._learner.decided_end + self._config.alpha
+                assert self._learner.decided_end <= slot < self._learner.decided_end + self._config.reconfig_delay_slots
 
     # Phase 1
 

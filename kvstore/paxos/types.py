@@ -24,17 +24,17 @@ ReadId = NewType("ReadId", int)
 NODE_NUMBER_MAX: Final = 2**31 - 1
 _GENERATION_SHIFT: Final = 32
 
-VERSION: Final = 4
+LATEST_CLUSTER_VERSION: Final = 4
 """The highest cluster version that this release supports.
 
 A new command, message or snapshot format needs a new version, and may be used only once `Configuration.version` has
 reached it.
 """
-VERSION_MIN: Final = 3
+OLDEST_CLUSTER_VERSION: Final = 3
 """The version of a cluster that was created by a release whose `Configuration` had no version field."""
-VERSION_AUTH: Final = 4
+CLUSTER_VERSION_WITH_AUTH: Final = 4
 """The version that introduced users, roles and tokens."""
-VERSION_ENTRY_OPTIONS: Final = 4
+CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS: Final = 4
 """The version that added three optional fields to log entries.
 
 They hold the --max-txn-ops limit, the leases of a batch of puts, and whether an alarm may name no member (id 0).
@@ -84,7 +84,7 @@ class Payload:
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """Cluster membership. A configuration decided in slot s takes effect at slot s + `PaxosConfig.alpha`.
+    """Cluster membership. A configuration decided in slot s takes effect at slot s + `reconfig_delay_slots`.
 
     Attributes:
         epoch: One more than the epoch of the configuration that this one was derived from.
@@ -110,7 +110,7 @@ class Configuration:
     promoting: tuple[NodeId, ...] = ()
     leaving: tuple[NodeId, ...] = ()
     removed: tuple[NodeId, ...] = ()
-    version: int = VERSION_MIN
+    version: int = OLDEST_CLUSTER_VERSION
     change_ids: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
@@ -158,7 +158,7 @@ class WindowFull(PaxosError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PaxosConfig:
-    """One node's consensus settings. Only `alpha` must be the same on all nodes.
+    """One node's consensus settings. Only `reconfig_delay_slots` must be the same on all nodes.
 
     Attributes:
         heartbeat_s: Heartbeat interval.
@@ -166,7 +166,8 @@ class PaxosConfig:
         timeout_growth_max: Factor by which a slow network may stretch the time allowed for an election.
         announce_delay_s: How long the leader waits to piggyback a decision on an Accept before it sends a heartbeat.
         clock_drift_max: Assumed bound on the drift between two clocks, as a fraction of elapsed time.
-        alpha: Number of slots after which a decided configuration takes effect ("Paxos Made Simple", §3).
+        reconfig_delay_slots: Number of slots after which a decided configuration takes effect (α in "Paxos Made
+            Simple", §3).
         inflight_slots_max: The leader's window: the limit on proposed but undecided slots.
         page_entries_max: Entry limit of one Promise or Decided message.
         page_bytes_max: Size limit of one Promise or Decided message.
@@ -181,13 +182,13 @@ class PaxosConfig:
     timeout_growth_max: float = 10.0
     announce_delay_s: float = 0.005
     clock_drift_max: float = 0.1
-    alpha: int = 64
+    reconfig_delay_slots: int = 64
     inflight_slots_max: int = 16
     page_entries_max: int = 256
     page_bytes_max: int = 1 << 20
     cached_slots_max: int = 4096
     cached_bytes_max: int = 64 << 20
-    version: int = VERSION
+    version: int = LATEST_CLUSTER_VERSION
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_s < self.election_timeout_s:
@@ -199,5 +200,8 @@ class PaxosConfig:
             raise ValueError(f"timeout_growth_max ({self.timeout_growth_max:g}) must be at least 1")
         if not 0 <= self.clock_drift_max < 1:
             raise ValueError(f"clock_drift_max ({self.clock_drift_max}) must be from 0 to less than 1")
-        if not 1 <= self.inflight_slots_max <= self.alpha:
-            raise ValueError(f"inflight_slots_max ({self.inflight_slots_max}) must be from 1 to alpha ({self.alpha})")
+        if not 1 <= self.inflight_slots_max <= self.reconfig_delay_slots:
+            raise ValueError(
+                f"inflight_slots_max ({self.inflight_slots_max}) must be from 1 to "
+                f"reconfig_delay_slots ({self.reconfig_delay_slots})"
+            )

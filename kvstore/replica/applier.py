@@ -5,7 +5,8 @@ of a command. Consensus does not depend on the state machine, so heartbeats and 
 
 The budget is in work units of about one small row write each; `Work` is a generator that yields the units it spends.
 The store's `applied_end` and `durable_end` are its first slot that is not applied, and not synced to disk,
-respectively. A *configuration* is a member list, which takes effect `alpha` slots after the one that decides it.
+respectively. A *configuration* is a member list, which takes effect `reconfig_delay_slots` after the one that decides
+it.
 """
 
 from collections import Counter, deque
@@ -83,7 +84,7 @@ class Applier:
 
     def load_configurations(self, configurations: tuple[EffectiveConfiguration, ...]) -> None:
         """Start from the store's configurations. Those of `Paxos` may come from slots that are not applied yet."""
-        self._schedule = ConfigurationSchedule(configurations, alpha=self._paxos.alpha)
+        self._schedule = ConfigurationSchedule(configurations, reconfig_delay_slots=self._paxos.reconfig_delay_slots)
         self.checkpoint_slot: float = self._schedule.newest.from_slot
         """Call `checkpoint_configuration` once the slots below this one are applied."""
 

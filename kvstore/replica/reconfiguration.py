@@ -8,11 +8,11 @@ members would be needed again. Only a settled change is acknowledged or followed
 Everything that remains to be done is recorded in the configuration, so any leader can continue: it drops leaving
 members, promotes learners that have caught up, and raises the cluster version once every member supports a newer one.
 
-A slot is a position in the replicated log. α (`alpha`) is the fixed number of slots after which a decided membership
-change takes effect. A configuration's `epoch` is its sequence number. Its `storage_ids` name the members that have
-started at least once, `promoting` the learners that are to become voters, `leaving` the former voters being removed,
-and `change_ids` the latest requests that led to it. Operators know a member by its *node number*; a replacement keeps
-that number but gets a new `NodeId`.
+A slot is a position in the replicated log. α (`reconfig_delay_slots`) is the fixed number of slots after which a
+decided membership change takes effect. A configuration's `epoch` is its sequence number. Its `storage_ids` name the
+members that have started at least once, `promoting` the learners that are to become voters, `leaving` the former voters
+being removed, and `change_ids` the latest requests that led to it. Operators know a member by its *node number*; a
+replacement keeps that number but gets a new `NodeId`.
 """
 
 from collections.abc import Callable

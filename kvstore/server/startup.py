@@ -43,7 +43,7 @@ from kvstore.transport.wire import JOIN_METHOD, MalformedMessage
 
 logger = logging.getLogger(__name__)
 
-_ALPHA: Final = PaxosConfig(node_id=NodeId(1)).alpha  # log positions until a membership change takes effect
+_RECONFIG_DELAY_SLOTS: Final = PaxosConfig(node_id=NodeId(1)).reconfig_delay_slots
 _MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"
 _QUERY_TIMEOUT_S: Final = 2.0
 # The leader needs one election timeout to see that the node to replace is down.
@@ -128,7 +128,7 @@ class Startup:
             cluster_id=outcome.cluster_id,
             storage_ids=outcome.storage_ids,
             peers=bootstrap.peers,
-            alpha=_ALPHA,
+            reconfig_delay_slots=_RECONFIG_DELAY_SLOTS,
             lease_ms=self._config.lease_ms,
         )
         self._log.store_cluster_info(cluster)

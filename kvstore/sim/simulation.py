@@ -433,14 +433,14 @@ def _lease_ms(world: WorldConfig) -> int:
 def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_profile: bool) -> WorldConfig:
     election_timeout_s = rng.choice((0.3, 0.5, 1.0))
     # The number of slots after which a decided membership change takes effect.
-    alpha = rng.choice((2, 2, 3, 4) if membership_profile else (2, 4, 16, 64))
+    reconfig_delay_slots = rng.choice((2, 2, 3, 4) if membership_profile else (2, 4, 16, 64))
     world = WorldConfig(
         nodes=nodes,
         voters=rng.randint((nodes + 1) // 2, max(1, nodes - 1)) if changes_members else None,
         heartbeat_s=election_timeout_s / rng.choice((4, 5) if membership_profile else (4, 6, 10)),
         election_timeout_s=election_timeout_s,
-        alpha=alpha,
-        inflight_slots_max=rng.randint(1, alpha),
+        reconfig_delay_slots=reconfig_delay_slots,
+        inflight_slots_max=rng.randint(1, reconfig_delay_slots),
         page_entries_max=rng.choice((1, 2, 256)),
         cached_slots_max=rng.choice((1, 4, 16, 64)),
         pending_max=rng.choice((2, 8, 16384)),

@@ -50,7 +50,7 @@ class WorldConfig:
     Attributes:
         nodes: Number of machines.
         voters: Number of founding members; None for all. The other machines are empty until a node joins on them.
-        alpha: Number of slots after which a decided membership change takes effect.
+        reconfig_delay_slots: Number of slots after which a decided membership change takes effect.
         page_entries_max: Limit on the log entries in one Promise or catch-up message.
         apply_work_max: How much a node applies per loop iteration, in units of about one small row write.
         backlog_bytes_max: Size of decided but unapplied entries at which a node stops accepting new ones.
@@ -70,7 +70,7 @@ class WorldConfig:
     voters: int | None = None
     heartbeat_s: float = 0.1
     election_timeout_s: float = 1.0
-    alpha: int = 64
+    reconfig_delay_slots: int = 64
     inflight_slots_max: int = 16
     page_entries_max: int = 256
     cached_slots_max: int = 64
@@ -127,14 +127,14 @@ class World:
         disk_rngs = {node_id: self.rng(f"disk {node_id}") for node_id in self.node_ids}
         cluster = bootstrapped_cluster(
             {node_id: disk_rngs[node_id] for node_id in self.initial_members},
-            alpha=config.alpha,
+            reconfig_delay_slots=config.reconfig_delay_slots,
             lease_ms=config.lease_ms,
         )
         self.consensus: ConsensusChecker = ConsensusChecker(
             self.tracker,
             self.initial_members,
             cluster.initial_configuration,
-            alpha=config.alpha,
+            reconfig_delay_slots=config.reconfig_delay_slots,
             inflight_slots_max=config.inflight_slots_max,
             elapsed_s=lambda node_id: self.processes[self.consensus.identity.host_of(node_id)].clock.elapsed_s,
         )
@@ -455,7 +455,7 @@ def _settings(config: WorldConfig) -> ProcessSettings:
             node_id=placeholder_id,
             heartbeat_s=config.heartbeat_s,
             election_timeout_s=config.election_timeout_s,
-            alpha=config.alpha,
+            reconfig_delay_slots=config.reconfig_delay_slots,
             inflight_slots_max=config.inflight_slots_max,
             page_entries_max=config.page_entries_max,
             cached_slots_max=config.cached_slots_max,

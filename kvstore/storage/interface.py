@@ -11,7 +11,7 @@ from typing import Protocol
 
 from kvstore.paxos.durability import AcceptedValue, Write
 from kvstore.paxos.messages import DecidedEntry
-from kvstore.paxos.types import VERSION, Ballot, Configuration, NodeId, Slot, acceptor_id
+from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Ballot, Configuration, NodeId, Slot, acceptor_id
 from kvstore.storage.errors import WrongCluster
 
 STORAGE_ID_TIME_BYTES = 6
@@ -43,7 +43,7 @@ class ClusterInfo:
     Attributes:
         peers: Peer address (`host:port`) of each initial member.
         storage_ids: The `Identity.storage_id` of each initial member.
-        alpha: Number of slots after which a decided configuration takes effect.
+        reconfig_delay_slots: Number of slots after which a decided configuration takes effect.
         lease_ms: Read lease duration; 0 disables lease reads.
         version: The initial cluster version, which determines the commands and formats that members may use.
         generation: How many earlier logs had this node's `--id`. The two numbers form the id under which it votes.
@@ -54,9 +54,9 @@ class ClusterInfo:
     cluster_id: bytes
     storage_ids: Mapping[NodeId, bytes]
     peers: Mapping[NodeId, str]
-    alpha: int
+    reconfig_delay_slots: int
     lease_ms: int = 0
-    version: int = VERSION
+    version: int = LATEST_CLUSTER_VERSION
     generation: int = 0
     latest: Configuration | None = None
 
@@ -200,7 +200,7 @@ class AcceptorLog(Protocol):
 
 def validate_cluster_info(stored: ClusterInfo | None, given: ClusterInfo, identity: Identity) -> bool:
     """Return whether `given` still has to be stored. Raise `WrongCluster` if it contradicts `stored` or `identity`."""
-    assert given.alpha > 0, f"alpha must be positive, not {given.alpha}"
+    assert given.reconfig_delay_slots > 0, f"reconfig_delay_slots must be positive, not {given.reconfig_delay_slots}"
     assert given.cluster_id, "the cluster id is empty"
     if stored is not None:
         if stored.cluster_id != given.cluster_id:

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from kvstore.paxos.types import VERSION_MIN, Ballot, NodeId, Slot
+from kvstore.paxos.types import OLDEST_CLUSTER_VERSION, Ballot, NodeId, Slot
 from kvstore.storage.errors import CorruptMeta
 from kvstore.storage.interface import ClusterInfo, Identity, ReplacedLog
 from kvstore.storage.records import Anchor, configuration_from_json, configuration_to_json
@@ -103,7 +103,7 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
         "cluster_id": cluster_info.cluster_id.hex(),
         _STORAGE_IDS: {str(node): storage_id.hex() for node, storage_id in cluster_info.storage_ids.items()},
         "peers": {str(node): address for node, address in cluster_info.peers.items()},
-        "alpha": cluster_info.alpha,  # log positions after which a membership change takes effect
+        "alpha": cluster_info.reconfig_delay_slots,
         "lease_ms": cluster_info.lease_ms,  # duration of the leader's read lease
         "version": cluster_info.version,  # the initial cluster version
         "generation": cluster_info.generation,  # how many logs this node had before
@@ -142,9 +142,9 @@ def _decode_cluster_info(fields: dict[str, Any]) -> ClusterInfo:
         cluster_id=bytes.fromhex(fields["cluster_id"]),
         storage_ids={NodeId(int(node)): bytes.fromhex(storage_id) for node, storage_id in fields[_STORAGE_IDS].items()},
         peers={NodeId(int(node)): address for node, address in fields["peers"].items()},
-        alpha=fields["alpha"],
+        reconfig_delay_slots=fields["alpha"],
         lease_ms=fields["lease_ms"],
-        version=fields.get("version", VERSION_MIN),
+        version=fields.get("version", OLDEST_CLUSTER_VERSION),
         generation=fields.get("generation", 0),
         latest=configuration_from_json(fields["latest"]) if fields.get("latest") else None,
     )

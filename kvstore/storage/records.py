@@ -18,7 +18,17 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, assert_never
 
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record
-from kvstore.paxos.types import VERSION_MIN, ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
+from kvstore.paxos.types import (
+    OLDEST_CLUSTER_VERSION,
+    ZERO_BALLOT,
+    Ballot,
+    Configuration,
+    NodeId,
+    Noop,
+    Payload,
+    Slot,
+    Value,
+)
 from kvstore.storage.errors import BrokenChain, CorruptRecord, MissingRecord, UnknownFormat
 
 # Values of Row.kind. LEARN stores a chosen value without voting for it. RECOVERY_DONE is explained under `Anchor`.
@@ -92,7 +102,7 @@ def configuration_from_json(fields: dict[str, Any]) -> Configuration:
         promoting=tuple(fields.get("promoting", ())),
         leaving=tuple(fields.get("leaving", ())),
         removed=tuple(fields.get("removed", ())),
-        version=fields.get("version", VERSION_MIN),
+        version=fields.get("version", OLDEST_CLUSTER_VERSION),
         change_ids=tuple(fields.get("change_ids", ())),
     )
 

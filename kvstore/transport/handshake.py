@@ -20,11 +20,11 @@ from typing import Final
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.membership import check_version, format_nodes
-from kvstore.paxos.types import VERSION, Configuration, NodeId, node_number
+from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Configuration, NodeId, node_number
 from kvstore.transport.codec import configuration_from_wire, configuration_to_wire
 from kvstore.transport.wire import NUMBER_MAX, MalformedMessage
 
-PROTOCOL_VERSION: Final = VERSION
+PROTOCOL_VERSION: Final = LATEST_CLUSTER_VERSION
 
 
 class Channel(enum.Enum):
@@ -58,7 +58,7 @@ class Handshake:
     to_node_id: NodeId
     channel: Channel
     address: str = ""
-    version: int = VERSION
+    version: int = LATEST_CLUSTER_VERSION
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,7 +70,7 @@ class HandshakeContext:
     configuration: Configuration
     incarnation_seen: int
     log_sequence_seen: int
-    version: int = VERSION
+    version: int = LATEST_CLUSTER_VERSION
 
 
 @dataclass(frozen=True, slots=True)

@@ -571,15 +571,15 @@ class JoinRequest(_message.Message):
     def __init__(self, join: _Optional[_Union[JoinMember, _Mapping]] = ..., cluster_id: _Optional[bytes] = ...) -> None: ...
 
 class JoinReply(_message.Message):
-    __slots__ = ("cluster_id", "alpha", "initial", "configuration", "refusal")
+    __slots__ = ("cluster_id", "reconfig_delay_slots", "initial", "configuration", "refusal")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
-    ALPHA_FIELD_NUMBER: _ClassVar[int]
+    RECONFIG_DELAY_SLOTS_FIELD_NUMBER: _ClassVar[int]
     INITIAL_FIELD_NUMBER: _ClassVar[int]
     CONFIGURATION_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     cluster_id: bytes
-    alpha: int
+    reconfig_delay_slots: int
     initial: Configuration
     configuration: Configuration
     refusal: Refusal
-    def __init__(self, cluster_id: _Optional[bytes] = ..., alpha: _Optional[int] = ..., initial: _Optional[_Union[Configuration, _Mapping]] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ...) -> None: ...
+    def __init__(self, cluster_id: _Optional[bytes] = ..., reconfig_delay_slots: _Optional[int] = ..., initial: _Optional[_Union[Configuration, _Mapping]] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ...) -> None: ...

@@ -16,7 +16,7 @@ from kvproto.session_pb2 import Leader
 
 from kvstore.api import ApiError, Context, HeaderFields, NodeLimits, NodeStatus, SessionSink
 from kvstore.paxos.membership import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
-from kvstore.paxos.types import VERSION, Configuration
+from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Configuration
 from kvstore.state import Rejection, Result, SessionOpened, Store
 
 CLUSTER_ID = 0xC1
@@ -33,7 +33,12 @@ def members(*voters: int, learners: tuple[int, ...] = ()) -> Configuration:
     addresses = {n: f"127.0.0.1:{2370 + 10 * n}" for n in voters + learners}
     # A member counts as started once it has a storage id, which identifies its data directory.
     return Configuration(
-        1, voters, learners, addresses, storage_ids={n: bytes([n]) * 16 for n in addresses}, version=VERSION
+        1,
+        voters,
+        learners,
+        addresses,
+        storage_ids={n: bytes([n]) * 16 for n in addresses},
+        version=LATEST_CLUSTER_VERSION,
     )
 
 

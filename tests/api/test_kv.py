@@ -14,7 +14,7 @@ from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, NodeLimits
 from kvstore.api.kv import KvService
-from kvstore.paxos.types import VERSION_ENTRY_OPTIONS
+from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
 from kvstore.state.validation import REQUEST_BYTES_MAX
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header
 from tests.state.helpers import compact, delete, get, put, txn
@@ -230,10 +230,10 @@ def test_request_ends_at_shorter_timeout(method, request_, server_s, client_s):
 
 
 def test_raised_transaction_limit_waits_for_all_members_to_be_upgraded():
-    """`VERSION_ENTRY_OPTIONS` is the first cluster version in which a log entry can carry `--max-txn-ops`."""
+    """In older cluster versions, a log entry cannot carry `--max-txn-ops`."""
     replica, request = FakeReplica(), txn(success=[put(b"%d" % number) for number in range(200)])
     replica.limits = NodeLimits(txn_operations_max=200)
-    replica.members = replace(replica.members, version=VERSION_ENTRY_OPTIONS - 1)
+    replica.members = replace(replica.members, version=CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS - 1)
     assert "too many operations" in api_error(KvService(replica).txn(request, Context()))[1]
-    replica.members = replace(replica.members, version=VERSION_ENTRY_OPTIONS)
+    replica.members = replace(replica.members, version=CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS)
     assert asyncio.run(KvService(replica).txn(request, Context())).succeeded

@@ -16,7 +16,7 @@ import pytest
 from kvproto.etcd import rpc_pb2 as rpc
 
 import kvstore
-from kvstore.paxos.types import VERSION
+from kvstore.paxos.types import LATEST_CLUSTER_VERSION
 from tests.e2e.clusters import KV_SERVER
 from tests.e2e.nodes import Node, machines
 from tests.waiting import until_blocking
@@ -254,17 +254,24 @@ def test_joiner_reports_that_peers_cannot_reach_it(nodes: Nodes) -> None:
 def test_rolling_upgrade_then_old_nodes_are_refused(nodes: Nodes, tmp_path: Path) -> None:
     """The next release is a copy of this one with a higher version."""
     types = shutil.copytree(Path(kvstore.__file__).parent, tmp_path / "next" / "kvstore") / "paxos" / "types.py"
-    types.write_text(types.read_text().replace(f"\nVERSION: Final = {VERSION}", f"\nVERSION: Final = {VERSION + 1}"))
+    types.write_text(
+        types.read_text().replace(
+            f"\nLATEST_CLUSTER_VERSION: Final = {LATEST_CLUSTER_VERSION}",
+            f"\nLATEST_CLUSTER_VERSION: Final = {LATEST_CLUSTER_VERSION + 1}",
+        )
+    )
     upgraded = {"PYTHONPATH": str(tmp_path / "next"), "PYTHONSAFEPATH": "1"}
     one, two, three, *_ = nodes.values()
     bootstrap(one, two)
 
     one.restart(**upgraded).wait_voting().put("mixed")
-    assert f"cluster_version={VERSION + 1}" not in one.log
+    assert f"cluster_version={LATEST_CLUSTER_VERSION + 1}" not in one.log
     assert two.restart(**upgraded).wait_voting().get() == "mixed"
-    until_blocking(lambda: f"cluster_version={VERSION + 1}" in two.log)
+    until_blocking(lambda: f"cluster_version={LATEST_CLUSTER_VERSION + 1}" in two.log)
 
-    both_versions = f"supports version {VERSION}, but the cluster is at version {VERSION + 1}"
+    both_versions = (
+        f"supports version {LATEST_CLUSTER_VERSION}, but the cluster is at version {LATEST_CLUSTER_VERSION + 1}"
+    )
     assert both_versions in three.join(3, one).wait_exit(2)
     assert both_versions in two.restart().wait_exit(2)
 

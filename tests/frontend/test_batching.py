@@ -16,7 +16,7 @@ from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, etcd_methods
 from kvstore.frontend.admission import Quota, QuotaShare
-from kvstore.paxos.types import VERSION_ENTRY_OPTIONS
+from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
 from kvstore.sim.workloads.actions import expand_entries
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica
 from tests.frontend.helpers import Server, connect, serve
@@ -74,8 +74,11 @@ async def test_batch_shares_one_entry_or_read_barrier():
 
 
 async def test_leased_puts_share_an_entry_once_all_members_are_upgraded():
-    """A batch of puts can carry leases only from cluster version `VERSION_ENTRY_OPTIONS` on."""
-    for version, entries in ((VERSION_ENTRY_OPTIONS - 1, 3), (VERSION_ENTRY_OPTIONS, 1)):
+    """A batch of puts can carry leases only from cluster version `CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS` on."""
+    for version, entries in (
+        (CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS - 1, 3),
+        (CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS, 1),
+    ):
         async with serve() as server, http2_client(server) as client:
             replica = server.replica
             replica.members = replace(replica.members, version=version)

@@ -18,7 +18,7 @@ from kvstore.bootstrap import SnapshotNeeded, recover_replica
 from kvstore.membership.join import Joiner, join_reply, parse_join
 from kvstore.paxos.effects import Role
 from kvstore.paxos.membership import Change, ChangeOutcome, Join, exit_reason
-from kvstore.paxos.types import VERSION, Configuration, NodeId, PaxosConfig, node_number
+from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Configuration, NodeId, PaxosConfig, node_number
 from kvstore.replica import steps
 from kvstore.replica.config import ReplicaConfig
 from kvstore.state import Store
@@ -55,7 +55,7 @@ class Node:
         self.log = MemoryAcceptorLog.open(self.disk, node_id=self.number, rng=rng)
         self.store = VolatileStore()
         self.exit_reason: str | None = None
-        self.version = VERSION
+        self.version = LATEST_CLUSTER_VERSION
 
     @property
     def configuration(self) -> Configuration:
@@ -92,7 +92,7 @@ class Cluster:
             cluster_id=CLUSTER_ID,
             storage_ids={node.number: node.log.identity.storage_id for node in self.nodes.values()},
             peers={node.number: f"node{node.number}:1" for node in self.nodes.values()},
-            alpha=8,  # log positions after which a membership change takes effect
+            reconfig_delay_slots=8,
             lease_ms=lease_ms,  # duration of the leader's read lease
         )
         for node in self.nodes.values():

@@ -23,7 +23,7 @@ from kvstore.paxos.membership import (
     UpdateMember,
 )
 from kvstore.paxos.messages import Accept, Decided
-from kvstore.paxos.types import NODE_NUMBER_MAX, VERSION, Configuration, Noop, Slot
+from kvstore.paxos.types import LATEST_CLUSTER_VERSION, NODE_NUMBER_MAX, Configuration, Noop, Slot
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.reconfiguration import PROMOTION_LAG_SLOTS_MAX
 from kvstore.state.results import Rejection
@@ -251,17 +251,17 @@ def test_only_corrupt_voters_block_writes() -> None:
 def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes() -> None:
     cluster = Cluster()
     for number in (1, 2, 3):
-        assert cluster.leader().configuration.version == VERSION
-        cluster.stop(number).version = VERSION + 1
+        assert cluster.leader().configuration.version == LATEST_CLUSTER_VERSION
+        cluster.stop(number).version = LATEST_CLUSTER_VERSION + 1
         cluster.start(cluster[number])
         cluster.run(3.0)
-    assert [node.configuration.version for node in cluster.running.values()] == [VERSION + 1] * 3
-    with pytest.raises(JoinFailed, match=f"version {VERSION}, .* version {VERSION + 1}"):
+    assert [node.configuration.version for node in cluster.running.values()] == [LATEST_CLUSTER_VERSION + 1] * 3
+    with pytest.raises(JoinFailed, match=f"version {LATEST_CLUSTER_VERSION}, .* version {LATEST_CLUSTER_VERSION + 1}"):
         cluster.join(4)
 
 
 def test_formats_change_only_with_the_cluster_version() -> None:
-    """If this fails, raise `VERSION` and use the new format only once `Configuration.version` has reached it."""
+    """If this fails, raise `LATEST_CLUSTER_VERSION` and use the new format only once the cluster has reached it."""
     field_counts = [len(message.DESCRIPTOR.fields) for message in (Entry, PeerMessage, WireConfiguration)]
     # `LIMITS_VERSION` identifies the limits on a command's cost, and `FORMAT_VERSION` the state database's schema.
-    assert (VERSION, LIMITS_VERSION, FORMAT_VERSION, field_counts) == (4, 1, 9, [19, 22, 11])
+    assert (LATEST_CLUSTER_VERSION, LIMITS_VERSION, FORMAT_VERSION, field_counts) == (4, 1, 9, [19, 22, 11])

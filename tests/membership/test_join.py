@@ -44,7 +44,10 @@ def test_data_and_settings_outlive_the_initial_member(lease_ms: int) -> None:
     assert node.store.get(b"key")[0] == b"value"
     assert node.store.state_hash == cluster[2].store.state_hash
     # Both are fixed at bootstrap: the read lease, and the log positions after which a membership change takes effect.
-    assert (node.configuration.lease_ms, node.log.cluster_info.alpha) == (lease_ms, cluster[1].log.cluster_info.alpha)
+    assert (node.configuration.lease_ms, node.log.cluster_info.reconfig_delay_slots) == (
+        lease_ms,
+        cluster[1].log.cluster_info.reconfig_delay_slots,
+    )
 
 
 def test_promotion_does_not_stall_writes_for_a_read_lease() -> None:

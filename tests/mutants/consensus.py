@@ -3,7 +3,7 @@
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
 A *vote* is an acceptance in phase 2; a *learned* value was copied from a peer that knew it to be decided. The *decided
-end* is the first slot that a node has not decided. A configuration (member list) takes effect *alpha* slots after it is
+end* is the first slot that a node has not decided. A configuration (member list) takes effect some slots after it is
 decided. The *window* limits a leader's undecided proposals. A large promise is sent in several *pages*. A slot is
 *chosen* once a quorum has voted for its value; a node *decides* the chosen slots in log order.
 """
@@ -229,9 +229,9 @@ MUTANTS: Final = (
         test="tests/paxos/test_membership.py::test_slot_is_chosen_by_its_own_configuration",
     ),
     Mutant(
-        "activates a configuration without the alpha delay",
-        Edit(ConfigurationSchedule.decide, "slot + self._alpha", "slot + 1"),
-        test="tests/paxos/test_membership.py::test_configuration_takes_effect_after_alpha_slots",
+        "activates a configuration without the reconfiguration delay",
+        Edit(ConfigurationSchedule.decide, "slot + self._reconfig_delay_slots", "slot + 1"),
+        test="tests/paxos/test_membership.py::test_configuration_takes_effect_after_reconfig_delay",
     ),
     Mutant(
         "proposes before the new configuration's voters have promised",

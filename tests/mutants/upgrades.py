@@ -2,8 +2,8 @@
 
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
-`VERSION_ENTRY_OPTIONS` is the cluster version from which a log entry may carry the --max-txn-ops limit, the leases of a
-batch of puts, or an alarm for member 0, which means no member in particular.
+`CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS` is the cluster version from which a log entry may carry the --max-txn-ops
+limit, the leases of a batch of puts, or an alarm for member 0, which means no member in particular.
 """
 
 from typing import Final
@@ -29,12 +29,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "logs a transaction limit that some members cannot read",
-        Edit(Service.txn_limit_for_entry, "VERSION_ENTRY_OPTIONS", "0"),
+        Edit(Service.txn_limit_for_entry, "CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS", "0"),
         test="tests/api/test_kv.py::test_raised_transaction_limit_waits_for_all_members_to_be_upgraded",
     ),
     Mutant(
         "batches leased puts although some members would ignore the leases",
-        Edit(BatchService._put_entries, "VERSION_ENTRY_OPTIONS", "0"),
+        Edit(BatchService._put_entries, "CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS", "0"),
         test="tests/frontend/test_batching.py::test_leased_puts_share_an_entry_once_all_members_are_upgraded",
     ),
     Mutant(

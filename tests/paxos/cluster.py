@@ -3,8 +3,8 @@
 The simulator's consensus checker observes every core, so any violated safety invariant fails the test.
 
 A *core* is one node's `Paxos` object, which returns its I/O as *effects*. A name that ends in `_end` is an exclusive
-bound on slots (log positions). A *configuration* is a member list, in effect `alpha` slots after the one that decides
-it.
+bound on slots (log positions). A *configuration* is a member list, in effect `reconfig_delay_slots` after the one that
+decides it.
 """
 
 from collections import deque
@@ -99,7 +99,7 @@ class Cluster:
             InvariantTracker(),
             self.nodes,
             self.initial_configuration,
-            alpha=config.alpha,
+            reconfig_delay_slots=config.reconfig_delay_slots,
             inflight_slots_max=config.inflight_slots_max,
             elapsed_s=self.clock,
         )
@@ -377,7 +377,9 @@ class Cluster:
     def _stored_configurations(self, node: Node) -> tuple[EffectiveConfiguration, ...]:
         """Return the configurations that the node's state machine would hold."""
         schedule = [
-            entry for entry in self.checker.configurations if entry.from_slot - node.config.alpha < node.applied_end
+            entry
+            for entry in self.checker.configurations
+            if entry.from_slot - node.config.reconfig_delay_slots < node.applied_end
         ]
         while len(schedule) > 1 and schedule[1].from_slot <= node.applied_end:
             del schedule[0]

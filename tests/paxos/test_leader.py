@@ -4,7 +4,7 @@ A ballot is (round, node id). `decided_end` is a node's first undecided slot (lo
 in its log. A new leader must propose again in the slots [start_slot, end_slot). A long promise arrives in *pages*.
 
 A value is *chosen* once a quorum has accepted it; a node *decides* chosen values in slot order. A configuration (set of
-voters) takes effect `alpha` slots after the slot that holds it. `read_round` numbers the leader's heartbeats.
+voters) takes effect `reconfig_delay_slots` after the slot that holds it. `read_round` numbers the leader's heartbeats.
 """
 
 import pytest
@@ -130,7 +130,7 @@ def make_leader(
             ),
         )
     if schedule is None:
-        schedule = ConfigurationSchedule((EffectiveConfiguration(slot(0), config_of(1, 2, 3)),), alpha=8)
+        schedule = ConfigurationSchedule((EffectiveConfiguration(slot(0), config_of(1, 2, 3)),), reconfig_delay_slots=8)
     return LeaderState(node(1), phase_one, schedule, decided_end=slot(decided_end), now=0.0)
 
 
@@ -201,8 +201,8 @@ def test_last_quorum_contact_is_monotonic() -> None:
 
 
 def test_read_index_covers_retired_configuration() -> None:
-    """The voters change at slot 8 (`alpha`). The old ones no longer confirm reads, so a read must see their slots."""
-    schedule = ConfigurationSchedule((EffectiveConfiguration(slot(0), config_of(1, 2, 3)),), alpha=8)
+    """The voters change at slot 8. The old ones no longer confirm reads, so a read must see their slots."""
+    schedule = ConfigurationSchedule((EffectiveConfiguration(slot(0), config_of(1, 2, 3)),), reconfig_delay_slots=8)
     leader = make_leader(schedule=schedule)
     leader.add_read(ReadId(1), index=slot(0))
     leader.read_round = 1

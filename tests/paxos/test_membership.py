@@ -1,8 +1,8 @@
 """Membership changes: which configuration applies to a slot, and which quorums each operation needs.
 
-A *configuration* is a member list, numbered by its *epoch*. It takes effect `alpha` slots after the one that decides
-it, and is *active* while it applies to an undecided slot. A *joint quorum* is a majority of each active one. `spare`
-nodes run but are not members yet.
+A *configuration* is a member list, numbered by its *epoch*. It takes effect `reconfig_delay_slots` after the one that
+decides it, and is *active* while it applies to an undecided slot. A *joint quorum* is a majority of each active one.
+`spare` nodes run but are not members yet.
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
 ballot is (round, node id). `decided_end` is the first undecided slot (log position). `read_round` numbers a leader's
@@ -33,7 +33,7 @@ from kvstore.paxos.types import ZERO_BALLOT, Configuration, Payload, WindowFull
 from tests.paxos.cluster import Cluster
 from tests.paxos.harness import Harness, ballot, config_of, empty_promise, node, payload, slot, start_read, to_all
 
-ALPHA = 4
+RECONFIG_DELAY_SLOTS = 4
 TWO_CONFIGURATIONS = (
     EffectiveConfiguration(slot(0), config_of(1, 2, 3)),
     EffectiveConfiguration(slot(20), config_of(1, 4, 5, epoch=2)),
@@ -41,7 +41,9 @@ TWO_CONFIGURATIONS = (
 
 
 def make_schedule(*entries: tuple[int, Configuration]) -> ConfigurationSchedule:
-    return ConfigurationSchedule(tuple(EffectiveConfiguration(slot(s), c) for s, c in entries), alpha=ALPHA)
+    return ConfigurationSchedule(
+        tuple(EffectiveConfiguration(slot(s), c) for s, c in entries), reconfig_delay_slots=RECONFIG_DELAY_SLOTS
+    )
 
 
 @pytest.mark.parametrize(
@@ -72,7 +74,7 @@ def test_quorums_intersect(size: int) -> None:
     assert all(set(one) & set(other) for one, other in itertools.combinations(quorums, 2))
 
 
-def test_configuration_takes_effect_after_alpha_slots() -> None:
+def test_configuration_takes_effect_after_reconfig_delay() -> None:
     schedule = make_schedule((0, config_of(1, 2, 3)))
     schedule.decide(slot(2), config_of(1, 2, 4, epoch=2))
     assert [schedule.at(slot(s)).epoch for s in (0, 2, 5, 6, 100)] == [1, 1, 1, 2, 2]
@@ -170,7 +172,7 @@ def test_read_needs_joint_quorum() -> None:
 
 def test_slot_is_chosen_by_its_own_configuration() -> None:
     """Nodes 1, 2, 3 vote on slots 0 to 3. Nodes 1, 4, 5 vote from slot 4 on, and must promise first."""
-    leader = Harness(1, alpha=4, inflight_slots_max=4)
+    leader = Harness(1, reconfig_delay_slots=4, inflight_slots_max=4)
     own_ballot = leader.become_leader()
     leader.core.propose_configuration(config_of(1, 4, 5, epoch=2), leader.now)
     leader.drain()
@@ -193,7 +195,7 @@ def test_slot_is_chosen_by_its_own_configuration() -> None:
 
 
 def test_replace_all_voters_under_load() -> None:
-    cluster = Cluster((1, 2, 3), spare=(4, 5, 6), alpha=8, inflight_slots_max=4)
+    cluster = Cluster((1, 2, 3), spare=(4, 5, 6), reconfig_delay_slots=8, inflight_slots_max=4)
     cluster.elect(1)
     voters = [1, 2, 3]
     count = 0
@@ -248,7 +250,7 @@ def test_leader_waits_one_timeout_for_new_voters() -> None:
 
 
 def test_removed_leader_keeps_deciding_and_serving_slots() -> None:
-    leader = Harness(1, alpha=2, inflight_slots_max=2, cached_bytes_max=400)
+    leader = Harness(1, reconfig_delay_slots=2, inflight_slots_max=2, cached_bytes_max=400)
     own_ballot = leader.become_leader()
     leader.core.propose_configuration(config_of(2, 3, epoch=2), leader.now)
     leader.drain()
@@ -273,7 +275,7 @@ def test_new_node_catches_up_from_unknown_leader() -> None:
 
 def test_non_voter_discovers_its_promotion_without_leader() -> None:
     """Node 4 replaces node 1 as the only voter, but only node 1, which can no longer campaign, knows it."""
-    cluster = Cluster((1,), spare=(4,), alpha=2, inflight_slots_max=2)
+    cluster = Cluster((1,), spare=(4,), reconfig_delay_slots=2, inflight_slots_max=2)
     cluster.elect(1)
     cluster.block(1, 4)
     cluster.propose_configuration(1, config_of(4, epoch=2))

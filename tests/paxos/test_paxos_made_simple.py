@@ -312,8 +312,8 @@ def test_pipelined_slots_are_decided_in_order() -> None:
 
 
 def test_reconfiguration_takes_effect_at_i_plus_alpha() -> None:
-    """A member list chosen in slot 0 applies from slot `alpha` on. The spare node 4 starts as a non-member."""
-    cluster = Cluster((1, 2, 3), spare=(4,), alpha=4, inflight_slots_max=2)
+    """A member list chosen in slot 0 applies from slot 4 on. The spare node 4 starts as a non-member."""
+    cluster = Cluster((1, 2, 3), spare=(4,), reconfig_delay_slots=4, inflight_slots_max=2)
     cluster.elect(1)
     cluster.propose_configuration(1, config_of(1, 2, 4, epoch=2))
     cluster.run(0.3)

@@ -4,7 +4,7 @@ Messages may be delayed, duplicated or lost, and a node may crash between any tw
 verifies every message, log write and decision; the invariants at the end add checks on the reported status.
 
 `cluster.core(n)` is node n's `Paxos` object, and `window_free` how many more values it may propose. A membership change
-takes effect `alpha` slots (log positions) after the one that decides it.
+takes effect `reconfig_delay_slots` after the one that decides it.
 """
 
 import contextlib
@@ -41,7 +41,9 @@ class PaxosMachine(RuleBasedStateMachine):
     )
     def set_up(self, seed: int, terms: list[tuple[NodeId, set[NodeId], int, set[NodeId]]]) -> None:
         """Start after up to three leader terms, each a tuple (candidate, voters, slots proposed, receivers)."""
-        self.cluster = Cluster(NODES, seed=seed, alpha=4, inflight_slots_max=2, page_entries_max=1, cached_slots_max=2)
+        self.cluster = Cluster(
+            NODES, seed=seed, reconfig_delay_slots=4, inflight_slots_max=2, page_entries_max=1, cached_slots_max=2
+        )
         self.proposals = 0
         for node_id, voters, slots, receivers in terms:
             self.campaign(node_id, voters)

@@ -1,9 +1,9 @@
 """Lease reads: the leader serves reads without a quorum round trip, yet never serves a stale one.
 
 With each heartbeat reply, a follower *grants* the leader (the *holder*) a lease, during which it ignores other
-candidates. The duration is part of the `Configuration`, which takes effect `alpha` slots after it is decided. Most
-tests isolate leader 1 while its lease is valid, let the others elect a leader and decide a write, and then check that
-node 1 no longer reads locally. The cluster's checker fails on any stale read.
+candidates. The duration is part of the `Configuration`, which takes effect `reconfig_delay_slots` after it is decided.
+Most tests isolate leader 1 while its lease is valid, let the others elect a leader and decide a write, and then check
+that node 1 no longer reads locally. The cluster's checker fails on any stale read.
 
 `cluster.core(n)` is node n's `Paxos` object. A ballot is (round, node id). `decided_end` is the first undecided slot
 (log position). `read_round` numbers a leader's heartbeats. `window_free` is how many more values a leader may propose.
@@ -384,8 +384,8 @@ def test_delayed_grant_is_capped_by_new_duration() -> None:
     assert not reads_locally(cluster, 1)
 
 
-def test_longer_lease_takes_effect_after_alpha_slots() -> None:
-    cluster = leased_cluster(alpha=4, inflight_slots_max=4)
+def test_longer_lease_takes_effect_after_reconfig_delay() -> None:
+    cluster = leased_cluster(reconfig_delay_slots=4, inflight_slots_max=4)
     set_lease_duration(cluster, 2000)
     renew_leases(cluster)
     remaining_s = leader_state(cluster, 1)._lease_expiries[NodeId(2)] - cluster.clock(1)
@@ -400,7 +400,7 @@ def test_longer_lease_takes_effect_after_alpha_slots() -> None:
 
 
 def test_no_grant_until_new_duration_is_durable() -> None:
-    cluster = leased_cluster(alpha=1, inflight_slots_max=1)
+    cluster = leased_cluster(reconfig_delay_slots=1, inflight_slots_max=1)
     lagging = NodeId(3)
     cluster.propose_configuration(1, Configuration(epoch=2, voters=cluster.initial_configuration.voters, lease_ms=2000))
     while cluster.network or cluster.persist_everywhere(among=[NodeId(1), NodeId(2)]):
@@ -466,7 +466,7 @@ def test_lease_blocks_prepare_even_after_accept_in_same_ballot() -> None:
 
 def test_leader_elected_by_old_voters_waits_for_lease_of_new_voters() -> None:
     """Unaware that the voters are now 1, 4 and 5, nodes 2 and 3 elect a leader, which then needs 4 and 5 to promise."""
-    cluster = leased_cluster(spare=(4, 5), alpha=2, inflight_slots_max=2)
+    cluster = leased_cluster(spare=(4, 5), reconfig_delay_slots=2, inflight_slots_max=2)
     cluster.isolate(3)
     cluster.propose_configuration(
         1, Configuration(epoch=2, voters=(NodeId(1), NodeId(4), NodeId(5)), lease_ms=round(LEASE_S * 1000))

@@ -1,8 +1,8 @@
 """Linearizable reads by read index: when leadership counts as confirmed, and which slots the index must cover.
 
 A read must see all slots below its index. *Recovered* slots are those for which a new leader finds votes in phase 1. A
-*configuration* is a member list, numbered by its *epoch*, that takes effect `alpha` slots after the one that decides
-it. `spare` nodes run but are not members yet.
+*configuration* is a member list, numbered by its *epoch*, that takes effect `reconfig_delay_slots` after the one that
+decides it. `spare` nodes run but are not members yet.
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
 ballot is (round, node id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
@@ -132,7 +132,7 @@ def test_read_waits_for_configuration_recovered_in_phase_1() -> None:
     Slot 0 replaces voters 1, 2, 3 with 4, 5, 6, which then decide slot 2. Nodes 2 and 3 accepted slot 0 without
     learning that it was decided, so they elect a leader under the old configuration.
     """
-    cluster = Cluster((1, 2, 3), spare=(4, 5, 6), alpha=2, inflight_slots_max=2)
+    cluster = Cluster((1, 2, 3), spare=(4, 5, 6), reconfig_delay_slots=2, inflight_slots_max=2)
     cluster.elect(1)
     new = config_of(4, 5, 6, epoch=2)
     cluster.propose_configuration(1, new)
@@ -172,7 +172,7 @@ def test_read_index_covers_slots_of_retired_configuration() -> None:
     Node 1 applies slot 2, crashes before logging it, and elects itself again. A read arrives, and node 1 then
     learns slot 2, after which it needs no confirmation from node 2. The read index must still cover that slot.
     """
-    cluster = Cluster((1,), spare=(2,), alpha=2, inflight_slots_max=2)
+    cluster = Cluster((1,), spare=(2,), reconfig_delay_slots=2, inflight_slots_max=2)
     cluster.elect(1)
     cluster.propose_configuration(1, config_of(2, epoch=2))
     cluster.flush()

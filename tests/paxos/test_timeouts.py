@@ -95,7 +95,7 @@ def test_timing_of_unanswered_pre_vote_expires() -> None:
 def test_invalid_settings_are_rejected() -> None:
     with pytest.raises(ValueError, match="heartbeat"):
         PaxosConfig(node_id=node(1), heartbeat_s=1.0, election_timeout_s=1.0)
-    with pytest.raises(ValueError, match="alpha"):  # the number of slots until a membership change takes effect
-        PaxosConfig(node_id=node(1), alpha=4, inflight_slots_max=5)
+    with pytest.raises(ValueError, match="reconfig_delay_slots"):
+        PaxosConfig(node_id=node(1), reconfig_delay_slots=4, inflight_slots_max=5)
     with pytest.raises(ValueError, match="timeout_growth_max"):
         PaxosConfig(node_id=node(1), timeout_growth_max=0.5)

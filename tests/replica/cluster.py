@@ -233,7 +233,9 @@ class Cluster:
         """Every message sent so far."""
         nodes = tuple(NodeId(n) for n in range(1, size + 1))
         paxos_config = PaxosConfig(node_id=nodes[0], **{"clock_drift_max": 0.0} | (paxos or {}))  # type: ignore[arg-type]
-        self.info = bootstrapped_cluster(dict.fromkeys(nodes, Random(seed)), alpha=paxos_config.alpha)
+        self.info = bootstrapped_cluster(
+            dict.fromkeys(nodes, Random(seed)), reconfig_delay_slots=paxos_config.reconfig_delay_slots
+        )
         self.initial_configuration = self.info.initial_configuration
         self.settings = ProcessSettings(
             paxos=paxos_config,
@@ -245,7 +247,7 @@ class Cluster:
             InvariantTracker(),
             nodes,
             self.initial_configuration,
-            alpha=paxos_config.alpha,
+            reconfig_delay_slots=paxos_config.reconfig_delay_slots,
             inflight_slots_max=paxos_config.inflight_slots_max,
             elapsed_s=lambda _: self.now,
         )

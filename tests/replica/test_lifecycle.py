@@ -1,6 +1,7 @@
 """Leadership transfer, stored configurations, restarts and catch-up.
 
-A configuration is a member list, numbered by its `epoch`. It takes effect `alpha` slots after the one that decides it.
+A configuration is a member list, numbered by its `epoch`. It takes effect `reconfig_delay_slots` after the one that
+decides it.
 
 `cluster.elect` returns the members, leader first. `iterate` runs one pass of a node's main loop, and `settle` runs all
 nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that a node has not
@@ -68,7 +69,7 @@ def reconfigure(cluster: Cluster, leader: Member, configuration: Configuration) 
 
 
 def test_decided_configuration_is_stored_in_state() -> None:
-    cluster = Cluster(paxos={"alpha": 8, "inflight_slots_max": 8})
+    cluster = Cluster(paxos={"reconfig_delay_slots": 8, "inflight_slots_max": 8})
     leader, *_ = cluster.elect()
     second = replace(cluster.initial_configuration, epoch=2, voters=(NodeId(1), NodeId(2)), learners=(NodeId(3),))
     slot = reconfigure(cluster, leader, second)
@@ -90,13 +91,13 @@ def test_state_hash_covers_configurations() -> None:
         slot = reconfigure(
             cluster, node, replace(cluster.initial_configuration, epoch=2, addresses={NodeId(1): address})
         )
-        assert node.store.applied_end == slot + cluster.settings.paxos.alpha
+        assert node.store.applied_end == slot + cluster.settings.paxos.reconfig_delay_slots
         hashes.append(node.store.state_hash)
     assert hashes[0] != hashes[1]
 
 
 def test_configuration_decided_before_restart_takes_effect_after_it() -> None:
-    cluster = Cluster(paxos={"alpha": 4, "inflight_slots_max": 4})
+    cluster = Cluster(paxos={"reconfig_delay_slots": 4, "inflight_slots_max": 4})
     leader, *_ = cluster.elect()
     second = replace(cluster.initial_configuration, epoch=2, voters=(NodeId(1), NodeId(2)), learners=(NodeId(3),))
     # Hold back the no-ops that would advance the log to where the configuration takes effect.

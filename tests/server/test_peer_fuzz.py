@@ -12,7 +12,7 @@ from kvclient import Client
 from kvproto import paxos_pb2 as pb
 
 from kvstore.net.http2.frames import PREFACE, frame
-from kvstore.paxos.types import VERSION
+from kvstore.paxos.types import LATEST_CLUSTER_VERSION
 from kvstore.testing.cluster import InProcessCluster
 from kvstore.transport import wire
 from tests.api.auth.helpers import read_audit_log
@@ -23,9 +23,13 @@ from tests.waiting import WAIT_S
 def random_call(rng: Random, cluster_id: bytes) -> tuple[str, bytes]:
     """Return a method and a plausible request, of which some fields or bytes are random."""
     # A storage id identifies a data directory, so a random one is never a member's. An incarnation counts starts.
-    sender = {"protocol_version": VERSION, "node_id": rng.randrange(1, 4), "storage_id": rng.randbytes(16)}
+    sender = {
+        "protocol_version": LATEST_CLUSTER_VERSION,
+        "node_id": rng.randrange(1, 4),
+        "storage_id": rng.randbytes(16),
+    }
     handshake = pb.Handshake(**sender, cluster_id=cluster_id, to_node_id=1, channel=pb.CHANNEL_BULK, incarnation=1)
-    join = pb.JoinMember(number=rng.randrange(2, 99), storage_id=rng.randbytes(16), version=VERSION)
+    join = pb.JoinMember(number=rng.randrange(2, 99), storage_id=rng.randbytes(16), version=LATEST_CLUSTER_VERSION)
     method, request = rng.choice(
         [
             (wire.LINK_METHOD, pb.Frame(handshake=handshake)),

@@ -46,9 +46,8 @@ class CheckerHarness:
         self.tracker = InvariantTracker()
         self.elapsed_s = 0.0
         first = Configuration(epoch=1, voters=NODES)
-        # `alpha` is the number of slots after which a new configuration takes effect.
         self.consensus = ConsensusChecker(
-            self.tracker, NODES, first, alpha=4, inflight_slots_max=2, elapsed_s=lambda _: self.elapsed_s
+            self.tracker, NODES, first, reconfig_delay_slots=4, inflight_slots_max=2, elapsed_s=lambda _: self.elapsed_s
         )
         self.state_checker = StateChecker(self.tracker, NODES, self.consensus)
         self._writes = 0

@@ -2,8 +2,8 @@
 
 *Spares* are empty machines. A replacement keeps the old node's number (its `--id`), but Paxos knows it by a new
 acceptor id, made of that number and a *generation* that counts replacements. A configuration (member list) is numbered
-by its *epoch* and takes effect `alpha` log slots after it is decided. It is *settled* once a majority of its voters has
-durably applied the log up to that point.
+by its *epoch* and takes effect `reconfig_delay_slots` after it is decided. It is *settled* once a majority of its
+voters has durably applied the log up to that point.
 """
 
 import statistics
@@ -22,7 +22,7 @@ from tests.sim.helpers import any_follower, elect, read, record, send, start_wor
 
 def start_with_spares(*, spares: int = 1, **settings: int) -> World:
     """Start three members with the value `before` under the key `k`."""
-    world = start_world(nodes=3 + spares, voters=3, alpha=4, inflight_slots_max=2, **settings)
+    world = start_world(nodes=3 + spares, voters=3, reconfig_delay_slots=4, inflight_slots_max=2, **settings)
     write(world, elect(world), b"k", b"before")
     return world
 
@@ -70,7 +70,7 @@ def test_paused_leader_with_a_read_lease_serves_no_read_after_it_is_replaced() -
 
 def test_replacement_needs_a_quorum_of_the_old_voters_until_it_is_in_effect() -> None:
     """Peers reject the replaced node at once, so one more failure among four voters stops the cluster."""
-    world = start_world(nodes=5, voters=4, alpha=4, inflight_slots_max=1)
+    world = start_world(nodes=5, voters=4, reconfig_delay_slots=4, inflight_slots_max=1)
     leader = elect(world)
     replaced, failed, _ = (node_id for node_id in world.initial_members if node_id != leader)
     world.crash(replaced)

@@ -128,7 +128,7 @@ def test_lease_reads_while_leaders_and_configurations_change(seed: int) -> None:
         config.world,
         lease_ms=round(900 * config.world.election_timeout_s),  # 90% of the election timeout
         clock_drift=0.1,
-        alpha=2,  # slots until a membership change takes effect
+        reconfig_delay_slots=2,
         inflight_slots_max=2,
     )
     assert Simulation(seed, replace(config, world=world, plan=plan)).run().checks["Clock independence"] > 0

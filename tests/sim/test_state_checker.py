@@ -53,8 +53,9 @@ def model() -> SessionModel:
 def checker() -> StateChecker:
     tracker = InvariantTracker()
     initial = Configuration(epoch=1, voters=NODES)
-    # `alpha` is the number of slots after which a membership change takes effect.
-    consensus = ConsensusChecker(tracker, NODES, initial, alpha=4, inflight_slots_max=2, elapsed_s=lambda _: 0.0)
+    consensus = ConsensusChecker(
+        tracker, NODES, initial, reconfig_delay_slots=4, inflight_slots_max=2, elapsed_s=lambda _: 0.0
+    )
     return StateChecker(tracker, NODES, consensus, LIMITS)
 
 

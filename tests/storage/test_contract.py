@@ -2,8 +2,8 @@
 
 The log holds a node's Paxos promises, votes (`accept`) and values known to be decided (`learn`) for the slots
 [first_slot, log_end). Its `sequence` is the number of its last record, its *storage id* identifies it, and the
-*incarnation* counts how often it was opened. A cluster's `alpha` is the number of slots after which a membership change
-takes effect.
+*incarnation* counts how often it was opened. A cluster's `reconfig_delay_slots` is the number of slots after which a
+membership change takes effect.
 """
 
 from collections.abc import Iterator
@@ -59,7 +59,7 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
 def cluster_info(storage_id: bytes) -> ClusterInfo:
     storage_ids = {NODE_ID: storage_id, NodeId(2): b"2" * 16}
     return ClusterInfo(
-        cluster_id=b"c" * 16, storage_ids=storage_ids, peers={NODE_ID: "a:1", NodeId(2): "b:2"}, alpha=64
+        cluster_id=b"c" * 16, storage_ids=storage_ids, peers={NODE_ID: "a:1", NodeId(2): "b:2"}, reconfig_delay_slots=64
     )
 
 
@@ -215,8 +215,8 @@ def test_cluster_info_is_stored_once(disk: Disk) -> None:
     log.store_cluster_info(info)
     with pytest.raises(WrongCluster, match="cluster id"):
         log.store_cluster_info(replace(info, cluster_id=b"d" * 16))
-    with pytest.raises(WrongCluster, match="alpha=65"):
-        log.store_cluster_info(replace(info, alpha=65))
+    with pytest.raises(WrongCluster, match="reconfig_delay_slots=65"):
+        log.store_cluster_info(replace(info, reconfig_delay_slots=65))
     log = disk.reopen()
     assert log.identity.cluster_id == b"c" * 16
     assert log.cluster_info == info

@@ -27,7 +27,7 @@ def directory(tmp_path: Path) -> Path:
     log = open_sqlite(directory)
     storage_ids = {NODE_ID: log.identity.storage_id}
     log.store_cluster_info(
-        ClusterInfo(cluster_id=b"cluster!", storage_ids=storage_ids, peers={NODE_ID: "a:1"}, alpha=64)
+        ClusterInfo(cluster_id=b"cluster!", storage_ids=storage_ids, peers={NODE_ID: "a:1"}, reconfig_delay_slots=64)
     )
     log.append(write(promise(round_=1), accept(slot=0, round_=1, data=b"a"), accept(slot=1, round_=1, data=b"b")))
     log.close()

@@ -21,7 +21,7 @@ from kvstore.api.auth.tokens import Tokens
 from kvstore.api.backend import Backend
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
-from kvstore.paxos.types import VERSION_AUTH
+from kvstore.paxos.types import CLUSTER_VERSION_WITH_AUTH
 from kvstore.state.auth import ROOT, Auth, AuthRejected, InvalidToken, User
 from kvstore.state.errors import RequestRejected, RequestTooLarge
 from kvstore.state.permissions import ROOT_GRANT
@@ -72,8 +72,11 @@ class AuthService(Service):
         """Serve any method that changes users or roles, or that enables or disables authentication."""
         await self._check_call(context)
         _check_size(request)
-        if (version := self._backend.configuration().version) < VERSION_AUTH:
-            text = f"kvstore: auth needs cluster version {VERSION_AUTH}, not {version}; upgrade and start all members"
+        if (version := self._backend.configuration().version) < CLUSTER_VERSION_WITH_AUTH:
+            text = (
+                f"kvstore: auth needs cluster version {CLUSTER_VERSION_WITH_AUTH}, not {version}; "
+                "upgrade and start all members"
+            )
             raise ApiError(Code.FAILED_PRECONDITION, text)
         if isinstance(request, rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest):
             await self._with_deadline(self._hash_password(request, context), context)

@@ -99,7 +99,7 @@ class ConsensusChecker:
         tracker: Counts the checks.
         nodes: The acceptors that exist from the start. Others are added by `on_start`.
         initial: The configuration at slot 0.
-        alpha: Number of slots after which a chosen configuration takes effect.
+        reconfig_delay_slots: Number of slots after which a chosen configuration takes effect.
         inflight_slots_max: The most undecided slots that a leader may have proposed.
         elapsed_s: Returns the seconds that a node's clock has counted since the run began.
     """
@@ -110,13 +110,13 @@ class ConsensusChecker:
         nodes: Iterable[NodeId],
         initial: Configuration,
         *,
-        alpha: int,
+        reconfig_delay_slots: int,
         inflight_slots_max: int,
         elapsed_s: Callable[[NodeId], float],
     ) -> None:
         self._fail = tracker.fail
         self._checks = tracker.checks
-        self._alpha = alpha
+        self._reconfig_delay_slots = reconfig_delay_slots
         self._inflight_slots_max = inflight_slots_max
         self._nodes = defaultdict(_Node, {node_id: _Node() for node_id in nodes})
         self.proposals: dict[tuple[Slot, Ballot], Value] = {}
@@ -474,5 +474,7 @@ class ConsensusChecker:
             # A configuration whose epoch (sequence number) is outdated acts as a no-op.
             if isinstance(chosen, Configuration) and chosen.epoch > self.newest_configuration.epoch:
                 self.identity.on_configuration(self.newest_configuration, chosen)
-                self.configurations.append(EffectiveConfiguration(Slot(self.chosen_end + self._alpha), chosen))
+                self.configurations.append(
+                    EffectiveConfiguration(Slot(self.chosen_end + self._reconfig_delay_slots), chosen)
+                )
             self.chosen_end = Slot(self.chosen_end + 1)

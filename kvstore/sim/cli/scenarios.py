@@ -253,8 +253,8 @@ SCENARIOS: Final = {
     "adoption": Scenario(_run_adoption),
     "gap": Scenario(_run_gap, seed=40),
     "partition": Scenario(_run_partition),
-    # A membership change takes effect `alpha` slots after it is decided. A small value keeps the trace short.
     "reconfiguration": Scenario(
-        _run_reconfiguration, config=replace(make_trace_config(4), voters=3, alpha=2, inflight_slots_max=2)
+        _run_reconfiguration,
+        config=replace(make_trace_config(4), voters=3, reconfig_delay_slots=2, inflight_slots_max=2),
     ),
 }

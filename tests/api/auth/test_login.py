@@ -15,7 +15,7 @@ from kvproto.session_pb2 import ClientBatch
 from kvstore.api import TooManyRequests
 from kvstore.api.auth import audit, passwords, recovery, tokens
 from kvstore.api.errors import TooManyLogins
-from kvstore.paxos.types import VERSION_AUTH
+from kvstore.paxos.types import CLUSTER_VERSION_WITH_AUTH
 from tests.api.auth.helpers import outcome_of, read_audit_log, secured_node
 from tests.state.accounts import DENIED, INVALID_TOKEN, admin
 
@@ -96,7 +96,7 @@ async def test_open_stream_cannot_add_watches_or_renew_leases_with_an_expired_to
 
 async def test_auth_waits_for_the_cluster_version():
     async with secured_node() as node:
-        node.members = replace(node.members, version=VERSION_AUTH - 1)
+        node.members = replace(node.members, version=CLUSTER_VERSION_WITH_AUTH - 1)
         assert "upgrade" in await node.outcome("root", "RoleAdd", name="new")
 
 

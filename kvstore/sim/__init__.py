@@ -15,7 +15,7 @@ not covered: messages travel as objects and snapshots arrive in one piece.
     world = World(seed, WorldConfig(nodes=3))
     world.start()
     assert world.run_until(lambda: world.leader() is not None, within_s=10)
-    world.client("alice").run(script)  # see kvstore.sim.workloads.clients
+    world.add_client("alice").run(script)  # see kvstore.sim.workloads.clients
     world.partition((1,), (2, 3))
     world.run_for(5)
     world.check_histories()

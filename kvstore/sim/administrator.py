@@ -30,8 +30,8 @@ class Administrator:
 
     def change_membership(self, target: Process, rng: Random) -> bool:
         """Start a random change, and return False if none is possible. A removal prefers `target`."""
-        world, configuration = self._world, self._world.consensus.newest_configuration
-        if not world.up or self._has_undetected_rollback():
+        world, configuration = self._world, self._world.consensus_checker.newest_configuration
+        if not world.up_nodes or self._has_undetected_rollback():
             return False
         member = target.acceptor_id
         if member is None or member not in configuration.members or rng.random() < 0.2:
@@ -70,12 +70,12 @@ class Administrator:
 
     def can_lose_log(self, process: Process) -> bool:
         """Return whether a quorum survives the loss of a running node's log, whichever pending changes are made."""
-        consensus = self._world.consensus
+        consensus = self._world.consensus_checker
         if not process.is_up or self._has_undetected_rollback():
             return False
-        lost = consensus.identity.lost | self._replacing | {process.acceptor_id}
+        lost = consensus.identity.acceptors_with_lost_log | self._replacing | {process.acceptor_id}
         # Until the newest configuration is durably in effect, the previous one needs a quorum too.
-        is_settled = self._world.change_checker.is_settled(consensus.newest_configuration)
+        is_settled = self._world.reconfiguration_checker.is_durably_in_effect(consensus.newest_configuration)
         for entry in consensus.configurations[-1 if is_settled else -2 :]:
             staying = {voter for voter in entry.configuration.voters if node_number(voter) not in self._removing}
             # Intact voters must outnumber all lost members, since a lost learner may yet be promoted.
@@ -95,7 +95,7 @@ class Administrator:
 
     def _number_for(self, host: NodeId) -> int:
         """Return the node number that `AddMember` reserved for `host`, or else the lowest free one >= `host`."""
-        configuration = self._world.consensus.newest_configuration
+        configuration = self._world.consensus_checker.newest_configuration
         if (reserved := configuration.find_address(address_of(host))) is not None:
             return node_number(reserved)
         return next(number for number in count(host) if configuration.find(number) is None)
@@ -114,4 +114,4 @@ class Administrator:
                 # The reply has to cross the client network before the administrator can act on it.
                 world.client_link.send(lambda: destroy_removed(outcome))
 
-        world.processes[rng.choice(world.up)].change_membership(change, on_outcome)
+        world.processes[rng.choice(world.up_nodes)].change_membership(change, on_outcome)

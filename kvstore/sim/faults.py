@@ -80,10 +80,10 @@ class FaultKind(enum.Enum):
     DIRECTORY_ROLLBACK = "directory rollback"  # the log and the file that records its length are both restored
 
 
-CHANGES: Final = (FaultKind.MEMBERSHIP, FaultKind.REPLACEMENT)
+MEMBERSHIP_FAULTS: Final = (FaultKind.MEMBERSHIP, FaultKind.REPLACEMENT)
 """Faults that change the membership and need spare machines."""
 
-CORRUPTIONS: Final = (
+CORRUPTION_FAULTS: Final = (
     FaultKind.LOST_DISK,
     FaultKind.LOST_FILE,
     FaultKind.BIT_FLIP,
@@ -122,16 +122,16 @@ class Fault:
     """One entry of a fault plan.
 
     Attributes:
-        number: Identifies the fault within its plan.
+        id: Identifies the fault within its plan.
         at: Start time in simulated seconds; `until` is the end time.
         node: The target, unless `targets_leader` is set and there is a leader.
         links: The affected (sender, receiver) pairs. Empty means all links of the target.
         amount: A probability, factor, duration or hit count, depending on `kind`.
-        point: The failpoint to arm.
-        detection_s: Time until a broken connection is detected, or None if it is not.
+        failpoint: The failpoint to arm.
+        detected_after_s: Time until a broken connection is detected, or None if it is not.
     """
 
-    number: int
+    id: int
     kind: FaultKind
     at: float
     until: float
@@ -139,16 +139,16 @@ class Fault:
     targets_leader: bool = False
     links: Links = ()
     amount: float = 0.0
-    point: str = ""
-    detection_s: float | None = None
+    failpoint: str = ""
+    detected_after_s: float | None = None
 
     def __str__(self) -> str:
         target = "the leader" if self.targets_leader else f"node {self.node}"
         parts = [" ".join(f"{a}→{b}" for a, b in self.links) if self.links else target]
         if self.amount:
             parts.append(f"{self.amount:.3g}")
-        if self.point:
-            parts.append(self.point)
+        if self.failpoint:
+            parts.append(self.failpoint)
         return f"{', '.join(parts)} until {self.until:.3f}"
 
 
@@ -187,14 +187,15 @@ def draw_plan(
     nodes: tuple[NodeId, ...],
     kinds: tuple[FaultKind, ...],
     end_s: float,
-    timeout_s: float,
+    election_timeout_s: float,
     clock_drift: float = 0.0,
-    counts: tuple[int, ...] = (12, 20, 30, 45),
+    mean_fault_counts: tuple[int, ...] = (12, 20, 30, 45),
 ) -> tuple[Fault, ...]:
-    """Draw faults for the first `end_s` seconds, with durations scaled to the election timeout `timeout_s`.
+    """Draw faults for the first `end_s` seconds, with durations scaled to the election timeout.
 
     Each plan uses a random subset of `kinds`, because some faults mask others (swarm testing). A nonzero `clock_drift`
-    bounds the relative difference between two clocks' rates. The mean number of faults is drawn from `counts`.
+    bounds the relative difference between two clocks' rates. The mean number of faults is drawn from
+    `mean_fault_counts`.
 
     Returns:
         The faults, or none if `kinds` is empty.
@@ -203,15 +204,17 @@ def draw_plan(
         return ()
     mixture = [kind for kind in kinds if rng.random() < rng.choice((0.3, 0.6, 0.9))] or [rng.choice(kinds)]
     weights = [_WEIGHTS.get(kind, 1.0) for kind in mixture]
-    gap_s = end_s / rng.choice(counts)
-    length_s = timeout_s * rng.choice((0.3, 1.0, 2.0))
+    gap_s = end_s / rng.choice(mean_fault_counts)
+    length_s = election_timeout_s * rng.choice((0.3, 1.0, 2.0))
     plan: list[Fault] = []
-    at = timeout_s * rng.uniform(0.2, 1.0)
+    at = election_timeout_s * rng.uniform(0.2, 1.0)
     while at < end_s * 0.95:
         kind = rng.choices(mixture, weights)[0]
         until = min(at + length_s * rng.uniform(0.2, 2.0), end_s)
         fault_rng = Random(rng.getrandbits(64))  # noqa: S311
-        fault = _draw(fault_rng, kind, nodes, number=len(plan) + 1, at=at, until=until, timeout_s=timeout_s)
+        fault = _draw(
+            fault_rng, kind, nodes, fault_id=len(plan) + 1, at=at, until=until, election_timeout_s=election_timeout_s
+        )
         if kind is FaultKind.CLOCK_DRIFT and clock_drift:
             slowest, fastest = 1 - clock_drift / 2, 1 + clock_drift / 2
             fault = replace(fault, amount=min(max(fault.amount, slowest), fastest))
@@ -220,62 +223,81 @@ def draw_plan(
     return tuple(plan)
 
 
-def draw_changes(
+def draw_fixed_count(
     rng: Random,
     *,
     nodes: tuple[NodeId, ...],
     kinds: tuple[FaultKind, ...],
     count: int,
-    first_number: int,
+    first_id: int,
     end_s: float,
-    timeout_s: float,
+    election_timeout_s: float,
 ) -> tuple[Fault, ...]:
-    """Draw `count` membership changes or log corruptions to append to a plan, numbered from `first_number`."""
+    """Draw `count` membership changes or log corruptions to append to a plan, with ids from `first_id`."""
     faults = []
-    for number, at in enumerate(sorted(rng.uniform(timeout_s, 0.95 * end_s) for _ in range(count)), first_number):
+    for fault_id, at in enumerate(
+        sorted(rng.uniform(election_timeout_s, 0.95 * end_s) for _ in range(count)), first_id
+    ):
         kind = rng.choices(kinds, [_WEIGHTS.get(kind, 1.0) for kind in kinds])[0]
         # A node is replaced only after it has been silent for an election timeout.
-        length_s = timeout_s * (rng.uniform(0.5, 4.0) if kind is FaultKind.REPLACEMENT else rng.uniform(0.01, 0.5))
-        fault = _draw(rng, kind, nodes, number=number, at=at, until=min(at + length_s, end_s), timeout_s=timeout_s)
+        length_s = election_timeout_s * (
+            rng.uniform(0.5, 4.0) if kind is FaultKind.REPLACEMENT else rng.uniform(0.01, 0.5)
+        )
+        fault = _draw(
+            rng,
+            kind,
+            nodes,
+            fault_id=fault_id,
+            at=at,
+            until=min(at + length_s, end_s),
+            election_timeout_s=election_timeout_s,
+        )
         faults.append(replace(fault, targets_leader=rng.random() < 0.25))
     return tuple(faults)
 
 
 def _draw(
-    rng: Random, kind: FaultKind, nodes: tuple[NodeId, ...], *, number: int, at: float, until: float, timeout_s: float
+    rng: Random,
+    kind: FaultKind,
+    nodes: tuple[NodeId, ...],
+    *,
+    fault_id: int,
+    at: float,
+    until: float,
+    election_timeout_s: float,
 ) -> Fault:
     return Fault(
-        number=number,
+        id=fault_id,
         kind=kind,
         at=at,
         until=until,
         node=rng.choice(nodes),
         targets_leader=rng.random() < 0.5,
         links=_draw_links(rng, kind, nodes),
-        amount=_draw_amount(rng, kind, timeout_s),
-        point=rng.choice(FAILPOINTS) if kind is FaultKind.FAILPOINT else "",
-        detection_s=rng.choice((None, rng.uniform(0.0, 0.05), rng.uniform(0.0, 2.0) * timeout_s)),
+        amount=_draw_amount(rng, kind, election_timeout_s),
+        failpoint=rng.choice(FAILPOINTS) if kind is FaultKind.FAILPOINT else "",
+        detected_after_s=rng.choice((None, rng.uniform(0.0, 0.05), rng.uniform(0.0, 2.0) * election_timeout_s)),
     )
 
 
-def _draw_amount(rng: Random, kind: FaultKind, timeout_s: float) -> float:
+def _draw_amount(rng: Random, kind: FaultKind, election_timeout_s: float) -> float:
     match kind:
         case FaultKind.LOSS | FaultKind.CLIENT_LOSS:
             return rng.choice((0.02, 0.1, 0.3))
         case FaultKind.DUPLICATION | FaultKind.REORDERING:
             return rng.choice((0.05, 0.2, 0.5))
         case FaultKind.DELAY:
-            return timeout_s * rng.choice((0.01, 0.05, 0.3))
+            return election_timeout_s * rng.choice((0.01, 0.05, 0.3))
         case FaultKind.FLAPPING:
-            return timeout_s * rng.uniform(0.05, 0.5)
+            return election_timeout_s * rng.uniform(0.05, 0.5)
         case FaultKind.SLOW_DISK:
             return rng.choice((3.0, 10.0, 50.0))
         case FaultKind.DISK_STALL:
-            return timeout_s * rng.uniform(0.1, 1.0)
+            return election_timeout_s * rng.uniform(0.1, 1.0)
         case FaultKind.CLOCK_DRIFT:
             return rng.choice((0.5, 0.9, 1.1, 2.0))
         case FaultKind.CLOCK_JUMP:
-            return timeout_s * rng.choice((0.1, 1.0, 10.0))
+            return election_timeout_s * rng.choice((0.1, 1.0, 10.0))
         case FaultKind.FAILPOINT:
             return float(rng.randint(1, 6))
         case _:

@@ -53,9 +53,9 @@ class Nemesis:
     def stop(self) -> None:
         """End all faults, heal the network and bring every node back up."""
         self._stopped = True
-        for number in list(self._active):
-            self._end(number)
-        self._world.network.clear_all()
+        for fault_id in list(self._active):
+            self._end(fault_id)
+        self._world.network.clear_all_faults()
         for process in self._world.processes.values():
             _repair(process)
 
@@ -68,16 +68,16 @@ class Nemesis:
         if undo is None:
             return
         self.fired[fault.kind] += 1
-        self._world.trace.emit(FaultBegan(self._world.scheduler.now, fault.number, fault.kind.value, str(fault)))
-        self._active[fault.number] = (fault, undo)
-        self._world.scheduler.at(fault.until, lambda: self._end(fault.number))
+        self._world.trace.emit(FaultBegan(self._world.scheduler.now, fault.id, fault.kind.value, str(fault)))
+        self._active[fault.id] = (fault, undo)
+        self._world.scheduler.at(fault.until, lambda: self._end(fault.id))
 
-    def _end(self, number: int) -> None:
-        if number not in self._active:
+    def _end(self, fault_id: int) -> None:
+        if fault_id not in self._active:
             return
-        fault, undo = self._active.pop(number)
+        fault, undo = self._active.pop(fault_id)
         undo()
-        self._world.trace.emit(FaultEnded(self._world.scheduler.now, number, fault.kind.value))
+        self._world.trace.emit(FaultEnded(self._world.scheduler.now, fault_id, fault.kind.value))
 
     def _inject(self, fault: Fault, node: NodeId) -> _Undo | None:
         """Inject a fault and return the function that reverts it, or None if the fault does not apply."""
@@ -110,8 +110,8 @@ class Nemesis:
             case FaultKind.STREAM_RESET | FaultKind.HALF_CLOSE | FaultKind.STREAM_STALL | FaultKind.BLACK_HOLE:
                 return self._fail_connections(fault, node)
             case FaultKind.CLIENT_LOSS:
-                self._world.client_link.loss[fault.number] = amount
-                return lambda: self._world.client_link.loss.pop(fault.number, None)
+                self._world.client_link.loss[fault.id] = amount
+                return lambda: self._world.client_link.loss.pop(fault.id, None)
             case FaultKind.CRASH:
                 return self._kill(process, "SIGKILL")
             case FaultKind.POWER_LOSS:
@@ -148,8 +148,8 @@ class Nemesis:
             ):
                 return self._corrupt(fault, process)
             case FaultKind.SLOW_DISK:
-                process.disk.slowdowns[fault.number] = amount
-                return lambda: process.disk.slowdowns.pop(fault.number, None)
+                process.disk.slowdowns[fault.id] = amount
+                return lambda: process.disk.slowdowns.pop(fault.id, None)
             case FaultKind.DISK_STALL:
                 process.disk.next_write_stalls_s = amount
                 return _no_undo
@@ -179,15 +179,15 @@ class Nemesis:
         if not links:
             return None
         for sender, to in links:
-            self._world.network.add_fault(fault.number, sender, to, link_fault)
-        return lambda: self._world.network.clear(fault.number)
+            self._world.network.add_fault(fault.id, sender, to, link_fault)
+        return lambda: self._world.network.clear_fault(fault.id)
 
     def _cut(self, fault: Fault, node: NodeId) -> _Undo | None:
-        """Drop all messages on the links. Connections break after `fault.detection_s`, or seem open if it is None."""
+        """Drop all messages on the links. Unless `fault.detected_after_s` is set, their connections seem open."""
         undo = self._degrade(fault, node, LinkFault(cut=True))
-        if undo is not None and fault.detection_s is not None:
+        if undo is not None and fault.detected_after_s is not None:
             for one, other in dict.fromkeys((min(link), max(link)) for link in self._links(fault, node)):
-                self._world.network.break_connection(one, other, detected_after_s=fault.detection_s)
+                self._world.network.break_connection(one, other, detected_after_s=fault.detected_after_s)
         return undo
 
     def _flap(self, fault: Fault, node: NodeId) -> _Undo | None:
@@ -195,22 +195,22 @@ class Nemesis:
             return None
 
         def flap(*, cut: bool) -> None:
-            if fault.number not in self._active and self._world.scheduler.now > fault.at:
+            if fault.id not in self._active and self._world.scheduler.now > fault.at:
                 return
             if cut:
                 self._cut(fault, node)
             else:
-                self._world.network.clear(fault.number)
+                self._world.network.clear_fault(fault.id)
             self._world.scheduler.after(fault.amount, lambda: flap(cut=not cut))
 
         flap(cut=True)
-        return lambda: self._world.network.clear(fault.number)
+        return lambda: self._world.network.clear_fault(fault.id)
 
     def _reset(self, fault: Fault, node: NodeId) -> _Undo | None:
         pairs = dict.fromkeys((min(link), max(link)) for link in self._links(fault, node))
         connected = [(a, b) for a, b in pairs if self._world.network.is_connected(a, b)]
         for one, other in connected:
-            self._world.network.break_connection(one, other, detected_after_s=fault.detection_s)
+            self._world.network.break_connection(one, other, detected_after_s=fault.detected_after_s)
         return _no_undo if connected else None
 
     def _fail_connections(self, fault: Fault, node: NodeId) -> _Undo | None:
@@ -221,7 +221,7 @@ class Nemesis:
         for connection in rng.sample(network.connections(*rng.choice(links)), rng.choice((1, 1, 1, 2, 3, 4))):
             detected_after_s = self._world.config.election_timeout_s * rng.uniform(0.5, 1.0)
             if fault.kind is FaultKind.STREAM_RESET:
-                network.reset([connection], detected_after_s=rng.choice((0.0, fault.detection_s)))
+                network.reset([connection], detected_after_s=rng.choice((0.0, fault.detected_after_s)))
             elif fault.kind is FaultKind.HALF_CLOSE:
                 network.half_close(connection, detected_after_s=detected_after_s)
             elif fault.kind is FaultKind.STREAM_STALL:
@@ -243,7 +243,9 @@ class Nemesis:
         if process.acceptor_id is None or not self._administrator.can_lose_log(process):
             return None
         others = [other for other in self._world.processes.values() if other is not process and other.is_in_service]
-        lost = self._world.consensus.identity.lost  # the acceptors whose log was corrupted or destroyed
+        lost = (
+            self._world.consensus_checker.identity.acceptors_with_lost_log
+        )  # the acceptors whose log was corrupted or destroyed
         # How far every peer knows this node's log to have reached. Only a rollback below that is detectable.
         peer_log_sequence = min(
             0 if o.acceptor_id in lost else o.disk.peer_log_sequence(process.acceptor_id) for o in others
@@ -265,12 +267,12 @@ class Nemesis:
         scale_s = self._world.config.election_timeout_s
 
         def kill() -> None:
-            if fault.number in self._active or self._world.scheduler.now <= fault.at:
+            if fault.id in self._active or self._world.scheduler.now <= fault.at:
                 process.kill("restart loop")
                 self._world.scheduler.after(scale_s * rng.uniform(0.01, 0.2), start)
 
         def start() -> None:
-            if fault.number in self._active:
+            if fault.id in self._active:
                 _ensure_started(process)
                 self._world.scheduler.after(scale_s * rng.uniform(0.001, 0.5), kill)
 
@@ -285,7 +287,7 @@ class Nemesis:
         def start_later() -> None:
             self._world.scheduler.after(pause_s, lambda: None if self._stopped else _ensure_started(process))
 
-        process.kill_at(fault.point, int(fault.amount), then=start_later)
+        process.crash_at_failpoint(fault.failpoint, int(fault.amount), then=start_later)
         return process.disarm_failpoint
 
     def _cut_all_power(self, fault: Fault) -> _Undo | None:
@@ -316,7 +318,7 @@ class Nemesis:
         return self._inject(replace(fault, kind=kind), process.node_id) or _no_undo
 
     def _rng(self, fault: Fault) -> Random:
-        return self._world.rng(f"fault {fault.number}")
+        return self._world.rng(f"fault {fault.id}")
 
 
 def _no_undo() -> None:

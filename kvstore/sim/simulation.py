@@ -3,9 +3,9 @@
 In the safety phase, clients run while the fault injector executes a fault plan. Invariants are checked at every step.
 
 The liveness phase heals either all nodes or only a random majority, leaving the rest crashed, paused or partitioned.
-Within `WorldConfig.liveness_bound_s`, each healed member must apply all chosen slots, complete a new write and resolve
-all earlier requests. Half of the runs then wait for etcd leases to expire. Finally the client histories are checked.
-A slot is *chosen* once a quorum has accepted its value, and *decided* once a node has learned that.
+Within `WorldConfig.recovery_timeout_s`, each healed member must apply all chosen slots, complete a new write and
+resolve all earlier requests. Half of the runs then wait for etcd leases to expire. Finally the client histories are
+checked. A slot is *chosen* once a quorum has accepted its value, and *decided* once a node has learned that.
 
 Runs that change the membership or corrupt logs heal all nodes. Every join, replacement and removal that has begun must
 then finish without further commands from an operator.
@@ -24,12 +24,12 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId
 from kvstore.sim.engine.events import Event, LeadershipChanged, PhaseBegan
 from kvstore.sim.engine.network import LinkFault
-from kvstore.sim.engine.startup import ELECTION_TIMEOUTS_PER_CALL
-from kvstore.sim.faults import CHANGES, CORRUPTIONS, Fault, FaultKind, draw_changes, draw_plan
+from kvstore.sim.engine.startup import RPC_TIMEOUT_IN_ELECTION_TIMEOUTS
+from kvstore.sim.faults import CORRUPTION_FAULTS, MEMBERSHIP_FAULTS, Fault, FaultKind, draw_fixed_count, draw_plan
 from kvstore.sim.linearizability.model import prefix_end
 from kvstore.sim.nemesis import Nemesis
-from kvstore.sim.workloads.clients import PREFIX, Client, Worker, probe
-from kvstore.sim.workloads.locks import TTL_S, LeaseHolder
+from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Worker, write_until_success
+from kvstore.sim.workloads.locks import LEASE_TTL_S, LeaseHolder
 from kvstore.sim.world import World, WorldConfig
 from kvstore.state.validation import Limits
 
@@ -54,15 +54,15 @@ _MINORITY_FAULT: Final = -1
 class SimulationConfig:
     """The cluster, faults and workload of a run.
 
-    `safety_s` is the length of the safety phase, and `think_s` a client's mean pause between operations.
+    `safety_phase_s` is the length of the safety phase, and `think_time_s` a client's mean pause between operations.
     """
 
     world: WorldConfig
     plan: tuple[Fault, ...]
-    safety_s: float
+    safety_phase_s: float
     clients: int
     keys: int
-    think_s: float
+    think_time_s: float
     lease_holders: int = _LEASE_HOLDERS
     heal_majority_only: bool = False
     await_lease_expiry: bool = True
@@ -90,9 +90,9 @@ class SimulationConfig:
         rng = Random(f"{seed} configuration")  # noqa: S311
         allowed = tuple(kinds)
         kinds = tuple(kind for kind in FaultKind if kind in allowed)  # The caller's order must not matter.
-        changes = tuple(kind for kind in kinds if kind in CHANGES)
-        corruptions = tuple(kind for kind in kinds if kind in CORRUPTIONS)
-        kinds = tuple(kind for kind in kinds if kind not in CHANGES + CORRUPTIONS)
+        changes = tuple(kind for kind in kinds if kind in MEMBERSHIP_FAULTS)
+        corruptions = tuple(kind for kind in kinds if kind in CORRUPTION_FAULTS)
+        kinds = tuple(kind for kind in kinds if kind not in MEMBERSHIP_FAULTS + CORRUPTION_FAULTS)
         changes_members = bool(changes) and (
             membership_profile or not kinds or rng.random() < _MEMBERSHIP_CHANGES_CHANCE
         )
@@ -102,46 +102,52 @@ class SimulationConfig:
         # Read leases rule out clock jumps, which would leave a run of only clock jumps without faults.
         if kinds != (FaultKind.CLOCK_JUMP,) and Random(f"{seed} leases").random() < _READ_LEASE_CHANCE:  # noqa: S311
             kinds = tuple(kind for kind in kinds if kind is not FaultKind.CLOCK_JUMP)
-            world = replace(world, lease_ms=_lease_ms(world), clock_drift=_CLOCK_DRIFT)
+            world = replace(world, read_lease_ms=_read_lease_ms(world), clock_drift=_CLOCK_DRIFT)
         option_rng = Random(f"{seed} retention")  # noqa: S311
         if world.blocks_on_log_writes and option_rng.random() < _SHORT_LOG_CHANCE:
             world = replace(world, log_slots_max=option_rng.choice((32, 48, 96)))
         if Random(f"{seed} history").random() < _COMPACTIONS_CHANCE:  # noqa: S311
-            world = replace(world, history_s=2 * world.election_timeout_s)
+            world = replace(world, compaction_retention_s=2 * world.election_timeout_s)
         if Random(f"{seed} thrifty").random() < _THRIFTY_LEADER_CHANCE:  # noqa: S311
             world = replace(world, thrifty_leader=True)
-        safety_s = world.election_timeout_s * rng.uniform(16.0, 24.0) * (0.6 if membership_profile else 1.0)
+        safety_phase_s = world.election_timeout_s * rng.uniform(16.0, 24.0) * (0.6 if membership_profile else 1.0)
         clients = rng.randint(4, 10)
         node_ids = tuple(NodeId(n) for n in range(1, world.nodes + 1))
         plan = draw_plan(
             rng,
             nodes=node_ids,
             kinds=kinds,
-            end_s=safety_s,
-            timeout_s=world.election_timeout_s,
+            end_s=safety_phase_s,
+            election_timeout_s=world.election_timeout_s,
             clock_drift=world.clock_drift,
-            counts=(5, 8, 14) if membership_profile else (12, 20, 30, 45),
+            mean_fault_counts=(5, 8, 14) if membership_profile else (12, 20, 30, 45),
         )
         config = cls(
             world=world,
             plan=plan,
-            safety_s=safety_s,
+            safety_phase_s=safety_phase_s,
             clients=clients,
             keys=rng.choice((2, 5, 12)),
             # The divisor is roughly the number of operations in the run.
-            think_s=(clients - _LEASE_HOLDERS) * safety_s / rng.choice((350.0, 500.0, 750.0)),
+            think_time_s=(clients - _LEASE_HOLDERS) * safety_phase_s / rng.choice((350.0, 500.0, 750.0)),
             heal_majority_only=world.blocks_on_log_writes and not changes_members and rng.random() < 0.3,
             await_lease_expiry=Random(f"{seed} end").random() < _LEASE_EXPIRY_CHANCE,  # noqa: S311
         )
         if membership_profile:
-            config = replace(config, clients=2, lease_holders=0, think_s=safety_s / 20)
+            config = replace(config, clients=2, lease_holders=0, think_time_s=safety_phase_s / 20)
         option_rng = Random(f"{seed} changes")  # noqa: S311
-        draw = partial(draw_changes, option_rng, nodes=node_ids, end_s=safety_s, timeout_s=world.election_timeout_s)
+        draw = partial(
+            draw_fixed_count,
+            option_rng,
+            nodes=node_ids,
+            end_s=safety_phase_s,
+            election_timeout_s=world.election_timeout_s,
+        )
         if changes_members:
-            plan += draw(kinds=changes, count=option_rng.randint(5, 10), first_number=len(plan) + 1)
+            plan += draw(kinds=changes, count=option_rng.randint(5, 10), first_id=len(plan) + 1)
         if corruptions and (membership_profile or not kinds or option_rng.random() < _CORRUPTION_CHANCE):
             count = option_rng.randint(1, 4) if membership_profile else option_rng.randint(3, 9)
-            plan += draw(kinds=corruptions, count=count, first_number=len(plan) + 1)
+            plan += draw(kinds=corruptions, count=count, first_id=len(plan) + 1)
         return config if plan == config.plan else replace(config, plan=plan, heal_majority_only=False)
 
 
@@ -151,32 +157,32 @@ class Report:
 
     Attributes:
         events: Number of message deliveries, log writes and timers.
-        counts: Number of trace events by type.
-        completed: Number of client operations that got a response.
-        decided: Number of decided slots.
-        changes: Number of decided membership changes by kind.
+        event_counts: Number of trace events by type.
+        completed_operations: Number of client operations that got a response.
+        decided_slots: Number of decided slots.
+        membership_changes: Number of decided membership changes by kind.
         checks: Number of checks by invariant.
-        lease_ms: Duration of the read lease; 0 if disabled.
+        read_lease_ms: Duration of the read lease; 0 if disabled.
         lease_reads: Number of reads confirmed by a read lease alone.
-        recovered_s: Time from healing until the liveness conditions held.
+        recovery_s: Time from healing until the liveness conditions held.
     """
 
     seed: int
     nodes: int
     healed_nodes: tuple[NodeId, ...]
     events: int
-    counts: dict[str, int]
+    event_counts: dict[str, int]
     operations: int
-    completed: int
-    decided: int
+    completed_operations: int
+    decided_slots: int
     leader_changes: int
     faults: dict[FaultKind, int]
-    changes: dict[str, int]
+    membership_changes: dict[str, int]
     checks: dict[str, int]
     simulated_s: float
-    lease_ms: int
+    read_lease_ms: int
     lease_reads: int
-    recovered_s: float
+    recovery_s: float
 
 
 @dataclass(slots=True)
@@ -212,15 +218,15 @@ class Simulation:
         self._probes: list[Client] = []  # one for each healed node, to show that it accepts a write
         self._leaders = _LeaderHistory()
         self.trace.subscribe(self._leaders.on_event)
-        self._liveness_bound_s = self.config.world.liveness_bound_s
-        if any(fault.kind in CHANGES + CORRUPTIONS for fault in self.config.plan):
+        self._recovery_timeout_s = self.config.world.recovery_timeout_s
+        if any(fault.kind in MEMBERSHIP_FAULTS + CORRUPTION_FAULTS for fault in self.config.plan):
             # A joining node may have to wait for a lost RPC to time out, which takes several election timeouts.
             # Removing the leader causes another election.
-            self._liveness_bound_s *= 2
-            self._liveness_bound_s += ELECTION_TIMEOUTS_PER_CALL * self.config.world.election_timeout_s
+            self._recovery_timeout_s *= 2
+            self._recovery_timeout_s += RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self.config.world.election_timeout_s
         self._started = False
         self._healed_at = 0.0
-        self._recovered_s: float | None = None
+        self._recovery_s: float | None = None
         self._has_ended = False
 
     def run(self) -> Report:
@@ -235,21 +241,21 @@ class Simulation:
             self._start()
             return True
         if not self.healed_nodes:
-            if self._next_at() > self.config.safety_s:
-                self.world.scheduler.now = self.config.safety_s
+            if self._next_at() > self.config.safety_phase_s:
+                self.world.scheduler.now = self.config.safety_phase_s
                 self._heal()
             else:
                 self.world.step()
             return True
         if self._has_ended:
             return False
-        if self._recovered_s is None and self._has_recovered():
-            self._recovered_s = self.world.scheduler.now - self._healed_at
+        if self._recovery_s is None and self._has_recovered():
+            self._recovery_s = self.world.scheduler.now - self._healed_at
             self.world.tracker.checks["Liveness"] += 1
             for watcher in self.world.watchers:
-                watcher.reconnect_s = TTL_S / 4
+                watcher.reconnect_interval_max_s = LEASE_TTL_S / 4
             return True
-        if self._recovered_s is not None and self._leases_done() and self._has_recovered():
+        if self._recovery_s is not None and self._leases_done() and self._has_recovered():
             self._has_ended = True
             self.world.check_histories()
             self.world.end()
@@ -266,38 +272,39 @@ class Simulation:
         """Check the deadlines for recovery and lease expiry. Each election restarts all lease TTLs."""
         bounds, next_at = self.config.world, self._next_at()
         leases_until = self._healed_at
-        if self._recovered_s is not None:
-            since = max(self._leaders.newest_at, self._healed_at + self._recovered_s)
-            leases_until = since + bounds.lease_bound_s(TTL_S)
+        if self._recovery_s is not None:
+            since = max(self._leaders.newest_at, self._healed_at + self._recovery_s)
+            leases_until = since + bounds.lease_expiry_timeout_s(LEASE_TTL_S)
             if (active := self.world.state_checker.leases.active) and next_at > leases_until:
                 self.world.tracker.fail(
                     "Lease lifetime", f"leases {list(active)} did not expire; idle since {since:.6f} s"
                 )
-        if next_at > leases_until + self._liveness_bound_s:
+        if next_at > leases_until + self._recovery_timeout_s:
             self.world.tracker.fail("Liveness", self._describe_stall())
 
     def report(self) -> Report:
         """Return the statistics of a finished run."""
-        assert self._recovered_s is not None, "the run has not ended"
+        assert self._recovery_s is not None, "the run has not ended"
         counts = dict(self.trace.counts)
         workers = [client for client in self.world.clients if client not in self._probes]
         return Report(
             seed=self.seed,
             nodes=self.config.world.nodes,
             healed_nodes=self.healed_nodes,
-            events=sum(counts.get(name, 0) for name in ("MessageDelivered", "CommitPersisted", "TimerFired")),
-            counts=counts,
+            events=sum(counts.get(name, 0) for name in ("MessageDelivered", "LogWritePersisted", "TimerFired")),
+            event_counts=counts,
             operations=len(self.world.history().operations) + len(self.world.serializable_reads),
-            completed=sum(client.completed for client in workers) + len(self.world.serializable_reads),
-            decided=self.world.consensus.decided_end,
+            completed_operations=sum(client.completed_operations for client in workers)
+            + len(self.world.serializable_reads),
+            decided_slots=self.world.consensus_checker.decided_end,
             leader_changes=self._leaders.changes,
             faults=self.nemesis.fired,
-            changes=self.world.change_checker.completed,
+            membership_changes=self.world.reconfiguration_checker.completed,
             checks=self.world.tracker.checks,
             simulated_s=self.world.scheduler.now,
-            lease_ms=self.config.world.lease_ms,
-            lease_reads=self.world.consensus.read_leases.reads,
-            recovered_s=self._recovered_s,
+            read_lease_ms=self.config.world.read_lease_ms,
+            lease_reads=self.world.consensus_checker.read_leases.reads_served,
+            recovery_s=self._recovery_s,
         )
 
     # Phases
@@ -309,29 +316,29 @@ class Simulation:
         self.nemesis.start()
         timeout_s = self.config.world.election_timeout_s
         for number in range(1, self.config.clients - self.config.lease_holders + 1):
-            client = self.world.client(f"client{number}")
+            client = self.world.add_client(f"client{number}")
             self._workers.append(client)
             worker = Worker(
                 client,
                 uses_session=self._rng.random() < 0.6,
                 keys=self.config.keys,
-                think_s=self.config.think_s,
+                think_time_s=self.config.think_time_s,
                 timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
             )
             client.run(worker.script())
         for number in range(1, self.config.lease_holders + 1):
             holder = LeaseHolder(
                 number,
-                self.world.client,
+                self.world.add_client,
                 self.world.lock_checker,
                 keys=self.config.keys,
-                lifetime_s=self.config.world.lease_lifetime_s(TTL_S),
+                lifetime_s=self.config.world.lease_lifetime_s(LEASE_TTL_S),
                 timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
             )
             self._workers += holder.clients
             holder.run()
-        for number, (key, range_end) in enumerate(((PREFIX, prefix_end(PREFIX)), (PREFIX + b"0", b"")), 1):
-            self.world.watcher(f"watcher{number}", key, range_end, reconnect_s=2 * timeout_s).connect()
+        for number, (key, range_end) in enumerate(((KEY_PREFIX, prefix_end(KEY_PREFIX)), (KEY_PREFIX + b"0", b"")), 1):
+            self.world.add_watcher(f"watcher{number}", key, range_end, reconnect_interval_max_s=2 * timeout_s).connect()
 
     def _heal(self) -> None:
         self._healed_at = self.world.scheduler.now
@@ -339,7 +346,10 @@ class Simulation:
         for client in self._workers:
             client.stopping = True
         for watcher in self.world.watchers:
-            watcher.nodes, watcher.reconnect_s = self._healed_members, self.config.world.election_timeout_s / 4
+            watcher.nodes, watcher.reconnect_interval_max_s = (
+                self._healed_members,
+                self.config.world.election_timeout_s / 4,
+            )
         nodes = self.world.node_ids
         if self.config.heal_majority_only:
             exclude_leader = self._rng.random() < 0.5 and len(nodes) > 2
@@ -354,9 +364,9 @@ class Simulation:
             self.nemesis.stop()
             self._isolate_minority(minority)
             for node_id in self.healed_nodes:
-                client = self.world.client(f"probe{node_id}")
+                client = self.world.add_client(f"probe{node_id}")
                 self._probes.append(client)
-                client.run(probe(client, node_id, timeout_s=self.config.world.election_timeout_s))
+                client.run(write_until_success(client, node_id, timeout_s=self.config.world.election_timeout_s))
 
     def _isolate_minority(self, minority: tuple[NodeId, ...]) -> None:
         for node_id in minority:
@@ -383,7 +393,7 @@ class Simulation:
             and self.world.caught_up(members)
             and all(self.world.processes[node_id].pending_requests == 0 for node_id in members)
             and not self._watchers_behind()
-            and not self.world.unfinished_changes()
+            and not self.world.unfinished_membership_changes()
         )
 
     def _watchers_behind(self) -> list[str]:
@@ -411,11 +421,11 @@ class Simulation:
             for node_id, process in self.world.processes.items()
             if process.pending_requests
         }
-        consensus = self.world.consensus
+        consensus = self.world.consensus_checker
         return (
-            f"{self._liveness_bound_s:g} s after healing nodes {self.healed_nodes}: "
+            f"{self._recovery_timeout_s:g} s after healing nodes {self.healed_nodes}: "
             f"unfinished probes: {waiting}, "
-            f"unfinished changes: {self.world.unfinished_changes()}, "
+            f"unfinished changes: {self.world.unfinished_membership_changes()}, "
             f"pending requests: {pending}, watchers behind: {self._watchers_behind()}, "
             f"chosen below {consensus.chosen_end}, decided below {consensus.decided_end}; {states}"
         )
@@ -425,7 +435,7 @@ class Simulation:
         return float("inf") if next_at is None else next_at
 
 
-def _lease_ms(world: WorldConfig) -> int:
+def _read_lease_ms(world: WorldConfig) -> int:
     """Return the read lease duration that the server would choose."""
     return round(world.election_timeout_s * 1000) // 2
 
@@ -436,7 +446,7 @@ def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_pr
     reconfig_delay_slots = rng.choice((2, 2, 3, 4) if membership_profile else (2, 4, 16, 64))
     world = WorldConfig(
         nodes=nodes,
-        voters=rng.randint((nodes + 1) // 2, max(1, nodes - 1)) if changes_members else None,
+        initial_members=rng.randint((nodes + 1) // 2, max(1, nodes - 1)) if changes_members else None,
         heartbeat_s=election_timeout_s / rng.choice((4, 5) if membership_profile else (4, 6, 10)),
         election_timeout_s=election_timeout_s,
         reconfig_delay_slots=reconfig_delay_slots,
@@ -446,9 +456,9 @@ def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_pr
         pending_max=rng.choice((2, 8, 16384)),
         batch_entries_max=rng.choice((1, 4, 512)),
         latency_s=rng.choice((0.0003, 0.001, 0.003)),
-        commit_s=rng.choice((0.0005, 0.002, 0.005)),
+        log_write_s=rng.choice((0.0005, 0.002, 0.005)),
         blocks_on_log_writes=rng.random() < 0.6,
-        checkpoint_chance=rng.choice((0.01, 0.1)),
+        state_checkpoint_chance=rng.choice((0.01, 0.1)),
         # Either far longer than a run, or short enough for idle clients' deduplication sessions to expire.
         session_ttl_s=rng.choice((600.0, 600.0, 4 * election_timeout_s)),
         limits=Limits(

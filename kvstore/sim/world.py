@@ -22,14 +22,14 @@ from kvstore.replica.maintenance import HistoryRetention
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker, InvariantViolation
 from kvstore.sim.checkers.leases import LockChecker
-from kvstore.sim.checkers.membership import ChangeChecker
+from kvstore.sim.checkers.membership import ReconfigurationChecker
 from kvstore.sim.checkers.post_run import PostRunChecker
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import Trace
 from kvstore.sim.engine.handshake import bootstrapped_cluster, host_of
 from kvstore.sim.engine.network import LinkFault, Network
-from kvstore.sim.engine.node import ProcessSettings
+from kvstore.sim.engine.node import NodeSettings
 from kvstore.sim.engine.process import Process, ProcessState
 from kvstore.sim.engine.scheduler import Scheduler, vary_clock_rate
 from kvstore.sim.engine.startup import JoinOptions
@@ -39,7 +39,7 @@ from kvstore.sim.workloads.clients import Client, ClientLink, SerializableRead
 from kvstore.sim.workloads.watchers import Watcher
 from kvstore.state.validation import Limits
 
-_MANUAL_FAULT: Final = 0
+_SCRIPTED_FAULT_ID: Final = 0
 """The fault number of scripted link cuts. Faults of a plan are numbered from 1."""
 
 
@@ -49,25 +49,26 @@ class WorldConfig:
 
     Attributes:
         nodes: Number of machines.
-        voters: Number of founding members; None for all. The other machines are empty until a node joins on them.
+        initial_members: Number of founding members; None for all. The other machines are empty until a node joins on
+            them.
         reconfig_delay_slots: Number of slots after which a decided membership change takes effect.
         page_entries_max: Limit on the log entries in one Promise or catch-up message.
         apply_work_max: How much a node applies per loop iteration, in units of about one small row write.
         backlog_bytes_max: Size of decided but unapplied entries at which a node stops accepting new ones.
         latency_s: Mean one-way network latency.
-        commit_s: Mean latency of a log write.
+        log_write_s: Mean latency of a log write.
         blocks_on_log_writes: Whether a node's main loop blocks on each log write, instead of running on meanwhile.
         thrifty_leader: Whether a busy leader delays messages to members outside its fastest majority.
-        lease_ms: Duration of the lease under which a leader reads without asking a quorum; 0 disables it.
+        read_lease_ms: Duration of the lease under which a leader reads without asking a quorum; 0 disables it.
         clock_drift: Largest relative difference between two clocks' rates; 0 for exact clocks.
         clock_drift_max: The drift that the nodes are configured to tolerate.
-        checkpoint_chance: Probability that a commit of the key-value database is followed by a sync.
+        state_checkpoint_chance: Probability that SQLite syncs the state database after a transaction.
         session_ttl_s: How long the store remembers an idle client, to deduplicate its retries.
-        history_s: MVCC compaction retention; None keeps all history.
+        compaction_retention_s: MVCC compaction retention; None keeps all history.
     """
 
     nodes: int = 3
-    voters: int | None = None
+    initial_members: int | None = None
     heartbeat_s: float = 0.1
     election_timeout_s: float = 1.0
     reconfig_delay_slots: int = 64
@@ -79,32 +80,32 @@ class WorldConfig:
     apply_work_max: int = APPLY_WORK_MAX
     backlog_bytes_max: int = 32 << 20
     latency_s: float = 0.001
-    commit_s: float = 0.001
+    log_write_s: float = 0.001
     blocks_on_log_writes: bool = True
     thrifty_leader: bool = False
-    lease_ms: int = 0
+    read_lease_ms: int = 0
     clock_drift: float = 0.0
     clock_drift_max: float = 0.1
-    checkpoint_chance: float = 0.05
+    state_checkpoint_chance: float = 0.05
     log_slots_max: int = 1_000_000
     session_ttl_s: float = 600.0
-    history_s: float | None = None
+    compaction_retention_s: float | None = None
     limits: Limits = field(default_factory=Limits)
 
     @property
-    def liveness_bound_s(self) -> float:
+    def recovery_timeout_s(self) -> float:
         """The time allowed for recovery: four maximal election timeouts and one read lease, on the slowest clock.
 
         A read lease delays only the first election, because it is shorter than the election timeout.
         """
         # Election timeouts are randomized, up to twice the configured value.
-        return (4 * 2 * self.election_timeout_s + self.lease_ms / 1000) / (1 - self.clock_drift / 2)
+        return (4 * 2 * self.election_timeout_s + self.read_lease_ms / 1000) / (1 - self.clock_drift / 2)
 
     def lease_lifetime_s(self, ttl_s: int) -> float:
         """Return how long a leader keeps an unrenewed client lease (etcd's kind), on its own clock."""
         return ttl_s / (1 - self.clock_drift_max)
 
-    def lease_bound_s(self, ttl_s: int) -> float:
+    def lease_expiry_timeout_s(self, ttl_s: int) -> float:
         """Return the longest true time from the last renewal or election until a client lease is deleted.
 
         This assumes the slowest clock, and allows one election timeout to decide the expiry.
@@ -123,25 +124,25 @@ class World:
         self.tracker = InvariantTracker()
         self.recorder = Recorder()
         self.node_ids = tuple(NodeId(n) for n in range(1, config.nodes + 1))
-        self.initial_members = self.node_ids[: config.voters]
+        self.initial_members = self.node_ids[: config.initial_members]
         disk_rngs = {node_id: self.rng(f"disk {node_id}") for node_id in self.node_ids}
         cluster = bootstrapped_cluster(
             {node_id: disk_rngs[node_id] for node_id in self.initial_members},
             reconfig_delay_slots=config.reconfig_delay_slots,
-            lease_ms=config.lease_ms,
+            lease_ms=config.read_lease_ms,
         )
-        self.consensus: ConsensusChecker = ConsensusChecker(
+        self.consensus_checker: ConsensusChecker = ConsensusChecker(
             self.tracker,
             self.initial_members,
             cluster.initial_configuration,
             reconfig_delay_slots=config.reconfig_delay_slots,
             inflight_slots_max=config.inflight_slots_max,
-            elapsed_s=lambda node_id: self.processes[self.consensus.identity.host_of(node_id)].clock.elapsed_s,
+            elapsed_s=lambda node_id: self.processes[self.consensus_checker.identity.host_of(node_id)].clock.elapsed_s,
         )
-        self.change_checker = ChangeChecker(self.tracker, self.consensus.configurations)
-        self.trace.subscribe(self.change_checker.on_event)
+        self.reconfiguration_checker = ReconfigurationChecker(self.tracker, self.consensus_checker.configurations)
+        self.trace.subscribe(self.reconfiguration_checker.on_event)
         self.state_checker = StateChecker(
-            self.tracker, self.node_ids, self.consensus, config.limits, read_clocks=self._read_clocks
+            self.tracker, self.node_ids, self.consensus_checker, config.limits, read_clocks=self._read_clocks
         )
         self.network = Network(
             self.node_ids,
@@ -170,11 +171,13 @@ class World:
                     scheduler=self.scheduler,
                     rng=disk_rngs[node_id],
                     trace=self.trace,
-                    checker=self.consensus,
-                    commit_s=config.commit_s,
+                    checker=self.consensus_checker,
+                    log_write_s=config.log_write_s,
                 ),
-                state_file=StateFile(self.rng(f"state file {node_id}"), checkpoint_chance=config.checkpoint_chance),
-                consensus=self.consensus,
+                state_file=StateFile(
+                    self.rng(f"state file {node_id}"), checkpoint_chance=config.state_checkpoint_chance
+                ),
+                consensus=self.consensus_checker,
                 state_checker=self.state_checker,
                 trace=self.trace,
                 rng=self.rng(f"process {node_id}"),
@@ -189,7 +192,7 @@ class World:
         self.watchers: list[Watcher] = []
         self.lock_checker = LockChecker(self.tracker, bounded_drift=bool(config.clock_drift))
         self._snapshot_rng = self.rng("snapshots")
-        self._calls = count(1)
+        self._call_ids = count(1)
 
     def rng(self, purpose: str) -> Random:
         """Return an independent random generator. Changing the `purpose` label changes the run of every seed."""
@@ -243,7 +246,7 @@ class World:
         """Erase a machine and start a node on it with `--join`. By default the node has the machine's number."""
         process = self.processes[NodeId(host)]
         with self.reporting_violations():
-            options = JoinOptions(seeds=tuple(self.up), is_learner=is_learner, replace=replace)
+            options = JoinOptions(seeds=tuple(self.up_nodes), is_learner=is_learner, replace=replace)
             process.provision(NodeId(number or host), options)
             process.start()
 
@@ -264,7 +267,7 @@ class World:
 
     def cut(self, sender: int, to: int) -> None:
         """Drop messages from `sender` to `to`, in that direction only."""
-        self.network.add_fault(_MANUAL_FAULT, NodeId(sender), NodeId(to), LinkFault(cut=True))
+        self.network.add_fault(_SCRIPTED_FAULT_ID, NodeId(sender), NodeId(to), LinkFault(cut=True))
 
     def cut_both(self, one: int, other: int) -> None:
         """Drop messages between two nodes in both directions."""
@@ -294,11 +297,11 @@ class World:
     def heal(self) -> None:
         """Undo all scripted cuts."""
         with self.reporting_violations():
-            self.network.clear(_MANUAL_FAULT)
+            self.network.clear_fault(_SCRIPTED_FAULT_ID)
 
     # Clients
 
-    def client(self, name: str) -> Client:
+    def add_client(self, name: str) -> Client:
         """Add a client, which is idle until `Client.run`."""
         client = Client(
             name=name,
@@ -308,7 +311,7 @@ class World:
             trace=self.trace,
             recorder=self.recorder,
             link=self.client_link,
-            next_call=lambda: next(self._calls),
+            next_call_id=lambda: next(self._call_ids),
             deliver=lambda call: self.processes[call.node].call(call),
             cancel=lambda call: self.processes[call.node].cancel(call),
             serializable_reads=self.serializable_reads,
@@ -316,7 +319,7 @@ class World:
         self.clients.append(client)
         return client
 
-    def watcher(self, name: str, key: bytes, range_end: bytes = b"", *, reconnect_s: float) -> Watcher:
+    def add_watcher(self, name: str, key: bytes, range_end: bytes = b"", *, reconnect_interval_max_s: float) -> Watcher:
         """Add a watcher, which is idle until `Watcher.connect`."""
         watcher = Watcher(
             name,
@@ -328,8 +331,8 @@ class World:
             tracker=self.tracker,
             rng=self.rng(f"watcher {name}"),
             latency_s=self.config.latency_s,
-            reconnect_s=reconnect_s,
-            compacts=self.config.history_s is not None,
+            reconnect_interval_max_s=reconnect_interval_max_s,
+            history_is_compacted=self.config.compaction_retention_s is not None,
         )
         self.watchers.append(watcher)
         return watcher
@@ -344,7 +347,7 @@ class World:
         if self.network.is_connected(source, to):
             if self.processes[source].is_up and self.processes[source].store.is_applying:
                 return  # an in-memory database cannot be copied mid-transaction; the snapshot will be offered again
-            content = self.processes[source].committed_state()
+            content = self.processes[source].take_snapshot()
             self.scheduler.after(self._snapshot_rng.uniform(1, 50) * self.config.latency_s, arrive)
 
     def _read_clocks(self) -> dict[NodeId, float]:
@@ -356,21 +359,23 @@ class World:
     # Inspection
 
     @property
-    def up(self) -> list[NodeId]:
+    def up_nodes(self) -> list[NodeId]:
         """The nodes that are running or paused."""
         return [node_id for node_id, process in self.processes.items() if process.is_up]
 
     def members(self) -> dict[NodeId, NodeId]:
         """Return the acceptor on each machine according to the newest configuration, except unstarted members."""
-        newest = self.consensus.newest_configuration
+        newest = self.consensus_checker.newest_configuration
         # A member is listed in `storage_ids`, with the id of its disk, once it has started.
         return {host_of(newest.addresses[member]): member for member in newest.members if member in newest.storage_ids}
 
-    def unfinished_changes(self) -> list[str]:
+    def unfinished_membership_changes(self) -> list[str]:
         """Describe what remains until all joins, replacements and removals are complete."""
-        newest, members = self.consensus.newest_configuration, self.members()
+        newest, members = self.consensus_checker.newest_configuration, self.members()
         remaining = (
-            [] if self.change_checker.is_settled(newest) else [f"configuration {newest.epoch} is not durably in effect"]
+            []
+            if self.reconfiguration_checker.is_durably_in_effect(newest)
+            else [f"configuration {newest.epoch} is not durably in effect"]
         )
         for host, process in self.processes.items():
             member = members.get(host)
@@ -380,7 +385,7 @@ class World:
                 # A removed node can find out only if it still knows the address of a member.
                 if process.is_up and any(peer in members for peer in process.current.routes.values()):
                     remaining.append(f"node {host} has not exited")
-            elif member != process.acceptor_id or member in self.consensus.identity.lost:
+            elif member != process.acceptor_id or member in self.consensus_checker.identity.acceptors_with_lost_log:
                 remaining.append(f"node {host} is not replaced")
             elif member in newest.promoting + newest.leaving:
                 remaining.append(f"node {host} is still a learner")
@@ -401,8 +406,8 @@ class World:
     def caught_up(self, nodes: Iterable[NodeId]) -> bool:
         """Return whether all `nodes` are running and have applied every chosen slot."""
         # A slot is chosen once a quorum has accepted it, and decided once a node knows that. Both ends are exclusive.
-        end = self.consensus.chosen_end
-        return end == self.consensus.decided_end and all(
+        end = self.consensus_checker.chosen_end
+        return end == self.consensus_checker.decided_end and all(
             self.processes[node_id].state is ProcessState.RUNNING and self.state_checker.applied_end(node_id) == end
             for node_id in nodes
         )
@@ -416,7 +421,7 @@ class World:
     def check_histories(self) -> None:
         """Run the end-of-run checks of linearizability, watches, locks and the key indexes."""
         with self.reporting_violations():
-            checker = PostRunChecker(self.tracker, self.consensus, self.state_checker)
+            checker = PostRunChecker(self.tracker, self.consensus_checker, self.state_checker)
             checker.check_history(self.history())
             checker.check_serializable(self.serializable_reads)
             checker.check_watchers(self.watchers)
@@ -448,9 +453,9 @@ class World:
         return InvariantViolation(invariant, detail, seed=self.seed, at=self.scheduler.now, events=self.trace.recent)
 
 
-def _settings(config: WorldConfig) -> ProcessSettings:
+def _settings(config: WorldConfig) -> NodeSettings:
     placeholder_id = NodeId(1)  # Replaced at start-up.
-    return ProcessSettings(
+    return NodeSettings(
         paxos=PaxosConfig(
             node_id=placeholder_id,
             heartbeat_s=config.heartbeat_s,
@@ -471,7 +476,7 @@ def _settings(config: WorldConfig) -> ProcessSettings:
             apply_work_max=config.apply_work_max,
             backlog_bytes_max=config.backlog_bytes_max,
             log_slots_max=config.log_slots_max,
-            history=HistoryRetention(seconds=config.history_s),
+            history=HistoryRetention(seconds=config.compaction_retention_s),
         ),
         limits=config.limits,
         blocks_on_log_writes=config.blocks_on_log_writes,

@@ -161,7 +161,7 @@ class Cluster:
             state,
             rng=Random(self.rng.random()),
             now=self.clock(node_id),
-            on_confirm=partial(self.checker.on_confirm_requested, node_id),
+            on_read_index_requested=partial(self.checker.on_read_index_requested, node_id),
             on_effects=partial(self._perform, node_id),
         )
         self.drain(node_id)
@@ -343,7 +343,7 @@ class Cluster:
         for decided in effects.decided:
             self.checker.on_decide(node_id, decided)
         for ready in effects.reads_ready:
-            self.checker.on_read_ready(node_id, ready, decided_before=node.applied_end)
+            self.checker.on_read_ready(node_id, ready, previous_decided_end=node.applied_end)
             node.reads_ready[ready.read_id] = ready.index
         node.applied_end = self.checker.decided_end_of(node_id)
         node.reads_failed += [failed.read_id for failed in effects.reads_failed]

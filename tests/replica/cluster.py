@@ -45,7 +45,7 @@ from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import Trace
 from kvstore.sim.engine.handshake import bootstrapped_cluster
 from kvstore.sim.engine.network import Network
-from kvstore.sim.engine.node import ProcessSettings
+from kvstore.sim.engine.node import NodeSettings
 from kvstore.sim.engine.process import Process
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.state_file import StateFile
@@ -99,7 +99,7 @@ class Member(Process):
                 rng=rng,
                 trace=trace,
                 checker=cluster.consensus,
-                commit_s=0.0,
+                log_write_s=0.0,
             ),
             state_file=self.state_file,
             consensus=cluster.consensus,
@@ -107,7 +107,7 @@ class Member(Process):
             trace=trace,
             rng=rng,
             watch_rng=rng,
-            fetch_snapshot=lambda _to, source: self.receive_snapshot(source, cluster[source].committed_state()),
+            fetch_snapshot=lambda _to, source: self.receive_snapshot(source, cluster[source].take_snapshot()),
         )
         self.clock = _SharedClock(cluster.scheduler)
         self.leadership_changes: list[LeadershipChanged] = []
@@ -237,7 +237,7 @@ class Cluster:
             dict.fromkeys(nodes, Random(seed)), reconfig_delay_slots=paxos_config.reconfig_delay_slots
         )
         self.initial_configuration = self.info.initial_configuration
-        self.settings = ProcessSettings(
+        self.settings = NodeSettings(
             paxos=paxos_config,
             replica=ReplicaConfig(node_id=nodes[0], incarnation=1, retry_s=RETRY_S, **limits),  # type: ignore[arg-type]
             limits=Limits(responses_per_session_max=session_window),
@@ -278,7 +278,7 @@ class Cluster:
     def crash(self, node_id: int, *, state: bytes | None = None) -> None:
         """Kill a node, losing its pending log writes. Its database keeps its last SQLite commit, or is `state`."""
         member = self[node_id]
-        member.disk.drop_pending()
+        member.disk.drop_pending_writes()
         member.kill("scripted crash", power_lost=state is not None)
         if state is not None:
             member.state_file.overwrite(state)
@@ -348,7 +348,7 @@ class Cluster:
                 pass
             progressed = False
             for member in self.up:
-                has_commits = bool(member.disk.pending) and member.node_id not in self.stalled
+                has_commits = bool(member.disk.pending_writes) and member.node_id not in self.stalled
                 steps = self.iterate(member.node_id)
                 progressed = progressed or has_commits or bool(steps) or member.replica.next_deadline() <= self.now
             if not progressed and not self.in_flight:

@@ -131,7 +131,7 @@ def test_split_rejects_writes_until_a_majority_matches() -> None:
         assert not member.quarantine_steps
     assert isinstance(cluster.write(leader, put("key")), Rejection)
 
-    state = leader.committed_state()
+    state = leader.take_snapshot()
     cluster.crash(second.node_id, state=state)
     cluster.start(second.node_id)
     cluster.run_until(lambda: alarmed_ids(leader) == [third.node_id], within_s=120)
@@ -154,7 +154,7 @@ def test_diverged_replica_is_quarantined_and_clears_alarm_after_repair() -> None
     assert request_id not in victim.results
     assert read not in victim.allowed_reads
 
-    cluster.crash(victim.node_id, state=other.committed_state())
+    cluster.crash(victim.node_id, state=other.take_snapshot())
     cluster.start(victim.node_id)
     cluster.run_until(lambda: not alarmed_ids(leader))
     cluster.run_until(cluster.converged)

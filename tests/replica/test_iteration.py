@@ -76,7 +76,7 @@ def test_response_does_not_wait_for_leader_disk(cluster: Cluster) -> None:
     cluster.settle()
     assert request_id in leader.results
     assert leader.value("k") == "v"
-    assert leader.disk.pending
+    assert leader.disk.pending_writes
 
 
 @pytest.mark.parametrize("seed", range(6))

@@ -149,7 +149,7 @@ def test_restart_with_state_behind_log(size: int) -> None:
     """The crash reverts each key-value database to a copy taken before the writes, while the logs keep them."""
     cluster = Cluster(size)
     leader, *_ = cluster.elect()
-    states = {node_id: cluster[node_id].committed_state() for node_id in cluster.members}
+    states = {node_id: cluster[node_id].take_snapshot() for node_id in cluster.members}
     request_id = None
     for number in range(5):
         request_id = leader.replica.write(put("k", str(number)))
@@ -179,7 +179,7 @@ def test_restart_with_state_ahead_of_log(cluster: Cluster) -> None:
     cluster.run_until(cluster.converged)
     end = leader.store.applied_end
     lost_slot = Slot(end - 1)
-    assert leader.disk.pending, "its log lacks the last slot"
+    assert leader.disk.pending_writes, "its log lacks the last slot"
     leader.store.commit()
     cluster.crash(leader.node_id)
     cluster.stalled.clear()

@@ -31,10 +31,10 @@ def start_world(*, seed: int = 1, **settings: object) -> World:
 
 
 def wait(world: World, condition: Callable[[], bool]) -> None:
-    assert world.run_until(condition, within_s=world.config.liveness_bound_s)
+    assert world.run_until(condition, within_s=world.config.recovery_timeout_s)
 
 
-def catch_up(world: World) -> None:
+def wait_until_caught_up(world: World) -> None:
     wait(world, lambda: world.caught_up(world.members()))
 
 
@@ -42,14 +42,14 @@ def any_follower(world: World) -> NodeId:
     return next(n for n in world.members() if n != world.leader())
 
 
-def record(world: World, *kinds: type[Event]) -> list[Event]:
+def collect_events(world: World, *kinds: type[Event]) -> list[Event]:
     """Return a list that collects later events of the given kinds, or all events."""
     events: list[Event] = []
     world.trace.subscribe(lambda event: events.append(event) if isinstance(event, kinds or Event) else None)
     return events
 
 
-def elect(world: World) -> NodeId:
+def wait_for_election(world: World) -> NodeId:
     """Wait for a leader that all live members follow.
 
     Nodes name their leader by its acceptor id, which unlike its node id changes when its disk is replaced.
@@ -57,7 +57,7 @@ def elect(world: World) -> NodeId:
 
     def has_leader() -> bool:
         leader = world.leader()
-        members = [n for n in world.up if n in world.members()]
+        members = [n for n in world.up_nodes if n in world.members()]
         return leader is not None and all(
             world.processes[n].status().leader == world.processes[leader].acceptor_id for n in members
         )
@@ -78,16 +78,16 @@ def send(
 ) -> PendingRequest:
     """Send one request to one node without waiting for the reply."""
     request = PendingRequest()
-    client = world.client(f"client{len(world.clients) + 1}")
+    client = world.add_client(f"client{len(world.clients) + 1}")
     consistency = Consistency.SERIALIZABLE if serializable else Consistency.LINEARIZABLE
 
     def script() -> Script:
-        operation = client.begin(action) if isinstance(action, Action) and not serializable else None
+        operation = client.record_invocation(action) if isinstance(action, Action) and not serializable else None
         reply = yield Attempt(node_id, action, timeout_s, consistency=consistency)
         assert reply is not None
         request.replies.append(reply)
         if operation is not None:
-            client.end(operation, outcome_of(reply))
+            client.record_return(operation, outcome_of(reply))
 
     client.run(script())
     return request

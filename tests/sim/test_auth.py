@@ -12,7 +12,7 @@ from kvproto.command_pb2 import AuthCommand, Entry
 from kvstore.sim import World
 from kvstore.state.auth import ANONYMOUS
 from tests.api.auth.random_requests import RandomRequests, Request, setup_requests
-from tests.sim.helpers import any_follower, catch_up, elect, start_world, wait
+from tests.sim.helpers import any_follower, start_world, wait, wait_for_election, wait_until_caught_up
 from tests.state.accounts import REVOCATIONS, enable_auth
 from tests.state.helpers import grant, put
 
@@ -20,12 +20,12 @@ from tests.state.helpers import grant, put
 def submit(world: World, node_id: int, *entries: Entry) -> None:
     for entry in entries:
         copy = Entry.FromString(entry.SerializeToString())
-        world.processes[node_id].inject(lambda replica, _now, copy=copy: replica.write(copy))
+        world.processes[node_id].run_on_replica(lambda replica, _now, copy=copy: replica.write(copy))
 
 
 def start_secured(**settings: object) -> tuple[World, int]:
     world = start_world(**settings)
-    leader = elect(world)
+    leader = wait_for_election(world)
     submit(world, leader, *enable_auth())
     wait(world, lambda: all(process.store.auth.is_enabled for process in world.processes.values()))
     return world, leader
@@ -58,15 +58,15 @@ def test_partitioned_node_cannot_write_for_a_revoked_user(kind: str) -> None:
     assert world.processes[stale].store.installed_end, "expected a snapshot install"
     world.crash(leader, power_lost=True)
     world.restart(leader)
-    elect(world)
-    catch_up(world)
+    wait_for_election(world)
+    wait_until_caught_up(world)
 
     assert [process.store.get(b"a/1")[0] for process in world.processes.values()] == [b"before"] * 3
 
 
 def test_leader_still_expires_leases_and_compacts() -> None:
     """The leader's own commands need no user. The put creates revision 2, and the lease's expiry revision 3."""
-    world, leader = start_secured(history_s=1.0)
+    world, leader = start_secured(compaction_retention_s=1.0)
     store = world.processes[leader].store
     alice = store.auth.users["alice"].id
     submit(
@@ -95,21 +95,21 @@ def submit_write(world: World, node_id: int, request: Request) -> None:
 def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int) -> None:
     """Restarts and snapshots empty a replica's permission caches, which must not change any outcome."""
     world, rng = start_world(seed=seed, log_slots_max=32, cached_slots_max=2), RandomRequests(seed)
-    leader = elect(world)
+    leader = wait_for_election(world)
     for request in setup_requests():
         submit_write(world, leader, request)
     wait(world, lambda: all(process.store.auth.is_enabled for process in world.processes.values()))
     for _ in range(8):
-        world.isolate(rng.choice(world.up))
+        world.isolate(rng.choice(world.up_nodes))
         for _ in range(200):
-            submit_write(world, rng.choice(world.up), rng.request())
+            submit_write(world, rng.choice(world.up_nodes), rng.request())
             world.run_for(0.02)
         world.heal()
-        world.crash(victim := rng.choice(world.up), power_lost=True)
+        world.crash(victim := rng.choice(world.up_nodes), power_lost=True)
         world.restart(victim)
-        elect(world)
+        wait_for_election(world)
     world.run_for(5)
-    catch_up(world)
+    wait_until_caught_up(world)
     stores = [process.store for process in world.processes.values()]
     assert len({store.state_hash for store in stores}) == 1
     assert min(stores[0].revision, stores[0].auth.revision) > 30, "too few requests were permitted"

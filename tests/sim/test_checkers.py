@@ -4,7 +4,8 @@
 leader's heartbeats. A failure message starts with the name of the violated invariant.
 
 A value is *chosen* once a quorum has accepted it, and *decided* at a node that knows this. *Commit* refers to SQLite. A
-*reset* discards an acceptor's log, which is allowed only if it is corrupt, as recorded in `identity.lost`.
+*reset* discards an acceptor's log, which is allowed only if it is corrupt, as recorded in
+`identity.acceptors_with_lost_log`.
 """
 
 from collections.abc import Callable
@@ -111,7 +112,7 @@ def test_detects_needless_reset_and_votes_with_corrupt_log(harness: CheckerHarne
     with pytest.raises(CheckFailed, match="Persist before send"):
         harness.consensus.identity.on_log_reset(NODE_3)
     harness.persist(NODE_3, PromiseRecord(HIGH_BALLOT))
-    harness.consensus.identity.lost.add(NODE_3)
+    harness.consensus.identity.acceptors_with_lost_log.add(NODE_3)
     harness.consensus.on_start(NODE_3, promised=LOW_BALLOT, decided_end=SLOT_0)
     with pytest.raises(CheckFailed, match="Log integrity"):
         harness.consensus.on_send(NODE_3, HeartbeatReply(HIGH_BALLOT, read_round=1, sent_at=0.0, decided_end=SLOT_0))
@@ -119,12 +120,12 @@ def test_detects_needless_reset_and_votes_with_corrupt_log(harness: CheckerHarne
 
 
 def test_detects_a_second_disk_for_one_acceptor(harness: CheckerHarness) -> None:
-    """`log_number` tells apart the logs that one machine has had."""
+    """`log_generation` tells apart the logs that one machine has had."""
     identity = harness.consensus.identity
-    identity.on_start(NODE_3, host=NODE_3, log_number=1)
-    identity.on_start(NODE_3, host=NODE_3, log_number=1)
+    identity.on_start(NODE_3, host=NODE_3, log_generation=1)
+    identity.on_start(NODE_3, host=NODE_3, log_generation=1)
     with pytest.raises(CheckFailed, match="Stable identity"):
-        identity.on_start(NODE_3, host=NODE_3, log_number=2)
+        identity.on_start(NODE_3, host=NODE_3, log_generation=2)
 
 
 def test_detects_reused_or_foreign_ballot(harness: CheckerHarness) -> None:
@@ -214,31 +215,31 @@ def test_detects_skipped_repeated_or_undecided_slot(harness: CheckerHarness) -> 
 def test_detects_read_confirmed_by_earlier_round(harness: CheckerHarness) -> None:
     harness.elect(LOW_BALLOT)
     harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=1, sent_at=0.0))
-    harness.consensus.on_confirm_requested(NODE_1, ReadId(1))
-    harness.consensus.on_confirm_requested(NODE_1, ReadId(2))
+    harness.consensus.on_read_index_requested(NODE_1, ReadId(1))
+    harness.consensus.on_read_index_requested(NODE_1, ReadId(2))
     harness.consensus.on_receive(
         NODE_1, NODE_2, HeartbeatReply(LOW_BALLOT, read_round=1, sent_at=0.0, decided_end=SLOT_0)
     )
     with pytest.raises(CheckFailed, match="Linearizable reads"):
-        harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), decided_before=SLOT_0)
+        harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), previous_decided_end=SLOT_0)
     harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=2, sent_at=0.0))
     harness.consensus.on_receive(
         NODE_1, NODE_2, HeartbeatReply(LOW_BALLOT, read_round=2, sent_at=0.0, decided_end=SLOT_0)
     )
-    harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(2), index=SLOT_0), decided_before=SLOT_0)
+    harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(2), index=SLOT_0), previous_decided_end=SLOT_0)
 
 
 def test_detects_read_confirmed_after_promising_higher_ballot(harness: CheckerHarness) -> None:
     harness.elect(LOW_BALLOT)
     harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=1, sent_at=0.0))
-    harness.consensus.on_confirm_requested(NODE_1, ReadId(1))
+    harness.consensus.on_read_index_requested(NODE_1, ReadId(1))
     harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=2, sent_at=0.0))
     harness.consensus.on_receive(
         NODE_1, NODE_3, HeartbeatReply(LOW_BALLOT, read_round=2, sent_at=0.0, decided_end=SLOT_0)
     )
     harness.persist(NODE_1, PromiseRecord(HIGH_BALLOT))
     with pytest.raises(CheckFailed, match="Linearizable reads"):
-        harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), decided_before=SLOT_0)
+        harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), previous_decided_end=SLOT_0)
 
 
 def test_detects_stale_read(harness: CheckerHarness) -> None:
@@ -254,9 +255,9 @@ def test_detects_divergent_or_partially_committed_state(harness: CheckerHarness)
     harness.state_checker.on_iteration_end(NODE_1, applied_end=0, state_hash=b"a")
     with pytest.raises(CheckFailed, match="Determinism"):
         harness.state_checker.on_iteration_end(NODE_2, applied_end=0, state_hash=b"b")
-    harness.state_checker.on_commit(NODE_1, applied_end=0, state_hash=b"a")
+    harness.state_checker.on_state_commit(NODE_1, applied_end=0, state_hash=b"a")
     with pytest.raises(CheckFailed, match="Atomic apply"):
-        harness.state_checker.on_commit(NODE_1, applied_end=1, state_hash=b"a")
+        harness.state_checker.on_state_commit(NODE_1, applied_end=1, state_hash=b"a")
     start: dict[str, Any] = {"state_hash": b"a", "power_lost": False, "uncommitted_rows": []}
     harness.state_checker.on_start(NODE_1, applied_end=0, **start)
     with pytest.raises(CheckFailed, match="Atomic apply"):
@@ -277,9 +278,9 @@ def test_detects_read_index_below_decided_end(harness: CheckerHarness) -> None:
     harness.elect(LOW_BALLOT)
     harness.choose(SLOT_0, LOW_BALLOT, VALUE)
     harness.consensus.on_decide(NODE_2, DecidedValue(SLOT_0, VALUE, proposal_id=None))
-    harness.consensus.on_confirm_requested(NODE_1, ReadId(1))
+    harness.consensus.on_read_index_requested(NODE_1, ReadId(1))
     with pytest.raises(CheckFailed, match="read index 0"):
-        harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), decided_before=SLOT_0)
+        harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), previous_decided_end=SLOT_0)
 
 
 # Bugs injected into production code

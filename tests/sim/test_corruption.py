@@ -13,9 +13,19 @@ import pytest
 from kvstore.paxos.types import NodeId
 from kvstore.sim import World
 from kvstore.sim.engine.disk import LogFiles
-from kvstore.sim.engine.events import CommitLost, CommitPersisted, LogReset
+from kvstore.sim.engine.events import LogReset, LogWriteLost, LogWritePersisted
 from kvstore.sim.linearizability.model import Put
-from tests.sim.helpers import any_follower, catch_up, elect, read, record, send, start_world, wait, write
+from tests.sim.helpers import (
+    any_follower,
+    collect_events,
+    read,
+    send,
+    start_world,
+    wait,
+    wait_for_election,
+    wait_until_caught_up,
+    write,
+)
 
 Corruptor = Callable[[LogFiles, Random], bool]
 
@@ -31,7 +41,7 @@ CORRUPTIONS: dict[str, tuple[Corruptor, str]] = {
 
 def follower_with_history(world: World) -> NodeId:
     """Return a follower that has voted between restarts. The simulated disk backs up its log at each start."""
-    leader = elect(world)
+    leader = wait_for_election(world)
     follower = any_follower(world)
     for restarts in range(3):
         if restarts:
@@ -39,13 +49,13 @@ def follower_with_history(world: World) -> NodeId:
             world.restart(follower)
         for number in range(80):
             write(world, leader, b"k", b"%d" % number)
-        catch_up(world)
+        wait_until_caught_up(world)
     return follower
 
 
 def assert_recovers(world: World, node_id: NodeId) -> None:
     """Wait until the node has replaced itself, then crash another node so that this node's vote is needed."""
-    wait(world, lambda: not world.unfinished_changes())  # no membership change is in progress
+    wait(world, lambda: not world.unfinished_membership_changes())  # no membership change is in progress
     world.crash(next(n for n in world.node_ids if n not in (node_id, world.leader())))
     write(world, node_id, b"k", b"after")
     assert read(world, node_id, b"k") == b"after"
@@ -58,10 +68,12 @@ def test_corrupt_log_is_reset_and_node_recovers(name: str, seed: int) -> None:
     corruptor, reason = CORRUPTIONS[name]
     world = start_world(seed=seed)
     follower = follower_with_history(world)
-    resets = record(world, LogReset)
+    resets = collect_events(world, LogReset)
     world.crash(follower)
     assert world.processes[follower].disk.corrupt(corruptor, Random(seed))
-    assert world.consensus.identity.lost == {follower}  # the checker's set of acceptors with a damaged log
+    assert world.consensus_checker.identity.acceptors_with_lost_log == {
+        follower
+    }  # the checker's set of acceptors with a damaged log
     world.restart(follower)
     (event,) = resets
     assert isinstance(event, LogReset)
@@ -72,18 +84,18 @@ def test_corrupt_log_is_reset_and_node_recovers(name: str, seed: int) -> None:
 def test_interrupted_write_is_not_corruption() -> None:
     outcomes = {"persisted": 0, "lost": 0}
     for seed in range(1, 13):
-        world = start_world(seed=seed, commit_s=0.01)
-        leader = elect(world)
-        events = record(world, CommitLost, CommitPersisted, LogReset)
-        commits = world.trace.counts["CommitStarted"]
+        world = start_world(seed=seed, log_write_s=0.01)
+        leader = wait_for_election(world)
+        events = collect_events(world, LogWriteLost, LogWritePersisted, LogReset)
+        commits = world.trace.counts["LogWriteStarted"]
         send(world, leader, Put(b"k", b"v"))
-        assert world.run_until(lambda: world.trace.counts["CommitStarted"] > commits, within_s=1.0)  # noqa: B023
+        assert world.run_until(lambda: world.trace.counts["LogWriteStarted"] > commits, within_s=1.0)  # noqa: B023
         world.crash(leader, power_lost=True)
         (event,) = events
-        outcomes["persisted" if isinstance(event, CommitPersisted) else "lost"] += 1
+        outcomes["persisted" if isinstance(event, LogWritePersisted) else "lost"] += 1
         world.restart(leader)
         assert events == [event]
-        catch_up(world)
+        wait_until_caught_up(world)
     assert min(outcomes.values()) > 0
 
 
@@ -91,20 +103,20 @@ def test_writes_after_a_torn_write_are_lost() -> None:
     lost_after_gap = 0
     for seed in range(1, 13):
         world = start_world(seed=seed, blocks_on_log_writes=False)
-        leader = elect(world)
+        leader = wait_for_election(world)
         follower = any_follower(world)
         world.processes[follower].disk.slowdowns[1] = 1e6  # a latency factor that keeps writes pending; any key works
         for number in range(8):
             write(world, leader, b"k", b"%d" % number)
-        events = record(world, CommitLost, CommitPersisted)
+        events = collect_events(world, LogWriteLost, LogWritePersisted)
         world.crash(follower, power_lost=True)
         world.processes[follower].disk.slowdowns.clear()
-        outcomes = [isinstance(event, CommitPersisted) for event in events]
+        outcomes = [isinstance(event, LogWritePersisted) for event in events]
         assert len(outcomes) >= 8
         assert outcomes == sorted(outcomes, reverse=True), "a write after a gap survived"
-        lost_after_gap += sum(isinstance(event, CommitLost) and event.reached_disk for event in events)
+        lost_after_gap += sum(isinstance(event, LogWriteLost) and event.reached_disk for event in events)
         world.restart(follower)
-        catch_up(world)
+        wait_until_caught_up(world)
     assert lost_after_gap > 0
 
 
@@ -112,7 +124,7 @@ def test_peers_detect_directory_rollback() -> None:
     """An old copy of the whole directory looks intact, but peers remember a higher log record number (`sequence`)."""
     world = start_world()
     follower = follower_with_history(world)
-    resets = record(world, LogReset)
+    resets = collect_events(world, LogReset)
     sequence = min(world.processes[n].disk.peer_log_sequence(follower) for n in world.node_ids if n != follower)
     world.crash(follower)
     assert world.processes[follower].disk.corrupt(

@@ -20,10 +20,10 @@ from kvstore.sim.engine.events import LOCK_NAME
 from kvstore.sim.linearizability.history import Unknown
 from kvstore.sim.linearizability.model import Model, Put
 from kvstore.state.results import LeasesExpired
-from tests.sim.helpers import any_follower, call, elect, read, send, start_world
+from tests.sim.helpers import any_follower, call, read, send, start_world, wait_for_election
 
-TTL_S = 2
-SHORT_LEASE, LONG_LEASE = 7, 8  # lease ids; the short one has `TTL_S`
+LEASE_TTL_S = 2
+SHORT_LEASE, LONG_LEASE = 7, 8  # lease ids; the short one has `LEASE_TTL_S`
 NODE_1, NODE_2 = NodeId(1), NodeId(2)
 
 
@@ -33,8 +33,8 @@ NODE_1, NODE_2 = NodeId(1), NodeId(2)
 def start_with_lease(**settings: object) -> tuple[World, NodeId]:
     """Return a world and its leader, with two keys attached to the newly granted `SHORT_LEASE`."""
     world = start_world(**settings)
-    leader = elect(world)
-    assert isinstance(call(world, leader, LeaseGrantRequest(ID=SHORT_LEASE, TTL=TTL_S)), LeaseGrantResponse)
+    leader = wait_for_election(world)
+    assert isinstance(call(world, leader, LeaseGrantRequest(ID=SHORT_LEASE, TTL=LEASE_TTL_S)), LeaseGrantResponse)
     for key in (b"a", b"b"):
         call(world, leader, Put(key, b"1", lease=SHORT_LEASE))
     return world, leader
@@ -61,29 +61,29 @@ def test_fast_leader_clock_does_not_expire_lease_early() -> None:
     world, leader = start_with_lease(clock_drift=0.1)
     world.processes[leader].set_clock_rate(1.05)
     assert call(world, leader, LeaseKeepAliveRequest(ID=SHORT_LEASE)) == LeaseKeepAliveResponse(
-        ID=SHORT_LEASE, TTL=TTL_S
+        ID=SHORT_LEASE, TTL=LEASE_TTL_S
     )
-    assert wait_for_expiry(world) >= TTL_S
+    assert wait_for_expiry(world) >= LEASE_TTL_S
 
 
 def test_new_leader_restarts_ttl() -> None:
     world, leader = start_with_lease()
-    world.run_for(0.8 * TTL_S)
+    world.run_for(0.8 * LEASE_TTL_S)
     world.crash(leader)
-    elect(world)
-    latest_expiry_s = world.config.lease_bound_s(TTL_S)
-    assert TTL_S <= wait_for_expiry(world) <= latest_expiry_s
+    wait_for_election(world)
+    latest_expiry_s = world.config.lease_expiry_timeout_s(LEASE_TTL_S)
+    assert LEASE_TTL_S <= wait_for_expiry(world) <= latest_expiry_s
 
 
 def test_renewal_at_follower_waits_for_election() -> None:
     world, leader = start_with_lease()
     follower = any_follower(world)
-    world.run_for(0.9 * TTL_S)
+    world.run_for(0.9 * LEASE_TTL_S)
     world.crash(leader)
     assert call(world, follower, LeaseKeepAliveRequest(ID=SHORT_LEASE)) == LeaseKeepAliveResponse(
-        ID=SHORT_LEASE, TTL=TTL_S
+        ID=SHORT_LEASE, TTL=LEASE_TTL_S
     )
-    assert wait_for_expiry(world) >= 0.9 * TTL_S
+    assert wait_for_expiry(world) >= 0.9 * LEASE_TTL_S
 
 
 # Lease checker
@@ -99,7 +99,7 @@ class LeaseHarness:
 
     def grant(self, lease_id: int = SHORT_LEASE) -> None:
         self.request(lease_id)
-        self.checker.on_apply(NODE_1, Entry(), LeaseGrantResponse(ID=lease_id, TTL=TTL_S))
+        self.checker.on_apply(NODE_1, Entry(), LeaseGrantResponse(ID=lease_id, TTL=LEASE_TTL_S))
         self.checker.on_success(self._calls)
 
     def request(self, lease_id: int = SHORT_LEASE) -> int:
@@ -239,7 +239,7 @@ def test_checker_detects_lock_granted_out_of_order(checker: LockChecker) -> None
 
 def test_checker_detects_leftover_lock_key(checker: LockChecker) -> None:
     model = Model()
-    checker.check_end(model)
+    checker.check_no_waiters(model)
     model.apply(Put(b"lock/1", b"", lease=1))
     with pytest.raises(CheckFailed, match="outlived their leases"):
-        checker.check_end(model)
+        checker.check_no_waiters(model)

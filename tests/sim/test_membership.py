@@ -14,21 +14,21 @@ from kvproto.etcd.rpc_pb2 import RangeResponse
 from kvstore.paxos.membership import RemoveMember
 from kvstore.paxos.types import NodeId, acceptor_id
 from kvstore.sim import Simulation, SimulationConfig, World
-from kvstore.sim.checkers.membership import CHANGE_KINDS
+from kvstore.sim.checkers.membership import MEMBERSHIP_CHANGE_KINDS
 from kvstore.sim.engine.events import ProcessExited
 from kvstore.sim.linearizability.model import Range
-from tests.sim.helpers import any_follower, elect, read, record, send, start_world, wait, write
+from tests.sim.helpers import any_follower, collect_events, read, send, start_world, wait, wait_for_election, write
 
 
-def start_with_spares(*, spares: int = 1, **settings: int) -> World:
+def start_with_spare_machines(*, spares: int = 1, **settings: int) -> World:
     """Start three members with the value `before` under the key `k`."""
-    world = start_world(nodes=3 + spares, voters=3, reconfig_delay_slots=4, inflight_slots_max=2, **settings)
-    write(world, elect(world), b"k", b"before")
+    world = start_world(nodes=3 + spares, initial_members=3, reconfig_delay_slots=4, inflight_slots_max=2, **settings)
+    write(world, wait_for_election(world), b"k", b"before")
     return world
 
 
 def finish_changes(world: World) -> None:
-    wait(world, lambda: not world.unfinished_changes())
+    wait(world, lambda: not world.unfinished_membership_changes())
 
 
 def remove(world: World, number: int, *, via: int) -> None:
@@ -39,28 +39,28 @@ def remove(world: World, number: int, *, via: int) -> None:
 
 
 def test_data_outlives_all_initial_members_with_a_power_loss_after_each_removal() -> None:
-    world = start_with_spares(spares=3)
+    world = start_with_spare_machines(spares=3)
     for member in world.initial_members:
         world.join(member + 3)
         finish_changes(world)
         remove(world, member, via=4)
         world.processes[member].destroy()
-        for node_id in world.up:
+        for node_id in world.up_nodes:
             world.crash(node_id, power_lost=True)
             world.restart(node_id)
-    assert world.consensus.newest_configuration.voters == (4, 5, 6)
+    assert world.consensus_checker.newest_configuration.voters == (4, 5, 6)
     assert read(world, NodeId(6), b"k") == b"before"
     world.check_histories()
 
 
 def test_paused_leader_with_a_read_lease_serves_no_read_after_it_is_replaced() -> None:
-    world = start_with_spares(lease_ms=500)
-    old = elect(world)
+    world = start_with_spare_machines(read_lease_ms=500)
+    old = wait_for_election(world)
     world.pause(old)
     world.join(4, number=old, replace=True)
-    wait(world, lambda: acceptor_id(old, generation=1) in world.consensus.newest_configuration.voters)
+    wait(world, lambda: acceptor_id(old, generation=1) in world.consensus_checker.newest_configuration.voters)
     write(world, NodeId(4), b"k", b"after")
-    exits, request = record(world, ProcessExited), send(world, old, Range(b"k"))
+    exits, request = collect_events(world, ProcessExited), send(world, old, Range(b"k"))
     world.run_for(0.1)
     world.resume(old)
     wait(world, lambda: bool(exits and request.replies))
@@ -70,8 +70,8 @@ def test_paused_leader_with_a_read_lease_serves_no_read_after_it_is_replaced() -
 
 def test_replacement_needs_a_quorum_of_the_old_voters_until_it_is_in_effect() -> None:
     """Peers reject the replaced node at once, so one more failure among four voters stops the cluster."""
-    world = start_world(nodes=5, voters=4, reconfig_delay_slots=4, inflight_slots_max=1)
-    leader = elect(world)
+    world = start_world(nodes=5, initial_members=4, reconfig_delay_slots=4, inflight_slots_max=1)
+    leader = wait_for_election(world)
     replaced, failed, _ = (node_id for node_id in world.initial_members if node_id != leader)
     world.crash(replaced)
     world.join(5, number=replaced, replace=True)
@@ -79,21 +79,21 @@ def test_replacement_needs_a_quorum_of_the_old_voters_until_it_is_in_effect() ->
     world.crash(failed)
     world.restart(replaced)
     world.run_for(3 * world.config.election_timeout_s)
-    assert replaced not in world.up
-    assert not world.change_checker.is_settled(world.consensus.newest_configuration)
+    assert replaced not in world.up_nodes
+    assert not world.reconfiguration_checker.is_durably_in_effect(world.consensus_checker.newest_configuration)
     world.restart(failed)
     finish_changes(world)
 
 
 def test_wiped_node_rejoins_only_with_the_replace_flag() -> None:
-    world = start_with_spares()
-    node_id, exits = any_follower(world), record(world, ProcessExited)
+    world = start_with_spare_machines()
+    node_id, exits = any_follower(world), collect_events(world, ProcessExited)
     world.join(node_id)
     wait(world, lambda: bool(exits))
     assert "--replace" in str(exits)
     world.join(node_id, replace=True)
     finish_changes(world)
-    assert acceptor_id(node_id, generation=1) in world.consensus.newest_configuration.voters
+    assert acceptor_id(node_id, generation=1) in world.consensus_checker.newest_configuration.voters
 
 
 @pytest.mark.slow
@@ -102,7 +102,10 @@ def test_membership_profile_completes_several_changes() -> None:
         Simulation(seed, SimulationConfig.draw(seed, nodes=(4, 5), membership_profile=True)).run()
         for seed in range(1, 41)
     ]
-    assert statistics.median(sum(report.changes.values()) for report in reports) >= 5
-    for kind in CHANGE_KINDS:
-        assert sum(report.changes[kind] for report in reports) >= len(reports) / 2, kind
-    assert any(report.lease_reads and report.changes["joins"] and report.counts.get("LogReset") for report in reports)
+    assert statistics.median(sum(report.membership_changes.values()) for report in reports) >= 5
+    for kind in MEMBERSHIP_CHANGE_KINDS:
+        assert sum(report.membership_changes[kind] for report in reports) >= len(reports) / 2, kind
+    assert any(
+        report.lease_reads and report.membership_changes["joins"] and report.event_counts.get("LogReset")
+        for report in reports
+    )

@@ -19,7 +19,7 @@ from kvstore.sim.checkers.invariants import CheckFailed
 from kvstore.sim.engine.scheduler import Clock, Scheduler, vary_clock_rate
 from kvstore.sim.linearizability.model import Range
 from kvstore.sim.world import World
-from tests.sim.helpers import any_follower, elect, read, send, start_world, wait, write
+from tests.sim.helpers import any_follower, read, send, start_world, wait, wait_for_election, write
 from tests.sim.test_checkers import (
     HIGH_BALLOT,
     LOW_BALLOT,
@@ -41,8 +41,8 @@ FASTEST_CLOCK_RATE = 1 + CLOCK_DRIFT / 2
 
 def start_with_read_lease() -> tuple[World, NodeId]:
     """Return a world and its leader, which holds a read lease."""
-    world = start_world(lease_ms=round(LEASE_S * 1000), clock_drift=CLOCK_DRIFT)
-    leader = elect(world)
+    world = start_world(read_lease_ms=round(LEASE_S * 1000), clock_drift=CLOCK_DRIFT)
+    leader = wait_for_election(world)
     write(world, leader, b"k", b"old")
     world.run_for(0.3)  # a few heartbeats, whose replies carry the grants
     return world, leader
@@ -50,20 +50,20 @@ def start_with_read_lease() -> tuple[World, NodeId]:
 
 def test_lease_read_needs_no_quorum() -> None:
     world, leader = start_with_read_lease()
-    before = world.consensus.read_leases.reads
+    before = world.consensus_checker.read_leases.reads_served
     follower = any_follower(world)
     assert read(world, follower, b"k") == b"old"
     world.isolate(leader)
     assert read(world, leader, b"k") == b"old"
-    assert world.consensus.read_leases.reads == before + 2
+    assert world.consensus_checker.read_leases.reads_served == before + 2
 
 
 def test_read_leases_are_off_by_default() -> None:
     world = start_world()
-    leader = elect(world)
+    leader = wait_for_election(world)
     write(world, leader, b"k", b"1")
     assert read(world, leader, b"k") == b"1"
-    assert world.consensus.read_leases.reads == 0
+    assert world.consensus_checker.read_leases.reads_served == 0
 
 
 def test_lease_delays_election_and_old_leader_serves_no_stale_read() -> None:
@@ -77,11 +77,11 @@ def test_lease_delays_election_and_old_leader_serves_no_stale_read() -> None:
     last_heartbeat_at = cut_at - world.config.heartbeat_s * 1.1  # at the earliest, allowing for a slow clock
     assert world.scheduler.now >= last_heartbeat_at + LEASE_S / FASTEST_CLOCK_RATE
     write(world, others[0], b"k", b"new")
-    before = world.consensus.read_leases.reads
+    before = world.consensus_checker.read_leases.reads_served
     late = send(world, leader, Range(b"k"))
     world.run_for(0.5)
     assert not late.replies
-    assert world.consensus.read_leases.reads == before
+    assert world.consensus_checker.read_leases.reads_served == before
     world.heal()
     wait(world, lambda: bool(late.replies))
     assert isinstance(late.reply, RangeResponse)
@@ -147,9 +147,9 @@ def grant(harness: CheckerHarness, grantor: NodeId, *, ballot: Ballot = LOW_BALL
 
 
 def serve_read(harness: CheckerHarness, leader: NodeId = NODE_1) -> None:
-    """Serve a read immediately, without a heartbeat round. `decided_before` is the leader's prior `decided_end`."""
-    harness.consensus.on_confirm_requested(leader, ReadId(1))
-    harness.consensus.on_read_ready(leader, ReadReady(ReadId(1), index=SLOT_0), decided_before=SLOT_0)
+    """Serve a read immediately, without a heartbeat round."""
+    harness.consensus.on_read_index_requested(leader, ReadId(1))
+    harness.consensus.on_read_ready(leader, ReadReady(ReadId(1), index=SLOT_0), previous_decided_end=SLOT_0)
 
 
 def promise(harness: CheckerHarness, node_id: NodeId, ballot: Ballot) -> None:
@@ -160,7 +160,7 @@ def promise(harness: CheckerHarness, node_id: NodeId, ballot: Ballot) -> None:
 def test_checker_detects_read_after_lease_expiry(harness: CheckerHarness) -> None:
     harness.elapsed_s = 0.9
     serve_read(harness)
-    assert harness.consensus.read_leases.reads == 1
+    assert harness.consensus.read_leases.reads_served == 1
     harness.elapsed_s = 1.1
     with pytest.raises(CheckFailed, match="Clock independence"):
         serve_read(harness)

@@ -15,7 +15,16 @@ from kvstore.paxos.types import NodeId, Slot
 from kvstore.sim import World
 from kvstore.sim.engine.events import Call
 from kvstore.sim.linearizability.model import Put, Range
-from tests.sim.helpers import any_follower, catch_up, elect, read, send, start_world, wait, write
+from tests.sim.helpers import (
+    any_follower,
+    read,
+    send,
+    start_world,
+    wait,
+    wait_for_election,
+    wait_until_caught_up,
+    write,
+)
 
 _ELECTION_TIMEOUT_S = 0.5
 
@@ -23,7 +32,7 @@ _ELECTION_TIMEOUT_S = 0.5
 def test_leader_accepts_own_proposals_beyond_cache_size() -> None:
     """Regression: the leader dropped its own Accept as too far ahead, and never retransmitted it to itself."""
     world = start_world(nodes=2, cached_slots_max=1, inflight_slots_max=8, batch_entries_max=1)
-    leader = elect(world)
+    leader = wait_for_election(world)
     requests = [send(world, leader, Put(b"k", b"%d" % number)) for number in range(8)]
     assert world.run_until(lambda: all(request.replies for request in requests), within_s=1.0)
     assert all(isinstance(request.reply, PutResponse) for request in requests)
@@ -32,7 +41,7 @@ def test_leader_accepts_own_proposals_beyond_cache_size() -> None:
 def test_follower_with_small_cache_needs_no_retransmission() -> None:
     """Regression: a follower checked its cache limit before advancing to the commit index carried by the Accept."""
     world = start_world(nodes=3, cached_slots_max=1, inflight_slots_max=1, batch_entries_max=1)
-    leader = elect(world)
+    leader = wait_for_election(world)
     requests = [send(world, leader, Put(b"k", b"%d" % number)) for number in range(8)]
     assert world.run_until(lambda: all(request.replies for request in requests), within_s=0.25)
     assert all(isinstance(request.reply, PutResponse) for request in requests)
@@ -47,7 +56,7 @@ def _assert_every_node_serves(world: World, *, within_s: float) -> None:
 def test_follower_serves_after_only_the_leaders_protocol_stream_is_reset() -> None:
     """Regression: losing the inbound stream marked the leader unusable until the outbound one reconnected."""
     world = start_world()
-    leader = elect(world)
+    leader = wait_for_election(world)
     follower = any_follower(world)
     _assert_every_node_serves(world, within_s=2.0)
     world.network.reset([world.network.connection(leader, follower, bulk=False)], detected_after_s=0.0)
@@ -60,7 +69,7 @@ def test_every_node_serves_after_any_subset_of_a_pairs_connections_fails(fault: 
     world = start_world()
     network = world.network
     for subset in (subset for size in range(1, 5) for subset in combinations(range(4), size)):
-        leader = elect(world)
+        leader = wait_for_election(world)
         follower = any_follower(world)
         for index in subset:
             connection = network.connections(leader, follower)[index]
@@ -120,7 +129,7 @@ def test_requests_and_failover_complete_at_high_latency() -> None:
 def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
     """A leader with a slow disk applies slots accepted by its peers and crashes before they learn the last decision."""
     world = start_world(blocks_on_log_writes=False)
-    old = elect(world)
+    old = wait_for_election(world)
     write(world, old, b"k", b"before")
     assert world.run_until(lambda: world.caught_up(world.node_ids), within_s=1.0)
     world.processes[old].disk.slowdowns[1] = 1e6  # all disk writes stay pending; 1 is an arbitrary fault id
@@ -134,16 +143,16 @@ def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
     assert max(world.state_checker.applied_end(n) for n in (other, lagging)) < end
     world.partition((old, other), (lagging,))
     world.restart(old)
-    world.run_for(world.config.liveness_bound_s)
+    world.run_for(world.config.recovery_timeout_s)
     world.heal()
     assert world.processes[old].disk.first_slot == end
-    catch_up(world)
+    wait_until_caught_up(world)
     assert [read(world, node_id, b"k") for node_id in world.node_ids] == [b"9"] * 3
 
 
 def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
     world = start_world(log_slots_max=32)
-    leader = elect(world)
+    leader = wait_for_election(world)
     lagging = any_follower(world)
     world.isolate(lagging)
     for number in range(200):
@@ -151,20 +160,22 @@ def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
     assert world.processes[leader].disk.first_slot > world.state_checker.applied_end(lagging)
     world.heal()
     process = world.processes[lagging]
-    process.kill_at("truncate.before", hits=1, then=lambda: None)  # crash just before the next log truncation
+    process.crash_at_failpoint(
+        "truncate.before", hits=1, then=lambda: None
+    )  # crash just before the next log truncation
     wait(world, lambda: not process.is_up)
     assert world.trace.counts["SnapshotInstalled"] == 1
     end = world.state_checker.applied_end(lagging)
     assert process.disk.first_slot < end
     world.restart(lagging)
     assert process.disk.first_slot == end
-    catch_up(world)
+    wait_until_caught_up(world)
     world.check_histories()
 
 
 def test_batched_puts_expire_with_their_lease_after_a_failover() -> None:
     world = start_world()
-    leader = elect(world)
+    leader = wait_for_election(world)
     node, replies = any_follower(world), []
     puts = {"keys": [b"leased", b"permanent"], "values": [b"1", b"2"], "leases": [7, 0]}
     for number, entry in enumerate((Entry(lease_grant={"ID": 7, "TTL": 2}), Entry(put_batch=puts)), start=1):
@@ -174,14 +185,14 @@ def test_batched_puts_expire_with_their_lease_after_a_failover() -> None:
     world.crash(leader)
     world.restart(leader)
     world.run_for(6.0)
-    catch_up(world)
+    wait_until_caught_up(world)
     assert [process.store.index.key_count for process in world.processes.values()] == [1, 1, 1]
 
 
 def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
     """Earlier releases logged no `txn_operations_max` or `allows_member_zero`; their entries keep their outcome."""
     world = start_world()
-    elect(world)
+    wait_for_election(world)
     node, replies = any_follower(world), []
     # By default, both are rejected: 200 operations exceed the limit, and the alarm names no member (id 0).
     txn = {"success": [{"request_put": {"key": b"k"}}, *[{"request_range": {"key": b"k"}}] * 199]}
@@ -197,6 +208,6 @@ def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
         replies.clear()
         world.processes[node].call(Call(number, "client", node, entry, replies.append))
         wait(world, lambda: bool(replies))
-        catch_up(world)
+        wait_until_caught_up(world)
         for process in world.processes.values():
             assert (process.store.revision, process.store.alarms()) == (revision, alarms)

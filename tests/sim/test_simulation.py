@@ -38,23 +38,23 @@ def test_every_invariant_is_checked(reports: list[Report]) -> None:
 @pytest.mark.slow
 def test_median_run_has_enough_activity(reports: list[Report]) -> None:
     assert statistics.median(report.events for report in reports) >= 3000
-    assert statistics.median(report.completed for report in reports) >= 200
+    assert statistics.median(report.completed_operations for report in reports) >= 200
     assert statistics.median(sum(report.faults.values()) for report in reports) >= 10
     assert statistics.median(report.leader_changes for report in reports) >= 2
 
 
 @pytest.mark.slow
 def test_some_runs_use_read_leases(reports: list[Report]) -> None:
-    by_lease = [report for report in reports if report.lease_ms]
+    by_lease = [report for report in reports if report.read_lease_ms]
     assert _SEEDS * 0.1 <= len(by_lease) <= _SEEDS * 0.5
     assert all(report.lease_reads > 0 for report in by_lease)
     assert statistics.median(report.lease_reads for report in by_lease) >= 20
-    assert sum(report.lease_reads for report in reports if not report.lease_ms) == 0
+    assert sum(report.lease_reads for report in reports if not report.read_lease_ms) == 0
 
 
 @pytest.mark.slow
 def test_read_lease_runs_keep_clock_drift_bounded() -> None:
-    seed = next(seed for seed in range(1, 100) if SimulationConfig.draw(seed).world.lease_ms)
+    seed = next(seed for seed in range(1, 100) if SimulationConfig.draw(seed).world.read_lease_ms)
     simulation = Simulation(seed)
     world, drift_max = simulation.world, PaxosConfig(node_id=NodeId(1)).clock_drift_max
     assert not any(fault.kind is FaultKind.CLOCK_JUMP for fault in simulation.config.plan)
@@ -121,12 +121,12 @@ def test_lease_reads_while_leaders_and_configurations_change(seed: int) -> None:
     kinds = (FaultKind.MEMBERSHIP, FaultKind.LEADERSHIP_TRANSFER, FaultKind.ISOLATION, FaultKind.RESTART_LOOP)
     config = SimulationConfig.draw(seed, nodes=(3, 4, 5), kinds=kinds[:1])
     plan = tuple(
-        replace(fault, kind=kind, targets_leader=kind is not FaultKind.RESTART_LOOP, detection_s=0.0)
+        replace(fault, kind=kind, targets_leader=kind is not FaultKind.RESTART_LOOP, detected_after_s=0.0)
         for fault, kind in zip(config.plan, cycle(kinds))
     )
     world = replace(
         config.world,
-        lease_ms=round(900 * config.world.election_timeout_s),  # 90% of the election timeout
+        read_lease_ms=round(900 * config.world.election_timeout_s),  # 90% of the election timeout
         clock_drift=0.1,
         reconfig_delay_slots=2,
         inflight_slots_max=2,
@@ -139,7 +139,7 @@ def test_invariants_hold_with_a_tiny_apply_budget_and_backlog(seed: int) -> None
     """Nodes pause in the middle of applying a slot, and can queue only a few decided slots."""
     config = SimulationConfig.draw(seed, nodes=(3,))
     world = replace(config.world, apply_work_max=1 + seed % 3, backlog_bytes_max=4096)
-    assert Simulation(seed, replace(config, world=world)).run().completed > 0
+    assert Simulation(seed, replace(config, world=world)).run().completed_operations > 0
 
 
 def hash_of(store: Store) -> int:
@@ -154,12 +154,12 @@ def hash_of(store: Store) -> int:
 def test_replicas_agree_after_compaction_under_faults(seed: int) -> None:
     config = SimulationConfig.draw(seed, nodes=(3,))
     timeout_s = config.world.election_timeout_s
-    simulation = Simulation(seed, replace(config, world=replace(config.world, history_s=2 * timeout_s)))
+    simulation = Simulation(seed, replace(config, world=replace(config.world, compaction_retention_s=2 * timeout_s)))
     simulation.run()
     stores = [
         simulation.world.processes[node_id].store
         for node_id in simulation.healed_nodes
-        if node_id in simulation.world.up
+        if node_id in simulation.world.up_nodes
     ]
     ends = {store.applied_end for store in stores}
     most_advanced = [store for store in stores if store.applied_end == max(ends)]

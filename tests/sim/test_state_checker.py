@@ -4,7 +4,8 @@ A session is unrelated to etcd's lease-based one: it numbers a client's writes w
 their responses, so that a retry is not applied twice.
 
 `SessionModel.apply(slot, entry, result)` returns an error message if a replica should not have produced `result`, and
-None otherwise. `must_respond` tells whether a node that still waits for a request must be able to learn its outcome.
+None otherwise. `must_know_outcome` tells whether a node that still waits for a request must be able to learn its
+outcome.
 """
 
 from random import Random
@@ -24,7 +25,7 @@ from kvstore.state.checksums import RESPONSES, SESSIONS
 from kvstore.state.errors import ResponseEvicted, SessionExpired
 from kvstore.state.results import Rejection, Result, SessionOpened, SessionsExpired
 from kvstore.state.validation import Limits
-from tests.sim.helpers import elect, send, start_world, wait
+from tests.sim.helpers import send, start_world, wait, wait_for_election
 
 NODE_1, NODE_2, NODE_3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
 LIMITS = Limits(sessions_max=2, responses_per_session_max=2, response_bytes_per_session_max=100)
@@ -80,7 +81,7 @@ def test_acknowledged_responses_are_evicted(model: SessionModel) -> None:
     assert model.apply(1, request(session=1, sequence=1), RESPONSE) is None
     assert model.apply(1, request(session=1, sequence=2, acknowledged_below=2), RESPONSE) is None
     assert model.apply(1, request(session=1, sequence=1), EVICTED) is None
-    assert model.must_respond(session=1, sequence=1), "a node must not acknowledge a request that is still pending"
+    assert model.must_know_outcome(session=1, sequence=1), "a node must not acknowledge a request that is still pending"
 
 
 def test_responses_are_evicted_at_size_limit(model: SessionModel) -> None:
@@ -89,8 +90,8 @@ def test_responses_are_evicted_at_size_limit(model: SessionModel) -> None:
     assert model.apply(1, request(session=1, sequence=2), LARGE_RESPONSE) is None
     assert model.apply(1, request(session=1, sequence=1), EVICTED) is None
     assert model.apply(1, request(session=1, sequence=2), LARGE_RESPONSE) is None
-    assert not model.must_respond(session=1, sequence=1)
-    assert model.must_respond(session=1, sequence=2)
+    assert not model.must_know_outcome(session=1, sequence=1)
+    assert model.must_know_outcome(session=1, sequence=2)
 
 
 def test_least_recently_used_session_is_evicted(model: SessionModel) -> None:
@@ -143,14 +144,14 @@ def test_checker_detects_needless_unknown_outcome(checker: StateChecker) -> None
 
 def test_checker_detects_read_joining_earlier_confirmation(checker: StateChecker) -> None:
     """A read needs a confirmation of leadership (a read index round) that began after the read arrived."""
-    checker.on_confirm_requested(NODE_1, ReadId(1))
+    checker.on_read_index_requested(NODE_1, ReadId(1))
     checker.on_read_request(NODE_2, request_id=1)
     checker.on_read_request(NODE_2, request_id=2)
-    checker.on_confirm_requested(NODE_1, ReadId(2))
-    checker.on_confirmed(NODE_1, ReadId(1))
+    checker.on_read_index_requested(NODE_1, ReadId(2))
+    checker.on_read_index_confirmed(NODE_1, ReadId(1))
     with pytest.raises(CheckFailed, match="Linearizable reads"):
         checker.on_read_allowed(NODE_2, request_id=1, applied_end=0)
-    checker.on_confirmed(NODE_1, ReadId(2))
+    checker.on_read_index_confirmed(NODE_1, ReadId(2))
     checker.on_read_allowed(NODE_2, request_id=2, applied_end=0)
 
 
@@ -173,7 +174,7 @@ def test_checker_detects_session_tables_over_limit(checker: StateChecker) -> Non
 
 def test_abandoned_requests_stay_pending_until_resolved() -> None:
     world = start_world()
-    leader = elect(world)
+    leader = wait_for_election(world)
     for other in world.node_ids:
         if other != leader:
             world.crash(other)

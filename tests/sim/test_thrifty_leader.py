@@ -1,6 +1,7 @@
 """A simulated leader that sends messages to its fastest majority at once, and delays those to the others.
 
-For each read, the leader confirms its leadership with a round of heartbeats. `commit_s` is the latency of a log write.
+For each read, the leader confirms its leadership with a round of heartbeats. `log_write_s` is the latency of a log
+write.
 """
 
 from kvproto.etcd.rpc_pb2 import RangeResponse
@@ -11,16 +12,16 @@ from kvstore.sim import World
 from kvstore.sim.engine.events import MessageSent
 from kvstore.sim.linearizability.model import Range
 from kvstore.transport.thrifty import DELAY_MAX_S
-from tests.sim.helpers import elect, read, record, send, start_world, wait, write
+from tests.sim.helpers import collect_events, read, send, start_world, wait, wait_for_election, write
 
 
 def start_busy_leader() -> tuple[World, NodeId, NodeId]:
     """Return a three-node cluster, its leader, and the only follower that got the latest read's heartbeat."""
-    world = start_world(thrifty_leader=True, latency_s=DELAY_MAX_S / 100, commit_s=DELAY_MAX_S / 100)
-    leader = elect(world)
+    world = start_world(thrifty_leader=True, latency_s=DELAY_MAX_S / 100, log_write_s=DELAY_MAX_S / 100)
+    leader = wait_for_election(world)
     write(world, leader, b"k", b"old")
     read(world, leader, b"k")  # Both followers get this heartbeat, and the leader sees which one answers first.
-    sent = record(world, MessageSent)
+    sent = collect_events(world, MessageSent)
     read(world, leader, b"k")
     (fast_follower,) = (event.to for event in sent if isinstance(event.message, Heartbeat))
     return world, leader, fast_follower
@@ -60,7 +61,7 @@ def test_stalled_voter_delays_one_write_briefly() -> None:
         write(world, leader, b"k", b"new")
         return world.scheduler.now - started_at
 
-    sent = record(world, MessageSent)
+    sent = collect_events(world, MessageSent)
     time_write()
     (fast_follower,) = (event.to for event in sent if isinstance(event.message, Accept))
     world.pause(fast_follower)

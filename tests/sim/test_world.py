@@ -1,8 +1,8 @@
 """The simulated network, disks, clocks and processes behave like their real counterparts.
 
-A `World` is a simulated cluster. `applied_end` and `committed_end` are the first slots that a node has not applied and
-not committed to its SQLite database. The `Commit*` events instead concern writes to its Paxos log. Such a write takes
-about `commit_s` seconds, and with `blocks_on_log_writes` the node does nothing else meanwhile.
+A `World` is a simulated cluster. `applied_end` and `state_committed_end` are the first slots that a node has not
+applied and not committed to its SQLite database. The `Commit*` events instead concern writes to its Paxos log. Such a
+write takes about `log_write_s` seconds, and with `blocks_on_log_writes` the node does nothing else meanwhile.
 """
 
 import pytest
@@ -11,9 +11,9 @@ from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse
 from kvstore.paxos.effects import Role
 from kvstore.replica.messages import Forward
 from kvstore.sim.engine.events import (
-    CommitLost,
-    CommitPersisted,
     DropCause,
+    LogWriteLost,
+    LogWritePersisted,
     MessageDelivered,
     MessageDropped,
     MessageDuplicated,
@@ -24,12 +24,23 @@ from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.faults import FAILPOINTS
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.linearizability.model import Put, Range
-from tests.sim.helpers import any_follower, call, catch_up, elect, read, record, send, start_world, wait, write
+from tests.sim.helpers import (
+    any_follower,
+    call,
+    collect_events,
+    read,
+    send,
+    start_world,
+    wait,
+    wait_for_election,
+    wait_until_caught_up,
+    write,
+)
 
 
 def test_write_through_any_node_is_visible_everywhere() -> None:
     world = start_world(nodes=5)
-    elect(world)
+    wait_for_election(world)
     for node_id in world.node_ids:
         assert isinstance(write(world, node_id, b"k", b"by %d" % node_id), PutResponse)
         for reader in world.node_ids:
@@ -38,21 +49,21 @@ def test_write_through_any_node_is_visible_everywhere() -> None:
 
 def test_crashed_leader_is_replaced_and_catches_up() -> None:
     world = start_world()
-    first = elect(world)
+    first = wait_for_election(world)
     write(world, first, b"k", b"1")
     world.crash(first)
-    second = elect(world)
+    second = wait_for_election(world)
     assert second != first
     write(world, second, b"k", b"2")
     world.restart(first)
-    catch_up(world)
+    wait_until_caught_up(world)
     assert read(world, first, b"k", serializable=True) == b"2"
     assert world.processes[first].status().role is Role.FOLLOWER
 
 
 def test_crash_fails_new_calls_and_leaves_pending_ones_unknown() -> None:
     world = start_world()
-    leader = elect(world)
+    leader = wait_for_election(world)
     waiting = send(world, leader, Put(b"k", b"1"))
     sent = world.trace.counts["MessageSent"]
     assert world.run_until(lambda: world.trace.counts["MessageSent"] > sent, within_s=1.0)
@@ -65,7 +76,7 @@ def test_crash_fails_new_calls_and_leaves_pending_ones_unknown() -> None:
 
 def test_paused_leader_serves_no_stale_read() -> None:
     world = start_world()
-    leader = elect(world)
+    leader = wait_for_election(world)
     write(world, leader, b"k", b"old")
     reading = send(world, leader, Range(b"k"))
     world.pause(leader)
@@ -81,7 +92,7 @@ def test_paused_leader_serves_no_stale_read() -> None:
 
 def test_only_majority_side_of_partition_completes_writes() -> None:
     world = start_world(nodes=5)
-    leader = elect(world)
+    leader = wait_for_election(world)
     small = (leader, leader % 5 + 1)
     large = tuple(n for n in world.node_ids if n not in small)
     world.partition(small, large)
@@ -91,7 +102,7 @@ def test_only_majority_side_of_partition_completes_writes() -> None:
     world.run_for(5.0)
     assert not any(isinstance(reply, PutResponse) for reply in stuck.replies)
     world.heal()
-    catch_up(world)
+    wait_until_caught_up(world)
     assert read(world, small[1], b"k") is not None
     world.check_histories()
 
@@ -99,8 +110,8 @@ def test_only_majority_side_of_partition_completes_writes() -> None:
 def test_state_reverted_by_power_loss_is_replayed_from_log() -> None:
     lost = 0
     for seed in range(1, 9):
-        world = start_world(seed=seed, checkpoint_chance=0.2)  # syncs a fifth of the SQLite commits
-        leader = elect(world)
+        world = start_world(seed=seed, state_checkpoint_chance=0.2)  # syncs a fifth of the SQLite commits
+        leader = wait_for_election(world)
         for number in range(20):
             write(world, leader, b"k", b"%d" % number)
         follower = any_follower(world)
@@ -109,17 +120,17 @@ def test_state_reverted_by_power_loss_is_replayed_from_log() -> None:
         world.crash(follower, power_lost=True)
         world.restart(follower)
         lost += world.state_checker.applied_end(follower) < before
-        catch_up(world)
+        wait_until_caught_up(world)
         assert read(world, follower, b"k", serializable=True) == b"19"
     assert lost > 0
 
 
 def test_committed_state_survives_process_crash() -> None:
     world = start_world()
-    leader = elect(world)
+    leader = wait_for_election(world)
     write(world, leader, b"k", b"1")
     applied_end = world.state_checker.applied_end(leader)
-    assert world.run_until(lambda: world.state_checker.committed_end(leader) == applied_end, within_s=0.2)
+    assert world.run_until(lambda: world.state_checker.state_committed_end(leader) == applied_end, within_s=0.2)
     world.crash(leader)
     world.restart(leader)
     assert world.state_checker.applied_end(leader) == applied_end
@@ -130,20 +141,20 @@ def test_committed_state_survives_process_crash() -> None:
 def test_pending_write_may_or_may_not_survive_crash(inline: bool) -> None:
     outcomes = {"lost": 0, "persisted": 0}
     for seed in range(1, 17):
-        world = start_world(seed=seed, commit_s=0.05, blocks_on_log_writes=inline)
-        events = record(world)
-        leader = elect(world)
+        world = start_world(seed=seed, log_write_s=0.05, blocks_on_log_writes=inline)
+        events = collect_events(world)
+        leader = wait_for_election(world)
         send(world, leader, Put(b"k", b"1"))
-        start = world.trace.counts["CommitStarted"]
-        assert world.run_until(lambda: world.trace.counts["CommitStarted"] > start, within_s=5.0)  # noqa: B023
+        start = world.trace.counts["LogWriteStarted"]
+        assert world.run_until(lambda: world.trace.counts["LogWriteStarted"] > start, within_s=5.0)  # noqa: B023
         world.crash(leader)
-        lost = [e for e in events if isinstance(e, CommitLost)]
+        lost = [e for e in events if isinstance(e, LogWriteLost)]
         # `reported` is False if the process crashed before the write returned.
-        persisted = [e for e in events if isinstance(e, CommitPersisted) and not e.reported]
+        persisted = [e for e in events if isinstance(e, LogWritePersisted) and e.during_crash]
         assert bool(lost) != bool(persisted)
         outcomes["lost" if lost else "persisted"] += 1
         world.restart(leader)
-        catch_up(world)
+        wait_until_caught_up(world)
     assert min(outcomes.values()) > 0
 
 
@@ -151,29 +162,29 @@ def test_pending_write_may_or_may_not_survive_crash(inline: bool) -> None:
 @pytest.mark.parametrize("point", [point for point in FAILPOINTS if point != "truncate.before"])
 def test_recovery_from_crash_at_failpoint(point: str) -> None:
     world = start_world()
-    leader = elect(world)
+    leader = wait_for_election(world)
     crashes: list[bool] = []
-    world.processes[leader].kill_at(point, hits=2, then=lambda: crashes.append(True))
+    world.processes[leader].crash_at_failpoint(point, hits=2, then=lambda: crashes.append(True))
     for number in range(5):
         send(world, leader, Put(b"k", b"%d" % number), timeout_s=1.0)
         world.run_for(0.05)
     assert world.run_until(lambda: bool(crashes), within_s=5.0)
-    assert leader not in world.up
-    other = elect(world)
+    assert leader not in world.up_nodes
+    other = wait_for_election(world)
     write(world, other, b"k", b"after")
     world.restart(leader)
-    catch_up(world)
+    wait_until_caught_up(world)
     assert read(world, leader, b"k") == b"after"
 
 
 def test_link_faults_apply_in_one_direction_until_cleared() -> None:
     world = start_world(nodes=5, election_timeout_s=100.0, heartbeat_s=0.05)
-    leader = elect(world)
+    leader = wait_for_election(world)
     others = [n for n in world.node_ids if n != leader]
     link_faults = [LinkFault(loss=1.0), LinkFault(duplicate=1.0), LinkFault(delay_s=2.0), LinkFault(stalled=True)]
     for fault_id, (node_id, link_fault) in enumerate(zip(others, link_faults, strict=True), 1):
         world.network.add_fault(fault_id, leader, node_id, link_fault)
-    events = record(world)
+    events = collect_events(world)
     start = world.scheduler.now
     world.run_for(1.0)
     lossy, duplicating, delayed, stalled = others
@@ -185,10 +196,10 @@ def test_link_faults_apply_in_one_direction_until_cleared() -> None:
     ]
     assert [e for e in events if isinstance(e, MessageDelivered) and e.to == leader]
     for fault_id in range(1, 5):
-        world.network.clear(fault_id)
+        world.network.clear_fault(fault_id)
     world.run_for(2.0)
     held = [e for e in events if isinstance(e, MessageDelivered) and e.to == stalled and e.sent_at < start + 1.0]
-    assert [e.number for e in held] == sorted(e.number for e in held)
+    assert [e.message_id for e in held] == sorted(e.message_id for e in held)
     assert len(held) > 10
     assert [e for e in events if isinstance(e, MessageDelivered) and e.to == lossy]
 
@@ -196,7 +207,7 @@ def test_link_faults_apply_in_one_direction_until_cleared() -> None:
 def test_duplicated_forward_is_applied_once() -> None:
     """A `Forward` message carries a follower's writes to the leader."""
     world = start_world()
-    leader = elect(world)
+    leader = wait_for_election(world)
     follower, other = (n for n in world.node_ids if n != leader)
     fault_id = 1
     for sender, to in world.network.links:
@@ -214,7 +225,7 @@ def test_duplicated_forward_is_applied_once() -> None:
 
 def test_both_ends_detect_reset_and_reconnect() -> None:
     world = start_world()
-    leader = elect(world)
+    leader = wait_for_election(world)
     other = any_follower(world)
     up, lost = world.trace.counts["LinkUp"], world.trace.counts.get("LinkLost", 0)
     world.network.break_connection(leader, other, detected_after_s=0.001)
@@ -227,7 +238,7 @@ def test_both_ends_detect_reset_and_reconnect() -> None:
 
 def test_clock_drift_and_jumps_do_not_affect_safety() -> None:
     world = start_world(nodes=5)
-    elect(world)
+    wait_for_election(world)
     for number, process in enumerate(world.processes.values()):
         process.set_clock_rate((0.5, 2.0, 1.0, 1.5, 0.7)[number])
     for number in range(30):
@@ -238,32 +249,32 @@ def test_clock_drift_and_jumps_do_not_affect_safety() -> None:
         world.run_for(0.1)
     for process in world.processes.values():
         process.set_clock_rate(1.0)
-    elect(world)
-    catch_up(world)
+    wait_for_election(world)
+    wait_until_caught_up(world)
     world.check_histories()
 
 
 def test_disk_error_crashes_process() -> None:
     world = start_world()
-    leader = elect(world)
-    events = record(world)
+    leader = wait_for_election(world)
+    events = collect_events(world)
     world.processes[leader].disk.next_write_fails = True
     request = send(world, leader, Put(b"k", b"1"), timeout_s=5.0)
-    assert world.run_until(lambda: leader not in world.up, within_s=1.0)
+    assert world.run_until(lambda: leader not in world.up_nodes, within_s=1.0)
     assert [e.reason for e in events if isinstance(e, ProcessCrashed)] == ["disk error"]
     assert world.run_until(lambda: bool(request.replies), within_s=5.0)
     assert isinstance(request.reply, Unknown)
     world.restart(leader)
     assert [e.incarnation for e in events if isinstance(e, ProcessStarted)] == [2], "this is the node's second start"
-    catch_up(world)
+    wait_until_caught_up(world)
 
 
 def test_connect_only_replaces_topology() -> None:
     world = start_world()
-    elect(world)
+    wait_for_election(world)
     for links in ([(1, 2), (2, 1)], [(2, 3), (3, 2)]):
         world.connect_only(links)
         world.run_for(0.5)
-        events = record(world)
+        events = collect_events(world)
         world.run_for(5.0)
         assert {(e.sender, e.to) for e in events if isinstance(e, MessageDelivered)} == set(links)

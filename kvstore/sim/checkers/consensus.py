@@ -159,7 +159,7 @@ class ConsensusChecker:
         """Check that a starting process recovered its durable promise."""
         node = self._nodes[node_id]
         self._checks["Persist before send"] += 1
-        if promised != node.promised and node_id not in self.identity.lost:
+        if promised != node.promised and node_id not in self.identity.acceptors_with_lost_log:
             self._fail("Persist before send", f"node {node_id} recovered promise {promised}, not {node.promised}")
         if node_id not in self.logs:
             self.logs[node_id] = {slot: value for slot, value in self.decided.items() if slot < decided_end}
@@ -255,16 +255,16 @@ class ConsensusChecker:
             self.logs[node_id].setdefault(slot, self.decided[slot])
         node.decided_end = end
 
-    def on_confirm_requested(self, node_id: NodeId, read_id: ReadId) -> None:
+    def on_read_index_requested(self, node_id: NodeId, read_id: ReadId) -> None:
         """Record the arrival of a linearizable read at the leader."""
         node = self._nodes[node_id]
         node.reads[read_id] = (node.newest_round, self.decided_end)
 
-    def on_read_ready(self, node_id: NodeId, ready: ReadReady, *, decided_before: Slot) -> None:
+    def on_read_ready(self, node_id: NodeId, ready: ReadReady, *, previous_decided_end: Slot) -> None:
         """Check a read index, and that a heartbeat round begun after the read or a read lease confirms it.
 
-        `decided_before` is the node's decided end before the decisions reported together with this read. A quorum of
-        any configuration in effect from there to the node's current decided end suffices.
+        `previous_decided_end` is the node's decided end before the decisions reported together with this read. A quorum
+        of any configuration in effect from there to the node's current decided end suffices.
 
         The leader's own acceptor counts unless it has promised another node's ballot.
         """
@@ -274,9 +274,11 @@ class ConsensusChecker:
         if ready.index < required:
             self._fail("Linearizable reads", f"node {node_id} returns read index {ready.index}, below {required}")
         intermediate = (
-            entry.configuration for entry in self.configurations if decided_before < entry.from_slot <= node.decided_end
+            entry.configuration
+            for entry in self.configurations
+            if previous_decided_end < entry.from_slot <= node.decided_end
         )
-        configurations = (self.configuration_at(decided_before), *intermediate)
+        configurations = (self.configuration_at(previous_decided_end), *intermediate)
         confirmed_by = dict.fromkeys(n for n, acked_round in node.acked_rounds.items() if acked_round > arrival_round)
         if node.promised.node_id == node_id:
             confirmed_by[node_id] = None
@@ -441,7 +443,8 @@ class ConsensusChecker:
             possible_voters = {
                 node_id: None
                 for node_id, node in self._nodes.items()
-                if node_id in low_voters or (node.promised <= low and node_id not in self.identity.lost)
+                if node_id in low_voters
+                or (node.promised <= low and node_id not in self.identity.acceptors_with_lost_log)
             }
             if _is_quorum(self.configuration_at(slot), possible_voters):
                 self._fail(

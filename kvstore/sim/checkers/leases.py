@@ -161,7 +161,7 @@ class LockChecker:
                     "Mutual exclusion", f"{holder} locked {key!r} at revision {model.revision}; owner: {owner!r}"
                 )
 
-    def check_end(self, model: Model) -> None:
+    def check_no_waiters(self, model: Model) -> None:
         """Check that the wait queue is empty once all leases have expired."""
         self._tracker.checks["Mutual exclusion"] += 1
         if waiters := _wait_queue(model):

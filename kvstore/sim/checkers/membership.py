@@ -15,16 +15,16 @@ from kvstore.paxos.membership import ListMembers
 from kvstore.paxos.messages import Accepted, HeartbeatReply, Promise
 from kvstore.paxos.types import Configuration, NodeId, node_number
 from kvstore.sim.checkers.invariants import InvariantTracker
-from kvstore.sim.engine.events import AnyMessage, ChangeAnswered, Event, StateCheckpointed
+from kvstore.sim.engine.events import AnyMessage, Event, MembershipChangeAnswered, StateCheckpointed
 
-CHANGE_KINDS: Final = ("joins", "promotions", "removals", "replacements")
+MEMBERSHIP_CHANGE_KINDS: Final = ("joins", "promotions", "removals", "replacements")
 
 
 class IdentityChecker:
     """Checks that each acceptor id has one log, and never votes again once that log is lost.
 
     Attributes:
-        lost: The acceptors whose log was corrupted or destroyed.
+        acceptors_with_lost_log: The acceptors whose log was corrupted or destroyed.
     """
 
     def __init__(self, tracker: InvariantTracker) -> None:
@@ -32,22 +32,22 @@ class IdentityChecker:
         self._checks = tracker.checks
         self._logs: dict[NodeId, tuple[NodeId, int]] = {}
         self._retired: set[NodeId] = set()
-        self.lost: set[NodeId] = set()
+        self.acceptors_with_lost_log: set[NodeId] = set()
 
     def host_of(self, node_id: NodeId) -> NodeId:
         """Return the machine on which an acceptor runs or ran."""
         return self._logs[node_id][0] if node_id in self._logs else node_id
 
-    def on_start(self, node_id: NodeId, *, host: NodeId, log_number: int) -> None:
+    def on_start(self, node_id: NodeId, *, host: NodeId, log_generation: int) -> None:
         """Check that an acceptor runs on the log that it first ran on."""
         self._checks["Stable identity"] += 1
-        if self._logs.setdefault(node_id, (host, log_number)) != (host, log_number):
+        if self._logs.setdefault(node_id, (host, log_generation)) != (host, log_generation):
             self._fail("Stable identity", f"acceptor {node_id} starts with a new log on machine {host}")
 
     def on_log_reset(self, node_id: NodeId | None) -> None:
         """Check that a discarded log was corrupt. Discarding an intact one loses votes that had to stay durable."""
         self._checks["Persist before send"] += 1
-        if node_id not in self.lost:
+        if node_id not in self.acceptors_with_lost_log:
             self._fail("Persist before send", f"node {node_id} reset an intact log")
 
     def on_configuration(self, previous: Configuration, chosen: Configuration) -> None:
@@ -63,14 +63,14 @@ class IdentityChecker:
 
     def on_send(self, node_id: NodeId, message: AnyMessage) -> None:
         """Check that an acceptor whose log is lost sends no promise, vote or heartbeat acknowledgement."""
-        if not self.lost:
+        if not self.acceptors_with_lost_log:
             return
         self._checks["Log integrity"] += 1
-        if node_id in self.lost and isinstance(message, Promise | Accepted | HeartbeatReply):
+        if node_id in self.acceptors_with_lost_log and isinstance(message, Promise | Accepted | HeartbeatReply):
             self._fail("Log integrity", f"acceptor {node_id} has lost its log, but sends {message}")
 
 
-class ChangeChecker:
+class ReconfigurationChecker:
     """Checks the Reconfiguration invariant. Subscribe `on_event` to the trace.
 
     Args:
@@ -88,9 +88,9 @@ class ChangeChecker:
         self._checked = 1  # The initial configuration is not a change.
         self._durable_ends: dict[NodeId, int] = {}
         """By acceptor: the first slot whose effects a power loss could remove from its database."""
-        self.completed = dict.fromkeys(CHANGE_KINDS, 0)
+        self.completed = dict.fromkeys(MEMBERSHIP_CHANGE_KINDS, 0)
 
-    def is_settled(self, configuration: Configuration) -> bool:
+    def is_durably_in_effect(self, configuration: Configuration) -> bool:
         """Return whether a chosen configuration stays in effect on a majority of its voters after a power loss."""
         return 2 * sum(self._is_durable(configuration, voter) for voter in configuration.voters) > len(
             configuration.voters
@@ -104,7 +104,9 @@ class ChangeChecker:
             self._check_transition(previous.configuration, chosen.configuration)
         if type(event) is StateCheckpointed:
             self._durable_ends[event.acceptor] = event.end
-        elif type(event) is ChangeAnswered and not (event.outcome.refusal or isinstance(event.change, ListMembers)):
+        elif type(event) is MembershipChangeAnswered and not (
+            event.outcome.refusal or isinstance(event.change, ListMembers)
+        ):
             self._check_acknowledgement(event.acceptor, event.outcome.configuration)
 
     def _is_durable(self, configuration: Configuration, node_id: NodeId) -> bool:
@@ -113,7 +115,7 @@ class ChangeChecker:
     def _check_transition(self, previous: Configuration, chosen: Configuration) -> None:
         self._checks["Reconfiguration"] += 1
         name = f"configuration {chosen.epoch}"
-        if chosen.epoch != previous.epoch + 1 or not self.is_settled(previous):
+        if chosen.epoch != previous.epoch + 1 or not self.is_durably_in_effect(previous):
             self._fail("Reconfiguration", f"{name} is chosen before its predecessor is durably in effect")
         # `change_ids` ends with the id of the request for this change, which is empty if the leader acted on its own.
         if chosen.change_ids[-1] and chosen.change_ids[-1] in previous.change_ids:
@@ -136,5 +138,5 @@ class ChangeChecker:
     def _check_acknowledgement(self, node_id: NodeId, configuration: Configuration) -> None:
         self._checks["Reconfiguration"] += 1
         # A node that is dropped answers at once, because it exits. It was no longer a voter.
-        if node_id in configuration.members and (configuration.leaving or not self.is_settled(configuration)):
+        if node_id in configuration.members and (configuration.leaving or not self.is_durably_in_effect(configuration)):
             self._fail("Reconfiguration", f"a change is acknowledged early, in configuration {configuration.epoch}")

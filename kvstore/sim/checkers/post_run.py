@@ -68,7 +68,7 @@ class PostRunChecker:
         for model, _ in self._replay():
             lock.check(model)
         if not self._state_checker.leases.active:
-            lock.check_end(model)
+            lock.check_no_waiters(model)
 
     def _decided_logs(self, consensus: ConsensusChecker) -> dict[Hashable, list[LoggedSlot]]:
         """Convert each node's decided values to model commands. Equal values are converted only once."""

@@ -34,7 +34,7 @@ class ReadLeaseChecker:
         """Expiry time of the grant in a node's first reply to each heartbeat round, which `read_round` numbers."""
         self._received_grants: dict[Ballot, dict[NodeId, float]] = {}
         self._transferred: dict[Ballot, None] = {}
-        self.reads = 0
+        self.reads_served = 0
         """Number of reads confirmed by a lease alone."""
 
     def on_send(self, node_id: NodeId, message: AnyMessage) -> None:
@@ -83,7 +83,7 @@ class ReadLeaseChecker:
         self, node_id: NodeId, ballot: Ballot, *, is_quorum: Callable[[Collection[NodeId]], bool]
     ) -> None:
         """Check a read that the leader of `ballot` served without a quorum round trip."""
-        self.reads += 1
+        self.reads_served += 1
         self._tracker.checks["Clock independence"] += 1
         left_s = {grantor: until - self._elapsed_s(grantor) for grantor, until in self._received_grants[ballot].items()}
         unexpired = [grantor for grantor, left in left_s.items() if left > -_ROUNDING_S]

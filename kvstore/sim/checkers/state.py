@@ -38,9 +38,9 @@ class _Outcome(enum.Enum):
 class _Session:
     last_slot: int
     highest_sequence: int = 0
-    floor: int = 0
+    evicted_through: int = 0
     """Responses at or below this sequence may be evicted."""
-    size_floor: int = 0
+    evicted_for_size_through: int = 0
     """The highest sequence evicted because of the size limit."""
     sizes: dict[int, int] = field(default_factory=dict)
     """Sizes of the responses above the floor, by sequence."""
@@ -68,14 +68,14 @@ class SessionModel:
             return self._expire(entry.expire_sessions.unused_since_slot, result)
         return None
 
-    def must_respond(self, session: int, sequence: int) -> bool:
+    def must_know_outcome(self, session: int, sequence: int) -> bool:
         """Return whether a node that still waits for this request must be able to learn its outcome.
 
         Only the size limit can evict such a response: a node never has more requests pending than a session caches,
         and never acknowledges a request that is still pending.
         """
         known = self._sessions.get(session)
-        return known is not None and sequence > known.size_floor
+        return known is not None and sequence > known.evicted_for_size_through
 
     def _open(self, slot: int, result: CommandResult) -> str | None:
         if len(self._sessions) >= self._limits.sessions_max:
@@ -107,25 +107,27 @@ class SessionModel:
         sequence = entry.sequence
         session.last_slot = slot
         # The entry also acknowledges the responses that the client has received, which may then be evicted.
-        session.floor = max(session.floor, min(entry.acknowledged_below, sequence) - 1)
-        if sequence <= session.floor:
+        session.evicted_through = max(session.evicted_through, min(entry.acknowledged_below, sequence) - 1)
+        if sequence <= session.evicted_through:
             return _Outcome.EVICTED
         if sequence not in session.sizes:
             session.sizes[sequence] = logical_size(result)
             session.highest_sequence = max(session.highest_sequence, sequence)
-            session.floor = max(session.floor, session.highest_sequence - self._limits.responses_per_session_max)
+            session.evicted_through = max(
+                session.evicted_through, session.highest_sequence - self._limits.responses_per_session_max
+            )
             self._evict_by_size(session)
         return _Outcome.COMPLETED
 
     def _evict_by_size(self, session: _Session) -> None:
         """Evict nonempty responses, lowest sequence first, but never the newest."""
         for sequence in sorted(session.sizes):
-            total_bytes = sum(size for s, size in session.sizes.items() if s > session.floor)
+            total_bytes = sum(size for s, size in session.sizes.items() if s > session.evicted_through)
             if total_bytes <= self._limits.response_bytes_per_session_max or sequence == session.highest_sequence:
                 break
-            if sequence > session.floor and session.sizes[sequence]:
-                session.floor = session.size_floor = sequence
-        session.sizes = {s: size for s, size in session.sizes.items() if s > session.floor}
+            if sequence > session.evicted_through and session.sizes[sequence]:
+                session.evicted_through = session.evicted_for_size_through = sequence
+        session.sizes = {s: size for s, size in session.sizes.items() if s > session.evicted_through}
 
 
 def _actual_outcome(result: CommandResult) -> _Outcome:
@@ -139,7 +141,7 @@ class _Node:
     applied_end: int = 0
     committed: dict[int, bytes] = field(default_factory=dict)
     """The hash of every state that this node committed, by applied end."""
-    committed_end: int = 0
+    state_committed_end: int = 0
     reads: dict[int, tuple[Slot, int]] = field(default_factory=dict)
     """Pending reads: the decided end and the number of confirmations started when each arrived."""
     confirming: dict[ReadId, int] = field(default_factory=dict)
@@ -206,16 +208,17 @@ class StateChecker:
             self._fail("Atomic apply", f"node {node_id} found a state at {applied_end} that it never committed")
         if applied_end in node.committed and node.committed[applied_end] != state_hash:
             self._fail("Atomic apply", f"node {node_id} found an altered state at {applied_end}")
-        if not power_lost and applied_end != node.committed_end:
+        if not power_lost and applied_end != node.state_committed_end:
             self._fail(
-                "Atomic apply", f"node {node_id} committed up to {node.committed_end} but restarted at {applied_end}"
+                "Atomic apply",
+                f"node {node_id} committed up to {node.state_committed_end} but restarted at {applied_end}",
             )
         if uncommitted_rows:
             self._fail("Atomic apply", f"node {node_id} has rows beyond applied_end {applied_end}: {uncommitted_rows}")
         self._checks["Bounded resources"] += 1
         if exceeded_limits:
             self._fail("Bounded resources", f"node {node_id} exceeds limits at {applied_end}: {exceeded_limits}")
-        node.applied_end = node.committed_end = applied_end
+        node.applied_end = node.state_committed_end = applied_end
         node.reads.clear()
         node.confirming.clear()
 
@@ -234,7 +237,7 @@ class StateChecker:
     def on_snapshot_installed(self, node_id: NodeId, *, applied_end: int, state_hash: bytes) -> None:
         """Record that a snapshot replaced the node's state."""
         self._nodes[node_id].applied_end = applied_end
-        self.on_commit(node_id, applied_end=applied_end, state_hash=state_hash)
+        self.on_state_commit(node_id, applied_end=applied_end, state_hash=state_hash)
 
     # Applying
 
@@ -325,14 +328,14 @@ class StateChecker:
                 f"the states of nodes {other} and {node_id} differ at {applied_end}: {known.hex()}, {state_hash.hex()}",
             )
 
-    def on_commit(self, node_id: NodeId, *, applied_end: int, state_hash: bytes) -> None:
+    def on_state_commit(self, node_id: NodeId, *, applied_end: int, state_hash: bytes) -> None:
         """Check that a commit covers exactly the applied slots."""
         node = self._nodes[node_id]
         self._checks["Atomic apply"] += 1
         if applied_end != node.applied_end:
             self._fail("Atomic apply", f"node {node_id} applied up to {node.applied_end}, committed {applied_end}")
         node.committed[applied_end] = state_hash
-        node.committed_end = applied_end
+        node.state_committed_end = applied_end
 
     def applied_end(self, node_id: NodeId) -> int:
         """Return the first slot that the node has not applied."""
@@ -343,9 +346,9 @@ class StateChecker:
         """The first slot that no node has applied."""
         return max(node.applied_end for node in self._nodes.values())
 
-    def committed_end(self, node_id: NodeId) -> int:
+    def state_committed_end(self, node_id: NodeId) -> int:
         """Return the applied end of the node's last commit."""
-        return self._nodes[node_id].committed_end
+        return self._nodes[node_id].state_committed_end
 
     # Clients
 
@@ -353,12 +356,12 @@ class StateChecker:
         """Record the arrival of a linearizable read, which must see every slot decided so far."""
         self._nodes[node_id].reads[request_id] = (self._consensus.decided_end, self._confirmations)
 
-    def on_confirm_requested(self, node_id: NodeId, read_id: ReadId) -> None:
+    def on_read_index_requested(self, node_id: NodeId, read_id: ReadId) -> None:
         """Record the start of a leadership confirmation."""
         self._confirmations += 1
         self._nodes[node_id].confirming[read_id] = self._confirmations
 
-    def on_confirmed(self, node_id: NodeId, read_id: ReadId) -> None:
+    def on_read_index_confirmed(self, node_id: NodeId, read_id: ReadId) -> None:
         """Record a successful leadership confirmation, which `ConsensusChecker` validates."""
         self._confirmed = max(self._confirmed, self._nodes[node_id].confirming.pop(read_id))
 
@@ -391,7 +394,7 @@ class StateChecker:
     def on_unknown_outcome(self, node_id: NodeId, entry: Entry) -> None:
         """Check that a node reports an unknown outcome only if the write's session or cached response is gone."""
         self._checks["Exactly once"] += 1
-        if self._sessions.must_respond(entry.session, entry.sequence):
+        if self._sessions.must_know_outcome(entry.session, entry.sequence):
             self._fail("Exactly once", f"node {node_id} lost the outcome of request {entry.session, entry.sequence}")
 
     def on_write_cancelled(self, node_id: NodeId, entry: Entry) -> None:

@@ -19,7 +19,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TimeRemaining
 from rich.table import Column, Table
 
 from kvstore.sim import INVARIANTS, FaultKind, InvariantViolation, Report, Simulation, SimulationConfig
-from kvstore.sim.checkers.membership import CHANGE_KINDS
+from kvstore.sim.checkers.membership import MEMBERSHIP_CHANGE_KINDS
 from kvstore.sim.cli import common
 
 # Assertions run inside the code under test, where the simulator cannot count them.
@@ -28,25 +28,25 @@ _UNCOUNTED_INVARIANT: Final = "Assertions"
 
 @dataclass(frozen=True, slots=True)
 class _Job:
-    """The options of one simulation. `plan` lists the numbers of the faults to keep; None keeps all."""
+    """The options of one simulation. `fault_ids` selects the faults to inject, and None selects all of them."""
 
     seed: int
     nodes: tuple[int, ...]
     faults: tuple[FaultKind, ...]
-    plan: tuple[int, ...] | None
+    fault_ids: tuple[int, ...] | None
     membership_profile: bool
 
     def draw_config(self) -> SimulationConfig:
         config = SimulationConfig.draw(
             self.seed, nodes=self.nodes, kinds=self.faults, membership_profile=self.membership_profile
         )
-        if self.plan is None:
+        if self.fault_ids is None:
             return config
-        return replace(config, plan=tuple(fault for fault in config.plan if fault.number in self.plan))
+        return replace(config, plan=tuple(fault for fault in config.plan if fault.id in self.fault_ids))
 
     def format_command(self) -> str:
         nodes, faults = ",".join(map(str, self.nodes)), common.format_faults(self.faults)
-        plan = "" if self.plan is None else f" --plan {','.join(map(str, self.plan)) or repr('')}"
+        plan = "" if self.fault_ids is None else f" --plan {','.join(map(str, self.fault_ids)) or repr('')}"
         profile = " --profile membership" if self.membership_profile else ""
         return f"kv-sim check{profile} --nodes {nodes} --faults {faults} --from {self.seed} --seeds 1{plan}"
 
@@ -118,7 +118,7 @@ Examples:
     "--plan",
     callback=partial(_parse_numbers, maximum=1_000_000),
     metavar="LIST",
-    help="Inject only the faults with these comma-separated numbers, as printed by --minimize.",
+    help="Inject only the faults with these comma-separated ids, as printed by --minimize.",
 )
 @click.option(
     "--fired-min",
@@ -214,19 +214,19 @@ def _run_job(job: _Job) -> tuple[Report | _Failure, float]:
 def _shrink(failure: _Failure) -> _Failure:
     """Return a violation of the same invariant with a minimal fault plan."""
     # Faults scheduled after the violation cannot have contributed to it.
-    numbers = tuple(fault.number for fault in failure.job.draw_config().plan if fault.at <= failure.at)
-    failures = {numbers: replace(failure, job=replace(failure.job, plan=numbers))}
+    fault_ids = tuple(fault.id for fault in failure.job.draw_config().plan if fault.at <= failure.at)
+    failures = {fault_ids: replace(failure, job=replace(failure.job, fault_ids=fault_ids))}
 
     def fails(plan: tuple[int, ...]) -> bool:
-        result, _ = _run_job(replace(failure.job, plan=plan))
+        result, _ = _run_job(replace(failure.job, fault_ids=plan))
         if isinstance(result, _Failure) and result.invariant == failure.invariant:
             failures[plan] = result
         return plan in failures
 
-    return failures[minimize(numbers, fails)]
+    return failures[minimize(fault_ids, fails)]
 
 
-def minimize(numbers: Sequence[int], fails: Callable[[tuple[int, ...]], bool]) -> tuple[int, ...]:
+def minimize(fault_ids: Sequence[int], fails: Callable[[tuple[int, ...]], bool]) -> tuple[int, ...]:
     """Reduce a failing input until removing any single element makes it pass.
 
     This is delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", 2002).
@@ -236,7 +236,7 @@ def minimize(numbers: Sequence[int], fails: Callable[[tuple[int, ...]], bool]) -
     """
     if fails(()):
         return ()
-    current, parts = tuple(numbers), 2
+    current, parts = tuple(fault_ids), 2
     while len(current) > 1:
         size = math.ceil(len(current) / parts)
         chunks = [current[start : start + size] for start in range(0, len(current), size)]
@@ -258,18 +258,18 @@ def _summarize(reports: list[Report], faults: tuple[FaultKind, ...]) -> _Coverag
         "client operations": [report.operations for report in reports],
         "faults": [sum(report.faults.values()) for report in reports],
         "leader changes": [report.leader_changes for report in reports],
-        "membership changes": [sum(report.changes.values()) for report in reports],
-        "slots decided": [report.decided for report in reports],
+        "membership changes": [sum(report.membership_changes.values()) for report in reports],
+        "slots decided": [report.decided_slots for report in reports],
         "simulated seconds": [report.simulated_s for report in reports],
-        "seconds to recover after faults end": [report.recovered_s for report in reports],
+        "seconds to recover after faults end": [report.recovery_s for report in reports],
     }
     return _Coverage(
         seeds=len(reports),
         events=sum(report.events for report in reports),
         faults={common.FAULT_NAMES[kind]: sum(report.faults.get(kind, 0) for report in reports) for kind in faults},
         checks={name: sum(report.checks.get(name, 0) for report in reports) for name in INVARIANTS},
-        changes={kind: sum(report.changes[kind] for report in reports) for kind in CHANGE_KINDS},
-        lease_seeds=sum(report.lease_ms > 0 for report in reports),
+        changes={kind: sum(report.membership_changes[kind] for report in reports) for kind in MEMBERSHIP_CHANGE_KINDS},
+        lease_seeds=sum(report.read_lease_ms > 0 for report in reports),
         lease_reads=sum(report.lease_reads for report in reports),
         medians={name: statistics.median(values) if values else 0.0 for name, values in samples.items()},
     )
@@ -302,8 +302,10 @@ def _print_coverage(coverage: _Coverage, *, wall_s: float, cpu_s: float) -> None
 
 
 def _print_failure(failure: _Failure) -> None:
-    if failure.job.plan is not None:
-        click.echo("\nThe failure occurs with these faults:" if failure.job.plan else "\nThe failure needs no faults.")
+    if failure.job.fault_ids is not None:
+        click.echo(
+            "\nThe failure occurs with these faults:" if failure.job.fault_ids else "\nThe failure needs no faults."
+        )
         for fault in failure.job.draw_config().plan:
-            click.echo(f"  {fault.number} {common.FAULT_NAMES[fault.kind]} at {fault.at:.3f} s: {fault}")
+            click.echo(f"  {fault.id} {common.FAULT_NAMES[fault.kind]} at {fault.at:.3f} s: {fault}")
     click.echo(f"\n{failure.last_events}\n\nTo reproduce: {failure.job.format_command()}")

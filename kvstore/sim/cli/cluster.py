@@ -1,4 +1,4 @@
-"""A simulated cluster with a recorder attached, and the steps from which `kv-sim` scenarios are scripted."""
+"""A simulated cluster with a recording attached, and the steps from which `kv-sim` scenarios are scripted."""
 
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -10,13 +10,13 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Transfer
 from kvstore.paxos.types import Ballot, NodeId
 from kvstore.sim import InvariantViolation, World, WorldConfig
-from kvstore.sim.diagrams.recording import Recorder
+from kvstore.sim.diagrams.recording import Recording
 from kvstore.sim.diagrams.text import TextTrace
 from kvstore.sim.engine.events import Event, FaultBegan, FaultEnded
 from kvstore.sim.engine.process import ProcessState
 from kvstore.sim.linearizability import Failed, Put, Response, Unknown
 from kvstore.sim.workloads.actions import response_of
-from kvstore.sim.workloads.clients import Attempt, Client, Pause, Script
+from kvstore.sim.workloads.clients import Attempt, Client, Script, Sleep
 
 
 def make_trace_config(nodes: int) -> WorldConfig:
@@ -26,9 +26,9 @@ def make_trace_config(nodes: int) -> WorldConfig:
         heartbeat_s=0.1,
         election_timeout_s=0.5,
         latency_s=0.005,
-        commit_s=0.002,  # duration of a log write
+        log_write_s=0.002,  # duration of a log write
         blocks_on_log_writes=False,
-        checkpoint_chance=0.0,  # no random syncs of the key-value database
+        state_checkpoint_chance=0.0,  # no random syncs of the key-value database
     )
 
 
@@ -41,8 +41,8 @@ class ScriptedCluster:
     def __init__(self, seed: int, config: WorldConfig, *, echo: bool = False, heartbeats: bool = False) -> None:
         self.seed = seed
         self.world = World(seed, config)
-        self.recorder = Recorder(self.world.node_ids, self.world.consensus.configuration_at)
-        self.trace = TextTrace(self.recorder, echo=echo, heartbeats=heartbeats)
+        self.recording = Recording(self.world.node_ids, self.world.consensus_checker.configuration_at)
+        self.trace = TextTrace(self.recording, echo=echo, heartbeats=heartbeats)
         self._in_setup = False
         self._setup_slots = 0
         self._partitions = 0
@@ -67,10 +67,10 @@ class ScriptedCluster:
         """End the setup: persist every node's state, clear the recording and open the trace with `note`."""
         for process in self.world.processes.values():
             process.commit_state()
-        self._setup_slots = self.world.consensus.decided_end
+        self._setup_slots = self.world.consensus_checker.decided_end
         self._in_setup = False
-        self.recorder.reset_timeline()
-        self.recorder.add_note(note)
+        self.recording.reset_timeline()
+        self.recording.add_note(note)
 
     def wait_for(self, description: str, condition: Callable[[], bool], *, timeout_s: float | None = None) -> None:
         """Run the simulation until `condition` holds.
@@ -79,7 +79,7 @@ class ScriptedCluster:
             InvariantViolation: After `timeout_s` of simulated time, by default the time allowed for recovery.
         """
         world = self.world
-        timeout_s = timeout_s or world.config.liveness_bound_s
+        timeout_s = timeout_s or world.config.recovery_timeout_s
         if not world.run_until(condition, within_s=timeout_s):
             detail = f"timed out after {timeout_s:g} s waiting for {description}"
             now = world.scheduler.now
@@ -106,12 +106,14 @@ class ScriptedCluster:
 
     def has_decided(self, slots: int) -> bool:
         """Return whether at least this many slots have been decided since `start_trace`."""
-        return self.world.consensus.decided_end >= self._setup_slots + slots
+        return self.world.consensus_checker.decided_end >= self._setup_slots + slots
 
     def campaign(self, node: int) -> None:
         """Make `node` start phase 1 immediately, skipping the pre-vote."""
         transfer = Transfer(Ballot(sys.maxsize, NodeId(node)))  # The ballot only has to exceed the node's promise.
-        self.world.processes[NodeId(node)].inject(lambda replica, now: replica.receive(NodeId(node), transfer, now))
+        self.world.processes[NodeId(node)].run_on_replica(
+            lambda replica, now: replica.receive(NodeId(node), transfer, now)
+        )
 
     def partition(self, description: str, links: Iterable[tuple[int, int]]) -> None:
         """Drop all messages on the given (sender, receiver) links, and show this as a fault in the trace."""
@@ -129,13 +131,13 @@ class ScriptedCluster:
         self, name: str, node: int, key: str, value: str, *, timeout_s: float = 6.0, fallbacks: Sequence[int] = ()
     ) -> Client:
         """Start a put from client `name` to `node`. After a definite failure, the client tries each of `fallbacks`."""
-        client = next((c for c in self.world.clients if c.name == name), None) or self.world.client(name)
+        client = next((c for c in self.world.clients if c.name == name), None) or self.world.add_client(name)
         client.done = False
         client.run(_put_with_failover(client, (node, *fallbacks), Put(key.encode(), value.encode()), timeout_s))
         return client
 
     def _on_event(self, event: Event) -> None:
-        self.recorder.record(event)
+        self.recording.record(event)
         if not self._in_setup:
             self.trace.flush()
 
@@ -150,23 +152,23 @@ class ScriptedCluster:
 
     def _open_session(self, node: NodeId) -> None:
         """Submit and cancel a write, because a node opens its deduplication session before its first write."""
-        process, slot = self.world.processes[node], self.world.consensus.decided_end
+        process, slot = self.world.processes[node], self.world.consensus_checker.decided_end
         request_ids: list[int] = []
         entry = Entry(put=PutRequest(key=b"never written"))
-        process.inject(lambda replica, _now: request_ids.append(replica.write(entry)))
+        process.run_on_replica(lambda replica, _now: request_ids.append(replica.write(entry)))
         self.wait_for("the write to be queued", lambda: bool(request_ids))
-        process.inject(lambda replica, _now: replica.cancel_write(request_ids[0]))
-        self.settle(f"node {node} to open a session", lambda: self.world.consensus.decided_end > slot)
+        process.run_on_replica(lambda replica, _now: replica.cancel_write(request_ids[0]))
+        self.settle(f"node {node} to open a session", lambda: self.world.consensus_checker.decided_end > slot)
 
 
 def _put_with_failover(client: Client, nodes: Sequence[int], put: Put, timeout_s: float) -> Script:
-    operation = client.begin(put)
+    operation = client.record_invocation(put)
     for node in nodes:
         reply = yield Attempt(NodeId(node), put, timeout_s)
         if isinstance(reply, Failed):
-            yield Pause(timeout_s / 20)
+            yield Sleep(timeout_s / 20)
             continue
         response = None if reply is None or isinstance(reply, Unknown) else response_of(reply)
-        client.end(operation, response if isinstance(response, Response) else Unknown(str(reply)))
+        client.record_return(operation, response if isinstance(response, Response) else Unknown(str(reply)))
         return
-    client.end(operation, Failed("rejected by every node"))
+    client.record_return(operation, Failed("rejected by every node"))

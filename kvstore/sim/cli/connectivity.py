@@ -21,7 +21,7 @@ from kvstore.paxos.types import NodeId
 from kvstore.sim import InvariantViolation, World, WorldConfig
 from kvstore.sim.cli import common
 from kvstore.sim.cli.cluster import ScriptedCluster
-from kvstore.sim.workloads.clients import probe
+from kvstore.sim.workloads.clients import write_until_success
 
 _LEADER: Final = 1
 
@@ -109,22 +109,22 @@ class GraphResult:
 
     graph: Graph
     first_write_s: float | None
-    liveness_bound_s: float
+    recovery_timeout_s: float
     leader_changes: int
     error: str
 
 
 def check_graph(graph: Graph, seed: int) -> GraphResult:
     """Partition a cluster according to `graph` and check that writes succeed exactly if a node is quorum-connected."""
-    config = WorldConfig(nodes=graph.nodes, heartbeat_s=0.1, election_timeout_s=0.5, latency_s=0.001, commit_s=0.001)
+    config = WorldConfig(nodes=graph.nodes, heartbeat_s=0.1, election_timeout_s=0.5, latency_s=0.001, log_write_s=0.001)
     cluster = ScriptedCluster(seed, config)
-    world, bound_s, quorum_nodes = cluster.world, config.liveness_bound_s, graph.quorum_connected
+    world, bound_s, quorum_nodes = cluster.world, config.recovery_timeout_s, graph.quorum_connected
     first_write_s, setup_elections, error = None, 0, ""
     try:
         cluster.start_with_leader(_LEADER)
         if graph.lagging_nodes:
             _write_while_isolated(cluster, graph.lagging_nodes)
-        setup_elections = len(cluster.recorder.leader_ballots)
+        setup_elections = len(cluster.recording.leader_ballots)
         world.heal()
         world.connect_only(graph.links)
         partitioned_at = world.scheduler.now
@@ -141,7 +141,7 @@ def check_graph(graph: Graph, seed: int) -> GraphResult:
         world.check_histories()
     except InvariantViolation as violation:
         error = str(violation)
-    return GraphResult(graph, first_write_s, bound_s, len(cluster.recorder.leader_ballots) - setup_elections, error)
+    return GraphResult(graph, first_write_s, bound_s, len(cluster.recording.leader_ballots) - setup_elections, error)
 
 
 def _write_while_isolated(cluster: ScriptedCluster, isolated_nodes: tuple[int, ...]) -> None:
@@ -156,11 +156,11 @@ def _try_write(world: World, client_prefix: str, nodes: Iterable[int]) -> bool:
     """Write through each of `nodes` and return whether any write succeeds within the liveness bound."""
     clients = []
     for node in nodes:
-        client = world.client(f"{client_prefix}{node}")
+        client = world.add_client(f"{client_prefix}{node}")
         # The probe retries on timeout, because a write forwarded over a blocked link is lost silently.
-        client.run(probe(client, NodeId(node), timeout_s=world.config.election_timeout_s))
+        client.run(write_until_success(client, NodeId(node), timeout_s=world.config.election_timeout_s))
         clients.append(client)
-    return world.run_until(lambda: any(client.done for client in clients), within_s=world.config.liveness_bound_s)
+    return world.run_until(lambda: any(client.done for client in clients), within_s=world.config.recovery_timeout_s)
 
 
 def _parse_graph_option(_context: click.Context, _parameter: click.Parameter, text: str | None) -> Graph | None:
@@ -224,7 +224,7 @@ def _print_table(results: list[GraphResult]) -> None:
     table = Table(*columns, title="Wait for the first write, in maximum election timeouts", title_justify="left")
     for (_, name, quorum_nodes), group in sorted(groups.items()):
         # The liveness bound is four maximum election timeouts.
-        waits = [4 * r.first_write_s / r.liveness_bound_s for r in group if r.first_write_s is not None]
+        waits = [4 * r.first_write_s / r.recovery_timeout_s for r in group if r.first_write_s is not None]
         table.add_row(
             name,
             str(quorum_nodes),

@@ -18,15 +18,15 @@ from rich.table import Table
 from kvstore.sim import INVARIANTS, FaultKind, InvariantViolation
 from kvstore.sim.cli import common
 from kvstore.sim.cli.cluster import ScriptedCluster, make_trace_config
-from kvstore.sim.cli.scenarios import SCENARIOS, Rounds
+from kvstore.sim.cli.scenarios import SCENARIOS, WriteRounds
 from kvstore.sim.diagrams.labels import format_value
 from kvstore.sim.diagrams.mermaid import render_mermaid
-from kvstore.sim.diagrams.recording import Recorder
+from kvstore.sim.diagrams.recording import Recording
 from kvstore.sim.diagrams.svg import render_html, render_svg
 from kvstore.sim.diagrams.text import HEADING
 
-_RENDERERS: Final[dict[str, Callable[[Recorder, str], str]]] = {
-    ".mmd": lambda recorder, _title: render_mermaid(recorder),
+_RENDERERS: Final[dict[str, Callable[[Recording, str], str]]] = {
+    ".mmd": lambda recording, _title: render_mermaid(recording),
     ".svg": render_svg,
     ".html": render_html,
 }
@@ -79,7 +79,7 @@ class RunResult:
 
 def run_script(cluster: ScriptedCluster, script: Callable[[ScriptedCluster], None]) -> RunResult:
     """Run `script` to its end or to the first invariant violation."""
-    recorder, world = cluster.recorder, cluster.world
+    recording, world = cluster.recording, cluster.world
     violation = None
     try:
         script(cluster)
@@ -88,11 +88,17 @@ def run_script(cluster: ScriptedCluster, script: Callable[[ScriptedCluster], Non
         violation = error
     cluster.trace.flush(final=True)
     rows = []
-    for slot, value in sorted(world.consensus.chosen.items()):
+    for slot, value in sorted(world.consensus_checker.chosen.items()):
         nodes = tuple(
-            sorted({world.consensus.identity.host_of(n) for n, log in world.consensus.logs.items() if slot in log})
+            sorted(
+                {
+                    world.consensus_checker.identity.host_of(n)
+                    for n, log in world.consensus_checker.logs.items()
+                    if slot in log
+                }
+            )
         )
-        rows.append(LogRow(slot, str(recorder.chosen_ballots.get(slot, "")), format_value(value), nodes))
+        rows.append(LogRow(slot, str(recording.chosen_ballots.get(slot, "")), format_value(value), nodes))
     return RunResult(
         seed=cluster.seed,
         trace=tuple(cluster.trace.lines),
@@ -100,13 +106,13 @@ def run_script(cluster: ScriptedCluster, script: Callable[[ScriptedCluster], Non
         invariant=violation.invariant if violation else "",
         detail=violation.detail if violation else "",
         last_events=str(violation) if violation else "",
-        messages=dict(sorted(recorder.sent_counts.items())),
-        dropped_messages=dict(sorted(recorder.drop_counts.items())),
+        messages=dict(sorted(recording.sent_counts.items())),
+        dropped_messages=dict(sorted(recording.drop_counts.items())),
         hidden_heartbeats=cluster.trace.hidden_heartbeats,
-        faults=dict(Counter(sorted(span.kind for span in recorder.faults))),
+        faults=dict(Counter(sorted(span.kind for span in recording.faults))),
         checks=dict(world.tracker.checks),
-        acknowledged_writes=sum(client.completed for client in world.clients),
-        leader_ballots=tuple(recorder.leader_ballots),
+        acknowledged_writes=sum(client.completed_operations for client in world.clients),
+        leader_ballots=tuple(recording.leader_ballots),
         simulated_s=world.scheduler.now,
     )
 
@@ -174,7 +180,7 @@ def run(
         config, script, default_seed = SCENARIOS[scenario].config, SCENARIOS[scenario].script, SCENARIOS[scenario].seed
         options = f"--scenario {scenario}"
     else:
-        script, default_seed = Rounds(rounds=rounds, proposers=proposers, faults=faults), 1
+        script, default_seed = WriteRounds(rounds=rounds, proposers=proposers, faults=faults), 1
         options = f"--nodes {nodes} --rounds {rounds} --proposers {proposers} --faults {common.format_faults(faults)}"
     seed = default_seed if seed is None else seed
     command = f"kv-sim run {options} --seed {seed}"
@@ -188,7 +194,7 @@ def run(
         click.echo()
 
     if diagram is not None:
-        diagram.write_text(_RENDERERS[diagram.suffix](cluster.recorder, command), encoding="utf-8")
+        diagram.write_text(_RENDERERS[diagram.suffix](cluster.recording, command), encoding="utf-8")
     if output == "json":
         fields = {"command": command, "ok": result.ok, "verdict": result.verdict, **asdict(result)}
         if quiet:

@@ -18,7 +18,7 @@ from kvstore.paxos.membership import RemoveMember
 from kvstore.paxos.messages import Accept
 from kvstore.paxos.types import NodeId
 from kvstore.sim.cli.cluster import ScriptedCluster, make_trace_config
-from kvstore.sim.engine.events import CommitPersisted, MessageDropped, PhaseBegan
+from kvstore.sim.engine.events import LogWritePersisted, MessageDropped, PhaseBegan
 from kvstore.sim.faults import Fault, FaultKind, draw_plan
 from kvstore.sim.nemesis import Nemesis
 from kvstore.sim.world import WorldConfig
@@ -37,7 +37,7 @@ class Scenario:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rounds:
+class WriteRounds:
     """A script in which each proposer submits one write per round.
 
     A single proposer shows the steady state of Multi-Paxos. Several proposers campaign in every round and preempt each
@@ -64,20 +64,20 @@ class Rounds:
                 world.run_for(max(0.0, number * world.config.election_timeout_s - world.scheduler.now))
         if self.faults:
             world.trace.emit(PhaseBegan(world.scheduler.now, "liveness"))
-            cluster.recorder.add_note("All faults end. The cluster must now recover.")
+            cluster.recording.add_note("All faults end. The cluster must now recover.")
             with world.reporting_violations():
                 nemesis.stop()
             cluster.wait_for(
                 "membership changes to finish",
-                lambda: not world.unfinished_changes(),
-                timeout_s=3 * world.config.liveness_bound_s,
+                lambda: not world.unfinished_membership_changes(),
+                timeout_s=3 * world.config.recovery_timeout_s,
             )
         cluster.settle("all nodes to catch up")
 
     def _run_round(self, cluster: ScriptedCluster, number: int, rng: Random) -> None:
         world = cluster.world
         election_s = world.config.election_timeout_s
-        cluster.recorder.add_note(f"Round {number}")
+        cluster.recording.add_note(f"Round {number}")
         for proposer, name in enumerate(_CLIENT_NAMES[: self.proposers], 1):
             node = proposer
             if self.proposers == 1:
@@ -94,10 +94,12 @@ class Rounds:
         """Draw a fault plan and thin it to about two faults per three rounds, to keep the trace readable."""
         timeout_s = cluster.world.config.election_timeout_s
         end_s = self.rounds * timeout_s if self.faults else 0.0
-        plan = draw_plan(rng, nodes=tuple(cluster.world.node_ids), kinds=self.faults, end_s=end_s, timeout_s=timeout_s)
+        plan = draw_plan(
+            rng, nodes=tuple(cluster.world.node_ids), kinds=self.faults, end_s=end_s, election_timeout_s=timeout_s
+        )
         count = min(max(1, self.rounds * 2 // 3), len(plan))
         indexes = sorted(rng.sample(range(len(plan)), count))
-        return tuple(replace(plan[index], number=number) for number, index in enumerate(indexes, 1))
+        return tuple(replace(plan[index], id=fault_id) for fault_id, index in enumerate(indexes, 1))
 
 
 def _run_clean(cluster: ScriptedCluster) -> None:
@@ -106,10 +108,10 @@ def _run_clean(cluster: ScriptedCluster) -> None:
     cluster.settle("a leader")
     leader = cluster.world.leader()
     assert leader is not None
-    cluster.recorder.add_note("Phase 1 is complete. A client writes to the leader.")
+    cluster.recording.add_note("Phase 1 is complete. A client writes to the leader.")
     cluster.put("alice", leader, "x", "1")
     cluster.settle("the first write", cluster.clients_done)
-    cluster.recorder.add_note("Each further write needs only phase 2.")
+    cluster.recording.add_note("Each further write needs only phase 2.")
     cluster.put("alice", leader, "x", "2")
     cluster.settle("the second write", cluster.clients_done)
 
@@ -129,7 +131,7 @@ def _run_duel(cluster: ScriptedCluster) -> None:
     preempt(2, "alice")
     preempt(3, "bob")
     preempt(2)
-    cluster.recorder.add_note("The forced campaigns end. A preempted node now backs off for a random time.")
+    cluster.recording.add_note("The forced campaigns end. A preempted node now backs off for a random time.")
     cluster.settle("both writes", cluster.clients_done)
 
 
@@ -140,7 +142,7 @@ def _run_leader_crash(cluster: ScriptedCluster) -> None:
     cluster.put("alice", 1, "x", "1")
     _wait_for_record(cluster, AcceptRecord, nodes=(2, 3), proposer=1)
     cluster.world.crash(1)
-    cluster.recorder.add_note("The value may be chosen, but no running node knows. The next leader must recover it.")
+    cluster.recording.add_note("The value may be chosen, but no running node knows. The next leader must recover it.")
     cluster.settle("a new leader to decide the slot", lambda: cluster.has_decided(slots=1))
     _restart_and_catch_up(cluster, 1)
 
@@ -155,17 +157,17 @@ def _run_adoption(cluster: ScriptedCluster) -> None:
     _wait_for_record(cluster, AcceptRecord, nodes=(1,), proposer=1)
     world.crash(1)
     cluster.heal()
-    cluster.recorder.add_note("Node 2 becomes leader with node 3's promise. Neither has seen alice's value.")
+    cluster.recording.add_note("Node 2 becomes leader with node 3's promise. Neither has seen alice's value.")
     cluster.campaign(2)
     cluster.settle("node 2 to become leader", lambda: cluster.role(2) is Role.LEADER)
-    cluster.recorder.add_note("Only node 2 accepts bob's value for the same slot. Then nodes 2 and 3 crash.")
+    cluster.recording.add_note("Only node 2 accepts bob's value for the same slot. Then nodes 2 and 3 crash.")
     cluster.partition("node 2 cannot send to node 3", [(2, 3)])
     cluster.put("bob", 2, "x", "bob")
     _wait_for_record(cluster, AcceptRecord, nodes=(2,), proposer=2)
     world.crash(2)
     world.crash(3)
     cluster.heal()
-    cluster.recorder.add_note("Nodes 1 and 2 restart. Node 1 campaigns, and phase 1 finds both values.")
+    cluster.recording.add_note("Nodes 1 and 2 restart. Node 1 campaigns, and phase 1 finds both values.")
     world.restart(1)
     world.restart(2)
     cluster.wait_for("nodes 1 and 2 to connect", lambda: world.network.is_connected(*world.node_ids[:2]))
@@ -181,13 +183,13 @@ def _run_gap(cluster: ScriptedCluster) -> None:
     cluster.partition("node 1 cannot send to nodes 2 and 3", [(1, 2), (1, 3)])
     cluster.put("alice", 1, "x", "1")
     cluster.wait_for_event("a lost Accept", lambda e: isinstance(e, MessageDropped) and isinstance(e.message, Accept))
-    cluster.wait_for("a second lost Accept", lambda: cluster.recorder.drop_counts.total() >= 2)
+    cluster.wait_for("a second lost Accept", lambda: cluster.recording.drop_counts.total() >= 2)
     cluster.heal()
-    cluster.recorder.add_note("The partition heals before the second write.")
+    cluster.recording.add_note("The partition heals before the second write.")
     cluster.put("bob", 1, "y", "2")
     _wait_for_record(cluster, AcceptRecord, nodes=(2, 3), proposer=1)
     cluster.world.crash(1)
-    cluster.recorder.add_note("Only the second slot reached a follower, so the log has a gap.")
+    cluster.recording.add_note("Only the second slot reached a follower, so the log has a gap.")
     cluster.settle("a new leader to fill the gap", lambda: cluster.has_decided(slots=2))
     _restart_and_catch_up(cluster, 1)
 
@@ -200,11 +202,11 @@ def _run_partition(cluster: ScriptedCluster) -> None:
     cluster.put("alice", 1, "x", "minority")
     cluster.wait_for("the majority to elect a leader", lambda: Role.LEADER in (cluster.role(2), cluster.role(3)))
     leader = 2 if cluster.role(2) is Role.LEADER else 3
-    cluster.recorder.add_note(f"Nodes 2 and 3 form a quorum, so node {leader} can serve bob's write.")
+    cluster.recording.add_note(f"Nodes 2 and 3 form a quorum, so node {leader} can serve bob's write.")
     bob = cluster.put("bob", leader, "x", "majority")
     cluster.wait_for("bob's write", lambda: bob.done)
     cluster.wait_for("node 1 to step down", lambda: cluster.role(1) is not Role.LEADER)
-    cluster.recorder.add_note("The partition heals. Node 1 catches up and retries alice's write.")
+    cluster.recording.add_note("The partition heals. Node 1 catches up and retries alice's write.")
     cluster.heal()
     cluster.settle("alice's write", cluster.clients_done)
 
@@ -216,12 +218,12 @@ def _run_reconfiguration(cluster: ScriptedCluster) -> None:
     cluster.start_trace("Node 4 starts with an empty disk and asks to join.")
     world.join(4)
     cluster.wait_for("node 4 to be admitted", lambda: cluster.role(4) is not None)
-    cluster.recorder.add_note("Node 4 is a learner. The leader promotes it once it has caught up.")
-    cluster.settle("node 4 to be promoted", lambda: not world.unfinished_changes())
-    cluster.recorder.add_note("A quorum is now three of four. Node 1, the leader, is asked to remove itself.")
+    cluster.recording.add_note("Node 4 is a learner. The leader promotes it once it has caught up.")
+    cluster.settle("node 4 to be promoted", lambda: not world.unfinished_membership_changes())
+    cluster.recording.add_note("A quorum is now three of four. Node 1, the leader, is asked to remove itself.")
     world.change_membership(1, RemoveMember(1))
-    cluster.settle("node 1 to exit", lambda: cluster.role(1) is None and not world.unfinished_changes())
-    cluster.recorder.add_note("Nodes 2, 3 and 4 continue without it.")
+    cluster.settle("node 1 to exit", lambda: cluster.role(1) is None and not world.unfinished_membership_changes())
+    cluster.recording.add_note("Nodes 2, 3 and 4 continue without it.")
     cluster.put("alice", 4, "x", "1")
     cluster.settle("the write", cluster.clients_done)
 
@@ -233,7 +235,7 @@ def _wait_for_record(
     cluster.wait_for_event(
         f"one of the nodes {nodes} to persist a {kind.__name__}",
         lambda event: (
-            isinstance(event, CommitPersisted)
+            isinstance(event, LogWritePersisted)
             and event.node in nodes
             and any(isinstance(record, kind) and record.ballot.node_id == proposer for record in event.write.records)
         ),
@@ -241,7 +243,7 @@ def _wait_for_record(
 
 
 def _restart_and_catch_up(cluster: ScriptedCluster, node: int) -> None:
-    cluster.recorder.add_note(f"Node {node} restarts and catches up.")
+    cluster.recording.add_note(f"Node {node} restarts and catches up.")
     cluster.world.restart(node)
     cluster.settle(f"node {node} to catch up", lambda: cluster.clients_done() and cluster.role(node) is not None)
 
@@ -255,6 +257,6 @@ SCENARIOS: Final = {
     "partition": Scenario(_run_partition),
     "reconfiguration": Scenario(
         _run_reconfiguration,
-        config=replace(make_trace_config(4), voters=3, reconfig_delay_slots=2, inflight_slots_max=2),
+        config=replace(make_trace_config(4), initial_members=3, reconfig_delay_slots=2, inflight_slots_max=2),
     ),
 }

@@ -32,7 +32,7 @@ def state_changes(event: events.Event) -> list[StateChange]:
                 StateChange(node=node, acceptor=event.acceptor, role="follower", is_paused=False),
                 StateChange(node=node, promised=str(event.promised), applied_end=event.decided_end),
             ]
-        case events.CommitPersisted(node=node):  # a write to the node's log has reached its disk
+        case events.LogWritePersisted(node=node):  # a write to the node's log has reached its disk
             return [
                 StateChange(node=node, promised=str(record.ballot))
                 if isinstance(record, PromiseRecord)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from textwrap import wrap
 from typing import Final
 
-from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Mark, MarkKind, Participant, Point, Recorder
+from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Mark, MarkKind, Participant, Point, Recording
 
 NODE_PX: Final = 228
 TOP_PX: Final = 64
@@ -84,9 +84,9 @@ class Layout:
         breaks: The (y, duration in seconds) of each compressed idle period.
     """
 
-    def __init__(self, recorder: Recorder) -> None:
-        self.recorder = recorder
-        self.participants = [*recorder.clients, *recorder.nodes]
+    def __init__(self, recording: Recording) -> None:
+        self.recording = recording
+        self.participants = [*recording.clients, *recording.nodes]
         self.placements: list[Placement] = []
         self.breaks: list[tuple[float, float]] = []
         self._times: list[float] = []
@@ -98,7 +98,7 @@ class Layout:
     def x(self, participant: Participant) -> float:
         """Return the horizontal position of a lifeline. Clients are spaced more closely than nodes."""
         index = self.participants.index(participant)
-        client_columns = min(index, len(self.recorder.clients))
+        client_columns = min(index, len(self.recording.clients))
         return _LEFT_PX + _CLIENT_PX * client_columns + NODE_PX * (index - client_columns)
 
     def y(self, time: float) -> float:
@@ -145,9 +145,9 @@ class Layout:
         y = float(TOP_PX)
         free_ys = dict.fromkeys(range(len(self.participants)), y)  # by column: where the next label may start
         send_ys: dict[int, float] = {}
-        for point in self.recorder.points:
+        for point in self.recording.points:
             at, item = point.at, point.item
-            if isinstance(item, Arrow) and item.is_idle:
+            if isinstance(item, Arrow) and item.is_idle_heartbeat:
                 continue
             elapsed_s = at - self._times[-1] if self._times else 0.0
             if elapsed_s * _PX_PER_S > 3 * _IDLE_MAX_PX:
@@ -171,17 +171,17 @@ class Layout:
                 self._ys[-1] = y  # so that the bar of a state starts at its mark
 
 
-def find_state_spans(recorder: Recorder) -> list[StateSpan]:
+def find_state_spans(recording: Recording) -> list[StateSpan]:
     """Return the periods during which nodes were leader, candidate, down or paused, clipped to the recording."""
     spans: list[StateSpan] = []
     open_spans: dict[tuple[Participant, str], StateSpan] = {}
-    for mark in (*recorder.initial_roles, *recorder.marks):
+    for mark in (*recording.initial_roles, *recording.marks):
         new_state, ended_states = _TRANSITIONS.get(mark.kind, ("", ()))
         for state in ended_states:
             if span := open_spans.pop((mark.node, state), None):
                 span.until = mark.at
         if new_state:
-            since = max(mark.at, recorder.started_at)
-            spans.append(StateSpan(mark.node, new_state, str(mark.ballot or ""), since, recorder.now))
+            since = max(mark.at, recording.started_at)
+            spans.append(StateSpan(mark.node, new_state, str(mark.ballot or ""), since, recording.now))
             open_spans[mark.node, new_state] = spans[-1]
     return spans

@@ -10,7 +10,7 @@ import textwrap
 from collections.abc import Sequence
 from typing import Final
 
-from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Item, Mark, MarkKind, Participant, Recorder
+from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Item, Mark, MarkKind, Participant, Recording
 
 # Effects that are obvious from the surrounding messages.
 _IMPLIED_MARKS: Final = (MarkKind.LEADERLESS, MarkKind.REJECTED)
@@ -18,12 +18,12 @@ _IMPLIED_MARKS: Final = (MarkKind.LEADERLESS, MarkKind.REJECTED)
 _ESCAPES: Final = str.maketrans({";": ",", "#": " ", "\n": " ", "<": "(", ">": ")", "|": "/"})
 
 
-def render_mermaid(recorder: Recorder) -> str:
+def render_mermaid(recording: Recording) -> str:
     """Return the Mermaid source for a recording, omitting heartbeats that had no effect."""
     lines = ["sequenceDiagram"]
-    lines += [f"    actor {client}" for client in recorder.clients]
-    lines += [f"    participant {_identifier(node)} as node {node}" for node in recorder.nodes]
-    statements = [statement for item in recorder.timeline for statement in _render_item(item, recorder)]
+    lines += [f"    actor {client}" for client in recording.clients]
+    lines += [f"    participant {_identifier(node)} as node {node}" for node in recording.nodes]
+    statements = [statement for item in recording.timeline for statement in _render_item(item, recording)]
     lines += [f"    {statement}" for statement in _coalesce(statements)]
     return "\n".join([*lines, ""])
 
@@ -41,11 +41,11 @@ def _coalesce(statements: list[str]) -> list[str]:
     return result
 
 
-def _render_item(item: Item, recorder: Recorder) -> list[str]:
-    all_nodes = f"{_identifier(recorder.nodes[0])},{_identifier(recorder.nodes[-1])}"
+def _render_item(item: Item, recording: Recording) -> list[str]:
+    all_nodes = f"{_identifier(recording.nodes[0])},{_identifier(recording.nodes[-1])}"
     match item:
         case Arrow():
-            if item.is_idle:
+            if item.is_idle_heartbeat:
                 return []
             head = "-x" if item.drop_reason else "->>"
             message = f"{_identifier(item.sender)}{head}{_identifier(item.to)}: {_escape(item.text)}"

@@ -1,4 +1,4 @@
-// Steps through the diagram. `changes` are the StateChange objects of acceptors.py, and each step says how many of them
+// StartupSteps through the diagram. `changes` are the StateChange objects of acceptors.py, and each step says how many of them
 // have happened. Step 0 is the state before the first event.
 
 const byId = id => document.getElementById(id);

@@ -1,6 +1,6 @@
 """Converts simulator events into the arrows, marks and fault spans that the renderers draw.
 
-The recorder attributes each state change to the message that caused it: a promise to its Prepare, an acceptance to its
+The recording attributes each state change to the message that caused it: a promise to its Prepare, an acceptance to its
 Accept, a decision to the message that completed the quorum or announced it. Promises and acceptances are recorded when
 they become durable.
 """
@@ -86,7 +86,7 @@ class Arrow:
         effects: State changes that the message caused at the receiver.
     """
 
-    number: int
+    message_id: int
     sender: Participant
     to: Participant
     kind: MessageKind
@@ -99,7 +99,7 @@ class Arrow:
     effects: list[Mark] = field(default_factory=list)
 
     @property
-    def is_idle(self) -> bool:
+    def is_idle_heartbeat(self) -> bool:
         """Whether this is a heartbeat or heartbeat reply that had no effect."""
         return self.kind is MessageKind.HEARTBEAT and not self.effects
 
@@ -108,7 +108,7 @@ class Arrow:
 class FaultSpan:
     """The period during which an injected fault was active. `until` is None if it has not ended."""
 
-    number: int
+    fault_id: int
     kind: str
     text: str
     since: float
@@ -127,7 +127,7 @@ class Point(NamedTuple):
     changes: int
 
 
-class Recorder:
+class Recording:
     """Collects the items of a diagram. Subscribe `record` to the simulator's trace.
 
     Attributes:
@@ -171,20 +171,20 @@ class Recorder:
         self.changes += state_changes(event)
         match event:
             case events.MessageSent():
-                self._record_send(event.number, event)
+                self._record_send(event.message_id, event)
                 if isinstance(event.message, Nack):
                     self._record_rejection(event, event.message)
             case events.MessageDuplicated():
-                self._record_send(event.copy, event, suffix=" (duplicate)")
+                self._record_send(event.copy_id, event, suffix=" (duplicate)")
             case events.MessageDelivered():
-                self._end_arrow(event.number)
+                self._end_arrow(event.message_id)
             case events.MessageDropped():
                 self.drop_counts[event.cause.value] += 1
-                self._end_arrow(event.number, event.cause.value)
-            case events.CommitPersisted():  # a write to the node's own log is durable
+                self._end_arrow(event.message_id, event.cause.value)
+            case events.LogWritePersisted():  # a write to the node's own log is durable
                 for record in event.write.records:
                     self._record_durable(event.node, record)
-            case events.CommitLost():
+            case events.LogWriteLost():
                 records = ", ".join(map(_format_record, event.write.records))
                 self._add_mark(event.node, MarkKind.WRITE_LOST, f"loses unsynced writes: {records}")
             case events.LogReset():
@@ -196,12 +196,12 @@ class Recorder:
             case events.LeadershipChanged():
                 self._record_role_change(event)
             case events.FaultBegan():
-                self.faults.append(FaultSpan(event.number, event.kind, event.text, event.at))
+                self.faults.append(FaultSpan(event.fault_id, event.kind, event.text, event.at))
                 self.timeline.append(self.faults[-1])
                 self._add_point(self.faults[-1])
             case events.FaultEnded():
                 for span in self.faults:
-                    if span.number == event.number and span.until is None:
+                    if span.fault_id == event.fault_id and span.until is None:
                         span.until = event.at
                         self._add_point(span, is_end=True)
             case events.ClientCalled():
@@ -250,29 +250,31 @@ class Recorder:
                 self._add_mark(event.node, MarkKind.CRASHED, f"crashes{reason}")
             case events.ProcessExited():
                 self._add_mark(event.node, MarkKind.CRASHED, f"exits: {event.reason.partition(';')[0]}")
-            case events.ChangeRequested():
+            case events.MembershipChangeRequested():
                 self._add_mark(event.node, MarkKind.LEARNED, f"is asked to {describe_change(event.change)}")
-            case events.ChangeAnswered():
+            case events.MembershipChangeAnswered():
                 self._add_mark(event.node, MarkKind.LEARNED, f"answers: {describe_change_outcome(event.outcome)}")
             case events.ProcessPaused():
                 self._add_mark(event.node, MarkKind.PAUSED, "pauses")
             case events.ProcessResumed():
                 self._add_mark(event.node, MarkKind.RESUMED, "resumes")
 
-    def _record_send(self, number: int, event: events.MessageSent | events.MessageDuplicated, suffix: str = "") -> None:
+    def _record_send(
+        self, message_id: int, event: events.MessageSent | events.MessageDuplicated, suffix: str = ""
+    ) -> None:
         message = event.message
         self.sent_counts[type(message).__name__] += 1
         kind, text, detail = classify_message(message), format_message(message) + suffix, describe_message(message)
-        arrow = Arrow(number, str(event.sender), str(event.to), kind, text, detail, event.at, message=message)
+        arrow = Arrow(message_id, str(event.sender), str(event.to), kind, text, detail, event.at, message=message)
         self.arrows.append(arrow)
-        self._in_flight[number] = arrow
+        self._in_flight[message_id] = arrow
         self._add_point(arrow)
 
     def _record_rejection(self, event: events.MessageSent, nack: Nack) -> None:
         """Attribute a Nack to the oldest matching message handled in the same loop iteration."""
         for arrow in self._deliveries[str(event.sender)]:
             if (
-                arrow.number in event.causes
+                arrow.message_id in event.causes
                 and arrow.sender == str(event.to)
                 and isinstance(arrow.message, Prepare | Accept | Heartbeat)
                 and arrow.message.ballot < nack.promised
@@ -281,8 +283,8 @@ class Recorder:
                 self._add_mark(event.sender, MarkKind.REJECTED, f"rejects: promised {nack.promised}", arrow)
                 return
 
-    def _end_arrow(self, number: int, drop_reason: str = "") -> None:
-        arrow = self._in_flight.pop(number, None)
+    def _end_arrow(self, message_id: int, drop_reason: str = "") -> None:
+        arrow = self._in_flight.pop(message_id, None)
         if arrow is None:
             return  # Sent before the timeline was reset.
         arrow.ended_at = self.now

@@ -27,7 +27,7 @@ from kvstore.sim.diagrams.layout import (
     StateSpan,
     find_state_spans,
 )
-from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Mark, MarkKind, Participant, Recorder
+from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Mark, MarkKind, Participant, Recording
 
 _COLORS: Final = {
     MessageKind.PREPARE: "#2563eb",
@@ -86,9 +86,9 @@ svg { color: #1f2937; text-rendering: geometricPrecision; }
 """
 
 
-def render_svg(recorder: Recorder, title: str) -> str:
+def render_svg(recording: Recording, title: str) -> str:
     """Return an SVG document with a title and a legend."""
-    layout = Layout(recorder)
+    layout = Layout(recording)
     legend, legend_px = _draw_legend(layout.width)
     top = _HEADING_PX + legend_px
     width, height = max(layout.width, 32 + CHAR_PX * len(title)), layout.height + top
@@ -102,10 +102,10 @@ def render_svg(recorder: Recorder, title: str) -> str:
     )
 
 
-def render_html(recorder: Recorder, title: str) -> str:
+def render_html(recording: Recording, title: str) -> str:
     """Return an interactive HTML page that loads no external resources."""
-    layout = Layout(recorder)
-    used_kinds = dict.fromkeys(arrow.kind for arrow in recorder.arrows)
+    layout = Layout(recording)
+    used_kinds = dict.fromkeys(arrow.kind for arrow in recording.arrows)
     kinds = "".join(
         f'<label><input type="checkbox" checked value="k-{kind.name}"><i style="background:{color}"></i>'
         f"{escape(kind.value)}</label>"
@@ -142,12 +142,12 @@ def render_html(recorder: Recorder, title: str) -> str:
 
 def _encode_steps(layout: Layout) -> str:
     """Return the JSON that `page.js` reads, escaped so that no text can end its script element."""
-    recorder = layout.recorder
+    recording = layout.recording
     hint = "Press → and ← to step through the events, or click one in the diagram."
-    # A step's "changes" is the number of acceptor state changes, in `recorder.changes`, that have happened so far.
-    steps = [{"y": 0, "text": hint, "changes": recorder.initial_changes}]
+    # A step's "changes" is the number of acceptor state changes, in `recording.changes`, that have happened so far.
+    steps = [{"y": 0, "text": hint, "changes": recording.initial_changes}]
     steps += [{"y": round(p.y), "text": _describe(p), "changes": p.point.changes} for p in layout.placements]
-    return json.dumps({"nodes": recorder.nodes, "steps": steps, "changes": recorder.changes}).replace("<", "\\u003c")
+    return json.dumps({"nodes": recording.nodes, "steps": steps, "changes": recording.changes}).replace("<", "\\u003c")
 
 
 def _describe(placement: Placement) -> str:
@@ -164,20 +164,20 @@ def _describe(placement: Placement) -> str:
 
 def _draw_diagram(layout: Layout) -> str:
     """Return the diagram's elements. Labels come last so that lines do not cover them."""
-    recorder = layout.recorder
+    recording = layout.recording
     parts = [_define_arrowheads()]
     bottom = layout.height - 16
     for participant in layout.participants:
         x = layout.x(participant)
         parts.append(f'<text class="participant" x="{x:.1f}" y="{TOP_PX - 24}">{_format_name(participant)}</text>')
-        dash = "" if participant in recorder.nodes else ' stroke-dasharray="2 4"'
+        dash = "" if participant in recording.nodes else ' stroke-dasharray="2 4"'
         parts.append(f'<line class="lifeline" x1="{x:.1f}" x2="{x:.1f}" y1="{TOP_PX - 14}" y2="{bottom:.1f}"{dash}/>')
-    parts += [_draw_state_span(layout, span) for span in find_state_spans(recorder)]
-    parts += [_draw_fault_bar(layout, span, index) for index, span in enumerate(recorder.faults)]
+    parts += [_draw_state_span(layout, span) for span in find_state_spans(recording)]
+    parts += [_draw_fault_bar(layout, span, index) for index, span in enumerate(recording.faults)]
     parts += [
         f'<text class="time" x="78" y="{y + 4:.1f}">+{seconds * 1000:.0f} ms</text>' for y, seconds in layout.breaks
     ]
-    parts += [_draw_idle_heartbeat(layout, arrow) for arrow in recorder.arrows if arrow.is_idle]
+    parts += [_draw_idle_heartbeat(layout, arrow) for arrow in recording.arrows if arrow.is_idle_heartbeat]
     steps = list(enumerate(layout.placements, start=1))
     for step, placement in steps:
         if isinstance(arrow := placement.point.item, Arrow):
@@ -226,7 +226,7 @@ def _draw_arrow(layout: Layout, arrow: Arrow, placement: Placement) -> str:
 
 
 def _wrap_arrow(arrow: Arrow, content: str) -> str:
-    style = " client" if arrow.kind is MessageKind.CLIENT else " idle" if arrow.is_idle else ""
+    style = " client" if arrow.kind is MessageKind.CLIENT else " idle" if arrow.is_idle_heartbeat else ""
     return f'<g class="arrow k-{arrow.kind.name}{style}"><title>{escape(_format_tooltip(arrow))}</title>{content}</g>'
 
 
@@ -291,7 +291,7 @@ def _draw_state_span(layout: Layout, span: StateSpan) -> str:
 def _draw_fault_bar(layout: Layout, span: FaultSpan, index: int) -> str:
     x = 84 + 5 * (index % 7)
     y1 = layout.y(span.since)
-    y2 = layout.y(span.until if span.until is not None else layout.recorder.now)
+    y2 = layout.y(span.until if span.until is not None else layout.recording.now)
     return (
         f'<rect x="{x}" y="{y1:.1f}" width="4" height="{max(3.0, y2 - y1):.1f}" fill="#ef4444" fill-opacity=".7">'
         f"<title>{escape(f'{span.kind}: {span.text}')}</title></rect>"

@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from kvstore.sim.diagrams.labels import MessageKind
-from kvstore.sim.diagrams.recording import CAUSE_WINDOW_S, Arrow, FaultSpan, Item, Mark, MarkKind, Recorder
+from kvstore.sim.diagrams.recording import CAUSE_WINDOW_S, Arrow, FaultSpan, Item, Mark, MarkKind, Recording
 
 _ROUTE_WIDTH: Final = 11  # characters
 _MESSAGE_WIDTH: Final = 45  # characters
@@ -30,18 +30,18 @@ _COLORS: Final = {
 
 
 class TextTrace:
-    """Formats a recorder's timeline incrementally and collects the uncolored result in `lines`.
+    """Formats a recording's timeline incrementally and collects the uncolored result in `lines`.
 
     Args:
-        recorder: Source of the timeline.
+        recording: Source of the timeline.
         echo: Whether to also print each line, in color.
         heartbeats: Whether to include idle heartbeats (those without any effect).
     """
 
-    def __init__(self, recorder: Recorder, *, echo: bool, heartbeats: bool) -> None:
+    def __init__(self, recording: Recording, *, echo: bool, heartbeats: bool) -> None:
         self.lines: list[str] = []
         self.hidden_heartbeats = 0
-        self._recorder = recorder
+        self._recorder = recording
         self._echo = echo
         self._heartbeats = heartbeats
 
@@ -52,7 +52,7 @@ class TextTrace:
             item = timeline[index]
             if not final and _timestamp(item) > self._recorder.now - CAUSE_WINDOW_S:
                 return
-            if isinstance(item, Arrow) and item.is_idle and not self._heartbeats:
+            if isinstance(item, Arrow) and item.is_idle_heartbeat and not self._heartbeats:
                 self.hidden_heartbeats += 1
                 continue
             line = _format_item(item)

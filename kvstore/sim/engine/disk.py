@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from kvstore.paxos.durability import Write
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.sim.checkers.consensus import ConsensusChecker
-from kvstore.sim.engine.events import CommitLost, CommitPersisted, CommitStarted, LogReset, Trace
+from kvstore.sim.engine.events import LogReset, LogWriteLost, LogWritePersisted, LogWriteStarted, Trace
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.storage.errors import LogRollbackDetected, StorageError
 from kvstore.storage.high_water import HighWaterMark
@@ -249,7 +249,7 @@ def _flip_bit(row: Row, rng: Random) -> Row:
 
 
 class SimulatedDisk:
-    """Makes log writes durable in order, each after `commit_s` seconds on average.
+    """Makes log writes durable in order, each after `log_write_s` seconds on average.
 
     `checker` is notified of every durable write, even if the process crashes before the write returns. The disk is
     empty unless the machine `node_id` is an initial member of `cluster`.
@@ -268,18 +268,18 @@ class SimulatedDisk:
         rng: Random,
         trace: Trace,
         checker: ConsensusChecker,
-        commit_s: float,
+        log_write_s: float,
     ) -> None:
         self._node_id = node_id
         self._scheduler = scheduler
         self._rng = rng
         self._trace = trace
         self._checker = checker
-        self._commit_s = commit_s
+        self._log_write_s = log_write_s
         self._files = LogFiles(node_id, scheduler)
         if node_id in cluster.peers:
             self._files.bootstrap(cluster)
-        self._log_number = 1  # counts the logs that this disk has held
+        self._log_generation = 1  # counts the logs that this disk has held
         self.acceptor_id: NodeId | None = None
         self.is_rolled_back = False
         self._log: MemoryAcceptorLog | None = None
@@ -313,7 +313,7 @@ class SimulatedDisk:
     def on_acceptor_started(self, acceptor_id: NodeId) -> None:
         """Record the id under which the open log votes."""
         self.acceptor_id = acceptor_id
-        self._checker.identity.on_start(acceptor_id, host=self._node_id, log_number=self._log_number)
+        self._checker.identity.on_start(acceptor_id, host=self._node_id, log_generation=self._log_generation)
 
     def erase(self, number: NodeId) -> None:
         """Replace the closed log with an empty directory for the node `number`."""
@@ -323,24 +323,24 @@ class SimulatedDisk:
 
     def _forget_log(self) -> None:
         self._report_loss()
-        self._log_number += 1
+        self._log_generation += 1
         self.acceptor_id = None
         self.is_rolled_back = False
 
     def _report_loss(self) -> None:
         if self.acceptor_id is not None:
-            self._checker.identity.lost.add(self.acceptor_id)
+            self._checker.identity.acceptors_with_lost_log.add(self.acceptor_id)
 
-    def commit(self, write: Write, *, then: Callable[[], None]) -> bool:
+    def start_write(self, write: Write, *, then: Callable[[], None]) -> bool:
         """Start a write and call `then` once it is durable. Return False on an I/O error, which is fatal."""
         now = self._scheduler.now
-        self._trace.emit(CommitStarted(now, self._node_id, write))
+        self._trace.emit(LogWriteStarted(now, self._node_id, write))
         self._pending.append((write, then))
         if self.next_write_fails:
             self.next_write_fails = False
             return False
         slowdown = max(self.slowdowns.values(), default=1.0)
-        delay_s = self._commit_s * self._rng.uniform(0.5, 1.5) * slowdown + self.next_write_stalls_s
+        delay_s = self._log_write_s * self._rng.uniform(0.5, 1.5) * slowdown + self.next_write_stalls_s
         self.next_write_stalls_s = 0.0
         self._busy_until = max(self._busy_until, now) + delay_s
         log = self._log
@@ -358,11 +358,11 @@ class SimulatedDisk:
         self._files.truncate(self._log, first_slot)
 
     @property
-    def pending(self) -> list[Write]:
+    def pending_writes(self) -> list[Write]:
         """The writes that have begun and are not durable yet."""
         return [write for write, _ in self._pending]
 
-    def drop_pending(self) -> None:
+    def drop_pending_writes(self) -> None:
         """Discard all pending writes, so that none survives the crash that follows."""
         self._pending.clear()
 
@@ -373,10 +373,10 @@ class SimulatedDisk:
             reached_disk = self._rng.random() < 0.5
             has_gap = has_gap or not reached_disk
             if has_gap:
-                self._trace.emit(CommitLost(now, self._node_id, write, reached_disk))
+                self._trace.emit(LogWriteLost(now, self._node_id, write, reached_disk))
                 continue
             self._files.append_without_mark(write)
-            self._trace.emit(CommitPersisted(now, self._node_id, write, reported=False))
+            self._trace.emit(LogWritePersisted(now, self._node_id, write, during_crash=True))
             assert self.acceptor_id is not None
             self._checker.on_durable(self.acceptor_id, write)
         if power_lost:
@@ -408,6 +408,6 @@ class SimulatedDisk:
         durable, then = self._pending.popleft()
         assert durable is write, "writes must complete in order"
         self._files.append(log, write)
-        self._trace.emit(CommitPersisted(self._scheduler.now, self._node_id, write, reported=True))
+        self._trace.emit(LogWritePersisted(self._scheduler.now, self._node_id, write, during_crash=False))
         self._checker.on_durable(log.acceptor_id, write)
         then()

@@ -39,20 +39,20 @@ def _describe_event(event: events.Event) -> str:
     match event:
         case events.MessageSent():
             causes = f" after {' '.join(f'#{cause}' for cause in event.causes)}" if event.causes else ""
-            return f"{event.sender} → {event.to} #{event.number} {describe_message(event.message)}{causes}"
+            return f"{event.sender} → {event.to} #{event.message_id} {describe_message(event.message)}{causes}"
         case events.MessageDelivered():
-            return f"{event.to} ← {event.sender} #{event.number} {describe_message(event.message)}"
+            return f"{event.to} ← {event.sender} #{event.message_id} {describe_message(event.message)}"
         case events.MessageDropped():
-            return f"{event.sender} ↛ {event.to} #{event.number} {describe_message(event.message)}: {event.cause.value}"
+            message = describe_message(event.message)
+            return f"{event.sender} ↛ {event.to} #{event.message_id} {message}: {event.cause.value}"
         case events.MessageDuplicated():
-            return f"{event.sender} ⇉ {event.to} #{event.copy} is a copy of #{event.number}"
-        case events.CommitStarted():
+            return f"{event.sender} ⇉ {event.to} #{event.copy_id} is a copy of #{event.message_id}"
+        case events.LogWriteStarted():
             return f"{event.node} writes {_records(event.write.records)} (write {event.write.write_id})"
-        case events.CommitPersisted():
-            # A write is not reported if the process crashed before the write returned.
-            unreported = "" if event.reported else " (unacknowledged)"
-            return f"{event.node} has write {event.write.write_id} on disk{unreported}"
-        case events.CommitLost():
+        case events.LogWritePersisted():
+            note = " (during the crash)" if event.during_crash else ""
+            return f"{event.node} has write {event.write.write_id} on disk{note}"
+        case events.LogWriteLost():
             # A write that reached the disk is still lost if an earlier one did not.
             note = " (after a lost write)" if event.reached_disk else ""
             return f"{event.node} loses write {event.write.write_id}{note}: {_records(event.write.records)}"
@@ -80,9 +80,9 @@ def _describe_event(event: events.Event) -> str:
             return f"{event.node} exits: {event.reason}"
         case events.StateCheckpointed():
             return f"{event.node} has checkpointed its state below slot {event.end}"
-        case events.ChangeRequested():
+        case events.MembershipChangeRequested():
             return f"{event.node} is asked to {describe_change(event.change)}"
-        case events.ChangeAnswered():
+        case events.MembershipChangeAnswered():
             return f"{event.node} answers '{describe_change(event.change)}': {describe_change_outcome(event.outcome)}"
         case events.ProcessPaused():
             return f"{event.node} is paused"
@@ -93,15 +93,15 @@ def _describe_event(event: events.Event) -> str:
         case events.LinkLost():
             return f"{event.node} lost its connection to {event.peer}"
         case events.FaultBegan():
-            return f"fault {event.number} {event.kind}: {event.text}"
+            return f"fault {event.fault_id} {event.kind}: {event.text}"
         case events.FaultEnded():
-            return f"fault {event.number} {event.kind} ends"
+            return f"fault {event.fault_id} {event.kind} ends"
         case events.ClientCalled():
             action = "open a session" if event.action is None else describe_action(event.action)
             session = f" ({event.session}, {event.sequence})" if event.session else ""
-            return f"{event.client} → {event.node} call {event.call}{session} {action} {event.consistency.value}"
+            return f"{event.client} → {event.node} call {event.call_id}{session} {action} {event.consistency.value}"
         case events.ClientReturned():
-            return f"{event.client} ← {event.node} call {event.call} {_outcome(event.outcome)}"
+            return f"{event.client} ← {event.node} call {event.call_id} {_outcome(event.outcome)}"
         case events.PhaseBegan():
             return f"{event.phase} phase begins"
         case _:

@@ -51,7 +51,7 @@ Reply = Result | RangeResponse | LeaseKeepAliveResponse | LockResponse | UnlockR
 class Call:
     """One attempt of a client request at one node. `respond` is called at most once."""
 
-    number: int
+    id: int
     client: str
     node: NodeId
     request: Entry | RangeRequest | LeaseKeepAliveRequest | LockRequest | UnlockRequest
@@ -81,7 +81,7 @@ class MessageSent:
     """A message left a node. `causes` lists the messages that the node received in the same iteration."""
 
     at: float
-    number: int
+    message_id: int
     sender: NodeId
     to: NodeId
     message: AnyMessage
@@ -93,7 +93,7 @@ class MessageDelivered:
     """A message reached the receiver's inbox."""
 
     at: float
-    number: int
+    message_id: int
     sender: NodeId
     to: NodeId
     message: AnyMessage
@@ -105,7 +105,7 @@ class MessageDropped:
     """A message was lost."""
 
     at: float
-    number: int
+    message_id: int
     sender: NodeId
     to: NodeId
     message: AnyMessage
@@ -115,18 +115,18 @@ class MessageDropped:
 
 @dataclass(frozen=True, slots=True)
 class MessageDuplicated:
-    """The network will also deliver a duplicate, numbered `copy`."""
+    """The network will also deliver a copy of a message, under the id `copy_id`."""
 
     at: float
-    number: int
-    copy: int
+    message_id: int
+    copy_id: int
     sender: NodeId
     to: NodeId
     message: AnyMessage
 
 
 @dataclass(frozen=True, slots=True)
-class CommitStarted:
+class LogWriteStarted:
     """A node began a write to its acceptor log."""
 
     at: float
@@ -135,17 +135,17 @@ class CommitStarted:
 
 
 @dataclass(frozen=True, slots=True)
-class CommitPersisted:
-    """A write became durable. `reported` is False if the process crashed before the write returned."""
+class LogWritePersisted:
+    """A write became durable. With `during_crash`, the process crashed before it could find that out."""
 
     at: float
     node: NodeId
     write: Write
-    reported: bool
+    during_crash: bool
 
 
 @dataclass(frozen=True, slots=True)
-class CommitLost:
+class LogWriteLost:
     """A crash lost a write. With `reached_disk`, the write was complete but an earlier one was not."""
 
     at: float
@@ -261,7 +261,7 @@ class StateCheckpointed:
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeRequested:
+class MembershipChangeRequested:
     """A node received a membership request from the administrator or from a joining node."""
 
     at: float
@@ -270,7 +270,7 @@ class ChangeRequested:
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeAnswered:
+class MembershipChangeAnswered:
     """A node acknowledged or refused a membership request."""
 
     at: float
@@ -316,10 +316,10 @@ class LinkLost:
 
 @dataclass(frozen=True, slots=True)
 class FaultBegan:
-    """The fault at position `number` of the simulation's list of planned faults took effect."""
+    """An injected fault took effect."""
 
     at: float
-    number: int
+    fault_id: int
     kind: str
     text: str
 
@@ -329,7 +329,7 @@ class FaultEnded:
     """A fault was reverted."""
 
     at: float
-    number: int
+    fault_id: int
     kind: str
 
 
@@ -343,7 +343,7 @@ class ClientCalled:
 
     at: float
     client: str
-    call: int
+    call_id: int
     node: NodeId
     action: Action | LeaseOrLockRequest | None
     consistency: Consistency
@@ -357,7 +357,7 @@ class ClientReturned:
 
     at: float
     client: str
-    call: int
+    call_id: int
     node: NodeId
     outcome: Outcome | Reply
 
@@ -375,9 +375,9 @@ Event = (
     | MessageDelivered
     | MessageDropped
     | MessageDuplicated
-    | CommitStarted
-    | CommitPersisted
-    | CommitLost
+    | LogWriteStarted
+    | LogWritePersisted
+    | LogWriteLost
     | LogReset
     | TimerFired
     | Decided
@@ -388,8 +388,8 @@ Event = (
     | ProcessCrashed
     | ProcessExited
     | StateCheckpointed
-    | ChangeRequested
-    | ChangeAnswered
+    | MembershipChangeRequested
+    | MembershipChangeAnswered
     | ProcessPaused
     | ProcessResumed
     | LinkUp

@@ -27,11 +27,11 @@ class InstrumentedPaxos(Paxos):
         *,
         rng: Random,
         now: float,
-        on_confirm: Callable[[ReadId], None],
+        on_read_index_requested: Callable[[ReadId], None],
         on_effects: Callable[[Effects], None],
     ) -> None:
         super().__init__(config, recovered, rng=rng, now=now)
-        self._on_confirm = on_confirm
+        self._on_read_index_requested = on_read_index_requested
         self._on_effects = on_effects
         self._unresolved: dict[ProposalId, Value] = {}
 
@@ -44,7 +44,7 @@ class InstrumentedPaxos(Paxos):
     def confirm_leadership(self, now: float) -> ReadId:
         """Start the heartbeat round for a read index, and report it."""
         read_id = super().confirm_leadership(now)
-        self._on_confirm(read_id)
+        self._on_read_index_requested(read_id)
         return read_id
 
     def take_effects(self) -> Effects:
@@ -75,13 +75,13 @@ class InstrumentedStore(Store):
         after_slot: Callable[[], None],
         on_apply: Callable[[int, CommandBatch | None, list[Result]], None],
         on_iteration_end: Callable[[int, bytes], None],
-        on_commit: Callable[[int, bytes], None],
+        on_state_commit: Callable[[int, bytes], None],
     ) -> None:
         self._file = file
         self._after_slot = after_slot
         self._on_apply = on_apply
         self._on_iteration_end = on_iteration_end
-        self._on_commit = on_commit
+        self._on_state_commit = on_state_commit
         super().__init__(file.connection, limits)
 
     def apply_in_steps(
@@ -119,5 +119,5 @@ class InstrumentedStore(Store):
         super().commit()
         if self.is_applying:
             return
-        self._on_commit(self.applied_end, self.state_hash)
-        self._file.on_commit()
+        self._on_state_commit(self.applied_end, self.state_hash)
+        self._file.on_state_commit()

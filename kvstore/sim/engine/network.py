@@ -52,14 +52,14 @@ class LinkFault:
 
 @dataclass(frozen=True, slots=True)
 class Packet:
-    """A message in flight. It is lost if its connection breaks, after which `connection_number` no longer matches."""
+    """A message in flight. It is lost if its connection breaks, after which `connection_resets` no longer matches."""
 
-    number: int
+    message_id: int
     sender: NodeId
     to: NodeId
     message: AnyMessage
     sent_at: float
-    connection_number: int
+    connection_resets: int
 
 
 @dataclass(slots=True)
@@ -88,13 +88,13 @@ class Link:
 
 @dataclass(slots=True)
 class Connection:
-    """One of the four connections between two nodes. It is reused for redials; `number` counts how often it broke."""
+    """One of the four connections between two nodes. It is reused for redials; `resets` counts how often it broke."""
 
     sender: NodeId
     to: NodeId
     channel: handshake.Channel
     up: bool = False
-    number: int = 0
+    resets: int = 0
     stalled: bool = False
     held: list[Packet] = field(default_factory=list)
     """Messages delayed by a stall, in order."""
@@ -137,7 +137,7 @@ class Network:
         self._link_lost = link_lost
         self._link_states = {node: self._new_link_state(node) for node in nodes}
         self._redialing: set[tuple[NodeId, NodeId]] = set()
-        self._numbers = count(1)
+        self._message_ids = count(1)
         self.links = {(a, b): Link() for a in nodes for b in nodes if a != b}
         self._connections = {
             (a, b, channel is handshake.Channel.BULK): Connection(a, b, channel)
@@ -150,11 +150,11 @@ class Network:
     def send(self, sender: NodeId, to: NodeId, message: AnyMessage, *, causes: tuple[int, ...]) -> None:
         """Send a message. `causes`, used only in the trace, has the numbers of the messages `sender` just received."""
         now = self._scheduler.now
-        number = next(self._numbers)
-        self._trace.emit(MessageSent(now, number, sender, to, message, causes))
+        message_id = next(self._message_ids)
+        self._trace.emit(MessageSent(now, message_id, sender, to, message, causes))
         link = self.links[sender, to]
         connection = self._connections[sender, to, isinstance(message, BULK_MESSAGES)]
-        packet = Packet(number, sender, to, message, now, connection.number)
+        packet = Packet(message_id, sender, to, message, now, connection.resets)
         if not connection.up:
             self._drop(packet, DropCause.NOT_CONNECTED)
         elif link.effect.cut:
@@ -164,15 +164,17 @@ class Network:
         else:
             self._dispatch(link, packet)
             if link.effect.duplicate and self._rng.random() < link.effect.duplicate:
-                copy = Packet(next(self._numbers), sender, to, message, now, connection.number)
-                self._trace.emit(MessageDuplicated(now, number, copy.number, sender, to, message))
+                copy = Packet(next(self._message_ids), sender, to, message, now, connection.resets)
+                self._trace.emit(MessageDuplicated(now, message_id, copy.message_id, sender, to, message))
                 self._scheduler.after(self._latency() * 10 * self._rng.random(), lambda: self._arrive(link, copy))
 
-    def carry(self, sender: NodeId, to: NodeId, *, deliver: Callable[[], None], fail: Callable[[], None]) -> None:
+    def send_rpc_message(
+        self, sender: NodeId, to: NodeId, *, deliver: Callable[[], None], fail: Callable[[], None]
+    ) -> None:
         """Carry the request or reply of a join or snapshot RPC. Call `fail` instead of `deliver` if it is lost."""
         effect = self.links[sender, to].effect
         if effect.stalled:
-            self._scheduler.after(_STALL_POLL_S, partial(self.carry, sender, to, deliver=deliver, fail=fail))
+            self._scheduler.after(_STALL_POLL_S, partial(self.send_rpc_message, sender, to, deliver=deliver, fail=fail))
         else:
             is_lost = effect.cut or self._rng.random() < effect.loss
             self._scheduler.after(self._latency() + effect.delay_s, fail if is_lost else deliver)
@@ -188,7 +190,7 @@ class Network:
 
     def _arrive(self, link: Link, packet: Packet) -> None:
         connection = self._connections[packet.sender, packet.to, isinstance(packet.message, BULK_MESSAGES)]
-        if packet.connection_number != connection.number:
+        if packet.connection_resets != connection.resets:
             self._drop(packet, DropCause.RESET)
         elif link.effect.cut:
             self._drop(packet, DropCause.CUT)
@@ -203,14 +205,14 @@ class Network:
         else:
             self._trace.emit(
                 MessageDelivered(
-                    self._scheduler.now, packet.number, packet.sender, packet.to, packet.message, packet.sent_at
+                    self._scheduler.now, packet.message_id, packet.sender, packet.to, packet.message, packet.sent_at
                 )
             )
 
     def _drop(self, packet: Packet, cause: DropCause) -> None:
         self._trace.emit(
             MessageDropped(
-                self._scheduler.now, packet.number, packet.sender, packet.to, packet.message, packet.sent_at, cause
+                self._scheduler.now, packet.message_id, packet.sender, packet.to, packet.message, packet.sent_at, cause
             )
         )
 
@@ -219,16 +221,16 @@ class Network:
 
     # Link faults
 
-    def add_fault(self, fault: int, sender: NodeId, to: NodeId, link_fault: LinkFault) -> None:
-        """Apply `link_fault` to a link until the fault number `fault` is cleared."""
+    def add_fault(self, fault_id: int, sender: NodeId, to: NodeId, link_fault: LinkFault) -> None:
+        """Apply `link_fault` to a link until `clear_fault` is called with `fault_id`."""
         link = self.links[sender, to]
-        link.faults[fault] = link_fault
+        link.faults[fault_id] = link_fault
         link.combine_faults()
 
-    def clear(self, fault: int) -> None:
+    def clear_fault(self, fault_id: int) -> None:
         """End a fault on all links, release held messages and redial broken connections."""
         for link in self.links.values():
-            if link.faults.pop(fault, None) is None:
+            if link.faults.pop(fault_id, None) is None:
                 continue
             link.combine_faults()
             if not link.effect.stalled:
@@ -237,10 +239,10 @@ class Network:
                     self._dispatch(link, packet)
         self.reconnect()
 
-    def clear_all(self) -> None:
+    def clear_all_faults(self) -> None:
         """End all link faults."""
-        for fault in dict.fromkeys(f for link in self.links.values() for f in link.faults):
-            self.clear(fault)
+        for fault_id in dict.fromkeys(f for link in self.links.values() for f in link.faults):
+            self.clear_fault(fault_id)
 
     # Connections
 
@@ -269,11 +271,11 @@ class Network:
                 when it redials and the receiver only sees the connection replaced.
         """
         for connection in connections:
-            connection.number += 1
+            connection.resets += 1
             connection.up = False
             self._end_stall(connection)
         if detected_after_s is not None:
-            self._scheduler.after(detected_after_s, partial(self._report_reset, [(c, c.number) for c in connections]))
+            self._scheduler.after(detected_after_s, partial(self._report_reset, [(c, c.resets) for c in connections]))
 
     def stall(self, connection: Connection, *, detected_after_s: float, duration_s: float = inf) -> None:
         """Stop delivery on a connection, or stall its next handshake if it is down. Neither end gets an error.
@@ -286,10 +288,10 @@ class Network:
         if connection.stalled:
             return
         connection.stalled = True
-        number = connection.number
+        resets = connection.resets
 
         def end() -> None:
-            if connection.number != number:
+            if connection.resets != resets:
                 return
             if duration_s < detected_after_s:
                 self._end_stall(connection)
@@ -328,7 +330,7 @@ class Network:
         self._reconnect_soon(connection)
 
     def _report_reset(self, broken: list[tuple[Connection, int]]) -> None:
-        still_down = [connection for connection, number in broken if connection.number == number and not connection.up]
+        still_down = [connection for connection, resets in broken if connection.resets == resets and not connection.up]
         for connection in still_down:
             self._close_at_receiver(connection)
         for connection in still_down:
@@ -353,7 +355,7 @@ class Network:
         if not (dialed and self._is_up(one) and self._is_up(other)):
             return
         if self.links[one, other].effect.cut or self.links[other, one].effect.cut:
-            return  # `clear` tries again
+            return  # `clear_fault` tries again
         if not self._shake_hands(one, other):
             return  # A restart or a new configuration triggers a redial.
         for connection in dialed:

@@ -5,8 +5,8 @@ for the loop to perform. An iteration of the loop drains the inbox and performs 
 after an input arrives, or at the replica's next deadline on the node's clock.
 
 State that survives a crash belongs to `process.Process`. Names in `_end` are exclusive bounds: `applied_end` is the
-first slot that has not been applied. To *commit* is to write to disk: to the acceptor log or, in `on_commit`, to the
-state database. To *confirm* a read is to obtain its read index.
+first slot that has not been applied. To *commit* is to write to disk: to the acceptor log or, in `on_state_commit`, to
+the state database. To *confirm* a read is to obtain its read index.
 """
 
 from collections import deque
@@ -66,7 +66,7 @@ _DEADLINE_SLACK_S: Final = 1e-6  # so that rounding never fires a timer before i
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ProcessSettings:
+class NodeSettings:
     """Settings shared by all nodes. Each node substitutes its own id in `paxos` and `replica` when it starts.
 
     With `blocks_on_log_writes` a node waits for each log write within the iteration, as the server does. Without it,
@@ -105,7 +105,7 @@ class Incarnation:
         self,
         node_id: NodeId,
         *,
-        settings: ProcessSettings,
+        settings: NodeSettings,
         log: MemoryAcceptorLog,
         scheduler: Scheduler,
         clock: Clock,
@@ -148,7 +148,9 @@ class Incarnation:
                 node_id, Slot(slot), batch, results, acceptor_id=self._acceptor_id
             ),
             on_iteration_end=self._on_applied,
-            on_commit=lambda end, digest: state_checker.on_commit(node_id, applied_end=end, state_hash=digest),
+            on_state_commit=lambda end, digest: state_checker.on_state_commit(
+                node_id, applied_end=end, state_hash=digest
+            ),
         )
         self._applied_from = Slot(self.store.applied_end)
         self.replica = recover_replica(
@@ -182,7 +184,12 @@ class Incarnation:
     def _make_paxos(self, config: PaxosConfig, durable: DurableState, *, rng: Random, now: float) -> InstrumentedPaxos:
         self.recovered = durable
         self.paxos = InstrumentedPaxos(
-            config, durable, rng=rng, now=now, on_confirm=self._on_confirm, on_effects=self._on_effects
+            config,
+            durable,
+            rng=rng,
+            now=now,
+            on_read_index_requested=self._on_read_index_requested,
+            on_effects=self._on_effects,
         )
         return self.paxos
 
@@ -293,7 +300,7 @@ class Incarnation:
         while self._inbox:
             item = self._inbox.popleft()
             if isinstance(item, Packet):
-                causes.append(item.number)
+                causes.append(item.message_id)
                 self._consensus.on_receive(self._acceptor_id, item.sender, item.message)
                 if self._thrifty:
                     self._thrifty.observe(item.sender, item.message, self.replica.membership.configuration.voters, now)
@@ -334,7 +341,7 @@ class Incarnation:
             case Send(messages):
                 self._send(messages)
             case Commit(write):
-                self._commit(write)
+                self._write_log(write)
             case ReadLog(read):
                 entries = self.log.read_decided(read.start, read.end, bytes_max=_LOG_PAGE_BYTES_MAX)
                 self._send([self.replica.log_page(read, entries)])
@@ -372,10 +379,10 @@ class Incarnation:
             self._hit_failpoint("send.middle")
         self._hit_failpoint("send.after")
 
-    def _commit(self, write: Write) -> None:
+    def _write_log(self, write: Write) -> None:
         self._hit_failpoint("commit.before")
         self._blocked = self._blocks_on_log_writes
-        if not self._disk.commit(write, then=lambda: self._on_persisted(write)):
+        if not self._disk.start_write(write, then=lambda: self._on_persisted(write)):
             self._kill("disk error")
 
     def _on_persisted(self, write: Write) -> None:
@@ -403,17 +410,17 @@ class Incarnation:
     # Hooks for the checkers
 
     def _on_effects(self, effects: Effects) -> None:
-        decided_before = self._consensus.decided_end_of(self._acceptor_id)
+        previous_decided_end = self._consensus.decided_end_of(self._acceptor_id)
         for decided in effects.decided:
             self._consensus.on_decide(self._acceptor_id, decided)
             self._trace.emit(Decided(self._scheduler.now, self._node_id, decided.slot, decided.value))
         for ready in effects.reads_ready:
-            self._consensus.on_read_ready(self._acceptor_id, ready, decided_before=decided_before)
-            self._state_checker.on_confirmed(self._node_id, ready.read_id)
+            self._consensus.on_read_ready(self._acceptor_id, ready, previous_decided_end=previous_decided_end)
+            self._state_checker.on_read_index_confirmed(self._node_id, ready.read_id)
 
-    def _on_confirm(self, read_id: ReadId) -> None:
-        self._consensus.on_confirm_requested(self._acceptor_id, read_id)
-        self._state_checker.on_confirm_requested(self._node_id, read_id)
+    def _on_read_index_requested(self, read_id: ReadId) -> None:
+        self._consensus.on_read_index_requested(self._acceptor_id, read_id)
+        self._state_checker.on_read_index_requested(self._node_id, read_id)
 
     def _on_applied(self, applied_end: int, state_hash: bytes) -> None:
         self._state_checker.on_iteration_end(self._node_id, applied_end=applied_end, state_hash=state_hash)

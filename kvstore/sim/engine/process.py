@@ -32,10 +32,10 @@ from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import (
     Call,
-    ChangeAnswered,
-    ChangeRequested,
     LinkLost,
     LinkUp,
+    MembershipChangeAnswered,
+    MembershipChangeRequested,
     ProcessCrashed,
     ProcessExited,
     ProcessPaused,
@@ -46,9 +46,16 @@ from kvstore.sim.engine.events import (
 )
 from kvstore.sim.engine.instrumented import InstrumentedStore
 from kvstore.sim.engine.network import Network, Packet
-from kvstore.sim.engine.node import Incarnation, ProcessSettings
+from kvstore.sim.engine.node import Incarnation, NodeSettings
 from kvstore.sim.engine.scheduler import Clock, Scheduler
-from kvstore.sim.engine.startup import ELECTION_TIMEOUTS_PER_CALL, JoinOptions, PeerCall, Steps, fetch_state, join
+from kvstore.sim.engine.startup import (
+    RPC_TIMEOUT_IN_ELECTION_TIMEOUTS,
+    JoinOptions,
+    PeerRpc,
+    StartupSteps,
+    fetch_state,
+    join,
+)
 from kvstore.sim.engine.state_file import StateFile, applied_end_of
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.workloads.watchers import WatchServer
@@ -82,7 +89,7 @@ class Process:
         self,
         node_id: NodeId,
         *,
-        settings: ProcessSettings,
+        settings: NodeSettings,
         hosts: Mapping[NodeId, "Process"],
         scheduler: Scheduler,
         network: Network,
@@ -101,7 +108,9 @@ class Process:
         self._settings = settings
         self._hosts = hosts
         self._options = JoinOptions()
-        self._startup: Steps | None = None  # a generator that yields calls to peers, or None to wait before a retry
+        self._startup: StartupSteps | None = (
+            None  # a generator that yields calls to peers, or None to wait before a retry
+        )
         self.is_in_service = False
         self._scheduler = scheduler
         self._network = network
@@ -149,7 +158,7 @@ class Process:
         self.provision(self.node_id, JoinOptions())
         self.is_in_service = False
 
-    def _start_up(self, log: MemoryAcceptorLog) -> Steps:
+    def _start_up(self, log: MemoryAcceptorLog) -> StartupSteps:
         if log.cluster_info is None:
             options = replace(self._options, seeds=(*self._options.seeds, *self._hosts))
             yield from join(log, Store(self._state_file.connection, self._settings.limits), self.node_id, options)
@@ -164,7 +173,7 @@ class Process:
             yield from fetch_state(log, self._install_first_snapshot)
         self._shut_down(reason)
 
-    def _continue_startup(self, startup: Steps, reply: object = None) -> None:
+    def _continue_startup(self, startup: StartupSteps, reply: object = None) -> None:
         if startup is not self._startup:
             return  # The process has crashed since.
         try:
@@ -179,7 +188,7 @@ class Process:
             else:
                 self._call_peer(call, partial(self._continue_startup, startup))
 
-    def _call_peer(self, call: PeerCall, then: Callable[[object], None]) -> None:
+    def _call_peer(self, call: PeerRpc, then: Callable[[object], None]) -> None:
         waiting = [then]
 
         def finish(reply: object = None) -> None:
@@ -187,15 +196,15 @@ class Process:
                 waiting.pop()(reply)
 
         def respond(reply: object) -> None:
-            self._network.carry(call.host, self.node_id, deliver=partial(finish, reply), fail=finish)
+            self._network.send_rpc_message(call.host, self.node_id, deliver=partial(finish, reply), fail=finish)
 
         serve = partial(self._hosts[call.host].serve_peer, call.request, respond)
-        self._network.carry(self.node_id, call.host, deliver=serve, fail=finish)
-        self._scheduler.after(self._call_timeout_s, finish)
+        self._network.send_rpc_message(self.node_id, call.host, deliver=serve, fail=finish)
+        self._scheduler.after(self._rpc_timeout_s, finish)
 
     @property
-    def _call_timeout_s(self) -> float:
-        return ELECTION_TIMEOUTS_PER_CALL * self._settings.paxos.election_timeout_s
+    def _rpc_timeout_s(self) -> float:
+        return RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self._settings.paxos.election_timeout_s
 
     def _install_first_snapshot(self, source: NodeId, content: bytes) -> bool:
         if not applied_end_of(content):
@@ -283,12 +292,12 @@ class Process:
         if self._incarnation is not None:
             self._incarnation.locks.end()
 
-    def kill_at(self, point: str, hits: int, *, then: Callable[[], None]) -> None:
+    def crash_at_failpoint(self, point: str, hits: int, *, then: Callable[[], None]) -> None:
         """Crash when the failpoint `point` has been reached `hits` times, and then call `then`."""
         self.current.failpoint.arm(point, hits, then)
 
     def disarm_failpoint(self) -> None:
-        """Cancel `kill_at`."""
+        """Cancel `crash_at_failpoint`."""
         if self._incarnation is not None:
             self._incarnation.failpoint.disarm()
 
@@ -410,7 +419,7 @@ class Process:
             respond(None)
         elif isinstance(request, Handshake):
             is_available = self.current.admit(request) is None and not self.store.is_applying
-            respond(self.committed_state() if is_available else None)
+            respond(self.take_snapshot() if is_available else None)
         else:
             cluster = self.current.handshaker.cluster
             parsed = parse_join(request, cluster)
@@ -424,21 +433,21 @@ class Process:
         if self.is_up:
             self._trace.emit(LinkUp(self._scheduler.now, self.node_id, peer))
             acceptor = self.current.acceptors[peer]
-            self.inject(lambda replica, _now: replica.link_up(acceptor))
+            self.run_on_replica(lambda replica, _now: replica.link_up(acceptor))
 
     def link_lost(self, peer: NodeId) -> None:
         """Notify the replica that `peer` is disconnected."""
         if self.is_up:
             self._trace.emit(LinkLost(self._scheduler.now, self.node_id, peer))
             acceptor = self.current.acceptors[peer]
-            self.inject(lambda replica, now: replica.link_lost(acceptor, now))
+            self.run_on_replica(lambda replica, now: replica.link_lost(acceptor, now))
 
     def commit_state(self) -> None:
         """Commit all applied slots to SQLite, so that they survive a process crash."""
         if self._incarnation is not None:
             self._incarnation.store.commit()
 
-    def committed_state(self) -> bytes:
+    def take_snapshot(self) -> bytes:
         """Commit and return a snapshot of the state."""
         self.commit_state()
         return self._state_file.connection.serialize()
@@ -451,7 +460,7 @@ class Process:
 
     def transfer_leadership(self) -> None:
         """Start a leadership transfer if this node is the leader."""
-        self.inject(lambda replica, now: replica.transfer_leadership(now))
+        self.run_on_replica(lambda replica, now: replica.transfer_leadership(now))
 
     def change_membership(self, change: Change, respond: Callable[[ChangeOutcome | None], None]) -> None:
         """Request a change through this node, which must be up. `respond` gets None if the outcome is unknown."""
@@ -460,15 +469,17 @@ class Process:
 
         def answer(outcome: ChangeOutcome | None) -> None:
             if outcome is not None:
-                self._trace.emit(ChangeAnswered(self._scheduler.now, self.node_id, acceptor_id, change, outcome))
+                self._trace.emit(
+                    MembershipChangeAnswered(self._scheduler.now, self.node_id, acceptor_id, change, outcome)
+                )
             respond(outcome)
 
-        self._trace.emit(ChangeRequested(self._scheduler.now, self.node_id, change))
+        self._trace.emit(MembershipChangeRequested(self._scheduler.now, self.node_id, change))
         request_id = handler.request_change(change, answer)
-        self._scheduler.after(self._call_timeout_s, partial(handler.cancel_change, request_id))
+        self._scheduler.after(self._rpc_timeout_s, partial(handler.cancel_change, request_id))
         incarnation.wake()
 
-    def inject(self, action: Callable[[Replica, float], object]) -> None:
+    def run_on_replica(self, action: Callable[[Replica, float], object]) -> None:
         """Call `action(replica, now)` in the next iteration."""
         incarnation = self._incarnation
         if incarnation is not None:

@@ -11,7 +11,7 @@ from contextvars import Context, copy_context
 from random import Random
 from typing import Any, cast
 
-Post = Callable[[Callable[[float], None]], None]
+PostCallback = Callable[[Callable[[float], None]], None]
 """Queues a callback, which takes the node's time, for the next iteration of the node's main loop."""
 
 
@@ -131,7 +131,7 @@ class SimulatedEventLoop:
     an iteration.
     """
 
-    def __init__(self, scheduler: Scheduler, clock: Clock, post: Post) -> None:
+    def __init__(self, scheduler: Scheduler, clock: Clock, post: PostCallback) -> None:
         self._scheduler = scheduler
         self._clock = clock
         self._post = post

@@ -42,7 +42,7 @@ from kvstore.replica.steps import (
 from kvstore.replica.writes import Overloaded
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.events import Call, Reply
-from kvstore.sim.engine.scheduler import Post, SimulatedEventLoop
+from kvstore.sim.engine.scheduler import PostCallback, SimulatedEventLoop
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.state.errors import RequestRejected
 from kvstore.state.results import Rejection, SessionOpened
@@ -98,10 +98,10 @@ class RequestHandler:
                 self._waiting[call] = request_id
                 self._writes[request_id] = call
                 if call.request.HasField("lease_grant"):
-                    self._checker.leases.on_request(call.number, call.request.lease_grant.ID)
+                    self._checker.leases.on_request(call.id, call.request.lease_grant.ID)
             elif isinstance(call.request, LeaseKeepAliveRequest):
                 request_id = self._replica.keep_alive([call.request.ID])
-                self._checker.on_renewal_request(call.number, call.request.ID)
+                self._checker.on_renewal_request(call.id, call.request.ID)
                 self._renewals[request_id] = call
             elif not isinstance(call.request, RangeRequest):
                 raise AssertionError(f"lock requests belong to LockHandler: {call.request}")
@@ -153,7 +153,7 @@ class RequestHandler:
                 call = self._renewals.pop(request_id)
                 ((lease_id, ttl_s),) = left_s.items()
                 # As in etcd, a TTL of -1 means that the lease does not exist.
-                self._checker.on_renewal_response(self._node_id, call.number, found=ttl_s >= 0)
+                self._checker.on_renewal_response(self._node_id, call.id, found=ttl_s >= 0)
                 if call in self._waiting:
                     self._respond(call, LeaseKeepAliveResponse(ID=lease_id, TTL=max(ttl_s, 0)))
             case MembershipResult(request_id, outcome):
@@ -190,7 +190,7 @@ class RequestHandler:
         call = self._writes.get(request_id)
         if call is not None:
             if isinstance(reply, LeaseGrantResponse):
-                self._checker.leases.on_success(call.number)
+                self._checker.leases.on_success(call.id)
             self._respond(call, reply)
 
     def _respond_to_range(self, call: Call, request: RangeRequest) -> None:
@@ -214,7 +214,7 @@ class LockHandler:
     """
 
     def __init__(
-        self, node_id: NodeId, store: Store, handler: RequestHandler, loop: SimulatedEventLoop, post: Post
+        self, node_id: NodeId, store: Store, handler: RequestHandler, loop: SimulatedEventLoop, post: PostCallback
     ) -> None:
         self._loop = loop
         self._backend = _Backend(node_id, store, handler, loop, post)
@@ -268,7 +268,7 @@ class _Backend:
     """The part of the API backend that the lock service uses."""
 
     def __init__(
-        self, node_id: NodeId, store: Store, handler: RequestHandler, loop: SimulatedEventLoop, post: Post
+        self, node_id: NodeId, store: Store, handler: RequestHandler, loop: SimulatedEventLoop, post: PostCallback
     ) -> None:
         self.store = store
         self.limits = NodeLimits()
@@ -277,7 +277,7 @@ class _Backend:
         self._handler = handler
         self._loop = loop
         self._post = post
-        self._numbers = count(-1, -1)  # Negative, to avoid the call numbers of clients.
+        self._call_ids = count(-1, -1)  # Negative, to avoid the call numbers of clients.
         self._listeners: list[Callable[[], None]] = []
 
     async def write(self, entry: Entry) -> Message:
@@ -311,7 +311,7 @@ class _Backend:
             raise ApiError(Code.UNAVAILABLE, "the process has ended")
         future: asyncio.Future[Reply] = self._loop.create_future()
         call = Call(
-            number=next(self._numbers),
+            id=next(self._call_ids),
             client="",
             node=self._node_id,
             request=request,

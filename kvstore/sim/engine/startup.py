@@ -19,8 +19,8 @@ from kvstore.state.store import Store
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.handshake import Handshake
 
-ELECTION_TIMEOUTS_PER_CALL: Final = 5
-"""The time limit of a `PeerCall`, in election timeouts."""
+RPC_TIMEOUT_IN_ELECTION_TIMEOUTS: Final = 5
+"""The time limit of a `PeerRpc`, in election timeouts."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,18 +33,18 @@ class JoinOptions:
 
 
 @dataclass(frozen=True, slots=True)
-class PeerCall:
+class PeerRpc:
     """A call to a machine's peer port. A handshake requests a snapshot. The reply is None if the call fails."""
 
     host: NodeId
     request: pb.JoinRequest | Handshake
 
 
-Steps = Generator[PeerCall | None, Any, None]
+StartupSteps = Generator[PeerRpc | None, Any, None]
 """Yields None to pause before a retry."""
 
 
-def join(log: MemoryAcceptorLog, store: Store, host: NodeId, options: JoinOptions) -> Steps:
+def join(log: MemoryAcceptorLog, store: Store, host: NodeId, options: JoinOptions) -> StartupSteps:
     """Ask members to admit the node until one does. Raises `JoinFailed` if the cluster refuses it for good."""
     joiner = Joiner(
         log,
@@ -55,20 +55,20 @@ def join(log: MemoryAcceptorLog, store: Store, host: NodeId, options: JoinOption
         is_learner=options.is_learner,
         replace=options.replace,
     )
-    while not joiner.on_reply((yield PeerCall(host_of(joiner.next_address()), joiner.request))):
+    while not joiner.on_reply((yield PeerRpc(host_of(joiner.next_address()), joiner.request))):
         yield None
 
 
-def fetch_state(log: MemoryAcceptorLog, install: Callable[[NodeId, bytes], bool]) -> Steps:
+def fetch_state(log: MemoryAcceptorLog, install: Callable[[NodeId, bytes], bool]) -> StartupSteps:
     """Ask each member for a snapshot until `install` takes one. If none has any, refresh the member list."""
     handshaker = Handshaker(log)
     routes = handshaker.routes()
     for member, host in routes.items():
-        content = yield PeerCall(host, handshaker.create(member))
+        content = yield PeerRpc(host, handshaker.create(member))
         if content is not None and install(host, content):
             return
     for host in routes.values():
         # An empty join request only asks for the member list.
-        if (reply := (yield PeerCall(host, pb.JoinRequest()))) is not None:
+        if (reply := (yield PeerRpc(host, pb.JoinRequest()))) is not None:
             refresh_membership(log, reply)
     yield None

@@ -34,7 +34,7 @@ class StateFile:
         self._checkpoints.clear()
         self.durable_end = 0
 
-    def on_commit(self) -> None:
+    def on_state_commit(self) -> None:
         """Possibly take a background checkpoint."""
         if self._rng.random() < self._checkpoint_chance:
             self._checkpoints.append(self.connection.serialize())

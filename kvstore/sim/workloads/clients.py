@@ -1,6 +1,6 @@
 """Simulated clients and the random key-value workload.
 
-A client runs a script: a generator that yields a `Pause` or an `Attempt` and is sent the reply. Operations are recorded
+A client runs a script: a generator that yields a `Sleep` or an `Attempt` and is sent the reply. Operations are recorded
 in a history for the linearizability checker. A `Reply` is whatever ends an attempt, including a failure or a timeout;
 a `Response` is a successful result in the checker's model.
 
@@ -37,7 +37,7 @@ from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Pu
 from kvstore.sim.workloads.actions import entry_of, range_request, range_response, response_of
 from kvstore.state.results import Rejection, SessionOpened
 
-PREFIX: Final = b"k/"
+KEY_PREFIX: Final = b"k/"
 _TRIES_MAX: Final = 6
 _UNMODELED_REPLIES: Final = (
     SessionOpened,
@@ -52,7 +52,7 @@ _UNMODELED_REPLIES: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Pause:
+class Sleep:
     """A script step that sleeps."""
 
     seconds: float
@@ -71,7 +71,7 @@ class Attempt:
     prev_kv: bool = True
 
 
-Script = Generator[Pause | Attempt, Reply | None, None]
+Script = Generator[Sleep | Attempt, Reply | None, None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,14 +111,14 @@ class Client:
     trace: Trace
     recorder: Recorder
     link: ClientLink
-    next_call: Callable[[], int]
+    next_call_id: Callable[[], int]
     """Returns an unused number for a `Call`."""
     deliver: Callable[[Call], None]
     cancel: Callable[[Call], None]
     serializable_reads: list[SerializableRead]
     stopping: bool = False
     done: bool = False
-    completed: int = 0
+    completed_operations: int = 0
     """Number of operations that got a response."""
     _script: Script | None = None
     _call: Call | None = None
@@ -128,15 +128,15 @@ class Client:
         self._script = script
         self._advance(None)
 
-    def begin(self, action: Action, *, session: int = 0, sequence: int = 0) -> int:
+    def record_invocation(self, action: Action, *, session: int = 0, sequence: int = 0) -> int:
         """Record an invocation in the history and return its operation id."""
         return self.recorder.record_invocation(
             self.name, action, at=self.scheduler.now, session=session, sequence=sequence
         )
 
-    def end(self, operation: int, outcome: Outcome) -> None:
+    def record_return(self, operation: int, outcome: Outcome) -> None:
         """Record the outcome of an operation."""
-        self.completed += isinstance(outcome, Response)
+        self.completed_operations += isinstance(outcome, Response)
         self.recorder.record_return(operation, outcome, at=self.scheduler.now)
 
     def _advance(self, reply: Reply | None) -> None:
@@ -146,14 +146,14 @@ class Client:
         except StopIteration:
             self.done = True
             return
-        if isinstance(step, Pause):
+        if isinstance(step, Sleep):
             self.scheduler.after(step.seconds, lambda: self._advance(None))
         else:
             self._attempt(step)
 
     def _attempt(self, attempt: Attempt) -> None:
         call = Call(
-            self.next_call(),
+            self.next_call_id(),
             self.name,
             attempt.node,
             _request(attempt),
@@ -164,7 +164,7 @@ class Client:
             ClientCalled(
                 self.scheduler.now,
                 self.name,
-                call.number,
+                call.id,
                 attempt.node,
                 attempt.action,
                 attempt.consistency,
@@ -180,7 +180,7 @@ class Client:
             return
         self._call = None
         outcome = reply if isinstance(reply, _UNMODELED_REPLIES) else outcome_of(reply, prev_kv=attempt.prev_kv)
-        self.trace.emit(ClientReturned(self.scheduler.now, self.name, call.number, attempt.node, outcome))
+        self.trace.emit(ClientReturned(self.scheduler.now, self.name, call.id, attempt.node, outcome))
         self._advance(reply)
 
     def _on_timeout(self, call: Call, attempt: Attempt) -> None:
@@ -190,32 +190,32 @@ class Client:
         self._on_reply(call, attempt, Unknown("timed out"))
 
 
-def probe(client: Client, node: NodeId, *, timeout_s: float) -> Script:
+def write_until_success(client: Client, node: NodeId, *, timeout_s: float) -> Script:
     """Write through `node` until one write succeeds."""
     number = 0
     while True:
         number += 1
-        action = Put(PREFIX + b"probe", f"{client.name}.{number}".encode())
-        operation = client.begin(action)
+        action = Put(KEY_PREFIX + b"probe", f"{client.name}.{number}".encode())
+        operation = client.record_invocation(action)
         attempt = Attempt(node, action, timeout_s)
         reply = yield attempt
         response = _response(reply, attempt)
         if response is not None:
-            client.end(operation, response)
+            client.record_return(operation, response)
             return
-        client.end(operation, reply if isinstance(reply, Failed) else Unknown(str(reply)))
-        yield Pause(timeout_s / 10)
+        client.record_return(operation, reply if isinstance(reply, Failed) else Unknown(str(reply)))
+        yield Sleep(timeout_s / 10)
 
 
 class Worker:
-    """Reads and writes random keys through `client`, pausing `think_s` on average between operations."""
+    """Reads and writes random keys through `client`, pausing `think_time_s` on average between operations."""
 
-    def __init__(self, client: Client, *, uses_session: bool, keys: int, think_s: float, timeout_s: float) -> None:
+    def __init__(self, client: Client, *, uses_session: bool, keys: int, think_time_s: float, timeout_s: float) -> None:
         self._client = client
         self._rng = client.rng
         self._uses_session = uses_session
         self._keys = keys
-        self._think_s = think_s
+        self._think_time_s = think_time_s
         self._timeout_s = timeout_s
         self._node = self._rng.choice(client.nodes)
         self._session = 0
@@ -226,7 +226,7 @@ class Worker:
     def script(self) -> Script:
         """Issue operations until the client is stopping."""
         while True:
-            yield Pause(self._rng.expovariate(1.0 / self._think_s))
+            yield Sleep(self._rng.expovariate(1.0 / self._think_time_s))
             if self._client.stopping:
                 return
             if self._uses_session and not self._session:
@@ -248,18 +248,18 @@ class Worker:
 
     def _choose(self) -> Action:
         rng = self._rng
-        key = PREFIX + b"%d" % rng.randrange(self._keys)
+        key = KEY_PREFIX + b"%d" % rng.randrange(self._keys)
         draw = rng.random()
         if draw < 0.35:
             return Put(key, self._value())
         if draw < 0.60:
             return Range(key)
         if draw < 0.66:
-            return Range(PREFIX, prefix_end(PREFIX), limit=rng.choice((0, 0, 2)))
+            return Range(KEY_PREFIX, prefix_end(KEY_PREFIX), limit=rng.choice((0, 0, 2)))
         if draw < 0.74:
             return Delete(key)
         if draw < 0.76:
-            return Delete(PREFIX, prefix_end(PREFIX))
+            return Delete(KEY_PREFIX, prefix_end(KEY_PREFIX))
         return self._compare_and_swap(key)
 
     def _compare_and_swap(self, key: bytes) -> CompareAndSwap:
@@ -282,7 +282,7 @@ class Worker:
     def _read(self, action: Range) -> Script:
         serializable = self._rng.random() < 0.2
         for _ in range(_TRIES_MAX):
-            operation = None if serializable else self._client.begin(action)
+            operation = None if serializable else self._client.record_invocation(action)
             consistency = Consistency.SERIALIZABLE if serializable else Consistency.LINEARIZABLE
             reply = yield Attempt(self._node, action, self._timeout_s, consistency=consistency)
             if isinstance(reply, RangeResponse):
@@ -290,63 +290,65 @@ class Worker:
                 if operation is None:
                     self._client.serializable_reads.append(SerializableRead(self._node, action, response))
                 else:
-                    self._client.end(operation, response)
+                    self._client.record_return(operation, response)
                 if not action.range_end:
                     self._last_reads[action.key] = response
                 return
             if operation is not None:
-                self._client.end(operation, reply if isinstance(reply, Failed) else Unknown(str(reply)))
+                self._client.record_return(operation, reply if isinstance(reply, Failed) else Unknown(str(reply)))
             self._switch_node()
             if self._client.stopping or self._rng.random() < 0.3:
                 return
-            yield Pause(self._rng.uniform(0.1, 0.5) * self._timeout_s)
+            yield Sleep(self._rng.uniform(0.1, 0.5) * self._timeout_s)
 
     def _write(self, action: Write) -> Script:
-        operation = self._client.begin(action)
+        operation = self._client.record_invocation(action)
         for _ in range(_TRIES_MAX):
             attempt = self._write_attempt(action)
             reply = yield attempt
             response = _response(reply, attempt)
             if response is not None:
-                self._client.end(operation, response)
+                self._client.record_return(operation, response)
                 return
             self._switch_node()
             if not isinstance(reply, Failed):
-                self._client.end(operation, Unknown(str(reply)))
+                self._client.record_return(operation, Unknown(str(reply)))
                 return
-            yield Pause(self._rng.uniform(0.1, 0.5) * self._timeout_s)
-        self._client.end(operation, Failed("never proposed"))
+            yield Sleep(self._rng.uniform(0.1, 0.5) * self._timeout_s)
+        self._client.record_return(operation, Failed("never proposed"))
 
     def _write_in_session(self, action: Write) -> Script:
         self._sequence += 1
         session, sequence = self._session, self._sequence
         never_proposed = True
-        operation = self._client.begin(action, session=session, sequence=sequence)
+        operation = self._client.record_invocation(action, session=session, sequence=sequence)
         for _ in range(_TRIES_MAX):
             attempt = self._write_attempt(action, session, sequence)
             reply = yield attempt
             response = _response(reply, attempt)
             if response is not None:
-                self._client.end(operation, response)
+                self._client.record_return(operation, response)
                 if self._rng.random() < 0.1:
                     yield from self._repeat(action, session, sequence)
                 return
             self._switch_node()
             never_proposed = never_proposed and isinstance(reply, Failed)
             if isinstance(reply, Rejection):
-                self._client.end(operation, Unknown(reply.message))
+                self._client.record_return(operation, Unknown(reply.message))
                 self._session = 0
                 return
-            yield Pause(self._rng.uniform(0.1, 0.5) * self._timeout_s)
-        self._client.end(operation, Failed("never proposed") if never_proposed else Unknown("retries exhausted"))
+            yield Sleep(self._rng.uniform(0.1, 0.5) * self._timeout_s)
+        self._client.record_return(
+            operation, Failed("never proposed") if never_proposed else Unknown("retries exhausted")
+        )
 
     def _repeat(self, action: Write, session: int, sequence: int) -> Script:
         """Resend a completed write, which must get the same response."""
         self._switch_node()
-        operation = self._client.begin(action, session=session, sequence=sequence)
+        operation = self._client.record_invocation(action, session=session, sequence=sequence)
         attempt = self._write_attempt(action, session, sequence)
         reply = yield attempt
-        self._client.end(operation, _response(reply, attempt) or Unknown(str(reply)))
+        self._client.record_return(operation, _response(reply, attempt) or Unknown(str(reply)))
 
     def _write_attempt(self, action: Write, session: int = 0, sequence: int = 0) -> Attempt:
         """Omit `prev_kv` from every second put, to also cover responses that are cached as a bare revision."""

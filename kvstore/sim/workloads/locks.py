@@ -5,7 +5,7 @@ abandons the lease. The other sends keep-alives, some timed to race with the lea
 
 A revoke or unlock with an unknown outcome may still take effect, so the holder then switches to new lease ids.
 
-A client runs a `Script`: a generator that yields a `Pause` to sleep, or an `Attempt` to send one request and get its
+A client runs a `Script`: a generator that yields a `Sleep` to sleep, or an `Attempt` to send one request and get its
 reply.
 """
 
@@ -26,11 +26,11 @@ from kvstore.sim.checkers.leases import LockChecker
 from kvstore.sim.engine.events import LOCK_NAME
 from kvstore.sim.linearizability.history import Unknown
 from kvstore.sim.linearizability.model import Put
-from kvstore.sim.workloads.clients import PREFIX, Attempt, Client, Pause, Script, outcome_of
+from kvstore.sim.workloads.clients import KEY_PREFIX, Attempt, Client, Script, Sleep, outcome_of
 
-TTL_S: Final = 2
+LEASE_TTL_S: Final = 2
 """The minimum lease TTL."""
-_MEAN_PAUSE_S: Final = TTL_S / 4
+_MEAN_PAUSE_S: Final = LEASE_TTL_S / 4
 _LEASE_IDS: Final = 3
 """The number of lease ids that a holder keeps reusing."""
 
@@ -80,10 +80,10 @@ class LeaseHolder:
 
     def _use_leases(self) -> Script:
         while True:
-            yield Pause(self._rng.expovariate(1 / _MEAN_PAUSE_S))
+            yield Sleep(self._rng.expovariate(1 / _MEAN_PAUSE_S))
             if self._owner.stopping:
                 return
-            request = LeaseGrantRequest(ID=self._first_id + self._rng.randrange(_LEASE_IDS), TTL=TTL_S)
+            request = LeaseGrantRequest(ID=self._first_id + self._rng.randrange(_LEASE_IDS), TTL=LEASE_TTL_S)
             requested_at = self._owner.scheduler.now
             reply = yield Attempt(self._any_node(self._owner), request, self._timeout_s)
             if not isinstance(reply, LeaseGrantResponse):
@@ -92,7 +92,7 @@ class LeaseHolder:
             for _ in range(self._rng.randint(1, 5)):
                 if self._lease:
                     yield from self._hold_lock() if self._rng.random() < 0.5 else self._put()
-                yield Pause(self._rng.expovariate(1 / _MEAN_PAUSE_S))
+                yield Sleep(self._rng.expovariate(1 / _MEAN_PAUSE_S))
                 if self._owner.stopping:
                     return
             lease, self._lease = self._lease, 0
@@ -105,11 +105,13 @@ class LeaseHolder:
     def _hold_lock(self) -> Script:
         """Try to acquire the lock. Sometimes leave it locked until the lease ends."""
         request = LockRequest(name=LOCK_NAME, lease=self._lease)
-        response = yield Attempt(self._any_node(self._owner), request, TTL_S)
+        response = yield Attempt(self._any_node(self._owner), request, LEASE_TTL_S)
         if not isinstance(response, LockResponse):
             return
-        self._lock.on_acquire(self._owner.name, response, now=self._owner.scheduler.now, until=self._renewed_at + TTL_S)
-        yield Pause(self._rng.expovariate(1 / _MEAN_PAUSE_S))
+        self._lock.on_acquire(
+            self._owner.name, response, now=self._owner.scheduler.now, until=self._renewed_at + LEASE_TTL_S
+        )
+        yield Sleep(self._rng.expovariate(1 / _MEAN_PAUSE_S))
         if self._rng.random() < 0.7:
             self._lock.on_release(self._owner.name)
             reply = yield Attempt(self._any_node(self._owner), UnlockRequest(key=response.key), self._timeout_s)
@@ -126,15 +128,15 @@ class LeaseHolder:
         if self._rng.random() < 0.7:
             key += b"/of%d" % self._number
         self._values_written += 1
-        action = Put(PREFIX + key, f"{self._owner.name}.{self._values_written}".encode(), self._lease)
-        operation = self._owner.begin(action)
+        action = Put(KEY_PREFIX + key, f"{self._owner.name}.{self._values_written}".encode(), self._lease)
+        operation = self._owner.record_invocation(action)
         reply = yield Attempt(self._any_node(self._owner), action, self._timeout_s)
         assert reply is not None, "an attempt has a reply"
-        self._owner.end(operation, outcome_of(reply))
+        self._owner.record_return(operation, outcome_of(reply))
 
     def _keep_alive(self) -> Script:
         while True:
-            yield Pause(self._until_renewal_s())
+            yield Sleep(self._until_renewal_s())
             if self._renewer.stopping:
                 return
             if not self._lease:
@@ -145,7 +147,7 @@ class LeaseHolder:
                 continue
             if reply.TTL:
                 self._renewed_at = requested_at
-                self._lock.on_renew(self._owner.name, now=self._renewer.scheduler.now, until=requested_at + TTL_S)
+                self._lock.on_renew(self._owner.name, now=self._renewer.scheduler.now, until=requested_at + LEASE_TTL_S)
             else:
                 self._lease = 0
 
@@ -154,7 +156,7 @@ class LeaseHolder:
         last_moment = self._renewed_at + self._lifetime_s + rng.uniform(-0.005, 0.01)
         if self._lease and last_moment > now and rng.random() < 0.5:
             return last_moment - now
-        return rng.uniform(0.1, 0.6) * TTL_S
+        return rng.uniform(0.1, 0.6) * LEASE_TTL_S
 
     def _any_node(self, client: Client) -> NodeId:
         return client.rng.choice(client.nodes)

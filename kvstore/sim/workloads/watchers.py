@@ -73,8 +73,8 @@ class Watcher:
 
     Args:
         nodes: Returns the nodes to choose from.
-        reconnect_s: The longest time between reconnects.
-        compacts: Whether the cluster compacts its history.
+        reconnect_interval_max_s: The longest time between reconnects.
+        history_is_compacted: Whether the cluster history_is_compacted its history.
     """
 
     def __init__(
@@ -89,12 +89,12 @@ class Watcher:
         tracker: InvariantTracker,
         rng: Random,
         latency_s: float,
-        reconnect_s: float,
-        compacts: bool,
+        reconnect_interval_max_s: float,
+        history_is_compacted: bool,
     ) -> None:
         self.name = name
         self.nodes = nodes
-        self.reconnect_s = reconnect_s
+        self.reconnect_interval_max_s = reconnect_interval_max_s
         self.revision = 0
         self.events: list[WatchEvent] = []
         self.missed: list[range] = []
@@ -107,7 +107,7 @@ class Watcher:
         self._tracker = tracker
         self._rng = rng
         self._latency_s = latency_s
-        self._compacts = compacts
+        self._history_is_compacted = history_is_compacted
         self._connection = 0  # counts reconnects, so that responses to an earlier stream are ignored
         self._node = NodeId(0)
         self._stream: Stream | None = None
@@ -122,7 +122,7 @@ class Watcher:
         self._canceled = False
         connection = self._connection
         self._send(lambda server: self._open(connection, server))
-        self._scheduler.after(self._rng.uniform(0.1, 1.0) * self.reconnect_s, self._reconnect)
+        self._scheduler.after(self._rng.uniform(0.1, 1.0) * self.reconnect_interval_max_s, self._reconnect)
 
     def check(self, all_events: Iterable[WatchEvent]) -> None:
         """Check the received events against `all_events`. Compaction may remove an event's previous value."""
@@ -135,7 +135,7 @@ class Watcher:
         ]
         self._tracker.checks["Watch delivery"] += len(expected)
         for number, (actual, event) in enumerate(zip(self.events, expected, strict=False)):
-            if actual != event and not (self._compacts and actual == event._replace(prev_value=None)):
+            if actual != event and not (self._history_is_compacted and actual == event._replace(prev_value=None)):
                 self._tracker.fail("Watch delivery", f"{self.name} got {actual} as event {number}; expected {event}")
         if len(self.events) != len(expected):
             self._tracker.fail("Watch delivery", f"{self.name} got {len(self.events)} events of {len(expected)}")
@@ -163,7 +163,9 @@ class Watcher:
             return
         for encoded in responses:
             self._on_response(WatchResponse.FromString(encoded))
-        pause_s = self._rng.random() * self.reconnect_s / 2 if self._rng.random() < _SLOW_READ_CHANCE else 0.0
+        pause_s = (
+            self._rng.random() * self.reconnect_interval_max_s / 2 if self._rng.random() < _SLOW_READ_CHANCE else 0.0
+        )
         self._scheduler.after(pause_s, lambda: self._send(lambda _server: stream.mark_ready()))
 
     def _on_response(self, response: WatchResponse) -> None:

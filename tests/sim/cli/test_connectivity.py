@@ -48,7 +48,7 @@ def test_named_graph_needs_at_most_one_election(name: str, seed: int) -> None:
     result = check_graph(NAMED_GRAPHS[name], seed)
     assert not result.error
     assert result.first_write_s is not None
-    assert result.first_write_s <= result.liveness_bound_s
+    assert result.first_write_s <= result.recovery_timeout_s
     assert result.leader_changes <= 1
 
 

@@ -39,18 +39,18 @@ def run(name: str):
 
 @pytest.mark.parametrize("name", [*SCENARIOS, "all-faults"])
 def test_no_label_overlaps_or_is_clipped(page, name):
-    recorder = run(name)[1].recorder if name in SCENARIOS else record(name)
+    recording = run(name)[1].recording if name in SCENARIOS else record(name)
     # The HTML page crops the participants' names from the drawing and shows them in a fixed header.
     for render, texts in ((render_svg, "text"), (render_html, "text:not(.participant)")):
-        load(page, render(recorder, name))
+        load(page, render(recording, name))
         assert page.locator(texts).evaluate_all(FIND_ILLEGIBLE) == []
 
 
 def test_stepping_shows_promises_and_logs(page):
     """Nodes 1 and 2 accept different values for one slot, all nodes crash, and a third election picks one value."""
     result, cluster = run("adoption")
-    cluster.recorder.add_note("</script> is only text")
-    load(page, render_html(cluster.recorder, "adoption"))
+    cluster.recording.add_note("</script> is only text")
+    load(page, render_html(cluster.recording, "adoption"))
     first_ballot, second_ballot, third_ballot = result.leader_ballots
     promises, logs = page.locator("section b"), page.locator(".log")
     expect(promises).to_have_text([first_ballot] * 3)

@@ -1,6 +1,6 @@
 """The text, Mermaid, SVG and HTML renderings of a `kv-sim` run are complete and legible.
 
-A `Recorder` holds the run as arrows (messages) and marks (state changes). An idle arrow is a heartbeat without effect.
+A `Recording` holds the run as arrows (messages) and marks (state changes). An idle arrow is a heartbeat without effect.
 """
 
 import re
@@ -9,61 +9,61 @@ from xml.etree import ElementTree as ET
 import pytest
 
 from kvstore.sim import FaultKind
-from kvstore.sim.cli.scenarios import SCENARIOS, Rounds
+from kvstore.sim.cli.scenarios import SCENARIOS, WriteRounds
 from kvstore.sim.diagrams.layout import Layout, find_state_spans
 from kvstore.sim.diagrams.mermaid import render_mermaid
-from kvstore.sim.diagrams.recording import Arrow, Mark, Recorder
+from kvstore.sim.diagrams.recording import Arrow, Mark, Recording
 from kvstore.sim.diagrams.svg import render_html, render_svg
 from tests.sim.cli.helpers import simulate
 
 SVG_NAMESPACE = "http://www.w3.org/2000/svg"
 
 
-def record(name: str) -> Recorder:
+def record(name: str) -> Recording:
     if name == "all-faults":
-        return simulate(Rounds(rounds=4, proposers=3, faults=tuple(FaultKind)), seed=7, nodes=5)[1].recorder
-    return simulate(SCENARIOS[name].script, seed=1)[1].recorder
+        return simulate(WriteRounds(rounds=4, proposers=3, faults=tuple(FaultKind)), seed=7, nodes=5)[1].recording
+    return simulate(SCENARIOS[name].script, seed=1)[1].recording
 
 
 @pytest.fixture(scope="module", params=[*SCENARIOS, "all-faults"])
-def recorder(request: pytest.FixtureRequest) -> Recorder:
+def recording(request: pytest.FixtureRequest) -> Recording:
     return record(request.param)
 
 
-def test_svg_has_tooltip_for_every_message(recorder: Recorder) -> None:
-    root = ET.fromstring(render_svg(recorder, "<needs escaping>"))
+def test_svg_has_tooltip_for_every_message(recording: Recording) -> None:
+    root = ET.fromstring(render_svg(recording, "<needs escaping>"))
     tooltips = [title.text or "" for title in root.iter(f"{{{SVG_NAMESPACE}}}title")]
-    for arrow in recorder.arrows:
+    for arrow in recording.arrows:
         if arrow.ended_at is not None:
             assert any(arrow.detail in text and f"{arrow.sender} → {arrow.to}" in text for text in tooltips), arrow
 
 
-def test_html_is_self_contained(recorder: Recorder) -> None:
-    page = render_html(recorder, "title")
+def test_html_is_self_contained(recording: Recording) -> None:
+    page = render_html(recording, "title")
     assert not re.search(r"(?:src|href)=|@import|url\((?!#)", page)
     assert set(re.findall(r"https?://[^\"' ]+", page)) == {SVG_NAMESPACE}
     ET.fromstring(page[page.index("<svg xmlns") : page.rindex("</svg>") + len("</svg>")])
 
 
-def test_labels_are_complete(recorder: Recorder) -> None:
-    for placement in Layout(recorder).placements:
+def test_labels_are_complete(recording: Recording) -> None:
+    for placement in Layout(recording).placements:
         if isinstance(item := placement.point.item, Arrow | Mark):
             assert item.text.replace(" ", "") in "".join(placement.label.lines).replace(" ", "")
 
 
-def test_time_runs_downward(recorder: Recorder) -> None:
-    layout = Layout(recorder)
-    ys = [layout.y(time) for time in sorted(mark.at for mark in recorder.marks)]
+def test_time_runs_downward(recording: Recording) -> None:
+    layout = Layout(recording)
+    ys = [layout.y(time) for time in sorted(mark.at for mark in recording.marks)]
     assert ys == sorted(ys)
     assert all(placement.from_y <= placement.y for placement in layout.placements)
 
 
 def test_crash_and_initial_leader_are_drawn() -> None:
-    recorder = record("leader-crash")
-    leader, down = (span for span in find_state_spans(recorder) if span.node == "1")
+    recording = record("leader-crash")
+    leader, down = (span for span in find_state_spans(recording) if span.node == "1")
     assert (leader.state, down.state) == ("leader", "down")
-    assert recorder.started_at == leader.since < leader.until == down.since < down.until < recorder.now
-    assert "crashes" in render_svg(recorder, "")
+    assert recording.started_at == leader.since < leader.until == down.since < down.until < recording.now
+    assert "crashes" in render_svg(recording, "")
 
 
 def test_partition_is_drawn() -> None:
@@ -72,26 +72,26 @@ def test_partition_is_drawn() -> None:
         assert text in svg
 
 
-def test_mermaid_has_each_message_once(recorder: Recorder) -> None:
-    source = render_mermaid(recorder)
+def test_mermaid_has_each_message_once(recording: Recording) -> None:
+    source = render_mermaid(recording)
     statements = re.findall(r"^ +\w+(-x|->>).*?(?:\((\d+) times\))?$", source, re.MULTILINE)
     heads = [head for head, repeats in statements for _ in range(int(repeats or 1))]
-    arrows = [item for item in recorder.timeline if isinstance(item, Arrow) and not item.is_idle]
+    arrows = [item for item in recording.timeline if isinstance(item, Arrow) and not item.is_idle_heartbeat]
     assert heads == ["-x" if arrow.drop_reason else "->>" for arrow in arrows]  # Mermaid's cross and plain arrowheads
-    assert all(f"{fault.kind}: " in source for fault in recorder.faults)
+    assert all(f"{fault.kind}: " in source for fault in recording.faults)
     assert not set(source) & set(";#")  # both are special characters in Mermaid
 
 
 def test_trace_prints_or_counts_every_message() -> None:
-    result, cluster = simulate(Rounds(rounds=2), seed=3)
+    result, cluster = simulate(WriteRounds(rounds=2), seed=3)
     lines = [line for line in result.trace if re.search(r"\d → \d", line)]
-    in_flight = sum(arrow.ended_at is None for arrow in cluster.recorder.arrows)
+    in_flight = sum(arrow.ended_at is None for arrow in cluster.recording.arrows)
     assert len(lines) + result.hidden_heartbeats + in_flight == sum(result.messages.values())
 
 
 def test_trace_attributes_effects_to_messages() -> None:
     """Two followers each promise once and accept two slots: the leader's setup entry and the write."""
-    trace = "\n".join(simulate(Rounds(rounds=1), seed=1)[0].trace)
+    trace = "\n".join(simulate(WriteRounds(rounds=1), seed=1)[0].trace)
     assert len(re.findall(r"Prepare (\S+) .*promises \1", trace)) == 2
     assert len(re.findall(r"Accept \S+ slot (\d).*accepts slot \1", trace)) == 4
     assert trace.count("(chosen)") == 2

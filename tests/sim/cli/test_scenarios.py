@@ -1,14 +1,14 @@
 """The scripts of `kv-sim run` produce the protocol behavior that they are meant to show, across seeds.
 
-In the `Rounds` script, each proposer submits one write per round, for its client alice, bob or carol. These rounds are
-unrelated to the round number in a ballot.
+In the `WriteRounds` script, each proposer submits one write per round, for its client alice, bob or carol. These rounds
+are unrelated to the round number in a ballot.
 """
 
 import pytest
 
 from kvstore.sim import FaultKind
 from kvstore.sim.cli.run import RunResult
-from kvstore.sim.cli.scenarios import SCENARIOS, Rounds
+from kvstore.sim.cli.scenarios import SCENARIOS, WriteRounds
 from tests.sim.cli.helpers import simulate
 
 each_seed = pytest.mark.parametrize("seed", range(1, 9))
@@ -41,7 +41,7 @@ def test_reconfiguration_replaces_the_leader_step_by_step(seed: int) -> None:
     steps = [command for command in list_commands(result) if command != "no-op"]
     # + marks a learner.
     assert steps == ["voters 1 2 3 +4", "voters 1 2 3 4", "voters 2 3 4 +1", "voters 2 3 4", "put x=1"]
-    assert cluster.world.up == [2, 3, 4]
+    assert cluster.world.up_nodes == [2, 3, 4]
 
 
 @each_seed
@@ -83,7 +83,7 @@ def test_only_majority_decides_during_partition(seed: int) -> None:
 
 
 def test_single_proposer_uses_one_slot_per_round() -> None:
-    result, _ = simulate(Rounds(rounds=6), seed=1, nodes=5)
+    result, _ = simulate(WriteRounds(rounds=6), seed=1, nodes=5)
     assert list_commands(result) == [f"put round{n}=alice" for n in range(1, 7)]
     assert {row.ballot for row in result.log} == set(result.leader_ballots)
     assert result.messages["Accept"] == 4 * 7, "four followers; six writes and one open session"
@@ -93,7 +93,7 @@ def test_single_proposer_uses_one_slot_per_round() -> None:
 
 @pytest.mark.parametrize("seed", range(1, 6))
 def test_competing_proposers_all_commit(seed: int) -> None:
-    result, _ = simulate(Rounds(rounds=3, proposers=3), seed)
+    result, _ = simulate(WriteRounds(rounds=3, proposers=3), seed)
     expected = {f"put round{n}={client}" for n in (1, 2, 3) for client in ("alice", "bob", "carol")}
     assert set(list_commands(result)) - {"no-op"} == expected
     assert len(result.leader_ballots) >= 3
@@ -101,7 +101,7 @@ def test_competing_proposers_all_commit(seed: int) -> None:
 
 @each_seed
 def test_rounds_converge_after_faults(seed: int) -> None:
-    result, cluster = simulate(Rounds(rounds=5, proposers=1 + seed % 3, faults=tuple(FaultKind)), seed)
+    result, cluster = simulate(WriteRounds(rounds=5, proposers=1 + seed % 3, faults=tuple(FaultKind)), seed)
     assert result.log
     assert all(set(row.decided_by) >= set(cluster.world.members()) for row in result.log)
 
@@ -109,6 +109,6 @@ def test_rounds_converge_after_faults(seed: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", FaultKind)
 def test_only_selected_fault_is_injected(kind: FaultKind) -> None:
-    result, _ = simulate(Rounds(rounds=6, faults=(kind,)), seed=2)
+    result, _ = simulate(WriteRounds(rounds=6, faults=(kind,)), seed=2)
     assert set(result.faults) == {kind.value}
     assert any(f"fault        {kind.value}" in line for line in result.trace)

@@ -28,7 +28,7 @@ from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.state import Store, open_state
-from kvstore.state.checksums import MEMBERS
+from kvstore.state.database.tables import MEMBERS
 from kvstore.state.errors import StateCorrupt, StateFailed
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory, open_state_read_only, sync_directory, translate_os_errors

@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from kvstore.paxos.types import Slot
+from kvstore.state.database.verification import Verification, find_page_error
 from kvstore.state.errors import StateCorrupt, StateFailed
-from kvstore.state.verification import Verification, find_page_error
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import open_state_read_only
 

@@ -24,8 +24,9 @@ from kvstore.paxos.types import NodeId, PaxosConfig, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.state import Store
+from kvstore.state.database.connection import PAGE_BYTES
+from kvstore.state.database.schema import mark_installed
 from kvstore.state.errors import StateFailed
-from kvstore.state.schema import PAGE_BYTES, mark_installed
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.errors import UnrecoverableLog
 from kvstore.storage.interface import ClusterInfo

@@ -8,14 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from kvclient._credentials import Credentials
-from kvclient._retry import (
-    Failure,
-    RetryState,
-    backoff_delay_s,
-    cluster_change_failure,
-    to_error,
-    validate_timeout,
-)
+from kvclient._retry import Failure, RetryState, backoff_delay_s, cluster_change_failure, to_error, validate_timeout
 from kvclient.results import Member
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"

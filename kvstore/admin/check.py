@@ -19,9 +19,9 @@ from typing import Final
 import psutil
 
 from kvstore.admin.restore import AdminError
+from kvstore.state.database.schema import check_format, read_progress
+from kvstore.state.database.verification import Verification, count_steps, find_page_error
 from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, translate_open_error
-from kvstore.state.schema import check_format, read_progress
-from kvstore.state.verification import Verification, count_steps, find_page_error
 from kvstore.storage.directory import open_state_read_only
 from kvstore.storage.errors import StorageError
 from kvstore.storage.high_water import read_mark

@@ -22,10 +22,10 @@ from kvstore.replica.applier import member_set
 from kvstore.snapshot.create import copy_state
 from kvstore.state import Store, open_state
 from kvstore.state.apply import decode_batch
+from kvstore.state.database.verification import Verification, find_page_error
 from kvstore.state.errors import StateCorrupt, StateUnusable
 from kvstore.state.restore import prepare_for_restore
 from kvstore.state.validation import Interval
-from kvstore.state.verification import Verification, find_page_error
 from kvstore.storage.directory import DataDirectory, sync_directory
 from kvstore.storage.records import decode_value, encode_value
 from kvstore.storage.recovery import reset_log, try_read_meta

@@ -19,7 +19,7 @@ from kvproto.session_pb2 import Leader
 from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.types import Configuration
 from kvstore.state import Result, Store
-from kvstore.state.validation import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
+from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
 
 SessionSink = Callable[[Sequence[tuple[int, Result]]], None]
 """Receives a session's (sequence, result) pairs, once per replica iteration. Must not raise or block."""

@@ -26,10 +26,10 @@ from kvstore.api.errors import ApiError, ClusterIdMismatch, NoLeader, TimedOut, 
 from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
 from kvstore.state.auth import ANONYMOUS
 from kvstore.state.errors import LimitExceeded, RequestRejected
+from kvstore.state.limits import TXN_OPERATIONS_MAX
 from kvstore.state.results import Rejection, Result
+from kvstore.state.resumable import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 from kvstore.state.txn import txn_may_be_expensive
-from kvstore.state.validation import TXN_OPERATIONS_MAX
-from kvstore.state.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 
 REQUEST_TIMEOUT_S: Final = 7.0  # etcd's default: five seconds plus two election timeouts
 DEADLINE_CHECK_S: Final = 0.02

@@ -33,9 +33,9 @@ from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, TooManyRequests
 from kvstore.state import txn_is_readonly
 from kvstore.state.errors import RequestRejected
-from kvstore.state.ranges import is_filtered
+from kvstore.state.mvcc.ranges import is_filtered
+from kvstore.state.resumable import Work, finish
 from kvstore.state.validation import check_delete_range, check_put, check_range, check_size, check_txn
-from kvstore.state.work import Work, finish
 
 _STREAM_PAGE_BYTES: Final = 1 << 20
 

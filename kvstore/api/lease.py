@@ -31,7 +31,7 @@ from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
 from kvstore.state.auth import PermissionDenied
 from kvstore.state.errors import RequestRejected
-from kvstore.state.work import Work
+from kvstore.state.resumable import Work
 
 RENEWALS_MAX: Final = 1024  # queued or unanswered renewals at which a stream stops reading
 _ORDERING_TIMEOUT_S: Final = 0.25

@@ -39,18 +39,10 @@ from kvstore.api.metrics import Measurement, RequestMetrics
 from kvstore.state import PutBatchResult, Rejection, Result, txn_is_readonly
 from kvstore.state.auth import DENIAL_MESSAGES
 from kvstore.state.errors import LimitExceeded, RequestRejected, ResponseDropped
+from kvstore.state.limits import ITEM_BYTES, REQUEST_BYTES_MAX, SMALL_BYTES, TXN_TOTAL_MAX
+from kvstore.state.resumable import Work
 from kvstore.state.txn import txn_may_be_expensive
-from kvstore.state.validation import (
-    ITEM_BYTES,
-    REQUEST_BYTES_MAX,
-    SMALL_BYTES,
-    TXN_TOTAL_MAX,
-    check_delete_range,
-    check_put,
-    check_size,
-    check_txn,
-)
-from kvstore.state.work import Work
+from kvstore.state.validation import check_delete_range, check_put, check_size, check_txn
 
 REQUESTS_MAX: Final = 4096
 BYTES_MAX: Final = 32 << 20

@@ -24,13 +24,7 @@ from kvstore.admin.check import check_log, check_state, copy_log
 from kvstore.admin.import_etcd import NOT_IMPORTED, import_etcd
 from kvstore.admin.log_dump import dump
 from kvstore.admin.quorum_loss import Salvage, force_new_cluster, salvage
-from kvstore.admin.restore import (
-    AdminError,
-    RestoreSummary,
-    delete_state,
-    reset_acceptor_log,
-    restore,
-)
+from kvstore.admin.restore import AdminError, RestoreSummary, delete_state, reset_acceptor_log, restore
 from kvstore.admin.retention import prune_backups, start_backup
 from kvstore.api.auth.recovery import request_root_password
 from kvstore.cli.certs import certs

@@ -34,7 +34,7 @@ from kvstore.server.memory import tune_memory
 from kvstore.server.server import serve
 from kvstore.server.startup import ClusterMismatch, ReplacementNeeded
 from kvstore.state.errors import StateUnusable
-from kvstore.state.validation import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_MAX
+from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_MAX
 from kvstore.storage.errors import StorageError
 
 EXIT_CANNOT_START: Final = 2

@@ -21,7 +21,7 @@ from kvstore.api.metrics import Measurement, RequestMetrics
 from kvstore.net.http2 import BufferQuota
 from kvstore.net.tls import client_common_name
 from kvstore.state.errors import StateCorrupt
-from kvstore.state.validation import REQUEST_BYTES_MAX
+from kvstore.state.limits import REQUEST_BYTES_MAX
 
 logger = logging.getLogger(__name__)
 

@@ -22,7 +22,7 @@ from kvstore.net import Listener, Spawn, connection_limits
 from kvstore.net.http2 import PREFACE
 from kvstore.net.tls import Credentials, warn_if_tls
 from kvstore.state.errors import StateCorrupt
-from kvstore.state.validation import REQUEST_BYTES_MAX
+from kvstore.state.limits import REQUEST_BYTES_MAX
 
 SNIFF_TIMEOUT_S: Final = 10.0
 TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or keep its TCP window closed

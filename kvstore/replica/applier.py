@@ -26,9 +26,9 @@ from kvstore.replica.corruption import CorruptionCheck
 from kvstore.replica.reconfiguration import Membership
 from kvstore.replica.writes import Proposals, WritePipeline
 from kvstore.state.apply import decode_batch
-from kvstore.state.cluster import MemberSet
+from kvstore.state.members import MemberSet
+from kvstore.state.resumable import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 from kvstore.state.store import Store
-from kvstore.state.work import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
 
 _SLOT_OVERHEAD_BYTES: Final = 1024
 """Approximate memory of a queued slot apart from its commands."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from kvstore.paxos.types import NodeId
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.replica.maintenance import RETAIN_ALL, HistoryRetention
-from kvstore.state.work import WORK_PER_ITERATION
+from kvstore.state.resumable import WORK_PER_ITERATION
 
 APPLY_WORK_MAX = 4 * WORK_PER_ITERATION
 """Large enough that a full batch of ordinary writes is applied in one loop iteration."""

@@ -25,8 +25,9 @@ from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import NodeId, ProposalId
+from kvstore.state.limits import LIMITS_VERSION
 from kvstore.state.results import PutBatchResult, Rejection, Result, SessionOpened
-from kvstore.state.validation import LIMITS_VERSION, is_plain_put
+from kvstore.state.validation import is_plain_put
 
 _CANCELLED_MAX = 1024  # cancelled requests tolerated in the queue before it is purged
 _COALESCED_BYTES_MAX = 16 << 10  # copying a larger put costs more than merging it saves

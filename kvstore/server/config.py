@@ -18,7 +18,7 @@ from kvstore.net.tls import TlsConfig
 from kvstore.paxos.types import NODE_NUMBER_MAX, NodeId
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.replica.maintenance import RETAIN_ALL, HistoryRetention
-from kvstore.state.validation import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
+from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
 from kvstore.storage.recovery import read_node_id
 
 DEFAULT_PEER_PORT = 2380

@@ -31,7 +31,7 @@ from kvstore.sim.nemesis import Nemesis
 from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Worker, write_until_success
 from kvstore.sim.workloads.locks import LEASE_TTL_S, LeaseHolder
 from kvstore.sim.world import World, WorldConfig
-from kvstore.state.validation import Limits
+from kvstore.state.limits import Limits
 
 _READ_LEASE_CHANCE: Final = 0.25
 _SHORT_LOG_CHANCE: Final = 0.5  # that nodes truncate their logs to a few dozen slots

@@ -37,7 +37,7 @@ from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.history import History, Recorder
 from kvstore.sim.workloads.clients import Client, ClientLink, SerializableRead
 from kvstore.sim.workloads.watchers import Watcher
-from kvstore.state.validation import Limits
+from kvstore.state.limits import Limits
 
 _SCRIPTED_FAULT_ID: Final = 0
 """The fault number of scripted link cuts. Faults of a plan are numbered from 1."""

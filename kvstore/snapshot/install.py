@@ -20,10 +20,10 @@ from kvstore.failpoints import failpoint
 from kvstore.paxos.types import NodeId, node_number
 from kvstore.snapshot.create import compute_digest
 from kvstore.state import Store, open_state
+from kvstore.state.database.schema import mark_installed
+from kvstore.state.database.verification import find_page_error
 from kvstore.state.errors import StateUnusable
-from kvstore.state.index import KeyIndex
-from kvstore.state.schema import mark_installed
-from kvstore.state.verification import find_page_error
+from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.storage.directory import state_swap_lock, sync_directory, translate_os_errors
 from kvstore.storage.errors import CorruptSnapshot, DirectoryUnusable, StorageError
 from kvstore.transport.snapshots import SnapshotDestination, SnapshotHeader, SnapshotTransferError

@@ -4,7 +4,10 @@
 `validation` for stateless request checks and `errors` for the exceptions.
 """
 
+from kvstore.state.database.connection import open_state
 from kvstore.state.leases import Lease
+from kvstore.state.limits import Limits
+from kvstore.state.mvcc.history_table import Change
 from kvstore.state.results import (
     LeasesExpired,
     MemberPublished,
@@ -15,11 +18,8 @@ from kvstore.state.results import (
     SessionOpened,
     SessionsExpired,
 )
-from kvstore.state.rows import Change
-from kvstore.state.schema import open_state
 from kvstore.state.store import Store
 from kvstore.state.txn import txn_is_readonly
-from kvstore.state.validation import Limits
 
 __all__ = [
     "Change",

@@ -27,10 +27,14 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
+from kvstore.state.alarms import Alarms
 from kvstore.state.auth import AccessDenied, Auth
-from kvstore.state.budget import Budget
-from kvstore.state.cluster import Alarms, Members
+from kvstore.state.cost_budget import Budget
 from kvstore.state.errors import LeaseNotFound, RequestRejected, ResponseDropped, UnknownCommand
+from kvstore.state.limits import Limits
+from kvstore.state.members import Members
+from kvstore.state.mvcc.keyspace import Revisions
+from kvstore.state.response_cache import logical_size
 from kvstore.state.results import (
     CommandResult,
     EncodedTxnResponse,
@@ -40,8 +44,8 @@ from kvstore.state.results import (
     Response,
     Result,
 )
-from kvstore.state.revisions import Revisions
-from kvstore.state.sessions import Sessions, logical_size
+from kvstore.state.resumable import BYTES_PER_UNIT, Work
+from kvstore.state.sessions import Sessions
 from kvstore.state.txn import (
     check_put_key,
     check_put_lease,
@@ -51,8 +55,7 @@ from kvstore.state.txn import (
     execute_txn,
     plan_txn,
 )
-from kvstore.state.validation import Limits, check_delete_range, check_put, check_txn
-from kvstore.state.work import BYTES_PER_UNIT, Work
+from kvstore.state.validation import check_delete_range, check_put, check_txn
 
 
 def decode_batch(data: bytes) -> CommandBatch:

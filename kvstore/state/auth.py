@@ -23,12 +23,12 @@ from kvproto.command_pb2 import AuthCommand, Entry, StoreToken
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.status import Code
 
-from kvstore.state.checksums import META
+from kvstore.state.database.tables import META
 from kvstore.state.errors import LimitExceeded, RequestRejected, StateCorrupt, UnknownCommand
+from kvstore.state.mvcc.keyspace import Revisions
 from kvstore.state.permissions import UNRESTRICTED, Grant, Permissions, flatten
-from kvstore.state.revisions import Revisions
+from kvstore.state.resumable import Work
 from kvstore.state.state_hash import StateHash
-from kvstore.state.work import Work
 
 ANONYMOUS: Final = 0
 INTERNAL: Final = 1

@@ -12,7 +12,7 @@ to detect divergence.
 import sqlite3
 from typing import NamedTuple
 
-from kvstore.state.checksums import LEASES
+from kvstore.state.database.tables import LEASES
 from kvstore.state.errors import LeaseExists, LeaseNotFound, LeaseTtlTooLarge
 from kvstore.state.state_hash import StateHash
 

@@ -14,9 +14,9 @@ connect, so the default bump happens at the first start, in `finish_restore`.
 import sqlite3
 
 from kvstore.state.auth import TOKEN_ROWS
-from kvstore.state.checksums import META, RESPONSES
-from kvstore.state.cluster import MEMBER_SET
-from kvstore.state.schema import clear_installed, read_progress, write_progress
+from kvstore.state.database.schema import clear_installed, read_progress, write_progress
+from kvstore.state.database.tables import META, RESPONSES
+from kvstore.state.members import MEMBER_SET
 from kvstore.state.sessions import TOKEN_HASH_PREFIX
 from kvstore.state.store import Store
 

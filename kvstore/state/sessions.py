@@ -17,49 +17,33 @@ The *state hash* is a running digest of all changes, which replicas compare to d
 """
 
 import sqlite3
-import struct
-from bisect import bisect_left, bisect_right, insort
+from bisect import bisect_left, insort
 from dataclasses import dataclass, field
-from itertools import chain, takewhile
-from typing import Any, Self
+from itertools import takewhile
 
-from google.protobuf.message import Message
-from kvproto.command_pb2 import ExpireLeases
 from kvproto.etcd.rpc_pb2 import (
-    AlarmResponse,
-    AuthStatusResponse,
-    CompactionResponse,
-    DeleteRangeResponse,
-    KeyValue,
-    LeaseGrantResponse,
-    LeaseRevokeResponse,
     PutResponse,
-    ResponseOp,
     TxnResponse,
 )
-from kvproto.status import Code
 
-from kvstore.state.budget import Budget
-from kvstore.state.checksums import META, RESPONSES, SESSIONS
+from kvstore.state.cost_budget import Budget
+from kvstore.state.database.tables import META, RESPONSES, SESSIONS
 from kvstore.state.errors import ResponseEvicted, SequenceInvalid, SessionExpired, StateCorrupt
+from kvstore.state.limits import BUFFER_BYTES_MAX, CACHED_BYTES_MAX, ITEM_BYTES, RESPONSE_BYTES_MAX, SMALL_BYTES, Limits
+from kvstore.state.response_cache import (
+    _MESSAGE_KINDS,
+    PutRevisions,
+    decode_result,
+    encode_result,
+    logical_size,
+)
 from kvstore.state.results import (
     CommandResult,
     EncodedTxnResponse,
-    LeasesExpired,
-    MemberPublished,
-    Rejection,
     SessionOpened,
     SessionsExpired,
 )
 from kvstore.state.state_hash import StateHash
-from kvstore.state.validation import (
-    BUFFER_BYTES_MAX,
-    CACHED_BYTES_MAX,
-    ITEM_BYTES,
-    RESPONSE_BYTES_MAX,
-    SMALL_BYTES,
-    Limits,
-)
 
 TOKEN_HASH_PREFIX = "session_token_hash/"  # noqa: S105 - a key prefix, not a secret
 """Prefix of the `meta` rows that hold token hashes, one per session. A client needs the token to resume its session.
@@ -74,153 +58,6 @@ _BY_SEQUENCE = "WHERE session = ? AND sequence = ?"
 _EVICT_RESPONSES = f"DELETE FROM {RESPONSES.name} WHERE session = ? AND sequence <= ?"  # noqa: S608 - constants
 _DROP_RESPONSES = f"DELETE FROM {RESPONSES.name} WHERE session = ?"  # noqa: S608 - constants
 _DROP_SESSION = "DELETE FROM sessions WHERE id = ?"
-
-# Values of the `kind` column, fixed by the file format.
-_REJECTION_KIND = "refused"
-_MESSAGE_TYPES: dict[str, Any] = {
-    "put": PutResponse,
-    "delete_range": DeleteRangeResponse,
-    "txn": TxnResponse,
-    "auth": AuthStatusResponse,
-    "alarm": AlarmResponse,
-    "compaction": CompactionResponse,
-    "lease_grant": LeaseGrantResponse,
-    "lease_revoke": LeaseRevokeResponse,
-}
-_MESSAGE_KINDS = {message_type: kind for kind, message_type in _MESSAGE_TYPES.items()}
-
-
-def logical_size(result: CommandResult) -> int:
-    """Return the bytes of keys and values in a result, plus a fixed overhead per item.
-
-    This size drives eviction, on which all replicas must agree, so it must not depend on the protobuf encoding.
-    """
-    if type(result) is TxnResponse:
-        return sum(map(_operation_size, result.responses[:]))  # a slice iterates faster than the container
-    if type(result) is PutResponse:
-        return _pair_size(result.prev_kv) if result.HasField("prev_kv") else 0
-    if type(result) is DeleteRangeResponse:
-        return sum(map(_pair_size, result.prev_kvs))
-    if type(result) is Rejection and result.outcome_unknown:
-        # This replaces a response that was dropped as too large. It must raise the floor as that response would.
-        return RESPONSE_BYTES_MAX
-    return 0
-
-
-def _operation_size(operation: ResponseOp) -> int:
-    match operation.WhichOneof("response"):
-        case "response_range":
-            return sum(_pair_size(kv) for kv in operation.response_range.kvs) + ITEM_BYTES
-        case "response_put":
-            return logical_size(operation.response_put) + ITEM_BYTES
-        case "response_delete_range":
-            return logical_size(operation.response_delete_range) + ITEM_BYTES
-        case "response_txn":
-            return logical_size(operation.response_txn) + ITEM_BYTES
-        case other:
-            raise AssertionError(f"unknown response type in a transaction: {other}")
-
-
-def _pair_size(kv: KeyValue) -> int:
-    return len(kv.key) + len(kv.value) + ITEM_BYTES
-
-
-def encode_result(result: CommandResult) -> tuple[str, int, bytes]:
-    """Encode a result as the (kind, number, body) columns of the response cache. `kind` says what the others hold."""
-    match result:
-        case Message():
-            return _MESSAGE_KINDS[type(result)], result.header.revision, result.SerializeToString(deterministic=True)
-        case LeasesExpired():
-            return "leases_expired", 0, ExpireLeases(ids=result.lease_ids).SerializeToString()
-        case SessionOpened():
-            return "session_opened", result.session, b""
-        case SessionsExpired():
-            return "sessions_expired", result.count, b""
-        case MemberPublished():
-            return "member_published", result.node_id, b""
-        case Rejection():
-            return f"{_REJECTION_KIND} {result.code.name}", int(result.outcome_unknown), result.message.encode()
-
-
-def decode_result(kind: str, number: int, body: bytes) -> CommandResult:
-    """Decode the output of `encode_result`."""
-    match kind.split():
-        case [name] if name in _MESSAGE_TYPES:
-            message: CommandResult = _MESSAGE_TYPES[name].FromString(body)
-            return message
-        case ["leases_expired"]:
-            return LeasesExpired(tuple(ExpireLeases.FromString(body).ids))
-        case ["session_opened"]:
-            return SessionOpened(number)
-        case ["sessions_expired"]:
-            return SessionsExpired(number)
-        case ["member_published"]:
-            return MemberPublished(number)
-        case [name, code] if name == _REJECTION_KIND:
-            return Rejection(Code[code], body.decode(), outcome_unknown=bool(number))
-        case _:
-            raise AssertionError(f"cached response has unknown kind {kind!r}")
-
-
-_Span = tuple[int, int, int]
-"""(sequence, revision, length): put `sequence + n` got `revision + n`, for n below `length`."""
-
-
-class PutRevisions:
-    """A run-length encoded map from the sequence numbers of puts to their revisions.
-
-    Puts that are sent together get consecutive sequence numbers and revisions, so they need only one span.
-    """
-
-    __slots__ = ("_spans",)
-
-    def __init__(self) -> None:
-        self._spans: list[_Span] = []
-
-    def add(self, sequence: int, revision: int, length: int = 1) -> None:
-        """Record `length` consecutive puts, none of which is recorded yet."""
-        spans = self._spans
-        index = len(spans) if spans and spans[-1][0] < sequence else bisect_right(spans, (sequence,))
-        if index:
-            first_sequence, first_revision, count = spans[index - 1]
-            if first_sequence + count == sequence and first_revision + count == revision:
-                spans[index - 1] = (first_sequence, first_revision, count + length)
-                return
-        spans.insert(index, (sequence, revision, length))
-
-    def get(self, sequence: int) -> int | None:
-        """Return the revision of a put, or None if it is not recorded."""
-        index = bisect_right(self._spans, (sequence + 1,)) - 1
-        if index < 0:
-            return None
-        first, revision, length = self._spans[index]
-        return revision + sequence - first if sequence < first + length else None
-
-    def discard_through(self, floor: int) -> None:
-        """Discard the puts with sequence numbers up to and including `floor`."""
-        spans = self._spans
-        count = 0
-        for sequence, revision, length in spans:
-            overlap = floor + 1 - sequence
-            if overlap <= 0:
-                break
-            if overlap < length:
-                spans[count] = (sequence + overlap, revision + overlap, length - overlap)
-                break
-            count += 1
-        del spans[:count]
-
-    def pack(self) -> bytes:
-        """Encode each span as three little-endian 64-bit integers."""
-        return struct.pack(f"<{3 * len(self._spans)}Q", *chain.from_iterable(self._spans))
-
-    @classmethod
-    def unpack(cls, packed: bytes) -> Self:
-        """Decode the output of `pack`."""
-        numbers = iter(struct.unpack(f"<{len(packed) // 8}Q", packed))
-        puts = cls()
-        puts._spans = list(zip(numbers, numbers, numbers, strict=True))
-        return puts
 
 
 @dataclass(slots=True)

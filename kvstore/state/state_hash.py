@@ -14,7 +14,7 @@ import struct
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, repeat
 
-from kvstore.state.work import BYTES_PER_UNIT, Work
+from kvstore.state.resumable import BYTES_PER_UNIT, Work
 
 HASH_VERSION = 1
 RESTART_INTERVAL_SLOTS = 1_000_000

@@ -31,11 +31,21 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
+from kvstore.state.alarms import Alarms
 from kvstore.state.apply import Executor
 from kvstore.state.auth import Auth
-from kvstore.state.budget import Budget
-from kvstore.state.checksums import CONFIGURATIONS
-from kvstore.state.cluster import Alarms, Members, MemberSet
+from kvstore.state.cost_budget import Budget
+from kvstore.state.database.connection import INCREMENTAL_VACUUM
+from kvstore.state.database.migration import migrate
+from kvstore.state.database.schema import (
+    FORMAT_VERSION,
+    Progress,
+    installed_end,
+    prepare,
+    read_progress,
+    write_progress,
+)
+from kvstore.state.database.tables import CONFIGURATIONS
 from kvstore.state.errors import (
     KeyNotProvided,
     StateCorrupt,
@@ -45,28 +55,21 @@ from kvstore.state.errors import (
     translate_error,
     translate_open_error,
 )
-from kvstore.state.history import ChangeReader, GarbageCollector, KvHash
-from kvstore.state.index import KeyIndex
 from kvstore.state.leases import Lease, LeaseTable
-from kvstore.state.migration import migrate
-from kvstore.state.ranges import RangeScan
+from kvstore.state.limits import LIMITS_VERSION, Limits
+from kvstore.state.members import Members, MemberSet
+from kvstore.state.mvcc.garbage_collection import GarbageCollector
+from kvstore.state.mvcc.history_scans import ChangeReader, KvHash
+from kvstore.state.mvcc.history_table import Change, RowTable
+from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.mvcc.keyspace import Pin, Revisions
+from kvstore.state.mvcc.ranges import RangeScan
 from kvstore.state.results import Result
-from kvstore.state.revisions import Pin, Revisions
-from kvstore.state.rows import Change, RowTable
-from kvstore.state.schema import (
-    FORMAT_VERSION,
-    INCREMENTAL_VACUUM,
-    Progress,
-    installed_end,
-    prepare,
-    read_progress,
-    write_progress,
-)
+from kvstore.state.resumable import Work, finish
 from kvstore.state.sessions import Sessions
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION, StateHash
 from kvstore.state.txn import execute_txn, plan_txn, txn_is_readonly
-from kvstore.state.validation import LIMITS_VERSION, Limits, check_range, check_txn, parse_txn
-from kvstore.state.work import Work, finish
+from kvstore.state.validation import check_range, check_txn, parse_txn
 from kvstore.timing import StageTimers
 
 _PARSED_BYTES_MAX = 2048  # a smaller response is cheaper to parse than to send in parts

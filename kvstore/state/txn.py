@@ -6,7 +6,7 @@ needs no rollback. Ranges see the transaction's earlier writes, and all writes s
 
 A `RowHeader` holds the revisions, version and lease of one change of a key, and a *record* is its encoded `KeyValue`.
 Garbage collection spares a *pinned* revision. Functions that return `Work` yield their cost in work units, so that the
-caller can pause them (see `kvstore.state.work`).
+caller can pause them (see `kvstore.state.resumable`).
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -26,15 +26,16 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
-from kvstore.state.budget import Budget
+from kvstore.state.cost_budget import Budget
 from kvstore.state.errors import Compacted, KeyNotFound, LeaseNotFound
-from kvstore.state.ranges import RangeScan
-from kvstore.state.records import as_field_3, encode_txn_response
+from kvstore.state.limits import ITEM_BYTES, SMALL_BYTES
+from kvstore.state.mvcc.encoding import as_field_3, encode_txn_response
+from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
+from kvstore.state.mvcc.keyspace import BULK_ROWS_MIN, Revisions
+from kvstore.state.mvcc.ranges import RangeScan
 from kvstore.state.results import EncodedTxnResponse
-from kvstore.state.revisions import BULK_ROWS_MIN, Revisions
-from kvstore.state.rows import ROW_HEADER, RowHeader, make_header
-from kvstore.state.validation import ITEM_BYTES, SMALL_BYTES, Interval, Operation, ParsedTxn, interval
-from kvstore.state.work import BYTES_PER_UNIT, Work
+from kvstore.state.resumable import BYTES_PER_UNIT, Work
+from kvstore.state.validation import Interval, Operation, ParsedTxn, interval
 
 _COMPARED_KEYS_PER_STEP = 256
 _PUTS_PER_STEP = 128

@@ -11,7 +11,7 @@ applied only once.
 from collections.abc import Iterable
 from dataclasses import dataclass
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from google.protobuf.message import Message
 from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
@@ -28,75 +28,16 @@ from kvstore.state.errors import (
     TooManyOperations,
     ValueProvided,
 )
-
-LIMITS_VERSION: Final = 1
-"""Version of the limits below, and of how `kvstore.state.budget` measures a command (a request in the log) against
-them. The leader records it in every batch that it proposes.
-"""
-
-READ_KEYS_MAX: Final = 100_000
-"""Keys that one command may read. A key that is only counted or skipped costs a fraction."""
-
-READ_BYTES_MAX: Final = 64 << 20
-"""Bytes of keys and values that one command may read, whether or not it returns them."""
-
-RESPONSE_BYTES_MAX: Final = 16 << 20
-"""Logical size of one command's response: its keys and values, plus `ITEM_BYTES` per pair and per operation."""
-
-ITEM_BYTES: Final = 32
-
-TXN_TOTAL_MAX: Final = 40_000
-"""Compares and operations in one transaction, counting all branches and nested transactions."""
-
-SMALL_BYTES: Final = 64 << 10
-"""Reads and responses up to this size are exempt from the limits that concurrent commands share."""
-
-CACHED_BYTES_MAX: Final = 256 << 20
-"""Logical size of the responses cached by all sessions, beyond which a large response evicts the oldest ones."""
-
-BUFFER_BYTES_MAX: Final = 8 << 20
-"""Size at which a buffer that grows while a log entry is applied is flushed to SQLite."""
-
-RANGE_BYTES_MAX: Final = 256 << 20
-"""Logical size of the response to a Range outside a transaction. Such reads are local and never enter the log."""
-
-REQUEST_BYTES_MAX: Final = 3 * 512 * 1024
-"""The default of `--max-request-bytes`."""
-
-TXN_OPERATIONS_MAX: Final = 128
-"""The default of `--max-txn-ops`."""
+from kvstore.state.limits import (
+    REQUEST_BYTES_MAX,
+    TXN_TOTAL_MAX,
+    Limits,
+)
 
 _SORT_ORDERS = tuple(RangeRequest.SortOrder.values())
 _SORT_TARGETS = tuple(RangeRequest.SortTarget.values())
 _COMPARE_RESULTS = tuple(Compare.CompareResult.values())
 _COMPARE_TARGETS = tuple(Compare.CompareTarget.values())
-
-
-@dataclass(frozen=True, slots=True)
-class Limits:
-    """Limits that affect the results of commands, and so must be equal on all replicas. The database records them."""
-
-    txn_operations_max: int = TXN_OPERATIONS_MAX
-    """Operations per branch. A nested transaction gets what its parent leaves unused, as in etcd."""
-
-    txn_depth_max: int = 16
-    """Nesting depth, kept far below protobuf's limit of 100 levels. A request that parsed at the API but not inside a
-    `CommandBatch` would stop every replica permanently.
-    """
-
-    sessions_max: int = 10_000
-    """Open sessions. Opening another evicts the least recently used one."""
-
-    responses_per_session_max: int = 4096
-    """Cached responses per session, and thus the number of requests that a client may have in flight."""
-
-    response_bytes_per_session_max: int = 4 * 1024 * 1024
-    """Logical size of a session's cached responses. The newest response is cached regardless of its size."""
-
-    def __post_init__(self) -> None:
-        assert min(self.txn_operations_max, self.sessions_max, self.responses_per_session_max) >= 1, self
-        assert 1 <= self.txn_depth_max <= 24, self  # a transaction takes up to four of protobuf's 100 levels
-        assert self.response_bytes_per_session_max >= 0, self
 
 
 class Interval(NamedTuple):

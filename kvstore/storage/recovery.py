@@ -33,13 +33,7 @@ from kvstore.storage.errors import (
 from kvstore.storage.high_water import HighWaterFile, HighWaterMark, read_mark
 from kvstore.storage.index import LogIndex
 from kvstore.storage.interface import STORAGE_ID_BYTES, STORAGE_ID_TIME_BYTES, Identity, ReplacedLog
-from kvstore.storage.meta import (
-    Meta,
-    read_meta,
-    write_anchor,
-    write_identity,
-    write_replaced_log,
-)
+from kvstore.storage.meta import Meta, read_meta, write_anchor, write_identity, write_replaced_log
 from kvstore.storage.records import RECOVERY_DONE, Anchor, Row, initial_anchor, verify_row
 from kvstore.storage.schema import translate_errors
 

@@ -20,14 +20,7 @@ from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import Configuration, NodeId, Slot, acceptor_id
 from kvstore.storage import schema
 from kvstore.storage.directory import DataDirectory
-from kvstore.storage.errors import (
-    DiskFull,
-    LogIntegrityError,
-    LogWriteFailed,
-    StorageError,
-    WrongNode,
-    WrongReadMode,
-)
+from kvstore.storage.errors import DiskFull, LogIntegrityError, LogWriteFailed, StorageError, WrongNode, WrongReadMode
 from kvstore.storage.high_water import HighWaterFile, read_mark
 from kvstore.storage.index import LogIndex
 from kvstore.storage.interface import ClusterInfo, Identity, LogStats, RecoveredLog, ReplacedLog, validate_cluster_info

@@ -16,8 +16,8 @@ from kvstore.api.base import Deadlines
 from kvstore.api.concurrency import _watch_events
 from kvstore.api.kv import KvService
 from kvstore.api.watch import WatchService
-from kvstore.state import ranges
-from kvstore.state.work import BYTES_PER_UNIT
+from kvstore.state.mvcc import ranges
+from kvstore.state.resumable import BYTES_PER_UNIT
 from tests.api.fake_replica import FakeReplica
 from tests.api.session_client import session_client
 from tests.state.helpers import entry, get, put, txn

@@ -15,7 +15,7 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Context, NodeLimits
 from kvstore.api.kv import KvService
 from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
-from kvstore.state.validation import REQUEST_BYTES_MAX
+from kvstore.state.limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header
 from tests.state.helpers import compact, delete, get, put, txn
 

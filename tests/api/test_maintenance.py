@@ -29,7 +29,7 @@ from kvstore.api import ApiError, Context, etcd_methods
 from kvstore.api.cluster import ClusterService
 from kvstore.api.maintenance import MaintenanceService
 from kvstore.state import Store, open_state
-from kvstore.state.work import finish
+from kvstore.state.resumable import finish
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header, members
 from tests.state.helpers import batch, compact, entry, put
 

@@ -15,7 +15,7 @@ from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
 from kvstore.api.session import PUT_BATCH_MAX, READ_BYTES_MAX, REQUESTS_MAX, SessionService
-from kvstore.state.validation import REQUEST_BYTES_MAX
+from kvstore.state.limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import FakeReplica, header
 from tests.api.session_client import SessionClient, session_client
 from tests.state.helpers import delete, get, put, txn

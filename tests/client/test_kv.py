@@ -1,17 +1,7 @@
 """Key-value semantics of both clients against kvstore, and of the asyncio client against etcd."""
 
 import pytest
-from kvclient import (
-    Compare,
-    Delete,
-    DeleteResult,
-    Get,
-    KeyValue,
-    Put,
-    PutResult,
-    RangeResult,
-    TxnResult,
-)
+from kvclient import Compare, Delete, DeleteResult, Get, KeyValue, Put, PutResult, RangeResult, TxnResult
 
 
 def kv(key: bytes, value: bytes, created: int, modified: int | None = None, version: int = 1) -> KeyValue:

@@ -30,8 +30,8 @@ from kvstore.server.server import Server
 from kvstore.snapshot.create import compute_digest, copy_state
 from kvstore.snapshot.install import SnapshotFetcher
 from kvstore.state import Store, open_state
+from kvstore.state.database.schema import check_format
 from kvstore.state.errors import StateCorrupt, StateUnusable
-from kvstore.state.schema import check_format
 from kvstore.transport.snapshots import SnapshotDestination, SnapshotHeader
 from tests.state.helpers import delete, get, run, verify
 from tests.waiting import WAIT_S

@@ -15,7 +15,7 @@ from kvproto import paxos_pb2 as pb
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
-from kvstore.state.validation import REQUEST_BYTES_MAX
+from kvstore.state.limits import REQUEST_BYTES_MAX
 from kvstore.transport.handshake import PROTOCOL_VERSION
 from tests.e2e.clusters import call, get_value, read_log, wait_converged
 from tests.state.helpers import get, put, txn

@@ -16,7 +16,7 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmRequest
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.replica.corruption import CHECK_INTERVAL_SLOTS
-from kvstore.state.schema import read_progress, write_progress
+from kvstore.state.database.schema import read_progress, write_progress
 from tests.e2e.clusters import (
     KEY_COUNT,
     connect,

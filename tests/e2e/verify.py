@@ -16,7 +16,7 @@ from kvstore.devcluster.cluster import LocalCluster
 from kvstore.devcluster.state import wait_until
 from kvstore.paxos.types import NodeId, Payload, Slot, Value
 from kvstore.state import Store, open_state
-from kvstore.state.schema import read_progress
+from kvstore.state.database.schema import read_progress
 from kvstore.storage import SqliteAcceptorLog
 from tests.e2e.clusters import call, connect, retry, status_of, wait_converged
 from tests.e2e.load import Outcome, Write

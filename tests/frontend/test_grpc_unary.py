@@ -21,7 +21,7 @@ from kvstore.api import ApiError, Method, Policy
 from kvstore.frontend import MESSAGE_BYTES_MAX, Frontend
 from kvstore.net.http2.frames import ACK, PING, frame
 from kvstore.sim.workloads.actions import expand_entries
-from kvstore.state.validation import REQUEST_BYTES_MAX
+from kvstore.state.limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import header
 from tests.frontend.helpers import HTTP2_HANDSHAKE, Server, assert_serving, connect, rpc_error, serve
 from tests.state.helpers import delete, get, put, txn

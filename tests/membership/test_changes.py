@@ -26,9 +26,9 @@ from kvstore.paxos.messages import Accept, Decided
 from kvstore.paxos.types import LATEST_CLUSTER_VERSION, NODE_NUMBER_MAX, Configuration, Noop, Slot
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.reconfiguration import PROMOTION_LAG_SLOTS_MAX
+from kvstore.state.database.schema import FORMAT_VERSION
+from kvstore.state.limits import LIMITS_VERSION
 from kvstore.state.results import Rejection
-from kvstore.state.schema import FORMAT_VERSION
-from kvstore.state.validation import LIMITS_VERSION
 from tests.membership.cluster import Cluster
 
 

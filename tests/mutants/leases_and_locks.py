@@ -12,7 +12,7 @@ from kvstore.api.concurrency import WaitQueues
 from kvstore.replica.lease_expiry import LeaseTimers
 from kvstore.replica.leases import LeaseManager, LeaseRequests
 from kvstore.state.apply import Executor
-from kvstore.state.index import KeyIndex
+from kvstore.state.mvcc.key_index import KeyIndex
 from tests.mutants.mutant import Edit, Mutant
 
 MUTANTS: Final = (

@@ -18,10 +18,10 @@ from kvstore.replica.router import Router
 from kvstore.replica.writes import Proposals, RequestQueue, WritePipeline, coalesce_puts
 from kvstore.state import txn
 from kvstore.state.apply import Executor
-from kvstore.state.budget import Budget
-from kvstore.state.index import KeyIndex
-from kvstore.state.revisions import Revisions
-from kvstore.state.rows import RowTable
+from kvstore.state.cost_budget import Budget
+from kvstore.state.mvcc.history_table import RowTable
+from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.mvcc.keyspace import Revisions
 from kvstore.state.sessions import Sessions
 from kvstore.state.state_hash import StateHash
 from kvstore.state.store import Store
@@ -48,12 +48,12 @@ MUTANTS: Final = (
     Mutant(
         "commits a suspended slot to SQLite",
         Edit(Store.commit, "if self.is_applying:", "if False:"),
-        test="tests/state/test_work.py::test_a_half_applied_command_is_never_committed",
+        test="tests/state/test_resumable.py::test_a_half_applied_command_is_never_committed",
     ),
     Mutant(
         "reads the writes of a suspended command",
         Edit(Store._scan, "at=self.revision", "at=None"),
-        test="tests/state/test_work.py::test_readers_never_see_a_half_applied_command[delete]",
+        test="tests/state/test_resumable.py::test_readers_never_see_a_half_applied_command[delete]",
     ),
     Mutant(
         "delays renewals while a slot is suspended",
@@ -269,35 +269,35 @@ MUTANTS: Final = (
     Mutant(
         "counts the current keys at an older revision",
         Edit(KeyIndex.count_before, "count - added", "count"),
-        test="tests/state/test_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
+        test="tests/state/test_key_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
     ),
     Mutant(
         "omits keys deleted since an older revision",
         Edit(Revisions.page, "self.index.last_tombstone_row >= rows_end", "False"),
-        test="tests/state/test_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
+        test="tests/state/test_key_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
     ),
     Mutant(
         "keeps writing after a failed read made SQLite roll back",
         Edit(Store._fail, "if not isinstance(failure, StateCorrupt):", "if False:"),
-        test="tests/state/test_index.py::test_nothing_is_committed_after_a_read_finds_the_disk_full",
+        test="tests/state/test_key_index.py::test_nothing_is_committed_after_a_read_finds_the_disk_full",
     ),
     Mutant(
         "loads an index that lacks rows",
         # Skips the check that every row's key and revisions were read.
         Edit(RowTable.all_headers, "(count, last) != (expected, self.end - 1)", "False"),
-        test="tests/state/test_index.py::test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key",
+        test="tests/state/test_key_index.py::test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key",
     ),
     Mutant(
         "enforces limits on a batch from before they existed",
         # Version 0 marks a batch logged by a release that had no limits on the work of a command.
         Edit(Store._select_limits, "enforced=version > 0", "enforced=True"),
-        test="tests/state/test_budget.py::test_batch_from_before_the_limits_keeps_its_writes",
+        test="tests/state/test_cost_budget.py::test_batch_from_before_the_limits_keeps_its_writes",
     ),
     Mutant(
         "charges for tombstones that await garbage collection",
         # A tombstone has version 0. Counting compacted ones as work would make replicas differ.
         Edit(Budget._charge_index, "version or revision >= compacted", "True"),
-        test="tests/state/test_budget.py::test_compacted_tombstones_are_neither_charged_nor_rescanned",
+        test="tests/state/test_cost_budget.py::test_compacted_tombstones_are_neither_charged_nor_rescanned",
     ),
     Mutant(
         "gives a delete and the next write the same revision",

@@ -12,8 +12,8 @@ from typing import Final
 
 from kvstore.api.base import Service
 from kvstore.api.session import SessionService
+from kvstore.state.mvcc.keyspace import Revisions
 from kvstore.state.restore import finish_restore
-from kvstore.state.revisions import Revisions
 from tests.mutants.mutant import Edit, Mutant
 
 _OWNERSHIP: Final = "tests/api/test_session_ownership.py"

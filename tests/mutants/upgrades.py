@@ -10,8 +10,8 @@ from typing import Final
 
 from kvstore.api.base import Service
 from kvstore.api.batch import BatchService
+from kvstore.state.alarms import Alarms
 from kvstore.state.apply import Executor
-from kvstore.state.cluster import Alarms
 from tests.mutants.mutant import Edit, Mutant
 
 _SCENARIO: Final = "tests/sim/test_scenarios.py::test_entry_carries_the_rules_under_which_every_replica_applies_it"

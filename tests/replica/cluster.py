@@ -50,8 +50,8 @@ from kvstore.sim.engine.process import Process
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.workloads.actions import expand_entries
+from kvstore.state.limits import Limits
 from kvstore.state.results import Result
-from kvstore.state.validation import Limits
 from kvstore.storage.memory_log import MemoryAcceptorLog
 
 RETRY_S = 0.3

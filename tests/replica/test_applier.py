@@ -25,7 +25,7 @@ NOT_FOUND = -1  # the TTL of an unknown lease
 @pytest.fixture(autouse=True)
 def one_key_per_step(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make deleting a few keys take as many iterations as deleting very many does."""
-    monkeypatch.setattr("kvstore.state.revisions._PAGE_ROWS", 1)
+    monkeypatch.setattr("kvstore.state.mvcc.keyspace._PAGE_ROWS", 1)
 
 
 def slow_cluster() -> tuple[Cluster, Member, Member]:

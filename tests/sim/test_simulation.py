@@ -13,8 +13,8 @@ import pytest
 
 from kvstore.paxos.types import NodeId, PaxosConfig
 from kvstore.sim import FaultKind, Report, Simulation, SimulationConfig
+from kvstore.state.resumable import finish
 from kvstore.state.store import Store
-from kvstore.state.work import finish
 
 _SEEDS = 40
 _TEN_SEEDS = pytest.mark.parametrize(

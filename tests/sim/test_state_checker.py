@@ -21,11 +21,14 @@ from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker
 from kvstore.sim.checkers.state import SessionModel, StateChecker
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.model import Put, Range
-from kvstore.state.checksums import RESPONSES, SESSIONS
+from kvstore.state.database.tables import RESPONSES, SESSIONS
 from kvstore.state.errors import ResponseEvicted, SessionExpired
+from kvstore.state.limits import Limits
 from kvstore.state.results import Rejection, Result, SessionOpened, SessionsExpired
-from kvstore.state.validation import Limits
-from tests.sim.helpers import send, start_world, wait, wait_for_election
+from tests.sim.helpers import send
+from tests.sim.helpers import start_world
+from tests.sim.helpers import wait
+from tests.sim.helpers import wait_for_election
 
 NODE_1, NODE_2, NODE_3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
 LIMITS = Limits(sessions_max=2, responses_per_session_max=2, response_bytes_per_session_max=100)

@@ -18,7 +18,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.state import LeasesExpired, Limits, Rejection, Store
-from kvstore.state.verification import Verification
+from kvstore.state.database.verification import Verification
 
 _ENTRY_FIELDS = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}
 _OPERATION_FIELDS = {field.message_type: field.name for field in RequestOp.DESCRIPTOR.fields}

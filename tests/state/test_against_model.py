@@ -21,8 +21,9 @@ from kvproto.etcd.rpc_pb2 import (
     TxnRequest,
 )
 
-from kvstore.state import Store, index, revisions, rows, txn_is_readonly
+from kvstore.state import Store, txn_is_readonly
 from kvstore.state.errors import RequestRejected
+from kvstore.state.mvcc import history_table, key_index, keyspace
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -159,15 +160,15 @@ def test_results_match_model(requests, commit_flags):
 def test_results_match_model_with_tiny_buffers_and_concurrent_gc(requests, commit_flags, gc_rows):
     with pytest.MonkeyPatch.context() as patch:
         # Shrink every buffer, cache and threshold, so that a few requests reach the code for large data.
-        patch.setattr(rows, "_PENDING_BYTES_MAX", 3000)
-        patch.setattr(revisions, "_PAGE_ROWS", 1)
-        patch.setattr(rows, "_RECORD_CACHE_BYTES", 0)
-        patch.setattr(rows, "_HEADER_CACHE_BYTES", 0)
-        patch.setattr(index, "_JOURNAL_BYTES_MAX", 500)
-        patch.setattr(index, "_PAGE_KEY_BYTES", 2)
-        patch.setattr(revisions, "MILESTONE_EVERY", 2)
+        patch.setattr(history_table, "_PENDING_BYTES_MAX", 3000)
+        patch.setattr(keyspace, "_PAGE_ROWS", 1)
+        patch.setattr(history_table, "_RECORD_CACHE_BYTES", 0)
+        patch.setattr(history_table, "_HEADER_CACHE_BYTES", 0)
+        patch.setattr(key_index, "_JOURNAL_BYTES_MAX", 500)
+        patch.setattr(key_index, "_PAGE_KEY_BYTES", 2)
+        patch.setattr(keyspace, "MILESTONE_EVERY", 2)
         patch.setattr("kvstore.state.txn.BULK_ROWS_MIN", 1)
-        patch.setattr(revisions, "BULK_ROWS_MIN", 1)
+        patch.setattr(keyspace, "BULK_ROWS_MIN", 1)
         store, model, slots = run_on_both(
             requests, commit_flags, after_commit=lambda store: store.collect_garbage(rows_max=gc_rows)
         )

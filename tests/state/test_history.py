@@ -12,9 +12,9 @@ import pytest
 from kvproto.etcd.rpc_pb2 import CompactionResponse, KeyValue, ResponseHeader
 
 from kvstore.state import Store, open_state
+from kvstore.state.database.connection import PAGE_BYTES
 from kvstore.state.errors import Compacted, RequestRejected
-from kvstore.state.schema import PAGE_BYTES
-from kvstore.state.work import finish
+from kvstore.state.resumable import finish
 from tests.state.helpers import (
     apply_batches,
     batch,

@@ -63,7 +63,7 @@ def test_key_is_attached_to_lease_of_latest_put(store):
 
 
 def test_revoke_deletes_keys_in_order_in_one_revision(store, monkeypatch):
-    monkeypatch.setattr("kvstore.state.revisions._PAGE_ROWS", 2)
+    monkeypatch.setattr("kvstore.state.mvcc.keyspace._PAGE_ROWS", 2)
     run(store, grant(7))
     for key in (b"c", b"a", b"e", b"b", b"d"):
         run(store, put(key, lease=7))

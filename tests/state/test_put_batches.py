@@ -17,8 +17,8 @@ from kvproto.command_pb2 import Entry, OpenSession, PutBatch
 from kvproto.status import Code
 
 from kvstore.state import Limits, PutBatchResult, Rejection, Store
-from kvstore.state.schema import Progress, read_progress
-from kvstore.state.sessions import PutRevisions
+from kvstore.state.database.schema import Progress, read_progress
+from kvstore.state.response_cache import PutRevisions
 from tests.state.helpers import apply_batches, batch, dump, entry, get, grant, new_store, put, run, run_all, txn
 
 LIMITS = Limits(sessions_max=2, responses_per_session_max=5, response_bytes_per_session_max=100)

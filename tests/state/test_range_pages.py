@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
-from kvstore.state import index, ranges, revisions
+from kvstore.state.mvcc import key_index, keyspace, ranges
 from tests.state.helpers import delete, get, interleave, new_store, put, run
 
 KEYS = [b"%c" % letter for letter in b"abcdefgh"]
@@ -32,8 +32,8 @@ requests = st.builds(
 def small_pages():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ranges, "_PAGE_ROWS", 2)
-        patch.setattr(revisions, "_PAGE_ROWS", 3)
-        patch.setattr(index, "_JOURNAL_BYTES_MAX", 500)  # the index's list of recently created and deleted keys
+        patch.setattr(keyspace, "_PAGE_ROWS", 3)
+        patch.setattr(key_index, "_JOURNAL_BYTES_MAX", 500)  # the index's list of recently created and deleted keys
         patch.setattr(ranges, "_PAGE_BYTES", 4)
         yield
 

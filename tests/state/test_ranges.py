@@ -3,8 +3,8 @@
 import pytest
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
-from kvstore.state import revisions, rows
 from kvstore.state.errors import Compacted, FutureRevision, InvalidSortOption, KeyNotProvided, RequestRejected
+from kvstore.state.mvcc import history_table, keyspace
 from tests.state.helpers import apply_batches, batch, compact, delete, entry, get, new_store, put, run, run_all, txn
 
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -135,10 +135,10 @@ def test_malformed_range_is_rejected(store, request_, error):
     assert isinstance(caught.value, RequestRejected)
 
 
-@pytest.mark.parametrize("every", [2, 3, revisions.MILESTONE_EVERY])
+@pytest.mark.parametrize("every", [2, 3, keyspace.MILESTONE_EVERY])
 def test_long_history_is_readable_at_every_revision(monkeypatch, every):
     """Every n-th change of a key is a milestone, as in a skip list. Jumping to one must never skip too far."""
-    monkeypatch.setattr(revisions, "MILESTONE_EVERY", every)
+    monkeypatch.setattr(keyspace, "MILESTONE_EVERY", every)
     store = new_store()
     expected = {1: None}
     changes = []
@@ -162,7 +162,7 @@ def test_milestones_shorten_historical_lookup():
 
 
 def test_value_cache_is_bounded_and_never_stale(monkeypatch):
-    monkeypatch.setattr(rows, "_RECORD_CACHE_BYTES", 5000)
+    monkeypatch.setattr(history_table, "_RECORD_CACHE_BYTES", 5000)
     store = new_store()
     keys = [b"k%d" % number for number in range(20)]
     apply_batches(store, batch(*(entry(put(key, key * 200)) for key in keys)))

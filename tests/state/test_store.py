@@ -13,9 +13,10 @@ import sqlite_utils
 from kvproto.command_pb2 import OpenSession, PublishMember
 
 from kvstore.state import Limits, MemberPublished, Store, open_state
-from kvstore.state.checksums import META
+from kvstore.state.database.connection import PAGE_BYTES
+from kvstore.state.database.schema import FORMAT_VERSION, read_progress, write_progress
+from kvstore.state.database.tables import META
 from kvstore.state.errors import StateFailed, StateFormatError, StateFull
-from kvstore.state.schema import FORMAT_VERSION, PAGE_BYTES, read_progress, write_progress
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION, RESTART_INTERVAL_SLOTS
 from tests.state.helpers import (
     apply_batches,

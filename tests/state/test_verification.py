@@ -10,9 +10,9 @@ from kvproto.etcd.rpc_pb2 import AlarmRequest
 
 from kvstore.integrity import check_pages
 from kvstore.state import Store, open_state
+from kvstore.state.database.connection import PAGE_BYTES
+from kvstore.state.database.verification import find_page_error
 from kvstore.state.errors import StateCorrupt
-from kvstore.state.schema import PAGE_BYTES
-from kvstore.state.verification import find_page_error
 from tests.state.helpers import (
     collect_garbage,
     compact,

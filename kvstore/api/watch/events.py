@@ -15,8 +15,8 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from kvstore.api.backend import StateBackend
-from kvstore.state.records import as_field_3, varint
-from kvstore.state.rows import Change
+from kvstore.state.mvcc.encoding import as_field_3, varint
+from kvstore.state.mvcc.history_table import Change
 from kvstore.state.validation import Interval
 
 _EVENTS_TAG: Final = b"\x5a"  # WatchResponse.events

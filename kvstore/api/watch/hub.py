@@ -35,11 +35,11 @@ from kvstore.api.watch.events import HistoryCache, PartialRevision, Selection, W
 from kvstore.api.watch.intervals import IntervalTree
 from kvstore.state import Store
 from kvstore.state.errors import Compacted
+from kvstore.state.mvcc.history_table import Change
+from kvstore.state.mvcc.keyspace import Pin
 from kvstore.state.permissions import KeySet
-from kvstore.state.revisions import Pin
-from kvstore.state.rows import Change
+from kvstore.state.resumable import BYTES_PER_UNIT
 from kvstore.state.validation import interval
-from kvstore.state.work import BYTES_PER_UNIT
 
 _EVENT_OVERHEAD_BYTES: Final = 500  # approximate memory of an event without its key and value
 _BYTES_PER_RESPONSE: Final = 16 << 10  # assembling this much counts as one more response

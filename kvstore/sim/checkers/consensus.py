@@ -15,13 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
-from kvstore.paxos.durability import (
-    AcceptRecord,
-    EffectiveConfiguration,
-    LearnRecord,
-    PromiseRecord,
-    Write,
-)
+from kvstore.paxos.durability import AcceptRecord, EffectiveConfiguration, LearnRecord, PromiseRecord, Write
 from kvstore.paxos.effects import DecidedValue, ReadReady
 from kvstore.paxos.messages import (
     Accept,

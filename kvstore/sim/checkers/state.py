@@ -21,9 +21,9 @@ from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import ClockReadings, LeaseChecker
 from kvstore.sim.workloads.actions import expand_entries, expand_results
+from kvstore.state.limits import Limits
+from kvstore.state.response_cache import encode_result, logical_size
 from kvstore.state.results import CommandResult, Rejection, Result, SessionOpened, SessionsExpired
-from kvstore.state.sessions import encode_result, logical_size
-from kvstore.state.validation import Limits
 
 _EncodedResponse = tuple[str, int, bytes]
 

@@ -10,11 +10,11 @@ from kvstore.paxos.durability import DurableState
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.types import PaxosConfig, ProposalId, ReadId, Value
 from kvstore.sim.engine.state_file import StateFile
-from kvstore.state.cluster import MemberSet
+from kvstore.state.limits import Limits
+from kvstore.state.members import MemberSet
 from kvstore.state.results import Result
+from kvstore.state.resumable import Work
 from kvstore.state.store import Store
-from kvstore.state.validation import Limits
-from kvstore.state.work import Work
 
 
 class InstrumentedPaxos(Paxos):

@@ -10,9 +10,9 @@ The tables `sessions` and `answers` hold the clients and cached responses by whi
 import sqlite3
 from random import Random
 
-from kvstore.state.schema import mark_installed
+from kvstore.state.database.schema import mark_installed
+from kvstore.state.limits import Limits
 from kvstore.state.store import Store
-from kvstore.state.validation import Limits
 
 _CHECKPOINTS_MAX = 2
 

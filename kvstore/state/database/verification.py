@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from kvstore.state.auth import read_auth_rows
-from kvstore.state.checksums import CHECKSUMMED_TABLES, RESPONSES, ChecksummedTable, row_checksum
+from kvstore.state.database.schema import read_progress
+from kvstore.state.database.tables import CHECKSUMMED_TABLES, RESPONSES, ChecksummedTable, row_checksum
 from kvstore.state.errors import StateCorrupt
-from kvstore.state.rows import check_rows
-from kvstore.state.schema import read_progress
+from kvstore.state.mvcc.history_table import check_rows
 
 
 @dataclass(frozen=True, slots=True)

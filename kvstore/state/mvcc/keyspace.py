@@ -6,7 +6,7 @@ only the keys that have changed since, by following their rows' links backwards.
 revision is converted to a bound on row ids, called `rows_end`, by bisection.
 
 A *write transaction* consists of the writes between two calls of `end_write`. They share one new revision. Methods that
-return `Work` yield their cost, so that the caller can pause them (see `kvstore.state.work`).
+return `Work` yield their cost, so that the caller can pause them (see `kvstore.state.resumable`).
 
 A *record* is a row's encoded `KeyValue`. Every 64th row of a key is a *milestone*, which later rows link to as in a
 skip list; `ordinal` counts the rows since the last one. The *state hash* is a running digest of all changes, which
@@ -21,13 +21,13 @@ from weakref import WeakSet
 from kvproto.etcd.rpc_pb2 import KeyValue
 
 from kvstore.state.errors import Compacted, FutureRevision, StateCorrupt
-from kvstore.state.index import KeyIndex
 from kvstore.state.leases import LeaseTable
-from kvstore.state.records import encode_record, encode_tombstones, value_of
-from kvstore.state.rows import MILESTONE_EVERY, ROW_HEADER, RowHeader, RowTable, make_header
+from kvstore.state.mvcc.encoding import encode_record, encode_tombstones, value_of
+from kvstore.state.mvcc.history_table import MILESTONE_EVERY, ROW_HEADER, RowHeader, RowTable, make_header
+from kvstore.state.mvcc.key_index import KeyIndex
+from kvstore.state.resumable import BYTES_PER_UNIT, Work, finish
 from kvstore.state.state_hash import StateHash
 from kvstore.state.validation import Interval
-from kvstore.state.work import BYTES_PER_UNIT, Work, finish
 
 BULK_ROWS_MIN = 8
 """From this many rows on, it is faster to compute each of their columns at once than to write them one by one."""

@@ -16,8 +16,8 @@ from kvproto.etcd.rpc_pb2 import KeyValue
 
 from kvstore.state import Store, open_state
 from kvstore.state.errors import StateCorrupt, StateFull, StateReplaced
-from kvstore.state.records import encode_record, value_of
-from kvstore.state.work import finish
+from kvstore.state.mvcc.encoding import encode_record, value_of
+from kvstore.state.resumable import finish
 from tests.state.helpers import (
     batch,
     collect_garbage,
@@ -93,7 +93,7 @@ def test_bulk_writes_have_the_same_effects_as_single_ones(first_revision, monkey
 
     in_bulk = write()
     monkeypatch.setattr("kvstore.state.txn.SMALL_BYTES", 0)  # every transaction now runs operation by operation
-    monkeypatch.setattr("kvstore.state.revisions.BULK_ROWS_MIN", 1000)
+    monkeypatch.setattr("kvstore.state.mvcc.keyspace.BULK_ROWS_MIN", 1000)
     assert write() == in_bulk
 
 

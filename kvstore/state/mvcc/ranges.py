@@ -20,11 +20,12 @@ from typing import Any, Final
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
 from kvstore.state.errors import LimitExceeded
-from kvstore.state.records import encode_record
-from kvstore.state.revisions import Pin, Revisions
-from kvstore.state.rows import ROW_HEADER, RowHeader, make_header
-from kvstore.state.validation import ITEM_BYTES, RANGE_BYTES_MAX, Interval, interval
-from kvstore.state.work import BYTES_PER_UNIT, Work
+from kvstore.state.limits import ITEM_BYTES, RANGE_BYTES_MAX
+from kvstore.state.mvcc.encoding import encode_record
+from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
+from kvstore.state.mvcc.keyspace import Pin, Revisions
+from kvstore.state.resumable import BYTES_PER_UNIT, Work
+from kvstore.state.validation import Interval, interval
 
 _PAGE_ROWS = 1000
 _PAGE_BYTES = 1 << 20

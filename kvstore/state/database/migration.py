@@ -10,10 +10,10 @@ import logging
 import sqlite3
 from contextlib import closing
 
-from kvstore.state.records import encode_record
-from kvstore.state.rows import MILESTONE_EVERY, RowTable, write_collected
-from kvstore.state.schema import FORMAT_VERSION, create_schema, read_progress
-from kvstore.state.verification import Verification
+from kvstore.state.database.schema import FORMAT_VERSION, create_schema, read_progress
+from kvstore.state.database.verification import Verification
+from kvstore.state.mvcc.encoding import encode_record
+from kvstore.state.mvcc.history_table import MILESTONE_EVERY, RowTable, write_collected
 
 logger = logging.getLogger(__name__)
 

@@ -16,11 +16,12 @@ from kvproto.command_pb2 import CommandBatch, Entry, OpenSession, PutBatch
 from kvproto.etcd.rpc_pb2 import AlarmRequest, Compare, RangeRequest, TxnRequest
 from kvproto.status import Code
 
-from kvstore.state import Rejection, Store, budget, ranges, sessions
+from kvstore.state import Rejection, Store, cost_budget, sessions
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import LimitExceeded, UnknownCommand
-from kvstore.state.sessions import logical_size
-from kvstore.state.validation import ITEM_BYTES, LIMITS_VERSION, RESPONSE_BYTES_MAX
+from kvstore.state.limits import ITEM_BYTES, LIMITS_VERSION, RESPONSE_BYTES_MAX
+from kvstore.state.mvcc import ranges
+from kvstore.state.response_cache import logical_size
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -122,7 +123,7 @@ def test_expensive_txn_is_rejected_and_changes_nothing(store, name):
 
 
 def test_values_copied_by_ignore_value_count_as_read(store, monkeypatch):
-    monkeypatch.setattr(budget, "READ_BYTES_MAX", 10 * MB)
+    monkeypatch.setattr(cost_budget, "READ_BYTES_MAX", 10 * MB)
     assert is_rejected(run(store, txn(success=[put(b"big/%02d" % n, ignore_value=True) for n in range(18)])))
 
 

@@ -49,7 +49,7 @@ READ_TXN = txn(
 
 @pytest.fixture
 def one_key_per_step(monkeypatch):
-    monkeypatch.setattr("kvstore.state.revisions._PAGE_ROWS", 1)
+    monkeypatch.setattr("kvstore.state.mvcc.keyspace._PAGE_ROWS", 1)
 
 
 def filled_store(count: int = 10, *, key_suffix: bytes = b"", value: bytes = b"v") -> Store:
@@ -107,7 +107,7 @@ def test_a_half_applied_command_is_never_committed():
 
 @pytest.mark.parametrize("steps_before_writes", range(0, 24, 3))
 def test_a_paused_read_stays_at_its_revision(steps_before_writes, monkeypatch):
-    monkeypatch.setattr("kvstore.state.revisions._PAGE_ROWS", 2)
+    monkeypatch.setattr("kvstore.state.mvcc.keyspace._PAGE_ROWS", 2)
     writes = [None] * steps_before_writes + [put(b"k09", b"new"), put(b"k10", lease=LEASE), revoke(LEASE), put(b"a")]
     store = filled_store()
     assert interleave(store, store.read_txn_in_steps(READ_TXN), writes) == filled_store().read_txn(READ_TXN)

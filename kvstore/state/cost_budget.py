@@ -24,20 +24,13 @@ from typing import Any, Final
 from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest
 
 from kvstore.state.errors import LimitExceeded, ResponseDropped
-from kvstore.state.history import GarbageCollector
-from kvstore.state.ranges import match_filters
-from kvstore.state.revisions import Pin, Revisions
-from kvstore.state.rows import ROW_HEADER, make_header
-from kvstore.state.validation import (
-    ITEM_BYTES,
-    READ_BYTES_MAX,
-    READ_KEYS_MAX,
-    RESPONSE_BYTES_MAX,
-    SMALL_BYTES,
-    Interval,
-    interval,
-)
-from kvstore.state.work import Work
+from kvstore.state.limits import ITEM_BYTES, READ_BYTES_MAX, READ_KEYS_MAX, RESPONSE_BYTES_MAX, SMALL_BYTES
+from kvstore.state.mvcc.garbage_collection import GarbageCollector
+from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
+from kvstore.state.mvcc.keyspace import Pin, Revisions
+from kvstore.state.mvcc.ranges import match_filters
+from kvstore.state.resumable import Work
+from kvstore.state.validation import Interval, interval
 
 # Reads are priced in points. Passing over an index entry costs one, as counting a key or skipping a deleted one does.
 _KEY_POINTS: Final = 20  # to read a key

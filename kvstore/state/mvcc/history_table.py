@@ -19,7 +19,7 @@ from operator import lt
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
-from kvstore.state.checksums import META
+from kvstore.state.database.tables import META
 from kvstore.state.errors import StateCorrupt
 
 MILESTONE_EVERY = 64  # rows of one key

@@ -1,0 +1,1 @@
+"""The SQLite file `state.db`: its tables, checksums, format migration and integrity check."""

@@ -1,0 +1,75 @@
+"""The replicated member list: the names and URLs that members have published, and which of them vote."""
+
+import json
+import sqlite3
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from kvproto.command_pb2 import PublishMember
+
+from kvstore.state.database.tables import MEMBERS, META
+from kvstore.state.results import MemberPublished
+from kvstore.state.state_hash import StateHash
+
+MEMBER_SET = "member_set"
+"""Name of the `meta` row that holds the `MemberSet`. It is absent until the membership first changes."""
+
+
+class MemberSet(NamedTuple):
+    """The newest applied membership, by node number.
+
+    Attributes:
+        voters: The voting members.
+        generations: For every member, a number that is 0 for an initial member and changes when it is replaced.
+    """
+
+    voters: Sequence[int]
+    generations: Mapping[int, int]
+
+
+class Members:
+    """The names and URLs that members have published."""
+
+    def __init__(self, connection: sqlite3.Connection, state_hash: StateHash) -> None:
+        self._connection = connection
+        self._hash = state_hash
+
+    def all(self) -> list[PublishMember]:
+        """Return the members, sorted by node number."""
+        return [
+            PublishMember(
+                node_id=node_id, name=name, client_urls=json.loads(client_urls), peer_urls=json.loads(peer_urls)
+            )
+            for node_id, name, client_urls, peer_urls in MEMBERS.read(self._connection, "ORDER BY node_id")
+        ]
+
+    def publish(self, member: PublishMember) -> MemberPublished:
+        """Insert or replace a member's name and URLs. A node that was removed meanwhile is ignored."""
+        current = self._member_set()
+        if current is not None and member.node_id not in current.generations:
+            return MemberPublished(member.node_id)
+        row = (member.node_id, member.name, json.dumps(list(member.client_urls)), json.dumps(list(member.peer_urls)))
+        MEMBERS.write(self._connection, [row])
+        self._hash.add_event("member", *row)
+        return MemberPublished(member.node_id)
+
+    def voters(self) -> Sequence[int]:
+        """Return the node numbers of the voters."""
+        current = self._member_set()
+        return [member.node_id for member in self.all()] if current is None else current.voters
+
+    def reconfigure(self, members: MemberSet) -> list[int]:
+        """Store a new membership. Delete the members that were removed or replaced, and return their numbers."""
+        previous = self._member_set()
+        generations = {} if previous is None else previous.generations
+        published = [member.node_id for member in self.all()]
+        gone = [number for number in published if members.generations.get(number) != generations.get(number, 0)]
+        self._connection.executemany("DELETE FROM members WHERE node_id = ?", [(number,) for number in gone])
+        META.write(self._connection, [(MEMBER_SET, json.dumps([members.voters, sorted(members.generations.items())]))])
+        return gone
+
+    def _member_set(self) -> MemberSet | None:
+        for _, value in list(META.read(self._connection, "WHERE name = ?", MEMBER_SET)):
+            voters, generations = json.loads(value)
+            return MemberSet(voters, dict(generations))
+        return None

@@ -5,10 +5,10 @@
 server, the simulator and the tests all run the same recovery.
 
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *state* is the key-value database built
-from it. A slot is a position in the replicated log. The state's `applied_end`, `durable_end` and `installed_end` are
-the first slot that it has not applied, not synced to disk and not received in a snapshot. To *reset* a log is to
-replace it with an empty one under a new *storage id*; a member list has such an id for each member that has ever
-started.
+from it. A slot is a position in the replicated log. The state's `applied_end`, `durable_end` and
+`installed_snapshot_end` are the first slot that it has not applied, not synced to disk and not received in a snapshot.
+To *reset* a log is to replace it with an empty one under a new *storage id*; a member list has such an id for each
+member that has ever started.
 """
 
 import logging
@@ -247,9 +247,9 @@ def recover_replica(
         if not cluster.is_initial_member(identity):  # only the initial members may start from an empty state
             raise SnapshotNeeded(applied_end=Slot(store.applied_end), first_slot=Slot(store.applied_end + 1))
         first = EffectiveConfiguration(Slot(0), cluster.initial_configuration)
-        store.begin()
+        store.begin_applying()
         store.set_configurations(_encode_configurations([first]))
-        store.commit()
+        store.commit_to_sqlite()
     durable = DurableState(
         configurations=load_configurations(store),
         promised=recovered.promised,
@@ -290,7 +290,7 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     if recovered.first_slot > applied_end:
         raise SnapshotNeeded(applied_end=applied_end, first_slot=recovered.first_slot)
     # The Agreement invariant: a value accepted here in a slot that a snapshot supplied may never have been decided.
-    first_slot = max(recovered.first_slot, store.installed_end)
+    first_slot = max(recovered.first_slot, store.installed_snapshot_end)
     if _has_gap(log, Slot(first_slot), applied_end):  # a restored backup, or a replaced log
         store.checkpoint()  # sync the state before dropping log records (the Safe truncation invariant)
         first_slot = max(first_slot, store.durable_end)

@@ -25,7 +25,7 @@ from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.state import Store
 from kvstore.state.database.connection import PAGE_BYTES
-from kvstore.state.database.schema import mark_installed
+from kvstore.state.database.schema import mark_as_installed_snapshot
 from kvstore.state.errors import StateFailed
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.errors import UnrecoverableLog
@@ -57,10 +57,10 @@ def recover(log: SqliteAcceptorLog, store: Store) -> Replica:
 
 
 def apply_no_ops(store: Store, count: int) -> None:
-    store.begin()
+    store.begin_applying()
     for slot in range(count):
         store.apply(slot, None)
-    store.commit()
+    store.commit_to_sqlite()
 
 
 def test_invalid_state_is_rebuilt(tmp_path: Path) -> None:
@@ -159,7 +159,7 @@ def test_log_is_truncated_after_crash_during_snapshot_install(
     log.append(write(accept(slot=1, round_=1, data=b"never chosen"), accept(slot=4, round_=2, data=b"accepted later")))
     connection, store = open_store(log)
     apply_no_ops(store, 3)
-    mark_installed(connection)  # as if these slots had come from a peer's snapshot
+    mark_as_installed_snapshot(connection)  # as if these slots had come from a peer's snapshot
     recover(log, store)
     assert log.slot_range == (3, 5)
     assert log.read_decided(Slot(1), Slot(3), bytes_max=1000) == ()
@@ -192,7 +192,7 @@ def test_state_behind_the_log_needs_a_snapshot_which_then_truncates_the_log(tmp_
             with pytest.raises(SnapshotNeeded):
                 recover(log, store)
             apply_no_ops(store, 3)
-            mark_installed(connection)  # as if these slots had come from a peer's snapshot
+            mark_as_installed_snapshot(connection)  # as if these slots had come from a peer's snapshot
             assert recover(log, store).status().first_slot == 3
 
 

@@ -91,7 +91,7 @@ def restore(
                 raise AdminError(f"{backup} is corrupt: {page_error}")
             store = Store(connection)
             _verify_rows(incoming)
-            keys = store.index.count(Interval(b"", None))
+            keys = store.key_index.count(Interval(b"", None))
             summary = RestoreSummary(revision=store.revision, keys=keys, origin=digest_prefix)
             # Nodes compare this text at bootstrap, to check that they restored the same backup with the same options.
             origin = digest_prefix
@@ -171,7 +171,7 @@ def replay_log(log: sqlite3.Connection, state: Path) -> int:
     values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
     # The epoch numbers the memberships. A configuration that is not newer than the current one is a no-op.
     epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
-    store.begin()
+    store.begin_applying()
     while (encoded := values.get(store.applied_end)) is not None:
         value = decode_value(encoded)
         if isinstance(value, Configuration) and value.epoch > epoch:
@@ -179,7 +179,7 @@ def replay_log(log: sqlite3.Connection, state: Path) -> int:
             store.apply(store.applied_end, None, configuration=encode_value(value), members=member_set(value))
         else:
             store.apply(store.applied_end, decode_batch(value.data) if isinstance(value, Payload) else None)
-    store.end_iteration()  # ends the run of `apply` calls that `begin` started, without committing
+    store.end_applying()  # ends the run of `apply` calls that `begin` started, without committing
     is_detached = store.detach()  # commits and closes the database
     assert is_detached, "the private copy has another reader"
     return store.applied_end - first

@@ -28,7 +28,7 @@ from kvstore.state.auth import ANONYMOUS
 from kvstore.state.errors import LimitExceeded, RequestRejected
 from kvstore.state.limits import TXN_OPERATIONS_MAX
 from kvstore.state.results import Rejection, Result
-from kvstore.state.resumable import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Work
 from kvstore.state.txn import txn_may_be_expensive
 
 REQUEST_TIMEOUT_S: Final = 7.0  # etcd's default: five seconds plus two election timeouts
@@ -37,8 +37,8 @@ NO_LEADER_DELAY_S: Final = 0.5  # how long `NoLeaderMonitor` tolerates having no
 
 _CLIENT_TIMEOUT_FRACTION: Final = 0.95  # leaves time for the error to reach the client
 _BUSY_GRACE_S: Final = 2.0  # time for the calls that queued behind a long apply to complete after it
-_SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_UNIT  # a read up to this size is never restarted
-_SHARED_READ_UNITS: Final = (64 << 20) // BYTES_PER_UNIT  # the memory allowance of all unfinished reads
+_SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_WORK_UNIT  # a read up to this size is never restarted
+_SHARED_READ_UNITS: Final = (64 << 20) // BYTES_PER_WORK_UNIT  # the memory allowance of all unfinished reads
 _UNPACED_UNITS: Final = 64  # a read this cheap, like any ordinary request, does not count towards WORK_PER_ITERATION
 _YIELD_PASSES: Final = 16  # a pass is one iteration of the event loop
 _YIELD_MAX_S: Final = 0.05
@@ -259,7 +259,7 @@ class Service:
     def __init__(self, backend: Backend, *, request_timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         self._backend = backend
         self._request_timeout_s = request_timeout_s
-        self._deadlines = Deadlines(is_busy=lambda: backend.store.is_applying)
+        self._deadlines = Deadlines(is_busy=lambda: backend.store.is_slot_partly_applied)
         self._work_done = 0
         self._shared_read_units = 0
         self._has_large_read = False
@@ -488,7 +488,7 @@ class Service:
 
     async def _wait_for_slot_boundary(self) -> None:
         """Wait until no slot is partly applied."""
-        while self._backend.store.is_applying:  # noqa: ASYNC110  the next slot may start one event loop pass later
+        while self._backend.store.is_slot_partly_applied:  # noqa: ASYNC110  the next slot may start one event loop pass later
             await asyncio.sleep(0)
 
     async def _collect_garbage(self) -> None:

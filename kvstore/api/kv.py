@@ -33,7 +33,7 @@ from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, TooManyRequests
 from kvstore.state import txn_is_readonly
 from kvstore.state.errors import RequestRejected
-from kvstore.state.mvcc.ranges import is_filtered
+from kvstore.state.mvcc.ranges import has_revision_filters
 from kvstore.state.resumable import Work, finish
 from kvstore.state.validation import check_delete_range, check_put, check_range, check_size, check_txn
 
@@ -51,7 +51,7 @@ class KvService(Service):
 
     async def range_in_parts(self, request: RangeRequest, context: Context) -> RangeResponse | list[bytes]:
         """Read like `range`, but return a large response as encoded parts."""
-        parts, response = await self._range(self._backend.store.range_in_parts, request, context)
+        parts, response = await self._range(self._backend.store.encoded_range_in_steps, request, context)
         self._fill_header(response)
         return [*parts, response.SerializeToString()] if parts else response
 
@@ -71,12 +71,12 @@ class KvService(Service):
         request = await anext(requests, RangeRequest())
         if request.sort_target != RangeRequest.KEY or request.sort_order == RangeRequest.DESCEND:
             raise ApiError(Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
-        if is_filtered(request):
+        if has_revision_filters(request):
             raise ApiError(Code.UNIMPLEMENTED, "RangeStream does not support revision filters")
         if request.count_only:
             yield RangeStreamResponse(range_response=await self.range(request, context))
             return
-        read_page = partial(self._backend.store.range_page, bytes_max=_STREAM_PAGE_BYTES)
+        read_page = partial(self._backend.store.range_page_in_steps, bytes_max=_STREAM_PAGE_BYTES)
         page = await self._range(read_page, request, context)
         revision, count = page.header.revision, page.count
         request.revision = request.revision if request.revision > 0 else revision

@@ -85,7 +85,9 @@ class MaintenanceService(Service):
         if request.action != AlarmRequest.GET:
             # Older releases reject an alarm for member 0 (no member in particular), and all replicas must agree.
             is_upgraded = self._backend.configuration().version >= CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
-            return await self._write(Entry(alarm=request, allows_member_zero=is_upgraded), AlarmResponse, context)
+            return await self._write(
+                Entry(alarm=request, allows_alarm_without_member=is_upgraded), AlarmResponse, context
+            )
         # Listing bypasses the log, because `etcdctl endpoint health` does it with every probe.
         await self._read_barrier(context)
         response = AlarmResponse()
@@ -127,10 +129,10 @@ class MaintenanceService(Service):
         await self._collect_garbage()
         store = self._backend.store
         try:
-            scan = store.begin_hash(request.revision)
+            scan = store.begin_hash_kv(request.revision)
             response = HashKVResponse(compact_revision=scan.compacted_revision, hash_revision=scan.hashed_revision)
             response.header.revision = store.revision
-            response.hash = await self._run(store.hash_in_steps(scan))
+            response.hash = await self._run(store.hash_kv_in_steps(scan))
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
         return self._fill_header(response)

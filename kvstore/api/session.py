@@ -39,7 +39,7 @@ from kvstore.api.metrics import Measurement, RequestMetrics
 from kvstore.state import PutBatchResult, Rejection, Result, txn_is_readonly
 from kvstore.state.auth import DENIAL_MESSAGES
 from kvstore.state.errors import LimitExceeded, RequestRejected, ResponseDropped
-from kvstore.state.limits import ITEM_BYTES, REQUEST_BYTES_MAX, SMALL_BYTES, TXN_TOTAL_MAX
+from kvstore.state.limits import ITEM_OVERHEAD_BYTES, REQUEST_BYTES_MAX, SMALL_BYTES, TXN_NESTED_OPERATIONS_MAX
 from kvstore.state.resumable import Work
 from kvstore.state.txn import txn_may_be_expensive
 from kvstore.state.validation import check_delete_range, check_put, check_size, check_txn
@@ -264,7 +264,9 @@ class _StreamReads:
         try:
             match read.WhichOneof("request"):
                 case "range":
-                    parts, range_response = await self._read(read.range, lambda: store.range_in_parts(read.range))
+                    parts, range_response = await self._read(
+                        read.range, lambda: store.encoded_range_in_steps(read.range)
+                    )
                     if parts:
                         self._buffer.add_encoded_range(read.number, [*parts, range_response.SerializeToString()])
                         measurement.end()
@@ -556,7 +558,7 @@ class _Stream:
         batch.put_sequences.append(sequence)
         batch.put_revisions.append(revision)
         batch.put_counts.append(count)
-        self.buffer.write_bytes += ITEM_BYTES
+        self.buffer.write_bytes += ITEM_OVERHEAD_BYTES
 
     def _buffer_write(self, sequence: int, result: Result) -> None:
         size = result.ByteSize() if isinstance(result, Message) else 0
@@ -682,7 +684,7 @@ class _Stream:
                 case "txn":
                     # The entry carries this node's --max-txn-ops, which the state machine checks after deduplication.
                     entry.txn_operations_max = self._service.txn_limit_for_entry()
-                    check_txn(entry.txn, self._backend.store.limits, operations_max=TXN_TOTAL_MAX)
+                    check_txn(entry.txn, self._backend.store.limits, operations_max=TXN_NESTED_OPERATIONS_MAX)
                     check_size(entry.txn, bytes_max)
                 case other:
                     raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: unsupported session command: {other or 'none'}")

@@ -34,7 +34,7 @@ from kvstore.server.memory import tune_memory
 from kvstore.server.server import serve
 from kvstore.server.startup import ClusterMismatch, ReplacementNeeded
 from kvstore.state.errors import StateUnusable
-from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX, TXN_TOTAL_MAX
+from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_NESTED_OPERATIONS_MAX, TXN_OPERATIONS_MAX
 from kvstore.storage.errors import StorageError
 
 EXIT_CANNOT_START: Final = 2
@@ -110,7 +110,7 @@ def request_limit_options(function: Callable[..., None]) -> Callable[..., None]:
     )
     operations = click.option(
         "--max-txn-ops",
-        type=click.IntRange(1, TXN_TOTAL_MAX),
+        type=click.IntRange(1, TXN_NESTED_OPERATIONS_MAX),
         default=TXN_OPERATIONS_MAX,
         help="Most compares, or operations per branch, in a transaction that this node accepts.",
     )

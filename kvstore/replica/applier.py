@@ -27,7 +27,7 @@ from kvstore.replica.reconfiguration import Membership
 from kvstore.replica.writes import Proposals, WritePipeline
 from kvstore.state.apply import decode_batch
 from kvstore.state.members import MemberSet
-from kvstore.state.resumable import BYTES_PER_UNIT, WORK_PER_ITERATION, Work
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Work
 from kvstore.state.store import Store
 
 _SLOT_OVERHEAD_BYTES: Final = 1024
@@ -149,7 +149,7 @@ class Applier:
         budget, size_bytes = self._config.apply_work_max, 0
         resumed, self._suspended = self._suspended, None
         if resumed is None:
-            self._store.begin()
+            self._store.begin_applying()
         else:
             # Keep iterations short during a long slot, because a lease renewal needs several of them to finish.
             budget = min(budget, WORK_PER_ITERATION)
@@ -164,9 +164,9 @@ class Applier:
                 slot_bytes = self._dequeue()
                 size_bytes += slot_bytes
                 # SQLite can commit only between slots. Stop after a resumed slot, or a backlog could keep it waiting.
-                budget = 0 if resumed else budget - 1 - slot_bytes // BYTES_PER_UNIT
+                budget = 0 if resumed else budget - 1 - slot_bytes // BYTES_PER_WORK_UNIT
         if self._suspended is None:
-            self._store.end_iteration()
+            self._store.end_applying()
         if self._backlog:
             self._index_backlog()
         return size_bytes

@@ -125,19 +125,19 @@ class CorruptionCheck:
 
     def reload_alarms(self) -> None:
         """Read the alarm state after the store was opened or a snapshot was installed."""
-        self._alarm_count = self._store.corrupt_activations
+        self._alarm_count = self._store.corrupt_alarm_activations
         self.recheck_at = -inf if self._has_alarm else inf
 
     def on_applied(self, end: Slot, configurations: ConfigurationSchedule) -> None:
         """Broadcast the state hash if a check is due at applied index `end`. Raises `StateCorrupt` on a mismatch."""
-        alarm_count = self._store.corrupt_activations
+        alarm_count = self._store.corrupt_alarm_activations
         if alarm_count == self._alarm_count and end % CHECK_INTERVAL_SLOTS:
             return
         if alarm_count != self._alarm_count:
             self._alarm_count, self._alarm_slot, self._check_started = alarm_count, end, True
             if self.recheck_at == inf and self._has_alarm:
                 self.recheck_at = -inf
-        digest = StateDigest(end, self._store.state_hash, HASH_VERSION, Slot(self._store.hash_start_slot))
+        digest = StateDigest(end, self._store.state_hash, HASH_VERSION, Slot(self._store.state_hash_start_slot))
         self._digests.add_local(digest, configurations.at(end).voters)
         for member in configurations.members(end):
             if member != self._node_id:

@@ -130,7 +130,7 @@ class QuotaMonitor:
             return None
         self._applied_end = store.applied_end
         self._next_check_at = now + _QUOTA_CHECK_INTERVAL_S
-        if store.fits(database_bytes=self._bytes_max, index_bytes=self._index_bytes_max):
+        if store.is_within_quotas(database_bytes=self._bytes_max, index_bytes=self._index_bytes_max):
             return None
         if AlarmMember(memberID=self._node_id, alarm=NOSPACE) in store.alarms():
             return None
@@ -157,13 +157,13 @@ class BatchCommitter:
         self._bytes += size_bytes
         if self.next_deadline == inf:
             self.next_deadline = now + _COMMIT_INTERVAL_S
-        if self._store.uncommitted_rows >= _COMMIT_ROWS_MAX or self._bytes >= _COMMIT_BYTES_MAX:
+        if self._store.changes_since_sqlite_commit >= _COMMIT_ROWS_MAX or self._bytes >= _COMMIT_BYTES_MAX:
             self.next_deadline = now
 
     def run_due(self, now: float) -> None:
         """Commit if the deadline has passed."""
         if now >= self.next_deadline:
-            self._store.commit()
+            self._store.commit_to_sqlite()
             self.next_deadline, self._bytes = inf, 0
 
 
@@ -173,19 +173,19 @@ class GarbageCollector:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._compacted_revision = store.compacted_revision
-        self._rows_end = store.rows_end  # the next row id, whose growth measures the write rate
+        self._key_change_count = store.key_change_count  # its growth measures the write rate
         self.next_deadline = -inf  # resumes a collection that a restart interrupted
 
     def run_due(self, now: float) -> None:
         """Run one step if due. Steps grow with the write rate, so that collection also finishes on a busy replica."""
         store = self._store
         if store.compacted_revision != self._compacted_revision:
-            self._compacted_revision, self._rows_end = store.compacted_revision, store.rows_end
+            self._compacted_revision, self._key_change_count = store.compacted_revision, store.key_change_count
             self.next_deadline = now + _GC_INTERVAL_S  # watchers have yet to read this iteration's changes
         if now < self.next_deadline:
             return
-        new_rows = min(store.rows_end - self._rows_end, _GC_EXTRA_ROWS_MAX)
-        self._rows_end = store.rows_end
+        new_rows = min(store.key_change_count - self._key_change_count, _GC_EXTRA_ROWS_MAX)
+        self._key_change_count = store.key_change_count
         more = store.collect_garbage(rows_max=_GC_ROWS + new_rows) or store.vacuum(pages_max=_VACUUM_PAGES_MAX)
         self.next_deadline = now + _GC_INTERVAL_S if more else inf
         if not more:

@@ -369,7 +369,7 @@ class Replica:
             self._router.on_leadership_changed(now)
             self._maintenance.on_leadership_lost()
             yield LeadershipStep(leadership)
-        if self.store.is_applying:
+        if self.store.is_slot_partly_applied:
             return  # a slot is half applied; the store commits, syncs and collects garbage only between slots
         # Sync the store to disk once it reaches the slot at which a new member list takes effect.
         if self.store.applied_end >= self._applier.checkpoint_slot:

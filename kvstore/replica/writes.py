@@ -25,7 +25,7 @@ from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import NodeId, ProposalId
-from kvstore.state.limits import LIMITS_VERSION
+from kvstore.state.limits import COST_LIMITS_VERSION
 from kvstore.state.results import PutBatchResult, Rejection, Result, SessionOpened
 from kvstore.state.validation import is_plain_put
 
@@ -453,7 +453,7 @@ class WritePipeline:
         origin = proposal.batch.origin
         origin.node_id = self._node_id
         origin.incarnation = self._incarnation
-        origin.limits_version = LIMITS_VERSION
+        origin.cost_limits_version = COST_LIMITS_VERSION
         origin.number = self._next_batch
         self._next_batch += 1
         return proposal

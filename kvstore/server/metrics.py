@@ -148,11 +148,11 @@ def _store_metrics(store: Store) -> Iterator[Metric]:
         ("etcd_mvcc_db_total_size_in_use_in_bytes", "Database size without free pages.", store.size_in_use_bytes()),
         ("etcd_debugging_mvcc_current_revision", "Current revision.", store.revision),
         ("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction.", store.compacted_revision),
-        ("etcd_debugging_mvcc_keys_total", "Keys at the current revision.", store.index.key_count),
-        ("kvstore_index_size_bytes", "Estimated memory of the key index.", store.index.memory_bytes),
+        ("etcd_debugging_mvcc_keys_total", "Keys at the current revision.", store.key_index.key_count),
+        ("kvstore_index_size_bytes", "Estimated memory of the key index.", store.key_index.memory_bytes),
         ("kvstore_leases", "Active leases.", store.lease_count()),
     )
-    yield CounterMetricFamily("kvstore_corruption_alarms", "CORRUPT alarms applied.", store.corrupt_activations)
+    yield CounterMetricFamily("kvstore_corruption_alarms", "CORRUPT alarms applied.", store.corrupt_alarm_activations)
     active = {member.alarm for member in store.alarms()}
     alarms = {AlarmType.Name(alarm): alarm in active for alarm in (NOSPACE, CORRUPT)}
     yield _gauge_by("alarm", "kvstore_alarm_active", "1 while any member has this alarm.", alarms)

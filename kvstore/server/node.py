@@ -434,7 +434,7 @@ class Node:
             raise SnapshotFailed(f"{_BACKUPS_MAX} are being downloaded already; retry later")
         async with self._backups:
             self._check_not_quarantined()
-            self.store.commit()  # the copy sees only committed data
+            self.store.commit_to_sqlite()  # the copy sees only committed data
             try:
                 file = await self.copy_state()
             except StorageError as error:
@@ -593,7 +593,7 @@ class Node:
 
     async def _wait_for_work(self) -> None:
         """Wait for input or the next deadline. Return at once if input is queued: other tasks have just run."""
-        if self.store.is_applying and not self.replica.is_quarantined:
+        if self.store.is_slot_partly_applied and not self.replica.is_quarantined:
             await asyncio.sleep(_APPLY_PAUSE_S)
             await yield_to_requests()
         if self._has_work.is_set():

@@ -72,7 +72,7 @@ from kvstore.snapshot.install import SnapshotFetcher
 from kvstore.state import Store
 from kvstore.state.auth import ROOT
 from kvstore.state.errors import StateCorrupt, StateUnusable
-from kvstore.state.restore import finish_restore, read_origin
+from kvstore.state.restore import finish_restore, read_restored_from
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import LogRollbackDetected, StorageError
@@ -271,7 +271,7 @@ class Server:
             node_id=config.node_id,
             storage_id=log.identity.storage_id,
             peers=peers if cluster is None else cluster.peers,
-            settings=_describe_shared_settings(config, restored_from=read_origin(connection)),
+            settings=_describe_shared_settings(config, restored_from=read_restored_from(connection)),
             identity=None if cluster is None else ClusterIdentity(cluster.cluster_id, cluster.storage_ids),
         )
         transport = self._create_transport(log, store, bootstrap)
@@ -366,7 +366,9 @@ class Server:
         config = self._config
         self._run_until_stop(publish_member(self._member(), node), name="publish")
         self._run_until_stop(_publish_peer_address(config, node, log.acceptor_id), name="peer address")
-        is_within_quota = store.fits(database_bytes=config.quota_bytes, index_bytes=config.index_quota_bytes)
+        is_within_quota = store.is_within_quotas(
+            database_bytes=config.quota_bytes, index_bytes=config.index_quota_bytes
+        )
         self._run_until_stop(
             space.run(node, node_id=config.node_id, is_within_quota=is_within_quota), name="disk space"
         )
@@ -609,7 +611,7 @@ class Server:
 
     def _commit_state(self, store: Store) -> None:
         if self._is_stopping_cleanly:
-            store.commit()
+            store.commit_to_sqlite()
 
     def _close_log(self, log: SqliteAcceptorLog) -> None:
         if self._crashing:

@@ -31,7 +31,7 @@ from kvstore.sim.nemesis import Nemesis
 from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Worker, write_until_success
 from kvstore.sim.workloads.locks import LEASE_TTL_S, LeaseHolder
 from kvstore.sim.world import World, WorldConfig
-from kvstore.state.limits import Limits
+from kvstore.state.limits import StateLimits
 
 _READ_LEASE_CHANCE: Final = 0.25
 _SHORT_LOG_CHANCE: Final = 0.5  # that nodes truncate their logs to a few dozen slots
@@ -461,7 +461,7 @@ def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_pr
         state_checkpoint_chance=rng.choice((0.01, 0.1)),
         # Either far longer than a run, or short enough for idle clients' deduplication sessions to expire.
         session_ttl_s=rng.choice((600.0, 600.0, 4 * election_timeout_s)),
-        limits=Limits(
+        limits=StateLimits(
             # The smallest limit may not cover all nodes and clients, which forces evictions.
             sessions_max=rng.choice((nodes + 4, nodes + 11, 10_000)),
             responses_per_session_max=rng.choice((2, 8, 4096)),

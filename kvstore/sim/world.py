@@ -37,7 +37,7 @@ from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.history import History, Recorder
 from kvstore.sim.workloads.clients import Client, ClientLink, SerializableRead
 from kvstore.sim.workloads.watchers import Watcher
-from kvstore.state.limits import Limits
+from kvstore.state.limits import StateLimits
 
 _SCRIPTED_FAULT_ID: Final = 0
 """The fault number of scripted link cuts. Faults of a plan are numbered from 1."""
@@ -90,7 +90,7 @@ class WorldConfig:
     log_slots_max: int = 1_000_000
     session_ttl_s: float = 600.0
     compaction_retention_s: float | None = None
-    limits: Limits = field(default_factory=Limits)
+    limits: StateLimits = field(default_factory=StateLimits)
 
     @property
     def recovery_timeout_s(self) -> float:
@@ -345,7 +345,7 @@ class World:
                 self.processes[to].receive_snapshot(source, content)
 
         if self.network.is_connected(source, to):
-            if self.processes[source].is_up and self.processes[source].store.is_applying:
+            if self.processes[source].is_up and self.processes[source].store.is_slot_partly_applied:
                 return  # an in-memory database cannot be copied mid-transaction; the snapshot will be offered again
             content = self.processes[source].take_snapshot()
             self.scheduler.after(self._snapshot_rng.uniform(1, 50) * self.config.latency_s, arrive)
@@ -428,7 +428,7 @@ class World:
             checker.check_lock(self.lock_checker)
             for process in self.processes.values():
                 if process.is_up:
-                    process.store.check_index()
+                    process.store.verify_key_index()
 
     @contextmanager
     def reporting_violations(self) -> Iterator[None]:

@@ -199,7 +199,7 @@ class SnapshotCache:
         self.clear()
 
     async def _create(self) -> CachedSnapshot:
-        end = Slot(self._node.replica.store.committed_end)  # the first slot that the copy may lack
+        end = Slot(self._node.replica.store.sqlite_committed_end)  # the first slot that the copy may lack
         self._node.replica.pin_log(end)  # keeps the log from being truncated beyond it
         with ExitStack() as on_failure:
             on_failure.callback(self._node.replica.pin_log, None)

@@ -20,7 +20,7 @@ from kvstore.failpoints import failpoint
 from kvstore.paxos.types import NodeId, node_number
 from kvstore.snapshot.create import compute_digest
 from kvstore.state import Store, open_state
-from kvstore.state.database.schema import mark_installed
+from kvstore.state.database.schema import mark_as_installed_snapshot
 from kvstore.state.database.verification import find_page_error
 from kvstore.state.errors import StateUnusable
 from kvstore.state.mvcc.key_index import KeyIndex
@@ -166,13 +166,13 @@ class SnapshotFetcher:
             logger.warning("discarding snapshot", extra={"peer": peer, "reason": error})
             self._incoming.discard()
             return
-        old_index = self._store.index
+        old_index = self._store.key_index
         while not await self._run_exclusive(partial(self._install, applied_end, index)):
             logger.info("state.db is in use; delaying snapshot installation")
             await asyncio.sleep(_INSTALL_RETRY_S)
         self._incoming.discard()
         logger.info("installed snapshot", extra={"peer": peer, "applied_end": self._store.applied_end})
-        unused_index = old_index if self._store.index is index else index
+        unused_index = old_index if self._store.key_index is index else index
         await asyncio.to_thread(unused_index.release)
 
     def _prepare(self) -> tuple[int, KeyIndex]:
@@ -180,10 +180,10 @@ class SnapshotFetcher:
         self._incoming.verify()
         with closing(open_state(self._incoming.path)) as connection:
             store = Store(connection, self._store.limits, in_background=True)
-            mark_installed(connection)  # so that a restart truncates the log up to the snapshot
+            mark_as_installed_snapshot(connection)  # so that a restart truncates the log up to the snapshot
             is_detached = store.detach()  # closes the file
             assert is_detached, "the downloaded snapshot has another reader"
-            return store.applied_end, store.index
+            return store.applied_end, store.key_index
 
     def _install(self, applied_end: int, index: KeyIndex) -> bool:
         """Swap the database files. Return False, changing nothing, while the old database has other readers."""

@@ -6,7 +6,7 @@
 
 from kvstore.state.database.connection import open_state
 from kvstore.state.leases import Lease
-from kvstore.state.limits import Limits
+from kvstore.state.limits import StateLimits
 from kvstore.state.mvcc.history_table import Change
 from kvstore.state.results import (
     LeasesExpired,
@@ -25,7 +25,6 @@ __all__ = [
     "Change",
     "Lease",
     "LeasesExpired",
-    "Limits",
     "MemberPublished",
     "PutBatchResult",
     "Rejection",
@@ -33,6 +32,7 @@ __all__ = [
     "Result",
     "SessionOpened",
     "SessionsExpired",
+    "StateLimits",
     "Store",
     "open_state",
     "txn_is_readonly",

@@ -34,7 +34,7 @@ class Alarms:
         self._hash = state_hash
         self._members = members
         self.active: list[tuple[int, int]] = list(ALARMS.read(connection, _IN_ORDER))
-        self.corrupt_activations = 0
+        self.corrupt_alarm_activations = 0
         """Number of CORRUPT activations applied by this object, including repeated ones."""
 
     def all(self) -> list[AlarmMember]:
@@ -55,12 +55,12 @@ class Alarms:
         ):
             raise NoSpace
 
-    def apply(self, request: AlarmRequest, *, allows_member_zero: bool = False) -> list[AlarmMember]:
+    def apply(self, request: AlarmRequest, *, allows_alarm_without_member: bool = False) -> list[AlarmMember]:
         """Execute etcd's `Maintenance.Alarm`. Member 0 and type NONE are wildcards, except in an activation.
 
         Args:
             request: The action, member and alarm type.
-            allows_member_zero: Whether NOSPACE may be activated for member 0, which is no member in particular.
+            allows_alarm_without_member: Whether NOSPACE may be activated for member 0, which is no member.
 
         Returns:
             The alarms that were activated, deactivated or listed.
@@ -76,10 +76,10 @@ class Alarms:
         match request.action:
             case AlarmRequest.ACTIVATE if request.alarm in (NOSPACE, CORRUPT):
                 alarm_key = (request.memberID, request.alarm)
-                needs_member = not (allows_member_zero and alarm_key == (0, NOSPACE))
+                needs_member = not (allows_alarm_without_member and alarm_key == (0, NOSPACE))
                 if needs_member and request.memberID not in {member.node_id for member in self._members.all()}:
                     raise MemberNotFound
-                self.corrupt_activations += request.alarm == CORRUPT
+                self.corrupt_alarm_activations += request.alarm == CORRUPT
                 matching = [alarm_key]
                 if alarm_key not in self.active:
                     ALARMS.write(self._connection, matching)

@@ -7,7 +7,8 @@ A *session* is not etcd's lease-based one: it numbers a client's writes and cach
 applied only once. A *put batch* is one entry with several puts of a session.
 
 Methods that return `Work` yield the cost of what they have just done, in approximate *work units*, so that the caller
-can pause them. Separately, the `Budget` limits how much one command and one slot (log position) may read and return.
+can pause them. Separately, the `CostBudget` limits how much one command and one slot (log position) may read and
+return.
 """
 
 from google.protobuf.message import DecodeError, Message
@@ -29,11 +30,11 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.state.alarms import Alarms
 from kvstore.state.auth import AccessDenied, Auth
-from kvstore.state.cost_budget import Budget
+from kvstore.state.cost_budget import CostBudget
 from kvstore.state.errors import LeaseNotFound, RequestRejected, ResponseDropped, UnknownCommand
-from kvstore.state.limits import Limits
+from kvstore.state.limits import StateLimits
 from kvstore.state.members import Members
-from kvstore.state.mvcc.keyspace import Revisions
+from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.response_cache import logical_size
 from kvstore.state.results import (
     CommandResult,
@@ -44,7 +45,7 @@ from kvstore.state.results import (
     Response,
     Result,
 )
-from kvstore.state.resumable import BYTES_PER_UNIT, Work
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work
 from kvstore.state.sessions import Sessions
 from kvstore.state.txn import (
     check_put_key,
@@ -90,13 +91,13 @@ class Executor:
 
     def __init__(
         self,
-        revisions: Revisions,
+        revisions: Keyspace,
         members: Members,
         alarms: Alarms,
         sessions: Sessions,
-        limits: Limits,
+        limits: StateLimits,
         *,
-        budget: Budget,
+        budget: CostBudget,
         auth: Auth,
     ) -> None:
         self._auth = auth
@@ -126,14 +127,14 @@ class Executor:
             executed = yield from self._execute(slot, entry)
             self._sessions.record(session, sequence, executed)
             result = _decoded(executed)
-            if not self._budget.enforced:  # the batch was logged by a release that had no `Budget`
+            if not self._budget.enforced:  # the batch was logged by a release that had no `CostBudget`
                 # Its response size was not checked in advance. If too large, drop the response but keep the write.
                 try:
                     self._budget.count_cached_or_legacy_response(logical_size(result))
                 except ResponseDropped as dropped:
                     return Rejection.from_error(dropped)
         else:
-            yield logical_size(result) // BYTES_PER_UNIT
+            yield logical_size(result) // BYTES_PER_WORK_UNIT
         return result
 
     def _apply_put_batch(self, slot: int, entry: Entry) -> Work[PutBatchResult]:
@@ -211,7 +212,7 @@ class Executor:
                 return CompactionResponse(header=self._header())
             case "alarm":
                 # Earlier releases rejected a NOSPACE alarm for member id 0, and their entries must keep that result.
-                alarms = self._alarms.apply(entry.alarm, allows_member_zero=entry.allows_member_zero)
+                alarms = self._alarms.apply(entry.alarm, allows_alarm_without_member=entry.allows_alarm_without_member)
                 return AlarmResponse(header=self._header(), alarms=alarms)
             case "auth":
                 self._auth.apply(entry.auth, entry.credential)

@@ -25,7 +25,7 @@ from kvproto.status import Code
 
 from kvstore.state.database.tables import META
 from kvstore.state.errors import LimitExceeded, RequestRejected, StateCorrupt, UnknownCommand
-from kvstore.state.mvcc.keyspace import Revisions
+from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.permissions import UNRESTRICTED, Grant, Permissions, flatten
 from kvstore.state.resumable import Work
 from kvstore.state.state_hash import StateHash
@@ -109,7 +109,7 @@ class Auth:
         tokens: The tokens by their hexadecimal SHA-256.
     """
 
-    def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, revisions: Revisions) -> None:
+    def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, revisions: Keyspace) -> None:
         self._connection = connection
         self._hash = state_hash
         self._revisions = revisions

@@ -5,7 +5,7 @@ instead of values, stops at the first limit, and gives an upper bound on what th
 
 Every replica must get the same result (the Determinism invariant). Only logical quantities are therefore counted: live
 keys, the lengths of keys and values, and history since the compacted revision. Rows awaiting garbage collection, caches
-and encoded sizes never count. Any change to a limit or to the way of counting needs a new `LIMITS_VERSION`, and
+and encoded sizes never count. Any change to a limit or to the way of counting needs a new `COST_LIMITS_VERSION`, and
 batches that carry an older one must keep their outcome.
 
 Batches of limits version 0 predate the limits. Their writes may have been acknowledged, so they are never rejected. If
@@ -24,10 +24,10 @@ from typing import Any, Final
 from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest
 
 from kvstore.state.errors import LimitExceeded, ResponseDropped
-from kvstore.state.limits import ITEM_BYTES, READ_BYTES_MAX, READ_KEYS_MAX, RESPONSE_BYTES_MAX, SMALL_BYTES
+from kvstore.state.limits import ITEM_OVERHEAD_BYTES, READ_BYTES_MAX, READ_KEYS_MAX, RESPONSE_BYTES_MAX, SMALL_BYTES
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
-from kvstore.state.mvcc.keyspace import Pin, Revisions
+from kvstore.state.mvcc.keyspace import Keyspace, Pin
 from kvstore.state.mvcc.ranges import match_filters
 from kvstore.state.resumable import Work
 from kvstore.state.validation import Interval, interval
@@ -53,7 +53,7 @@ _TOMBSTONES_PASSED_MAX: Final = 500_000
 _REMEDY: Final = "use narrower ranges, or read the keys with paginated Range requests outside a transaction"
 
 
-class Budget:
+class CostBudget:
     """Account for the commands of one slot, one command at a time.
 
     Methods that scan are generators, which pause after each page. All `charge_` methods raise `LimitExceeded`.
@@ -66,7 +66,7 @@ class Budget:
         enforced: False while a batch that predates the limits is applied.
     """
 
-    def __init__(self, revisions: Revisions, gc: GarbageCollector | None = None) -> None:
+    def __init__(self, revisions: Keyspace, gc: GarbageCollector | None = None) -> None:
         self._gc = gc
         self._revisions = revisions
         self._unreported_points = 0
@@ -125,7 +125,7 @@ class Budget:
         deletes: list[Interval] = []
         after_write = False
         for kind, request in operations:
-            self._response_bytes += ITEM_BYTES
+            self._response_bytes += ITEM_OVERHEAD_BYTES
             match kind:
                 case "request_put":
                     put = (request.key, self.charge_put(request))
@@ -189,7 +189,9 @@ class Budget:
         if header is None:
             return 0
         length = header.value_length if with_value else 0
-        self._charge(_KEY_POINTS, read_bytes=length, response_bytes=len(key) + length + ITEM_BYTES if returned else 0)
+        self._charge(
+            _KEY_POINTS, read_bytes=length, response_bytes=len(key) + length + ITEM_OVERHEAD_BYTES if returned else 0
+        )
         return length
 
     def _charge_range(self, request: RangeRequest, *, after_write: bool = False) -> Work[None]:
@@ -248,7 +250,7 @@ class Budget:
                 if matches:
                     if 0 < matches_max == len(sizes):
                         return sizes  # the range reads one more match to learn whether there are more
-                    sizes.append(len(key) + ITEM_BYTES + (0 if keys_only else value_length))
+                    sizes.append(len(key) + ITEM_OVERHEAD_BYTES + (0 if keys_only else value_length))
             yield self._take_work_units()
         return sizes
 
@@ -304,7 +306,9 @@ class Budget:
         reads_values = _reads_values(request)
         for key, value_length in puts[bisect_left(puts, (keys.start,)) : end]:
             size = len(key) + (value_length if reads_values else 0)
-            self._charge(_KEY_POINTS, read_bytes=size, response_bytes=0 if request.count_only else size + ITEM_BYTES)
+            self._charge(
+                _KEY_POINTS, read_bytes=size, response_bytes=0 if request.count_only else size + ITEM_OVERHEAD_BYTES
+            )
 
     def _charge_overlaps(self, deletes: list[Interval]) -> Work[None]:
         """Charge for the keys that several deletes pass over. Only the first pass over a key is free."""

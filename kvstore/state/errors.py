@@ -40,7 +40,7 @@ class LeaseProvided(RequestRejected):
     message = "etcdserver: lease is provided"
 
 
-class StateReplaced(RequestRejected):
+class ReadInterruptedBySnapshot(RequestRejected):
     """A snapshot replaced the database during a read."""
 
     code = Code.UNAVAILABLE
@@ -208,7 +208,7 @@ class StateUnusable(Exception):
 
 
 class StateFormatError(StateUnusable):
-    """The database has an unsupported format or was created with different `Limits`."""
+    """The database has an unsupported format or was created with different `StateLimits`."""
 
 
 class StateFull(StateUnusable):

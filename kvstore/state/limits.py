@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Final
 
-LIMITS_VERSION: Final = 1
+COST_LIMITS_VERSION: Final = 1
 """Version of the limits below, and of how `kvstore.state.cost_budget` measures a command (a request in the log) against
 them. The leader records it in every batch that it proposes.
 """
@@ -15,11 +15,11 @@ READ_BYTES_MAX: Final = 64 << 20
 """Bytes of keys and values that one command may read, whether or not it returns them."""
 
 RESPONSE_BYTES_MAX: Final = 16 << 20
-"""Logical size of one command's response: its keys and values, plus `ITEM_BYTES` per pair and per operation."""
+"""Logical size of one command's response: its keys and values, plus `ITEM_OVERHEAD_BYTES` per pair and operation."""
 
-ITEM_BYTES: Final = 32
+ITEM_OVERHEAD_BYTES: Final = 32
 
-TXN_TOTAL_MAX: Final = 40_000
+TXN_NESTED_OPERATIONS_MAX: Final = 40_000
 """Compares and operations in one transaction, counting all branches and nested transactions."""
 
 SMALL_BYTES: Final = 64 << 10
@@ -42,7 +42,7 @@ TXN_OPERATIONS_MAX: Final = 128
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class StateLimits:
     """Limits that affect the results of commands, and so must be equal on all replicas. The database records them."""
 
     txn_operations_max: int = TXN_OPERATIONS_MAX

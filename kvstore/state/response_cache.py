@@ -21,7 +21,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.status import Code
 
-from kvstore.state.limits import ITEM_BYTES, RESPONSE_BYTES_MAX
+from kvstore.state.limits import ITEM_OVERHEAD_BYTES, RESPONSE_BYTES_MAX
 from kvstore.state.results import (
     CommandResult,
     LeasesExpired,
@@ -66,19 +66,19 @@ def logical_size(result: CommandResult) -> int:
 def _operation_size(operation: ResponseOp) -> int:
     match operation.WhichOneof("response"):
         case "response_range":
-            return sum(_pair_size(kv) for kv in operation.response_range.kvs) + ITEM_BYTES
+            return sum(_pair_size(kv) for kv in operation.response_range.kvs) + ITEM_OVERHEAD_BYTES
         case "response_put":
-            return logical_size(operation.response_put) + ITEM_BYTES
+            return logical_size(operation.response_put) + ITEM_OVERHEAD_BYTES
         case "response_delete_range":
-            return logical_size(operation.response_delete_range) + ITEM_BYTES
+            return logical_size(operation.response_delete_range) + ITEM_OVERHEAD_BYTES
         case "response_txn":
-            return logical_size(operation.response_txn) + ITEM_BYTES
+            return logical_size(operation.response_txn) + ITEM_OVERHEAD_BYTES
         case other:
             raise AssertionError(f"unknown response type in a transaction: {other}")
 
 
 def _pair_size(kv: KeyValue) -> int:
-    return len(kv.key) + len(kv.value) + ITEM_BYTES
+    return len(kv.key) + len(kv.value) + ITEM_OVERHEAD_BYTES
 
 
 def encode_result(result: CommandResult) -> tuple[str, int, bytes]:

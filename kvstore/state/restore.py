@@ -14,7 +14,7 @@ connect, so the default bump happens at the first start, in `finish_restore`.
 import sqlite3
 
 from kvstore.state.auth import TOKEN_ROWS
-from kvstore.state.database.schema import clear_installed, read_progress, write_progress
+from kvstore.state.database.schema import clear_installed_snapshot_mark, read_progress, write_progress
 from kvstore.state.database.tables import META, RESPONSES
 from kvstore.state.members import MEMBER_SET
 from kvstore.state.sessions import TOKEN_HASH_PREFIX
@@ -47,7 +47,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_at_
     write_progress(connection, progress._replace(applied_end=applied_end, leader_round=0, leader_node=0))
     if bump_at_start:
         META.write(connection, [(_BUMP_PENDING, str(applied_end))])
-    clear_installed(connection)  # drops the note that the file came from a peer's snapshot
+    clear_installed_snapshot_mark(connection)  # drops the note that the file came from a peer's snapshot
     META.write(connection, [(_ORIGIN, origin)])
     connection.execute("COMMIT")
 
@@ -70,6 +70,6 @@ def finish_restore(connection: sqlite3.Connection, store: Store, *, bootstrap_ti
     store.bump_revision(bootstrap_time_us if bootstrap_time_us > store.revision else store.revision + _FALLBACK_BUMP)
 
 
-def read_origin(connection: sqlite3.Connection) -> str:
+def read_restored_from(connection: sqlite3.Connection) -> str:
     """Return the description of the backup that the cluster was restored from, or "" if there was none."""
     return next((str(value) for _, value in META.read(connection, "WHERE name = ?", _ORIGIN)), "")

@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 Work: TypeAlias = Generator[int, None, T]
 
-BYTES_PER_UNIT: Final = 2048
+BYTES_PER_WORK_UNIT: Final = 2048
 """Reading or writing this many bytes of keys and values costs one unit."""
 
 WORK_PER_ITERATION: Final = 512

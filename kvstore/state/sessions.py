@@ -6,8 +6,8 @@ section 6.3 of Ongaro's Raft dissertation.
 
 A session caches only the responses above its *floor*. The floor rises when the client acknowledges responses and when
 the cache exceeds its count or size limit. A request at or below the floor is rejected with an unknown outcome; one
-above it without a cached response is new. Sessions are evicted in LRU order at `Limits.sessions_max`, and expired by a
-command from the leader. These decisions are made after each command and never depend on encoded sizes, so replicas
+above it without a cached response is new. Sessions are evicted in LRU order at `StateLimits.sessions_max`, and expired
+by a command from the leader. These decisions are made after each command and never depend on encoded sizes, so replicas
 agree however they group slots (log positions) into SQLite transactions. Only the deletion of rows waits for `flush`.
 
 The response to a put without `prev_kv` is just a revision. Such responses are packed into one column of the session's
@@ -26,10 +26,17 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
-from kvstore.state.cost_budget import Budget
+from kvstore.state.cost_budget import CostBudget
 from kvstore.state.database.tables import META, RESPONSES, SESSIONS
 from kvstore.state.errors import ResponseEvicted, SequenceInvalid, SessionExpired, StateCorrupt
-from kvstore.state.limits import BUFFER_BYTES_MAX, CACHED_BYTES_MAX, ITEM_BYTES, RESPONSE_BYTES_MAX, SMALL_BYTES, Limits
+from kvstore.state.limits import (
+    BUFFER_BYTES_MAX,
+    CACHED_BYTES_MAX,
+    ITEM_OVERHEAD_BYTES,
+    RESPONSE_BYTES_MAX,
+    SMALL_BYTES,
+    StateLimits,
+)
 from kvstore.state.response_cache import (
     _MESSAGE_KINDS,
     PutRevisions,
@@ -75,7 +82,13 @@ class Sessions:
     """The session table. `last_id` is the id of the most recently opened session."""
 
     def __init__(
-        self, connection: sqlite3.Connection, state_hash: StateHash, limits: Limits, budget: Budget, *, last_id: int
+        self,
+        connection: sqlite3.Connection,
+        state_hash: StateHash,
+        limits: StateLimits,
+        budget: CostBudget,
+        *,
+        last_id: int,
     ) -> None:
         self.last_id = last_id
         self._connection = connection
@@ -196,7 +209,7 @@ class Sessions:
         if type(result) is PutResponse and not result.HasField("prev_kv"):
             session.puts.add(sequence, result.header.revision)
         elif isinstance(result, EncodedTxnResponse):
-            size = result.puts * ITEM_BYTES
+            size = result.puts * ITEM_OVERHEAD_BYTES
             self._unflushed[session_id, sequence] = (_MESSAGE_KINDS[TxnResponse], result.revision, size, result.encoded)
         else:
             size = logical_size(result)

@@ -14,7 +14,7 @@ import struct
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, repeat
 
-from kvstore.state.resumable import BYTES_PER_UNIT, Work
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work
 
 HASH_VERSION = 1
 RESTART_INTERVAL_SLOTS = 1_000_000
@@ -136,7 +136,7 @@ class StateHash:
                     for row, revision, key, value, created, version, lease in page
                 )
                 hasher.update(encoded)
-                yield len(page) // 4 + len(encoded) // BYTES_PER_UNIT
+                yield len(page) // 4 + len(encoded) // BYTES_PER_WORK_UNIT
         hasher.update(effects)
         self.digest = hasher.digest()
         if restarts:

@@ -3,9 +3,9 @@
 The store has no access to consensus, clients or a clock. Given the same batches, two stores hold the same data and the
 same *state hash*, a running digest of all changes (the Determinism invariant).
 
-In each iteration of its loop, the replica calls `begin`, applies slots, and calls `end_iteration`. `commit` writes all
-iterations since the previous commit in one SQLite transaction (the Atomic apply invariant). Commits can be infrequent,
-because slots lost in a crash are replayed from the log.
+In each iteration of its loop, the replica calls `begin_applying`, applies slots, and calls `end_applying`.
+`commit_to_sqlite` writes all iterations since the previous commit in one SQLite transaction (the Atomic apply
+invariant). Commits can be infrequent, because slots lost in a crash are replayed from the log.
 
 Methods that return `Work`, mostly named `*_in_steps`, are generators that the caller can pause, so that long operations
 do not delay heartbeats. A *session* is not etcd's lease-based one: it numbers a client's writes and caches their
@@ -34,13 +34,13 @@ from kvproto.etcd.rpc_pb2 import (
 from kvstore.state.alarms import Alarms
 from kvstore.state.apply import Executor
 from kvstore.state.auth import Auth
-from kvstore.state.cost_budget import Budget
+from kvstore.state.cost_budget import CostBudget
 from kvstore.state.database.connection import INCREMENTAL_VACUUM
 from kvstore.state.database.migration import migrate
 from kvstore.state.database.schema import (
     FORMAT_VERSION,
     Progress,
-    installed_end,
+    installed_snapshot_end,
     prepare,
     read_progress,
     write_progress,
@@ -48,21 +48,21 @@ from kvstore.state.database.schema import (
 from kvstore.state.database.tables import CONFIGURATIONS
 from kvstore.state.errors import (
     KeyNotProvided,
+    ReadInterruptedBySnapshot,
     StateCorrupt,
-    StateReplaced,
     StateUnusable,
     UnknownCommand,
     translate_error,
     translate_open_error,
 )
 from kvstore.state.leases import Lease, LeaseTable
-from kvstore.state.limits import LIMITS_VERSION, Limits
+from kvstore.state.limits import COST_LIMITS_VERSION, StateLimits
 from kvstore.state.members import Members, MemberSet
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_scans import ChangeReader, KvHash
-from kvstore.state.mvcc.history_table import Change, RowTable
+from kvstore.state.mvcc.history_table import Change, HistoryTable
 from kvstore.state.mvcc.key_index import KeyIndex
-from kvstore.state.mvcc.keyspace import Pin, Revisions
+from kvstore.state.mvcc.keyspace import Keyspace, Pin
 from kvstore.state.mvcc.ranges import RangeScan
 from kvstore.state.results import Result
 from kvstore.state.resumable import Work, finish
@@ -96,7 +96,7 @@ class Store:
     def __init__(
         self,
         connection: sqlite3.Connection,
-        limits: Limits = Limits(),  # noqa: B008 - frozen
+        limits: StateLimits = StateLimits(),  # noqa: B008 - frozen
         *,
         in_background: bool = False,
         timers: StageTimers | None = None,
@@ -104,29 +104,29 @@ class Store:
         self.limits = limits
         self.timers = timers or StageTimers()
         self._in_iteration = False
-        self.is_applying = False
+        self.is_slot_partly_applied = False
         """Whether a slot is partly applied."""
         self.attach(connection, in_background=in_background)
 
     def _load(self, index: KeyIndex | None, *, in_background: bool = False) -> None:
         progress = read_progress(self._connection)
-        self._rows = RowTable(self._connection, end=progress.rows_end)
+        self._rows = HistoryTable(self._connection, end=progress.rows_end)
         if index is None:
             index = KeyIndex()
             index.load(self._rows.all_headers(), in_background=in_background)
             granted = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
             if not granted.issuperset(index.lease_ids()):
                 raise StateCorrupt("a key is attached to a missing lease")
-        self.index = index
+        self.key_index = index
         self._applied_end = progress.applied_end
         if progress.hash_version == HASH_VERSION:
-            self._hash = StateHash(bytes.fromhex(progress.state_hash), start_slot=progress.hash_start_slot)
+            self._hash = StateHash(bytes.fromhex(progress.state_hash), start_slot=progress.state_hash_start_slot)
         else:
             self._hash = StateHash(EMPTY_DIGEST, start_slot=progress.applied_end)
         self._leases = LeaseTable(
             self._connection, self._hash, highest_ballot=(progress.leader_round, progress.leader_node)
         )
-        self._revisions = Revisions(
+        self._revisions = Keyspace(
             self._rows,
             index,
             self._hash,
@@ -136,7 +136,7 @@ class Store:
         )
         self._gc = GarbageCollector(self._revisions, gc_revision=progress.gc_revision)
         self._changes = ChangeReader(self._revisions, self._gc)
-        self._budget = Budget(self._revisions, self._gc)
+        self._budget = CostBudget(self._revisions, self._gc)
         self._sessions = Sessions(
             self._connection, self._hash, self.limits, self._budget, last_id=progress.sessions_opened
         )
@@ -166,25 +166,25 @@ class Store:
         return self._applied_end
 
     @property
-    def committed_end(self) -> int:
+    def sqlite_committed_end(self) -> int:
         """The value of `applied_end` at the last SQLite commit. Earlier slots survive a process crash."""
         return self._committed_end
 
     @property
-    def uncommitted_rows(self) -> int:
+    def changes_since_sqlite_commit(self) -> int:
         """The number of key changes since the last commit."""
         return self._rows.end - self._committed_rows_end
 
     @property
     def durable_end(self) -> int:
-        """The value of `committed_end` at the last full checkpoint. Earlier slots survive a power loss."""
+        """The value of `sqlite_committed_end` at the last full checkpoint. Earlier slots survive a power loss."""
         return self._durable_end
 
     @property
-    def installed_end(self) -> int:
+    def installed_snapshot_end(self) -> int:
         """Slots below this one came from a peer's snapshot; 0 if none did."""
         with self._translated_errors():
-            return installed_end(self._connection)
+            return installed_snapshot_end(self._connection)
 
     @property
     def revision(self) -> int:
@@ -192,9 +192,9 @@ class Store:
         return self._revisions.revision
 
     @property
-    def rows_end(self) -> int:
-        """The id of the next history row: one more than the total number of key changes."""
-        return self._rows.end
+    def key_change_count(self) -> int:
+        """The number of times that any key was put or deleted, including compacted history."""
+        return self._rows.end - 1
 
     @property
     def compacted_revision(self) -> int:
@@ -203,18 +203,18 @@ class Store:
 
     @property
     def state_hash(self) -> bytes:
-        """The digest of the slots from `hash_start_slot` to `applied_end`."""
+        """The digest of the slots from `state_hash_start_slot` to `applied_end`."""
         return self._hash.digest
 
     @property
-    def hash_start_slot(self) -> int:
+    def state_hash_start_slot(self) -> int:
         """The first slot that `state_hash` covers. Only hashes with the same start slot are comparable."""
         return self._hash.start_slot
 
     @property
-    def corrupt_activations(self) -> int:
+    def corrupt_alarm_activations(self) -> int:
         """The number of CORRUPT alarm activations since the database was opened, including repeated ones."""
-        return self._alarms.corrupt_activations
+        return self._alarms.corrupt_alarm_activations
 
     @property
     def highest_ballot(self) -> tuple[int, int]:
@@ -223,7 +223,7 @@ class Store:
 
     # Applying slots
 
-    def begin(self) -> None:
+    def begin_applying(self) -> None:
         """Start an iteration, opening a transaction if none is open."""
         assert not self._in_iteration, "the previous iteration has not ended"
         if not self._in_transaction():
@@ -271,7 +271,7 @@ class Store:
         assert self._in_iteration, "apply outside an iteration"
         assert slot == self._applied_end, f"slot {slot} applied out of order, expected {self._applied_end}"
         assert batch is None or configuration is None, f"slot {slot} decided two values"
-        self.is_applying = True
+        self.is_slot_partly_applied = True
         results = []
         try:
             if batch is not None:
@@ -288,7 +288,7 @@ class Store:
             yield from self._hash.end_slot(slot, self._revisions.logical_rows)
         except sqlite3.Error as error:
             raise self._fail(error) from error
-        self.is_applying = False
+        self.is_slot_partly_applied = False
         self._applied_end = slot + 1
         return results
 
@@ -296,9 +296,11 @@ class Store:
         """Apply a batch under the limits that it was proposed under, so that replaying it gives the same state."""
         # `origin` is what the proposing leader recorded: its ballot, and the version of its limits on how much a
         # command may read and return.
-        version = batch.origin.limits_version if batch.HasField("origin") else LIMITS_VERSION
-        if version > LIMITS_VERSION:
-            raise UnknownCommand(f"slot {slot} needs limits version {version}, not {LIMITS_VERSION}: upgrade this node")
+        version = batch.origin.cost_limits_version if batch.HasField("origin") else COST_LIMITS_VERSION
+        if version > COST_LIMITS_VERSION:
+            raise UnknownCommand(
+                f"slot {slot} needs limits version {version}, not {COST_LIMITS_VERSION}: upgrade this node"
+            )
         # Version 0 predates these limits. Its writes may have been acknowledged, so a replay must not reject them.
         self._budget.begin_slot(enforced=version > 0)
 
@@ -309,17 +311,17 @@ class Store:
             self._connection.execute("DELETE FROM configurations")
             CONFIGURATIONS.write(self._connection, configurations)
 
-    def end_iteration(self) -> None:
+    def end_applying(self) -> None:
         """End the iteration without committing."""
         assert self._in_iteration, "end_iteration without begin"
         self._in_iteration = False
 
-    def commit(self) -> None:
+    def commit_to_sqlite(self) -> None:
         """Commit all applied slots and end the current iteration, if any.
 
-        Does nothing while a slot is partly applied (the Atomic apply invariant); check `committed_end` for the effect.
+        Does nothing while a slot is partly applied (the Atomic apply invariant).
         """
-        if self.is_applying:
+        if self.is_slot_partly_applied:
             return
         self._in_iteration = False
         if not self._in_transaction():
@@ -344,7 +346,7 @@ class Store:
             leader_round=leader_round,
             leader_node=leader_node,
             state_hash=self._hash.digest.hex(),
-            hash_start_slot=self._hash.start_slot,
+            state_hash_start_slot=self._hash.start_slot,
         )
 
     def checkpoint(self) -> None:
@@ -354,7 +356,7 @@ class Store:
         copied.
         """
         assert not self._in_iteration, "checkpoint during an iteration"
-        self.commit()
+        self.commit_to_sqlite()
         with self._translated_errors(), self.timers.state_commit:
             _, frames, moved = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         if moved == frames:
@@ -367,7 +369,7 @@ class Store:
             False if another connection is still reading from the WAL. The database then stays open.
         """
         assert not self._in_iteration, "detach during an iteration"
-        self.commit()
+        self.commit_to_sqlite()
         with self._translated_errors():
             self._connection.execute("PRAGMA busy_timeout = 0")
             busy, _, _ = self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
@@ -410,10 +412,10 @@ class Store:
         Args:
             revision: New current revision; not lower than the present one.
         """
-        self.begin()
+        self.begin_applying()
         self._revisions.bump(revision)
-        self.commit()
-        self._load(self.index)
+        self.commit_to_sqlite()
+        self._load(self.key_index)
 
     def import_keys(self, pairs: Iterable[KeyValue], leases: Iterable[tuple[int, int]], revision: int) -> None:
         """Fill an empty store with another system's data, outside the log, and commit.
@@ -424,7 +426,7 @@ class Store:
             revision: New current and compacted revision; not lower than any mod revision.
         """
         assert self._rows.end == 1, "the store is not empty"
-        self.begin()
+        self.begin_applying()
         with self._translated_errors():
             for lease_id, ttl_s in leases:
                 self._leases.grant(0, lease_id, ttl_s)
@@ -432,16 +434,16 @@ class Store:
                 self._revisions.import_pair(pair)
             self._revisions.bump(revision)
         self._applied_end = max(self._applied_end, 1)  # the leases count as granted in slot 0
-        self.commit()
-        self._load(self.index)  # discards the input to the state hash, which belongs to no slot
+        self.commit_to_sqlite()
+        self._load(self.key_index)  # discards the input to the state hash, which belongs to no slot
 
-    def check_index(self) -> None:
+    def verify_key_index(self) -> None:
         """Derive the key index from the database again, and raise `StateCorrupt` if the one in use differs. Blocks."""
         derived = KeyIndex()
         with self._translated_errors():
             self._rows.flush()
             derived.load(self._rows.all_headers())
-        if derived != self.index:
+        if derived != self.key_index:
             raise StateCorrupt("the key index does not match the revisions table")
 
     def close(self) -> None:
@@ -496,7 +498,7 @@ class Store:
         Returns:
             Whether garbage remains, including rows that a read in progress still needs.
         """
-        if self.is_applying or not self._gc.is_due:
+        if self.is_slot_partly_applied or not self._gc.is_due:
             return self._gc.is_due
         assert not self._in_iteration, "garbage collection during an iteration"
         with self._transaction():
@@ -530,13 +532,13 @@ class Store:
         """Return the size of the database without free pages."""
         return (self._pragma("page_count") - self._pragma("freelist_count")) * self._pragma("page_size")
 
-    def fits(self, *, database_bytes: int | None, index_bytes: int | None) -> bool:
+    def is_within_quotas(self, *, database_bytes: int | None, index_bytes: int | None) -> bool:
         """Return whether the database's used pages and the key index's memory are within the given quotas."""
         # Keys deleted at the compacted revision stay until a later one is compacted. If they counted, deleting and
         # compacting would not end the NOSPACE alarm, which in turn prevents that later revision. They stay exempt
         # until the garbage collection for the next compaction has finished.
-        exempt_bytes = sum(map(self.index.deleted_bytes, {self.compacted_revision, self._gc.gc_revision}))
-        if index_bytes is not None and self.index.memory_bytes - exempt_bytes > index_bytes:
+        exempt_bytes = sum(map(self.key_index.deleted_bytes, {self.compacted_revision, self._gc.gc_revision}))
+        if index_bytes is not None and self.key_index.memory_bytes - exempt_bytes > index_bytes:
             return False
         return database_bytes is None or self.size_in_use_bytes() <= database_bytes
 
@@ -578,7 +580,7 @@ class Store:
         """
         return (yield from self._read(self._scan(request))).fill(RangeResponse())
 
-    def range_in_parts(self, request: RangeRequest) -> Work[tuple[list[bytes], RangeResponse]]:
+    def encoded_range_in_steps(self, request: RangeRequest) -> Work[tuple[list[bytes], RangeResponse]]:
         """Read like `range_in_steps`, but leave the pairs encoded as they are stored.
 
         Yields:
@@ -592,7 +594,7 @@ class Store:
         response = scan.fill(RangeResponse(), with_pairs=scan.response_bytes <= _PARSED_BYTES_MAX)
         return scan.parts, response
 
-    def range_page(self, request: RangeRequest, bytes_max: int) -> Work[RangeResponse]:
+    def range_page_in_steps(self, request: RangeRequest, bytes_max: int) -> Work[RangeResponse]:
         """Read like `range_in_steps`, but stop with `more` after about `bytes_max`, and count only the pairs read."""
         return (yield from self._read(self._scan(request, bytes_max))).fill(RangeResponse())
 
@@ -604,9 +606,9 @@ class Store:
 
     def _read(self, work: Work[T]) -> Work[T]:
         """Run a resumable read. Translate its SQLite errors, and end it if a snapshot replaces the database."""
-        index = self.index
+        index = self.key_index
         try:
-            while index is self.index:
+            while index is self.key_index:
                 yield next(work)
         except StopIteration as done:
             result: T = done.value
@@ -618,7 +620,7 @@ class Store:
             raise self._fail(error) from error
         finally:
             work.close()
-        raise StateReplaced
+        raise ReadInterruptedBySnapshot
 
     def dry_run_txn_in_steps(self, request: TxnRequest) -> Work[None]:
         """Check a validated transaction against the current state without executing it.
@@ -631,22 +633,22 @@ class Store:
         """
         pin = self.pin(self.revision)
         parsed = parse_txn(request, self.limits)
-        yield from self._read(plan_txn(self._revisions, parsed, Budget(self._revisions), pin.revision))
+        yield from self._read(plan_txn(self._revisions, parsed, CostBudget(self._revisions), pin.revision))
 
-    def begin_hash(self, revision: int) -> KvHash:
-        """Start a `KvHash` for `hash_in_steps`. Finish garbage collection first, so replicas hash the same rows."""
+    def begin_hash_kv(self, revision: int) -> KvHash:
+        """Start a `KvHash` for `hash_kv_in_steps`. Finish garbage collection first, so replicas hash the same rows."""
         assert not self._gc.is_due, "garbage collection must finish before hashing"
         with self._translated_errors():
             return KvHash(self._revisions, revision)
 
-    def hash_in_steps(self, scan: KvHash) -> Work[int]:
-        """Compute the hash that `begin_hash` started.
+    def hash_kv_in_steps(self, scan: KvHash) -> Work[int]:
+        """Compute the hash that `begin_hash_kv` started.
 
         Returns:
             Resumable work that returns the hash.
 
         Raises:
-            StateReplaced: If a snapshot replaces the database meanwhile.
+            ReadInterruptedBySnapshot: If a snapshot replaces the database meanwhile.
         """
         return self._read(scan.run())
 
@@ -673,7 +675,7 @@ class Store:
         parsed = check_txn(request, self.limits, operations_max=operations_max)
         assert txn_is_readonly(request), "a transaction that may write must be decided first"
         pin = self.pin(self.revision)
-        budget = Budget(self._revisions)
+        budget = CostBudget(self._revisions)
         plan = yield from self._read(plan_txn(self._revisions, parsed, budget, pin.revision))
         return (yield from self._read(execute_txn(self._revisions, plan, budget, pin.revision)))
 
@@ -710,10 +712,10 @@ class Store:
         except sqlite3.Error as error:
             raise self._fail(error) from error
 
-    def previous_record(self, change: Change) -> bytes:
+    def encoded_prev_kv(self, change: Change) -> bytes:
         """Return the encoded pair that `change` replaced, or empty bytes if there was none or it is compacted."""
         try:
-            return self._changes.previous_record(change)
+            return self._changes.encoded_prev_kv(change)
         except sqlite3.Error as error:
             raise self._fail(error) from error
 
@@ -746,7 +748,7 @@ class Store:
             The sorted keys.
 
         Raises:
-            StateReplaced: If a snapshot replaces the database meanwhile.
+            ReadInterruptedBySnapshot: If a snapshot replaces the database meanwhile.
         """
         return (yield from self._read(self._revisions.lease_keys(lease_id)))
 

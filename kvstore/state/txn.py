@@ -26,15 +26,15 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
-from kvstore.state.cost_budget import Budget
+from kvstore.state.cost_budget import CostBudget
 from kvstore.state.errors import Compacted, KeyNotFound, LeaseNotFound
-from kvstore.state.limits import ITEM_BYTES, SMALL_BYTES
-from kvstore.state.mvcc.encoding import as_field_3, encode_txn_response
+from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_BYTES
+from kvstore.state.mvcc.encoding import as_prev_kv, encode_txn_response
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
-from kvstore.state.mvcc.keyspace import BULK_ROWS_MIN, Revisions
+from kvstore.state.mvcc.keyspace import BULK_ROWS_MIN, Keyspace
 from kvstore.state.mvcc.ranges import RangeScan
 from kvstore.state.results import EncodedTxnResponse
-from kvstore.state.resumable import BYTES_PER_UNIT, Work
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work
 from kvstore.state.validation import Interval, Operation, ParsedTxn, interval
 
 _COMPARED_KEYS_PER_STEP = 256
@@ -104,7 +104,7 @@ class Plan:
     only_puts: bool = False  # all operations are puts that do not read the existing key
 
 
-def plan_txn(revisions: Revisions, request: ParsedTxn, budget: Budget, at: int | None = None) -> Work[Plan]:
+def plan_txn(revisions: Keyspace, request: ParsedTxn, budget: CostBudget, at: int | None = None) -> Work[Plan]:
     """Choose the branches of a transaction and raise any rejection, without writing.
 
     Args:
@@ -129,7 +129,7 @@ def plan_txn(revisions: Revisions, request: ParsedTxn, budget: Budget, at: int |
     plan = yield from _choose_branches(revisions, request, budget, at)
     operations = list(_operations(plan)) if plan.nested else plan.operations
     # The usual case skips `budget`: only puts that do not read the existing key, and few enough for a small response.
-    only_plain_puts = len(operations) * ITEM_BYTES <= SMALL_BYTES
+    only_plain_puts = len(operations) * ITEM_OVERHEAD_BYTES <= SMALL_BYTES
     # etcd checks all puts before any range, which determines the error if both are invalid.
     for kind, operation in operations:
         if kind != "request_put":
@@ -151,7 +151,7 @@ def plan_txn(revisions: Revisions, request: ParsedTxn, budget: Budget, at: int |
     return plan
 
 
-def check_put_lease(revisions: Revisions, request: PutRequest) -> None:
+def check_put_lease(revisions: Keyspace, request: PutRequest) -> None:
     """Check the lease of a put.
 
     etcd checks this before `check_put_key` for a single put, but after it within a transaction.
@@ -163,13 +163,13 @@ def check_put_lease(revisions: Revisions, request: PutRequest) -> None:
         raise LeaseNotFound
 
 
-def check_put_key(revisions: Revisions, request: PutRequest) -> None:
+def check_put_key(revisions: Keyspace, request: PutRequest) -> None:
     """Raise `KeyNotFound` if the put reuses the value or lease of an absent key."""
     if (request.ignore_value or request.ignore_lease) and revisions.live_header(request.key) is None:
         raise KeyNotFound
 
 
-def execute_put(revisions: Revisions, request: PutRequest, response: PutResponse, budget: Budget) -> int:
+def execute_put(revisions: Keyspace, request: PutRequest, response: PutResponse, budget: CostBudget) -> int:
     """Apply a put that passed `check_put_lease` and `check_put_key`, and return its cost in work units."""
     key, value, lease = request.key, request.value, request.lease
     size = len(key)
@@ -183,11 +183,11 @@ def execute_put(revisions: Revisions, request: PutRequest, response: PutResponse
             lease = header.lease
     revisions.put(key, value, lease)
     response.header.revision = revisions.revision + 1
-    return 1 + (size + len(value)) // BYTES_PER_UNIT
+    return 1 + (size + len(value)) // BYTES_PER_WORK_UNIT
 
 
 def execute_delete_range(
-    revisions: Revisions, request: DeleteRangeRequest, response: DeleteRangeResponse, budget: Budget
+    revisions: Keyspace, request: DeleteRangeRequest, response: DeleteRangeResponse, budget: CostBudget
 ) -> Work[None]:
     """Delete the keys of a validated request as part of the write transaction in progress."""
     deleted, with_previous = 0, request.prev_kv
@@ -199,20 +199,20 @@ def execute_delete_range(
         for key in keys if with_previous else ():
             if budget.response_bytes_left >= 0 and (header := revisions.header(key)):
                 # Protobuf field 3 of the response is `prev_kvs`.
-                response.MergeFromString(as_field_3(_previous_record(revisions, key, header, budget)))
-                yield 1 + header.value_length // BYTES_PER_UNIT
+                response.MergeFromString(as_prev_kv(_previous_record(revisions, key, header, budget)))
+                yield 1 + header.value_length // BYTES_PER_WORK_UNIT
         yield from revisions.delete(keys)
         deleted += len(keys)
     response.deleted = deleted
     response.header.revision = revisions.visible_revision
 
 
-def _previous_record(revisions: Revisions, key: bytes, header: RowHeader, budget: Budget) -> bytes:
-    budget.add_to_response(len(key) + header.value_length + ITEM_BYTES)
+def _previous_record(revisions: Keyspace, key: bytes, header: RowHeader, budget: CostBudget) -> bytes:
+    budget.add_to_response(len(key) + header.value_length + ITEM_OVERHEAD_BYTES)
     return revisions.rows.record(header.row)
 
 
-def _scan(revisions: Revisions, request: RangeRequest, budget: Budget, at: int | None) -> Work[RangeScan]:
+def _scan(revisions: Keyspace, request: RangeRequest, budget: CostBudget, at: int | None) -> Work[RangeScan]:
     """Read a range, or stop early once the command's response has exceeded its size limit."""
     scan = RangeScan(revisions, request, at=at, bytes_max=budget.response_bytes_left)
     if budget.response_bytes_left >= 0:
@@ -221,7 +221,7 @@ def _scan(revisions: Revisions, request: RangeRequest, budget: Budget, at: int |
     return scan
 
 
-def _choose_branches(revisions: Revisions, request: ParsedTxn, budget: Budget, at: int | None) -> Work[Plan]:
+def _choose_branches(revisions: Keyspace, request: ParsedTxn, budget: CostBudget, at: int | None) -> Work[Plan]:
     compares = request.compares
     for compare in compares:
         if compare.range_end or compare.target == _VALUE:
@@ -234,7 +234,7 @@ def _choose_branches(revisions: Revisions, request: ParsedTxn, budget: Budget, a
             header = revisions.live_header(compare.key)
             succeeded = _holds(revisions, compare, header)
             if header is not None and compare.target == _VALUE:
-                yield header.value_length // BYTES_PER_UNIT
+                yield header.value_length // BYTES_PER_WORK_UNIT
         if not succeeded:
             break
     plan = Plan(succeeded, request.success if succeeded else request.failure, [])
@@ -254,14 +254,14 @@ def _operations(plan: Plan) -> Iterator[Operation]:
             yield from _operations(next(nested))
 
 
-def _check_revision(revisions: Revisions, revision: int) -> None:
+def _check_revision(revisions: Keyspace, revision: int) -> None:
     """Match etcd, where a transaction treats revisions below -1 as compacted, and -1 too after any compaction."""
     if revision < -1 or (revision == -1 and revisions.compacted_revision):
         raise Compacted(required=revision, first_revision=revisions.compacted_revision)
     revisions.check_readable(revision, current=revisions.revision)
 
 
-def execute_txn(revisions: Revisions, plan: Plan, budget: Budget, at: int | None = None) -> Work[TxnResponse]:
+def execute_txn(revisions: Keyspace, plan: Plan, budget: CostBudget, at: int | None = None) -> Work[TxnResponse]:
     """Run the result of `plan_txn`, with the same arguments. With `at`, this may raise `LimitExceeded`."""
     response = TxnResponse()
     yield from _execute(revisions, plan, response, budget, at)
@@ -271,25 +271,25 @@ def execute_txn(revisions: Revisions, plan: Plan, budget: Budget, at: int | None
     return response
 
 
-def execute_puts(revisions: Revisions, plan: Plan) -> Work[EncodedTxnResponse]:
+def execute_puts(revisions: Keyspace, plan: Plan) -> Work[EncodedTxnResponse]:
     """Do `execute_txn` for a plan with `only_puts`. Their responses are all the same, so only one is encoded."""
     count = len(plan.operations)
     if count < BULK_ROWS_MIN:
         for _, put in plan.operations:
             key, value = put.key, put.value
             revisions.put(key, value, put.lease)
-            yield 1 + (len(key) + len(value)) // BYTES_PER_UNIT
+            yield 1 + (len(key) + len(value)) // BYTES_PER_WORK_UNIT
     else:
         for start in range(0, count, _PUTS_PER_STEP):
             puts = [put for _, put in plan.operations[start : start + _PUTS_PER_STEP]]
             keys, values = [put.key for put in puts], [put.value for put in puts]
             revisions.put_all(keys, values, [put.lease for put in puts])
-            yield len(puts) + sum(map(len, keys + values)) // BYTES_PER_UNIT
+            yield len(puts) + sum(map(len, keys + values)) // BYTES_PER_WORK_UNIT
     revision = revisions.revision + 1
     return EncodedTxnResponse(revision, count, encode_txn_response(revision, count, succeeded=plan.succeeded))
 
 
-def _execute(revisions: Revisions, plan: Plan, response: TxnResponse, budget: Budget, at: int | None) -> Work[None]:
+def _execute(revisions: Keyspace, plan: Plan, response: TxnResponse, budget: CostBudget, at: int | None) -> Work[None]:
     response.header.SetInParent()  # a nested transaction's header stays empty, as in etcd
     response.succeeded = plan.succeeded
     nested = iter(plan.nested)
@@ -311,7 +311,7 @@ def _execute(revisions: Revisions, plan: Plan, response: TxnResponse, budget: Bu
                 raise AssertionError(f"unknown operation {other} passed validation")
 
 
-def _holds_for_range(revisions: Revisions, compare: Compare, at: int | None) -> Work[bool]:
+def _holds_for_range(revisions: Keyspace, compare: Compare, at: int | None) -> Work[bool]:
     """Return whether the compare holds for every key in its range or, if there is none, for an absent key."""
     found = False
     rows_end = revisions.rows_end_at(at or revisions.revision)
@@ -320,13 +320,13 @@ def _holds_for_range(revisions: Revisions, compare: Compare, at: int | None) -> 
         _, headers, rest = yield from revisions.page(rest, rows_end, _COMPARED_KEYS_PER_STEP)
         for header in map(make_header, map(ROW_HEADER.unpack, headers)):
             found = True
-            yield 1 + (header.value_length // BYTES_PER_UNIT if compare.target == _VALUE else 0)
+            yield 1 + (header.value_length // BYTES_PER_WORK_UNIT if compare.target == _VALUE else 0)
             if not _holds(revisions, compare, header):
                 return False
     return found or _holds(revisions, compare, None)
 
 
-def _holds(revisions: Revisions, compare: Compare, header: RowHeader | None) -> bool:
+def _holds(revisions: Keyspace, compare: Compare, header: RowHeader | None) -> bool:
     """Evaluate a compare for one key. If the key is absent, a value compare fails and all other targets are zero."""
     target, holds = compare.target, _OPERATORS[compare.result]
     expected = getattr(compare, _OPERAND_FIELDS[target])  # zero or empty if another field is set, as in etcd

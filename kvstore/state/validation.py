@@ -30,8 +30,8 @@ from kvstore.state.errors import (
 )
 from kvstore.state.limits import (
     REQUEST_BYTES_MAX,
-    TXN_TOTAL_MAX,
-    Limits,
+    TXN_NESTED_OPERATIONS_MAX,
+    StateLimits,
 )
 
 _SORT_ORDERS = tuple(RangeRequest.SortOrder.values())
@@ -114,19 +114,21 @@ class ParsedTxn:
     total: int  # compares and operations, nested ones included
 
 
-def parse_txn(request: TxnRequest, limits: Limits) -> ParsedTxn:
+def parse_txn(request: TxnRequest, limits: StateLimits) -> ParsedTxn:
     """Return the parts of a transaction that has already passed `check_txn`."""
-    return _check_shape(request, [], TXN_TOTAL_MAX, limits.txn_depth_max, inf)
+    return _check_shape(request, [], TXN_NESTED_OPERATIONS_MAX, limits.txn_depth_max, inf)
 
 
-def check_txn(request: TxnRequest, limits: Limits, *, operations_max: int = 0, limit_total: bool = True) -> ParsedTxn:
+def check_txn(
+    request: TxnRequest, limits: StateLimits, *, operations_max: int = 0, limit_total: bool = True
+) -> ParsedTxn:
     """Check a transaction. Sizes are checked first, which bounds the search for duplicate keys.
 
     Args:
         request: The transaction.
         limits: The limits on operations and nesting.
         operations_max: Overrides `limits.txn_operations_max`, unless it is 0.
-        limit_total: Whether `TXN_TOTAL_MAX` applies. False for entries logged before that limit existed.
+        limit_total: Whether `TXN_NESTED_OPERATIONS_MAX` applies. False for entries logged before that limit existed.
 
     Returns:
         The compares and the operations of both branches.
@@ -137,7 +139,7 @@ def check_txn(request: TxnRequest, limits: Limits, *, operations_max: int = 0, l
         written,
         operations_max or limits.txn_operations_max,
         limits.txn_depth_max,
-        TXN_TOTAL_MAX if limit_total else inf,
+        TXN_NESTED_OPERATIONS_MAX if limit_total else inf,
     )
     if len(written) > 1 and (None in written or len(set(written)) < len(written)):
         _check_writes(parsed.success)
@@ -171,7 +173,7 @@ def _check_shape(
     total = compare_count + success_count + failure_count
     if total > remaining:
         raise LimitExceeded(
-            f"it has more than the limit of {TXN_TOTAL_MAX} compares and operations, nested ones included",
+            f"it has more than the limit of {TXN_NESTED_OPERATIONS_MAX} compares and operations, nested ones included",
             "split it into several transactions",
         )
     compare_list = compares[:]  # iterating over a repeated field ends with a slow IndexError

@@ -22,9 +22,9 @@ def create_database(path: Path) -> bytes:
     puts = [Entry(put=put(b"key%d" % (i % 20), b"value%d" % i, lease=LEASE_ID if i % 2 else 0)) for i in range(40)]
     with closing(open_state(path)) as connection:
         store = Store(connection)
-        store.begin()
+        store.begin_applying()
         store.apply(0, CommandBatch(entries=[Entry(lease_grant=grant(LEASE_ID)), *puts, *enable_auth()]))
-        store.commit()
+        store.commit_to_sqlite()
     return path.read_bytes()
 
 

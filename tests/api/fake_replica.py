@@ -183,9 +183,9 @@ class FakeReplica:
         """Apply `entries` as one slot."""
         batch = CommandBatch()
         batch.entries.extend(entries)
-        self.store.begin()
+        self.store.begin_applying()
         results = self.store.apply(self.store.applied_end, batch)
-        self.store.commit()
+        self.store.commit_to_sqlite()
         for callback in list(self.applied_watchers):
             callback()
         return results

@@ -1,7 +1,8 @@
 """Behaviour that all services share: deadlines, waiting for a leader, and time and memory budgets for reads.
 
 A *session* is kvclient's request stream. `election_grace_s` is how long a node without a leader lets calls wait for
-one. `_SHARED_READ_UNITS` is the memory that all unfinished reads may hold together, in multiples of `BYTES_PER_UNIT`.
+one. `_SHARED_READ_UNITS` is the memory that all unfinished reads may hold together, in multiples of
+`BYTES_PER_WORK_UNIT`.
 """
 
 import asyncio
@@ -17,7 +18,7 @@ from kvstore.api.concurrency import _watch_events
 from kvstore.api.kv import KvService
 from kvstore.api.watch import WatchService
 from kvstore.state.mvcc import ranges
-from kvstore.state.resumable import BYTES_PER_UNIT
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT
 from tests.api.fake_replica import FakeReplica
 from tests.api.session_client import session_client
 from tests.state.helpers import entry, get, put, txn
@@ -162,7 +163,7 @@ async def test_concurrent_large_ranges_use_bounded_memory(monkeypatch):
             yield cost
 
     monkeypatch.setattr(ranges.RangeScan, "run", measured_run)
-    monkeypatch.setattr(base, "_SHARED_READ_UNITS", 4 * MB // BYTES_PER_UNIT)
+    monkeypatch.setattr(base, "_SHARED_READ_UNITS", 4 * MB // BYTES_PER_WORK_UNIT)
     kv = KvService(replica_with_data(10))
 
     async def count() -> int:
@@ -173,7 +174,7 @@ async def test_concurrent_large_ranges_use_bounded_memory(monkeypatch):
 
 
 async def test_queued_session_reads_all_complete(monkeypatch):
-    monkeypatch.setattr(base, "_SHARED_READ_UNITS", MB // BYTES_PER_UNIT)
+    monkeypatch.setattr(base, "_SHARED_READ_UNITS", MB // BYTES_PER_WORK_UNIT)
     async with session_client(replica_with_data(9)) as client:
         await client.open()
         for number in range(6):

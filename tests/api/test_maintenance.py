@@ -213,7 +213,7 @@ def test_move_leader_requires_leader_and_voting_target():
 async def test_hash_waits_for_the_end_of_a_slot():
     replica = FakeReplica()
     store = replica.store
-    store.begin()
+    store.begin_applying()
     work = store.apply_in_steps(store.applied_end, batch(entry(put(b"a")), entry(put(b"b"))))
     while store.revision < 2:  # stop between the two puts
         next(work)

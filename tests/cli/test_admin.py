@@ -132,7 +132,7 @@ def test_log_with_an_oversized_txn_from_before_the_limits_is_replayed(tmp_path: 
     The patches make the node log one. Both `kv-admin recover` and a restart must then apply its put.
     """
     data = tmp_path / "data"
-    monkeypatch.setattr("kvstore.replica.writes.LIMITS_VERSION", 0)
+    monkeypatch.setattr("kvstore.replica.writes.COST_LIMITS_VERSION", 0)
     monkeypatch.setattr("kvstore.state.Store.dry_run_txn_in_steps", lambda *_: iter(()))
     with InProcessCluster(data, nodes=1) as cluster, Client(cluster.endpoint(1), timeout=60) as client:
         for number in range(8):

@@ -116,10 +116,10 @@ def check_disks_agree(disks: Sequence[NodeDisk]) -> None:
 def _replay_hash(decided: Sequence[Value]) -> bytes:
     with closing(sqlite3.connect(":memory:")) as connection:
         store = Store(connection)
-        store.begin()
+        store.begin_applying()
         for slot, value in enumerate(decided):
             store.apply(slot, CommandBatch.FromString(value.data) if isinstance(value, Payload) else None)
-        store.commit()
+        store.commit_to_sqlite()
         return store.state_hash
 
 

@@ -27,7 +27,7 @@ from kvstore.paxos.types import LATEST_CLUSTER_VERSION, NODE_NUMBER_MAX, Configu
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.reconfiguration import PROMOTION_LAG_SLOTS_MAX
 from kvstore.state.database.schema import FORMAT_VERSION
-from kvstore.state.limits import LIMITS_VERSION
+from kvstore.state.limits import COST_LIMITS_VERSION
 from kvstore.state.results import Rejection
 from tests.membership.cluster import Cluster
 
@@ -263,5 +263,5 @@ def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes() 
 def test_formats_change_only_with_the_cluster_version() -> None:
     """If this fails, raise `LATEST_CLUSTER_VERSION` and use the new format only once the cluster has reached it."""
     field_counts = [len(message.DESCRIPTOR.fields) for message in (Entry, PeerMessage, WireConfiguration)]
-    # `LIMITS_VERSION` identifies the limits on a command's cost, and `FORMAT_VERSION` the state database's schema.
-    assert (LATEST_CLUSTER_VERSION, LIMITS_VERSION, FORMAT_VERSION, field_counts) == (4, 1, 9, [19, 22, 11])
+    # `COST_LIMITS_VERSION` identifies the limits on a command's cost, and `FORMAT_VERSION` the state database's schema.
+    assert (LATEST_CLUSTER_VERSION, COST_LIMITS_VERSION, FORMAT_VERSION, field_counts) == (4, 1, 9, [19, 22, 11])

@@ -117,12 +117,14 @@ MUTANTS: Final = (
         Edit(Paxos.check_invariants, "stored.learned or stored.ballot <= acceptor.promised", "True"),
         test="tests/paxos/test_paxos_made_simple.py::test_p1a_proposal_below_promise_is_rejected",
     ),
-    Mutant("commits the applied index without the sessions", Edit(Store.commit, "self._sessions.flush()", "pass")),
-    Mutant("commits the applied index without the rows", Edit(Store.commit, "self._rows.flush()", "pass")),
+    Mutant(
+        "commits the applied index without the sessions", Edit(Store.commit_to_sqlite, "self._sessions.flush()", "pass")
+    ),
+    Mutant("commits the applied index without the rows", Edit(Store.commit_to_sqlite, "self._rows.flush()", "pass")),
     Mutant(
         "changes the state outside a transaction",
-        Edit(Store.begin, 'self._connection.execute("BEGIN IMMEDIATE")', "pass"),
-        Edit(Store.commit, 'self._connection.execute("COMMIT")', "pass"),
+        Edit(Store.begin_applying, 'self._connection.execute("BEGIN IMMEDIATE")', "pass"),
+        Edit(Store.commit_to_sqlite, 'self._connection.execute("COMMIT")', "pass"),
     ),
     Mutant(
         "commits an applied index that is one too low",

@@ -18,10 +18,10 @@ from kvstore.replica.router import Router
 from kvstore.replica.writes import Proposals, RequestQueue, WritePipeline, coalesce_puts
 from kvstore.state import txn
 from kvstore.state.apply import Executor
-from kvstore.state.cost_budget import Budget
-from kvstore.state.mvcc.history_table import RowTable
+from kvstore.state.cost_budget import CostBudget
+from kvstore.state.mvcc.history_table import HistoryTable
 from kvstore.state.mvcc.key_index import KeyIndex
-from kvstore.state.mvcc.keyspace import Revisions
+from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.sessions import Sessions
 from kvstore.state.state_hash import StateHash
 from kvstore.state.store import Store
@@ -47,7 +47,7 @@ MUTANTS: Final = (
     # Slots whose apply is suspended between iterations
     Mutant(
         "commits a suspended slot to SQLite",
-        Edit(Store.commit, "if self.is_applying:", "if False:"),
+        Edit(Store.commit_to_sqlite, "if self.is_slot_partly_applied:", "if False:"),
         test="tests/state/test_resumable.py::test_a_half_applied_command_is_never_committed",
     ),
     Mutant(
@@ -273,7 +273,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "omits keys deleted since an older revision",
-        Edit(Revisions.page, "self.index.last_tombstone_row >= rows_end", "False"),
+        Edit(Keyspace.page, "self.index.last_tombstone_row >= rows_end", "False"),
         test="tests/state/test_key_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
     ),
     Mutant(
@@ -284,7 +284,7 @@ MUTANTS: Final = (
     Mutant(
         "loads an index that lacks rows",
         # Skips the check that every row's key and revisions were read.
-        Edit(RowTable.all_headers, "(count, last) != (expected, self.end - 1)", "False"),
+        Edit(HistoryTable.all_headers, "(count, last) != (expected, self.end - 1)", "False"),
         test="tests/state/test_key_index.py::test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key",
     ),
     Mutant(
@@ -296,7 +296,7 @@ MUTANTS: Final = (
     Mutant(
         "charges for tombstones that await garbage collection",
         # A tombstone has version 0. Counting compacted ones as work would make replicas differ.
-        Edit(Budget._charge_index, "version or revision >= compacted", "True"),
+        Edit(CostBudget._charge_index, "version or revision >= compacted", "True"),
         test="tests/state/test_cost_budget.py::test_compacted_tombstones_are_neither_charged_nor_rescanned",
     ),
     Mutant(
@@ -305,11 +305,11 @@ MUTANTS: Final = (
     ),
     Mutant(
         "increments the revision for a write that changes nothing",
-        Edit(Revisions.end_write, "self.rows.end > self._write_start", "True"),
+        Edit(Keyspace.end_write, "self.rows.end > self._write_start", "True"),
     ),
     Mutant(
         "gives an overwritten key a new create revision",
-        Edit(Revisions._append, "create_revision or revision", "revision"),
+        Edit(Keyspace._append, "create_revision or revision", "revision"),
     ),
     Mutant(
         "fails every comparison with a missing key",

@@ -12,7 +12,7 @@ from typing import Final
 
 from kvstore.api.base import Service
 from kvstore.api.session import SessionService
-from kvstore.state.mvcc.keyspace import Revisions
+from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.restore import finish_restore
 from tests.mutants.mutant import Edit, Mutant
 
@@ -41,7 +41,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "leaves history readable after a restore",
-        Edit(Revisions.bump, "self.compacted_revision = revision", "pass"),
+        Edit(Keyspace.bump, "self.compacted_revision = revision", "pass"),
         test="tests/state/test_restore.py::test_restore_keeps_keys_and_drops_history_and_tokens",
     ),
 )

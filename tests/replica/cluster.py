@@ -50,7 +50,7 @@ from kvstore.sim.engine.process import Process
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.workloads.actions import expand_entries
-from kvstore.state.limits import Limits
+from kvstore.state.limits import StateLimits
 from kvstore.state.results import Result
 from kvstore.storage.memory_log import MemoryAcceptorLog
 
@@ -240,7 +240,7 @@ class Cluster:
         self.settings = NodeSettings(
             paxos=paxos_config,
             replica=ReplicaConfig(node_id=nodes[0], incarnation=1, retry_s=RETRY_S, **limits),  # type: ignore[arg-type]
-            limits=Limits(responses_per_session_max=session_window),
+            limits=StateLimits(responses_per_session_max=session_window),
             blocks_on_log_writes=False,
         )
         self.consensus = ConsensusChecker(

@@ -74,7 +74,7 @@ def test_long_apply_causes_no_election_and_delays_no_renewal() -> None:
 def test_renewal_waits_for_a_decided_revoke() -> None:
     cluster, leader, follower = slow_cluster()
     leader.replica.write(entry(revoke(BULK_LEASE)))
-    iterate_until(cluster, lambda: leader.store.is_applying)
+    iterate_until(cluster, lambda: leader.store.is_slot_partly_applied)
     assert renew(cluster, follower, BULK_LEASE) == NOT_FOUND
 
 
@@ -82,7 +82,7 @@ def test_renewal_waits_for_a_decided_grant() -> None:
     cluster, leader, follower = slow_cluster()
     leader.replica.write(entry(delete(b"k", b"l")))
     leader.replica.write(entry(grant(NEW_LEASE, 30)))
-    iterate_until(cluster, lambda: leader.store.is_applying)
+    iterate_until(cluster, lambda: leader.store.is_slot_partly_applied)
     assert renew(cluster, follower, NEW_LEASE) == 30
 
 
@@ -99,10 +99,10 @@ def test_leader_elected_during_a_long_apply_renews_leases() -> None:
     cluster, leader, follower = slow_cluster()
     leader.replica.write(entry(delete(b"k", b"l")))
     # Each put and each deletion writes one row, so this waits until every member is partway through the delete.
-    iterate_until(cluster, lambda: all(member.store.rows_end > KEYS + 10 for member in cluster.up))
+    iterate_until(cluster, lambda: all(member.store.key_change_count > KEYS + 10 for member in cluster.up))
     cluster.crash(leader.node_id)
     assert renew(cluster, follower, LOCK_LEASE) == TTL_S
-    assert all(member.store.is_applying for member in cluster.up)
+    assert all(member.store.is_slot_partly_applied for member in cluster.up)
     cluster.start(leader.node_id)
     iterate_until(cluster, lambda: cluster[leader.node_id].store.revision > 1 and cluster.converged())
 

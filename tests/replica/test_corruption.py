@@ -101,10 +101,10 @@ def published_cluster(**limits: object) -> tuple[Cluster, Member, Member, Member
 
 def make_hash_diverge(member: Member, extra: bytes = b"flipped") -> None:
     """Mix `extra` into the member's state hash, as if it had applied a change that the others did not."""
-    member.store.begin()
+    member.store.begin_applying()
     member.store._hash.add_event("a bit", extra)
     list(member.store._hash.end_slot(0, lambda _ids: ()))
-    member.store.end_iteration()
+    member.store.end_applying()
 
 
 def assert_puts_succeed(cluster: Cluster, member: Member, *, puts: int = 20) -> None:

@@ -180,7 +180,7 @@ def test_restart_with_state_ahead_of_log(cluster: Cluster) -> None:
     end = leader.store.applied_end
     lost_slot = Slot(end - 1)
     assert leader.disk.pending_writes, "its log lacks the last slot"
-    leader.store.commit()
+    leader.store.commit_to_sqlite()
     cluster.crash(leader.node_id)
     cluster.stalled.clear()
     cluster.start(leader.node_id)

@@ -1,7 +1,7 @@
 """Background maintenance: auto-compaction, garbage collection, the quota and batched commits.
 
-A *commit* is an SQLite commit of the state. The store's `applied_end`, `committed_end` and `durable_end` count the
-slots (log entries) that are applied, committed in this sense, and synced to disk.
+A *commit* is an SQLite commit of the state. The store's `applied_end`, `sqlite_committed_end` and `durable_end` count
+the slots (log entries) that are applied, committed in this sense, and synced to disk.
 
 `cluster.ready` puts the key "first" and returns the members, starting with the leader. `settle` runs iterations of the
 nodes' event loops until all are idle, without advancing time.
@@ -104,14 +104,14 @@ def test_garbage_collection_shrinks_database_and_wal(tmp_path: Path) -> None:
         reader.execute("SELECT * FROM revisions").fetchall()
         for _ in range(100):
             run(store, mvcc_put(b"k", bytes(100_000)))
-            store.commit()
+            store.commit_to_sqlite()
     run(store, compact(store.revision))
     collector, now = GarbageCollector(store), 0.0
     while collector.next_deadline < inf:
         collector.run_due(now)
         now += 1.0
     run(store, mvcc_put(b"k"))
-    store.commit()
+    store.commit_to_sqlite()
     assert store.durable_end == store.applied_end - 1
     size_bytes, wal_bytes = ((tmp_path / name).stat().st_size for name in ("state.db", "state.db-wal"))
     assert size_bytes < 500_000
@@ -174,7 +174,7 @@ def test_iterations_share_one_delayed_commit() -> None:
     cluster = Cluster(1)
     (node,) = cluster.ready()
     cluster.run(1.0)
-    committed = node.store.committed_end
+    committed = node.store.sqlite_committed_end
     assert committed == node.store.applied_end
     started_at = cluster.now
     request_ids = []
@@ -182,8 +182,8 @@ def test_iterations_share_one_delayed_commit() -> None:
         request_ids.append(node.replica.write(put(f"k{number}")))
         cluster.settle()
     assert set(request_ids) <= set(node.results)
-    assert (node.store.committed_end, node.store.applied_end) == (committed, committed + 3)
-    cluster.run_until(lambda: node.store.committed_end == committed + 3)
+    assert (node.store.sqlite_committed_end, node.store.applied_end) == (committed, committed + 3)
+    cluster.run_until(lambda: node.store.sqlite_committed_end == committed + 3)
     assert cluster.now - started_at <= 0.2
 
 
@@ -193,10 +193,10 @@ def test_row_limit_forces_commit(monkeypatch) -> None:
     (node,) = cluster.ready()
     cluster.run(1.0)
     for number in range(4):
-        assert node.store.uncommitted_rows == number
+        assert node.store.changes_since_sqlite_commit == number
         node.replica.write(put(f"k{number}"))
         cluster.settle()
-    assert node.store.uncommitted_rows == 0
+    assert node.store.changes_since_sqlite_commit == 0
 
 
 def test_uncommitted_slots_are_reapplied_after_crash(cluster: Cluster) -> None:
@@ -204,7 +204,7 @@ def test_uncommitted_slots_are_reapplied_after_crash(cluster: Cluster) -> None:
     leader.replica.write(put("k", "v"))
     cluster.settle()
     end = leader.store.applied_end
-    assert leader.store.committed_end < end
+    assert leader.store.sqlite_committed_end < end
     cluster.crash(leader.node_id)
     cluster.start(leader.node_id)
     assert leader.store.applied_end < end

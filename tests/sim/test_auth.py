@@ -55,7 +55,7 @@ def test_partitioned_node_cannot_write_for_a_revoked_user(kind: str) -> None:
 
     world.heal()
     wait(world, lambda: world.processes[stale].store.get(b"b/2")[0] == b"done")
-    assert world.processes[stale].store.installed_end, "expected a snapshot install"
+    assert world.processes[stale].store.installed_snapshot_end, "expected a snapshot install"
     world.crash(leader, power_lost=True)
     world.restart(leader)
     wait_for_election(world)

@@ -181,16 +181,16 @@ def test_batched_puts_expire_with_their_lease_after_a_failover() -> None:
     for number, entry in enumerate((Entry(lease_grant={"ID": 7, "TTL": 2}), Entry(put_batch=puts)), start=1):
         world.processes[node].call(Call(number, "client", node, entry, replies.append))
     wait(world, lambda: len(replies) == 2)
-    assert world.processes[node].store.index.key_count == 2
+    assert world.processes[node].store.key_index.key_count == 2
     world.crash(leader)
     world.restart(leader)
     world.run_for(6.0)
     wait_until_caught_up(world)
-    assert [process.store.index.key_count for process in world.processes.values()] == [1, 1, 1]
+    assert [process.store.key_index.key_count for process in world.processes.values()] == [1, 1, 1]
 
 
 def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
-    """Earlier releases logged no `txn_operations_max` or `allows_member_zero`; their entries keep their outcome."""
+    """Entries from earlier releases, which lack the newer fields of `Entry`, keep their outcome."""
     world = start_world()
     wait_for_election(world)
     node, replies = any_follower(world), []
@@ -202,7 +202,7 @@ def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
         (Entry(txn=txn), 1, []),
         (Entry(txn=txn, txn_operations_max=200), 2, []),
         (Entry(alarm=alarm), 2, []),
-        (Entry(alarm=alarm, allows_member_zero=True), 2, [AlarmMember(alarm="NOSPACE")]),
+        (Entry(alarm=alarm, allows_alarm_without_member=True), 2, [AlarmMember(alarm="NOSPACE")]),
     )
     for number, (entry, revision, alarms) in enumerate(steps, start=1):
         replies.clear()

@@ -146,7 +146,7 @@ def hash_of(store: Store) -> int:
     """Return the HashKV of the current revision, after deleting all compacted history."""
     while store.collect_garbage(rows_max=1000):
         pass
-    return finish(store.hash_in_steps(store.begin_hash(0)))
+    return finish(store.hash_kv_in_steps(store.begin_hash_kv(0)))
 
 
 @pytest.mark.slow

@@ -23,15 +23,12 @@ from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.model import Put, Range
 from kvstore.state.database.tables import RESPONSES, SESSIONS
 from kvstore.state.errors import ResponseEvicted, SessionExpired
-from kvstore.state.limits import Limits
+from kvstore.state.limits import StateLimits
 from kvstore.state.results import Rejection, Result, SessionOpened, SessionsExpired
-from tests.sim.helpers import send
-from tests.sim.helpers import start_world
-from tests.sim.helpers import wait
-from tests.sim.helpers import wait_for_election
+from tests.sim.helpers import send, start_world, wait, wait_for_election
 
 NODE_1, NODE_2, NODE_3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
-LIMITS = Limits(sessions_max=2, responses_per_session_max=2, response_bytes_per_session_max=100)
+LIMITS = StateLimits(sessions_max=2, responses_per_session_max=2, response_bytes_per_session_max=100)
 OPEN_SESSION = Entry(open_session=OpenSession())
 RESPONSE = PutResponse()
 EXPIRED = Rejection.from_error(SessionExpired(1))
@@ -160,7 +157,7 @@ def test_checker_detects_read_joining_earlier_confirmation(checker: StateChecker
 
 def test_checker_detects_session_tables_over_limit(checker: StateChecker) -> None:
     file = StateFile(Random(1), checkpoint_chance=0.0)
-    file.read_progress(Limits())  # creates the tables
+    file.read_progress(StateLimits())  # creates the tables
     assert not file.exceeded_limits(LIMITS)
     # Only the leading key columns matter: the id of a session, and the (session, sequence) of a response.
     SESSIONS.write(file.connection, [(id_, 0, 3, 0, b"") for id_ in (1, 2)])

@@ -20,9 +20,9 @@ def put_all(store: Store, number: int) -> None:
     """Set every key to the same value in one commit, so that a torn snapshot would show two values."""
     batch = CommandBatch()
     batch.entries.extend(Entry(put=PutRequest(key=b"%d" % key, value=b"%d" % number * 500)) for key in range(KEYS))
-    store.begin()
+    store.begin_applying()
     store.apply(store.applied_end, batch)
-    store.commit()
+    store.commit_to_sqlite()
 
 
 async def save_snapshot(snapshotter: Snapshotter, path: Path) -> Path:

@@ -17,14 +17,14 @@ from kvproto.etcd.rpc_pb2 import (
     TxnRequest,
 )
 
-from kvstore.state import LeasesExpired, Limits, Rejection, Store
+from kvstore.state import LeasesExpired, Rejection, StateLimits, Store
 from kvstore.state.database.verification import Verification
 
 _ENTRY_FIELDS = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}
 _OPERATION_FIELDS = {field.message_type: field.name for field in RequestOp.DESCRIPTOR.fields}
 
 
-def new_store(limits: Limits = Limits()) -> Store:  # noqa: B008 - frozen
+def new_store(limits: StateLimits = StateLimits()) -> Store:  # noqa: B008 - frozen
     return Store(sqlite3.connect(":memory:"), limits)
 
 
@@ -47,9 +47,9 @@ def batch(*entries: Entry) -> CommandBatch:
 
 def apply_batches(store: Store, *batches: CommandBatch):
     """Apply each batch in its own slot (log position), commit to SQLite once, and return the results of all entries."""
-    store.begin()
+    store.begin_applying()
     results = [result for value in batches for result in store.apply(store.applied_end, value)]
-    store.commit()
+    store.commit_to_sqlite()
     return results
 
 
@@ -101,7 +101,7 @@ def verify(store: Store, rows_max: int = 3) -> None:
     verification = Verification()
     while not verification.step(store._connection, rows_max=rows_max):
         pass
-    store.check_index()
+    store.verify_key_index()
 
 
 def decode(record: bytes) -> KeyValue | None:

@@ -184,7 +184,7 @@ def run_on_both(requests, commit_flags, *, after_commit=lambda _store: None):
     """Run the requests on a store and the model, comparing results. Commit after each request whose flag is set."""
     store, model = new_store(), Model([])
     slots = []
-    store.begin()
+    store.begin_applying()
     for request, commit in zip([grant(7), *requests], commit_flags, strict=False):
         if isinstance(request, RangeRequest) or (isinstance(request, TxnRequest) and txn_is_readonly(request)):
             assert read_result(store, request) == model.read(request)
@@ -194,10 +194,10 @@ def run_on_both(requests, commit_flags, *, after_commit=lambda _store: None):
             assert normalize(result) == model.apply(request)
             assert store.revision == model.revision
         if commit:
-            store.commit()
+            store.commit_to_sqlite()
             after_commit(store)
-            store.begin()
-    store.commit()
+            store.begin_applying()
+    store.commit_to_sqlite()
     return store, model, slots
 
 
@@ -218,7 +218,7 @@ def check_history(store, model):
         assert one == changes[:1]
     for change in store.changes(from_revision=model.compacted + 1, rows_max=1000, bytes_max=1 << 20):
         before = model.read(RangeRequest(key=change.key, revision=change.revision - 1)).kvs
-        assert decode(store.previous_record(change)) == (before[0] if before else None)
+        assert decode(store.encoded_prev_kv(change)) == (before[0] if before else None)
     assert store.leases() == sorted(model.leases.items())
     for lease in (*model.leases, 99):  # 99 is never granted
         assert store.lease_keys(lease) == model.lease_keys(lease)

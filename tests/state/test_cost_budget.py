@@ -1,6 +1,6 @@
 """Work and response limits: every replica rejects the same expensive commands, without side effects.
 
-A slot holds a batch of commands, which share a second, larger limit. A batch with `limits_version` 0 comes from a
+A slot holds a batch of commands, which share a second, larger limit. A batch with `cost_limits_version` 0 comes from a
 release without limits. A *session* is not etcd's lease-based one: it numbers a client's writes and caches their
 responses, so that a retry is applied only once.
 """
@@ -19,7 +19,7 @@ from kvproto.status import Code
 from kvstore.state import Rejection, Store, cost_budget, sessions
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import LimitExceeded, UnknownCommand
-from kvstore.state.limits import ITEM_BYTES, LIMITS_VERSION, RESPONSE_BYTES_MAX
+from kvstore.state.limits import COST_LIMITS_VERSION, ITEM_OVERHEAD_BYTES, RESPONSE_BYTES_MAX
 from kvstore.state.mvcc import ranges
 from kvstore.state.response_cache import logical_size
 from tests.state.helpers import (
@@ -84,8 +84,8 @@ def is_rejected(result) -> bool:
     return isinstance(result, Rejection) and result.code is Code.RESOURCE_EXHAUSTED
 
 
-def versioned_batch(*entries, limits_version: int) -> CommandBatch:
-    return CommandBatch(entries=entries, origin={"node_id": 1, "limits_version": limits_version})
+def versioned_batch(*entries, cost_limits_version: int) -> CommandBatch:
+    return CommandBatch(entries=entries, origin={"node_id": 1, "cost_limits_version": cost_limits_version})
 
 
 # The operations of a transaction, and the limit that its rejection must name.
@@ -115,11 +115,11 @@ EXPENSIVE = {
 @pytest.mark.parametrize("name", EXPENSIVE)
 def test_expensive_txn_is_rejected_and_changes_nothing(store, name):
     operations, limit = EXPENSIVE[name]
-    rows_end = store.rows_end  # grows with every change of a key
+    rows_end = store.key_change_count  # grows with every change of a key
     result = run(store, txn(success=[put(b"marker"), *operations]))
     assert is_rejected(result)
     assert limit in result.message
-    assert store.rows_end == rows_end
+    assert store.key_change_count == rows_end
 
 
 def test_values_copied_by_ignore_value_count_as_read(store, monkeypatch):
@@ -128,7 +128,7 @@ def test_values_copied_by_ignore_value_count_as_read(store, monkeypatch):
 
 
 def test_response_limit_is_exact(store):
-    pair_overhead = len(b"big/00") + ITEM_BYTES
+    pair_overhead = len(b"big/00") + ITEM_OVERHEAD_BYTES
     used = 16 * MB + 17 * pair_overhead  # everything except the value of big/16
     run(store, put(b"big/16", bytes(RESPONSE_BYTES_MAX - used + 1)))
     assert is_rejected(run(store, delete(b"big/", b"big/17", prev_kv=True)))
@@ -211,7 +211,9 @@ def test_compaction_lowers_costs_only_from_the_next_slot(store):
 def test_batch_from_before_the_limits_keeps_its_writes(store):
     session = run(store, OpenSession()).session
     request = txn(success=[put(b"first"), *[get(*BIG)] * 125, delete(*BIG, prev_kv=True), put(b"last")])
-    (result,) = apply_batches(store, versioned_batch(entry(request, session=session, sequence=1), limits_version=0))
+    (result,) = apply_batches(
+        store, versioned_batch(entry(request, session=session, sequence=1), cost_limits_version=0)
+    )
     assert result.outcome_unknown
     assert [store.range(get(key)).count for key in (b"first", b"big/17", b"last")] == [1, 0, 1]
     assert run(crash_and_reopen(store), request, session=session, sequence=1) == result
@@ -219,22 +221,24 @@ def test_batch_from_before_the_limits_keeps_its_writes(store):
 
 def test_batch_from_before_the_limits_keeps_a_small_response(store):
     request = txn(compare=[compare_range(BIG, Compare.VALUE)] * 4, success=[put(b"marker")])
-    assert is_rejected(apply_batches(store, versioned_batch(entry(request), limits_version=LIMITS_VERSION))[0])
-    assert apply_batches(store, versioned_batch(entry(request), limits_version=0))[0].succeeded
+    assert is_rejected(
+        apply_batches(store, versioned_batch(entry(request), cost_limits_version=COST_LIMITS_VERSION))[0]
+    )
+    assert apply_batches(store, versioned_batch(entry(request), cost_limits_version=0))[0].succeeded
 
 
 def test_logged_entry_with_deeply_nested_unknown_fields_is_decoded():
     nested = Entry()
     nested.put.MergeFromString(put(b"a").SerializeToString() + b"\x7b" * 99 + b"\x7c" * 99)  # groups of field 15
-    logged = versioned_batch(nested, limits_version=0).SerializeToString()
+    logged = versioned_batch(nested, cost_limits_version=0).SerializeToString()
     with pytest.raises(DecodeError):
         CommandBatch.FromString(logged)
-    assert decode_batch(logged) == versioned_batch(entry(put(b"a")), limits_version=0)
+    assert decode_batch(logged) == versioned_batch(entry(put(b"a")), cost_limits_version=0)
 
 
 def test_batch_with_unknown_limits_stops_the_replica(store):
     with pytest.raises(UnknownCommand, match="upgrade"):
-        apply_batches(store, versioned_batch(entry(put(b"a")), limits_version=LIMITS_VERSION + 1))
+        apply_batches(store, versioned_batch(entry(put(b"a")), cost_limits_version=COST_LIMITS_VERSION + 1))
 
 
 INTEGERS = st.sampled_from([0, 1, 3, OLD_REVISION, -1, 2**63 - 1, -(2**63)])
@@ -276,9 +280,9 @@ def run_counting(store: Store, request):
         command = batch(entry(request, session=session, sequence=1))
         results.extend((yield from store.apply_in_steps(store.applied_end, command)))
 
-    store.begin()
+    store.begin_applying()
     units = sum(apply())
-    store.commit()
+    store.commit_to_sqlite()
     return results[0], units
 
 
@@ -297,7 +301,7 @@ def test_search_for_expensive_requests(request_, compacted):
         run(replica, compact(compacted))
     while collected.collect_garbage(rows_max=10_000):
         pass
-    rows_end = collected.rows_end
+    rows_end = collected.key_change_count
 
     result, units = run_counting(collected, request_)
     other, _ = run_counting(uncollected, request_)
@@ -313,7 +317,7 @@ def test_search_for_expensive_requests(request_, compacted):
     assert collected.state_hash == uncollected.state_hash
     if isinstance(result, Rejection):
         assert not result.outcome_unknown, "the response was larger than measured"
-        assert collected.rows_end == rows_end
+        assert collected.key_change_count == rows_end
 
 
 UNSIGNED = st.sampled_from([0, 1, 2, 2**63 - 1, 2**63, 2**64 - 1])

@@ -83,7 +83,7 @@ def test_compacted_changes_stay_readable_until_gc(store):
         store.changes(from_revision=3, rows_max=9, bytes_max=99)
     assert error.value.first_revision == 4
     (deletion,) = store.changes(from_revision=4, rows_max=9, bytes_max=99)
-    assert (deletion.key, deletion.version, decode(store.previous_record(deletion))) == (b"a", 0, None)
+    assert (deletion.key, deletion.version, decode(store.encoded_prev_kv(deletion))) == (b"a", 0, None)
 
 
 def test_gc_waits_for_range_in_progress(store):
@@ -126,7 +126,7 @@ def test_state_hash_covers_compaction_but_not_gc():
 
 def kv_hash(store, revision=0):
     collect_garbage(store)
-    scan = store.hash_in_steps(store.begin_hash(revision))
+    scan = store.hash_kv_in_steps(store.begin_hash_kv(revision))
     return finish(scan)
 
 
@@ -142,16 +142,16 @@ def test_kv_hash_ignores_earlier_compactions():
     assert kv_hash(once) == kv_hash(twice) == kv_hash(once, 2502) != kv_hash(once, 2501)
     for revision, rejection in ((2000, "has been compacted"), (2503, "is a future revision")):
         with pytest.raises(RequestRejected, match=rejection):
-            once.begin_hash(revision)
+            once.begin_hash_kv(revision)
 
 
 def test_kv_hash_includes_uncommitted_rows():
     committed, applied = new_store(), new_store()
     command = batch(entry(put(b"a")))
     apply_batches(committed, command)
-    applied.begin()
+    applied.begin_applying()
     applied.apply(applied.applied_end, command)
-    applied.end_iteration()  # pairs with `begin`, but does not commit
+    applied.end_applying()  # pairs with `begin`, but does not commit
     assert kv_hash(applied) == kv_hash(committed) != kv_hash(new_store())
 
 
@@ -159,7 +159,7 @@ def test_kv_hash_blocks_gc_but_not_writes():
     store, reference = new_store(), new_store()
     for replica in (store, reference):
         apply_batches(replica, *(batch(entry(put(b"%d" % n))) for n in range(1500)))
-    scan = store.hash_in_steps(store.begin_hash(0))
+    scan = store.hash_kv_in_steps(store.begin_hash_kv(0))
     next(scan)
     apply_batches(store, *(batch(entry(delete(b"%d" % n))) for n in range(1500)), batch(entry(compact(3001))))
     assert store.collect_garbage(rows_max=5000)
@@ -240,7 +240,7 @@ def test_change_readers_are_independent(store):
 
 def test_change_links_to_previous_value(store):
     run_all(store, put(b"a", b"1"), put(b"a", b"2"), delete(b"a"), put(b"a", b"3"))
-    before = [decode(store.previous_record(c)) for c in store.changes(from_revision=1, rows_max=100, bytes_max=100)]
+    before = [decode(store.encoded_prev_kv(c)) for c in store.changes(from_revision=1, rows_max=100, bytes_max=100)]
     assert before == [
         None,
         KeyValue(key=b"a", value=b"1", create_revision=2, mod_revision=2, version=1),

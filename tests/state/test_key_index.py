@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from kvproto.etcd.rpc_pb2 import KeyValue
 
 from kvstore.state import Store, open_state
-from kvstore.state.errors import StateCorrupt, StateFull, StateReplaced
+from kvstore.state.errors import ReadInterruptedBySnapshot, StateCorrupt, StateFull
 from kvstore.state.mvcc.encoding import encode_record, value_of
 from kvstore.state.resumable import finish
 from tests.state.helpers import (
@@ -86,7 +86,7 @@ def test_bulk_writes_have_the_same_effects_as_single_ones(first_revision, monkey
             for numbers, lease in ((range(150), 0), (range(150, 200), 7), (range(220), 0))
         )
         responses = run_all(store, grant(7), new, leased, delete(b"01", b"02"), mixed, leased, revoke(7))
-        store.check_index()
+        store.verify_key_index()
         verify(store)
         pages = [store.range(get(*ALL, limit=20, revision=n)) for n in range(first_revision, store.revision + 1)]
         return responses, pages, store.state_hash, store._connection.execute("SELECT * FROM revisions").fetchall()
@@ -112,17 +112,17 @@ def test_memory_estimate_is_close_and_falls_after_compaction():
         allocated, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert 0.7 < allocated / store.index.memory_bytes < 1.1
+    assert 0.7 < allocated / store.key_index.memory_bytes < 1.1
     run_all(store, delete(*ALL), put(b"last"), compact(store.revision + 2))
     while store.collect_garbage(rows_max=5000):
         pass
-    assert store.index.memory_bytes < 1000
+    assert store.key_index.memory_bytes < 1000
 
 
 @pytest.mark.parametrize(("count", "key_bytes"), [(3, 10_000), (100, 10)])
 def test_deleting_and_compacting_at_that_revision_frees_the_quota(store, count, key_bytes):
     def fits() -> bool:
-        return store.fits(database_bytes=None, index_bytes=5000)
+        return store.is_within_quotas(database_bytes=None, index_bytes=5000)
 
     puts = [put(n.to_bytes(key_bytes)) for n in range(count)]
     run_all(store, *puts, delete(*ALL))
@@ -145,7 +145,7 @@ def test_index_loaded_in_the_background_is_the_same():
     run_all(store, grant(7), put(b"a", lease=7), delete(b"key/0001", b"key/0002"), put(b"key/00015"), compact(33))
     collect_garbage(store)
     loaded = Store(store._connection, in_background=True)
-    assert loaded.index == store.index
+    assert loaded.key_index == store.key_index
     for revision in range(33, store.revision + 1):
         request = get(*ALL, revision=revision, limit=12)
         assert loaded.range(request) == store.range(request)
@@ -157,7 +157,7 @@ def test_read_that_needs_only_the_index_ends_when_a_snapshot_is_installed():
     next(read)
     assert store.detach()
     store.attach(sqlite3.connect(":memory:"))
-    with pytest.raises(StateReplaced):
+    with pytest.raises(ReadInterruptedBySnapshot):
         finish(read)
 
 
@@ -194,7 +194,7 @@ def test_bit_flip_in_the_rows_never_changes_a_response(flips, while_running):
         content[rng.choice(pages) + rng.randrange(rng.choice([100, 4096]))] ^= 1 << rng.randrange(8)
         with closing(sqlite3.connect(":memory:")) as connection, suppress(StateCorrupt):
             connection.deserialize(content)
-            store.attach(connection, store.index if while_running else None)
+            store.attach(connection, store.key_index if while_running else None)
             for read, response in zip(reads, expected, strict=True):
                 with suppress(StateCorrupt):
                     assert read(store) == response
@@ -222,19 +222,19 @@ def test_nothing_is_committed_after_a_read_finds_the_disk_full(tmp_path, read):
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
     run_all(store, grant(7), put(b"a"), put(b"b"))
-    committed_end = store.applied_end
+    sqlite_committed_end = store.applied_end
     connection.execute("PRAGMA max_page_count = 1")  # stays at the current size
     commands = (revoke(7), put(b"a", bytes(100_000)), *(grant(2**62 + n) for n in range(1000)))
-    store.begin()
-    store.apply(committed_end, batch(*map(entry, commands)))
-    store.end_iteration()
+    store.begin_applying()
+    store.apply(sqlite_committed_end, batch(*map(entry, commands)))
+    store.end_applying()
     with pytest.raises(StateFull):
         read(store)
     with suppress(sqlite3.ProgrammingError):
         connection.execute("PRAGMA max_page_count = 1000")
-    for use in (Store.begin, Store.commit, read):
+    for use in (Store.begin_applying, Store.commit_to_sqlite, read):
         with pytest.raises(StateFull):
             use(store)
     with closing(Store(open_state(tmp_path / "state.db"))) as restarted:
-        assert (restarted.applied_end, restarted.leases()[0].id) == (committed_end, 7)
+        assert (restarted.applied_end, restarted.leases()[0].id) == (sqlite_committed_end, 7)
         verify(restarted)

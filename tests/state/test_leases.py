@@ -128,7 +128,7 @@ def test_leases_survive_reopening(store):
 
 
 def test_crash_discards_uncommitted_grant(store):
-    store.begin()
+    store.begin_applying()
     store.apply(0, batch(entry(grant(7)), entry(put(b"a", lease=7))))
     store = crash_and_reopen(store)
     assert (store.leases(), store.lease_keys(7), store.take_lease_changes()) == ([], [], [])

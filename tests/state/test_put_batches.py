@@ -16,12 +16,12 @@ from hypothesis import strategies as st
 from kvproto.command_pb2 import Entry, OpenSession, PutBatch
 from kvproto.status import Code
 
-from kvstore.state import Limits, PutBatchResult, Rejection, Store
+from kvstore.state import PutBatchResult, Rejection, StateLimits, Store
 from kvstore.state.database.schema import Progress, read_progress
 from kvstore.state.response_cache import PutRevisions
 from tests.state.helpers import apply_batches, batch, dump, entry, get, grant, new_store, put, run, run_all, txn
 
-LIMITS = Limits(sessions_max=2, responses_per_session_max=5, response_bytes_per_session_max=100)
+LIMITS = StateLimits(sessions_max=2, responses_per_session_max=5, response_bytes_per_session_max=100)
 UINT64_MAX = 2**64 - 1
 
 
@@ -105,7 +105,7 @@ def test_batch_is_equivalent_to_single_puts(slots):
         )
         assert results == revisions(apply_batches(Store(connection, LIMITS), batch(*entries)))
     assert dump_without_hash(batched) == dump_without_hash(unbatched)
-    batched.check_index()
+    batched.verify_key_index()
     assert dump(batched) == dump(Store(connection, LIMITS))
 
 

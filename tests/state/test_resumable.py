@@ -75,7 +75,7 @@ def visible_state(store: Store) -> tuple:
 
 
 def start(store: Store, command):
-    store.begin()
+    store.begin_applying()
     return store.apply_in_steps(store.applied_end, batch(entry(command)))
 
 
@@ -96,12 +96,12 @@ def test_readers_never_see_a_half_applied_command(command):
 def test_a_half_applied_command_is_never_committed():
     store = filled_store()
     run(store, compact(1))
-    before, rows_end = visible_state(store), store.rows_end
+    before, rows_end = visible_state(store), store.key_change_count
     work = start(store, delete(*ALL))
-    while store.rows_end < rows_end + 5:  # until five of the ten keys are deleted
+    while store.key_change_count < rows_end + 5:  # until five of the ten keys are deleted
         next(work)
     store.collect_garbage(rows_max=100)
-    store.commit()
+    store.commit_to_sqlite()
     assert visible_state(crash_and_reopen(store)) == before
 
 

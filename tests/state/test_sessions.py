@@ -13,7 +13,7 @@ import pytest
 from kvproto.command_pb2 import ExpireSessions, OpenSession
 from kvproto.status import Code
 
-from kvstore.state import Limits, Rejection, SessionsExpired, Store
+from kvstore.state import Rejection, SessionsExpired, StateLimits, Store
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -64,13 +64,13 @@ def test_retry_gets_cached_response_without_reapplying(store, command, retry):
 def test_mutating_a_result_does_not_affect_the_cache(store):
     """The API fills response headers with node-specific values."""
     session = open_session(store)
-    store.begin()
+    store.begin_applying()
     request = batch(entry(txn(success=[put(b"a")]), session=session, sequence=1))
     (first,) = store.apply(store.applied_end, request)
     first.header.member_id = 42
     (second,) = store.apply(store.applied_end, request)
     second.header.member_id = 43
-    store.commit()
+    store.commit_to_sqlite()
     (third,) = apply_batches(store, request)
     assert third.header.member_id == 0
 
@@ -84,7 +84,7 @@ def test_retry_of_older_request_gets_its_own_response(store):
 
 def test_eviction_ties_are_broken_by_session_id():
     """Determinism: the order of use within a slot is not stored, so a restarted replica would not know it."""
-    store = new_store(Limits(sessions_max=2))
+    store = new_store(StateLimits(sessions_max=2))
     first, second = open_session(store), open_session(store)
     apply_batches(store, batch(*(entry(put(b"a"), session=session, sequence=1) for session in (second, first))))
     open_session(store)
@@ -93,7 +93,7 @@ def test_eviction_ties_are_broken_by_session_id():
 
 
 def test_session_ids_are_never_reused():
-    store = new_store(Limits(sessions_max=1))
+    store = new_store(StateLimits(sessions_max=1))
     assert [open_session(store) for _ in range(3)] == [1, 2, 3]
 
 
@@ -125,7 +125,7 @@ def test_sequences_may_come_out_of_order(store):
 
 @pytest.mark.parametrize("grouping", ["one commit", "many commits"])
 def test_count_limit_evicts_oldest_responses(grouping):
-    store = new_store(Limits(responses_per_session_max=3))
+    store = new_store(StateLimits(responses_per_session_max=3))
     session = open_session(store)
     request = [batch(entry(put(b"%d" % n), session=session, sequence=n)) for n in range(1, 6)]
     if grouping == "one commit":
@@ -143,7 +143,7 @@ def test_count_limit_evicts_oldest_responses(grouping):
 
 
 def test_size_limit_evicts_all_but_newest_response():
-    store = new_store(Limits(response_bytes_per_session_max=1000))
+    store = new_store(StateLimits(response_bytes_per_session_max=1000))
     session = open_session(store)
     big = txn(success=[put(b"a", bytes(800)), get(b"a")])
     for sequence in (1, 2, 3):
@@ -156,7 +156,7 @@ def test_size_limit_evicts_all_but_newest_response():
 @pytest.mark.parametrize("restart", [False, True])
 def test_least_recently_used_session_is_evicted(restart):
     connection = sqlite3.connect(":memory:")
-    limits = Limits(sessions_max=2)
+    limits = StateLimits(sessions_max=2)
     store = Store(connection, limits)
     first, second = open_session(store), open_session(store)
     run(store, delete(b"a"), session=second, sequence=1)
@@ -204,7 +204,7 @@ def test_idle_sessions_expire(store, restart):
 
 
 def test_eviction_is_independent_of_commit_boundaries():
-    limits = Limits(sessions_max=2, responses_per_session_max=2, response_bytes_per_session_max=500)
+    limits = StateLimits(sessions_max=2, responses_per_session_max=2, response_bytes_per_session_max=500)
     slots = [batch(entry(OpenSession()), entry(OpenSession()))]
     for number in range(1, 30):
         large = txn(success=[put(b"k", bytes(number * 20)), get(b"k")])

@@ -1,7 +1,7 @@
 """Commits, crash recovery, the state hash and the database file.
 
 The *state hash* is a running digest of all changes, which replicas compare to detect divergence. `applied_end` is the
-next slot to apply, and `committed_end` its value at the last SQLite commit. An *iteration* runs from `begin` to
+next slot to apply, and `sqlite_committed_end` its value at the last SQLite commit. An *iteration* runs from `begin` to
 `end_iteration` or `commit`. A *session* deduplicates a client's retried writes.
 """
 
@@ -12,7 +12,7 @@ import pytest
 import sqlite_utils
 from kvproto.command_pb2 import OpenSession, PublishMember
 
-from kvstore.state import Limits, MemberPublished, Store, open_state
+from kvstore.state import MemberPublished, StateLimits, Store, open_state
 from kvstore.state.database.connection import PAGE_BYTES
 from kvstore.state.database.schema import FORMAT_VERSION, read_progress, write_progress
 from kvstore.state.database.tables import META
@@ -41,7 +41,7 @@ def test_exception_during_apply_leaves_database_unchanged(store, monkeypatch):
     run(store, put(b"a", b"1"), session=session, sequence=1)
     before = (dump(store), store.state_hash, store.revision, store.applied_end, store.range(get(b"a")))
 
-    store.begin()
+    store.begin_applying()
     store.apply(2, batch(entry(put(b"a", b"2"), session=session, sequence=2), entry(OpenSession())))
     store.apply(3, batch(entry(PublishMember(node_id=1, name="one")), entry(put(b"b"))))
     store.set_configurations([(4, CONFIGURATION)])
@@ -62,10 +62,10 @@ def test_apply_enforces_slot_and_call_order(store):
     with pytest.raises(AssertionError, match="outside an iteration"):
         store.apply(0, None)
     with pytest.raises(AssertionError, match="without begin"):
-        store.end_iteration()
-    store.begin()
+        store.end_applying()
+    store.begin_applying()
     with pytest.raises(AssertionError, match="iteration"):
-        store.begin()
+        store.begin_applying()
     assert store.apply(0, None) == []
     for slot in (0, 2):
         with pytest.raises(AssertionError, match=f"slot {slot} applied out of order"):
@@ -73,7 +73,7 @@ def test_apply_enforces_slot_and_call_order(store):
     with pytest.raises(AssertionError, match="two values"):
         store.apply(1, batch(), configuration=CONFIGURATION)
     assert store.apply(1, None, configuration=CONFIGURATION) == []
-    store.commit()
+    store.commit_to_sqlite()
     assert (store.applied_end, store.revision) == (2, 1)
 
 
@@ -86,9 +86,9 @@ def test_committed_state_survives_reopening(tmp_path):
     apply_batches(
         store, batch(entry(other), entry(put(b"a", b"1"))), batch(entry(delete(b"a")), entry(put(b"b", b"2")))
     )
-    store.begin()
+    store.begin_applying()
     store.set_configurations([(40, b"later"), (8, b"now")])  # (first slot, encoded membership)
-    store.commit()
+    store.commit_to_sqlite()
     before = (store.applied_end, store.revision, store.state_hash, store.range(get(b"\0", b"\0")), dump(store))
     connection.close()
 
@@ -103,9 +103,9 @@ def test_committed_state_survives_reopening(tmp_path):
     ) == before
     assert reopened.members() == [other, one]
     assert reopened.configurations() == [(8, b"now"), (40, b"later")]
-    reopened.begin()
+    reopened.begin_applying()
     reopened.set_configurations([(40, b"later")])
-    reopened.commit()
+    reopened.commit_to_sqlite()
     assert reopened.configurations() == [(40, b"later")]
     run(reopened, PublishMember(node_id=2, name="renamed"))
     assert [member.name for member in reopened.members()] == ["one", "renamed"]
@@ -117,7 +117,7 @@ def test_close_without_commit_discards_changes(tmp_path):
     store = Store(connection)
     run(store, put(b"a"))
     digest = store.state_hash
-    store.begin()
+    store.begin_applying()
     store.apply(1, batch(entry(put(b"b"))))
     store.range(get(b"b"))
     connection.close()
@@ -151,9 +151,9 @@ def test_different_histories_have_different_state_hashes():
         apply_batches(store, *history)
         digests.append(store.state_hash)
     configured = new_store()
-    configured.begin()
+    configured.begin_applying()
     configured.apply(0, None, configuration=CONFIGURATION)
-    configured.commit()
+    configured.commit_to_sqlite()
     digests.append(configured.state_hash)
     assert len({*digests}) == len(digests)
     assert {len(digest) for digest in digests} == {32}
@@ -182,13 +182,13 @@ def test_state_hashes_realign_after_rolling_upgrade():
         old = read_progress(store._connection)
         write_progress(store._connection, old._replace(applied_end=applied_end, hash_version=HASH_VERSION - 1))
         store = crash_and_reopen(store)
-        assert (store.state_hash, store.hash_start_slot) == (EMPTY_DIGEST, applied_end)
+        assert (store.state_hash, store.state_hash_start_slot) == (EMPTY_DIGEST, applied_end)
         write_progress(store._connection, store._progress()._replace(applied_end=RESTART_INTERVAL_SLOTS - 1))
         store = crash_and_reopen(store)
         run_all(store, put(b"a"))
-        assert store.hash_start_slot == applied_end
+        assert store.state_hash_start_slot == applied_end
         run_all(store, put(b"a"))
-        ends.append((store.state_hash, store.hash_start_slot))
+        ends.append((store.state_hash, store.state_hash_start_slot))
     assert ends[0] == ends[1]
     assert ends[0][1] == RESTART_INTERVAL_SLOTS
 
@@ -231,7 +231,7 @@ def test_foreign_database_is_rejected_unmodified():
 def test_changed_limits_are_rejected():
     """Replicas with different limits would diverge."""
     connection = sqlite3.connect(":memory:")
-    Store(connection, Limits(sessions_max=7))
+    Store(connection, StateLimits(sessions_max=7))
     with pytest.raises(StateFormatError, match=r"'sessions_max': '7'.*'sessions_max': '10000'"):
         Store(connection)
 
@@ -240,10 +240,10 @@ def test_full_disk_is_a_distinct_recoverable_error(tmp_path):
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
     connection.execute(f"PRAGMA max_page_count = {store.size_bytes() // PAGE_BYTES + 2}")
-    store.begin()
+    store.begin_applying()
     store.apply(0, batch(entry(put(b"a", bytes(100_000)))))
     with pytest.raises(StateFull):
-        store.commit()
+        store.commit_to_sqlite()
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
     assert (store.applied_end, store.revision) == (0, 1)
@@ -259,22 +259,22 @@ def test_iterations_share_one_transaction_until_commit(tmp_path):
     store = Store(connection)
     run(store, put(b"a", b"1"))
     for value in (b"2", b"3"):
-        store.begin()
+        store.begin_applying()
         store.apply(store.applied_end, batch(entry(put(b"a", value)), entry(put(value))))
-        store.end_iteration()
-    assert (store.applied_end, store.committed_end, store.uncommitted_rows) == (3, 1, 4)
+        store.end_applying()
+    assert (store.applied_end, store.sqlite_committed_end, store.changes_since_sqlite_commit) == (3, 1, 4)
     assert store.range(get(b"a")).kvs[0].value == b"3"
     assert store.range(get(b"\0", b"\0")).count == 3
     other = sqlite3.connect(tmp_path / "state.db")
     assert other.execute("SELECT applied_end FROM progress").fetchone() == (1,)
     assert other.execute("SELECT count(*) FROM revisions").fetchone() == (1,)
-    store.commit()
-    assert (store.committed_end, store.uncommitted_rows) == (3, 0)
+    store.commit_to_sqlite()
+    assert (store.sqlite_committed_end, store.changes_since_sqlite_commit) == (3, 0)
     assert other.execute("SELECT applied_end FROM progress").fetchone() == (3,)
     other.close()
-    store.begin()
+    store.begin_applying()
     store.apply(3, batch(entry(put(b"a", b"4"))))
-    store.end_iteration()
+    store.end_applying()
     store = crash_and_reopen(store)
     assert (store.applied_end, store.range(get(b"a")).kvs[0].value) == (3, b"3")
     connection.close()

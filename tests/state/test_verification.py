@@ -47,9 +47,9 @@ def fill(store: Store) -> Store:
     run(store, put(b"gone1", b"again"))
     run(store, txn(success=[get(b"often")]), session=1, sequence=200)
     run(store, revoke(7))
-    store.begin()
+    store.begin_applying()
     store.set_configurations([(0, b"voters")])  # (first log position, encoded member list)
-    store.commit()
+    store.commit_to_sqlite()
     return store
 
 

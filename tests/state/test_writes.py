@@ -5,7 +5,7 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 from kvproto.status import Code
 
-from kvstore.state import Limits, Rejection, txn_is_readonly
+from kvstore.state import Rejection, StateLimits, txn_is_readonly
 from kvstore.state.errors import RequestTooLarge, UnknownCommand
 from kvstore.state.validation import check_size
 from tests.state.helpers import (
@@ -208,7 +208,7 @@ def test_rejection_does_not_affect_rest_of_batch(store):
 
 def test_unknown_command_stops_the_replica(store):
     """Skipping a command that newer replicas execute would make the states diverge."""
-    store.begin()
+    store.begin_applying()
     with pytest.raises(UnknownCommand, match="slot 0"):
         store.apply(0, batch(Entry()))
     store = crash_and_reopen(store)
@@ -244,7 +244,7 @@ def test_request_size_limit():
 
 
 def test_deepest_allowed_txn_parses_inside_a_batch():
-    deepest = nested(Limits().txn_depth_max)
+    deepest = nested(StateLimits().txn_depth_max)
     sent = batch(entry(deepest)).SerializeToString()
     assert type(batch()).FromString(sent).entries[0].txn == deepest
 

@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from kvstore.api.backend import StateBackend
-from kvstore.state.mvcc.encoding import as_field_3, varint
+from kvstore.state.mvcc.encoding import as_prev_kv, varint
 from kvstore.state.mvcc.history_table import Change
 from kvstore.state.validation import Interval
 
@@ -68,11 +68,11 @@ class Selection(NamedTuple):
         ]
 
 
-def encode_event(change: Change, previous_record: bytes) -> bytes:
-    """Return an encoded `WatchResponse` with one event. It has no `prev_kv` if `previous_record` is empty."""
+def encode_event(change: Change, encoded_prev_kv: bytes) -> bytes:
+    """Return an encoded `WatchResponse` with one event. It has no `prev_kv` if `encoded_prev_kv` is empty."""
     event = change.record if change.version else _TYPE_DELETE + change.record
-    if previous_record:
-        event += as_field_3(previous_record)  # Event.prev_kv
+    if encoded_prev_kv:
+        event += as_prev_kv(encoded_prev_kv)  # Event.prev_kv
     return _EVENTS_TAG + varint(len(event)) + event
 
 

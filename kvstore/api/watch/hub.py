@@ -38,7 +38,7 @@ from kvstore.state.errors import Compacted
 from kvstore.state.mvcc.history_table import Change
 from kvstore.state.mvcc.keyspace import Pin
 from kvstore.state.permissions import KeySet
-from kvstore.state.resumable import BYTES_PER_UNIT
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT
 from kvstore.state.validation import interval
 
 _EVENT_OVERHEAD_BYTES: Final = 500  # approximate memory of an event without its key and value
@@ -569,7 +569,7 @@ class Hub:
             elif size >= _STEP_BYTES_MAX:  # previous values can be far larger than the page
                 end = (revision, change.row)
                 break
-            event = encode_event(change, store.previous_record(change) if prev_kv else b"")
+            event = encode_event(change, store.encoded_prev_kv(change) if prev_kv else b"")
             encoded.append(event)
             size += len(event)
         self.budget -= _PAGE_COST + len(changes) // _ROWS_PER_RESPONSE
@@ -631,11 +631,11 @@ class Hub:
                 for selection, feed in feeds.items():
                     if (selection.puts if change.version else selection.deletes) and revision >= feed.start_revision:
                         if not (encoded := encodings[selection.prev_kv]):
-                            previous = store.previous_record(change) if selection.prev_kv else b""
+                            previous = store.encoded_prev_kv(change) if selection.prev_kv else b""
                             encoded = encodings[selection.prev_kv] = encode_event(change, previous)
                         feed.add(revision, encoded, self.limits.revision_bytes_max)
                         touched.setdefault(feed, revision)
-                        matches += 1 + len(encoded) // BYTES_PER_UNIT
+                        matches += 1 + len(encoded) // BYTES_PER_WORK_UNIT
                         self._recent_bytes += len(encoded) + _EVENT_OVERHEAD_BYTES
         self._matched_revision = revision
         if not inbox:

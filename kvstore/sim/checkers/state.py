@@ -21,7 +21,7 @@ from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import ClockReadings, LeaseChecker
 from kvstore.sim.workloads.actions import expand_entries, expand_results
-from kvstore.state.limits import Limits
+from kvstore.state.limits import StateLimits
 from kvstore.state.response_cache import encode_result, logical_size
 from kvstore.state.results import CommandResult, Rejection, Result, SessionOpened, SessionsExpired
 
@@ -53,7 +53,7 @@ class SessionModel:
     model shares only the response size function with `kvstore.state.sessions`.
     """
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: StateLimits) -> None:
         self._limits = limits
         self._sessions: dict[int, _Session] = {}
         self._newest_id = 0
@@ -159,7 +159,7 @@ class StateChecker:
         tracker: InvariantTracker,
         nodes: Iterable[NodeId],
         consensus: ConsensusChecker,
-        limits: Limits = Limits(),  # noqa: B008 - frozen
+        limits: StateLimits = StateLimits(),  # noqa: B008 - frozen
         *,
         read_clocks: Callable[[], ClockReadings] = dict,
     ) -> None:

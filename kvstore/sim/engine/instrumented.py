@@ -10,7 +10,7 @@ from kvstore.paxos.durability import DurableState
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.types import PaxosConfig, ProposalId, ReadId, Value
 from kvstore.sim.engine.state_file import StateFile
-from kvstore.state.limits import Limits
+from kvstore.state.limits import StateLimits
 from kvstore.state.members import MemberSet
 from kvstore.state.results import Result
 from kvstore.state.resumable import Work
@@ -70,7 +70,7 @@ class InstrumentedStore(Store):
     def __init__(
         self,
         file: StateFile,
-        limits: Limits,
+        limits: StateLimits,
         *,
         after_slot: Callable[[], None],
         on_apply: Callable[[int, CommandBatch | None, list[Result]], None],
@@ -109,15 +109,15 @@ class InstrumentedStore(Store):
         self._file.replace(content)
         self.attach(self._file.connection)
 
-    def end_iteration(self) -> None:
+    def end_applying(self) -> None:
         """Report the first unapplied slot and the state hash at the end of a pass of the node's main loop."""
-        super().end_iteration()
+        super().end_applying()
         self._on_iteration_end(self.applied_end, self.state_hash)
 
-    def commit(self) -> None:
+    def commit_to_sqlite(self) -> None:
         """Commit to SQLite and report the first unapplied slot and the state hash, unless a slot is partly applied."""
-        super().commit()
-        if self.is_applying:
+        super().commit_to_sqlite()
+        if self.is_slot_partly_applied:
             return
         self._on_state_commit(self.applied_end, self.state_hash)
         self._file.on_state_commit()

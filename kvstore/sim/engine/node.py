@@ -55,7 +55,7 @@ from kvstore.sim.engine.services import LockHandler, RequestHandler
 from kvstore.sim.engine.state_file import StateFile, applied_end_of
 from kvstore.sim.faults import Failpoint
 from kvstore.sim.workloads.watchers import WatchServer
-from kvstore.state.limits import Limits
+from kvstore.state.limits import StateLimits
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.handshake import Handshake, HandshakeRejection
 from kvstore.transport.thrifty import ThriftySender
@@ -77,7 +77,7 @@ class NodeSettings:
 
     paxos: PaxosConfig
     replica: ReplicaConfig
-    limits: Limits
+    limits: StateLimits
     blocks_on_log_writes: bool
     thrifty_leader: bool = False
 

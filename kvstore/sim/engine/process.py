@@ -418,7 +418,7 @@ class Process:
         if self.state is not ProcessState.RUNNING:
             respond(None)
         elif isinstance(request, Handshake):
-            is_available = self.current.admit(request) is None and not self.store.is_applying
+            is_available = self.current.admit(request) is None and not self.store.is_slot_partly_applied
             respond(self.take_snapshot() if is_available else None)
         else:
             cluster = self.current.handshaker.cluster
@@ -445,7 +445,7 @@ class Process:
     def commit_state(self) -> None:
         """Commit all applied slots to SQLite, so that they survive a process crash."""
         if self._incarnation is not None:
-            self._incarnation.store.commit()
+            self._incarnation.store.commit_to_sqlite()
 
     def take_snapshot(self) -> bytes:
         """Commit and return a snapshot of the state."""

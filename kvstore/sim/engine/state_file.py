@@ -10,8 +10,8 @@ The tables `sessions` and `answers` hold the clients and cached responses by whi
 import sqlite3
 from random import Random
 
-from kvstore.state.database.schema import mark_installed
-from kvstore.state.limits import Limits
+from kvstore.state.database.schema import mark_as_installed_snapshot
+from kvstore.state.limits import StateLimits
 from kvstore.state.store import Store
 
 _CHECKPOINTS_MAX = 2
@@ -48,7 +48,7 @@ class StateFile:
     def replace(self, content: bytes) -> None:
         """Durably replace the database with a snapshot, and mark it as received from a peer."""
         self._reopen(content)
-        mark_installed(self.connection)
+        mark_as_installed_snapshot(self.connection)
         self.on_checkpoint()
 
     def crash(self) -> None:
@@ -87,7 +87,7 @@ class StateFile:
             if (newest := self.connection.execute(query).fetchone()[0]) is not None and newest >= end
         ]
 
-    def exceeded_limits(self, limits: Limits) -> list[str]:
+    def exceeded_limits(self, limits: StateLimits) -> list[str]:
         """Describe the session rows that exceed `limits` or are orphaned."""
         return [
             f"{label}: {found}"
@@ -107,7 +107,7 @@ class StateFile:
             if (found := self.connection.execute(query).fetchone()[0]) is not None and found > allowed
         ]
 
-    def read_progress(self, limits: Limits) -> tuple[int, bytes]:
+    def read_progress(self, limits: StateLimits) -> tuple[int, bytes]:
         """Return the first unapplied slot and state hash that a starting process would find."""
         store = Store(self.connection, limits)
         return store.applied_end, store.state_hash

@@ -13,7 +13,7 @@ from contextlib import closing
 from kvstore.state.database.schema import FORMAT_VERSION, create_schema, read_progress
 from kvstore.state.database.verification import Verification
 from kvstore.state.mvcc.encoding import encode_record
-from kvstore.state.mvcc.history_table import MILESTONE_EVERY, RowTable, write_collected
+from kvstore.state.mvcc.history_table import MILESTONE_EVERY, HistoryTable, write_collected
 
 logger = logging.getLogger(__name__)
 
@@ -40,7 +40,7 @@ def migrate(connection: sqlite3.Connection) -> None:
             connection.execute(f"DROP {dropped}")
         connection.execute("ALTER TABLE revisions RENAME TO old_revisions")
         create_schema(connection)
-        table, count = RowTable(connection, end=1), 0
+        table, count = HistoryTable(connection, end=1), 0
         while moved := _move_rows(connection, table):
             count += moved
         table.flush()
@@ -51,7 +51,7 @@ def migrate(connection: sqlite3.Connection) -> None:
     logger.info("converted state.db", extra={"rows": count})
 
 
-def _move_rows(connection: sqlite3.Connection, table: RowTable) -> int:
+def _move_rows(connection: sqlite3.Connection, table: HistoryTable) -> int:
     """Convert the oldest rows and return their number. Deleting them at once lets the new table reuse their pages."""
     with closing(connection.execute(_OLD_ROWS, (_ROWS_PER_STEP,))) as cursor:
         for row, revision, key, value, created, version, lease, previous, milestone, ordinal in cursor:

@@ -5,7 +5,7 @@
 - `sessions`, `answers`: the clients' sequence numbers and cached responses, which deduplicate retried writes.
 - `members`, `configurations`, `alarms`: cluster metadata.
 - `progress`: one row of counters, updated in the same transaction as the data, so that the two agree after a crash.
-- `meta`: the format version, the `Limits`, a schema fingerprint, and hashes of the secrets that resume sessions.
+- `meta`: the format version, the `StateLimits`, a schema fingerprint, and hashes of the secrets that resume sessions.
 
 The views `current_keys` and `history` exist for inspection with SQLite tools. The server does not read them.
 """
@@ -18,7 +18,7 @@ import sqlite_utils
 
 from kvstore.state.database.tables import CHECKSUMMED_TABLES, META, PROGRESS, record_checksum
 from kvstore.state.errors import StateCorrupt, StateFormatError
-from kvstore.state.limits import Limits
+from kvstore.state.limits import StateLimits
 from kvstore.state.mvcc.history_table import COLUMNS
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION
 
@@ -29,7 +29,7 @@ _READABLE_FORMATS = ("8", str(FORMAT_VERSION))  # `kvstore.state.database.migrat
 
 _PROGRESS_ID = 0
 _INSTALLED_END = "installed_end"
-_STORED_LIMIT_NAMES = {  # fields of `Limits` that have another name in the file format
+_STORED_LIMIT_NAMES = {  # fields of `StateLimits` that have another name in the file format
     "responses_per_session_max": "answers_per_session_max",
     "response_bytes_per_session_max": "answer_bytes_per_session_max",
 }
@@ -46,9 +46,9 @@ class Progress(NamedTuple):
     sessions_opened: int = 0
     leader_round: int = 0  # with `leader_node`, the highest Paxos ballot of an applied batch of commands
     leader_node: int = 0
-    state_hash: str = EMPTY_DIGEST.hex()  # running digest of all changes since `hash_start_slot`
+    state_hash: str = EMPTY_DIGEST.hex()  # running digest of all changes since `state_hash_start_slot`
     hash_version: int = HASH_VERSION
-    hash_start_slot: int = 0
+    state_hash_start_slot: int = 0
 
 
 def read_progress(connection: sqlite3.Connection) -> Progress:
@@ -64,7 +64,7 @@ def write_progress(connection: sqlite3.Connection, progress: Progress) -> None:
     PROGRESS.write(connection, [(_PROGRESS_ID, *progress)])
 
 
-def prepare(connection: sqlite3.Connection, limits: Limits) -> int:
+def prepare(connection: sqlite3.Connection, limits: StateLimits) -> int:
     """Create the schema in an empty database, or validate an existing one.
 
     Returns:
@@ -126,11 +126,11 @@ def _fingerprint(connection: sqlite3.Connection) -> str:
     )
 
 
-def _encode_limits(limits: Limits) -> dict[str, str]:
+def _encode_limits(limits: StateLimits) -> dict[str, str]:
     return {_STORED_LIMIT_NAMES.get(name, name): str(value) for name, value in asdict(limits).items()}
 
 
-def _check_limits(meta: dict[str, str], limits: Limits) -> None:
+def _check_limits(meta: dict[str, str], limits: StateLimits) -> None:
     stored = {name: value for name, value in meta.items() if name.endswith("_max")}
     expected = _encode_limits(limits)
     if stored != expected:
@@ -175,7 +175,7 @@ def _text_if_printable(column: str) -> str:
     return f"CASE WHEN {printable} THEN {text} ELSE {column} END"
 
 
-def mark_installed(connection: sqlite3.Connection) -> None:
+def mark_as_installed_snapshot(connection: sqlite3.Connection) -> None:
     """Mark a validated database as a snapshot received from a peer.
 
     Values that this node accepted in the snapshot's slots may never have been chosen. Log truncation removes them, but
@@ -184,11 +184,11 @@ def mark_installed(connection: sqlite3.Connection) -> None:
     META.write(connection, [(_INSTALLED_END, str(read_progress(connection).applied_end))])
 
 
-def installed_end(connection: sqlite3.Connection) -> int:
+def installed_snapshot_end(connection: sqlite3.Connection) -> int:
     """Return the `applied_end` of the last installed snapshot, or 0 if there was none."""
     return next((int(value) for _, value in META.read(connection, "WHERE name = ?", _INSTALLED_END)), 0)
 
 
-def clear_installed(connection: sqlite3.Connection) -> None:
-    """Remove the mark set by `mark_installed`."""
+def clear_installed_snapshot_mark(connection: sqlite3.Connection) -> None:
+    """Remove the mark set by `mark_as_installed_snapshot`."""
     connection.execute("DELETE FROM meta WHERE name = ?", (_INSTALLED_END,))

@@ -75,6 +75,6 @@ def value_of(record: bytes, value_length: int) -> bytes:
     return record[len(record) - value_length :]
 
 
-def as_field_3(record: bytes) -> bytes:
+def as_prev_kv(record: bytes) -> bytes:
     """Renumber a record as field 3, which is `Event.prev_kv` and `DeleteRangeResponse.prev_kvs`."""
     return b"\x1a" + record[1:]

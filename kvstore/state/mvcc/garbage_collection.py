@@ -7,7 +7,7 @@ exclusive bound on row ids.
 
 from dataclasses import dataclass
 
-from kvstore.state.mvcc.keyspace import Revisions
+from kvstore.state.mvcc.keyspace import Keyspace
 
 _GC_BYTES_MAX = 8 << 20
 
@@ -37,7 +37,7 @@ class GarbageCollector:
         first_intact_revision: Oldest revision from which no row has been deleted.
     """
 
-    def __init__(self, revisions: Revisions, *, gc_revision: int) -> None:
+    def __init__(self, revisions: Keyspace, *, gc_revision: int) -> None:
         self.gc_revision = gc_revision
         self.first_intact_revision = revisions.compacted_revision  # a pass may have been interrupted by a restart
         self._revisions = revisions

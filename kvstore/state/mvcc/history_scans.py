@@ -7,14 +7,14 @@ from kvstore.state.database.tables import row_checksum
 from kvstore.state.errors import Compacted, StateCorrupt
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_table import Change
-from kvstore.state.mvcc.keyspace import Revisions
-from kvstore.state.resumable import BYTES_PER_UNIT, Work
+from kvstore.state.mvcc.keyspace import Keyspace
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work
 
 
 class ChangeReader:
     """Reads the changes of all keys in revision order, for watches."""
 
-    def __init__(self, revisions: Revisions, gc: GarbageCollector) -> None:
+    def __init__(self, revisions: Keyspace, gc: GarbageCollector) -> None:
         self._revisions = revisions
         self._gc = gc
         self._next = (0, 0)  # the revision and row after the last read, where the next one usually starts
@@ -59,7 +59,7 @@ class ChangeReader:
         continues = self._next[1] != row and row < self._revisions.rows_end_at(last.revision)
         return (last.revision, row) if continues else (last.revision + 1, 0)
 
-    def previous_record(self, change: Change) -> bytes:
+    def encoded_prev_kv(self, change: Change) -> bytes:
         """Return the record that `change` replaced, or empty bytes if the key was absent or that row is compacted."""
         if change.version == 1 or not change.previous:
             return b""
@@ -84,7 +84,7 @@ class KvHash:
         FutureRevision: If `revision` does not exist yet.
     """
 
-    def __init__(self, revisions: Revisions, revision: int) -> None:
+    def __init__(self, revisions: Keyspace, revision: int) -> None:
         if 0 < revision <= revisions.compacted_revision:
             raise Compacted(required=revision, first_revision=revisions.compacted_revision + 1)
         revisions.check_readable(revision, current=revisions.revision)
@@ -100,5 +100,5 @@ class KvHash:
         for page in self._revisions.logical_rows(range(self._rows_end)):
             for row in page:
                 self.hash = crc32(row_checksum(*row).to_bytes(4, "little"), self.hash)
-            yield len(page) + sum(len(key) + len(value) for _, _, key, value, *_ in page) // BYTES_PER_UNIT
+            yield len(page) + sum(len(key) + len(value) for _, _, key, value, *_ in page) // BYTES_PER_WORK_UNIT
         return self.hash

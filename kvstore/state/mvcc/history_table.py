@@ -117,7 +117,7 @@ class _Cache:
         self._bytes_left += sum(map(len, map(self.entries.pop, cached))) + len(cached) * _CACHE_ENTRY_BYTES
 
 
-class RowTable:
+class HistoryTable:
     """Reads and appends rows. New rows are buffered and written in bulk, and reads see them at once.
 
     Attributes:

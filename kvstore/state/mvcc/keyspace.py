@@ -23,9 +23,9 @@ from kvproto.etcd.rpc_pb2 import KeyValue
 from kvstore.state.errors import Compacted, FutureRevision, StateCorrupt
 from kvstore.state.leases import LeaseTable
 from kvstore.state.mvcc.encoding import encode_record, encode_tombstones, value_of
-from kvstore.state.mvcc.history_table import MILESTONE_EVERY, ROW_HEADER, RowHeader, RowTable, make_header
+from kvstore.state.mvcc.history_table import MILESTONE_EVERY, ROW_HEADER, HistoryTable, RowHeader, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
-from kvstore.state.resumable import BYTES_PER_UNIT, Work, finish
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work, finish
 from kvstore.state.state_hash import StateHash
 from kvstore.state.validation import Interval
 
@@ -42,7 +42,7 @@ _unpack = ROW_HEADER.unpack
 
 
 class Reader(Protocol):
-    """A read in progress. Garbage collection preserves its `revision` while it is in `Revisions.readers`."""
+    """A read in progress. Garbage collection preserves its `revision` while it is in `Keyspace.readers`."""
 
     revision: int
 
@@ -50,12 +50,12 @@ class Reader(Protocol):
 class Pin:
     """Keeps `revision` readable, even if it is compacted, for as long as this object is referenced."""
 
-    def __init__(self, revisions: "Revisions", revision: int) -> None:
+    def __init__(self, revisions: "Keyspace", revision: int) -> None:
         self.revision = revision
         revisions.readers.add(self)
 
 
-class Revisions:
+class Keyspace:
     """The key space and its history.
 
     Attributes:
@@ -64,7 +64,7 @@ class Revisions:
 
     def __init__(
         self,
-        rows: RowTable,
+        rows: HistoryTable,
         index: KeyIndex,
         state_hash: StateHash,
         leases: LeaseTable,
@@ -238,7 +238,7 @@ class Revisions:
             for key, packed in zip(attached, self.index.headers(attached), strict=True):
                 if _unpack(packed)[0] < rows_end:
                     keys[key] = None
-                yield 1 + len(key) // BYTES_PER_UNIT
+                yield 1 + len(key) // BYTES_PER_WORK_UNIT
         for page in self._pages_by_id(range(rows_end, self.rows.end)):
             replaced = {
                 header.previous: key for key, header in page if header.version != 1 and header.previous < rows_end
@@ -246,7 +246,7 @@ class Revisions:
             for previous in map(make_header, map(_unpack, self.rows.headers(list(replaced)))):
                 if previous.lease == lease_id:
                     keys[replaced[previous.row]] = None
-            yield len(page) + sum(len(key) for key, _ in page) // BYTES_PER_UNIT
+            yield len(page) + sum(len(key) for key, _ in page) // BYTES_PER_WORK_UNIT
         return sorted(keys)
 
     def logical_rows(self, ids: range) -> Iterator[list[tuple[int, int, bytes, bytes, int, int, int]]]:
@@ -335,7 +335,7 @@ class Revisions:
             zeros, records = [0] * len(keys), encode_tombstones(keys, revision)
             old = map(_unpack, self.index.headers(keys))
             self.index.delete(keys, self._extend(keys, [b""] * len(keys), records, old, (zeros, zeros, zeros)))
-        yield 1 + len(keys) // 2 + sum(map(len, keys)) // BYTES_PER_UNIT
+        yield 1 + len(keys) // 2 + sum(map(len, keys)) // BYTES_PER_WORK_UNIT
 
     def import_pair(self, pair: KeyValue) -> None:
         """Append a row with the pair's own revisions and version, bypassing the Paxos log and the state hash."""

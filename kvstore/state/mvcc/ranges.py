@@ -20,11 +20,11 @@ from typing import Any, Final
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
 from kvstore.state.errors import LimitExceeded
-from kvstore.state.limits import ITEM_BYTES, RANGE_BYTES_MAX
+from kvstore.state.limits import ITEM_OVERHEAD_BYTES, RANGE_BYTES_MAX
 from kvstore.state.mvcc.encoding import encode_record
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
-from kvstore.state.mvcc.keyspace import Pin, Revisions
-from kvstore.state.resumable import BYTES_PER_UNIT, Work
+from kvstore.state.mvcc.keyspace import Keyspace, Pin
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work
 from kvstore.state.validation import Interval, interval
 
 _PAGE_ROWS = 1000
@@ -52,7 +52,7 @@ class RangeScan:
 
     Attributes:
         parts: The pairs, as encoded `RangeResponse` messages without other fields.
-        response_bytes: The size of the pairs' keys and values, plus `ITEM_BYTES` each.
+        response_bytes: The size of the pairs' keys and values, plus `ITEM_OVERHEAD_BYTES` each.
 
     Raises:
         FutureRevision: If the requested revision does not exist yet.
@@ -60,7 +60,7 @@ class RangeScan:
     """
 
     def __init__(
-        self, revisions: Revisions, request: RangeRequest, *, at: int | None = None, bytes_max: int | None = None
+        self, revisions: Keyspace, request: RangeRequest, *, at: int | None = None, bytes_max: int | None = None
     ) -> None:
         self._current = at or revisions.visible_revision
         revisions.check_readable(request.revision, current=self._current)
@@ -78,10 +78,10 @@ class RangeScan:
     def run(self, *, with_count: bool = True) -> Work[None]:
         """Read the range. Without `with_count`, the response counts only its own pairs."""
         request, revisions = self._request, self._revisions
-        has_filters = is_filtered(request)
+        has_filters = has_revision_filters(request)
         if not (request.range_end or has_filters) and self._rows_end == revisions.rows.end:
             self._read_key()
-            yield 1 + self.response_bytes // BYTES_PER_UNIT
+            yield 1 + self.response_bytes // BYTES_PER_WORK_UNIT
             return
         _pin = Pin(revisions, self._revision)  # holds off garbage collection until this method ends
         keys = interval(request.key, request.range_end)
@@ -107,7 +107,7 @@ class RangeScan:
             self.parts.append(
                 _without_value(key, header) if request.keys_only else self._revisions.rows.record(header.row)
             )
-            self.response_bytes = len(key) + ITEM_BYTES + (0 if request.keys_only else header.value_length)
+            self.response_bytes = len(key) + ITEM_OVERHEAD_BYTES + (0 if request.keys_only else header.value_length)
 
     def _read_by_key(self, rest: Interval | None) -> Work[None]:
         descending = self._request.sort_order == RangeRequest.DESCEND
@@ -144,7 +144,7 @@ class RangeScan:
                     # Demand a margin, or else every further row would cause another sort.
                     self._check_size(held_bytes + held_bytes // 8)
                 if not field:
-                    yield 1 + size // BYTES_PER_UNIT
+                    yield 1 + size // BYTES_PER_WORK_UNIT
             yield len(keys) // 4
         sort()
         while rows and not self._more:
@@ -155,9 +155,9 @@ class RangeScan:
     def _page(
         self, span: Interval, size: int, *, descending: bool = False
     ) -> Work[tuple[list[bytes], list[bytes], Interval | None]]:
-        """Run `Revisions.page` and apply the request's filters."""
+        """Run `Keyspace.page` and apply the request's filters."""
         keys, headers, rest = yield from self._revisions.page(span, self._rows_end, size, descending=descending)
-        if is_filtered(self._request):
+        if has_revision_filters(self._request):
             matches = match_filters(self._request, headers)
             keys, headers = list(compress(keys, matches)), list(compress(headers, matches))
             yield len(matches) // 16
@@ -185,7 +185,7 @@ class RangeScan:
                 return
             end = min(bisect_right(offsets, offsets[start] + bytes_left), len(keys))
             size = offsets[end] - offsets[start]
-            self.response_bytes += size + (end - start) * ITEM_BYTES
+            self.response_bytes += size + (end - start) * ITEM_OVERHEAD_BYTES
             self._check_size(self.response_bytes)
             if keys_only:
                 records = list(map(_without_value, keys[start:end], map(ROW_HEADER.unpack, headers[start:end])))
@@ -193,7 +193,7 @@ class RangeScan:
                 records = self._revisions.rows.records(rows[start:end])
             self.parts.append(b"".join(records))
             self._count += end - start
-            yield 1 + (end - start) // 8 + size // BYTES_PER_UNIT
+            yield 1 + (end - start) // 8 + size // BYTES_PER_WORK_UNIT
             start = end
 
     def _check_size(self, size_bytes: int) -> None:
@@ -214,7 +214,7 @@ def match_filters(request: RangeRequest, headers: Sequence[bytes]) -> list[bool]
     ]
 
 
-def is_filtered(request: RangeRequest) -> bool:
+def has_revision_filters(request: RangeRequest) -> bool:
     """Return whether the request selects keys by their create or mod revision."""
     return bool(
         request.min_mod_revision

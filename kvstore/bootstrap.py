@@ -23,7 +23,7 @@ from typing import Final
 
 from kvstore.integrity import check_pages
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import AcceptedValue, DurableState, EffectiveConfiguration
+from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration, RecoveredState
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
@@ -62,7 +62,7 @@ class SnapshotNeeded(Exception):
         self.first_slot = first_slot
 
 
-def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, lease_ms: int | None) -> SqliteAcceptorLog:
+def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, read_lease_ms: int | None) -> SqliteAcceptorLog:
     """Open the acceptor log, resetting it if it is corrupt or was rolled back.
 
     A node with a reset log must join the cluster again as a new acceptor (the Log integrity invariant). `has_peers`
@@ -84,7 +84,7 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, lease_ms: int
         with translate_os_errors(marker):
             if marker.exists():
                 raise LogRollbackDetected(marker.read_text(errors="replace"))
-        return SqliteAcceptorLog.open(directory, node_id=node_id, lease_ms=lease_ms)
+        return SqliteAcceptorLog.open(directory, node_id=node_id, read_lease_ms=read_lease_ms)
     except StorageError as error:
         if not error.is_corruption:
             raise
@@ -98,7 +98,7 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, lease_ms: int
             "reset the acceptor log; this node will join the cluster again as its own replacement",
             extra={"reason": error, "old_file": "acceptor.db.damaged"},
         )
-    return SqliteAcceptorLog.open(directory, node_id=node_id, lease_ms=lease_ms)
+    return SqliteAcceptorLog.open(directory, node_id=node_id, read_lease_ms=read_lease_ms)
 
 
 def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:
@@ -250,7 +250,7 @@ def recover_replica(
         store.begin_applying()
         store.set_configurations(_encode_configurations([first]))
         store.commit_to_sqlite()
-    durable = DurableState(
+    durable = RecoveredState(
         configurations=load_configurations(store),
         promised=recovered.promised,
         accepted=_mark_decided(recovered.accepted, cluster.configuration, log.acceptor_id),

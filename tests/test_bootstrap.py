@@ -105,7 +105,7 @@ def test_rolled_back_log_is_reset_once(tmp_path: Path) -> None:
     mark_log_rolled_back(tmp_path / "data", "node 2 saw a higher sequence")
     storage_ids = []
     for _ in range(2):
-        log = open_log(tmp_path / "data", node_id=NodeId(1), has_peers=True, lease_ms=0)
+        log = open_log(tmp_path / "data", node_id=NodeId(1), has_peers=True, read_lease_ms=0)
         assert log.replaced_log is not None
         storage_ids.append(log.identity.storage_id)
         log.close()
@@ -118,7 +118,7 @@ def test_log_is_kept_if_the_others_cannot_admit_a_replacement(tmp_path: Path, si
         store_initial_members(log, size)
     (tmp_path / "data" / "high-water").unlink()
     with pytest.raises(UnrecoverableLog, match=remedy):
-        open_log(tmp_path / "data", node_id=NodeId(1), has_peers=True, lease_ms=0)
+        open_log(tmp_path / "data", node_id=NodeId(1), has_peers=True, read_lease_ms=0)
 
 
 def test_initial_member_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Path) -> None:
@@ -135,7 +135,7 @@ def test_initial_member_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Pat
     with closing(open_sqlite(tmp_path / "data")) as log, closing(open_store(log)[1]):
         assert log.cluster_info.configuration == grown
     (tmp_path / "data" / "high-water").unlink()
-    with closing(open_log(tmp_path / "data", node_id=NodeId(1), has_peers=False, lease_ms=0)) as log:
+    with closing(open_log(tmp_path / "data", node_id=NodeId(1), has_peers=False, read_lease_ms=0)) as log:
         assert "node3:1" in log.replaced_log.addresses
 
 

@@ -126,7 +126,7 @@ def _create_log(directory: Path, node_id: NodeId, configurations: tuple[Configur
             storage_ids={node_id: log.identity.storage_id},  # the random id of this data directory
             peers={node_id: old.addresses[member]},
             reconfig_delay_slots=PaxosConfig(node_id=node_id).reconfig_delay_slots,
-            lease_ms=old.lease_ms,  # the leader's read lease, if any
+            read_lease_ms=old.read_lease_ms,  # the leader's read lease, if any
         )
         log.store_cluster_info(cluster)
 

@@ -38,7 +38,7 @@ from kvstore.paxos.membership import (
     ChangeOutcome,
     ListMembers,
     PromoteMember,
-    Reason,
+    RefusalReason,
     RemoveMember,
     UpdateMember,
 )
@@ -50,13 +50,13 @@ _WILDCARDS: Final = ("0.0.0.0:", "[::]:")
 
 _INVALID_URLS: Final = (Code.INVALID_ARGUMENT, "given member URLs are invalid")
 _ETCD_ERRORS: Final = {
-    Reason.ID_EXISTS: (Code.FAILED_PRECONDITION, "member ID already exist"),
-    Reason.ADDRESS_EXISTS: (Code.FAILED_PRECONDITION, "Peer URLs already exists"),
-    Reason.NOT_FOUND: (Code.NOT_FOUND, "member not found"),
-    Reason.LAST_VOTER: (Code.FAILED_PRECONDITION, "re-configuration failed due to not enough started members"),
-    Reason.NO_QUORUM: (Code.UNAVAILABLE, "unhealthy cluster"),
-    Reason.NOT_LEARNER: (Code.FAILED_PRECONDITION, "can only promote a learner member"),
-    Reason.LEARNER_NOT_READY: (
+    RefusalReason.ID_EXISTS: (Code.FAILED_PRECONDITION, "member ID already exist"),
+    RefusalReason.ADDRESS_EXISTS: (Code.FAILED_PRECONDITION, "Peer URLs already exists"),
+    RefusalReason.NOT_FOUND: (Code.NOT_FOUND, "member not found"),
+    RefusalReason.LAST_VOTER: (Code.FAILED_PRECONDITION, "re-configuration failed due to not enough started members"),
+    RefusalReason.NO_QUORUM: (Code.UNAVAILABLE, "unhealthy cluster"),
+    RefusalReason.NOT_LEARNER: (Code.FAILED_PRECONDITION, "can only promote a learner member"),
+    RefusalReason.LEARNER_NOT_READY: (
         Code.FAILED_PRECONDITION,
         "can only promote a learner member which is in sync with leader",
     ),
@@ -183,7 +183,7 @@ def _role(configuration: Configuration, node_id: NodeId, status: NodeStatus) -> 
 
 def _parse_member_id(member_id: int, context: Context) -> NodeId:
     if not 0 < member_id <= NODE_NUMBER_MAX:
-        raise _etcd_error(*_ETCD_ERRORS[Reason.NOT_FOUND], f"there is no node {member_id}", context)
+        raise _etcd_error(*_ETCD_ERRORS[RefusalReason.NOT_FOUND], f"there is no node {member_id}", context)
     return NodeId(member_id)
 
 

@@ -19,7 +19,7 @@ from typing import Final
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.durability import EffectiveConfiguration
-from kvstore.paxos.membership import ChangeOutcome, Join, Reason, Refusal
+from kvstore.paxos.membership import ChangeOutcome, Join, Refusal, RefusalReason
 from kvstore.paxos.types import LATEST_CLUSTER_VERSION, NODE_NUMBER_MAX, Configuration, generation_of
 from kvstore.storage.interface import STORAGE_ID_BYTES, AcceptorLog, ClusterInfo
 from kvstore.transport.codec import (
@@ -32,13 +32,13 @@ from kvstore.transport.codec import (
 )
 from kvstore.transport.wire import MalformedMessage
 
-_TEMPORARY_REASONS: Final = (Reason.IN_PROGRESS, Reason.NO_QUORUM)
+_TEMPORARY_REASONS: Final = (RefusalReason.IN_PROGRESS, RefusalReason.NO_QUORUM)
 
 
 class JoinFailed(Exception):
     """The node cannot join, and retrying would not help. The message is for the operator."""
 
-    def __init__(self, reason: Reason, message: str) -> None:
+    def __init__(self, reason: RefusalReason, message: str) -> None:
         super().__init__(message)
         self.reason = reason
 
@@ -85,7 +85,8 @@ class Joiner:
         assert log.cluster_info is None, "the node has already joined"
         if has_data and not must_rejoin(log):
             raise JoinFailed(
-                Reason.WRONG_CLUSTER, "state.db holds data that may be another cluster's; join with an empty directory"
+                RefusalReason.WRONG_CLUSTER,
+                "state.db holds data that may be another cluster's; join with an empty directory",
             )
         self._log = log
         self._address = address
@@ -111,7 +112,7 @@ class Joiner:
         self._add_seeds([*seeds, *(replaced_log.addresses if replaced_log else ())])
         self._add_seeds([address for entry in state for address in _started_addresses(entry.configuration)])
         if not self._seeds:
-            raise JoinFailed(Reason.INVALID, "no other member's address is known; name one with --join")
+            raise JoinFailed(RefusalReason.INVALID, "no other member's address is known; name one with --join")
         self._foreign_seeds: set[str] = set()
         self._current_seed = self._seeds[0]
 
@@ -143,14 +144,16 @@ class Joiner:
         identity = self._log.identity
         member = configuration.find(identity.node_id)
         if member is None or configuration.storage_ids.get(member) != identity.storage_id:
-            raise JoinFailed(Reason.NOT_FOUND, f"node {identity.node_id} was removed or replaced while it was joining")
+            raise JoinFailed(
+                RefusalReason.NOT_FOUND, f"node {identity.node_id} was removed or replaced while it was joining"
+            )
         self._log.store_cluster_info(
             ClusterInfo(
                 cluster_id=reply.cluster_id,
                 storage_ids=initial.storage_ids,
                 peers=initial.addresses,
                 reconfig_delay_slots=reply.reconfig_delay_slots,
-                lease_ms=initial.lease_ms,
+                read_lease_ms=initial.read_lease_ms,
                 version=initial.version,
                 generation=generation_of(member),  # the count of this node's earlier logs
                 latest=configuration,
@@ -164,11 +167,15 @@ class Joiner:
             self._add_seeds(_started_addresses(configuration))
             return
         join = self.request.join
-        if self._may_add_or_replace and refusal.reason is (Reason.NOT_FOUND if join.replace else Reason.ID_EXISTS):
+        if self._may_add_or_replace and refusal.reason is (
+            RefusalReason.NOT_FOUND if join.replace else RefusalReason.ID_EXISTS
+        ):
             join.replace = not join.replace
             self.waiting_for = f"asking to {'replace' if join.replace else 'add'} member {join.number}"
             return
-        if refusal.reason is Reason.WRONG_CLUSTER:  # Another cluster may have taken over a former member's address.
+        if (
+            refusal.reason is RefusalReason.WRONG_CLUSTER
+        ):  # Another cluster may have taken over a former member's address.
             self._foreign_seeds.add(self._current_seed)
             if len(self._foreign_seeds) < len(self._seeds):
                 return
@@ -188,7 +195,7 @@ def refresh_membership(log: AcceptorLog, reply: pb.JoinReply) -> None:
     assert log.cluster_info is not None, "the node has not joined"
     if reply.cluster_id != log.cluster_info.cluster_id:
         message = _describe_wrong_cluster(stored=log.cluster_info.cluster_id, reached=reply.cluster_id)
-        raise JoinFailed(Reason.WRONG_CLUSTER, message)
+        raise JoinFailed(RefusalReason.WRONG_CLUSTER, message)
     log.store_configuration(configuration_from_wire(reply.configuration))
 
 
@@ -197,11 +204,13 @@ def parse_join(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | pb.JoinR
     join, refusal = join_from_wire(request.join), None
     if request.cluster_id not in (b"", cluster.cluster_id):
         message = _describe_wrong_cluster(stored=request.cluster_id, reached=cluster.cluster_id)
-        refusal = Refusal(Reason.WRONG_CLUSTER, message)
+        refusal = Refusal(RefusalReason.WRONG_CLUSTER, message)
     elif len(join.storage_id) == STORAGE_ID_BYTES and 0 < join.number <= NODE_NUMBER_MAX:
         return join
     elif request.HasField("join"):
-        refusal = Refusal(Reason.INVALID, f"invalid node id {join.number} or {len(join.storage_id)}-byte storage id")
+        refusal = Refusal(
+            RefusalReason.INVALID, f"invalid node id {join.number} or {len(join.storage_id)}-byte storage id"
+        )
     return join_reply(cluster, ChangeOutcome(cluster.configuration, refusal))
 
 

@@ -19,7 +19,7 @@ Lamport, "Paxos Made Simple" (2001):
 Chandra, Griesemer and Redstone, "Paxos Made Live" (2007):
 
     §5.1  disk corruption         membership.Join (the node returns as a new acceptor)
-    §5.2  master leases           LeaseGrants
+    §5.2  master leases           ReadLeaseGrants
 
 Ongaro, "Consensus: Bridging Theory and Practice" (2014), cited as the Raft thesis:
 
@@ -34,12 +34,12 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import (
     AcceptedValue,
     AcceptRecord,
-    DurableState,
     EffectiveConfiguration,
     LearnRecord,
+    LogWrite,
     PromiseRecord,
     Record,
-    Write,
+    RecoveredState,
 )
 from kvstore.paxos.effects import Effects, LeadershipChanged, Role, Status
 from kvstore.paxos.types import (
@@ -55,8 +55,8 @@ from kvstore.paxos.types import (
     ProposalId,
     ReadId,
     Slot,
+    TooManySlotsInFlight,
     Value,
-    WindowFull,
     WriteId,
 )
 
@@ -66,11 +66,11 @@ __all__ = [
     "AcceptedValue",
     "Ballot",
     "Configuration",
-    "DurableState",
     "EffectiveConfiguration",
     "Effects",
     "LeadershipChanged",
     "LearnRecord",
+    "LogWrite",
     "NodeId",
     "Noop",
     "NotLeader",
@@ -82,11 +82,11 @@ __all__ = [
     "ProposalId",
     "ReadId",
     "Record",
+    "RecoveredState",
     "Role",
     "Slot",
     "Status",
+    "TooManySlotsInFlight",
     "Value",
-    "WindowFull",
-    "Write",
     "WriteId",
 ]

@@ -89,15 +89,15 @@ class Acceptor:
         return write_id is None
 
     def read_page(
-        self, from_slot: Slot, *, entries_max: int, bytes_max: int
+        self, page_start: Slot, *, entries_max: int, bytes_max: int
     ) -> tuple[tuple[AcceptedEntry, ...], Slot | None]:
-        """Return the accepted entries from `from_slot` on, and the start of the next page if there is one.
+        """Return the accepted entries from `page_start` on, and the start of the next page if there is one.
 
         The first entry is included even if it exceeds `bytes_max`.
         """
         entries: list[AcceptedEntry] = []
         size = 0
-        for slot in sorted(s for s in self.accepted if s >= from_slot):
+        for slot in sorted(s for s in self.accepted if s >= page_start):
             stored = self.accepted[slot]
             size += size_of(stored.value)
             if entries and (size > bytes_max or len(entries) == entries_max):

@@ -76,13 +76,13 @@ class ConfigurationSchedule:
 
     def lease_s(self, decided_end: Slot) -> float:
         """Return the shortest read lease among the active configurations; 0 disables lease reads."""
-        return min([configuration.lease_ms for configuration in self.active(decided_end)]) / 1000
+        return min([configuration.read_lease_ms for configuration in self.active(decided_end)]) / 1000
 
     def is_joint_quorum(self, decided_end: Slot, nodes: Collection[NodeId]) -> bool:
         """Return whether `nodes` include a majority of every active configuration."""
         return all(is_quorum(configuration, nodes) for configuration in self.active(decided_end))
 
-    def quorum_floor(self, decided_end: Slot, values: Mapping[NodeId, float]) -> float:
+    def reached_by_quorum(self, decided_end: Slot, values: Mapping[NodeId, float]) -> float:
         """Return the highest value that a joint quorum has reached.
 
         For three voters with values 5, 7 and 9, the result is 7. A voter missing from `values` counts as -inf.

@@ -15,7 +15,7 @@ from random import Random
 from typing import assert_never
 
 from kvstore.paxos.acceptor import Acceptor
-from kvstore.paxos.durability import DurabilityBarrier, DurableState, EffectiveConfiguration, Outbox
+from kvstore.paxos.durability import DurabilityBarrier, EffectiveConfiguration, Outbox, RecoveredState
 from kvstore.paxos.effects import ClusterProgress, Effects, LeadershipChanged, LogRead, Role, Status
 from kvstore.paxos.election import Election
 from kvstore.paxos.follower import Follower
@@ -37,7 +37,7 @@ from kvstore.paxos.messages import (
     Transfer,
 )
 from kvstore.paxos.proposer import Proposer
-from kvstore.paxos.read_lease import LeaseGrants
+from kvstore.paxos.read_lease import ReadLeaseGrants
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import (
     ZERO_BALLOT,
@@ -70,7 +70,7 @@ class Paxos:
         now: Current time in seconds. All calls must use the same monotonic clock.
     """
 
-    def __init__(self, config: PaxosConfig, recovered: DurableState, *, rng: Random, now: float) -> None:
+    def __init__(self, config: PaxosConfig, recovered: RecoveredState, *, rng: Random, now: float) -> None:
         self._config = config
         self._node_id = config.node_id
         self._now = now
@@ -83,7 +83,7 @@ class Paxos:
             first_slot=recovered.first_slot,
         )
         # A read lease lets the leader read without asking a quorum. One granted before the restart may still be valid.
-        self._lease_grants = LeaseGrants(self._barrier, restart_hold_until=now + recovered.lease_s)
+        self._read_leases = ReadLeaseGrants(self._barrier, forgotten_grants_until=now + recovered.lease_s)
         self._learner = Learner(config, recovered, self._acceptor, self._on_slot_decided)
         self._timeouts = AdaptiveTimeouts(config)
         self._catch_up = CatchUpScheduler(self._timeouts)
@@ -101,7 +101,7 @@ class Paxos:
             config,
             outbox=self._outbox,
             acceptor=self._acceptor,
-            lease_grants=self._lease_grants,
+            read_leases=self._read_leases,
             learner=self._learner,
             catch_up=self._catch_up,
             election=self._election,
@@ -120,7 +120,7 @@ class Paxos:
         self._dispatch(sender, message)
         self._make_progress()
 
-    def is_late(self, vote: Accepted) -> bool:
+    def is_redundant_vote(self, vote: Accepted) -> bool:
         """Return whether `vote` can be dropped because all its slots are already decided."""
         return vote.end <= self._learner.decided_end
 
@@ -134,7 +134,7 @@ class Paxos:
 
         Raises:
             NotLeader: If this node is not the leader or is transferring leadership.
-            WindowFull: If `window_free` is 0.
+            TooManySlotsInFlight: If `proposal_capacity` is 0.
         """
         return self._propose(Payload(value), now)
 
@@ -142,11 +142,11 @@ class Paxos:
         """Propose a configuration, effective α slots after its own. Returns and raises like `propose`."""
         return self._propose(configuration, now)
 
-    def pad(self, now: float) -> None:
+    def pad_with_noops(self, now: float) -> None:
         """Fill the window with no-ops so that a decided configuration takes effect ("Paxos Made Simple", §3)."""
         if self._proposer.needs_padding:
             self._advance_clock(now)
-            self._proposer.pad(self._now)
+            self._proposer.pad_with_noops(self._now)
             self._make_progress()
 
     def confirm_leadership(self, now: float) -> ReadId:
@@ -268,9 +268,9 @@ class Paxos:
         return self._leadership_reported != (self._election.leader, self._proposer.role, self._election.ballot)
 
     @property
-    def window_free(self) -> int:
+    def proposal_capacity(self) -> int:
         """Number of values that can be proposed now; 0 unless this node is the leader."""
-        return self._proposer.window_free
+        return self._proposer.proposal_capacity
 
     @property
     def promised(self) -> Ballot:
@@ -289,13 +289,13 @@ class Paxos:
             decided_end=decided_end,
             first_slot=self._acceptor.first_slot,
             configuration_epoch=self._learner.configurations.at(decided_end).epoch,
-            window_free=self._proposer.window_free,
+            proposal_capacity=self._proposer.proposal_capacity,
         )
 
     @property
-    def quorum_rto_s(self) -> float:
+    def round_trip_timeout_s(self) -> float:
         """Retransmission timeout for a round trip from the leader to a quorum; 0 until measured."""
-        return self._timeouts.quorum_rto_s
+        return self._timeouts.round_trip_timeout_s
 
     @property
     def clock_drift_max(self) -> float:
@@ -328,7 +328,7 @@ class Paxos:
 
     @property
     def needs_padding(self) -> bool:
-        """Whether `pad` would propose anything."""
+        """Whether `pad_with_noops` would propose anything."""
         return self._proposer.needs_padding
 
     def progress(self) -> ClusterProgress | None:
@@ -434,7 +434,7 @@ class Paxos:
     def _on_slot_decided(self, slot: Slot, value: Value) -> None:
         self._proposer.on_decided(slot, value, self._now)
         if isinstance(value, Configuration):
-            self._lease_grants.on_duration_changed()
+            self._read_leases.on_duration_changed()
 
     def _on_catch_up(self, sender: NodeId, message: CatchUp) -> None:
         response = self._learner.serve_catch_up(sender, message)

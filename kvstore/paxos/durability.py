@@ -44,7 +44,7 @@ Record = PromiseRecord | AcceptRecord | LearnRecord
 
 
 @dataclass(frozen=True, slots=True)
-class Write:
+class LogWrite:
     """An ordered batch of records to append atomically, with one fsync."""
 
     write_id: WriteId
@@ -69,7 +69,7 @@ class EffectiveConfiguration:
 
 
 @dataclass(frozen=True, slots=True)
-class DurableState:
+class RecoveredState:
     """The state that a node reads from disk at startup.
 
     Attributes:
@@ -92,7 +92,7 @@ class DurableState:
         """The longest read lease (a pledge to elect no other leader) that this node may have granted earlier."""
         values: list[Value] = [entry.configuration for entry in self.configurations]
         values += [accepted.value for accepted in self.accepted.values()]
-        return max(value.lease_ms for value in values if isinstance(value, Configuration)) / 1000
+        return max(value.read_lease_ms for value in values if isinstance(value, Configuration)) / 1000
 
 
 class DurabilityBarrier:
@@ -133,11 +133,11 @@ class DurabilityBarrier:
             self._waiting.append((write_id, envelope))
         return None
 
-    def take_write(self) -> Write | None:
+    def take_write(self) -> LogWrite | None:
         """Return the records added since the last call, if any, as one write."""
         if not self._records:
             return None
-        write = Write(self._next_write_id, tuple(self._records))
+        write = LogWrite(self._next_write_id, tuple(self._records))
         self._next_write_id = WriteId(self._next_write_id + 1)
         self._records.clear()
         return write

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from kvstore.paxos.durability import Write
+from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.messages import Envelope, Message
 from kvstore.paxos.types import Ballot, NodeId, ProposalId, ReadId, Slot, Value
 
@@ -76,7 +76,7 @@ class Effects:
             snapshot covered the slot and the outcome is unknown.
     """
 
-    write: Write | None
+    write: LogWrite | None
     messages: tuple[Envelope[Message], ...]
     decided: tuple[DecidedValue, ...]
     proposals_lost: tuple[ProposalId, ...]
@@ -95,7 +95,7 @@ class Status:
         promised: The highest ballot whose promise is durable.
         decided_end: The first undecided slot.
         first_slot: The oldest slot still in the log.
-        window_free: How many more values this node can propose now.
+        proposal_capacity: How many more values this node can propose now.
     """
 
     node_id: NodeId
@@ -106,7 +106,7 @@ class Status:
     decided_end: Slot
     first_slot: Slot
     configuration_epoch: int
-    window_free: int
+    proposal_capacity: int
 
 
 class MemberReport(NamedTuple):

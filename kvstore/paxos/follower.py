@@ -28,7 +28,7 @@ from kvstore.paxos.messages import (
     Transfer,
 )
 from kvstore.paxos.proposer import Proposer
-from kvstore.paxos.read_lease import LeaseGrants
+from kvstore.paxos.read_lease import ReadLeaseGrants
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import Ballot, NodeId, PaxosConfig, Slot
 
@@ -42,7 +42,7 @@ class Follower:
         *,
         outbox: Outbox,
         acceptor: Acceptor,
-        lease_grants: LeaseGrants,
+        read_leases: ReadLeaseGrants,
         learner: Learner,
         catch_up: CatchUpScheduler,
         election: Election,
@@ -53,7 +53,7 @@ class Follower:
         self._node_id = config.node_id
         self._outbox = outbox
         self._acceptor = acceptor
-        self._lease_grants = lease_grants
+        self._read_leases = read_leases
         self._learner = learner
         self._catch_up = catch_up
         self._election = election
@@ -67,11 +67,11 @@ class Follower:
         if message.ballot < self._acceptor.promised:
             self._outbox.send(sender, Nack(self._acceptor.promised))
             return
-        if self._lease_grants.blocks_candidate(
+        if self._read_leases.blocks_candidate(
             transferred_from=message.transferred_from, now=now, ballot=message.ballot
         ):
             return  # The candidate will retry. A Nack would only make it raise its ballot.
-        self._lease_grants.on_promise(message.ballot)
+        self._read_leases.on_promise(message.ballot)
         if message.ballot > self._acceptor.promised:
             if sender != self._node_id:
                 self._proposer.step_down_if_preempted(message.ballot, now)
@@ -81,8 +81,8 @@ class Follower:
             # Every page request shows progress, so give the candidate more time.
             self._election.end_pre_vote()
             self._election.reset_timer(now)
-        entries, next_slot = self._acceptor.read_page(
-            max(message.from_slot, self._learner.decided_end),
+        entries, next_page_start = self._acceptor.read_page(
+            max(message.page_start, self._learner.decided_end),
             entries_max=self._config.page_entries_max,
             bytes_max=self._config.page_bytes_max,
         )
@@ -90,9 +90,9 @@ class Follower:
             sender,
             Promise(
                 ballot=message.ballot,
-                from_slot=message.from_slot,
+                page_start=message.page_start,
                 accepted=entries,
-                next_slot=next_slot,
+                next_page_start=next_page_start,
                 decided_end=self._learner.decided_end,
                 first_slot=self._acceptor.first_slot,
             ),
@@ -128,19 +128,21 @@ class Follower:
             self._outbox.send(sender, Nack(self._acceptor.promised))
             return
         self._follow(message.ballot, now)
-        self._timeouts.adopt_leader_estimate(message.quorum_rto_s)  # the retransmission timeout for reaching a quorum
+        self._timeouts.adopt_leader_estimate(
+            message.round_trip_timeout_s
+        )  # the retransmission timeout for reaching a quorum
         self._learn_decided_end(sender, message.ballot, message.decided_end)
         decided_end = self._learner.decided_end
         lease_s = self._learner.configurations.lease_s(decided_end)
-        if lease_s and not self._lease_grants.grant(message.ballot, now=now, until=now + lease_s):
+        if lease_s and not self._read_leases.grant(message.ballot, now=now, until=now + lease_s):
             lease_s = 0.0
         epoch, version = self._learner.durable_epoch, self._config.version
-        if self._lease_grants.blocks_candidate(transferred_from=None, now=now, ballot=message.ballot):
+        if self._read_leases.blocks_candidate(transferred_from=None, now=now, ballot=message.ballot):
             # The leader promotes a non-voter only if it reports the current configuration's number (epoch). Report
             # none: writes would stall if this node became a voter while it ignores the leader's Prepare.
             epoch = 0
         reply = HeartbeatReply(
-            message.ballot, message.read_round, message.sent_at, decided_end, lease_s, epoch, version
+            message.ballot, message.heartbeat_number, message.sent_at, decided_end, lease_s, epoch, version
         )
         self._outbox.send(sender, reply)
 
@@ -208,8 +210,8 @@ class Follower:
         therefore never reuses a ballot (the Unique ballots invariant).
         """
         self._election.end_pre_vote()
-        if self._lease_grants.blocks_candidate(transferred_from=transferred_from, now=now):
-            self._election.deadline = self._lease_grants.until
+        if self._read_leases.blocks_candidate(transferred_from=transferred_from, now=now):
+            self._election.deadline = self._read_leases.until
             return
         highest = max(self._acceptor.promised, self._election.highest_seen)
         ballot = Ballot(highest.round + 1, self._node_id)

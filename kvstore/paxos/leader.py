@@ -6,8 +6,8 @@ A ballot is the Paxos counterpart of a Raft term. `decided_end` is the first log
 decided. A *configuration* is a member list; it is *active* while it applies to an undecided slot, and *retired*
 afterwards. A *read lease* is a follower's undertaking to ignore other candidates for a while.
 
-A value is *chosen* once a quorum has accepted it. This node *decides* chosen values in slot order. `quorum_floor` is
-the highest time or heartbeat number that a quorum of every active configuration has reached.
+A value is *chosen* once a quorum has accepted it. This node *decides* chosen values in slot order. `reached_by_quorum`
+is the highest time or heartbeat number that a quorum of every active configuration has reached.
 """
 
 from collections.abc import Iterator
@@ -22,7 +22,7 @@ from kvstore.paxos.types import Ballot, Configuration, NodeId, Noop, ReadId, Slo
 
 @dataclass(slots=True)
 class _PartialPromise:
-    next_slot: Slot
+    next_page_start: Slot
     entries: list[AcceptedEntry] = field(default_factory=list)
 
 
@@ -33,9 +33,9 @@ class PhaseOne:
         transferred_from: Ballot of the leader that requested this campaign, if any.
         resend_at: When to retransmit Prepare to the voters that have not promised.
         promised_by: Nodes whose promise has arrived in full. A promise can span several pages.
-        start_slot: Earlier slots are decided on some acceptor, which no longer reports its votes for them. They must be
-            learned, never proposed, because a proposal could differ from the decided value.
-        end_slot: One past the highest slot reported as accepted or decided.
+        reported_decided_end: The highest `decided_end` in any promise. Its sender no longer reports votes for earlier
+            slots, so the leader must learn those slots and never propose in them.
+        recovered_end: One past the highest slot reported as accepted or decided.
         adopted: The highest-ballot vote reported for each slot. The leader must propose its value (§2.2, P2c).
     """
 
@@ -45,30 +45,30 @@ class PhaseOne:
         self.transferred_from = transferred_from
         self.resend_at = inf
         self.promised_by: dict[NodeId, None] = {}
-        self.start_slot = from_slot
-        self.end_slot = from_slot
+        self.reported_decided_end = from_slot
+        self.recovered_end = from_slot
         self.adopted: dict[Slot, AcceptedEntry] = {}
         self._partial: dict[NodeId, _PartialPromise] = {}
 
-    def next_page(self, node_id: NodeId) -> Slot | None:
+    def next_page_start(self, node_id: NodeId) -> Slot | None:
         """Return the first slot of the next page to request from `node_id`, or None if its promise is complete."""
         if node_id in self.promised_by:
             return None
         partial = self._partial.get(node_id)
-        return partial.next_slot if partial else self.from_slot
+        return partial.next_page_start if partial else self.from_slot
 
     def receive(self, sender: NodeId, promise: Promise) -> bool:
         """Add one page of a promise. Return False, changing nothing, for a duplicate or unrequested page."""
         assert promise.ballot == self.ballot
-        if promise.from_slot != self.next_page(sender):
+        if promise.page_start != self.next_page_start(sender):
             return False
         partial = self._partial.setdefault(sender, _PartialPromise(self.from_slot))
         partial.entries.extend(promise.accepted)
-        self.start_slot = max(self.start_slot, promise.decided_end, promise.first_slot)
-        self.end_slot = max(self.end_slot, self.start_slot)
-        if promise.next_slot is not None:
-            assert promise.next_slot > partial.next_slot, "promise pages must advance"
-            partial.next_slot = promise.next_slot
+        self.reported_decided_end = max(self.reported_decided_end, promise.decided_end, promise.first_slot)
+        self.recovered_end = max(self.recovered_end, self.reported_decided_end)
+        if promise.next_page_start is not None:
+            assert promise.next_page_start > partial.next_page_start, "promise pages must advance"
+            partial.next_page_start = promise.next_page_start
             return True
         del self._partial[sender]
         self.promised_by[sender] = None
@@ -77,7 +77,7 @@ class PhaseOne:
         return True
 
     def _adopt(self, entry: AcceptedEntry) -> None:
-        self.end_slot = max(self.end_slot, Slot(entry.slot + 1))
+        self.recovered_end = max(self.recovered_end, Slot(entry.slot + 1))
         best = self.adopted.get(entry.slot)
         if best is None or entry.ballot > best.ballot:
             self.adopted[entry.slot] = entry
@@ -99,7 +99,7 @@ class Proposal:
 @dataclass(slots=True)
 class _WaitingRead:
     read_id: ReadId
-    round: int  # number of the first heartbeat that can confirm the read
+    heartbeat_number: int  # of the first heartbeat that can confirm the read
     index: Slot  # the read must see all slots below this one
 
 
@@ -132,13 +132,13 @@ class LeaderState:
         self.last_decided_at = now
         self.in_flight: dict[Slot, Proposal] = {}
         self.transfer: PendingTransfer | None = None
-        self.read_round = 0  # number of the latest heartbeat
+        self.heartbeat_number = 0  # number of the latest heartbeat
         self.reads: list[_WaitingRead] = []
         # Per follower, the send time of the latest heartbeat that it acknowledged.
         self._last_contact: dict[NodeId, float] = dict.fromkeys(phase_one.promised_by, now)
         self.reports: dict[NodeId, MemberReport] = {}
         self.elected_at = now
-        self._acked_rounds: dict[NodeId, float] = {}
+        self._acked_heartbeats: dict[NodeId, float] = {}
         self._lease_expiries: dict[NodeId, float] = {}  # on the leader's clock
         self.rtt_sampled_at = now
         self.heartbeat_at = now  # the first heartbeat is due immediately
@@ -150,7 +150,7 @@ class LeaderState:
     @property
     def next_slot(self) -> Slot:
         """The next slot to propose in. A late promise can raise it by reporting more slots as decided."""
-        return max(self._next_slot, self.phase_one.start_slot)
+        return max(self._next_slot, self.phase_one.reported_decided_end)
 
     def may_propose(self, slot: Slot) -> bool:
         """Return whether a quorum of the voters of `slot` has promised this ballot."""
@@ -166,7 +166,7 @@ class LeaderState:
 
         Gaps before the last reported slot are filled with no-ops ("Paxos Made Simple", §3).
         """
-        if self.next_slot >= self.phase_one.end_slot:
+        if self.next_slot >= self.phase_one.recovered_end:
             return None
         entry = self.phase_one.adopted.get(self.next_slot)
         return Noop() if entry is None else entry.value
@@ -195,7 +195,7 @@ class LeaderState:
         entry = self.phase_one.adopted.get(slot)
         if entry is not None:
             return entry.value != value
-        return slot >= self.phase_one.end_slot or not isinstance(value, Noop)
+        return slot >= self.phase_one.recovered_end or not isinstance(value, Noop)
 
     def on_decided(self, slot: Slot, value: Value, *, now: float) -> None:
         """Stop tracking a decided slot."""
@@ -243,7 +243,7 @@ class LeaderState:
 
     def is_heartbeat_due(self, now: float) -> bool:
         """Return whether the interval has passed, an announcement is due or a read needs confirming."""
-        return now >= min(self.heartbeat_at, self._announce_at) or self._needs_read_round
+        return now >= min(self.heartbeat_at, self._announce_at) or self._has_read_awaiting_heartbeat
 
     @property
     def next_deadline(self) -> float:
@@ -256,25 +256,25 @@ class LeaderState:
     # Quorum contact and linearizable reads
 
     def record_heartbeat_reply(
-        self, sender: NodeId, report: MemberReport, *, read_round: int, lease_until: float
+        self, sender: NodeId, report: MemberReport, *, heartbeat_number: int, lease_until: float
     ) -> None:
         """Record a follower's acknowledgement. Replies may arrive out of order."""
         self._lease_expiries[sender] = max(self._lease_expiries.get(sender, lease_until), lease_until)
         self._last_contact[sender] = max(self._last_contact.get(sender, report.sent_at), report.sent_at)
-        self._acked_rounds[sender] = max(self._acked_rounds.get(sender, 0), read_round)
+        self._acked_heartbeats[sender] = max(self._acked_heartbeats.get(sender, 0), heartbeat_number)
         self.reports[sender] = max(self.reports.get(sender, report), report)
 
     def last_quorum_contact(self, decided_end: Slot, *, now: float) -> float:
         """Return the latest time at which a quorum was known to follow this leader."""
-        return self._configurations.quorum_floor(decided_end, self._last_contact | {self._node_id: now})
+        return self._configurations.reached_by_quorum(decided_end, self._last_contact | {self._node_id: now})
 
     def add_read(self, read_id: ReadId, *, index: Slot) -> None:
         """Queue a read for the next heartbeat. One sent before the read arrived cannot confirm it."""
-        self.reads.append(_WaitingRead(read_id, self.read_round + 1, index))
+        self.reads.append(_WaitingRead(read_id, self.heartbeat_number + 1, index))
 
     @property
-    def _needs_read_round(self) -> bool:
-        return bool(self.reads) and self.reads[-1].round > self.read_round
+    def _has_read_awaiting_heartbeat(self) -> bool:
+        return bool(self.reads) and self.reads[-1].heartbeat_number > self.heartbeat_number
 
     def holds_lease(self, decided_end: Slot, *, now: float) -> bool:
         """Return whether a quorum's read leases rule out another leader. Starting a transfer gives up the lease.
@@ -284,26 +284,26 @@ class LeaderState:
         if self.transfer is not None:
             return False
         expiries = self._lease_expiries | {self._node_id: inf}
-        return now < self._configurations.quorum_floor(decided_end, expiries)
+        return now < self._configurations.reached_by_quorum(decided_end, expiries)
 
     def take_confirmed_reads(self, decided_end: Slot, *, now: float) -> list[ReadReady]:
         """Remove and return the reads confirmed by a quorum or covered by the lease (Raft thesis, §6.4)."""
         assert self.reads, "no read is waiting"
-        acked_rounds = self._acked_rounds | {self._node_id: self.read_round}
-        confirmed_round = self._configurations.quorum_floor(decided_end, acked_rounds)
-        if confirmed_round < self.reads[-1].round and self.holds_lease(decided_end, now=now):
-            confirmed_round = inf
-        if confirmed_round < self.reads[0].round:
+        acked_heartbeats = self._acked_heartbeats | {self._node_id: self.heartbeat_number}
+        confirmed_number = self._configurations.reached_by_quorum(decided_end, acked_heartbeats)
+        if confirmed_number < self.reads[-1].heartbeat_number and self.holds_lease(decided_end, now=now):
+            confirmed_number = inf
+        if confirmed_number < self.reads[0].heartbeat_number:
             return []
         # Recovered slots may contain a configuration whose voters chose later slots without any node that has promised
         # so far. The right quorum is known only once those slots are decided and phase 1 covers the new voters.
-        if decided_end < self.phase_one.end_slot or self.unprepared_configurations(decided_end):
+        if decided_end < self.phase_one.recovered_end or self.unprepared_configurations(decided_end):
             return []
         # A retired configuration no longer confirms reads. It may have chosen values under another leader before the
         # read arrived, so the read index must cover all its slots.
-        end = max(self.phase_one.end_slot, self._configurations.effective_from(decided_end))
-        ready = [ReadReady(r.read_id, max(r.index, end)) for r in self.reads if r.round <= confirmed_round]
-        self.reads = [read for read in self.reads if read.round > confirmed_round]
+        end = max(self.phase_one.recovered_end, self._configurations.effective_from(decided_end))
+        ready = [ReadReady(r.read_id, max(r.index, end)) for r in self.reads if r.heartbeat_number <= confirmed_number]
+        self.reads = [read for read in self.reads if read.heartbeat_number > confirmed_number]
         return ready
 
     def best_successor(self, voters: tuple[NodeId, ...], *, now: float, timeout_s: float) -> NodeId | None:

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from kvstore.paxos.acceptor import Acceptor, size_of
 from kvstore.paxos.configurations import ConfigurationSchedule
-from kvstore.paxos.durability import DurableState, EffectiveConfiguration
+from kvstore.paxos.durability import EffectiveConfiguration, RecoveredState
 from kvstore.paxos.effects import DecidedValue, LogRead
 from kvstore.paxos.messages import CatchUp, Decided, DecidedEntry, SnapshotOffer
 from kvstore.paxos.timeouts import AdaptiveTimeouts
@@ -32,7 +32,7 @@ class Learner:
     def __init__(
         self,
         config: PaxosConfig,
-        recovered: DurableState,
+        recovered: RecoveredState,
         acceptor: Acceptor,
         on_decided: Callable[[Slot, Value], None],
     ) -> None:
@@ -161,7 +161,7 @@ class Learner:
 
     def serve_catch_up(self, requester: NodeId, request: CatchUp) -> Decided | SnapshotOffer | LogRead:
         """Return a page of slots from memory, a `LogRead` if they are on disk, or a `SnapshotOffer` if truncated."""
-        start = request.from_slot
+        start = request.page_start
         # Until it is truncated, the log below an installed snapshot may hold votes for values that were never chosen.
         first_slot = max(self._acceptor.first_slot, self._snapshot_end)
         if start < first_slot:

@@ -98,7 +98,7 @@ class ListMembers:
 Change = AddMember | Join | PromoteMember | RemoveMember | UpdateMember | ListMembers
 
 
-class Reason(enum.Enum):
+class RefusalReason(enum.Enum):
     """Why a change was refused. The values are part of the peer protocol."""
 
     INVALID = 1
@@ -120,7 +120,7 @@ class Reason(enum.Enum):
 class Refusal:
     """A change was not made. `message` is for the operator."""
 
-    reason: Reason
+    reason: RefusalReason
     message: str
 
 
@@ -207,11 +207,13 @@ def _unused_number(current: Configuration) -> int:
 def _add(current: Configuration, change: AddMember) -> Configuration | Refusal:
     number = change.number or _unused_number(current)
     if not 0 < number <= NODE_NUMBER_MAX:
-        return Refusal(Reason.INVALID, f"node id {number} is not from 1 to {NODE_NUMBER_MAX}")
+        return Refusal(RefusalReason.INVALID, f"node id {number} is not from 1 to {NODE_NUMBER_MAX}")
     if current.find(number) is not None:
-        return Refusal(Reason.ID_EXISTS, f"node {number} is already a member; choose another id")
+        return Refusal(RefusalReason.ID_EXISTS, f"node {number} is already a member; choose another id")
     if len(current.members) >= MEMBERS_MAX:
-        return Refusal(Reason.TOO_MANY_MEMBERS, f"the cluster has the maximum of {MEMBERS_MAX} members; remove one")
+        return Refusal(
+            RefusalReason.TOO_MANY_MEMBERS, f"the cluster has the maximum of {MEMBERS_MAX} members; remove one"
+        )
     earlier = [generation_of(removed) for removed in current.removed if node_number(removed) == number]
     member = acceptor_id(number, max(earlier, default=-1) + 1)
     added = replace(
@@ -227,14 +229,14 @@ def _join(current: Configuration, join: Join) -> Configuration | Refusal:
     if join.number == 0:
         return _not_found(current, join.number)
     if too_old := check_version(current, join.number, join.version):
-        return Refusal(Reason.VERSION, too_old)
+        return Refusal(RefusalReason.VERSION, too_old)
     member = current.find(join.number)
     if member is None:
         if join.replace or join.was_member:
             return _not_found(current, join.number, "; to add it, use --join with an empty directory and no --replace")
         added = _add(current, AddMember(join.address, join.is_learner, join.number))
     elif member in current.leaving:
-        return Refusal(Reason.IN_PROGRESS, f"node {join.number} is being removed")
+        return Refusal(RefusalReason.IN_PROGRESS, f"node {join.number} is being removed")
     elif current.storage_ids.get(member, join.storage_id) == join.storage_id and member in current.learners:
         added = _set_address(current, member, join.address)
     else:
@@ -250,23 +252,25 @@ def _replace_member(current: Configuration, member: NodeId, join: Join) -> Confi
     # A voter's disk records that it has joined, so only an old copy of that disk would ask to join again.
     if current.storage_ids.get(member) == join.storage_id:
         return Refusal(
-            Reason.ID_EXISTS,
+            RefusalReason.ID_EXISTS,
             f"the data directory of node {join.number} is a copy from before it joined; empty it and use --replace",
         )
     if not join.replace and current.storage_ids.get(member) not in join.replaced_storage_ids:
         if join.was_member:
             return Refusal(
-                Reason.NOT_FOUND,
+                RefusalReason.NOT_FOUND,
                 f"node {join.number} was replaced by a node at {current.addresses[member]}; this data directory can "
                 "never be used again. If that node has lost its data too, replace it from an empty directory",
             )
         return Refusal(
-            Reason.ID_EXISTS,
+            RefusalReason.ID_EXISTS,
             f"node {join.number} is already a member, with another data directory; "
             "choose another id, or use --replace if that directory is lost",
         )
     if current.voters == (member,):
-        return Refusal(Reason.STILL_ALIVE, f"node {join.number} is running and is the only voter; choose another id")
+        return Refusal(
+            RefusalReason.STILL_ALIVE, f"node {join.number} is running and is the only voter; choose another id"
+        )
     is_learner = member not in current.voters + current.promoting
     return _add(_drop(current, member), AddMember(join.address, is_learner, join.number))
 
@@ -290,9 +294,11 @@ def _change_member(
 
 def _promote(current: Configuration, member: NodeId) -> Configuration | Refusal:
     if member in current.voters:
-        return Refusal(Reason.NOT_LEARNER, f"node {node_number(member)} is already a voter")
+        return Refusal(RefusalReason.NOT_LEARNER, f"node {node_number(member)} is already a voter")
     if member not in current.storage_ids:
-        return Refusal(Reason.LEARNER_NOT_READY, f"node {node_number(member)} has not joined yet; start it first")
+        return Refusal(
+            RefusalReason.LEARNER_NOT_READY, f"node {node_number(member)} has not joined yet; start it first"
+        )
     return replace(
         current,
         voters=_with(current.voters, member),
@@ -306,7 +312,7 @@ def _remove(current: Configuration, member: NodeId) -> Configuration | Refusal:
     if member in current.learners:
         return _drop(current, member)
     if current.voters == (member,):
-        return Refusal(Reason.LAST_VOTER, f"node {node_number(member)} is the last voter; add another one first")
+        return Refusal(RefusalReason.LAST_VOTER, f"node {node_number(member)} is the last voter; add another one first")
     return replace(
         current,
         voters=_without(current.voters, member),
@@ -330,16 +336,20 @@ def _drop(current: Configuration, member: NodeId) -> Configuration:
 
 def _set_address(current: Configuration, member: NodeId, address: str) -> Configuration | Refusal:
     if not 0 < len(address) <= _ADDRESS_LENGTH_MAX:
-        return Refusal(Reason.INVALID, f"a peer address has 1 to {_ADDRESS_LENGTH_MAX} characters, not {len(address)}")
+        return Refusal(
+            RefusalReason.INVALID, f"a peer address has 1 to {_ADDRESS_LENGTH_MAX} characters, not {len(address)}"
+        )
     owner = current.find_address(address)
     if owner is not None and owner != member:
-        return Refusal(Reason.ADDRESS_EXISTS, f"{address} is already the peer address of node {node_number(owner)}")
+        return Refusal(
+            RefusalReason.ADDRESS_EXISTS, f"{address} is already the peer address of node {node_number(owner)}"
+        )
     return replace(current, addresses={**current.addresses, member: address})
 
 
 def _not_found(current: Configuration, number: int, advice: str = "") -> Refusal:
     members = format_nodes(current.members)
-    return Refusal(Reason.NOT_FOUND, f"node {number} is not a member: the cluster has nodes {members}{advice}")
+    return Refusal(RefusalReason.NOT_FOUND, f"node {number} is not a member: the cluster has nodes {members}{advice}")
 
 
 def _with(nodes: tuple[NodeId, ...], node_id: NodeId) -> tuple[NodeId, ...]:

@@ -32,13 +32,13 @@ class PreVoteReply:
 
 @dataclass(frozen=True, slots=True)
 class Prepare:
-    """Phase 1a for all slots ≥ `from_slot`. Also requests the page of accepted values that starts there.
+    """Phase 1a for all slots ≥ `page_start`. Also requests the page of accepted values that starts there.
 
     In a leadership transfer, `transferred_from` is the ballot of the old leader, which has given up its read lease.
     """
 
     ballot: Ballot
-    from_slot: Slot
+    page_start: Slot
     transferred_from: Ballot | None = None
 
 
@@ -53,12 +53,18 @@ class AcceptedEntry:
 
 @dataclass(frozen=True, slots=True)
 class Promise:
-    """One page of phase 1b. `next_slot` is None on the last page; `first_slot` is the start of the sender's log."""
+    """Phase 1b. An acceptor with many votes reports them in several pages, each requested by its own Prepare.
+
+    Attributes:
+        accepted: The sender's votes in the undecided slots from `page_start` on.
+        next_page_start: Where the next page begins, or None if this is the last one.
+        first_slot: The oldest slot in the sender's log.
+    """
 
     ballot: Ballot
-    from_slot: Slot
+    page_start: Slot
     accepted: tuple[AcceptedEntry, ...]
-    next_slot: Slot | None
+    next_page_start: Slot | None
     decided_end: Slot
     first_slot: Slot
 
@@ -93,15 +99,15 @@ class Nack:
 class Heartbeat:
     """Shows that the leader is alive and requests confirmation of its leadership.
 
-    The reply echoes `read_round`, which numbers the heartbeats, and `sent_at`, which is on the leader's clock.
-    `quorum_rto_s` is the leader's retransmission timeout for a round trip to a quorum, or 0 until measured.
+    The reply echoes `heartbeat_number`, which numbers the heartbeats, and `sent_at`, which is on the leader's clock.
+    `round_trip_timeout_s` is the leader's retransmission timeout for a round trip to a quorum, or 0 until measured.
     """
 
     ballot: Ballot
     decided_end: Slot
-    read_round: int
+    heartbeat_number: int
     sent_at: float
-    quorum_rto_s: float = 0.0
+    round_trip_timeout_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +120,7 @@ class HeartbeatReply:
     """
 
     ballot: Ballot
-    read_round: int
+    heartbeat_number: int
     sent_at: float
     decided_end: Slot
     lease_s: float = 0.0
@@ -124,9 +130,9 @@ class HeartbeatReply:
 
 @dataclass(frozen=True, slots=True)
 class CatchUp:
-    """Requests the decided slots from `from_slot` on."""
+    """Requests the decided slots from `page_start` on."""
 
-    from_slot: Slot
+    page_start: Slot
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,8 +31,8 @@ from kvstore.paxos.types import (
     ProposalId,
     ReadId,
     Slot,
+    TooManySlotsInFlight,
     Value,
-    WindowFull,
 )
 
 
@@ -101,21 +101,23 @@ class Proposer:
             unprepared = self._leader_state.unprepared_configurations(self._learner.decided_end)
         phase_one.resend_at = now + self._timeouts.resend_s if unprepared else inf
         for voter in dict.fromkeys(v for c in unprepared for v in c.voters):
-            next_page = phase_one.next_page(voter)
-            if voter != self._node_id and next_page is not None:
-                self._outbox.send_when_durable(voter, Prepare(phase_one.ballot, next_page, phase_one.transferred_from))
+            next_page_start = phase_one.next_page_start(voter)
+            if voter != self._node_id and next_page_start is not None:
+                self._outbox.send_when_durable(
+                    voter, Prepare(phase_one.ballot, next_page_start, phase_one.transferred_from)
+                )
 
     def on_promise(self, sender: NodeId, message: Promise, now: float) -> None:
         """Request the promise's next page, or become leader if this page completes a quorum."""
         phase_one = self._phase_one
         if phase_one is None or phase_one.ballot != message.ballot or not phase_one.receive(sender, message):
             return
-        next_page = phase_one.next_page(sender)
-        if next_page is not None:
+        next_page_start = phase_one.next_page_start(sender)
+        if next_page_start is not None:
             assert self._barrier.durable_promise >= phase_one.ballot
             if self._candidacy:
                 self._election.reset_timer(now)  # Do not time out a campaign that is making progress.
-            self._outbox.send(sender, Prepare(phase_one.ballot, next_page, phase_one.transferred_from))
+            self._outbox.send(sender, Prepare(phase_one.ballot, next_page_start, phase_one.transferred_from))
         elif self._candidacy and self._has_enough_promises(phase_one):
             self._become_leader(phase_one, now)
 
@@ -134,7 +136,7 @@ class Proposer:
     # Phase 2
 
     @property
-    def window_free(self) -> int:
+    def proposal_capacity(self) -> int:
         """Number of new values that can be proposed now; 0 until all recovered values are proposed."""
         leader_state = self._leader_state
         if leader_state is None or leader_state.transfer is not None or leader_state.next_recovered_value() is not None:
@@ -150,8 +152,8 @@ class Proposer:
             raise NotLeader(self._election.leader)
         if leader_state.transfer is not None:
             raise NotLeader(leader_state.transfer.target)
-        if self.window_free == 0:
-            raise WindowFull
+        if self.proposal_capacity == 0:
+            raise TooManySlotsInFlight
         proposal_id = ProposalId(self._next_proposal_id)
         self._next_proposal_id += 1
         self._learner.track_proposal(leader_state.next_slot, proposal_id, value)
@@ -216,18 +218,18 @@ class Proposer:
     @property
     def may_reconfigure(self) -> bool:
         """Whether the window is not full, the slots found in phase 1 are decided and no configuration is pending."""
-        if self._leader_state is None or self._learner.decided_end < self._leader_state.phase_one.end_slot:
+        if self._leader_state is None or self._learner.decided_end < self._leader_state.phase_one.recovered_end:
             return False
-        return self.window_free > 0 and self.pending_configuration is None
+        return self.proposal_capacity > 0 and self.pending_configuration is None
 
     @property
     def needs_padding(self) -> bool:
         """Whether unused slots remain before a decided configuration takes effect, and the window is not full."""
         if self._leader_state is None:
             return False
-        return self._leader_state.next_slot < self._configurations.newest.from_slot and self.window_free > 0
+        return self._leader_state.next_slot < self._configurations.newest.from_slot and self.proposal_capacity > 0
 
-    def pad(self, now: float) -> None:
+    def pad_with_noops(self, now: float) -> None:
         """Propose no-ops while `needs_padding` holds."""
         while self._leader_state is not None and self.needs_padding:
             self._send_accepts(self._leader_state, Noop(), now)
@@ -274,9 +276,9 @@ class Proposer:
             self.step_down(now)
             return
         decided_end = self._learner.decided_end
-        leader_state.read_round += 1
+        leader_state.heartbeat_number += 1
         heartbeat = Heartbeat(
-            leader_state.ballot, decided_end, leader_state.read_round, now, self._timeouts.quorum_rto_s
+            leader_state.ballot, decided_end, leader_state.heartbeat_number, now, self._timeouts.round_trip_timeout_s
         )
         for member in self._configurations.members(decided_end):
             if member != self._node_id:
@@ -288,9 +290,12 @@ class Proposer:
         decided_end, timeout_s = self._learner.decided_end, self._timeouts.election_timeout_s
         if now - leader_state.last_quorum_contact(decided_end, now=now) >= timeout_s:
             return True  # CheckQuorum (Raft thesis, §6.2)
-        # Slots below start_slot must be learned, but the only node that decided them may be down. A new phase 1 can
-        # recover them from the votes of the remaining acceptors.
-        return decided_end < leader_state.phase_one.start_slot and now - leader_state.last_decided_at >= 2 * timeout_s
+        # Slots that a promise reported as decided must be learned, but the only node that decided them may be down.
+        # A new phase 1 can recover them from the votes of the remaining acceptors.
+        return (
+            decided_end < leader_state.phase_one.reported_decided_end
+            and now - leader_state.last_decided_at >= 2 * timeout_s
+        )
 
     def on_heartbeat_reply(self, sender: NodeId, message: HeartbeatReply, now: float) -> None:
         """Record a follower's confirmation of leadership and read lease, and sample the quorum's round-trip time."""
@@ -303,7 +308,7 @@ class Proposer:
         leader_state.record_heartbeat_reply(
             sender,
             MemberReport(message.sent_at, message.decided_end, lag_slots, message.durable_epoch, message.version),
-            read_round=message.read_round,
+            heartbeat_number=message.heartbeat_number,
             lease_until=message.sent_at + lease_s * (1 - self._config.clock_drift_max),
         )
         contact_at = leader_state.last_quorum_contact(self._learner.decided_end, now=now)

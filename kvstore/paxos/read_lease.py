@@ -22,16 +22,16 @@ from kvstore.paxos.durability import DurabilityBarrier
 from kvstore.paxos.types import ZERO_BALLOT, Ballot
 
 
-class LeaseGrants:
+class ReadLeaseGrants:
     """The acceptor's side of read leases.
 
-    `barrier` tracks which log writes are durable. Grants from before a restart may last until `restart_hold_until`.
+    `barrier` tracks which log writes are durable. Grants from before a restart may last until `forgotten_grants_until`.
     """
 
-    def __init__(self, barrier: DurabilityBarrier, *, restart_hold_until: float) -> None:
+    def __init__(self, barrier: DurabilityBarrier, *, forgotten_grants_until: float) -> None:
         self._barrier = barrier
         self._duration_write_id = barrier.latest_write_id
-        self._restart_hold_until = restart_hold_until
+        self._forgotten_grants_until = forgotten_grants_until
         self._until = float("-inf")
         self._holder = ZERO_BALLOT
 
@@ -60,9 +60,11 @@ class LeaseGrants:
         leadership transfer, whose `transferred_from` is the holder. After a restart the holder is unknown and no
         candidate is exempt.
         """
-        return now < self._restart_hold_until or (now < self._until and self._holder not in (ballot, transferred_from))
+        return now < self._forgotten_grants_until or (
+            now < self._until and self._holder not in (ballot, transferred_from)
+        )
 
     @property
     def until(self) -> float:
         """The time by which all grants have expired, including those from before a restart."""
-        return max(self._restart_hold_until, self._until)
+        return max(self._forgotten_grants_until, self._until)

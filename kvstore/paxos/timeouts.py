@@ -34,17 +34,17 @@ class AdaptiveTimeouts:
         self._smoothed_s: float | None = None
         self._variation_s = 0.0
         self._pre_vote: _TimedPreVote | None = None
-        self.quorum_rto_s = 0.0  # 0 until the first sample
+        self.round_trip_timeout_s = 0.0  # 0 until the first sample
 
     @property
     def election_timeout_s(self) -> float:
         """The configured election timeout, raised if necessary to cover two round trips."""
-        return max(self._config.election_timeout_s, 2 * self.quorum_rto_s)
+        return max(self._config.election_timeout_s, 2 * self.round_trip_timeout_s)
 
     @property
     def resend_s(self) -> float:
         """How long to wait before retransmitting a Prepare or Accept."""
-        return max(3 * self._config.heartbeat_s, self.quorum_rto_s)
+        return max(3 * self._config.heartbeat_s, self.round_trip_timeout_s)
 
     def add_sample(self, round_trip_s: float) -> None:
         """Update the estimate with one round trip (RFC 6298, §2).
@@ -59,14 +59,14 @@ class AdaptiveTimeouts:
         else:
             self._variation_s += (abs(self._smoothed_s - round_trip_s) - self._variation_s) / 4
             self._smoothed_s += (round_trip_s - self._smoothed_s) / 8
-        self.quorum_rto_s = min(self._smoothed_s + 4 * self._variation_s, self._rto_max_s)
+        self.round_trip_timeout_s = min(self._smoothed_s + 4 * self._variation_s, self._rto_max_s)
 
-    def adopt_leader_estimate(self, quorum_rto_s: float) -> None:
+    def adopt_leader_estimate(self, round_trip_timeout_s: float) -> None:
         """Replace the local estimate with the leader's, unless the leader has none yet (0)."""
-        if quorum_rto_s:
+        if round_trip_timeout_s:
             self._samples.clear()
             self._smoothed_s = None
-            self.quorum_rto_s = min(quorum_rto_s, self._rto_max_s)
+            self.round_trip_timeout_s = min(round_trip_timeout_s, self._rto_max_s)
 
     def on_pre_vote_sent(self, pre_vote_id: int, node_id: NodeId, now: float) -> None:
         """Start timing a pre-vote by the local `node_id`, unless replies to an earlier one may still arrive."""

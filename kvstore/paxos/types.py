@@ -91,7 +91,7 @@ class Configuration:
         voters: Acceptors that count towards quorums.
         learners: Members that replicate the log without voting.
         addresses: Peer address (`host:port`) of each member.
-        lease_ms: Duration of the lease under which the leader serves reads without asking a quorum; 0 disables it.
+        read_lease_ms: Duration of the lease under which the leader serves reads without asking a quorum; 0 disables it.
         storage_ids: For each member that has started, the id generated when its log was created.
         promoting: Learners that become voters once they have caught up.
         leaving: Learners that were voters and are being removed.
@@ -105,7 +105,7 @@ class Configuration:
     voters: tuple[NodeId, ...]
     learners: tuple[NodeId, ...] = ()
     addresses: Mapping[NodeId, str] = field(default_factory=dict)
-    lease_ms: int = 0
+    read_lease_ms: int = 0
     storage_ids: Mapping[NodeId, bytes] = field(default_factory=dict)
     promoting: tuple[NodeId, ...] = ()
     leaving: tuple[NodeId, ...] = ()
@@ -152,7 +152,7 @@ class NotLeader(PaxosError):
         self.hint = hint
 
 
-class WindowFull(PaxosError):
+class TooManySlotsInFlight(PaxosError):
     """Too many slots are in flight. Retry after one is decided."""
 
 

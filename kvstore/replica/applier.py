@@ -78,29 +78,29 @@ class Applier:
         self._suspended: Work[None] | None = None
         self._ending_leases_by_slot: deque[list[int]] = deque()  # the leases that each waiting slot may end
         self._ending_leases: Counter[int] = Counter()
-        self.newest_ballot = (0, 0)
+        self.highest_backlog_ballot = (0, 0)
         """The highest ballot, as (round, node), of any batch that had to wait in the backlog."""
         self.load_configurations(configurations)
 
     def load_configurations(self, configurations: tuple[EffectiveConfiguration, ...]) -> None:
         """Start from the store's configurations. Those of `Paxos` may come from slots that are not applied yet."""
         self._schedule = ConfigurationSchedule(configurations, reconfig_delay_slots=self._paxos.reconfig_delay_slots)
-        self.checkpoint_slot: float = self._schedule.newest.from_slot
-        """Call `checkpoint_configuration` once the slots below this one are applied."""
+        self.unsynced_configuration_slot: float = self._schedule.newest.from_slot
+        """Call `sync_configuration` once the slots below this one are applied."""
 
-    def checkpoint_configuration(self) -> None:
+    def sync_configuration(self) -> None:
         """Sync the state in which the newest configuration is in effect to disk, and report that to `Paxos`.
 
         An open read transaction, such as a backup's, can block SQLite's checkpoint. A later call then tries again.
         """
-        if self._store.durable_end < self.checkpoint_slot:
+        if self._store.durable_end < self.unsynced_configuration_slot:
             self._store.checkpoint()
-        if self._store.durable_end >= self.checkpoint_slot:
+        if self._store.durable_end >= self.unsynced_configuration_slot:
             self._paxos.on_configuration_durable(self._schedule.newest.configuration.epoch)
-            self.checkpoint_slot = inf
+            self.unsynced_configuration_slot = inf
 
     @property
-    def is_behind(self) -> bool:
+    def has_backlog(self) -> bool:
         """Whether decided slots are waiting to be applied."""
         return bool(self._backlog)
 
@@ -176,7 +176,7 @@ class Applier:
         encoded = members = None
         if configuration is not None and self._schedule.decide(slot, configuration):
             self._schedule.prune(Slot(slot + 1))
-            self.checkpoint_slot = self._schedule.newest.from_slot
+            self.unsynced_configuration_slot = self._schedule.newest.from_slot
             stored = self._encode_configurations(self._schedule.snapshot())
             self._store.set_configurations(stored)
             encoded, members = stored[-1][1], member_set(configuration)
@@ -201,7 +201,9 @@ class Applier:
             batch = self._backlog[len(self._ending_leases_by_slot)].batch
             lease_ids: list[int] = []
             if batch is not None:
-                self.newest_ballot = max(self.newest_ballot, (batch.origin.round, batch.origin.node_id))
+                self.highest_backlog_ballot = max(
+                    self.highest_backlog_ballot, (batch.origin.round, batch.origin.node_id)
+                )
                 for entry in batch.entries:
                     match entry.WhichOneof("command"):
                         case "lease_revoke":

@@ -21,11 +21,11 @@ class ReplicaConfig:
     Attributes:
         incarnation: Number that increases with every start of this node.
         retry_s: Minimum timeout of read index and lease requests, and the backoff after the leader rejects a request.
-        resend_s: Time after which a forwarded write without a result is sent again.
+        forward_timeout_s: Time after which a forwarded write without a result is sent again.
         session_ttl_s: Minimum time before an unused session expires.
         sessionless_writes_max: Limit on pending writes from clients without a session.
-        pending_max: Separate limit on each of pending local writes, forwarded writes, reads and lease requests.
-        batch_entries_max: Limit on the writes that share one slot (log position). `batch_bytes_max` limits their size.
+        pending_requests_max: Limit that applies separately to local writes, forwarded writes, reads and lease requests.
+        batch_requests_max: Limit on the writes that share one slot (log position). `batch_bytes_max` limits their size.
         log_slots_max: Decided slots retained for lagging followers. `log_bytes_max` limits their size.
         history: MVCC history that auto-compaction retains.
         quota_bytes: Database size above which the NOSPACE alarm is raised, or None for no quota.
@@ -37,11 +37,11 @@ class ReplicaConfig:
     node_id: NodeId
     incarnation: int
     retry_s: float = 0.3
-    resend_s: float = 1.0
+    forward_timeout_s: float = 1.0
     session_ttl_s: float = 600.0
     sessionless_writes_max: int = 4096
-    pending_max: int = 65536
-    batch_entries_max: int = 512
+    pending_requests_max: int = 65536
+    batch_requests_max: int = 512
     batch_bytes_max: int = 1 << 20
     log_slots_max: int = LOG_SLOTS_MAX
     log_bytes_max: int = LOG_BYTES_MAX

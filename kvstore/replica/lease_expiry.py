@@ -64,11 +64,11 @@ class LeaseTimers:
         self._ttls, self._deadlines, self._heap, self._expiring = {}, {}, [], {}
         self._own_batch_decided = self._own_batch_proposed = False
 
-    def on_applied(self, changes: Iterable[Lease], *, newest: Ballot, now: float) -> None:
-        """Track granted and ended (TTL 0) leases. `newest` is the highest ballot of any decided batch."""
+    def on_applied(self, changes: Iterable[Lease], *, highest_ballot: Ballot, now: float) -> None:
+        """Track granted and ended (TTL 0) leases. `highest_ballot` is the highest ballot of any decided batch."""
         if self._ballot is None:
             return
-        if newest == self._ballot:
+        if highest_ballot == self._ballot:
             self._own_batch_decided, self._own_batch_proposed = True, False
         for lease_id, ttl_s in changes:
             self._expiring.pop(lease_id, None)

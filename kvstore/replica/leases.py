@@ -51,10 +51,10 @@ class _ClientRequest:
 
 
 class LeaseRequests:
-    """The lease requests of this node's clients. `pending_max` limits the total number of leases in them."""
+    """The lease requests of this node's clients. `pending_requests_max` limits the total number of leases in them."""
 
-    def __init__(self, incarnation: int, *, pending_max: int) -> None:
-        self._pending_max = pending_max
+    def __init__(self, incarnation: int, *, pending_requests_max: int) -> None:
+        self._pending_requests_max = pending_requests_max
         self._next_request_id = 1
         self._next_message_id = (incarnation << 32) + 1  # `incarnation` counts starts, so ids are never reused
         self._pending: dict[int, _ClientRequest] = {}
@@ -69,7 +69,7 @@ class LeaseRequests:
     def add(self, lease_ids: Sequence[int], *, renew: bool) -> int:
         """Queue a request and return its id. Raises `Overloaded` at the limit."""
         leases = dict.fromkeys(lease_ids)
-        if self._pending and self._pending_count + len(leases) > self._pending_max:
+        if self._pending and self._pending_count + len(leases) > self._pending_requests_max:
             raise Overloaded
         request_id = self._next_request_id
         self._next_request_id += 1
@@ -113,12 +113,12 @@ class LeaseRequests:
 
     def on_reply(self, reply: LeaseTtlReply) -> None:
         """Handle a reply for some or all leases of a message. An empty one is a rejection. Duplicates are ignored."""
-        in_flight = self._in_flight.get(reply.request) or self._retried.get(reply.request)
+        in_flight = self._in_flight.get(reply.message_id) or self._retried.get(reply.message_id)
         if in_flight is None:
             return
         if not reply.remaining_s:
-            if reply.request in self._in_flight:
-                self._requeue(reply.request)
+            if reply.message_id in self._in_flight:
+                self._requeue(reply.message_id)
             return
         for lease_id, remaining_s in reply.remaining_s.items():
             for request_id in in_flight.request_ids.pop(lease_id, ()):
@@ -129,7 +129,7 @@ class LeaseRequests:
                         self.cancel(request_id)
                         self._results.append(LeaseTtlResult(request_id, client_request.remaining_s))
         if not in_flight.request_ids:
-            self._in_flight.pop(reply.request, None)
+            self._in_flight.pop(reply.message_id, None)
 
     def retry(self, now: float = inf, timeout_s: float = 0.0) -> None:
         """Requeue the messages that timed out; by default, all messages in flight."""
@@ -171,7 +171,7 @@ class LeaseManager:
         send: Callable[[NodeId, LeaseTtl | LeaseTtlReply], None],
         clock_drift_max: float,
     ) -> None:
-        self.requests = LeaseRequests(config.incarnation, pending_max=config.pending_max)
+        self.requests = LeaseRequests(config.incarnation, pending_requests_max=config.pending_requests_max)
         self.is_leader = False  # updated only after a loop iteration has applied its slots, so it can lag behind Paxos
         self._node_id = config.node_id
         self._store = store
@@ -205,7 +205,7 @@ class LeaseManager:
 
     def receive(self, sender: NodeId, message: LeaseTtl) -> None:
         """Start confirming leadership for a request, or reject it if this node is overloaded or not the leader."""
-        pending = _PeerRequest(sender, message.request, message.renew, message.lease_ids)
+        pending = _PeerRequest(sender, message.message_id, message.renew, message.lease_ids)
         if self.is_leader:
             with suppress(Overloaded):
                 self._awaiting_read[self._reads.add()] = pending
@@ -221,8 +221,8 @@ class LeaseManager:
 
     def send_replies(self, now: float) -> None:
         """Reply to the requests for which leadership is confirmed."""
-        if self._awaiting_read and self._applier.is_behind:
-            for read_id in self._reads.awaiting_apply(self._applier.decided_end):
+        if self._awaiting_read and self._applier.has_backlog:
+            for read_id in self._reads.confirmed_up_to(self._applier.decided_end):
                 if (pending := self._awaiting_read.get(read_id)) is not None:
                     # A lease that is unknown so far may be granted in the backlog.
                     self._serve(pending, [i for i in pending.lease_ids if i in self._timers], now)
@@ -250,8 +250,10 @@ class LeaseManager:
 
     def on_applied(self, now: float) -> None:
         """Update the timers with the leases that this iteration granted or ended."""
-        round_, node_id = max(self._store.highest_ballot, self._applier.newest_ballot)
-        self._timers.on_applied(self._store.take_lease_changes(), newest=Ballot(round_, NodeId(node_id)), now=now)
+        round_, node_id = max(self._store.highest_ballot, self._applier.highest_backlog_ballot)
+        self._timers.on_applied(
+            self._store.take_lease_changes(), highest_ballot=Ballot(round_, NodeId(node_id)), now=now
+        )
 
     def take_due(self, now: float) -> ExpireLeases | None:
         """Return the expiry to propose immediately, if any. Call only if Paxos can take another proposal."""
@@ -262,7 +264,7 @@ class LeaseManager:
         if self._timers.needs_own_batch:
             # A new leader cannot renew leases until a proposal of its own is decided, so do not delay that proposal.
             return self._timers.next_deadline()
-        if self._applier.is_behind:
+        if self._applier.has_backlog:
             # An expiry affects only leases granted in fully applied slots, and a slot may now be partly applied.
             return inf
         return max(self._timers.next_deadline(), self._grace_end)

@@ -19,7 +19,7 @@ class RemoteReader:
     """A follower's ReadIndex request."""
 
     node_id: NodeId
-    request: int  # the id of the follower's message, which the reply repeats
+    message_id: int  # the id of the follower's message, which the reply repeats
 
 
 @dataclass(slots=True)
@@ -31,10 +31,10 @@ class ReadGroup:
 
 
 class LinearizableReads:
-    """Tracks up to `pending_max` local reads from their arrival until the local state may serve them."""
+    """Tracks up to `pending_requests_max` local reads from their arrival until the local state may serve them."""
 
-    def __init__(self, incarnation: int, *, pending_max: int) -> None:
-        self._pending_max = pending_max
+    def __init__(self, incarnation: int, *, pending_requests_max: int) -> None:
+        self._pending_requests_max = pending_requests_max
         # `incarnation` counts this node's starts, so a reply from before a restart matches no new id.
         self._next_request_id = (incarnation << 32) + 1
         self._next_message_id = (incarnation << 32) + 1
@@ -47,7 +47,7 @@ class LinearizableReads:
 
     def add(self) -> int:
         """Queue a local read and return its request id. Raises `Overloaded` at the limit."""
-        if len(self._pending) >= self._pending_max:
+        if len(self._pending) >= self._pending_requests_max:
             raise Overloaded
         request_id = self._next_request_id
         self._next_request_id += 1
@@ -138,13 +138,13 @@ class LinearizableReads:
         """Remove and return the ids of the reads whose index the state has reached."""
         if not self._awaiting_apply:
             return []
-        allowed = [request_id for request_id in self.awaiting_apply(applied_end) if request_id in self._pending]
+        allowed = [request_id for request_id in self.confirmed_up_to(applied_end) if request_id in self._pending]
         self._awaiting_apply = [(index, ids) for index, ids in self._awaiting_apply if index > applied_end]
         for request_id in allowed:
             del self._pending[request_id]
         return allowed
 
-    def awaiting_apply(self, end: Slot) -> list[int]:
+    def confirmed_up_to(self, end: Slot) -> list[int]:
         """Return the ids of confirmed reads that need only the slots below `end`."""
         return [request_id for index, ids in self._awaiting_apply if index <= end for request_id in ids]
 

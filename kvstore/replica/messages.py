@@ -1,6 +1,7 @@
 """Messages between replicas outside the Paxos protocol: forwarded client requests and state hashes.
 
-Any of them may be lost or duplicated. A `request` field holds a number that matches a reply to its request.
+Any of them may be lost or duplicated. A `message_id` is unique per sender, even across restarts, and a reply repeats
+it.
 """
 
 from collections.abc import Mapping
@@ -14,9 +15,9 @@ from kvstore.paxos.types import Slot
 
 @dataclass(frozen=True, slots=True)
 class Forward:
-    """Writes for the leader to propose. `number` is unique per sender across restarts; `batch` must not be mutated."""
+    """Writes for the leader to propose. `batch` must not be mutated."""
 
-    number: int
+    message_id: int
     batch: CommandBatch
 
 
@@ -24,21 +25,21 @@ class Forward:
 class ForwardRejected:
     """The receiver of this `Forward` has proposed none of it and never will."""
 
-    number: int
+    message_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class ReadIndex:
     """A follower's request for the applied index at which it may serve its pending linearizable reads."""
 
-    request: int
+    message_id: int
 
 
 @dataclass(frozen=True, slots=True)
 class ReadIndexReply:
     """The read index, valid only if leadership was `confirmed` after the request arrived."""
 
-    request: int
+    message_id: int
     confirmed: bool
     index: Slot
 
@@ -47,7 +48,7 @@ class ReadIndexReply:
 class LeaseTtl:
     """A request to the leader for the remaining TTLs of leases, after renewing them if `renew` is set."""
 
-    request: int
+    message_id: int
     renew: bool
     lease_ids: tuple[int, ...]
 
@@ -59,7 +60,7 @@ class LeaseTtlReply:
     An empty reply is a rejection: the sender is overloaded or not the leader.
     """
 
-    request: int
+    message_id: int
     remaining_s: Mapping[int, int]
 
 

@@ -20,7 +20,7 @@ _CANCELLED_MAX = 1024  # cancelled writes tolerated in the queue before it is pu
 @dataclass(slots=True)
 class _PendingWrite:
     entry: Entry
-    requests: int
+    request_count: int
     sequence: int = 0  # 0 until the write is submitted
 
 
@@ -30,13 +30,13 @@ class NodeSession:
     Args:
         writes: The pipeline to submit to.
         window: How far sequence numbers may run ahead of the lowest one without a result.
-        pending_max: Limit on pending requests. Each put counts, even if several share one entry (a *put batch*).
+        pending_requests_max: Limit on pending requests. Each put of a `PutBatch` counts as one.
     """
 
-    def __init__(self, writes: WritePipeline, *, window: int, pending_max: int) -> None:
+    def __init__(self, writes: WritePipeline, *, window: int, pending_requests_max: int) -> None:
         self._writes = writes
         self._window = window
-        self._pending_max = pending_max
+        self._pending_requests_max = pending_requests_max
         self._session = 0  # 0 while none is open
         self._sessions: set[int] = set()  # includes expired ones, whose writes still get results
         self._open_request = 0  # number of the pending request to open a session, or 0
@@ -50,7 +50,7 @@ class NodeSession:
     def add(self, entry: Entry) -> int:
         """Queue a write and return its request id. Raises `Overloaded` at the limit."""
         requests = count_requests(entry)
-        if self._pending_count + requests > self._pending_max:
+        if self._pending_count + requests > self._pending_requests_max:
             raise Overloaded
         request_id = self._next_request_id
         self._next_request_id += 1
@@ -64,7 +64,7 @@ class NodeSession:
         write = self._pending.pop(request_id, None)
         if write is None:
             return False
-        self._pending_count -= write.requests
+        self._pending_count -= write.request_count
         if not write.sequence:
             if len(self._queued) > 2 * len(self._pending) + _CANCELLED_MAX:
                 self._queued = deque(queued_id for queued_id in self._queued if queued_id in self._pending)
@@ -81,7 +81,7 @@ class NodeSession:
         if not self._session:
             return not self._open_request
         first = self._pending.get(self._queued[0])
-        return self._capacity >= (first.requests if first is not None else 1)
+        return self._capacity >= (first.request_count if first is not None else 1)
 
     def submit(self) -> None:
         """Submit as many queued writes as the window and the pipeline allow, opening a session first if needed."""
@@ -97,13 +97,13 @@ class NodeSession:
             request_id = self._queued[0]
             write = self._pending.get(request_id)
             if write is not None:  # not cancelled
-                if write.requests > capacity:
+                if write.request_count > capacity:
                     break
                 write.sequence = write.entry.sequence = self._next_sequence
                 write.entry.session = self._session
                 self._request_ids[self._session, write.sequence] = request_id
-                self._next_sequence += write.requests
-                capacity -= write.requests
+                self._next_sequence += write.request_count
+                capacity -= write.request_count
                 entries.append(write.entry)
             self._queued.popleft()
         if entries:
@@ -137,7 +137,7 @@ class NodeSession:
             if rejection is not None and rejection.session_expired and not rejection.outcome_unknown:
                 self._requeue(request_id)
                 continue
-            self._pending_count -= self._pending.pop(request_id).requests
+            self._pending_count -= self._pending.pop(request_id).request_count
             if isinstance(result, Rejection) and result.outcome_unknown:
                 responses.append(WriteFailed(request_id, WriteOutcome.UNKNOWN))
             else:
@@ -157,7 +157,7 @@ class NodeSession:
         entry = Entry()
         entry.CopyFrom(previous.entry)
         entry.ClearField("acknowledged_below")
-        self._pending[request_id] = _PendingWrite(entry, previous.requests)
+        self._pending[request_id] = _PendingWrite(entry, previous.request_count)
         self._queued.append(request_id)
 
 

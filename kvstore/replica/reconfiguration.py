@@ -31,8 +31,8 @@ from kvstore.paxos.membership import (
     ListMembers,
     MemberProgress,
     PromoteMember,
-    Reason,
     Refusal,
+    RefusalReason,
     RemoveMember,
     format_nodes,
     next_configuration,
@@ -69,7 +69,7 @@ class Membership:
 
     Attributes:
         configuration: The newest configuration known to be decided. A peer may have reported it ahead of the log.
-        is_active: Whether `run` has anything to do.
+        has_work: Whether `run` has anything to do.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class Membership:
         self._send = send
         self._coordinator = Coordinator(config, paxos, reply=self._reply)
         self.configuration = self._last_taken = configuration
-        self.is_active = True
+        self.has_work = True
         self._requests: dict[str, _LocalRequest] = {}
         self._request_count = 0
         self._results: list[MembershipResult] = []
@@ -98,7 +98,7 @@ class Membership:
         self._request_count += 1
         message = ChangeRequest(self._change_id(self._request_count), self.configuration.epoch, change)
         self._requests[message.change_id] = _LocalRequest(self._request_count, message)
-        self.is_active = True
+        self.has_work = True
         return self._request_count
 
     def cancel(self, request_id: int) -> None:
@@ -110,7 +110,7 @@ class Membership:
         if configuration is None or configuration.epoch <= self.configuration.epoch:
             return
         self.configuration = configuration
-        self.is_active = True
+        self.has_work = True
         if self._config.node_id not in configuration.members:  # The leader's reply can no longer reach this node.
             for change_id in configuration.change_ids:
                 self._complete(change_id, ChangeOutcome(configuration))
@@ -118,11 +118,11 @@ class Membership:
     def on_decided(self) -> None:
         """Adopt the newest member list of `Paxos`, which has decided a configuration or installed a snapshot."""
         self.learn(self._paxos.configurations()[-1].configuration)
-        self.is_active = True
+        self.has_work = True
 
     def receive(self, sender: NodeId, message: ChangeRequest | ChangeReply, now: float) -> None:
         """Handle a follower's request or the leader's reply."""
-        self.is_active = True
+        self.has_work = True
         if isinstance(message, ChangeRequest):
             self._coordinator.receive(sender, message, now)
         else:
@@ -142,7 +142,7 @@ class Membership:
                 self._send(leader, request.message)
         self._leader = leader
         has_work = self._coordinator.run(self.configuration, now)
-        self.is_active = has_work or bool(self._requests) or self._has_output
+        self.has_work = has_work or bool(self._requests) or self._has_output
 
     def take_results(self) -> list[MembershipResult]:
         """Return the results of local requests since the last call."""
@@ -272,7 +272,9 @@ class Coordinator:
         """Return the configuration to propose, `current` if there is nothing to do, a refusal, or None to wait."""
         message = request.message
         if message.epoch < current.epoch - CHANGE_IDS_MAX:  # Too old to tell whether it is a duplicate.
-            return Refusal(Reason.IN_PROGRESS, "many other changes overtook this one; check the member list and retry")
+            return Refusal(
+                RefusalReason.IN_PROGRESS, "many other changes overtook this one; check the member list and retry"
+            )
         if not self._may_propose(current, progress) or current.leaving:
             return self._check_in_progress(message.change_id)
         target = next_configuration(current, message.change, change_id=message.change_id)
@@ -284,7 +286,7 @@ class Coordinator:
         if replaced is not None and replaced not in target.members:
             if replaced in live:
                 where = f"node {node_number(replaced)} is still running at {current.addresses.get(replaced)}"
-                return Refusal(Reason.STILL_ALIVE, f"{where}; stop it before you replace it")
+                return Refusal(RefusalReason.STILL_ALIVE, f"{where}; stop it before you replace it")
             if not progress.is_silent(replaced, now):
                 return None
         refusal = _check_health(current, target, progress, since=request.arrived_at)
@@ -296,7 +298,9 @@ class Coordinator:
         pending = self._paxos.pending_configuration
         if pending is None or not pending.change_ids or not pending.change_ids[-1] or change_id in pending.change_ids:
             return None
-        return Refusal(Reason.IN_PROGRESS, "another membership change is in progress; retry when it has finished")
+        return Refusal(
+            RefusalReason.IN_PROGRESS, "another membership change is in progress; retry when it has finished"
+        )
 
     def _member_progress(self, member: NodeId, progress: ClusterProgress, now: float) -> MemberProgress:
         report = progress.reports.get(member)
@@ -315,16 +319,18 @@ def _check_health(
         if voter in current.voters:
             continue
         if voter not in live:
-            return Refusal(Reason.LEARNER_NOT_READY, f"node {node_number(voter)} is not responding; is it running?")
+            return Refusal(
+                RefusalReason.LEARNER_NOT_READY, f"node {node_number(voter)} is not responding; is it running?"
+            )
         report = progress.reports[voter]
         if report.lag_slots > PROMOTION_LAG_SLOTS_MAX or report.durable_epoch < current.epoch:
             behind = f"node {node_number(voter)} is still catching up ({report.lag_slots} slots behind)"
-            return Refusal(Reason.LEARNER_NOT_READY, f"{behind}; retry later")
+            return Refusal(RefusalReason.LEARNER_NOT_READY, f"{behind}; retry later")
     for configuration in (target, current):
         if not is_quorum(configuration, live):
             silent = format_nodes(tuple(voter for voter in configuration.voters if voter not in live))
             return Refusal(
-                Reason.NO_QUORUM,
+                RefusalReason.NO_QUORUM,
                 f"the change needs {configuration.quorum_size} of the voters {format_nodes(configuration.voters)}; "
                 f"first restart, replace or remove those that are not responding: {silent}",
             )

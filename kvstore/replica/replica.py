@@ -20,7 +20,7 @@ from math import inf
 from kvproto.command_pb2 import Entry
 
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import EffectiveConfiguration, Write
+from kvstore.paxos.durability import EffectiveConfiguration, LogWrite
 from kvstore.paxos.effects import ClusterProgress, DecidedValue, LeadershipChanged, LogRead, Status
 from kvstore.paxos.messages import (
     Accept,
@@ -57,13 +57,13 @@ from kvstore.replica.node_session import NodeSession
 from kvstore.replica.reconfiguration import Membership
 from kvstore.replica.router import Router
 from kvstore.replica.steps import (
+    AppendLog,
     ClientResponse,
-    Commit,
     FetchSnapshot,
-    LeadershipStep,
     MembershipChanged,
     ReadAllowed,
     ReadLog,
+    ReportLeadership,
     Respond,
     Send,
     SessionReady,
@@ -95,7 +95,7 @@ class Replica:
 
     Client requests return a request id, which reappears in a `Respond` step, or raise `Overloaded` if too many are
     pending. Client sessions use `writes` directly, and get `SessionReady` and `SessionResults` responses.
-    Membership changes use `membership`, which `is_active` while it has work to do.
+    Membership changes use `membership`, which `has_work` while it has work to do.
 
     Args:
         config: Limits and timeouts.
@@ -123,15 +123,17 @@ class Replica:
         self.writes = WritePipeline(
             config.node_id,
             config.incarnation,
-            pending_max=config.pending_max,
-            entries_max=config.batch_entries_max,
+            pending_requests_max=config.pending_requests_max,
+            batch_requests_max=config.batch_requests_max,
             bytes_max=config.batch_bytes_max,
-            resend_s=config.resend_s,
+            forward_timeout_s=config.forward_timeout_s,
         )
         self._node_session = NodeSession(
-            self.writes, window=store.limits.responses_per_session_max, pending_max=config.sessionless_writes_max
+            self.writes,
+            window=store.limits.responses_per_session_max,
+            pending_requests_max=config.sessionless_writes_max,
         )
-        self._reads = LinearizableReads(config.incarnation, pending_max=config.pending_max)
+        self._reads = LinearizableReads(config.incarnation, pending_requests_max=config.pending_requests_max)
         self._maintenance = MaintenanceScheduler(
             store,
             LogRetention(
@@ -147,7 +149,7 @@ class Replica:
             quota_bytes=config.quota_bytes,
             index_quota_bytes=config.index_quota_bytes,
         )
-        self._proposals = Proposals(paxos, self.writes, requests_max=config.batch_entries_max)
+        self._proposals = Proposals(paxos, self.writes, requests_max=config.batch_requests_max)
         self._corruption_check = CorruptionCheck(config.node_id, store, send=self._send, write=self._write_internal)
         self.membership = Membership(config, paxos, known_configuration, send=self._send)
         self.membership.on_decided()
@@ -209,7 +211,7 @@ class Replica:
 
     def is_redundant(self, message: Message | ReplicaMessage) -> bool:
         """Return whether `message` can be dropped without effect. Safe to call during an iteration."""
-        return isinstance(message, Accepted) and self._paxos.is_late(message)
+        return isinstance(message, Accepted) and self._paxos.is_redundant_vote(message)
 
     def write(self, entry: Entry) -> int:
         """Start a sessionless write. The response is `WriteApplied` or `WriteFailed`."""
@@ -240,7 +242,7 @@ class Replica:
         return self._node_session.cancel(request_id)
 
     def on_persisted(self, write_id: WriteId, now: float) -> None:
-        """Report that a `Commit` is durable. Unlike other inputs, this may be called between steps."""
+        """Report that a `AppendLog` is durable. Unlike other inputs, this may be called between steps."""
         self._persisted_at = now
         self._paxos.on_persisted(write_id, now)
 
@@ -270,7 +272,7 @@ class Replica:
         """
         if self._corruption is None:
             self._corruption = reason
-            self.writes.propose(self._corrupt_alarm)
+            self.writes.submit_internal(self._corrupt_alarm)
 
     @property
     def is_quarantined(self) -> bool:
@@ -308,14 +310,14 @@ class Replica:
                 self._dispatch(now)
             else:
                 self._router.flush_writes(now)
-            write = self._drain()
+            write = self._collect_effects()
             while iteration.messages or write is not None:
                 if iteration.messages:
                     messages, iteration.messages = iteration.messages, []
                     yield Send(messages)
                 if write is not None:
-                    yield Commit(write)
-                    write = self._drain()
+                    yield AppendLog(write)
+                    write = self._collect_effects()
             now = max(now, self._persisted_at)  # the commit may have been slow
             if iteration.log_reads:
                 log_reads, iteration.log_reads = iteration.log_reads, []
@@ -325,7 +327,7 @@ class Replica:
                 yield from self._apply_and_respond(now)
             else:
                 yield from self._finish_quarantined(self._corruption, now)
-            if self.membership.is_active:
+            if self.membership.has_work:
                 yield from self._report_membership()
         except StateCorrupt as error:
             self.quarantine(error)
@@ -335,12 +337,12 @@ class Replica:
 
         The no-ops pad the log up to the slot at which a decided membership change takes effect.
         """
-        if self.membership.is_active:
+        if self.membership.has_work:
             self.membership.run(now)
         self._node_session.submit()
         self._router.dispatch(now)
-        if self.membership.is_active:
-            self._paxos.pad(now)
+        if self.membership.has_work:
+            self._paxos.pad_with_noops(now)
 
     def _report_membership(self) -> Iterator[Step]:
         if results := self.membership.take_results():
@@ -354,7 +356,7 @@ class Replica:
             source, iteration.snapshot_source = iteration.snapshot_source, None
             yield FetchSnapshot(source)
         decided, iteration.decided = iteration.decided, []
-        has_slots = bool(decided) or self._applier.is_behind
+        has_slots = bool(decided) or self._applier.has_backlog
         if has_slots:
             self._apply(decided, now)
         leadership, iteration.leadership = iteration.leadership, None
@@ -368,12 +370,12 @@ class Replica:
         if leadership is not None:
             self._router.on_leadership_changed(now)
             self._maintenance.on_leadership_lost()
-            yield LeadershipStep(leadership)
+            yield ReportLeadership(leadership)
         if self.store.is_slot_partly_applied:
             return  # a slot is half applied; the store commits, syncs and collects garbage only between slots
         # Sync the store to disk once it reaches the slot at which a new member list takes effect.
-        if self.store.applied_end >= self._applier.checkpoint_slot:
-            self._applier.checkpoint_configuration()
+        if self.store.applied_end >= self._applier.unsynced_configuration_slot:
+            self._applier.sync_configuration()
         first_slot = self._maintenance.prepare_truncation()
         if first_slot is not None and first_slot > self._paxos.status().first_slot:
             yield TruncateLog(first_slot)
@@ -402,21 +404,21 @@ class Replica:
         if leadership is not None:
             self._proposals.requeue_all()
             self._router.on_leadership_changed(now)
-            yield LeadershipStep(leadership)
+            yield ReportLeadership(leadership)
         self._proposals.discard_lost(iteration.lost_proposals)
 
     def next_deadline(self) -> float:
         """Return when to run the next iteration if no input arrives; -inf means immediately."""
         if self._corruption is not None:
             return min(self._paxos.next_deadline(), self.writes.next_resend()) if self._quarantine_reported else -inf
-        if self._iteration.messages or self._node_session.is_due or self._applier.is_behind:
+        if self._iteration.messages or self._node_session.is_due or self._applier.has_backlog:
             return -inf
         return min(
             self._router.next_deadline(),
             self._paxos.next_deadline(),
             self._maintenance.next_deadline(),
             self._corruption_check.recheck_at,
-            self.membership.next_deadline() if self.membership.is_active else inf,
+            self.membership.next_deadline() if self.membership.has_work else inf,
         )
 
     @property
@@ -436,11 +438,11 @@ class Replica:
         """Return the configurations in effect for undecided slots, in slot order."""
         return self._paxos.configurations()
 
-    def log_page(self, read: LogRead, entries: tuple[DecidedEntry, ...]) -> Envelope[Decided]:
+    def catch_up_reply(self, read: LogRead, entries: tuple[DecidedEntry, ...]) -> Envelope[Decided]:
         """Build the catch-up reply for a `ReadLog` step from the entries that the driver read."""
         return Envelope(read.requester, Decided(entries, self._paxos.status().decided_end))
 
-    def _drain(self) -> Write | None:
+    def _collect_effects(self) -> LogWrite | None:
         """Collect the core's effects, and return the log write to commit, if any."""
         effects = self._paxos.take_effects()
         iteration = self._iteration

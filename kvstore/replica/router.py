@@ -2,8 +2,9 @@
 
 A follower sends only while its link to the leader is up, backs off after a rejection, and retries on timeout.
 
-Paxos limits the number of uncommitted log entries (slots); `window_free` is how many more the leader may propose.
-`quorum_rto_s` is the leader's retransmission timeout for a round trip to a quorum. Leases here are etcd's key leases.
+Paxos limits the number of uncommitted log entries (slots); `proposal_capacity` is how many more the leader may propose.
+`round_trip_timeout_s` is the leader's retransmission timeout for a round trip to a quorum. Leases here are etcd's key
+leases.
 """
 
 from collections.abc import Callable
@@ -57,15 +58,15 @@ class Router:
         """Handle a follower's request or the leader's reply."""
         match message:
             case Forward():
-                if not self._writes.receive(ReceivedForward.of(sender, message.number, message.batch)):
-                    self._send(sender, ForwardRejected(message.number))
+                if not self._writes.receive(ReceivedForward.of(sender, message.message_id, message.batch)):
+                    self._send(sender, ForwardRejected(message.message_id))
             case ForwardRejected():
-                self._writes.requeue_forward(message.number)
+                self._writes.requeue_forward(message.message_id)
                 self.back_off(now)
             case ReadIndex():
-                self._reads.add_remote(RemoteReader(sender, message.request))
+                self._reads.add_remote(RemoteReader(sender, message.message_id))
             case ReadIndexReply():
-                self._reads.on_reply(message.request, confirmed=message.confirmed, index=message.index)
+                self._reads.on_reply(message.message_id, confirmed=message.confirmed, index=message.index)
                 if not message.confirmed:
                     self.back_off(now)
 
@@ -95,7 +96,7 @@ class Router:
         if self._awaits_reply:
             self._reads.retry(now, self._retry_timeout_s)
             self._leases.requests.retry(now, self._retry_timeout_s)
-        if not self._applier.is_behind:  # otherwise overdue writes are probably committed, and wait to be applied
+        if not self._applier.has_backlog:  # otherwise overdue writes are probably committed, and wait to be applied
             self._writes.resend_overdue(now)
         if self._leases.requests.has_queued:
             is_leader = self._paxos.is_leader and self._leases.is_leader  # the lease manager learns of elections later
@@ -117,7 +118,7 @@ class Router:
         self._expire_backoff(now)
         self._writes.resend_overdue(now)
         if self._paxos.is_leader:
-            while self._paxos.window_free and (proposal := self._writes.take_batch()) is not None:
+            while self._paxos.proposal_capacity and (proposal := self._writes.take_batch()) is not None:
                 self._proposals.propose(proposal, now)
         elif (leader := self._available_leader()) is not None:
             self._forward(leader, now)
@@ -126,10 +127,10 @@ class Router:
         """Process Paxos's leadership confirmations and reply to the followers that requested them."""
         for ready in effects.reads_ready:
             for reader in self._reads.on_confirmed(ready.read_id, ready.index):
-                self._send(reader.node_id, ReadIndexReply(reader.request, confirmed=True, index=ready.index))
+                self._send(reader.node_id, ReadIndexReply(reader.message_id, confirmed=True, index=ready.index))
         for failed in effects.reads_failed:
             for reader in self._reads.on_failed(failed.read_id):
-                self._send(reader.node_id, ReadIndexReply(reader.request, confirmed=False, index=Slot(0)))
+                self._send(reader.node_id, ReadIndexReply(reader.message_id, confirmed=False, index=Slot(0)))
 
     def next_deadline(self) -> float:
         """Return when to call `dispatch` next if no input arrives; -inf means immediately."""
@@ -140,7 +141,7 @@ class Router:
             timeout_s = self._retry_timeout_s
             deadline = min(deadline, self._reads.next_retry(timeout_s), self._leases.requests.next_retry(timeout_s))
         lease_due = self._leases.next_due()
-        if lease_due < deadline and self._paxos.window_free:
+        if lease_due < deadline and self._paxos.proposal_capacity:
             deadline = lease_due
         if self._backoff_until > -inf:
             has_queued = self._writes.queued_count or self._reads.has_queued or self._leases.requests.has_queued
@@ -152,22 +153,22 @@ class Router:
             self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_group())
             return
         for reader in self._reads.take_remote():
-            self._send(reader.node_id, ReadIndexReply(reader.request, confirmed=False, index=Slot(0)))
+            self._send(reader.node_id, ReadIndexReply(reader.message_id, confirmed=False, index=Slot(0)))
         if self._reads.has_queued_local and (leader := self._available_leader()) is not None:
             self._send(leader, ReadIndex(self._reads.start_request(now)))
 
     def _dispatch_writes(self, now: float) -> None:
         if self._paxos.is_leader:
             for entry in self._maintenance.take_due(now):
-                self._writes.propose(entry)
-            lease_due = self._leases.next_due() <= now and self._paxos.window_free
+                self._writes.submit_internal(entry)
+            lease_due = self._leases.next_due() <= now and self._paxos.proposal_capacity
             if lease_due and (expired := self._leases.take_due(now)) is not None:
-                self._proposals.propose(self._writes.make_proposal(Entry(expire_leases=expired)), now)
-            if not self._applier.is_behind:  # backpressure: commit slots no faster than they are applied
+                self._proposals.propose(self._writes.single_entry_batch(Entry(expire_leases=expired)), now)
+            if not self._applier.has_backlog:  # backpressure: commit slots no faster than they are applied
                 self._proposals.propose_queued(now)
             return
         for forwarded in self._writes.take_received():
-            self._send(forwarded.sender, ForwardRejected(forwarded.number))
+            self._send(forwarded.sender, ForwardRejected(forwarded.message_id))
         if self._forward_is_due and (leader := self._available_leader()) is not None:
             self._forward(leader, now)
 
@@ -179,7 +180,7 @@ class Router:
     def _forward_is_due(self) -> bool:
         """Whether to forward now: as many writes are queued as are in flight, or a full batch."""
         queued = self._writes.queued_count
-        return queued > 0 and queued >= min(self._writes.sent_count, self._config.batch_entries_max)
+        return queued > 0 and queued >= min(self._writes.sent_count, self._config.batch_requests_max)
 
     def _expire_backoff(self, now: float) -> None:
         if now >= self._backoff_until:
@@ -200,4 +201,4 @@ class Router:
 
         It uses the current estimate, not the one at send time, so that retries speed up when the network does.
         """
-        return max(self._config.retry_s, 3 * self._paxos.quorum_rto_s)
+        return max(self._config.retry_s, 3 * self._paxos.round_trip_timeout_s)

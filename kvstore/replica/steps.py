@@ -1,6 +1,6 @@
 """The I/O actions (*steps*) that `Replica.run_iteration` yields for its caller to perform, and client responses.
 
-A slot is a log position; *decided* is Raft's *committed*. The `Commit` step is a local disk write.
+A slot is a log position; *decided* is Raft's *committed*. The `AppendLog` step is a local disk write.
 
 A *session* numbers a client's writes so that retries are applied once. It is *attached* to the node that serves the
 client's stream. *Sessionless* writes come from clients without their own session, such as etcd's.
@@ -12,7 +12,7 @@ import enum
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from kvstore.paxos.durability import Write
+from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import LeadershipChanged, LogRead
 from kvstore.paxos.membership import ChangeOutcome
 from kvstore.paxos.messages import Envelope, Message
@@ -30,15 +30,15 @@ class Send:
 
 
 @dataclass(slots=True)
-class Commit:
+class AppendLog:
     """Make `write` durable, then call `Replica.on_persisted`. Writes must become durable in order."""
 
-    write: Write
+    write: LogWrite
 
 
 @dataclass(frozen=True, slots=True)
 class ReadLog:
-    """Read decided slots for a lagging peer, and send the message that `Replica.log_page` builds from them."""
+    """Read decided slots for a lagging peer, and send the message that `Replica.catch_up_reply` builds from them."""
 
     read: LogRead
 
@@ -110,9 +110,9 @@ class LeaseTtlResult:
 
 @dataclass(frozen=True, slots=True)
 class SessionReady:
-    """A session was opened. `number` is the value that `WritePipeline.open_session` returned."""
+    """A session was opened. `request_id` is the value that `WritePipeline.open_session` returned."""
 
-    number: int
+    request_id: int
     session: int
 
 
@@ -145,7 +145,7 @@ class Respond:
 
 
 @dataclass(frozen=True, slots=True)
-class LeadershipStep:
+class ReportLeadership:
     """A notification that the leader, its ballot or this node's role has changed. It requires no action."""
 
     change: LeadershipChanged
@@ -160,10 +160,10 @@ class MembershipChanged:
 
 Step = (
     Send
-    | Commit
+    | AppendLog
     | ReadLog
     | Respond
-    | LeadershipStep
+    | ReportLeadership
     | TruncateLog
     | FetchSnapshot
     | StateQuarantined

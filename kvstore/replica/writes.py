@@ -44,7 +44,7 @@ class Submission:
     entry: Entry
     session: int
     sequence: int
-    requests: int
+    request_count: int
     size_bytes: int
 
     @classmethod
@@ -120,7 +120,7 @@ def _mark_if_expired(rejection: Rejection) -> Rejection:
 
 class _QueueItem(Protocol):
     @property
-    def requests(self) -> int: ...
+    def request_count(self) -> int: ...
 
     @property
     def size_bytes(self) -> int: ...
@@ -135,17 +135,17 @@ class RequestQueue(Generic[Item]):
     def __init__(self, is_cancelled: Callable[[Item], bool] = lambda _: False) -> None:
         self._is_cancelled = is_cancelled
         self._items: deque[Item] = deque()
-        self.requests = 0  # includes cancelled items until they are skipped or purged
+        self.request_count = 0  # includes cancelled items until they are skipped or purged
 
     def add(self, items: Sequence[Item]) -> None:
         """Append items."""
         self._items.extend(items)
-        self.requests += _total_requests(items)
+        self.request_count += _total_requests(items)
 
     def put_back(self, items: Sequence[Item]) -> None:
         """Insert items at the head, keeping their order."""
         self._items.extendleft(reversed(items))
-        self.requests += _total_requests(items)
+        self.request_count += _total_requests(items)
 
     def take(self, *, requests_max: int, bytes_max: int, at_least_one: bool) -> list[Item]:
         """Dequeue as many items as both limits allow. With `at_least_one`, the first may exceed them."""
@@ -154,30 +154,30 @@ class RequestQueue(Generic[Item]):
         while self._items:
             item = self._items.popleft()
             if not self._is_cancelled(item):
-                requests += item.requests
+                requests += item.request_count
                 size_bytes += item.size_bytes
                 if (requests > requests_max or size_bytes > bytes_max) and (taken or not at_least_one):
                     self._items.appendleft(item)
                     break
                 taken.append(item)
-            self.requests -= item.requests
+            self.request_count -= item.request_count
         return taken
 
     def take_all(self) -> list[Item]:
         """Dequeue all items."""
         items = list(self._items)
         self._items.clear()
-        self.requests = 0
+        self.request_count = 0
         return items
 
     def purge_cancelled(self) -> None:
         """Remove all cancelled items."""
         self._items = deque(item for item in self._items if not self._is_cancelled(item))
-        self.requests = _total_requests(self._items)
+        self.request_count = _total_requests(self._items)
 
 
 def _total_requests(items: Iterable[_QueueItem]) -> int:
-    return sum([item.requests for item in items])
+    return sum([item.request_count for item in items])
 
 
 @dataclass(slots=True)
@@ -199,9 +199,9 @@ class ReceivedForward(NamedTuple):
     """A follower's `Forward`, queued on the leader."""
 
     sender: NodeId
-    number: int
+    message_id: int
     batch: CommandBatch
-    requests: int
+    request_count: int
     size_bytes: int
 
     @classmethod
@@ -211,11 +211,11 @@ class ReceivedForward(NamedTuple):
 
 
 @dataclass(slots=True)
-class Proposal:
+class ProposedBatch:
     """The batch for one slot. `local` lists the entries that originate on this node."""
 
     batch: CommandBatch
-    requests: int
+    request_count: int
     local: list[Submission]
     has_forwarded: bool
 
@@ -223,7 +223,7 @@ class Proposal:
 class WritePipeline:
     """Tracks writes from submission until they are applied on this node.
 
-    `pending_max` limits local and forwarded requests separately. `entries_max` and `bytes_max` limit one batch.
+    `pending_requests_max` limits local and forwarded requests separately.
     `incarnation` counts this node's starts, and keeps the numbers of its messages and batches unique across restarts.
     """
 
@@ -232,19 +232,19 @@ class WritePipeline:
         node_id: NodeId,
         incarnation: int,
         *,
-        pending_max: int,
-        entries_max: int,
+        pending_requests_max: int,
+        batch_requests_max: int,
         bytes_max: int,
-        resend_s: float,
+        forward_timeout_s: float,
     ) -> None:
         self._node_id = node_id
         self._incarnation = incarnation
-        self._pending_max = pending_max
-        self._entries_max = entries_max
+        self._pending_requests_max = pending_requests_max
+        self._batch_requests_max = batch_requests_max
         self._bytes_max = bytes_max
-        self._resend_s = resend_s
-        self._next_batch = 1
-        self._next_forward = (incarnation << 32) + 1
+        self._forward_timeout_s = forward_timeout_s
+        self._next_batch_number = 1
+        self._next_message_id = (incarnation << 32) + 1
         self._next_open_request = 1
         self._attached: dict[int, _AttachedSession] = {}
         self._with_results: dict[int, _AttachedSession] = {}
@@ -275,10 +275,10 @@ class WritePipeline:
             node_id=self._node_id, incarnation=self._incarnation, number=number, token_hash=token_hash
         )
         self._open_requests[number] = entry = Entry(open_session=request)
-        self.propose(entry)
+        self.submit_internal(entry)
         return number
 
-    def propose(self, entry: Entry) -> None:
+    def submit_internal(self, entry: Entry) -> None:
         """Queue an internal entry without a session. It may be lost or applied twice."""
         self._local.add([Submission.of(entry)])
 
@@ -290,7 +290,7 @@ class WritePipeline:
         pending = self._attached[session].pending
         for submission in submissions:
             previous = pending.get(submission.sequence)
-            self._pending_count += submission.requests - (previous.requests if previous is not None else 0)
+            self._pending_count += submission.request_count - (previous.request_count if previous is not None else 0)
             pending[submission.sequence] = submission
         self._local.add(submissions)
 
@@ -300,14 +300,17 @@ class WritePipeline:
         submission = attached.pending.pop(sequence, None) if attached is not None else None
         if attached is None or submission is None:
             return False
-        self._pending_count -= submission.requests
+        self._pending_count -= submission.request_count
         attached.resent.discard(sequence)
         self._purge_cancelled()
         return sequence > attached.highest_sent
 
     def receive(self, forwarded: ReceivedForward) -> bool:
         """Queue a forward, or return False if it does not fit. An empty queue takes any size, to avoid starvation."""
-        if self._received.requests and self._received.requests + forwarded.requests > self._pending_max:
+        if (
+            self._received.request_count
+            and self._received.request_count + forwarded.request_count > self._pending_requests_max
+        ):
             return False
         self._received.add([forwarded])
         return True
@@ -315,7 +318,7 @@ class WritePipeline:
     @property
     def queued_count(self) -> int:
         """The number of requests waiting to be proposed or forwarded."""
-        return self._local.requests + self._received.requests
+        return self._local.request_count + self._received.request_count
 
     @property
     def pending_count(self) -> int:
@@ -325,18 +328,18 @@ class WritePipeline:
     @property
     def sent_count(self) -> int:
         """The number of local requests in flight. Cancellations make it approximate."""
-        return max(0, self._pending_count - self._local.requests)
+        return max(0, self._pending_count - self._local.request_count)
 
     @property
     def capacity(self) -> int:
         """The number of further requests that `submit` accepts."""
-        return max(0, self._pending_max - self._pending_count)
+        return max(0, self._pending_requests_max - self._pending_count)
 
     def lowest_pending(self, session: int, *, default: int) -> int:
         """Return the session's lowest sequence number without a result, or `default` if there is none."""
         return next(iter(self._attached[session].pending), default)
 
-    def take_batch(self) -> Proposal | None:
+    def take_batch(self) -> ProposedBatch | None:
         """Dequeue the batch for the next slot.
 
         Only a single entry or forward may exceed the limits. Local and forwarded writes alternate in going first, so
@@ -345,39 +348,39 @@ class WritePipeline:
         Returns:
             The batch, or None if nothing is queued.
         """
-        proposal = Proposal(CommandBatch(), 0, [], has_forwarded=False)
+        proposal = ProposedBatch(CommandBatch(), 0, [], has_forwarded=False)
         batch = proposal.batch
         bytes_max = self._bytes_max
-        forwarded_first = self._next_batch % 2 == 1
+        forwarded_first = self._next_batch_number % 2 == 1
         for is_forwarded in (forwarded_first, not forwarded_first):
-            requests_max = self._entries_max - proposal.requests
-            is_first = not proposal.requests
+            requests_max = self._batch_requests_max - proposal.request_count
+            is_first = not proposal.request_count
             if is_forwarded:
                 taken = self._received.take(requests_max=requests_max, bytes_max=bytes_max, at_least_one=is_first)
                 for forwarded in taken:
                     _add_entries(batch, forwarded.batch.entries)
                     bytes_max -= forwarded.size_bytes
                 proposal.has_forwarded = bool(taken)
-                proposal.requests += _total_requests(taken)
+                proposal.request_count += _total_requests(taken)
             else:
                 proposal.local = self._take_local(requests_max, bytes_max, at_least_one=is_first)
                 _add_entries(batch, coalesce_puts(proposal.local))
                 bytes_max -= sum([submission.size_bytes for submission in proposal.local])
-                proposal.requests += _total_requests(proposal.local)
-        if not proposal.requests:
+                proposal.request_count += _total_requests(proposal.local)
+        if not proposal.request_count:
             return None
         return self._stamp_origin(proposal)
 
-    def make_proposal(self, entry: Entry) -> Proposal:
+    def single_entry_batch(self, entry: Entry) -> ProposedBatch:
         """Wrap a leader's entry in a proposal of its own, which is not resent if it is lost."""
-        return self._stamp_origin(Proposal(CommandBatch(entries=[entry]), 1, [], has_forwarded=False))
+        return self._stamp_origin(ProposedBatch(CommandBatch(entries=[entry]), 1, [], has_forwarded=False))
 
     def take_forwards(self, now: float) -> Iterator[tuple[int, CommandBatch]]:
         """Dequeue all local entries, and yield the number and batch of each `Forward` to send."""
-        while local := self._take_local(self._entries_max, self._bytes_max, at_least_one=True):
-            number = self._next_forward
-            self._next_forward += 1
-            self._forwards[number] = _SentForward(local, now + self._resend_s)
+        while local := self._take_local(self._batch_requests_max, self._bytes_max, at_least_one=True):
+            number = self._next_message_id
+            self._next_message_id += 1
+            self._forwards[number] = _SentForward(local, now + self._forward_timeout_s)
             batch = CommandBatch()
             _add_entries(batch, coalesce_puts(local))
             yield number, batch
@@ -392,7 +395,7 @@ class WritePipeline:
         if forward is not None:
             self._requeue(forward.entries)
 
-    def resend(self, proposals: Iterable[Proposal]) -> None:
+    def resend(self, proposals: Iterable[ProposedBatch]) -> None:
         """Requeue the pending local entries of `proposals` and of all forwards in flight."""
         sent = [proposal.local for proposal in proposals]
         sent += [forward.entries for forward in self._forwards.values()]
@@ -402,7 +405,7 @@ class WritePipeline:
             local.clear()  # so that a later call does not requeue them twice
 
     def resend_overdue(self, now: float) -> None:
-        """Requeue the forwards that were sent at least `resend_s` ago."""
+        """Requeue the forwards that were sent at least `forward_timeout_s` ago."""
         while self._forwards:
             number, forward = next(iter(self._forwards.items()))
             if forward.resend_at > now:
@@ -426,13 +429,15 @@ class WritePipeline:
                 continue
             submission = attached.pending.get(entry.sequence)
             # An entry completes one submission, unless it is a put batch that was not submitted here in this form.
-            if type(result) is not PutBatchResult or (submission and 1 < submission.requests == len(result.revisions)):
+            if type(result) is not PutBatchResult or (
+                submission and 1 < submission.request_count == len(result.revisions)
+            ):
                 self._complete(attached, submission, result)
                 continue
             for sequence, put_result in enumerate(result.results(), start=entry.sequence):
                 submission = attached.pending.get(sequence)
                 # A copy sent through another node may be batched differently. A local batch waits for its own copy.
-                if submission is not None and submission.requests == 1:
+                if submission is not None and submission.request_count == 1:
                     self._complete(attached, submission, put_result)
 
     def take_results(self) -> Iterator[tuple[int, list[tuple[int, Result]]]]:
@@ -449,13 +454,13 @@ class WritePipeline:
         opened, self._new_sessions = self._new_sessions, []
         return opened
 
-    def _stamp_origin(self, proposal: Proposal) -> Proposal:
+    def _stamp_origin(self, proposal: ProposedBatch) -> ProposedBatch:
         origin = proposal.batch.origin
         origin.node_id = self._node_id
         origin.incarnation = self._incarnation
         origin.cost_limits_version = COST_LIMITS_VERSION
-        origin.number = self._next_batch
-        self._next_batch += 1
+        origin.number = self._next_batch_number
+        self._next_batch_number += 1
         return proposal
 
     def _take_local(self, requests_max: int, bytes_max: int, *, at_least_one: bool) -> list[Submission]:
@@ -475,7 +480,7 @@ class WritePipeline:
 
     def _purge_cancelled(self) -> None:
         """Keep the queue bounded while clients time out and retry without a leader."""
-        if self._local.requests > 2 * self._pending_count + _CANCELLED_MAX:
+        if self._local.request_count > 2 * self._pending_count + _CANCELLED_MAX:
             self._local.purge_cancelled()
 
     def _is_pending(self, submission: Submission) -> bool:
@@ -495,7 +500,7 @@ class WritePipeline:
             return
         sequence = submission.sequence
         del attached.pending[sequence]
-        self._pending_count -= submission.requests
+        self._pending_count -= submission.request_count
         if attached.resent and sequence in attached.resent:
             attached.resent.discard(sequence)
             result = _mark_outcome_unknown(result)
@@ -519,27 +524,27 @@ class Proposals:
         self._paxos = paxos
         self._writes = writes
         self._requests_max = requests_max
-        self.in_flight: dict[ProposalId, Proposal] = {}
+        self.in_flight: dict[ProposalId, ProposedBatch] = {}
 
     @property
     def next_is_due(self) -> bool:
         """Whether to propose now rather than let the batch grow."""
         queued = self._writes.queued_count
-        if not queued or not self._paxos.window_free:
+        if not queued or not self._paxos.proposal_capacity:
             return False
-        return queued >= min(sum([proposal.requests for proposal in self.in_flight.values()]), self._requests_max)
+        return queued >= min(sum([proposal.request_count for proposal in self.in_flight.values()]), self._requests_max)
 
     def propose_queued(self, now: float) -> None:
         """Propose all batches that are due."""
         while self.next_is_due and (proposal := self._writes.take_batch()) is not None:
             self.propose(proposal, now)
 
-    def propose(self, proposal: Proposal, now: float) -> None:
-        """Propose a batch in the next slot. Paxos must be below its limit of slots in flight (`window_free`)."""
+    def propose(self, proposal: ProposedBatch, now: float) -> None:
+        """Propose a batch in the next slot. Paxos must be below its limit of slots in flight (`proposal_capacity`)."""
         proposal.batch.origin.round = self._paxos.ballot.round
         self.in_flight[self._paxos.propose(proposal.batch.SerializeToString(), now)] = proposal
 
-    def pop(self, proposal_id: ProposalId) -> Proposal:
+    def pop(self, proposal_id: ProposalId) -> ProposedBatch:
         """Remove and return a decided proposal."""
         return self.in_flight.pop(proposal_id)
 

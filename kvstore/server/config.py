@@ -184,7 +184,7 @@ class ServerConfig:
     peer_tls: TlsConfig | None = None
     http_addresses: frozenset[Address] = frozenset()  # client and metrics addresses that do not use `client_tls`
     cluster_token: str = ""  # must be equal on all nodes
-    lease_ms: int = 0  # duration of the leader's read lease; with 0, a quorum confirms every read
+    read_lease_ms: int = 0  # duration of the leader's read lease; with 0, a quorum confirms every read
     log_retention_slots: int = LOG_SLOTS_MAX  # a slot is one position in the Paxos log
     log_retention_mib: int = LOG_BYTES_MAX >> 20
     auto_compaction: HistoryRetention = RETAIN_ALL
@@ -335,7 +335,7 @@ class ServerConfig:
             data_dir=directory,
             heartbeat_ms=heartbeat_ms,
             election_timeout_ms=election_timeout_ms,
-            lease_ms=election_timeout_ms // 2 if read_mode == "lease" else 0,
+            read_lease_ms=election_timeout_ms // 2 if read_mode == "lease" else 0,
             log_retention_slots=log_retention_slots,
             log_retention_mib=log_retention_mib,
             quota_bytes=quota_backend_bytes if quota_backend_bytes > 0 else None,

@@ -44,7 +44,7 @@ from kvstore.api.errors import (
 )
 from kvstore.bootstrap import load_configurations
 from kvstore.failpoints import failpoint
-from kvstore.paxos.durability import Write
+from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.messages import Envelope, Message
@@ -53,15 +53,15 @@ from kvstore.platform import monotonic_clock
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
+    AppendLog,
     ClientResponse,
-    Commit,
     FetchSnapshot,
-    LeadershipStep,
     LeaseTtlResult,
     MembershipChanged,
     MembershipResult,
     ReadAllowed,
     ReadLog,
+    ReportLeadership,
     Respond,
     Send,
     SessionReady,
@@ -650,7 +650,7 @@ class Node:
         match step:
             case Send(messages):
                 self._send(messages)
-            case Commit(write):
+            case AppendLog(write):
                 failpoint("commit.before")
                 with self.store.timers.log_sync:
                     self._append(write)
@@ -659,13 +659,13 @@ class Node:
                 failpoint("apply.before")
             case ReadLog(read):
                 entries = self._log.read_decided(read.start, read.end, bytes_max=_LOG_PAGE_BYTES_MAX)
-                self._send([self.replica.log_page(read, entries)])
+                self._send([self.replica.catch_up_reply(read, entries)])
             case Respond(responses):
                 self._notify_applied()
                 for response in responses:
                     self._deliver(response)
                 self._write_capacity.set()
-            case LeadershipStep(change):
+            case ReportLeadership(change):
                 self._handle_leadership_change(change)
             case MembershipChanged(configuration):
                 self._handle_membership_change(configuration)
@@ -683,7 +683,7 @@ class Node:
             case _:
                 assert_never(step)
 
-    def _append(self, write: Write) -> None:
+    def _append(self, write: LogWrite) -> None:
         """Append to the log. A write that hits a full disk is rolled back, so it can be retried after freeing space."""
         try:
             self._log.append(write)

@@ -243,7 +243,7 @@ class Server:
         has_peers = len(peers) > 1 or not config.may_bootstrap
         if config.auto_join:
             reset_log_if_removed(config.data_dir, node_id=config.node_id)
-        log = open_log(config.data_dir, node_id=config.node_id, has_peers=has_peers, lease_ms=config.lease_ms)
+        log = open_log(config.data_dir, node_id=config.node_id, has_peers=has_peers, read_lease_ms=config.read_lease_ms)
         self._cleanup.callback(self._close_log, log)
         self._is_verified = consume_shutdown_marker(log.directory.state)
         connection, store = open_store(log, self._timers, after_crash=not self._is_verified)
@@ -485,7 +485,7 @@ class Server:
             node_id=config.node_id,
             incarnation=log.identity.incarnation,
             retry_s=3 * timing.heartbeat_s,
-            resend_s=timing.election_timeout_s,
+            forward_timeout_s=timing.election_timeout_s,
             log_slots_max=config.log_retention_slots,
             log_bytes_max=config.log_retention_mib << 20,
             history=config.auto_compaction,
@@ -674,7 +674,7 @@ async def _warn_while_unreachable(config: ServerConfig, transport: PeerTransport
 
 def _describe_shared_settings(config: ServerConfig, *, restored_from: str) -> str:
     """Describe the settings that all nodes must share. Peers compare this text, so it is part of the protocol."""
-    reads = f"reads by a lease of {config.lease_ms} ms" if config.lease_ms else ""
+    reads = f"reads by a lease of {config.read_lease_ms} ms" if config.read_lease_ms else ""
     token = f"the token {config.cluster_token!r}" if config.cluster_token else ""
     backup = f"the backup {restored_from}" if restored_from else ""
     return " and ".join(filter(None, (reads, token, backup)))

@@ -28,7 +28,7 @@ from kvstore.failpoints import failpoint
 from kvstore.frontend import Frontend
 from kvstore.membership.initial_cluster import BootstrapFailure, ClusterBootstrap, bootstrap_cluster
 from kvstore.membership.join import Joiner, JoinFailed, must_rejoin, refresh_membership
-from kvstore.paxos.membership import Reason, exit_reason
+from kvstore.paxos.membership import RefusalReason, exit_reason
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot, node_number
 from kvstore.server.config import Address, ServerConfig
 from kvstore.server.tls import NodeTls
@@ -109,7 +109,7 @@ class Startup:
             try:
                 await self._join()
             except JoinFailed as error:
-                kind = ReplacementNeeded if error.reason is Reason.ID_EXISTS else ClusterMismatch
+                kind = ReplacementNeeded if error.reason is RefusalReason.ID_EXISTS else ClusterMismatch
                 raise kind(str(error)) from error
 
     async def bootstrap(self, bootstrap: ClusterBootstrap, rng: Random) -> ClusterInfo:
@@ -129,7 +129,7 @@ class Startup:
             storage_ids=outcome.storage_ids,
             peers=bootstrap.peers,
             reconfig_delay_slots=_RECONFIG_DELAY_SLOTS,
-            lease_ms=self._config.lease_ms,
+            read_lease_ms=self._config.read_lease_ms,
         )
         self._log.store_cluster_info(cluster)
         bootstrap.on_persisted(outcome)

@@ -75,8 +75,8 @@ class WorldConfig:
     inflight_slots_max: int = 16
     page_entries_max: int = 256
     cached_slots_max: int = 64
-    pending_max: int = 16384
-    batch_entries_max: int = 512
+    pending_requests_max: int = 16384
+    batch_requests_max: int = 512
     apply_work_max: int = APPLY_WORK_MAX
     backlog_bytes_max: int = 32 << 20
     latency_s: float = 0.001
@@ -129,7 +129,7 @@ class World:
         cluster = bootstrapped_cluster(
             {node_id: disk_rngs[node_id] for node_id in self.initial_members},
             reconfig_delay_slots=config.reconfig_delay_slots,
-            lease_ms=config.read_lease_ms,
+            read_lease_ms=config.read_lease_ms,
         )
         self.consensus_checker: ConsensusChecker = ConsensusChecker(
             self.tracker,
@@ -471,8 +471,8 @@ def _settings(config: WorldConfig) -> NodeSettings:
             incarnation=1,  # The node's number of starts; also replaced at start-up.
             retry_s=3 * config.heartbeat_s,
             session_ttl_s=config.session_ttl_s,
-            pending_max=config.pending_max,
-            batch_entries_max=config.batch_entries_max,
+            pending_requests_max=config.pending_requests_max,
+            batch_requests_max=config.batch_requests_max,
             apply_work_max=config.apply_work_max,
             backlog_bytes_max=config.backlog_bytes_max,
             log_slots_max=config.log_slots_max,

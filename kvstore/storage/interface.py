@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from kvstore.paxos.durability import AcceptedValue, Write
+from kvstore.paxos.durability import AcceptedValue, LogWrite
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Ballot, Configuration, NodeId, Slot, acceptor_id
 from kvstore.storage.errors import WrongCluster
@@ -44,7 +44,7 @@ class ClusterInfo:
         peers: Peer address (`host:port`) of each initial member.
         storage_ids: The `Identity.storage_id` of each initial member.
         reconfig_delay_slots: Number of slots after which a decided configuration takes effect.
-        lease_ms: Read lease duration; 0 disables lease reads.
+        read_lease_ms: Read lease duration; 0 disables lease reads.
         version: The initial cluster version, which determines the commands and formats that members may use.
         generation: How many earlier logs had this node's `--id`. The two numbers form the id under which it votes.
         latest: The newest configuration known to be decided, if the membership has changed. It is kept here because
@@ -55,7 +55,7 @@ class ClusterInfo:
     storage_ids: Mapping[NodeId, bytes]
     peers: Mapping[NodeId, str]
     reconfig_delay_slots: int
-    lease_ms: int = 0
+    read_lease_ms: int = 0
     version: int = LATEST_CLUSTER_VERSION
     generation: int = 0
     latest: Configuration | None = None
@@ -67,7 +67,7 @@ class ClusterInfo:
             epoch=1,
             voters=tuple(sorted(self.peers)),
             addresses=self.peers,
-            lease_ms=self.lease_ms,
+            read_lease_ms=self.read_lease_ms,
             storage_ids=self.storage_ids,
             version=self.version,
         )
@@ -156,7 +156,7 @@ class AcceptorLog(Protocol):
     def sequence(self) -> int:
         """Sequence number of the last durable record; 0 in a new log."""
 
-    def append(self, write: Write) -> None:
+    def append(self, write: LogWrite) -> None:
         """Append the records atomically and return once they are durable.
 
         Raises:

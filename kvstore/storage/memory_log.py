@@ -12,7 +12,7 @@ A record's `chain` is a hash of the log up to that record. A *commit* here is on
 from dataclasses import dataclass, field, replace
 from random import Random
 
-from kvstore.paxos.durability import Write
+from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import Configuration, NodeId, Slot, acceptor_id
 from kvstore.storage.errors import DiskFull, WrongNode
@@ -139,7 +139,7 @@ class MemoryAcceptorLog:
         """Sequence number of the last record."""
         return self._index.sequence
 
-    def append(self, write: Write) -> None:
+    def append(self, write: LogWrite) -> None:
         """Append the records atomically."""
         rows = build_rows(write.records, sequence=self._index.sequence, chain=self._index.chain)
         assert rows, f"write {write.write_id} has no records"

@@ -104,7 +104,7 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
         _STORAGE_IDS: {str(node): storage_id.hex() for node, storage_id in cluster_info.storage_ids.items()},
         "peers": {str(node): address for node, address in cluster_info.peers.items()},
         "alpha": cluster_info.reconfig_delay_slots,
-        "lease_ms": cluster_info.lease_ms,  # duration of the leader's read lease
+        "lease_ms": cluster_info.read_lease_ms,  # duration of the leader's read lease
         "version": cluster_info.version,  # the initial cluster version
         "generation": cluster_info.generation,  # how many logs this node had before
         "latest": cluster_info.latest and configuration_to_json(cluster_info.latest),  # the newest member list
@@ -143,7 +143,7 @@ def _decode_cluster_info(fields: dict[str, Any]) -> ClusterInfo:
         storage_ids={NodeId(int(node)): bytes.fromhex(storage_id) for node, storage_id in fields[_STORAGE_IDS].items()},
         peers={NodeId(int(node)): address for node, address in fields["peers"].items()},
         reconfig_delay_slots=fields["alpha"],
-        lease_ms=fields["lease_ms"],
+        read_lease_ms=fields["lease_ms"],
         version=fields.get("version", OLDEST_CLUSTER_VERSION),
         generation=fields.get("generation", 0),
         latest=configuration_from_json(fields["latest"]) if fields.get("latest") else None,

@@ -80,7 +80,7 @@ def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
         "voters": configuration.voters,
         "learners": configuration.learners,
         "addresses": {str(node_id): address for node_id, address in configuration.addresses.items()},
-        "lease_ms": configuration.lease_ms,
+        "lease_ms": configuration.read_lease_ms,
         "storage_ids": {str(node_id): storage_id.hex() for node_id, storage_id in configuration.storage_ids.items()},
         "promoting": configuration.promoting,
         "leaving": configuration.leaving,
@@ -91,13 +91,13 @@ def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
 
 
 def configuration_from_json(fields: dict[str, Any]) -> Configuration:
-    """Read a stored configuration. Releases with fixed membership did not write the fields after `lease_ms`."""
+    """Read a stored configuration. Releases with fixed membership did not write the fields after `read_lease_ms`."""
     return Configuration(
         epoch=fields["epoch"],
         voters=tuple(NodeId(n) for n in fields["voters"]),
         learners=tuple(NodeId(n) for n in fields["learners"]),
         addresses={NodeId(n): fields["addresses"][str(n)] for n in sorted(map(int, fields["addresses"]))},
-        lease_ms=fields["lease_ms"],
+        read_lease_ms=fields["lease_ms"],
         storage_ids={NodeId(int(n)): bytes.fromhex(text) for n, text in fields.get("storage_ids", {}).items()},
         promoting=tuple(fields.get("promoting", ())),
         leaving=tuple(fields.get("leaving", ())),

@@ -15,7 +15,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Self
 
-from kvstore.paxos.durability import Write
+from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import Configuration, NodeId, Slot, acceptor_id
 from kvstore.storage import schema
@@ -51,7 +51,7 @@ class SqliteAcceptorLog:
     """An `AcceptorLog` in a data directory. Create it with `open` and use it only on that thread."""
 
     @classmethod
-    def open(cls, directory: Path, *, node_id: NodeId, lease_ms: int | None = None) -> Self:
+    def open(cls, directory: Path, *, node_id: NodeId, read_lease_ms: int | None = None) -> Self:
         """Lock the directory, initialize or verify its log, and increment its count of starts (incarnation).
 
         A log that fails these checks is left unchanged.
@@ -59,7 +59,7 @@ class SqliteAcceptorLog:
         Args:
             directory: The data directory, which is created if missing.
             node_id: The node that must own the log.
-            lease_ms: The configured read lease duration. If given, it must equal the stored one, except on a node that
+            read_lease_ms: The configured duration. If given, it must equal the stored one, except on a node that
                 joined later, which takes the duration from the cluster.
 
         Returns:
@@ -67,7 +67,7 @@ class SqliteAcceptorLog:
 
         Raises:
             WrongNode: If the log belongs to another node.
-            WrongReadMode: If `lease_ms` differs from the stored duration.
+            WrongReadMode: If `read_lease_ms` differs from the stored duration.
             LogIntegrityError: If the database or some of its records are missing.
             StorageError: If the log is in use or otherwise corrupt.
         """
@@ -91,12 +91,12 @@ class SqliteAcceptorLog:
                     raise WrongNode(directory, stored=meta.identity.node_id, given=node_id)
                 cluster = meta.cluster_info
                 if (
-                    lease_ms is not None
+                    read_lease_ms is not None
                     and cluster
                     and cluster.is_initial_member(meta.identity)
-                    and cluster.lease_ms != lease_ms
+                    and cluster.read_lease_ms != read_lease_ms
                 ):
-                    raise WrongReadMode(directory, stored_lease_ms=cluster.lease_ms, given_lease_ms=lease_ms)
+                    raise WrongReadMode(directory, stored_lease_ms=cluster.read_lease_ms, given_lease_ms=read_lease_ms)
                 mark = mark or create_high_water_file(data, meta)
                 verify_identity(meta.identity, mark)
                 rows = read_rows(connection, anchor=meta.anchor, path=data.database)
@@ -165,7 +165,7 @@ class SqliteAcceptorLog:
         """The start of the log, and one past its highest recorded slot."""
         return self._index.anchor.first_slot, self._index.slots.end
 
-    def append(self, write: Write) -> None:
+    def append(self, write: LogWrite) -> None:
         """Commit the records and advance the high-water mark. See `AcceptorLog.append` for errors."""
         index = self._index
         rows = build_rows(write.records, sequence=index.sequence, chain=index.chain)

@@ -26,8 +26,8 @@ from kvstore.paxos.membership import (
     ListMembers,
     MemberProgress,
     PromoteMember,
-    Reason,
     Refusal,
+    RefusalReason,
     RemoveMember,
     UpdateMember,
 )
@@ -142,24 +142,24 @@ def _decode_nack(wire: pb.Nack) -> Nack:
 def _encode_heartbeat(out: pb.Heartbeat, message: Heartbeat) -> None:
     _encode_ballot(out.ballot, message.ballot)
     out.decided_end = message.decided_end
-    out.read_round = message.read_round
+    out.heartbeat_number = message.heartbeat_number
     out.sent_at = message.sent_at
-    out.quorum_rto_s = message.quorum_rto_s
+    out.round_trip_timeout_s = message.round_trip_timeout_s
 
 
 def _decode_heartbeat(wire: pb.Heartbeat) -> Heartbeat:
     return Heartbeat(
         _decode_ballot(wire),
         _decode_slot(wire, "decided_end"),
-        wire.read_round,
+        wire.heartbeat_number,
         _decode_seconds(wire, "sent_at"),
-        _decode_seconds(wire, "quorum_rto_s"),
+        _decode_seconds(wire, "round_trip_timeout_s"),
     )
 
 
 def _encode_heartbeat_reply(out: pb.HeartbeatReply, message: HeartbeatReply) -> None:
     _encode_ballot(out.ballot, message.ballot)
-    out.read_round = message.read_round
+    out.heartbeat_number = message.heartbeat_number
     out.sent_at = message.sent_at
     out.decided_end = message.decided_end
     out.lease_s = message.lease_s
@@ -170,7 +170,7 @@ def _encode_heartbeat_reply(out: pb.HeartbeatReply, message: HeartbeatReply) -> 
 def _decode_heartbeat_reply(wire: pb.HeartbeatReply) -> HeartbeatReply:
     return HeartbeatReply(
         _decode_ballot(wire),
-        wire.read_round,
+        wire.heartbeat_number,
         _decode_seconds(wire, "sent_at"),
         _decode_slot(wire, "decided_end"),
         _decode_seconds(wire, "lease_s"),
@@ -204,45 +204,45 @@ def _decode_pre_vote_reply(wire: pb.PreVoteReply) -> PreVoteReply:
 
 def _encode_prepare(out: pb.Prepare, message: Prepare) -> None:
     _encode_ballot(out.ballot, message.ballot)
-    out.from_slot = message.from_slot
+    out.page_start = message.page_start
     if message.transferred_from is not None:
         _encode_ballot(out.transferred_from, message.transferred_from)
 
 
 def _decode_prepare(wire: pb.Prepare) -> Prepare:
     transferred_from = _decode_ballot(wire, "transferred_from") if wire.HasField("transferred_from") else None
-    return Prepare(_decode_ballot(wire), _decode_slot(wire, "from_slot"), transferred_from)
+    return Prepare(_decode_ballot(wire), _decode_slot(wire, "page_start"), transferred_from)
 
 
 def _encode_promise(out: pb.Promise, message: Promise) -> None:
     _encode_ballot(out.ballot, message.ballot)
-    out.from_slot = message.from_slot
+    out.page_start = message.page_start
     for entry in message.accepted:
         _encode_entry(out.accepted.add(), entry)
-    out.last_page = message.next_slot is None
-    out.next_slot = message.next_slot or 0
+    out.last_page = message.next_page_start is None
+    out.next_page_start = message.next_page_start or 0
     out.decided_end = message.decided_end
     out.first_slot = message.first_slot
 
 
 def _decode_promise(wire: pb.Promise) -> Promise:
-    from_slot = _decode_slot(wire, "from_slot")
-    next_slot = None if wire.last_page else _decode_slot(wire, "next_slot")
-    if next_slot is None and wire.next_slot:
-        raise MalformedMessage(f"last Promise page has next_slot {wire.next_slot}")
-    if next_slot is not None and next_slot <= from_slot:
-        raise MalformedMessage(f"Promise page from slot {from_slot} has next_slot {next_slot}")
+    page_start = _decode_slot(wire, "page_start")
+    next_page_start = None if wire.last_page else _decode_slot(wire, "next_page_start")
+    if next_page_start is None and wire.next_page_start:
+        raise MalformedMessage(f"last Promise page has next_page_start {wire.next_page_start}")
+    if next_page_start is not None and next_page_start <= page_start:
+        raise MalformedMessage(f"Promise page from slot {page_start} has next_page_start {next_page_start}")
     entries = tuple(AcceptedEntry(*_decode_entry(entry)) for entry in wire.accepted)
-    expected = int(from_slot)
+    expected = int(page_start)
     for entry in entries:
-        if entry.slot < expected or (next_slot is not None and entry.slot >= next_slot):
-            raise MalformedMessage(f"slot {entry.slot} is out of order in the page [{from_slot}, {next_slot})")
+        if entry.slot < expected or (next_page_start is not None and entry.slot >= next_page_start):
+            raise MalformedMessage(f"slot {entry.slot} is out of order in the page [{page_start}, {next_page_start})")
         expected = entry.slot + 1
     return Promise(
         ballot=_decode_ballot(wire),
-        from_slot=from_slot,
+        page_start=page_start,
         accepted=entries,
-        next_slot=next_slot,
+        next_page_start=next_page_start,
         decided_end=_decode_slot(wire, "decided_end"),
         first_slot=_decode_slot(wire, "first_slot"),
     )
@@ -260,11 +260,11 @@ def _decode_transfer(wire: pb.Transfer) -> Transfer:
 
 
 def _encode_catch_up(out: pb.CatchUp, message: CatchUp) -> None:
-    out.from_slot = message.from_slot
+    out.page_start = message.page_start
 
 
 def _decode_catch_up(wire: pb.CatchUp) -> CatchUp:
-    return CatchUp(_decode_slot(wire, "from_slot"))
+    return CatchUp(_decode_slot(wire, "page_start"))
 
 
 def _encode_decided(out: pb.Decided, message: Decided) -> None:
@@ -297,52 +297,52 @@ def _decode_snapshot_offer(wire: pb.SnapshotOffer) -> SnapshotOffer:
 
 
 def _encode_forward(out: pb.Forward, message: Forward) -> None:
-    out.number = message.number
+    out.message_id = message.message_id
     out.batch.CopyFrom(message.batch)
 
 
 def _decode_forward(wire: pb.Forward) -> Forward:
-    return Forward(wire.number, wire.batch)
+    return Forward(wire.message_id, wire.batch)
 
 
 def _encode_forward_rejected(out: pb.ForwardRejected, message: ForwardRejected) -> None:
-    out.number = message.number
+    out.message_id = message.message_id
 
 
 def _decode_forward_rejected(wire: pb.ForwardRejected) -> ForwardRejected:
-    return ForwardRejected(wire.number)
+    return ForwardRejected(wire.message_id)
 
 
 def _encode_read_index(out: pb.ReadIndex, message: ReadIndex) -> None:
-    out.request = message.request
+    out.message_id = message.message_id
 
 
 def _decode_read_index(wire: pb.ReadIndex) -> ReadIndex:
-    return ReadIndex(wire.request)
+    return ReadIndex(wire.message_id)
 
 
 def _encode_read_index_reply(out: pb.ReadIndexReply, message: ReadIndexReply) -> None:
-    out.request = message.request
+    out.message_id = message.message_id
     out.confirmed = message.confirmed
     out.index = message.index
 
 
 def _decode_read_index_reply(wire: pb.ReadIndexReply) -> ReadIndexReply:
-    return ReadIndexReply(wire.request, wire.confirmed, _decode_slot(wire, "index"))
+    return ReadIndexReply(wire.message_id, wire.confirmed, _decode_slot(wire, "index"))
 
 
 def _encode_lease_ttl(out: pb.LeaseTtl, message: LeaseTtl) -> None:
-    out.request = message.request
+    out.message_id = message.message_id
     out.renew = message.renew
     out.lease_ids.extend(message.lease_ids)
 
 
 def _decode_lease_ttl(wire: pb.LeaseTtl) -> LeaseTtl:
-    return LeaseTtl(wire.request, wire.renew, tuple(wire.lease_ids))
+    return LeaseTtl(wire.message_id, wire.renew, tuple(wire.lease_ids))
 
 
 def _encode_lease_ttl_reply(out: pb.LeaseTtlReply, message: LeaseTtlReply) -> None:
-    out.request = message.request
+    out.message_id = message.message_id
     out.lease_ids.extend(message.remaining_s)
     out.remaining_s.extend(message.remaining_s.values())
 
@@ -350,7 +350,7 @@ def _encode_lease_ttl_reply(out: pb.LeaseTtlReply, message: LeaseTtlReply) -> No
 def _decode_lease_ttl_reply(wire: pb.LeaseTtlReply) -> LeaseTtlReply:
     if len(wire.lease_ids) != len(wire.remaining_s):
         raise MalformedMessage(f"{len(wire.remaining_s)} TTLs for {len(wire.lease_ids)} leases")
-    return LeaseTtlReply(wire.request, dict(zip(wire.lease_ids, wire.remaining_s, strict=True)))
+    return LeaseTtlReply(wire.message_id, dict(zip(wire.lease_ids, wire.remaining_s, strict=True)))
 
 
 def _encode_state_digest(out: pb.StateDigest, message: StateDigest) -> None:
@@ -427,7 +427,9 @@ def refusal_to_wire(refusal: Refusal) -> pb.Refusal:
 
 def refusal_from_wire(wire: pb.Refusal) -> Refusal:
     """Convert a refusal from its protobuf form. A reason that only a newer release knows becomes `INVALID`."""
-    return Refusal(next((reason for reason in Reason if reason.value == wire.reason), Reason.INVALID), wire.message)
+    return Refusal(
+        next((reason for reason in RefusalReason if reason.value == wire.reason), RefusalReason.INVALID), wire.message
+    )
 
 
 # Fields
@@ -536,7 +538,7 @@ def configuration_from_wire(wire: pb.Configuration) -> Configuration:
         learners=tuple(NodeId(learner) for learner in learners),
         # Protobuf maps are unordered, but every replica must store the same bytes for a configuration.
         addresses={NodeId(node_id): wire.addresses[node_id] for node_id in sorted(wire.addresses)},
-        lease_ms=wire.lease_ms,
+        read_lease_ms=wire.read_lease_ms,
         storage_ids={NodeId(node_id): wire.storage_ids[node_id] for node_id in sorted(wire.storage_ids)},
         promoting=tuple(map(NodeId, wire.promoting)),
         leaving=tuple(map(NodeId, wire.leaving)),

@@ -68,7 +68,7 @@ class ThriftySender:
         if type(message) is Accepted:
             self._write_majority.on_reply(sender, (message.ballot, message.end), voters)
         elif type(message) is HeartbeatReply:
-            self._read_majority.on_reply(sender, (message.ballot, message.read_round), voters)
+            self._read_majority.on_reply(sender, (message.ballot, message.heartbeat_number), voters)
         elif type(message) in (Forward, ReadIndex):
             self._has_clients_until[sender] = now + CLIENTS_IDLE_S
 

@@ -29,7 +29,7 @@ class Noop(_message.Message):
     def __init__(self) -> None: ...
 
 class Configuration(_message.Message):
-    __slots__ = ("epoch", "voters", "learners", "addresses", "lease_ms", "storage_ids", "promoting", "leaving", "removed", "version", "change_ids")
+    __slots__ = ("epoch", "voters", "learners", "addresses", "read_lease_ms", "storage_ids", "promoting", "leaving", "removed", "version", "change_ids")
     class AddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -48,7 +48,7 @@ class Configuration(_message.Message):
     VOTERS_FIELD_NUMBER: _ClassVar[int]
     LEARNERS_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
-    LEASE_MS_FIELD_NUMBER: _ClassVar[int]
+    READ_LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     STORAGE_IDS_FIELD_NUMBER: _ClassVar[int]
     PROMOTING_FIELD_NUMBER: _ClassVar[int]
     LEAVING_FIELD_NUMBER: _ClassVar[int]
@@ -59,14 +59,14 @@ class Configuration(_message.Message):
     voters: _containers.RepeatedScalarFieldContainer[int]
     learners: _containers.RepeatedScalarFieldContainer[int]
     addresses: _containers.ScalarMap[int, str]
-    lease_ms: int
+    read_lease_ms: int
     storage_ids: _containers.ScalarMap[int, bytes]
     promoting: _containers.RepeatedScalarFieldContainer[int]
     leaving: _containers.RepeatedScalarFieldContainer[int]
     removed: _containers.RepeatedScalarFieldContainer[int]
     version: int
     change_ids: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, epoch: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, str]] = ..., lease_ms: _Optional[int] = ..., storage_ids: _Optional[_Mapping[int, bytes]] = ..., promoting: _Optional[_Iterable[int]] = ..., leaving: _Optional[_Iterable[int]] = ..., removed: _Optional[_Iterable[int]] = ..., version: _Optional[int] = ..., change_ids: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., addresses: _Optional[_Mapping[int, str]] = ..., read_lease_ms: _Optional[int] = ..., storage_ids: _Optional[_Mapping[int, bytes]] = ..., promoting: _Optional[_Iterable[int]] = ..., leaving: _Optional[_Iterable[int]] = ..., removed: _Optional[_Iterable[int]] = ..., version: _Optional[int] = ..., change_ids: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Value(_message.Message):
     __slots__ = ("noop", "payload", "configuration")
@@ -107,32 +107,32 @@ class PreVoteReply(_message.Message):
     def __init__(self, pre_vote_id: _Optional[int] = ..., has_live_leader: bool = ..., promised: _Optional[_Union[Ballot, _Mapping]] = ..., decided_end: _Optional[int] = ...) -> None: ...
 
 class Prepare(_message.Message):
-    __slots__ = ("ballot", "from_slot", "transferred_from")
+    __slots__ = ("ballot", "page_start", "transferred_from")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
-    FROM_SLOT_FIELD_NUMBER: _ClassVar[int]
+    PAGE_START_FIELD_NUMBER: _ClassVar[int]
     TRANSFERRED_FROM_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
-    from_slot: int
+    page_start: int
     transferred_from: Ballot
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., from_slot: _Optional[int] = ..., transferred_from: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., page_start: _Optional[int] = ..., transferred_from: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
 
 class Promise(_message.Message):
-    __slots__ = ("ballot", "from_slot", "accepted", "last_page", "next_slot", "decided_end", "first_slot")
+    __slots__ = ("ballot", "page_start", "accepted", "last_page", "next_page_start", "decided_end", "first_slot")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
-    FROM_SLOT_FIELD_NUMBER: _ClassVar[int]
+    PAGE_START_FIELD_NUMBER: _ClassVar[int]
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     LAST_PAGE_FIELD_NUMBER: _ClassVar[int]
-    NEXT_SLOT_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_START_FIELD_NUMBER: _ClassVar[int]
     DECIDED_END_FIELD_NUMBER: _ClassVar[int]
     FIRST_SLOT_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
-    from_slot: int
+    page_start: int
     accepted: _containers.RepeatedCompositeFieldContainer[AcceptedValue]
     last_page: bool
-    next_slot: int
+    next_page_start: int
     decided_end: int
     first_slot: int
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., from_slot: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[AcceptedValue, _Mapping]]] = ..., last_page: bool = ..., next_slot: _Optional[int] = ..., decided_end: _Optional[int] = ..., first_slot: _Optional[int] = ...) -> None: ...
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., page_start: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[AcceptedValue, _Mapping]]] = ..., last_page: bool = ..., next_page_start: _Optional[int] = ..., decided_end: _Optional[int] = ..., first_slot: _Optional[int] = ...) -> None: ...
 
 class Accept(_message.Message):
     __slots__ = ("ballot", "slot", "value", "decided_end")
@@ -163,42 +163,42 @@ class Nack(_message.Message):
     def __init__(self, promised: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("ballot", "decided_end", "read_round", "sent_at", "quorum_rto_s")
+    __slots__ = ("ballot", "decided_end", "heartbeat_number", "sent_at", "round_trip_timeout_s")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
     DECIDED_END_FIELD_NUMBER: _ClassVar[int]
-    READ_ROUND_FIELD_NUMBER: _ClassVar[int]
+    HEARTBEAT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     SENT_AT_FIELD_NUMBER: _ClassVar[int]
-    QUORUM_RTO_S_FIELD_NUMBER: _ClassVar[int]
+    ROUND_TRIP_TIMEOUT_S_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
     decided_end: int
-    read_round: int
+    heartbeat_number: int
     sent_at: float
-    quorum_rto_s: float
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., decided_end: _Optional[int] = ..., read_round: _Optional[int] = ..., sent_at: _Optional[float] = ..., quorum_rto_s: _Optional[float] = ...) -> None: ...
+    round_trip_timeout_s: float
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., decided_end: _Optional[int] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., round_trip_timeout_s: _Optional[float] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("ballot", "read_round", "sent_at", "decided_end", "lease_s", "durable_epoch", "version")
+    __slots__ = ("ballot", "heartbeat_number", "sent_at", "decided_end", "lease_s", "durable_epoch", "version")
     BALLOT_FIELD_NUMBER: _ClassVar[int]
-    READ_ROUND_FIELD_NUMBER: _ClassVar[int]
+    HEARTBEAT_NUMBER_FIELD_NUMBER: _ClassVar[int]
     SENT_AT_FIELD_NUMBER: _ClassVar[int]
     DECIDED_END_FIELD_NUMBER: _ClassVar[int]
     LEASE_S_FIELD_NUMBER: _ClassVar[int]
     DURABLE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     ballot: Ballot
-    read_round: int
+    heartbeat_number: int
     sent_at: float
     decided_end: int
     lease_s: float
     durable_epoch: int
     version: int
-    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., read_round: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., lease_s: _Optional[float] = ..., durable_epoch: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
+    def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., lease_s: _Optional[float] = ..., durable_epoch: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
 
 class CatchUp(_message.Message):
-    __slots__ = ("from_slot",)
-    FROM_SLOT_FIELD_NUMBER: _ClassVar[int]
-    from_slot: int
-    def __init__(self, from_slot: _Optional[int] = ...) -> None: ...
+    __slots__ = ("page_start",)
+    PAGE_START_FIELD_NUMBER: _ClassVar[int]
+    page_start: int
+    def __init__(self, page_start: _Optional[int] = ...) -> None: ...
 
 class DecidedValue(_message.Message):
     __slots__ = ("slot", "ballot", "value")
@@ -233,54 +233,54 @@ class Transfer(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
 
 class Forward(_message.Message):
-    __slots__ = ("number", "batch")
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("message_id", "batch")
+    MESSAGE_ID_FIELD_NUMBER: _ClassVar[int]
     BATCH_FIELD_NUMBER: _ClassVar[int]
-    number: int
+    message_id: int
     batch: _command_pb2.CommandBatch
-    def __init__(self, number: _Optional[int] = ..., batch: _Optional[_Union[_command_pb2.CommandBatch, _Mapping]] = ...) -> None: ...
+    def __init__(self, message_id: _Optional[int] = ..., batch: _Optional[_Union[_command_pb2.CommandBatch, _Mapping]] = ...) -> None: ...
 
 class ForwardRejected(_message.Message):
-    __slots__ = ("number",)
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
-    number: int
-    def __init__(self, number: _Optional[int] = ...) -> None: ...
+    __slots__ = ("message_id",)
+    MESSAGE_ID_FIELD_NUMBER: _ClassVar[int]
+    message_id: int
+    def __init__(self, message_id: _Optional[int] = ...) -> None: ...
 
 class ReadIndex(_message.Message):
-    __slots__ = ("request",)
-    REQUEST_FIELD_NUMBER: _ClassVar[int]
-    request: int
-    def __init__(self, request: _Optional[int] = ...) -> None: ...
+    __slots__ = ("message_id",)
+    MESSAGE_ID_FIELD_NUMBER: _ClassVar[int]
+    message_id: int
+    def __init__(self, message_id: _Optional[int] = ...) -> None: ...
 
 class ReadIndexReply(_message.Message):
-    __slots__ = ("request", "confirmed", "index")
-    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("message_id", "confirmed", "index")
+    MESSAGE_ID_FIELD_NUMBER: _ClassVar[int]
     CONFIRMED_FIELD_NUMBER: _ClassVar[int]
     INDEX_FIELD_NUMBER: _ClassVar[int]
-    request: int
+    message_id: int
     confirmed: bool
     index: int
-    def __init__(self, request: _Optional[int] = ..., confirmed: bool = ..., index: _Optional[int] = ...) -> None: ...
+    def __init__(self, message_id: _Optional[int] = ..., confirmed: bool = ..., index: _Optional[int] = ...) -> None: ...
 
 class LeaseTtl(_message.Message):
-    __slots__ = ("request", "renew", "lease_ids")
-    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("message_id", "renew", "lease_ids")
+    MESSAGE_ID_FIELD_NUMBER: _ClassVar[int]
     RENEW_FIELD_NUMBER: _ClassVar[int]
     LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
-    request: int
+    message_id: int
     renew: bool
     lease_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, request: _Optional[int] = ..., renew: bool = ..., lease_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, message_id: _Optional[int] = ..., renew: bool = ..., lease_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class LeaseTtlReply(_message.Message):
-    __slots__ = ("request", "lease_ids", "remaining_s")
-    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("message_id", "lease_ids", "remaining_s")
+    MESSAGE_ID_FIELD_NUMBER: _ClassVar[int]
     LEASE_IDS_FIELD_NUMBER: _ClassVar[int]
     REMAINING_S_FIELD_NUMBER: _ClassVar[int]
-    request: int
+    message_id: int
     lease_ids: _containers.RepeatedScalarFieldContainer[int]
     remaining_s: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, request: _Optional[int] = ..., lease_ids: _Optional[_Iterable[int]] = ..., remaining_s: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, message_id: _Optional[int] = ..., lease_ids: _Optional[_Iterable[int]] = ..., remaining_s: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class StateDigest(_message.Message):
     __slots__ = ("end", "digest", "version", "start_slot")

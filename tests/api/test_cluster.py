@@ -10,7 +10,7 @@ from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
 from kvstore.api.cluster import ClusterService
-from kvstore.paxos.membership import ChangeOutcome, Reason, Refusal
+from kvstore.paxos.membership import ChangeOutcome, Refusal, RefusalReason
 from tests.api.fake_replica import FakeReplica, members
 
 DETAILED = rpc.MemberListRequest(with_details=True)
@@ -43,7 +43,7 @@ async def test_unknown_member_is_not_found(member_id):
     assert (caught.value.code, caught.value.message) == (Code.NOT_FOUND, "etcdserver: member not found")
 
 
-@pytest.mark.parametrize("reason", Reason)
+@pytest.mark.parametrize("reason", RefusalReason)
 async def test_every_refusal_is_explained_on_request(reason):
     replica = FakeReplica()
     replica.change_members = AsyncMock(return_value=ChangeOutcome(replica.members, Refusal(reason, "because")))

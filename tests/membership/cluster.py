@@ -81,7 +81,7 @@ class Node:
 class Cluster:
     """Starts nodes 1 to `size`, with node 1 as the leader. `drop` selects messages to lose, by node numbers."""
 
-    def __init__(self, size: int = 3, *, lease_ms: int = 0) -> None:
+    def __init__(self, size: int = 3, *, read_lease_ms: int = 0) -> None:
         self.rng = Random(0)
         self.now = 0.0
         self.drop: Callable[[int, int, PeerMessage], bool] = lambda *_: False
@@ -93,7 +93,7 @@ class Cluster:
             storage_ids={node.number: node.log.identity.storage_id for node in self.nodes.values()},
             peers={node.number: f"node{node.number}:1" for node in self.nodes.values()},
             reconfig_delay_slots=8,
-            lease_ms=lease_ms,  # duration of the leader's read lease
+            read_lease_ms=read_lease_ms,  # duration of the leader's read lease
         )
         for node in self.nodes.values():
             node.log.store_cluster_info(initial_members)
@@ -226,11 +226,11 @@ class Cluster:
         match step:
             case steps.Send(messages):
                 self._network += [(node, envelope.to, envelope.message) for envelope in messages]
-            case steps.Commit(write):
+            case steps.AppendLog(write):
                 node.log.append(write)
                 node.replica.on_persisted(write.write_id, self.now)
             case steps.ReadLog(read):
-                page = node.replica.log_page(read, node.log.read_decided(read.start, read.end, bytes_max=1 << 20))
+                page = node.replica.catch_up_reply(read, node.log.read_decided(read.start, read.end, bytes_max=1 << 20))
                 self._network.append((node, page.to, page.message))
             case steps.Respond(responses):
                 node.outcomes |= {r.request_id: r.outcome for r in responses if isinstance(r, steps.MembershipResult)}

@@ -18,7 +18,7 @@ from kvstore.paxos.membership import (
     Change,
     ListMembers,
     PromoteMember,
-    Reason,
+    RefusalReason,
     RemoveMember,
     UpdateMember,
 )
@@ -68,7 +68,7 @@ def test_member_that_never_starts_does_not_count_towards_the_quorum() -> None:
     cluster.change(AddMember("typo:1"))
     cluster.run(3.0)
     assert isinstance(cluster.put(), PutResponse)
-    assert cluster.change(PromoteMember(2)).refusal.reason is Reason.LEARNER_NOT_READY
+    assert cluster.change(PromoteMember(2)).refusal.reason is RefusalReason.LEARNER_NOT_READY
     assert cluster.change(RemoveMember(2)).configuration.members == (1,)
 
 
@@ -84,18 +84,18 @@ def test_cluster_assigns_numbers_that_were_never_used() -> None:
 @pytest.mark.parametrize(
     ("size", "change", "reason"),
     [
-        (3, AddMember("new:1", number=2), Reason.ID_EXISTS),
-        (3, AddMember("node2:1"), Reason.ADDRESS_EXISTS),
-        (3, AddMember(""), Reason.INVALID),
-        (3, AddMember("new:1", number=2**40), Reason.INVALID),
-        (3, UpdateMember(1, "node2:1"), Reason.ADDRESS_EXISTS),
-        (3, UpdateMember(9, "new:1"), Reason.NOT_FOUND),
-        (3, RemoveMember(2**64 - 1), Reason.NOT_FOUND),
-        (3, PromoteMember(2), Reason.NOT_LEARNER),
-        (1, RemoveMember(1), Reason.LAST_VOTER),
+        (3, AddMember("new:1", number=2), RefusalReason.ID_EXISTS),
+        (3, AddMember("node2:1"), RefusalReason.ADDRESS_EXISTS),
+        (3, AddMember(""), RefusalReason.INVALID),
+        (3, AddMember("new:1", number=2**40), RefusalReason.INVALID),
+        (3, UpdateMember(1, "node2:1"), RefusalReason.ADDRESS_EXISTS),
+        (3, UpdateMember(9, "new:1"), RefusalReason.NOT_FOUND),
+        (3, RemoveMember(2**64 - 1), RefusalReason.NOT_FOUND),
+        (3, PromoteMember(2), RefusalReason.NOT_LEARNER),
+        (1, RemoveMember(1), RefusalReason.LAST_VOTER),
     ],
 )
-def test_invalid_change_is_refused(size: int, change: Change, reason: Reason) -> None:
+def test_invalid_change_is_refused(size: int, change: Change, reason: RefusalReason) -> None:
     cluster = Cluster(size)
     assert cluster.change(change, via=size).refusal.reason is reason
     cluster.run(0.5)
@@ -105,7 +105,7 @@ def test_invalid_change_is_refused(size: int, change: Change, reason: Reason) ->
 def test_change_that_relies_on_a_node_stopped_just_before_is_refused() -> None:
     cluster = Cluster()
     cluster.stop(3)
-    assert cluster.change(RemoveMember(2)).refusal.reason is Reason.NO_QUORUM
+    assert cluster.change(RemoveMember(2)).refusal.reason is RefusalReason.NO_QUORUM
     assert cluster.change(RemoveMember(3)).refusal is None
 
 
@@ -113,7 +113,7 @@ def test_second_change_in_flight_is_refused() -> None:
     cluster = Cluster()
     cluster.drop = is_padding
     cluster[1].replica.membership.request(AddMember("first:1"))
-    assert cluster.change(AddMember("second:1"), via=2).refusal.reason is Reason.IN_PROGRESS
+    assert cluster.change(AddMember("second:1"), via=2).refusal.reason is RefusalReason.IN_PROGRESS
 
 
 def test_lagging_learner_is_listed_as_such_and_not_promoted() -> None:
@@ -123,7 +123,7 @@ def test_lagging_learner_is_listed_as_such_and_not_promoted() -> None:
     cluster.drop = lambda _sender, to, message: to == 4 and isinstance(message, Accept | Decided)
     for _ in range(PROMOTION_LAG_SLOTS_MAX + 1):
         cluster.put()
-    assert cluster.change(PromoteMember(4)).refusal.reason is Reason.LEARNER_NOT_READY
+    assert cluster.change(PromoteMember(4)).refusal.reason is RefusalReason.LEARNER_NOT_READY
     progress = cluster.change(ListMembers(), via=2).progress
     assert [member.is_reachable for member in progress] == [True, True, False, True]
     assert [member.lag_slots > 0 for member in progress] == [False, False, True, True]

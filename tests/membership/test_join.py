@@ -13,7 +13,7 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.bootstrap import SnapshotNeeded
 from kvstore.membership.join import Joiner, JoinFailed, join_reply, must_rejoin, parse_join, refresh_membership
-from kvstore.paxos.membership import AddMember, Reason, Refusal, RemoveMember, UpdateMember
+from kvstore.paxos.membership import AddMember, Refusal, RefusalReason, RemoveMember, UpdateMember
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from tests.membership.cluster import Cluster, Node
 
@@ -24,7 +24,7 @@ def reset_log(cluster: Cluster, node: Node) -> Node:
     return node
 
 
-def assert_refused(cluster: Cluster, node: Node, reason: Reason, **options: object) -> str:
+def assert_refused(cluster: Cluster, node: Node, reason: RefusalReason, **options: object) -> str:
     epoch = cluster.leader().configuration.epoch
     with pytest.raises(JoinFailed) as caught:
         cluster.admit(node, **options)
@@ -32,9 +32,9 @@ def assert_refused(cluster: Cluster, node: Node, reason: Reason, **options: obje
     return str(caught.value)
 
 
-@pytest.mark.parametrize("lease_ms", [0, 500])
-def test_data_and_settings_outlive_the_initial_member(lease_ms: int) -> None:
-    cluster = Cluster(1, lease_ms=lease_ms)
+@pytest.mark.parametrize("read_lease_ms", [0, 500])
+def test_data_and_settings_outlive_the_initial_member(read_lease_ms: int) -> None:
+    cluster = Cluster(1, read_lease_ms=read_lease_ms)
     cluster.put()
     cluster.join(2)
     cluster.join(3)
@@ -44,14 +44,14 @@ def test_data_and_settings_outlive_the_initial_member(lease_ms: int) -> None:
     assert node.store.get(b"key")[0] == b"value"
     assert node.store.state_hash == cluster[2].store.state_hash
     # Both are fixed at bootstrap: the read lease, and the log positions after which a membership change takes effect.
-    assert (node.configuration.lease_ms, node.log.cluster_info.reconfig_delay_slots) == (
-        lease_ms,
+    assert (node.configuration.read_lease_ms, node.log.cluster_info.reconfig_delay_slots) == (
+        read_lease_ms,
         cluster[1].log.cluster_info.reconfig_delay_slots,
     )
 
 
 def test_promotion_does_not_stall_writes_for_a_read_lease() -> None:
-    cluster = Cluster(1, lease_ms=900)
+    cluster = Cluster(1, read_lease_ms=900)
     cluster.admit(Node(2, cluster.rng))
     cluster.start(cluster[2])
     cluster.run_until(lambda: cluster.voters() == [1, 2])
@@ -87,7 +87,7 @@ def test_join_is_repeatable_until_the_node_has_voted() -> None:
     cluster.start(retry)
     cluster.run_until(lambda: cluster.voters() == [1, 2, 3])
     cluster.stop(3)
-    assert_refused(cluster, old_copy, Reason.ID_EXISTS, replace=True)
+    assert_refused(cluster, old_copy, RefusalReason.ID_EXISTS, replace=True)
 
 
 def test_replacement_is_a_new_acceptor_and_the_old_disk_is_rejected() -> None:
@@ -102,14 +102,14 @@ def test_replacement_is_a_new_acceptor_and_the_old_disk_is_rejected() -> None:
     cluster.run_until(lambda: old.exit_reason)
     assert "replaced" in old.exit_reason
     cluster.stop(3)
-    message = assert_refused(cluster, reset_log(cluster, old), Reason.NOT_FOUND, replace=True)
+    message = assert_refused(cluster, reset_log(cluster, old), RefusalReason.NOT_FOUND, replace=True)
     assert "node 3 was replaced" in message
     assert "--replace" not in message
 
 
 def test_waiting_joiner_skips_members_that_never_started() -> None:
     cluster = Cluster(2)
-    busy = replace(cluster.change(AddMember("unstarted:1")), refusal=Refusal(Reason.IN_PROGRESS, "busy"))
+    busy = replace(cluster.change(AddMember("unstarted:1")), refusal=Refusal(RefusalReason.IN_PROGRESS, "busy"))
     joiner = Joiner(Node(4, cluster.rng).log, address="node4:1", seeds=["node1:1"])
     assert not joiner.on_reply(join_reply(cluster[1].log.cluster_info, busy))
     assert {joiner.next_address() for _ in range(3)} == {"node1:1", "node2:1"}
@@ -127,14 +127,14 @@ def test_reused_number_gets_a_new_acceptor_id() -> None:
 @pytest.mark.parametrize(
     ("number", "options", "reason"),
     [
-        (3, {}, Reason.ID_EXISTS),
-        (3, {"replace": True}, Reason.STILL_ALIVE),
-        (1, {"replace": True}, Reason.STILL_ALIVE),
-        (4, {"replace": True}, Reason.NOT_FOUND),
-        (4, {"has_data": True}, Reason.WRONG_CLUSTER),
+        (3, {}, RefusalReason.ID_EXISTS),
+        (3, {"replace": True}, RefusalReason.STILL_ALIVE),
+        (1, {"replace": True}, RefusalReason.STILL_ALIVE),
+        (4, {"replace": True}, RefusalReason.NOT_FOUND),
+        (4, {"has_data": True}, RefusalReason.WRONG_CLUSTER),
     ],
 )
-def test_invalid_join_is_refused(number: int, options: dict[str, bool], reason: Reason) -> None:
+def test_invalid_join_is_refused(number: int, options: dict[str, bool], reason: RefusalReason) -> None:
     cluster = Cluster()
     assert_refused(cluster, Node(number, cluster.rng), reason, **options)
 
@@ -158,7 +158,7 @@ def test_reset_does_not_bring_back_a_removed_node() -> None:
     cluster = Cluster()
     node = cluster.stop(3)
     cluster.change(RemoveMember(3))
-    assert_refused(cluster, reset_log(cluster, node), Reason.NOT_FOUND)
+    assert_refused(cluster, reset_log(cluster, node), RefusalReason.NOT_FOUND)
 
 
 def test_directory_of_another_cluster_is_refused() -> None:
@@ -167,7 +167,7 @@ def test_directory_of_another_cluster_is_refused() -> None:
     with pytest.raises(JoinFailed, match="another cluster"):
         refresh_membership(cluster[3].log, parse_join(pb.JoinRequest(), other))
     joiner = Joiner(reset_log(cluster, cluster.stop(3)).log, address="node3:1")
-    assert parse_join(joiner.request, other).refusal.reason == Reason.WRONG_CLUSTER.value
+    assert parse_join(joiner.request, other).refusal.reason == RefusalReason.WRONG_CLUSTER.value
 
 
 def test_lagging_node_follows_a_leader_that_it_has_never_heard_of() -> None:

@@ -51,7 +51,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "omits the decided end from a promise",
-        Edit(Follower.on_prepare, "decided_end=self._learner.decided_end", "decided_end=message.from_slot"),
+        Edit(Follower.on_prepare, "decided_end=self._learner.decided_end", "decided_end=message.page_start"),
         test="tests/paxos/test_catch_up.py::test_lagging_leader_learns_the_slots_that_a_promise_reports_as_decided",
     ),
     Mutant(
@@ -71,13 +71,17 @@ MUTANTS: Final = (
     ),
     Mutant(
         "counts a promise before its last page",
-        Edit(PhaseOne.receive, "if promise.next_slot is not None:", "if False:"),
+        Edit(PhaseOne.receive, "if promise.next_page_start is not None:", "if False:"),
         test="tests/paxos/test_leader.py::test_promise_counts_after_last_page",
     ),
     Mutant(
         "treats slots decided elsewhere as empty",
-        Edit(PhaseOne.receive, "max(self.start_slot, promise.decided_end, promise.first_slot)", "self.start_slot"),
-        test="tests/paxos/test_leader.py::test_start_slot_skips_decided_slots",
+        Edit(
+            PhaseOne.receive,
+            "max(self.reported_decided_end, promise.decided_end, promise.first_slot)",
+            "self.reported_decided_end",
+        ),
+        test="tests/paxos/test_leader.py::test_phase_1_skips_slots_that_a_promise_reports_as_decided",
     ),
     Mutant(
         "ends phase 1 one promise short of a majority",
@@ -102,7 +106,7 @@ MUTANTS: Final = (
         Edit(
             LeaderState.next_recovered_value,
             "entry = self.phase_one.adopted.get(self.next_slot)",
-            "while self.next_slot < self.phase_one.end_slot and self.next_slot not in self.phase_one.adopted:\n"
+            "while self.next_slot < self.phase_one.recovered_end and self.next_slot not in self.phase_one.adopted:\n"
             "        self._next_slot = Slot(self.next_slot + 1)\n"
             "    entry = self.phase_one.adopted.get(self.next_slot)",
         ),
@@ -155,7 +159,7 @@ MUTANTS: Final = (
     Mutant(
         "proposes beyond the in-flight window",
         Edit(
-            Proposer.window_free,
+            Proposer.proposal_capacity,
             "self._learner.decided_end + self._config.inflight_slots_max",
             "leader_state.next_slot + 1",
         ),
@@ -242,17 +246,19 @@ MUTANTS: Final = (
     Mutant(
         "confirms a read one acknowledgement short of a majority",
         Edit(
-            ConfigurationSchedule.quorum_floor, "configuration.quorum_size - 1", "max(0, configuration.quorum_size - 2)"
+            ConfigurationSchedule.reached_by_quorum,
+            "configuration.quorum_size - 1",
+            "max(0, configuration.quorum_size - 2)",
         ),
     ),
     Mutant(
         "confirms a read with an earlier heartbeat round",
-        Edit(LeaderState.add_read, "self.read_round + 1", "self.read_round"),
+        Edit(LeaderState.add_read, "self.heartbeat_number + 1", "self.heartbeat_number"),
     ),
     Mutant(
         "serves reads before the slots recovered in phase 1 are decided",
-        Edit(LeaderState.take_confirmed_reads, "decided_end < self.phase_one.end_slot or ", ""),
-        Edit(LeaderState.take_confirmed_reads, "max(self.phase_one.end_slot, ", "(0 or "),
+        Edit(LeaderState.take_confirmed_reads, "decided_end < self.phase_one.recovered_end or ", ""),
+        Edit(LeaderState.take_confirmed_reads, "max(self.phase_one.recovered_end, ", "(0 or "),
         test="tests/paxos/test_reads.py::test_read_waits_for_recovered_slots",
     ),
     Mutant(

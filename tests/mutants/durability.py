@@ -64,8 +64,8 @@ MUTANTS: Final = (
         "treats a write as durable when it starts",
         Edit(
             Replica.run_iteration,
-            "yield Commit(write)",
-            "self._paxos.on_persisted(write.write_id, now)\n                yield Commit(write)",
+            "yield AppendLog(write)",
+            "self._paxos.on_persisted(write.write_id, now)\n                yield AppendLog(write)",
         ),
     ),
     Mutant(

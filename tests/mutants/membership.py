@@ -52,7 +52,7 @@ MUTANTS: Final = (
         Edit(LeaderState.record_votes, "self._configurations.at(slot)", "self._configurations.newest.configuration"),
     ),
     Mutant("does not extend phase 1 to new voters", Edit(Proposer.on_decided, "phase_one.resend_at = now", "pass")),
-    Mutant("does not pad the log after a change", Edit(Proposer.needs_padding, "self.window_free > 0", "False")),
+    Mutant("does not pad the log after a change", Edit(Proposer.needs_padding, "self.proposal_capacity > 0", "False")),
     Mutant(
         "acknowledges a change before it is in effect",
         Edit(Coordinator._serve, "self._is_settled(current, progress) and ", ""),
@@ -63,8 +63,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reports a configuration as durable without a checkpoint",
-        Edit(Applier.checkpoint_configuration, "self._store.checkpoint()", "pass"),
-        Edit(Applier.checkpoint_configuration, "self._store.durable_end >= self.checkpoint_slot", "True"),
+        Edit(Applier.sync_configuration, "self._store.checkpoint()", "pass"),
+        Edit(Applier.sync_configuration, "self._store.durable_end >= self.unsynced_configuration_slot", "True"),
     ),
     Mutant("promotes a learner that has not caught up", Edit(_check_health, "if voter in current.voters:", "if True:")),
     Mutant(

@@ -10,7 +10,7 @@ from typing import Final
 from kvstore.paxos.follower import Follower
 from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.proposer import Proposer
-from kvstore.paxos.read_lease import LeaseGrants
+from kvstore.paxos.read_lease import ReadLeaseGrants
 from tests.mutants.mutant import Edit, Mutant
 
 MUTANTS: Final = (
@@ -23,8 +23,8 @@ MUTANTS: Final = (
         "promises a higher ballot during a read lease grant",
         Edit(
             Follower.on_prepare,
-            "if self._lease_grants.blocks_candidate(",
-            "if sender == self._node_id and self._lease_grants.blocks_candidate(",
+            "if self._read_leases.blocks_candidate(",
+            "if sender == self._node_id and self._read_leases.blocks_candidate(",
         ),
         test="tests/paxos/test_read_lease.py::test_bounded_clock_drift_is_safe",
     ),
@@ -32,22 +32,22 @@ MUTANTS: Final = (
         "campaigns during its own read lease grant",
         Edit(
             Follower._campaign,
-            "if self._lease_grants.blocks_candidate(",
-            "if False and self._lease_grants.blocks_candidate(",
+            "if self._read_leases.blocks_candidate(",
+            "if False and self._read_leases.blocks_candidate(",
         ),
         Edit(
             Follower.on_prepare,
-            "if self._lease_grants.blocks_candidate(",
-            "if sender != self._node_id and self._lease_grants.blocks_candidate(",
+            "if self._read_leases.blocks_candidate(",
+            "if sender != self._node_id and self._read_leases.blocks_candidate(",
         ),
         test="tests/paxos/test_read_lease.py::test_election_waits_for_lease_expiry",
     ),
     Mutant(
         "forgets read lease grants on restart",
         Edit(
-            LeaseGrants.__init__,
-            "self._restart_hold_until = restart_hold_until",
-            'self._restart_hold_until = float("-inf")',
+            ReadLeaseGrants.__init__,
+            "self._forgotten_grants_until = forgotten_grants_until",
+            'self._forgotten_grants_until = float("-inf")',
         ),
         test="tests/paxos/test_read_lease.py::test_restarted_acceptor_waits_one_lease",
     ),
@@ -60,7 +60,7 @@ MUTANTS: Final = (
         "serves lease reads with a single grant",
         Edit(
             LeaderState.holds_lease,
-            "self._configurations.quorum_floor(decided_end, expiries)",
+            "self._configurations.reached_by_quorum(decided_end, expiries)",
             'max(self._lease_expiries.values(), default=float("-inf"))',
         ),
         test="tests/paxos/test_read_lease.py::test_lease_needs_quorum_of_grants",

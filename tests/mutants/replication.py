@@ -57,7 +57,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "delays renewals while a slot is suspended",
-        Edit(LeaseManager.send_replies, "self._awaiting_read and self._applier.is_behind", "False"),
+        Edit(LeaseManager.send_replies, "self._awaiting_read and self._applier.has_backlog", "False"),
         test="tests/replica/test_applier.py::test_long_apply_causes_no_election_and_delays_no_renewal",
     ),
     Mutant(
@@ -72,7 +72,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "proposes expiries while a slot is suspended",
-        Edit(LeaseManager.next_due, "self._applier.is_behind", "False"),
+        Edit(LeaseManager.next_due, "self._applier.has_backlog", "False"),
         test="tests/replica/test_applier.py::test_lease_granted_in_a_long_slot_still_expires",
     ),
     # Sessions
@@ -191,7 +191,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "drops the entry that overflows a batch",
-        Edit(RequestQueue.take, "self._items.appendleft(item)", "self.requests -= item.requests"),
+        Edit(RequestQueue.take, "self._items.appendleft(item)", "self.request_count -= item.request_count"),
         test="tests/replica/test_writes.py::test_batch_entry_limit",
     ),
     Mutant(
@@ -255,8 +255,8 @@ MUTANTS: Final = (
         "serves ReadIndex as a follower",
         Edit(
             Router._dispatch_reads,
-            "ReadIndexReply(reader.request, confirmed=False, index=Slot(0))",
-            "ReadIndexReply(reader.request, confirmed=True, index=self._paxos.status().decided_end)",
+            "ReadIndexReply(reader.message_id, confirmed=False, index=Slot(0))",
+            "ReadIndexReply(reader.message_id, confirmed=True, index=self._paxos.status().decided_end)",
         ),
         test="tests/replica/test_linearizable_reads.py::test_non_leader_rejects_read_index_and_sender_backs_off",
     ),

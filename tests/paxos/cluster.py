@@ -15,7 +15,7 @@ from random import Random
 from typing import TypeVar
 
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import AcceptRecord, DurableState, EffectiveConfiguration, Write
+from kvstore.paxos.durability import AcceptRecord, EffectiveConfiguration, LogWrite, RecoveredState
 from kvstore.paxos.effects import Effects, LogRead, Role
 from kvstore.paxos.messages import Decided, Message, SnapshotOffer
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, ProposalId, ReadId, Slot, Value, WriteId
@@ -45,7 +45,7 @@ class Node:
     disk: MemoryDisk = field(default_factory=MemoryDisk)
     checkpoint_end: Slot = Slot(0)
     log: MemoryAcceptorLog = field(init=False)
-    pending: deque[Write] = field(default_factory=deque)
+    pending: deque[LogWrite] = field(default_factory=deque)
     paxos: Paxos | None = None
     applied_end: Slot = Slot(0)
     reads_ready: dict[ReadId, Slot] = field(default_factory=dict)
@@ -69,7 +69,7 @@ class Cluster:
     """Paxos cores with in-memory logs. Messages wait in `network` until the test delivers them.
 
     `spare` nodes run outside the initial configuration, `clock_rates` makes clocks run fast or slow, and `settings` go
-    to every node's `PaxosConfig`. `lease_ms` is the duration of the leader's read lease, or 0 for none.
+    to every node's `PaxosConfig`. `read_lease_ms` is the duration of the leader's read lease, or 0 for none.
     """
 
     def __init__(
@@ -79,12 +79,15 @@ class Cluster:
         learners: Iterable[int] = (),
         spare: Iterable[int] = (),
         seed: int = 0,
-        lease_ms: int = 0,
+        read_lease_ms: int = 0,
         clock_rates: Mapping[int, float] | None = None,
         **settings: float,
     ) -> None:
         self.initial_configuration = Configuration(
-            epoch=1, voters=tuple(map(NodeId, voters)), learners=tuple(map(NodeId, learners)), lease_ms=lease_ms
+            epoch=1,
+            voters=tuple(map(NodeId, voters)),
+            learners=tuple(map(NodeId, learners)),
+            read_lease_ms=read_lease_ms,
         )
         self.nodes: dict[NodeId, Node] = {}
         self.rng = Random(seed)
@@ -147,7 +150,7 @@ class Cluster:
         node.log = MemoryAcceptorLog.open(node.disk, node_id=node_id, rng=Random(node_id))
         end = node.applied_end = node.checkpoint_end
         recovered = node.log.recover(from_slot=end)
-        state = DurableState(
+        state = RecoveredState(
             configurations=self._stored_configurations(node),
             promised=recovered.promised,
             accepted=recovered.accepted,

@@ -10,7 +10,7 @@ from random import Random
 from typing import TypeVar
 
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import AcceptedValue, DurableState, EffectiveConfiguration
+from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration, RecoveredState
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.messages import (
     Accepted,
@@ -55,8 +55,10 @@ def decided(number: int, in_ballot: tuple[int, int], text: str) -> DecidedEntry:
 
 
 def empty_promise(in_ballot: Ballot) -> Promise:
-    """Return the promise of a node with an empty log. Promises are paged; `next_slot=None` marks the last page."""
-    return Promise(in_ballot, from_slot=Slot(0), accepted=(), next_slot=None, decided_end=Slot(0), first_slot=Slot(0))
+    """Return the promise of a node with an empty log."""
+    return Promise(
+        in_ballot, page_start=Slot(0), accepted=(), next_page_start=None, decided_end=Slot(0), first_slot=Slot(0)
+    )
 
 
 def config_of(*voters: int, epoch: int = 1, learners: tuple[int, ...] = ()) -> Configuration:
@@ -82,7 +84,7 @@ class Harness:
         self.peers = tuple(NodeId(v) for v in voters if v != node_id)
         self.core = Paxos(
             PaxosConfig(node_id=NodeId(node_id), **settings),  # type: ignore[arg-type]
-            DurableState(
+            RecoveredState(
                 configurations=schedule or (EffectiveConfiguration(Slot(0), config_of(*voters)),),
                 promised=promised,
                 accepted={Slot(s): stored for s, stored in (accepted or {}).items()},
@@ -149,9 +151,9 @@ class Harness:
                 peer,
                 Promise(
                     campaign_ballot,
-                    from_slot=start,
+                    page_start=start,
                     accepted=(),
-                    next_slot=None,
+                    next_page_start=None,
                     decided_end=Slot(decided_end),
                     first_slot=Slot(0),
                 ),
@@ -160,7 +162,7 @@ class Harness:
 
     def ack_heartbeat(self, sender: int, heartbeat: Heartbeat, *, decided_end: int = 0) -> Effects:
         return self.receive(
-            sender, HeartbeatReply(heartbeat.ballot, heartbeat.read_round, heartbeat.sent_at, Slot(decided_end))
+            sender, HeartbeatReply(heartbeat.ballot, heartbeat.heartbeat_number, heartbeat.sent_at, Slot(decided_end))
         )
 
     def receive_vote(self, sender: int, in_ballot: Ballot, start: int, end: int | None = None) -> Effects:

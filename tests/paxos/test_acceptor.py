@@ -165,6 +165,6 @@ def test_oversized_entry_gets_its_own_page() -> None:
     harness = AcceptorHarness(ballot(1, 1))
     for number in range(2):
         harness.acceptor.accept(ballot(1, 1), slot(number), payload("x" * 100))
-    entries, next_slot = harness.acceptor.read_page(slot(0), entries_max=10, bytes_max=1)
+    entries, next_page_start = harness.acceptor.read_page(slot(0), entries_max=10, bytes_max=1)
     assert [entry.slot for entry in entries] == [0]
-    assert next_slot == 1
+    assert next_page_start == 1

@@ -2,9 +2,9 @@
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
 ballot is (round, node id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
-applied. `read_round` numbers a leader's heartbeats. A value is *chosen* once a quorum has accepted it, and *decided* at
-a node that knows this. In a `Promise`, `next_slot=None` means that no further part follows, and `first_slot` is the
-oldest slot in the sender's log.
+applied. `heartbeat_number` numbers a leader's heartbeats. A value is *chosen* once a quorum has accepted it, and
+*decided* at a node that knows this. In a `Promise`, `next_page_start=None` means that no further part follows, and
+`first_slot` is the oldest slot in the sender's log.
 """
 
 import pytest
@@ -61,7 +61,12 @@ def test_slots_learned_during_campaign_are_not_proposed() -> None:
     effects = candidate.receive(
         2,
         Promise(
-            own_ballot, from_slot=slot(0), accepted=reported, next_slot=None, decided_end=slot(0), first_slot=slot(0)
+            own_ballot,
+            page_start=slot(0),
+            accepted=reported,
+            next_page_start=None,
+            decided_end=slot(0),
+            first_slot=slot(0),
         ),
     )
     assert candidate.core.status().role is Role.LEADER
@@ -98,7 +103,8 @@ def test_decision_waits_until_losing_vote_is_overwritten_on_disk() -> None:
     via_heartbeat = Harness(2, promised=ballot(1, 3), accepted=old)
     via_heartbeat.receive(1, Accept(ballot(2, 1), slot(0), payload("new"), decided_end=slot(0)))
     assert (
-        via_heartbeat.receive(1, Heartbeat(ballot(2, 1), decided_end=slot(1), read_round=1, sent_at=0.0)).decided == ()
+        via_heartbeat.receive(1, Heartbeat(ballot(2, 1), decided_end=slot(1), heartbeat_number=1, sent_at=0.0)).decided
+        == ()
     )
     assert [d.value for d in via_heartbeat.sync().decided] == [payload("new")]
 
@@ -108,7 +114,12 @@ def test_decision_waits_until_losing_vote_is_overwritten_on_disk() -> None:
     via_quorum.receive(
         2,
         Promise(
-            own_ballot, from_slot=slot(0), accepted=reported, next_slot=None, decided_end=slot(0), first_slot=slot(0)
+            own_ballot,
+            page_start=slot(0),
+            accepted=reported,
+            next_page_start=None,
+            decided_end=slot(0),
+            first_slot=slot(0),
         ),
     )
     via_quorum.receive_vote(2, own_ballot, start=slot(0))

@@ -5,7 +5,7 @@ A ballot is (round, node id). `accepted(start, end)` votes for the slots [start,
 
 import pytest
 
-from kvstore.paxos.durability import AcceptRecord, DurabilityBarrier, PromiseRecord, Write
+from kvstore.paxos.durability import AcceptRecord, DurabilityBarrier, LogWrite, PromiseRecord
 from kvstore.paxos.messages import Accepted, Envelope, Message, Prepare
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, WriteId
 from tests.paxos.harness import ballot, node, payload, slot
@@ -30,7 +30,7 @@ def record(barrier: DurabilityBarrier, number: int = 0) -> None:
     barrier.record(AcceptRecord(slot(number), BALLOT, payload(str(number))))
 
 
-def take(barrier: DurabilityBarrier) -> Write:
+def take(barrier: DurabilityBarrier) -> LogWrite:
     write = barrier.take_write()
     assert write is not None
     return write
@@ -45,7 +45,7 @@ def test_message_waits_for_its_write(barrier: DurabilityBarrier) -> None:
     record(barrier)
     assert barrier.send_when_durable(accepted(0)) is None
     write = take(barrier)
-    assert write == Write(WriteId(1), (AcceptRecord(slot(0), BALLOT, payload("0")),))
+    assert write == LogWrite(WriteId(1), (AcceptRecord(slot(0), BALLOT, payload("0")),))
     assert barrier.take_write() is None
     assert barrier.send_when_durable(accepted(9)) is None, "the write is taken but not durable"
     assert barrier.on_persisted(write.write_id) == [accepted(0), accepted(9)]

@@ -1,9 +1,9 @@
 """Leader election: failover, pre-vote, campaigns, stepping down and the election timer.
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
-ballot is (round, node id). `decided_end` is the first undecided slot (log position). `read_round` numbers a leader's
-heartbeats. A promise is sent in pages: `next_slot` is where the next page starts, and `first_slot` is the start of the
-sender's log. `Harness.tick` advances the clock, by default to the next timer.
+ballot is (round, node id). `decided_end` is the first undecided slot (log position). `heartbeat_number` numbers a
+leader's heartbeats. A promise is sent in pages: `next_page_start` is where the next page starts, and `first_slot` is
+the start of the sender's log. `Harness.tick` advances the clock, by default to the next timer.
 """
 
 from random import Random
@@ -91,7 +91,7 @@ def test_one_lost_connection_does_not_depose_leader() -> None:
 
 def test_only_leader_disconnect_shortens_timer() -> None:
     follower = Harness(2)
-    follower.receive(1, Heartbeat(ballot(1, 1), decided_end=slot(0), read_round=1, sent_at=0.0))
+    follower.receive(1, Heartbeat(ballot(1, 1), decided_end=slot(0), heartbeat_number=1, sent_at=0.0))
     before = follower.core.next_deadline()
     follower.core.on_link_lost(node(3), 0.0)
     assert follower.core.next_deadline() == before
@@ -130,7 +130,7 @@ def test_pre_vote_reply_needs_no_write() -> None:
         ),
     )
     assert effects.write is None
-    follower.receive(1, Heartbeat(ballot(3, 1), decided_end=slot(4), read_round=1, sent_at=0.0))
+    follower.receive(1, Heartbeat(ballot(3, 1), decided_end=slot(4), heartbeat_number=1, sent_at=0.0))
     assert follower.receive(3, PreVote(pre_vote_id=8)).messages == (
         Envelope(
             node(3), PreVoteReply(pre_vote_id=8, has_live_leader=True, promised=ballot(3, 1), decided_end=slot(4))
@@ -200,7 +200,9 @@ def test_stale_nack_is_ignored() -> None:
 
 def test_failed_candidate_delays_election_by_at_most_two_adaptive_timeouts() -> None:
     voter = Harness(2)
-    voter.receive(1, Heartbeat(ballot(3, 1), decided_end=slot(0), read_round=1, sent_at=0.0, quorum_rto_s=5.0))
+    voter.receive(
+        1, Heartbeat(ballot(3, 1), decided_end=slot(0), heartbeat_number=1, sent_at=0.0, round_trip_timeout_s=5.0)
+    )
     voter.receive(3, Prepare(ballot(4, 3), slot(0)))
     (promise,) = voter.sync().messages
     assert isinstance(promise.message, Promise)
@@ -222,23 +224,25 @@ def test_new_leader_sends_heartbeat_immediately() -> None:
     own_ballot = leader.campaign()
     effects = leader.receive(2, empty_promise(own_ballot))
     assert effects.messages == to_all(
-        leader.peers, Heartbeat(own_ballot, decided_end=slot(0), read_round=1, sent_at=leader.now)
+        leader.peers, Heartbeat(own_ballot, decided_end=slot(0), heartbeat_number=1, sent_at=leader.now)
     )
     assert leader.core.next_deadline() == leader.now + 0.1
     assert leader.tick().messages == to_all(
-        leader.peers, Heartbeat(own_ballot, decided_end=slot(0), read_round=2, sent_at=leader.now)
+        leader.peers, Heartbeat(own_ballot, decided_end=slot(0), heartbeat_number=2, sent_at=leader.now)
     )
 
 
 def test_leadership_change_is_reported_once() -> None:
     follower = Harness(2)
     change = follower.receive(
-        1, Heartbeat(ballot(1, 1), decided_end=slot(0), read_round=1, sent_at=0.0)
+        1, Heartbeat(ballot(1, 1), decided_end=slot(0), heartbeat_number=1, sent_at=0.0)
     ).leadership_change
     assert change is not None
     assert (change.leader, change.ballot, change.role) == (1, ballot(1, 1), Role.FOLLOWER)
     assert (
-        follower.receive(1, Heartbeat(ballot(1, 1), decided_end=slot(0), read_round=2, sent_at=0.0)).leadership_change
+        follower.receive(
+            1, Heartbeat(ballot(1, 1), decided_end=slot(0), heartbeat_number=2, sent_at=0.0)
+        ).leadership_change
         is None
     )
 
@@ -259,7 +263,7 @@ def test_large_promise_is_paged() -> None:
     cluster.run_until(lambda: bool(cluster.leaders()), within_s=4.0)
     pages = [e.message for h in cluster.nodes[node(2)].history for e in h.messages if isinstance(e.message, Promise)]
     prepares = [e.message for h in cluster.nodes[node(3)].history for e in h.messages if isinstance(e.message, Prepare)]
-    assert cluster.leader() == 2 or ([p.next_slot for p in pages] == [2, 4, 6, 8, None] and len(prepares) >= 5)
+    assert cluster.leader() == 2 or ([p.next_page_start for p in pages] == [2, 4, 6, 8, None] and len(prepares) >= 5)
     cluster.run(0.5)
     assert cluster.log(2)[:10] == cluster.log(3)[:10] == [payload(str(n)) for n in range(10)]
 
@@ -271,13 +275,21 @@ def test_partial_promise_does_not_count() -> None:
     effects = candidate.receive(
         2,
         Promise(
-            own_ballot, from_slot=slot(0), accepted=(entry,), next_slot=slot(1), decided_end=slot(0), first_slot=slot(0)
+            own_ballot,
+            page_start=slot(0),
+            accepted=(entry,),
+            next_page_start=slot(1),
+            decided_end=slot(0),
+            first_slot=slot(0),
         ),
     )
     assert candidate.core.status().role is Role.CANDIDATE
     assert effects.messages == (Envelope(node(2), Prepare(own_ballot, slot(1))),)
     candidate.receive(
-        2, Promise(own_ballot, from_slot=slot(1), accepted=(), next_slot=None, decided_end=slot(0), first_slot=slot(0))
+        2,
+        Promise(
+            own_ballot, page_start=slot(1), accepted=(), next_page_start=None, decided_end=slot(0), first_slot=slot(0)
+        ),
     )
     assert candidate.core.status().role is Role.LEADER
 
@@ -292,7 +304,7 @@ def test_timed_out_candidate_starts_pre_vote_immediately() -> None:
 
 def test_pre_vote_from_former_leader_is_granted() -> None:
     follower = Harness(2)
-    follower.receive(1, Heartbeat(ballot(1, 1), decided_end=slot(0), read_round=1, sent_at=0.0))
+    follower.receive(1, Heartbeat(ballot(1, 1), decided_end=slot(0), heartbeat_number=1, sent_at=0.0))
     (to_peer,) = messages_of(follower.receive(3, PreVote(pre_vote_id=1)), PreVoteReply)
     (to_leader,) = messages_of(follower.receive(1, PreVote(pre_vote_id=1)), PreVoteReply)
     assert (to_peer.has_live_leader, to_leader.has_live_leader) == (True, False)
@@ -344,7 +356,10 @@ def test_leader_steps_down_if_decided_slots_are_unavailable() -> None:
     leader = Harness(1, promised=ballot(1, 2))
     own_ballot = leader.campaign()
     leader.receive(
-        2, Promise(own_ballot, from_slot=slot(0), accepted=(), next_slot=None, decided_end=slot(3), first_slot=slot(0))
+        2,
+        Promise(
+            own_ballot, page_start=slot(0), accepted=(), next_page_start=None, decided_end=slot(3), first_slot=slot(0)
+        ),
     )
     assert leader.core.status().role is Role.LEADER
     for _ in range(100):
@@ -362,12 +377,12 @@ def test_leader_steps_down_if_decided_slots_are_unavailable() -> None:
 
 def test_follower_returns_to_lower_ballot_when_higher_leader_fails() -> None:
     follower = Harness(2, promised=ballot(4, 1))
-    follower.receive(3, Heartbeat(ballot(5, 3), decided_end=slot(0), read_round=1, sent_at=0.0))
+    follower.receive(3, Heartbeat(ballot(5, 3), decided_end=slot(0), heartbeat_number=1, sent_at=0.0))
     assert follower.core.status().leader == 3
-    follower.receive(1, Heartbeat(ballot(4, 1), decided_end=slot(0), read_round=1, sent_at=0.0))
+    follower.receive(1, Heartbeat(ballot(4, 1), decided_end=slot(0), heartbeat_number=1, sent_at=0.0))
     assert follower.core.status().leader == 3
     follower.now = 1.5
-    follower.receive(1, Heartbeat(ballot(4, 1), decided_end=slot(0), read_round=2, sent_at=0.0))
+    follower.receive(1, Heartbeat(ballot(4, 1), decided_end=slot(0), heartbeat_number=2, sent_at=0.0))
     assert follower.core.status().leader == 1
 
 
@@ -404,9 +419,9 @@ def test_recovered_values_respect_limit_on_slots_in_flight() -> None:
         2,
         Promise(
             leader.campaign(),
-            from_slot=slot(0),
+            page_start=slot(0),
             accepted=reported,
-            next_slot=None,
+            next_page_start=None,
             decided_end=slot(0),
             first_slot=slot(0),
         ),

@@ -1,10 +1,12 @@
 """Unit tests of `PhaseOne` (promises, value selection) and `LeaderState` (votes, quorum contact, read index).
 
 A ballot is (round, node id). `decided_end` is a node's first undecided slot (log position), and `first_slot` the oldest
-in its log. A new leader must propose again in the slots [start_slot, end_slot). A long promise arrives in *pages*.
+in its log. A new leader must propose again in the slots [reported_decided_end, recovered_end). A long promise arrives
+in *pages*.
 
 A value is *chosen* once a quorum has accepted it; a node *decides* chosen values in slot order. A configuration (set of
-voters) takes effect `reconfig_delay_slots` after the slot that holds it. `read_round` numbers the leader's heartbeats.
+voters) takes effect `reconfig_delay_slots` after the slot that holds it. `heartbeat_number` numbers the leader's
+heartbeats.
 """
 
 import pytest
@@ -23,11 +25,16 @@ Votes = dict[int, tuple[int, str]]
 
 
 def promise(
-    accepted: Votes, *, from_slot: int = 0, next_slot: int | None = None, decided_end: int = 0, first_slot: int = 0
+    accepted: Votes,
+    *,
+    page_start: int = 0,
+    next_page_start: int | None = None,
+    decided_end: int = 0,
+    first_slot: int = 0,
 ) -> Promise:
     entries = tuple(AcceptedEntry(slot(s), ballot(r, 2), payload(v)) for s, (r, v) in accepted.items())
-    next_page = None if next_slot is None else Slot(next_slot)
-    return Promise(BALLOT, slot(from_slot), entries, next_page, slot(decided_end), slot(first_slot))
+    next_page_start = None if next_page_start is None else Slot(next_page_start)
+    return Promise(BALLOT, slot(page_start), entries, next_page_start, slot(decided_end), slot(first_slot))
 
 
 @pytest.mark.parametrize(
@@ -48,34 +55,34 @@ def test_highest_ballot_value_is_adopted(promises: list[Votes], adopted: dict[in
     for sender, votes in enumerate(promises, start=1):
         assert phase_one.receive(node(sender), promise(votes))
     assert {s: e.value for s, e in phase_one.adopted.items()} == {s: payload(v) for s, v in adopted.items()}
-    assert (phase_one.start_slot, phase_one.end_slot) == (start, end)
+    assert (phase_one.reported_decided_end, phase_one.recovered_end) == (start, end)
 
 
 @pytest.mark.parametrize(("decided_end", "first_slot", "start"), [(4, 0, 4), (4, 3, 4), (7, 7, 7)])
-def test_start_slot_skips_decided_slots(decided_end: int, first_slot: int, start: int) -> None:
+def test_phase_1_skips_slots_that_a_promise_reports_as_decided(decided_end: int, first_slot: int, start: int) -> None:
     phase_one = PhaseOne(BALLOT, slot(2))
-    phase_one.receive(node(2), promise({}, from_slot=2, decided_end=decided_end, first_slot=first_slot))
-    assert phase_one.start_slot == start
-    assert phase_one.end_slot == start
+    phase_one.receive(node(2), promise({}, page_start=2, decided_end=decided_end, first_slot=first_slot))
+    assert phase_one.reported_decided_end == start
+    assert phase_one.recovered_end == start
 
 
 def test_promise_counts_after_last_page() -> None:
     phase_one = PhaseOne(BALLOT, slot(0))
-    assert phase_one.next_page(node(2)) == 0
-    assert phase_one.receive(node(2), promise({0: (1, "a"), 1: (1, "b")}, next_slot=2))
+    assert phase_one.next_page_start(node(2)) == 0
+    assert phase_one.receive(node(2), promise({0: (1, "a"), 1: (1, "b")}, next_page_start=2))
     assert phase_one.promised_by == {}
     assert phase_one.adopted == {}
-    assert phase_one.next_page(node(2)) == 2
-    assert phase_one.receive(node(2), promise({2: (1, "c")}, from_slot=2))
+    assert phase_one.next_page_start(node(2)) == 2
+    assert phase_one.receive(node(2), promise({2: (1, "c")}, page_start=2))
     assert list(phase_one.promised_by) == [2]
-    assert phase_one.next_page(node(2)) is None
+    assert phase_one.next_page_start(node(2)) is None
     assert sorted(phase_one.adopted) == [0, 1, 2]
 
 
 def test_duplicate_and_reordered_pages_are_ignored() -> None:
     phase_one = PhaseOne(BALLOT, slot(0))
-    first = promise({0: (1, "a")}, next_slot=1)
-    last = promise({1: (1, "b")}, from_slot=1)
+    first = promise({0: (1, "a")}, next_page_start=1)
+    last = promise({1: (1, "b")}, page_start=1)
     assert not phase_one.receive(node(2), last), "the second page before the first"
     assert phase_one.receive(node(2), first)
     assert not phase_one.receive(node(2), first), "the first page twice"
@@ -87,10 +94,10 @@ def test_duplicate_and_reordered_pages_are_ignored() -> None:
 
 def test_pages_are_tracked_per_node() -> None:
     phase_one = PhaseOne(BALLOT, slot(0))
-    phase_one.receive(node(2), promise({0: (1, "a")}, next_slot=1))
+    phase_one.receive(node(2), promise({0: (1, "a")}, next_page_start=1))
     phase_one.receive(node(3), promise({}))
     assert list(phase_one.promised_by) == [3]
-    assert phase_one.next_page(node(2)) == 1
+    assert phase_one.next_page_start(node(2)) == 1
 
 
 def test_two_values_in_one_ballot_fail_an_assertion() -> None:
@@ -122,9 +129,9 @@ def make_leader(
             node(sender),
             Promise(
                 BALLOT,
-                from_slot=slot(0),
+                page_start=slot(0),
                 accepted=accepted,
-                next_slot=None,
+                next_page_start=None,
                 decided_end=slot(peers_decided_end),
                 first_slot=slot(0),
             ),
@@ -194,9 +201,9 @@ def test_unexpected_chosen_value_contradicts_leader() -> None:
 def test_last_quorum_contact_is_monotonic() -> None:
     leader = make_leader()
     assert leader.last_quorum_contact(slot(0), now=5.0) == 0.0
-    leader.record_heartbeat_reply(node(3), report(sent_at=4.0, decided_end=0), read_round=1, lease_until=0.0)
+    leader.record_heartbeat_reply(node(3), report(sent_at=4.0, decided_end=0), heartbeat_number=1, lease_until=0.0)
     assert leader.last_quorum_contact(slot(0), now=5.0) == 4.0
-    leader.record_heartbeat_reply(node(3), report(sent_at=3.0, decided_end=0), read_round=1, lease_until=0.0)
+    leader.record_heartbeat_reply(node(3), report(sent_at=3.0, decided_end=0), heartbeat_number=1, lease_until=0.0)
     assert leader.last_quorum_contact(slot(0), now=5.0) == 4.0
 
 
@@ -205,7 +212,7 @@ def test_read_index_covers_retired_configuration() -> None:
     schedule = ConfigurationSchedule((EffectiveConfiguration(slot(0), config_of(1, 2, 3)),), reconfig_delay_slots=8)
     leader = make_leader(schedule=schedule)
     leader.add_read(ReadId(1), index=slot(0))
-    leader.read_round = 1
+    leader.heartbeat_number = 1
     schedule.decide(slot(0), config_of(1, epoch=2))
     schedule.prune(slot(9))
     assert leader.take_confirmed_reads(slot(9), now=0.0) == [ReadReady(ReadId(1), index=slot(8))]
@@ -215,9 +222,9 @@ def test_best_successor_is_live_and_most_up_to_date() -> None:
     leader = make_leader()
     voters = (node(1), node(2), node(3))
     assert leader.best_successor(voters, now=0.5, timeout_s=1.0) == 2, "node 3 never replied"
-    leader.record_heartbeat_reply(node(2), report(sent_at=1.0, decided_end=5), read_round=1, lease_until=0.0)
-    leader.record_heartbeat_reply(node(3), report(sent_at=1.0, decided_end=6), read_round=1, lease_until=0.0)
+    leader.record_heartbeat_reply(node(2), report(sent_at=1.0, decided_end=5), heartbeat_number=1, lease_until=0.0)
+    leader.record_heartbeat_reply(node(3), report(sent_at=1.0, decided_end=6), heartbeat_number=1, lease_until=0.0)
     assert leader.best_successor(voters, now=1.5, timeout_s=1.0) == 3
-    leader.record_heartbeat_reply(node(2), report(sent_at=3.0, decided_end=5), read_round=1, lease_until=0.0)
+    leader.record_heartbeat_reply(node(2), report(sent_at=3.0, decided_end=5), heartbeat_number=1, lease_until=0.0)
     assert leader.best_successor(voters, now=3.5, timeout_s=1.0) == 2
     assert leader.best_successor(voters, now=9.0, timeout_s=1.0) is None

@@ -1,8 +1,8 @@
 """Leadership transfer (Raft thesis, §3.10).
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `receive` and `drain` return the
-node's effects: the `messages` to send and the disk `write` to make. A ballot is (round, node id). `window_free` is how
-many more values a leader may propose.
+node's effects: the `messages` to send and the disk `write` to make. A ballot is (round, node id). `proposal_capacity`
+is how many more values a leader may propose.
 """
 
 import pytest
@@ -45,7 +45,7 @@ def test_leader_steps_down_when_transfer_times_out() -> None:
     cluster.transfer(1, 3)
     cluster.run_until(lambda: cluster.core(1).status().role is Role.FOLLOWER, within_s=ELECTION_TIMEOUT_S + 0.1)
     cluster.heal()
-    cluster.run_until(lambda: any(cluster.core(n).window_free for n in cluster.leaders()), within_s=4.0)
+    cluster.run_until(lambda: any(cluster.core(n).proposal_capacity for n in cluster.leaders()), within_s=4.0)
 
 
 def test_transfer_from_deposed_leader_is_ignored() -> None:

@@ -5,9 +5,9 @@ decides it, and is *active* while it applies to an undecided slot. A *joint quor
 `spare` nodes run but are not members yet.
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
-ballot is (round, node id). `decided_end` is the first undecided slot (log position). `read_round` numbers a leader's
-heartbeats. `window_free` is how many more values a leader may propose. `drain` takes the messages and disk writes that
-`core` has queued.
+ballot is (round, node id). `decided_end` is the first undecided slot (log position). `heartbeat_number` numbers a
+leader's heartbeats. `proposal_capacity` is how many more values a leader may propose. `drain` takes the messages and
+disk writes that `core` has queued.
 """
 
 import itertools
@@ -29,7 +29,7 @@ from kvstore.paxos.messages import (
     PreVoteReply,
     Promise,
 )
-from kvstore.paxos.types import ZERO_BALLOT, Configuration, Payload, WindowFull
+from kvstore.paxos.types import ZERO_BALLOT, Configuration, Payload, TooManySlotsInFlight
 from tests.paxos.cluster import Cluster
 from tests.paxos.harness import Harness, ballot, config_of, empty_promise, node, payload, slot, start_read, to_all
 
@@ -93,12 +93,12 @@ def test_joint_quorum_covers_all_active_configurations() -> None:
 
 def test_quorum_floor_is_the_highest_value_that_a_joint_quorum_has_reached() -> None:
     schedule = make_schedule((0, config_of(1, 2, 3)))
-    assert schedule.quorum_floor(slot(0), {node(1): 9.0, node(2): 5.0, node(3): 1.0}) == 5.0
-    assert schedule.quorum_floor(slot(0), {node(1): 9.0}) == float("-inf")
+    assert schedule.reached_by_quorum(slot(0), {node(1): 9.0, node(2): 5.0, node(3): 1.0}) == 5.0
+    assert schedule.reached_by_quorum(slot(0), {node(1): 9.0}) == float("-inf")
     joint = make_schedule((0, config_of(1, 2, 3)), (6, config_of(3, 4, 5, epoch=2)))
     times = {node(1): 9.0, node(2): 8.0, node(3): 7.0, node(4): 3.0}
-    assert joint.quorum_floor(slot(0), times) == 3.0
-    assert joint.quorum_floor(slot(0), dict(reversed(times.items()))) == 3.0
+    assert joint.reached_by_quorum(slot(0), times) == 3.0
+    assert joint.reached_by_quorum(slot(0), dict(reversed(times.items()))) == 3.0
 
 
 def test_prune_drops_inactive_configurations() -> None:
@@ -150,13 +150,20 @@ def test_election_needs_joint_quorum() -> None:
         candidate.receive(
             voter,
             Promise(
-                own_ballot, from_slot=slot(10), accepted=(), next_slot=None, decided_end=slot(10), first_slot=slot(0)
+                own_ballot,
+                page_start=slot(10),
+                accepted=(),
+                next_page_start=None,
+                decided_end=slot(10),
+                first_slot=slot(0),
             ),
         )
         assert candidate.core.status().role is Role.CANDIDATE
     candidate.receive(
         4,
-        Promise(own_ballot, from_slot=slot(10), accepted=(), next_slot=None, decided_end=slot(10), first_slot=slot(0)),
+        Promise(
+            own_ballot, page_start=slot(10), accepted=(), next_page_start=None, decided_end=slot(10), first_slot=slot(0)
+        ),
     )
     assert candidate.core.status().role is Role.LEADER
 
@@ -180,7 +187,7 @@ def test_slot_is_chosen_by_its_own_configuration() -> None:
     assert len(leader.receive_vote(2, own_ballot, start=0).decided) == 1
     for text in "abc":
         leader.propose(text)
-    with pytest.raises(WindowFull):
+    with pytest.raises(TooManySlotsInFlight):
         leader.core.propose(b"too early", leader.now)
     leader.sync()
     prepares = [e for e in leader.tick().messages if isinstance(e.message, Prepare)]
@@ -203,7 +210,7 @@ def test_replace_all_voters_under_load() -> None:
     def write_slots(slots: int) -> None:
         nonlocal count
         for _ in range(slots):
-            cluster.run_until(lambda: any(cluster.core(n).window_free for n in cluster.leaders()), within_s=4.0)
+            cluster.run_until(lambda: any(cluster.core(n).proposal_capacity for n in cluster.leaders()), within_s=4.0)
             cluster.propose(cluster.leader(), b"%d" % count)
             count += 1
             cluster.run(0.05)
@@ -215,7 +222,7 @@ def test_replace_all_voters_under_load() -> None:
     for old_voter in (1, 2, 3):
         cluster.crash(node(old_voter))
     cluster.network.clear()
-    cluster.run_until(lambda: any(cluster.core(n).window_free for n in cluster.leaders()), within_s=4.0)
+    cluster.run_until(lambda: any(cluster.core(n).proposal_capacity for n in cluster.leaders()), within_s=4.0)
     write_slots(3)
     assert cluster.leader() in {4, 5, 6}
     applied = [v.data for v in cluster.log(4) if isinstance(v, Payload)]
@@ -227,7 +234,7 @@ def test_reconfiguration_leaves_no_expired_timer_on_follower() -> None:
     own_ballot = ballot(1, 1)
     new = config_of(1, 2, 4, epoch=2)
     follower.receive(1, Accept(own_ballot, slot(0), new, decided_end=slot(0)))
-    follower.receive(1, Heartbeat(own_ballot, decided_end=slot(1), read_round=1, sent_at=0.0))
+    follower.receive(1, Heartbeat(own_ballot, decided_end=slot(1), heartbeat_number=1, sent_at=0.0))
     assert follower.core.status().decided_end == 1
     follower.tick(after_s=0.0)
     assert follower.core.next_deadline() > follower.now
@@ -238,7 +245,7 @@ def test_leader_waits_one_timeout_for_new_voters() -> None:
     own_ballot = leader.become_leader()
     leader.tick(after_s=0.9)
     for sender in (2, 3):
-        leader.receive(sender, HeartbeatReply(own_ballot, read_round=1, sent_at=leader.now, decided_end=slot(0)))
+        leader.receive(sender, HeartbeatReply(own_ballot, heartbeat_number=1, sent_at=leader.now, decided_end=slot(0)))
     leader.core.propose_configuration(config_of(4, 5, 6, epoch=2), leader.now)
     leader.drain()
     leader.receive_vote(2, own_ballot, start=0)
@@ -269,7 +276,7 @@ def test_removed_leader_keeps_deciding_and_serving_slots() -> None:
 
 def test_new_node_catches_up_from_unknown_leader() -> None:
     follower = Harness(4, voters=(1, 2, 3))
-    effects = follower.receive(5, Heartbeat(ballot(3, 5), decided_end=slot(9), read_round=1, sent_at=0.0))
+    effects = follower.receive(5, Heartbeat(ballot(3, 5), decided_end=slot(9), heartbeat_number=1, sent_at=0.0))
     assert Envelope(node(5), CatchUp(slot(0))) in effects.messages
 
 

@@ -1,7 +1,7 @@
 """Liveness under partial partitions: slots get decided as long as one node has two-way links to a quorum.
 
-`cluster.core(n)` is node n's `Paxos` object. `decided_end` is the first undecided slot (log position). `window_free` is
-how many more values a leader may propose.
+`cluster.core(n)` is node n's `Paxos` object. `decided_end` is the first undecided slot (log position).
+`proposal_capacity` is how many more values a leader may propose.
 """
 
 import itertools
@@ -31,7 +31,7 @@ def assert_progress(cluster: Cluster, up: Links, *, within_s: float) -> None:
         assert cluster.now - start < within_s, f"no progress within {within_s} s over {sorted(up)}"
         tries += 1
         for node_id in cluster.leaders():
-            if cluster.core(node_id).window_free:
+            if cluster.core(node_id).proposal_capacity:
                 cluster.propose(node_id, b"%d.%d" % (node_id, tries))
         cluster.run(0.05)
 

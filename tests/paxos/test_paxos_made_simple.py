@@ -10,7 +10,7 @@ applied.
 
 import pytest
 
-from kvstore.paxos.durability import AcceptedValue, AcceptRecord, PromiseRecord, Write
+from kvstore.paxos.durability import AcceptedValue, AcceptRecord, LogWrite, PromiseRecord
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Envelope, Nack, Prepare, PreVoteReply, Promise
 from kvstore.paxos.types import ZERO_BALLOT, Noop, NotLeader, Payload, WriteId
@@ -51,7 +51,7 @@ def test_chosen_value_survives_restart_of_all_nodes() -> None:
 def test_p1_first_proposal_is_accepted() -> None:
     acceptor = Harness(2)
     effects = acceptor.receive(1, Accept(ballot(1, 1), slot(0), payload("v"), decided_end=slot(0)))
-    assert effects.write == Write(
+    assert effects.write == LogWrite(
         WriteId(1), (PromiseRecord(ballot(1, 1)), AcceptRecord(slot(0), ballot(1, 1), payload("v")))
     )
     assert effects.messages == ()
@@ -104,7 +104,12 @@ def test_p2c_highest_numbered_reported_value_is_proposed(
         effects = leader.receive(
             sender,
             Promise(
-                own_ballot, from_slot=slot(0), accepted=entries, next_slot=None, decided_end=slot(0), first_slot=slot(0)
+                own_ballot,
+                page_start=slot(0),
+                accepted=entries,
+                next_page_start=None,
+                decided_end=slot(0),
+                first_slot=slot(0),
             ),
         )
     assert effects is not None
@@ -121,7 +126,7 @@ def test_p2c_highest_numbered_reported_value_is_proposed(
 def test_promise_reports_accepted_proposal() -> None:
     acceptor = Harness(2, promised=ballot(1, 1), accepted={0: AcceptedValue(ballot(1, 1), payload("v"))})
     effects = acceptor.receive(3, Prepare(ballot(2, 3), slot(0)))
-    assert effects.write == Write(WriteId(1), (PromiseRecord(ballot(2, 3)),))
+    assert effects.write == LogWrite(WriteId(1), (PromiseRecord(ballot(2, 3)),))
     assert effects.messages == (), "the promise is not durable yet (§2.5)"
     entry = AcceptedEntry(slot(0), ballot(1, 1), payload("v"))
     assert acceptor.sync().messages == (
@@ -129,9 +134,9 @@ def test_promise_reports_accepted_proposal() -> None:
             node(3),
             Promise(
                 ballot(2, 3),
-                from_slot=slot(0),
+                page_start=slot(0),
                 accepted=(entry,),
-                next_slot=None,
+                next_page_start=None,
                 decided_end=slot(0),
                 first_slot=slot(0),
             ),
@@ -235,7 +240,7 @@ def test_prepare_waits_until_ballot_is_durable() -> None:
     effects = candidate.receive(
         2, PreVoteReply(pre_vote_id=1, has_live_leader=False, promised=ZERO_BALLOT, decided_end=slot(0))
     )
-    assert effects.write == Write(WriteId(1), (PromiseRecord(ballot(1, 1)),))
+    assert effects.write == LogWrite(WriteId(1), (PromiseRecord(ballot(1, 1)),))
     assert effects.messages == ()
     assert candidate.sync().messages == to_all(candidate.peers, Prepare(ballot(1, 1), slot(0)))
 
@@ -258,9 +263,9 @@ def test_new_leader_example() -> None:
         2,
         Promise(
             own_ballot,
-            from_slot=slot(135),
+            page_start=slot(135),
             accepted=reported,
-            next_slot=None,
+            next_page_start=None,
             decided_end=slot(135),
             first_slot=slot(0),
         ),

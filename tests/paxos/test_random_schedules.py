@@ -3,8 +3,8 @@
 Messages may be delayed, duplicated or lost, and a node may crash between any two steps. The cluster's consensus checker
 verifies every message, log write and decision; the invariants at the end add checks on the reported status.
 
-`cluster.core(n)` is node n's `Paxos` object, and `window_free` how many more values it may propose. A membership change
-takes effect `reconfig_delay_slots` after the one that decides it.
+`cluster.core(n)` is node n's `Paxos` object, and `proposal_capacity` how many more values it may propose. A membership
+change takes effect `reconfig_delay_slots` after the one that decides it.
 """
 
 import contextlib
@@ -21,7 +21,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from kvstore.paxos.types import Configuration, NodeId, NotLeader, WindowFull
+from kvstore.paxos.types import Configuration, NodeId, NotLeader, TooManySlotsInFlight
 from tests.paxos.cluster import Cluster
 
 NODES = tuple(NodeId(number) for number in range(1, 6))
@@ -61,8 +61,8 @@ class PaxosMachine(RuleBasedStateMachine):
         self.proposals += 1
         try:
             self.cluster.propose(node_id, b"%d" % self.proposals)
-        except (NotLeader, WindowFull):
-            assert self.cluster.core(node_id).window_free == 0
+        except (NotLeader, TooManySlotsInFlight):
+            assert self.cluster.core(node_id).proposal_capacity == 0
 
     @precondition(lambda self: self.cluster.leaders())
     @rule()
@@ -75,7 +75,7 @@ class PaxosMachine(RuleBasedStateMachine):
         self.proposals += 1
         learners = tuple(n for n in NODES if n not in voters)
         configuration = Configuration(epoch=self.proposals + 1, voters=tuple(sorted(voters)), learners=learners)
-        with contextlib.suppress(NotLeader, WindowFull):
+        with contextlib.suppress(NotLeader, TooManySlotsInFlight):
             self.cluster.propose_configuration(self.cluster.leader(), configuration)
 
     @precondition(lambda self: self.cluster.leaders())

@@ -6,13 +6,13 @@ Most tests isolate leader 1 while its lease is valid, let the others elect a lea
 that node 1 no longer reads locally. The cluster's checker fails on any stale read.
 
 `cluster.core(n)` is node n's `Paxos` object. A ballot is (round, node id). `decided_end` is the first undecided slot
-(log position). `read_round` numbers a leader's heartbeats. `window_free` is how many more values a leader may propose.
-A restarted node has forgotten its grants, so it ignores all candidates until `restart_hold_until`.
+(log position). `heartbeat_number` numbers a leader's heartbeats. `proposal_capacity` is how many more values a leader
+may propose. A restarted node has forgotten its grants, so it ignores all candidates until `forgotten_grants_until`.
 """
 
 import pytest
 
-from kvstore.paxos.durability import AcceptedValue, DurabilityBarrier, DurableState, EffectiveConfiguration
+from kvstore.paxos.durability import AcceptedValue, DurabilityBarrier, EffectiveConfiguration, RecoveredState
 from kvstore.paxos.effects import Role
 from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.messages import (
@@ -26,7 +26,7 @@ from kvstore.paxos.messages import (
     Promise,
     Transfer,
 )
-from kvstore.paxos.read_lease import LeaseGrants
+from kvstore.paxos.read_lease import ReadLeaseGrants
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Payload, Slot
 from tests.paxos.cluster import Cluster
 
@@ -37,7 +37,7 @@ BEFORE_STEP_DOWN_S = 0.95  # just under the election timeout, after which an iso
 
 def leased_cluster(voters: int = 3, *, lease_s: float = LEASE_S, **settings: object) -> Cluster:
     """Return a cluster whose leader, node 1, has just renewed its lease with every follower."""
-    cluster = Cluster(range(1, voters + 1), lease_ms=round(lease_s * 1000), **settings)  # type: ignore[arg-type]
+    cluster = Cluster(range(1, voters + 1), read_lease_ms=round(lease_s * 1000), **settings)  # type: ignore[arg-type]
     cluster.run(lease_s * 1.2)  # Nodes ignore candidates for one lease after starting.
     cluster.run_until(lambda: cluster.leaders() != [], within_s=5.0)
     if cluster.leader() != 1:
@@ -87,7 +87,7 @@ def report_leader_down(cluster: Cluster, *nodes: int) -> None:
 def run_until_failover(cluster: Cluster, *, within_s: float = BEFORE_STEP_DOWN_S) -> float:
     """Run until a new leader has decided a write without node 1 noticing. Return the elapsed time."""
     start = cluster.now
-    while not (successors := [n for n in cluster.leaders() if n != 1 and cluster.core(n).window_free]):
+    while not (successors := [n for n in cluster.leaders() if n != 1 and cluster.core(n).proposal_capacity]):
         assert cluster.now - start < within_s, "no new leader was elected"
         cluster.run(0.001, step_s=0.001)
     (successor,) = successors
@@ -284,7 +284,7 @@ def test_only_holder_can_release_lease() -> None:
 
 def test_delayed_heartbeat_does_not_displace_newer_lease() -> None:
     """Otherwise the old leader could release the new leader's lease by transferring leadership."""
-    grants = LeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), restart_hold_until=0.0)
+    grants = ReadLeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), forgotten_grants_until=0.0)
     old, new = Ballot(1, NodeId(5)), Ballot(2, NodeId(1))
     assert grants.grant(new, now=9.5, until=10.0)
     assert not grants.grant(old, now=9.9, until=10.4)
@@ -295,8 +295,12 @@ def test_delayed_heartbeat_does_not_displace_newer_lease() -> None:
     cluster.isolate(5)
     old = cluster.core(1).status().ballot
     cluster.now += LEASE_S
-    late = Heartbeat(old, decided_end=cluster.core(1).status().decided_end, read_round=1_000, sent_at=cluster.clock(1))
-    newer = Heartbeat(Ballot(old.round + 1, NodeId(2)), decided_end=Slot(0), read_round=1, sent_at=cluster.clock(2))
+    late = Heartbeat(
+        old, decided_end=cluster.core(1).status().decided_end, heartbeat_number=1_000, sent_at=cluster.clock(1)
+    )
+    newer = Heartbeat(
+        Ballot(old.round + 1, NodeId(2)), decided_end=Slot(0), heartbeat_number=1, sent_at=cluster.clock(2)
+    )
     for sender, heartbeat in ((2, newer), (1, late)):
         cluster.network.clear()
         cluster.receive(sender, 4, heartbeat)
@@ -329,7 +333,7 @@ def test_restarted_acceptor_waits_one_lease(crash_after_s: float) -> None:
 
 
 def test_transfer_does_not_shorten_wait_after_restart() -> None:
-    grants = LeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), restart_hold_until=10.0)
+    grants = ReadLeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), forgotten_grants_until=10.0)
     assert grants.blocks_candidate(transferred_from=None, now=9.9)
     assert grants.grant(Ballot(3, NodeId(1)), now=9.0, until=9.5)
     assert grants.blocks_candidate(transferred_from=Ballot(3, NodeId(1)), now=9.9)
@@ -341,27 +345,27 @@ def test_no_wait_after_restart_when_leases_are_disabled() -> None:
     cluster = leased_cluster(lease_s=0.0)
     cluster.crash(NodeId(2))
     cluster.restart(NodeId(2))
-    assert not cluster.core(2)._lease_grants.blocks_candidate(transferred_from=None, now=cluster.clock(2))
+    assert not cluster.core(2)._read_leases.blocks_candidate(transferred_from=None, now=cluster.clock(2))
 
 
 def test_restart_waits_for_longest_known_lease() -> None:
-    first = Configuration(epoch=1, voters=(NodeId(1),), lease_ms=200)
-    second = Configuration(epoch=2, voters=(NodeId(1),), lease_ms=700)
+    first = Configuration(epoch=1, voters=(NodeId(1),), read_lease_ms=200)
+    second = Configuration(epoch=2, voters=(NodeId(1),), read_lease_ms=700)
     applied = (EffectiveConfiguration(Slot(0), first),)
     accepted = {
         Slot(4): AcceptedValue(Ballot(1, NodeId(1)), second),
         Slot(5): AcceptedValue(Ballot(1, NodeId(1)), Payload(b"x")),
     }
-    assert DurableState(configurations=applied).lease_s == 0.2
-    assert DurableState(configurations=applied, accepted=accepted).lease_s == 0.7
+    assert RecoveredState(configurations=applied).lease_s == 0.2
+    assert RecoveredState(configurations=applied, accepted=accepted).lease_s == 0.7
 
 
 # Changing the lease duration
 
 
-def set_lease_duration(cluster: Cluster, lease_ms: int) -> None:
+def set_lease_duration(cluster: Cluster, read_lease_ms: int) -> None:
     voters = cluster.initial_configuration.voters
-    cluster.propose_configuration(1, Configuration(epoch=2, voters=voters, lease_ms=lease_ms))
+    cluster.propose_configuration(1, Configuration(epoch=2, voters=voters, read_lease_ms=read_lease_ms))
     cluster.flush()
 
 
@@ -378,7 +382,9 @@ def test_delayed_grant_is_capped_by_new_duration() -> None:
     cluster = leased_cluster()
     ballot = cluster.core(1).status().ballot
     set_lease_duration(cluster, 0)
-    delayed_reply = HeartbeatReply(ballot, read_round=1, sent_at=cluster.clock(1), decided_end=Slot(0), lease_s=LEASE_S)
+    delayed_reply = HeartbeatReply(
+        ballot, heartbeat_number=1, sent_at=cluster.clock(1), decided_end=Slot(0), lease_s=LEASE_S
+    )
     for follower in (2, 3):
         cluster.receive(follower, 1, delayed_reply)
     assert not reads_locally(cluster, 1)
@@ -402,7 +408,9 @@ def test_longer_lease_takes_effect_after_reconfig_delay() -> None:
 def test_no_grant_until_new_duration_is_durable() -> None:
     cluster = leased_cluster(reconfig_delay_slots=1, inflight_slots_max=1)
     lagging = NodeId(3)
-    cluster.propose_configuration(1, Configuration(epoch=2, voters=cluster.initial_configuration.voters, lease_ms=2000))
+    cluster.propose_configuration(
+        1, Configuration(epoch=2, voters=cluster.initial_configuration.voters, read_lease_ms=2000)
+    )
     while cluster.network or cluster.persist_everywhere(among=[NodeId(1), NodeId(2)]):
         if cluster.network:
             cluster.deliver(0)
@@ -432,7 +440,7 @@ def test_lease_does_not_block_holders_own_prepare() -> None:
     leader = cluster.core(1).status()
     learner = cluster.core(4)
     assert learner.status().promised < leader.ballot
-    assert learner._lease_grants.until > cluster.clock(4)
+    assert learner._read_leases.until > cluster.clock(4)
     (promise,) = replies_to(cluster, Prepare(leader.ballot, leader.decided_end), sender=1, to=4)
     assert isinstance(promise, Promise)
     assert promise.ballot == leader.ballot
@@ -441,13 +449,13 @@ def test_lease_does_not_block_holders_own_prepare() -> None:
 def test_newer_leader_gets_no_lease_until_old_one_expires() -> None:
     cluster = leased_cluster()
     newer = Ballot(cluster.core(1).status().ballot.round + 1, NodeId(3))
-    assert replies_to(cluster, Heartbeat(newer, decided_end=Slot(0), read_round=1, sent_at=0.0)) == [
-        HeartbeatReply(newer, read_round=1, sent_at=0.0, decided_end=Slot(0), lease_s=0.0)
+    assert replies_to(cluster, Heartbeat(newer, decided_end=Slot(0), heartbeat_number=1, sent_at=0.0)) == [
+        HeartbeatReply(newer, heartbeat_number=1, sent_at=0.0, decided_end=Slot(0), lease_s=0.0)
     ]
     assert replies_to(cluster, Prepare(newer, Slot(0))) == []
     cluster.now += LEASE_S
-    assert replies_to(cluster, Heartbeat(newer, decided_end=Slot(0), read_round=2, sent_at=0.0)) == [
-        HeartbeatReply(newer, read_round=2, sent_at=0.0, decided_end=Slot(0), lease_s=LEASE_S)
+    assert replies_to(cluster, Heartbeat(newer, decided_end=Slot(0), heartbeat_number=2, sent_at=0.0)) == [
+        HeartbeatReply(newer, heartbeat_number=2, sent_at=0.0, decided_end=Slot(0), lease_s=LEASE_S)
     ]
     assert [type(reply) for reply in replies_to(cluster, Prepare(newer, Slot(0)))] == [Promise]
 
@@ -469,7 +477,7 @@ def test_leader_elected_by_old_voters_waits_for_lease_of_new_voters() -> None:
     cluster = leased_cluster(spare=(4, 5), reconfig_delay_slots=2, inflight_slots_max=2)
     cluster.isolate(3)
     cluster.propose_configuration(
-        1, Configuration(epoch=2, voters=(NodeId(1), NodeId(4), NodeId(5)), lease_ms=round(LEASE_S * 1000))
+        1, Configuration(epoch=2, voters=(NodeId(1), NodeId(4), NodeId(5)), read_lease_ms=round(LEASE_S * 1000))
     )
     cluster.propose(1, b"the last that 2 accepts")
     cluster.flush()

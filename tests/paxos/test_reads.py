@@ -6,8 +6,9 @@ decides it. `spare` nodes run but are not members yet.
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
 ballot is (round, node id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
-applied. `read_round` numbers a leader's heartbeats. `window_free` is how many more values a leader may propose.
-`drain` returns a node's pending output. `Cluster.flush` delivers messages and completes disk writes until none remain.
+applied. `heartbeat_number` numbers a leader's heartbeats. `proposal_capacity` is how many more values a leader may
+propose. `drain` returns a node's pending output. `Cluster.flush` delivers messages and completes disk writes until none
+remain.
 """
 
 import pytest
@@ -36,7 +37,7 @@ def test_read_needs_heartbeat_sent_after_it() -> None:
     leader.become_leader()
     (before, *_) = next_heartbeats(leader)
     read_id, heartbeat = start_read(leader)
-    assert heartbeat.read_round == before.read_round + 1
+    assert heartbeat.heartbeat_number == before.heartbeat_number + 1
     assert leader.ack_heartbeat(2, before).reads_ready == ()
     assert leader.ack_heartbeat(2, heartbeat).reads_ready == (ReadReady(read_id, index=slot(0)),)
     assert leader.ack_heartbeat(3, heartbeat).reads_ready == (), "reported twice"
@@ -66,7 +67,8 @@ def test_reply_for_other_ballot_is_ignored() -> None:
     _, heartbeat = start_read(leader)
     assert (
         leader.receive(
-            2, HeartbeatReply(ballot(1, 1), read_round=heartbeat.read_round, sent_at=0.0, decided_end=slot(0))
+            2,
+            HeartbeatReply(ballot(1, 1), heartbeat_number=heartbeat.heartbeat_number, sent_at=0.0, decided_end=slot(0)),
         ).reads_ready
         == ()
     )
@@ -86,7 +88,7 @@ def test_follower_rejects_read_with_leader_hint() -> None:
     with pytest.raises(NotLeader) as caught:
         follower.core.confirm_leadership(0.0)
     assert caught.value.hint is None
-    follower.receive(1, Heartbeat(ballot(1, 1), decided_end=slot(0), read_round=1, sent_at=0.0))
+    follower.receive(1, Heartbeat(ballot(1, 1), decided_end=slot(0), heartbeat_number=1, sent_at=0.0))
     with pytest.raises(NotLeader) as caught:
         follower.core.confirm_leadership(0.0)
     assert caught.value.hint == 1
@@ -100,7 +102,12 @@ def test_read_waits_for_recovered_slots() -> None:
     leader.receive(
         2,
         Promise(
-            own_ballot, from_slot=slot(0), accepted=reported, next_slot=None, decided_end=slot(0), first_slot=slot(0)
+            own_ballot,
+            page_start=slot(0),
+            accepted=reported,
+            next_page_start=None,
+            decided_end=slot(0),
+            first_slot=slot(0),
         ),
     )
     read_id, heartbeat = start_read(leader)
@@ -122,7 +129,7 @@ def test_single_node_confirms_itself() -> None:
 def test_heartbeat_below_promise_is_rejected() -> None:
     """A reply would let a deposed leader confirm a stale read."""
     follower = Harness(2, promised=ballot(5, 3))
-    effects = follower.receive(1, Heartbeat(ballot(4, 1), decided_end=slot(0), read_round=1, sent_at=0.0))
+    effects = follower.receive(1, Heartbeat(ballot(4, 1), decided_end=slot(0), heartbeat_number=1, sent_at=0.0))
     assert [type(envelope.message) for envelope in effects.messages] == [Nack]
 
 
@@ -146,7 +153,7 @@ def test_read_waits_for_configuration_recovered_in_phase_1() -> None:
     cluster.network.clear()
     cluster.isolate(2)
     cluster.isolate(3)
-    cluster.run_until(lambda: cluster.core(1).window_free > 0, within_s=0.9)
+    cluster.run_until(lambda: cluster.core(1).proposal_capacity > 0, within_s=0.9)
     cluster.propose(1, b"two")
     cluster.flush()
     assert cluster.checker.decided_end >= 3
@@ -177,7 +184,7 @@ def test_read_index_covers_slots_of_retired_configuration() -> None:
     cluster.propose_configuration(1, config_of(2, epoch=2))
     cluster.flush()
     cluster.propose_configuration(1, config_of(1, epoch=3, learners=(2,)))
-    cluster.run_until(lambda: cluster.core(1).window_free > 0, within_s=1.0)
+    cluster.run_until(lambda: cluster.core(1).proposal_capacity > 0, within_s=1.0)
     cluster.propose(1, b"two")
     while cluster.nodes[node(1)].applied_end < 3:
         cluster.persist(node(2))
@@ -211,9 +218,9 @@ def test_read_index_covers_slots_from_late_promise() -> None:
         3,
         Promise(
             own_ballot,
-            from_slot=slot(0),
+            page_start=slot(0),
             accepted=(accepted(0, in_ballot=(1, 2), text="late"),),
-            next_slot=None,
+            next_page_start=None,
             decided_end=slot(0),
             first_slot=slot(0),
         ),

@@ -1,9 +1,9 @@
 """Phase 2: pipelining, counting votes, announcing decisions and reporting the outcome of proposals.
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
-ballot is (round, node id). `decided_end` is the first undecided slot (log position). `read_round` numbers a leader's
-heartbeats. `window_free` is how many more values a leader may propose. `drain` returns the node's pending `Effects`.
-`receive_vote(n, ballot, start=s)` delivers node n's vote for slot s.
+ballot is (round, node id). `decided_end` is the first undecided slot (log position). `heartbeat_number` numbers a
+leader's heartbeats. `proposal_capacity` is how many more values a leader may propose. `drain` returns the node's
+pending `Effects`. `receive_vote(n, ballot, start=s)` delivers node n's vote for slot s.
 """
 
 import pytest
@@ -21,7 +21,7 @@ from kvstore.paxos.messages import (
     HeartbeatReply,
     Prepare,
 )
-from kvstore.paxos.types import Noop, PaxosConfig, WindowFull
+from kvstore.paxos.types import Noop, PaxosConfig, TooManySlotsInFlight
 from tests.paxos.harness import Harness, ballot, config_of, next_heartbeats, node, payload, slot, to_all
 
 # Pipelining and durability
@@ -32,13 +32,13 @@ def test_window_limits_slots_in_flight() -> None:
     own_ballot = leader.become_leader()
     for text in "abc":
         leader.propose(text)
-    assert leader.core.window_free == 0
-    with pytest.raises(WindowFull):
+    assert leader.core.proposal_capacity == 0
+    with pytest.raises(TooManySlotsInFlight):
         leader.core.propose(b"d", leader.now)
     assert leader.drain().messages == (), "nothing was proposed"
     leader.receive_vote(2, own_ballot, start=0)
     leader.receive_vote(3, own_ballot, start=0)
-    assert leader.core.window_free == 1
+    assert leader.core.proposal_capacity == 1
     assert leader.propose("d").messages[0] == Envelope(
         node(2), Accept(own_ballot, slot(3), payload("d"), decided_end=slot(1))
     )
@@ -63,11 +63,11 @@ def test_late_vote_has_no_effect() -> None:
     leader.propose("a")
     leader.propose("b")
     vote, both = Accepted(own_ballot, start=slot(0), end=slot(1)), Accepted(own_ballot, start=slot(0), end=slot(2))
-    assert not leader.core.is_late(vote)
+    assert not leader.core.is_redundant_vote(vote)
     leader.receive(2, vote)
     leader.sync()
     assert leader.core.status().decided_end == 1
-    assert (leader.core.is_late(vote), leader.core.is_late(both)) == (True, False)
+    assert (leader.core.is_redundant_vote(vote), leader.core.is_redundant_vote(both)) == (True, False)
     before = leader.core.status()
     no_effects = Effects(
         write=None,
@@ -130,10 +130,10 @@ def test_vote_for_other_ballot_is_ignored() -> None:
 def test_follower_fetches_slot_accepted_in_older_ballot() -> None:
     accepted = {0: AcceptedValue(ballot(1, 3), payload("old")), 1: AcceptedValue(ballot(2, 1), payload("new"))}
     follower = Harness(2, promised=ballot(2, 1), accepted=accepted)
-    effects = follower.receive(1, Heartbeat(ballot(2, 1), decided_end=slot(2), read_round=1, sent_at=0.0))
+    effects = follower.receive(1, Heartbeat(ballot(2, 1), decided_end=slot(2), heartbeat_number=1, sent_at=0.0))
     assert effects.decided == ()
     assert effects.messages == (
-        Envelope(node(1), HeartbeatReply(ballot(2, 1), read_round=1, sent_at=0.0, decided_end=slot(0))),
+        Envelope(node(1), HeartbeatReply(ballot(2, 1), heartbeat_number=1, sent_at=0.0, decided_end=slot(0))),
         Envelope(node(1), CatchUp(slot(0))),
     )
 
@@ -174,7 +174,7 @@ def test_proposal_adopted_by_next_leader_succeeds() -> None:
     effects = old_leader.receive(2, Prepare(ballot(9, 2), slot(0)))
     assert effects.proposals_lost == (), "the outcome is still open"
     old_leader.receive(2, Accept(ballot(9, 2), slot(0), payload("v"), decided_end=slot(0)))
-    effects = old_leader.receive(2, Heartbeat(ballot(9, 2), decided_end=slot(1), read_round=1, sent_at=0.0))
+    effects = old_leader.receive(2, Heartbeat(ballot(9, 2), decided_end=slot(1), heartbeat_number=1, sent_at=0.0))
     assert effects.decided == (DecidedValue(slot(0), payload("v"), proposal_id),)
 
 

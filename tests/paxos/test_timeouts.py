@@ -43,7 +43,7 @@ def test_timeouts_follow_samples(
     samples: tuple[float, ...], rto_s: float, election_timeout_s: float, resend_s: float
 ) -> None:
     timeouts = make_timeouts(*samples)
-    assert (timeouts.quorum_rto_s, timeouts.election_timeout_s, timeouts.resend_s) == pytest.approx(
+    assert (timeouts.round_trip_timeout_s, timeouts.election_timeout_s, timeouts.resend_s) == pytest.approx(
         (rto_s, election_timeout_s, resend_s), rel=1e-3
     )
 
@@ -60,13 +60,13 @@ def test_two_outliers_are_filtered() -> None:
 def test_follower_adopts_leader_estimate() -> None:
     timeouts = make_timeouts(0.001)
     timeouts.adopt_leader_estimate(0.7)
-    assert timeouts.quorum_rto_s == 0.7
+    assert timeouts.round_trip_timeout_s == 0.7
     timeouts.adopt_leader_estimate(0.0)
-    assert timeouts.quorum_rto_s == 0.7, "a new leader has not measured yet"
+    assert timeouts.round_trip_timeout_s == 0.7, "a new leader has not measured yet"
     timeouts.adopt_leader_estimate(1000.0)
-    assert timeouts.quorum_rto_s == 5.0
+    assert timeouts.round_trip_timeout_s == 5.0
     timeouts.add_sample(0.1)
-    assert timeouts.quorum_rto_s == pytest.approx(0.3), "a local sample restarts the estimate"
+    assert timeouts.round_trip_timeout_s == pytest.approx(0.3), "a local sample restarts the estimate"
 
 
 def test_one_pre_vote_is_timed_at_a_time() -> None:
@@ -79,7 +79,7 @@ def test_one_pre_vote_is_timed_at_a_time() -> None:
     assert list(timeouts.on_pre_vote_reply(1, NODE_2)) == [NODE_1, NODE_2]
     assert list(timeouts.on_pre_vote_reply(1, NODE_3)) == [NODE_1, NODE_2, NODE_3]
     timeouts.on_pre_vote_quorum(1.5)
-    assert timeouts.quorum_rto_s == pytest.approx(4.5)
+    assert timeouts.round_trip_timeout_s == pytest.approx(4.5)
     assert timeouts.on_pre_vote_reply(1, NODE_2) == ()
 
 

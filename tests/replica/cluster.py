@@ -25,10 +25,10 @@ from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import Forward, ReplicaMessage
 from kvstore.replica.steps import (
     ClientResponse,
-    LeadershipStep,
     LeaseTtlResult,
     MembershipChanged,
     ReadAllowed,
+    ReportLeadership,
     Respond,
     SessionReady,
     SessionResults,
@@ -148,7 +148,7 @@ class Member(Process):
             case Respond(responses):
                 for response in responses:
                     self._record(response)
-            case LeadershipStep(change):
+            case ReportLeadership(change):
                 self.leadership_changes.append(change)
             case StateQuarantined():
                 self.quarantine_steps.append(step)

@@ -108,12 +108,12 @@ def test_leader_elected_during_a_long_apply_renews_leases() -> None:
 
 
 def test_reply_from_a_slow_leader_counts_after_a_retry() -> None:
-    renewals = LeaseRequests(1, pending_max=10)
+    renewals = LeaseRequests(1, pending_requests_max=10)
     request_id = renewals.add([LOCK_LEASE], renew=True)
     (first,) = renewals.take_messages(0.0)
     renewals.retry(now=0.3, timeout_s=0.3)
     (retry,) = renewals.take_messages(0.3)
-    renewals.on_reply(LeaseTtlReply(first.request, {LOCK_LEASE: TTL_S}))
+    renewals.on_reply(LeaseTtlReply(first.message_id, {LOCK_LEASE: TTL_S}))
     assert renewals.take_results() == [LeaseTtlResult(request_id, {LOCK_LEASE: TTL_S})]
-    renewals.on_reply(LeaseTtlReply(retry.request, {LOCK_LEASE: TTL_S}))
+    renewals.on_reply(LeaseTtlReply(retry.message_id, {LOCK_LEASE: TTL_S}))
     assert renewals.take_results() == []

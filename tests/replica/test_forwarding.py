@@ -22,7 +22,7 @@ from tests.replica.cluster import (
     times_proposed,
 )
 
-RESEND_S = 1.0  # the wait before resending an unanswered Forward; `RETRY_S` is the wait after a rejected one
+FORWARD_TIMEOUT_S = 1.0  # the wait before resending an unanswered Forward; `RETRY_S` is the wait after a rejected one
 
 
 def test_follower_responds_after_its_own_apply(cluster: Cluster) -> None:
@@ -66,7 +66,7 @@ def test_non_leader_rejects_forward(cluster: Cluster) -> None:
     stray = CommandBatch(
         entries=[session_put(session=1, sequence=77, key="k"), session_put(session=1, sequence=78, key="l")]
     )
-    other.replica.receive(follower.node_id, Forward(number=99, batch=stray), cluster.now)
+    other.replica.receive(follower.node_id, Forward(message_id=99, batch=stray), cluster.now)
     cluster.settle()
     (reply,) = cluster.messages(ForwardRejected)
     assert (reply.sender, reply.to, reply.message) == (other.node_id, follower.node_id, ForwardRejected(99))
@@ -92,7 +92,7 @@ def test_rejected_forward_is_resent_after_backoff(cluster: Cluster) -> None:
     request_id = follower.replica.write(put("k", "v"))
     lose_forwards(cluster, follower)
     (forward,) = forwards_of(cluster, "k")
-    follower.replica.receive(leader.node_id, ForwardRejected(forward.message.number), cluster.now)
+    follower.replica.receive(leader.node_id, ForwardRejected(forward.message.message_id), cluster.now)
     started_at = cluster.now
     cluster.settle()
     assert len(forwards_of(cluster, "k")) == 1
@@ -108,7 +108,7 @@ def test_leader_change_ends_backoff(cluster: Cluster) -> None:
     lose_forwards(cluster, follower)
     (forward,) = forwards_of(cluster, "k")
     leader.replica._paxos.transfer_leadership(other.node_id, cluster.now)
-    follower.replica.receive(leader.node_id, ForwardRejected(forward.message.number), cluster.now)
+    follower.replica.receive(leader.node_id, ForwardRejected(forward.message.message_id), cluster.now)
     cluster.settle()
     assert other.replica.status().role is Role.LEADER
     assert request_id in follower.results
@@ -120,7 +120,7 @@ def test_lost_forward_is_resent_after_timeout(cluster: Cluster) -> None:
     lose_forwards(cluster, follower)
     started_at = cluster.now
     cluster.run_until(lambda: request_id in follower.results)
-    assert RESEND_S <= cluster.now - started_at < RESEND_S + 0.2
+    assert FORWARD_TIMEOUT_S <= cluster.now - started_at < FORWARD_TIMEOUT_S + 0.2
     assert len(forwards_of(cluster, "k")) == 2
     assert follower.times_put("k") == 1
 
@@ -129,7 +129,7 @@ def test_delayed_and_resent_forward_is_applied_once(cluster: Cluster) -> None:
     leader, follower, other = cluster.ready()
     request_id = follower.replica.write(put("k"))
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
-    cluster.run(RESEND_S + 0.1)
+    cluster.run(FORWARD_TIMEOUT_S + 0.1)
     assert len(forwards_of(cluster, "k")) == 2
     cluster.release()
     cluster.run_until(lambda: request_id in follower.results)

@@ -1,7 +1,7 @@
 """The order of steps within an iteration, and when the next iteration is due.
 
-An *iteration* is one pass of a replica's main loop, and its *steps* are the I/O that it asks for. `Commit` is a write
-to the local log, which does not complete on a `stalled` node.
+An *iteration* is one pass of a replica's main loop, and its *steps* are the I/O that it asks for. `AppendLog` is a
+write to the local log, which does not complete on a `stalled` node.
 
 `cluster.elect` waits for a leader and returns the members, leader first; `ready` also completes a first write through
 each. `iterate` runs one iteration of a node, and `settle` runs all nodes until they are idle, without advancing time.
@@ -13,10 +13,10 @@ import pytest
 
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Heartbeat
-from kvstore.replica.steps import Commit, Respond, Send
+from kvstore.replica.steps import AppendLog, Respond, Send
 from tests.replica.cluster import Cluster, put
 
-STEP_ORDER = "(Send )?(Commit (Send )?)*(ReadLog )*(Respond )?(LeadershipStep )?"
+STEP_ORDER = "(Send )?(AppendLog (Send )?)*(ReadLog )*(Respond )?(ReportLeadership )?"
 
 
 def test_single_node_commits_and_responds_in_one_iteration() -> None:
@@ -25,7 +25,7 @@ def test_single_node_commits_and_responds_in_one_iteration() -> None:
     request_id = node.replica.write(put("k", "v"))
     assert node.replica.next_deadline() <= cluster.now
     commit, respond = cluster.iterate(1)
-    assert isinstance(commit, Commit)
+    assert isinstance(commit, AppendLog)
     assert isinstance(respond, Respond)
     assert [response.request_id for response in respond.responses] == [request_id]
     assert node.value("k") == "v"
@@ -56,7 +56,7 @@ def test_follower_sends_accepted_before_applying(cluster: Cluster, monkeypatch: 
     seen = []
     monkeypatch.setattr(follower, "observe", lambda step: seen.append((type(step), follower.value("a"))))
     cluster.iterate(follower.node_id)
-    assert seen == [(Commit, None), (Send, None)]
+    assert seen == [(AppendLog, None), (Send, None)]
     assert follower.value("a") == ""
 
 
@@ -65,7 +65,7 @@ def test_leader_sends_before_committing(cluster: Cluster) -> None:
     leader.replica.write(put("k"))
     send, commit = cluster.iterate(leader.node_id)
     assert isinstance(send, Send)
-    assert isinstance(commit, Commit)
+    assert isinstance(commit, AppendLog)
     assert [type(outgoing.message) for outgoing in send.messages] == [Accept, Accept]
 
 
@@ -101,7 +101,7 @@ def test_step_order_holds_under_random_load(seed: int) -> None:
         "".join(f"{type(step).__name__} " for step in steps) for member in cluster.up for steps in member.iterations
     }
     assert all(re.fullmatch(STEP_ORDER, pattern) for pattern in patterns), patterns
-    assert set("".join(patterns).split()) == {"Send", "Commit", "ReadLog", "Respond", "LeadershipStep"}
+    assert set("".join(patterns).split()) == {"Send", "AppendLog", "ReadLog", "Respond", "ReportLeadership"}
     for member in cluster.up:
         assert set(member.results) == write_ids[member.node_id]
 

@@ -23,7 +23,7 @@ def leader_timers(*leases: Lease, now: float = 100.0) -> LeaseTimers:
     """Return the timers of a leader that was elected at `now`, and has applied an entry of its own."""
     timers = LeaseTimers(clock_drift_max=0.0)
     timers.on_elected(CURRENT_BALLOT, leases, now)
-    timers.on_applied([], newest=CURRENT_BALLOT, now=now)
+    timers.on_applied([], highest_ballot=CURRENT_BALLOT, now=now)
     return timers
 
 
@@ -32,14 +32,14 @@ def test_lease_expires_exactly_at_ttl() -> None:
     assert timers.next_deadline() == 110.0
     assert timers.take_due(now=109.99, applied_end=50) is None
     assert timers.take_due(now=110.0, applied_end=50) == ExpireLeases(ids=[LEASE_ID], applied_end=50)
-    timers.on_applied([Lease(LEASE_ID, 0)], newest=CURRENT_BALLOT, now=110.1)
+    timers.on_applied([Lease(LEASE_ID, 0)], highest_ballot=CURRENT_BALLOT, now=110.1)
     assert timers.next_deadline() == 120.0
 
 
 def test_expiry_allows_for_clock_drift() -> None:
     timers = LeaseTimers(clock_drift_max=0.2)
     timers.on_elected(CURRENT_BALLOT, [Lease(LEASE_ID, 4)], now=100.0)
-    timers.on_applied([], newest=CURRENT_BALLOT, now=100.0)
+    timers.on_applied([], highest_ballot=CURRENT_BALLOT, now=100.0)
     assert timers.next_deadline() == 105.0  # the TTL is stretched to 4 s / (1 - 0.2)
     assert timers.remaining_s(LEASE_ID, now=104.5) == 0.0
     assert timers.renew(LEASE_ID, now=104.5) == 4
@@ -50,7 +50,7 @@ def test_expiry_allows_for_clock_drift() -> None:
 def test_drift_margin_is_capped_for_long_ttls() -> None:
     timers = LeaseTimers(clock_drift_max=0.1)
     timers.on_elected(CURRENT_BALLOT, [Lease(LEASE_ID, 3600)], now=0.0)
-    timers.on_applied([], newest=CURRENT_BALLOT, now=0.0)
+    timers.on_applied([], highest_ballot=CURRENT_BALLOT, now=0.0)
     assert timers.next_deadline() == 3600 + 1 + 3.6  # the TTL, one second, and 0.1% of the TTL
 
 
@@ -75,7 +75,7 @@ def test_lease_is_unstable_while_expiry_is_in_flight() -> None:
     timers.take_due(now=110.0, applied_end=50)
     assert not timers.is_stable(LEASE_ID)
     assert timers.is_stable(OTHER_ID)
-    timers.on_applied([Lease(LEASE_ID, 0)], newest=CURRENT_BALLOT, now=110.1)
+    timers.on_applied([Lease(LEASE_ID, 0)], highest_ballot=CURRENT_BALLOT, now=110.1)
     assert timers.is_stable(LEASE_ID)
     assert timers.renew(LEASE_ID, now=110.1) is None
     assert timers.remaining_s(LEASE_ID, now=110.1) is None
@@ -87,7 +87,7 @@ def test_one_bounded_expiry_is_in_flight_at_a_time(monkeypatch: pytest.MonkeyPat
     assert timers.take_due(now=200.0, applied_end=50) == ExpireLeases(ids=[2, 3], applied_end=50)
     assert timers.next_deadline() == inf
     assert timers.take_due(now=200.0, applied_end=50) is None
-    timers.on_applied([Lease(2, 0), Lease(3, 0)], newest=CURRENT_BALLOT, now=200.0)
+    timers.on_applied([Lease(2, 0), Lease(3, 0)], highest_ballot=CURRENT_BALLOT, now=200.0)
     assert timers.take_due(now=200.0, applied_end=51) == ExpireLeases(ids=[1], applied_end=51)
 
 
@@ -104,7 +104,7 @@ def test_heap_scan_is_bounded_per_call(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_reelection_restarts_ttl() -> None:
     timers = leader_timers(Lease(LEASE_ID, 10))
     timers.on_elected(NEWER_BALLOT, [Lease(LEASE_ID, 10)], now=109.0)
-    timers.on_applied([], newest=NEWER_BALLOT, now=109.1)
+    timers.on_applied([], highest_ballot=NEWER_BALLOT, now=109.1)
     assert timers.next_deadline() == 119.0
 
 
@@ -117,9 +117,9 @@ def test_leases_are_unstable_until_own_batch_is_applied() -> None:
     assert timers.next_deadline() == -inf
     assert timers.take_due(now=100.0, applied_end=50) == ExpireLeases(applied_end=50)
     assert timers.next_deadline() == inf
-    timers.on_applied([], newest=OLD_BALLOT, now=100.1)
+    timers.on_applied([], highest_ballot=OLD_BALLOT, now=100.1)
     assert not timers.is_stable(LEASE_ID)
-    timers.on_applied([], newest=CURRENT_BALLOT, now=100.2)
+    timers.on_applied([], highest_ballot=CURRENT_BALLOT, now=100.2)
     assert timers.is_stable(LEASE_ID)
     assert timers.next_deadline() == 110.0
 
@@ -134,7 +134,7 @@ def test_leader_without_leases_proposes_nothing() -> None:
 def test_follower_has_no_timers() -> None:
     timers = leader_timers(Lease(LEASE_ID, 10))
     timers.on_leadership_lost()
-    timers.on_applied([Lease(OTHER_ID, 10)], newest=NEWER_BALLOT, now=101.0)
+    timers.on_applied([Lease(OTHER_ID, 10)], highest_ballot=NEWER_BALLOT, now=101.0)
     assert timers.next_deadline() == inf
     assert timers.take_due(now=1000.0, applied_end=50) is None
 
@@ -142,7 +142,7 @@ def test_follower_has_no_timers() -> None:
 def test_regranted_id_gets_a_new_deadline() -> None:
     timers = leader_timers(Lease(LEASE_ID, 10))
     timers.take_due(now=110.0, applied_end=50)
-    timers.on_applied([Lease(LEASE_ID, 5)], newest=CURRENT_BALLOT, now=111.0)
+    timers.on_applied([Lease(LEASE_ID, 5)], highest_ballot=CURRENT_BALLOT, now=111.0)
     assert timers.is_stable(LEASE_ID)
     assert timers.take_due(now=115.9, applied_end=51) is None
     assert timers.take_due(now=116.0, applied_end=51) == ExpireLeases(ids=[LEASE_ID], applied_end=51)
@@ -152,6 +152,6 @@ def test_revoked_leases_are_purged_from_heap(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(lease_expiry, "_SCANNED_MAX", 4)
     timers = leader_timers()
     for lease_id in range(1, 101):
-        timers.on_applied([Lease(lease_id, 1000)], newest=CURRENT_BALLOT, now=100.0)
-        timers.on_applied([Lease(lease_id, 0)], newest=CURRENT_BALLOT, now=100.0)
+        timers.on_applied([Lease(lease_id, 1000)], highest_ballot=CURRENT_BALLOT, now=100.0)
+        timers.on_applied([Lease(lease_id, 0)], highest_ballot=CURRENT_BALLOT, now=100.0)
     assert timers.next_deadline() == inf, "the heap is rebuilt after every fifth lease"

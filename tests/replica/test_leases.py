@@ -215,7 +215,7 @@ def test_multi_lease_renewal_completes_as_a_whole(cluster: Cluster) -> None:
 
 
 def test_pending_lease_requests_are_bounded() -> None:
-    cluster = Cluster(pending_max=3)
+    cluster = Cluster(pending_requests_max=3)
     (node, *_) = cluster.elect()
     cluster.isolate(node.node_id)
     request_id = node.replica.keep_alive([1, 2])

@@ -219,7 +219,7 @@ def test_catch_up_reply_tells_how_many_slots_are_decided() -> None:
         cluster.settle()
     end = Slot(node.store.applied_end)
     entries = node.log.read_decided(Slot(0), end, bytes_max=1)
-    outgoing = node.replica.log_page(LogRead(NodeId(2), start=Slot(0), end=end), entries)
+    outgoing = node.replica.catch_up_reply(LogRead(NodeId(2), start=Slot(0), end=end), entries)
     assert outgoing.to == 2
     assert outgoing.message == Decided(entries, end)
     assert len(entries) == 1

@@ -120,9 +120,9 @@ def test_read_index_retry_ignores_reply_to_first_attempt(cluster: Cluster) -> No
     started_at = cluster.now
     cluster.run_until(lambda: len(cluster.messages(ReadIndex)) == 2)
     assert cluster.now - started_at >= RETRY_S
-    first, second = (packet.message.request for packet in cluster.messages(ReadIndex))
+    first, second = (packet.message.message_id for packet in cluster.messages(ReadIndex))
     assert first != second
-    late = next(packet for packet in cluster.held if packet.message.request == first)
+    late = next(packet for packet in cluster.held if packet.message.message_id == first)
     follower.replica.receive(late.sender, late.message, cluster.now)
     cluster.iterate(follower.node_id)
     assert follower.allowed_reads == {}
@@ -132,7 +132,7 @@ def test_read_index_retry_ignores_reply_to_first_attempt(cluster: Cluster) -> No
 
 def test_non_leader_rejects_read_index_and_sender_backs_off(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect()
-    other.replica.receive(follower.node_id, ReadIndex(request=99), cluster.now)
+    other.replica.receive(follower.node_id, ReadIndex(message_id=99), cluster.now)
     cluster.settle()
     (reply,) = cluster.messages(ReadIndexReply)
     assert reply.message == ReadIndexReply(99, confirmed=False, index=Slot(0))
@@ -141,7 +141,7 @@ def test_non_leader_rejects_read_index_and_sender_backs_off(cluster: Cluster) ->
     cluster.iterate(follower.node_id)
     (request,) = cluster.messages(ReadIndex)
     cluster.in_flight.clear()
-    rejection = ReadIndexReply(request.message.request, confirmed=False, index=Slot(0))
+    rejection = ReadIndexReply(request.message.message_id, confirmed=False, index=Slot(0))
     follower.replica.receive(leader.node_id, rejection, cluster.now)
     cluster.settle()
     assert len(cluster.messages(ReadIndex)) == 1
@@ -197,7 +197,7 @@ def test_new_leader_decides_recovered_slots_before_reading(cluster: Cluster) -> 
 
 
 def test_pending_reads_are_bounded() -> None:
-    cluster = Cluster(pending_max=3)
+    cluster = Cluster(pending_requests_max=3)
     cluster.crash(2)
     cluster.crash(3)
     replica = cluster[1].replica
@@ -212,7 +212,7 @@ def test_pending_reads_are_bounded() -> None:
 
 
 def test_cancelled_read_is_never_allowed() -> None:
-    reads = LinearizableReads(incarnation=1, pending_max=10)
+    reads = LinearizableReads(incarnation=1, pending_requests_max=10)
     queued, in_flight, survivor = reads.add(), reads.add(), reads.add()
     reads.cancel(queued)
     request = reads.start_request(now=1.0)
@@ -225,7 +225,7 @@ def test_cancelled_read_is_never_allowed() -> None:
 
 
 def test_retried_reads_precede_newer_ones() -> None:
-    reads = LinearizableReads(incarnation=1, pending_max=10)
+    reads = LinearizableReads(incarnation=1, pending_requests_max=10)
     older = [reads.add(), reads.add()]
     request = reads.start_request(now=1.0)
     newer = reads.add()
@@ -236,10 +236,10 @@ def test_retried_reads_precede_newer_ones() -> None:
     assert reads.next_retry(timeout_s=0.3) == float("inf")
     reads.on_reply(request, confirmed=True, index=Slot(0))
     assert reads.take_allowed(Slot(9)) == [], "a reply to a request that has timed out is ignored"
-    reads.add_remote(RemoteReader(NodeId(2), request=7))
+    reads.add_remote(RemoteReader(NodeId(2), message_id=7))
     group = reads.take_group()
     assert group.request_ids == [*older, newer]
-    assert group.remote == [RemoteReader(NodeId(2), request=7)]
+    assert group.remote == [RemoteReader(NodeId(2), message_id=7)]
 
 
 def test_read_does_not_join_read_index_request_in_flight(cluster: Cluster) -> None:

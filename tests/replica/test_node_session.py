@@ -22,7 +22,9 @@ from tests.replica.cluster import Cluster, Member, forwards_of, lose_forwards, p
 
 
 def expire_all_sessions(leader: Member) -> None:
-    leader.replica.writes.propose(Entry(expire_sessions=ExpireSessions(unused_since_slot=leader.store.applied_end + 1)))
+    leader.replica.writes.submit_internal(
+        Entry(expire_sessions=ExpireSessions(unused_since_slot=leader.store.applied_end + 1))
+    )
 
 
 def test_first_write_opens_node_session(cluster: Cluster) -> None:
@@ -79,7 +81,7 @@ def test_writes_in_flight_are_limited_to_window(count: int, in_flight: int) -> N
 
 
 def test_window_waits_for_lowest_pending_sequence() -> None:
-    cluster = Cluster(session_window=4, batch_entries_max=1)
+    cluster = Cluster(session_window=4, batch_requests_max=1)
     _, follower, _ = cluster.ready()
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward) and not cluster.held  # only the first
     request_ids = [follower.replica.write(put(f"k{number}")) for number in range(6)]
@@ -208,7 +210,7 @@ def test_cancelled_write_is_not_resent(cluster: Cluster) -> None:
     request_id = follower.replica.write(put("k"))
     lose_forwards(cluster, follower)
     (forward,) = forwards_of(cluster, "k")
-    follower.replica.receive(leader.node_id, ForwardRejected(forward.message.number), cluster.now)
+    follower.replica.receive(leader.node_id, ForwardRejected(forward.message.message_id), cluster.now)
     assert not follower.replica.cancel_write(request_id)
     cluster.run(2.0)
     assert leader.value("k") is None

@@ -9,7 +9,7 @@ from kvstore.replica.writes import RequestQueue
 
 class Item(NamedTuple):
     name: str
-    requests: int = 1
+    request_count: int = 1
     size_bytes: int = 10
 
 
@@ -28,7 +28,7 @@ def test_fifo_order() -> None:
     assert take(queue, requests_max=2) == "ab"
     assert take(queue) == "c"
     assert take(queue) == ""
-    assert queue.requests == 0
+    assert queue.request_count == 0
 
 
 @pytest.mark.parametrize(
@@ -47,42 +47,42 @@ def test_fifo_order() -> None:
 )
 def test_take_respects_both_limits(requests_max: int, bytes_max: int, at_least_one: bool, expected: str) -> None:
     items = [
-        Item("a", requests=1, size_bytes=10),
-        Item("b", requests=2, size_bytes=20),
-        Item("c", requests=3, size_bytes=30),
+        Item("a", request_count=1, size_bytes=10),
+        Item("b", request_count=2, size_bytes=20),
+        Item("c", request_count=3, size_bytes=30),
     ]
     queue: RequestQueue[Item] = RequestQueue()
     queue.add(items)
     assert take(queue, requests_max=requests_max, bytes_max=bytes_max, at_least_one=at_least_one) == expected
-    assert queue.requests == sum(item.requests for item in items[len(expected) :])
+    assert queue.request_count == sum(item.request_count for item in items[len(expected) :])
     assert expected + names(queue.take_all()) == "abc"
-    assert queue.requests == 0
+    assert queue.request_count == 0
 
 
 def test_put_back_inserts_at_head_in_order() -> None:
     queue: RequestQueue[Item] = RequestQueue()
-    queue.add([Item("a", requests=4), Item("b"), Item("c")])
+    queue.add([Item("a", request_count=4), Item("b"), Item("c")])
     sent = queue.take(requests_max=5, bytes_max=999, at_least_one=True)
     queue.put_back(sent)
-    assert queue.requests == 6
+    assert queue.request_count == 6
     assert take(queue) == "abc"
 
 
 def test_take_skips_cancelled_items() -> None:
     cancelled: set[str] = set()
     queue: RequestQueue[Item] = RequestQueue(lambda item: item.name in cancelled)
-    queue.add([Item("a", requests=50), Item("b"), Item("c", requests=50), Item("d")])
+    queue.add([Item("a", request_count=50), Item("b"), Item("c", request_count=50), Item("d")])
     cancelled |= {"a", "c"}
     assert take(queue, requests_max=2) == "bd"
-    assert queue.requests == 0
+    assert queue.request_count == 0
 
 
 def test_purge_removes_cancelled_items() -> None:
     cancelled: set[str] = set()
     queue: RequestQueue[Item] = RequestQueue(lambda item: item.name in cancelled)
-    queue.add([Item("a"), Item("b", requests=7), Item("c")])
+    queue.add([Item("a"), Item("b", request_count=7), Item("c")])
     cancelled.add("b")
-    assert queue.requests == 9
+    assert queue.request_count == 9
     queue.purge_cancelled()
-    assert queue.requests == 2
+    assert queue.request_count == 2
     assert names(queue.take_all()) == "ac"

@@ -164,7 +164,9 @@ def test_unknown_session_is_rejected(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("resent", [False, True])
 def test_expired_session_makes_outcome_unknown_only_if_resent(resent: bool) -> None:
-    pipeline = WritePipeline(NodeId(1), incarnation=1, pending_max=9, entries_max=9, bytes_max=999, resend_s=1.0)
+    pipeline = WritePipeline(
+        NodeId(1), incarnation=1, pending_requests_max=9, batch_requests_max=9, bytes_max=999, forward_timeout_s=1.0
+    )
     pipeline.attach(SESSION)
     pipeline.submit(SESSION, [session_put(SESSION, 1, "k")])
     ((_, batch),) = pipeline.take_forwards(now=0.0)
@@ -180,7 +182,9 @@ def test_expired_session_makes_outcome_unknown_only_if_resent(resent: bool) -> N
 
 
 def test_resent_writes_keep_their_order() -> None:
-    pipeline = WritePipeline(NodeId(1), incarnation=1, pending_max=99, entries_max=2, bytes_max=9999, resend_s=1.0)
+    pipeline = WritePipeline(
+        NodeId(1), incarnation=1, pending_requests_max=99, batch_requests_max=2, bytes_max=9999, forward_timeout_s=1.0
+    )
     pipeline.attach(SESSION)
     pipeline.submit(SESSION, [session_put(SESSION, n, "k") for n in range(1, 6)])
     proposal = pipeline.take_batch()

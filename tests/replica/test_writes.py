@@ -15,7 +15,7 @@ from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, PutRequest
 
 from kvstore.paxos.types import NodeId
 from kvstore.replica.messages import Forward, ForwardRejected
-from kvstore.replica.writes import Overloaded, Proposal, ReceivedForward, Submission, WritePipeline, coalesce_puts
+from kvstore.replica.writes import Overloaded, ProposedBatch, ReceivedForward, Submission, WritePipeline, coalesce_puts
 from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.results import PutBatchResult, SessionOpened
 from tests.replica.cluster import RETRY_S, Cluster, put, session_put
@@ -26,8 +26,8 @@ PUT_BYTES = session_put(1, 1, "k00", "x" * 50).ByteSize()
 
 def make_pipeline(**limits: int) -> WritePipeline:
     """Return a pipeline that accepts the writes of session 1."""
-    settings = {"pending_max": 100, "entries_max": 10, "bytes_max": 10_000} | limits
-    pipeline = WritePipeline(NodeId(1), incarnation=1, resend_s=1.0, **settings)
+    settings = {"pending_requests_max": 100, "batch_requests_max": 10, "bytes_max": 10_000} | limits
+    pipeline = WritePipeline(NodeId(1), incarnation=1, forward_timeout_s=1.0, **settings)
     pipeline.attach(SESSION)
     return pipeline
 
@@ -43,7 +43,7 @@ def make_forward(sender: int, *sequences: int, number: int = 1) -> ReceivedForwa
     return ReceivedForward.of(NodeId(sender), number, CommandBatch(entries=entries))
 
 
-def drain(pipeline: WritePipeline) -> list[Proposal]:
+def drain(pipeline: WritePipeline) -> list[ProposedBatch]:
     proposals = []
     while (proposal := pipeline.take_batch()) is not None:
         proposals.append(proposal)
@@ -51,7 +51,7 @@ def drain(pipeline: WritePipeline) -> list[Proposal]:
 
 
 def drain_sizes(pipeline: WritePipeline) -> list[int]:
-    return [proposal.requests for proposal in drain(pipeline)]
+    return [proposal.request_count for proposal in drain(pipeline)]
 
 
 # Batches
@@ -59,7 +59,7 @@ def drain_sizes(pipeline: WritePipeline) -> list[int]:
 
 @pytest.mark.parametrize(("count", "sizes"), [(3, [3]), (4, [4]), (5, [4, 1]), (8, [4, 4]), (9, [4, 4, 1])])
 def test_batch_entry_limit(count: int, sizes: list[int]) -> None:
-    together, apart = make_pipeline(entries_max=4), make_pipeline(entries_max=4)
+    together, apart = make_pipeline(batch_requests_max=4), make_pipeline(batch_requests_max=4)
     together.submit(SESSION, local_puts(*range(1, count + 1)))
     for sequence in range(1, count + 1):
         apart.submit(SESSION, local_puts(sequence))
@@ -81,14 +81,16 @@ def test_oversized_entry_gets_its_own_slot() -> None:
 
 @pytest.mark.parametrize(("count", "sizes"), [(1, [4]), (2, [4, 1])])
 def test_forwarded_and_local_entries_share_a_slot(count: int, sizes: list[int]) -> None:
-    pipeline = make_pipeline(entries_max=4)
+    pipeline = make_pipeline(batch_requests_max=4)
     assert pipeline.receive(make_forward(2, 1, 2))
     assert pipeline.receive(make_forward(3, 1))
     pipeline.submit(SESSION, local_puts(*range(1, count + 1)))
     assert drain_sizes(pipeline) == sizes
 
 
-@pytest.mark.parametrize("limit", [{"entries_max": 3}, {"bytes_max": make_forward(2, 1, 2).batch.ByteSize() + 1}])
+@pytest.mark.parametrize(
+    "limit", [{"batch_requests_max": 3}, {"bytes_max": make_forward(2, 1, 2).batch.ByteSize() + 1}]
+)
 def test_forward_is_never_split(limit: dict[str, int]) -> None:
     pipeline = make_pipeline(**limit)
     assert pipeline.receive(make_forward(2, 1, 2))
@@ -97,7 +99,7 @@ def test_forward_is_never_split(limit: dict[str, int]) -> None:
 
 
 def test_local_and_forwarded_entries_alternate() -> None:
-    pipeline = make_pipeline(entries_max=2)
+    pipeline = make_pipeline(batch_requests_max=2)
     for number in range(3):
         assert pipeline.receive(make_forward(2, 2 * number + 1, 2 * number + 2, number=number))
     pipeline.submit(SESSION, local_puts(*range(1, 7)))
@@ -123,7 +125,7 @@ def test_each_batch_has_a_unique_origin() -> None:
 
 @pytest.mark.parametrize(("count", "sizes"), [(4, [4]), (5, [4, 1]), (8, [4, 4])])
 def test_forwards_respect_batch_limits(count: int, sizes: list[int]) -> None:
-    pipeline = make_pipeline(entries_max=4)
+    pipeline = make_pipeline(batch_requests_max=4)
     pipeline.submit(SESSION, local_puts(*range(1, count + 1)))
     forwards = list(pipeline.take_forwards(now=0.0))
     assert [len(list(expand_entries(batch.entries))) for _, batch in forwards] == sizes
@@ -165,17 +167,17 @@ def test_busy_leader_waits_until_queue_matches_requests_in_flight() -> None:
 
 
 def test_full_batch_is_proposed_immediately() -> None:
-    cluster = Cluster(1, batch_entries_max=4)
+    cluster = Cluster(1, batch_requests_max=4)
     (node,) = cluster.ready()
     cluster.stalled.add(node.node_id)
     for number in range(6):
         node.replica.write(put(f"a{number}"))
     cluster.iterate(1)
-    assert [proposal.requests for proposal in node.replica._proposals.in_flight.values()] == [4]
+    assert [proposal.request_count for proposal in node.replica._proposals.in_flight.values()] == [4]
     for number in range(2):
         node.replica.write(put(f"b{number}"))
     cluster.iterate(1)
-    assert [proposal.requests for proposal in node.replica._proposals.in_flight.values()] == [4, 4]
+    assert [proposal.request_count for proposal in node.replica._proposals.in_flight.values()] == [4, 4]
 
 
 def test_follower_batches_forwards_without_a_timer(cluster: Cluster) -> None:
@@ -215,7 +217,7 @@ def test_sessionless_writes_are_bounded() -> None:
 
 @pytest.mark.parametrize(("count", "fits"), [(2, True), (3, True), (4, False)])
 def test_session_writes_are_bounded(count: int, fits: bool) -> None:
-    pipeline = make_pipeline(pending_max=5)
+    pipeline = make_pipeline(pending_requests_max=5)
     pipeline.submit(SESSION, local_puts(1, 2))
     if fits:
         pipeline.submit(SESSION, local_puts(*range(3, 3 + count)))
@@ -227,7 +229,7 @@ def test_session_writes_are_bounded(count: int, fits: bool) -> None:
 
 
 def test_sessionless_write_waits_for_pipeline_capacity() -> None:
-    cluster = Cluster(pending_max=4)
+    cluster = Cluster(pending_requests_max=4)
     leader, follower, _ = cluster.ready()
     session = cluster.open_session(leader)
     cluster.hold_if = lambda packet: packet.to == leader.node_id
@@ -244,7 +246,7 @@ def test_sessionless_write_waits_for_pipeline_capacity() -> None:
 
 
 def test_overloaded_leader_rejects_forward_and_follower_retries() -> None:
-    cluster = Cluster(pending_max=4)
+    cluster = Cluster(pending_requests_max=4)
     leader, follower, other = cluster.ready()
     for member, count in ((follower, 3), (other, 2)):
         for number in range(count):
@@ -265,7 +267,7 @@ def test_overloaded_leader_rejects_forward_and_follower_retries() -> None:
 
 def test_oversized_forward_fits_an_empty_queue() -> None:
     """`OpenSession` entries do not count against the follower's limit, so a forward can exceed the leader's."""
-    pipeline = make_pipeline(pending_max=2)
+    pipeline = make_pipeline(pending_requests_max=2)
     assert pipeline.receive(make_forward(2, 1, 2, 3))
     assert not pipeline.receive(make_forward(2, 4))
     assert drain_sizes(pipeline) == [3]
@@ -290,7 +292,7 @@ def test_cancelled_requests_do_not_accumulate_without_leader(cluster: Cluster) -
 
 
 def test_cancelled_resends_do_not_accumulate() -> None:
-    pipeline = make_pipeline(pending_max=10)
+    pipeline = make_pipeline(pending_requests_max=10)
     for sequence in range(1, 10_000):
         pipeline.submit(SESSION, local_puts(sequence))
         list(pipeline.take_forwards(now=0.0))
@@ -343,7 +345,7 @@ def test_put_batch_gets_one_result(cluster: Cluster) -> None:
 
 
 def test_limits_count_each_put_of_a_batch() -> None:
-    pipeline = make_pipeline(pending_max=20, entries_max=8)
+    pipeline = make_pipeline(pending_requests_max=20, batch_requests_max=8)
     pipeline.submit(
         SESSION,
         [
@@ -356,7 +358,7 @@ def test_limits_count_each_put_of_a_batch() -> None:
     with pytest.raises(Overloaded):
         pipeline.submit(SESSION, [put_batch_entry(SESSION, sequence=20, length=2)])
     batches = [pipeline.take_batch() for _ in range(3)]
-    assert [proposal.requests for proposal in batches if proposal] == [5, 4, 10]
+    assert [proposal.request_count for proposal in batches if proposal] == [5, 4, 10]
     assert pipeline.queued_count == 0
     assert not pipeline.cancel(SESSION, 1), "it was proposed"
     assert pipeline.capacity == 20 - (4 + 10)  # the two put batches that were not cancelled
@@ -379,7 +381,7 @@ def test_differently_batched_copy_does_not_complete_put_batch(decided: list[tupl
     assert [results for _, results in pipeline.take_results()] == []
     proposal = pipeline.take_batch()
     assert proposal is not None
-    assert proposal.requests == 8
+    assert proposal.request_count == 8
     pipeline.on_applied(
         proposal.batch, [PutBatchResult(range(9, 11)), PutBatchResult(range(11, 14)), PutBatchResult(range(14, 17))]
     )

@@ -13,7 +13,7 @@ from kvstore.api.errors import ApiError, NoLeader, NotProposed, SnapshotFailed, 
 from kvstore.platform import monotonic_clock
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import Forward
-from kvstore.replica.steps import Commit
+from kvstore.replica.steps import AppendLog
 from kvstore.server.node import _BACKUPS_MAX, Node
 from kvstore.server.server import publish_member
 from kvstore.storage.errors import DiskFull
@@ -250,7 +250,7 @@ def test_snapshot_is_not_installed_while_decided_slots_are_unapplied(cluster: In
         await cluster._member(1).server._node_task
         replica, now = node.replica, monotonic_clock()
         replica.write(put(b"key"))
-        (commit,) = (step for step in replica.run_iteration(now) if isinstance(step, Commit))  # the log write
+        (commit,) = (step for step in replica.run_iteration(now) if isinstance(step, AppendLog))  # the log write
         replica.on_persisted(commit.write.write_id, now)
         assert replica.has_unapplied_slots
         task = await start_task(node.replace_state(lambda: pytest.fail("the state was replaced")))

@@ -1,7 +1,7 @@
 """The consensus and state checkers detect violations, both in scripted events and from bugs injected into a run.
 
-`decided_end` and `applied_end` are the first slots that a node has not decided and not applied. `read_round` numbers a
-leader's heartbeats. A failure message starts with the name of the violated invariant.
+`decided_end` and `applied_end` are the first slots that a node has not decided and not applied. `heartbeat_number`
+numbers a leader's heartbeats. A failure message starts with the name of the violated invariant.
 
 A value is *chosen* once a quorum has accepted it, and *decided* at a node that knows this. *Commit* refers to SQLite. A
 *reset* discards an acceptor's log, which is allowed only if it is corrupt, as recorded in
@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 from kvproto.command_pb2 import CommandBatch
 
-from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record, Write
+from kvstore.paxos.durability import AcceptRecord, LearnRecord, LogWrite, PromiseRecord, Record
 from kvstore.paxos.effects import DecidedValue, ReadReady
 from kvstore.paxos.follower import Follower
 from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Heartbeat, HeartbeatReply, Prepare, Promise
@@ -37,7 +37,7 @@ OTHER_VALUE = Payload(CommandBatch(origin={"node_id": 1}).SerializeToString())
 
 def make_promise(ballot: Ballot, *accepted: AcceptedEntry, continues_at: Slot | None = None) -> Promise:
     """Return the promise of an acceptor that has decided nothing. With `continues_at`, it is only the first part."""
-    return Promise(ballot, SLOT_0, accepted, next_slot=continues_at, decided_end=SLOT_0, first_slot=SLOT_0)
+    return Promise(ballot, SLOT_0, accepted, next_page_start=continues_at, decided_end=SLOT_0, first_slot=SLOT_0)
 
 
 class CheckerHarness:
@@ -55,7 +55,7 @@ class CheckerHarness:
 
     def persist(self, node: NodeId, *records: Record) -> None:
         self._writes += 1
-        self.consensus.on_durable(node, Write(WriteId(self._writes), records))
+        self.consensus.on_durable(node, LogWrite(WriteId(self._writes), records))
 
     def elect(self, ballot: Ballot, *promises: Promise) -> None:
         """Run phase 1 of `ballot` with one other acceptor, which sends `promises` or an empty promise."""
@@ -93,7 +93,7 @@ def test_detects_send_before_persist(harness: CheckerHarness) -> None:
             harness.consensus.on_send(NODE_3, message)
     for message in (
         Prepare(HIGH_BALLOT, SLOT_0),
-        Heartbeat(HIGH_BALLOT, decided_end=SLOT_0, read_round=1, sent_at=0.0),
+        Heartbeat(HIGH_BALLOT, decided_end=SLOT_0, heartbeat_number=1, sent_at=0.0),
     ):
         with pytest.raises(CheckFailed, match="Persist before send"):
             harness.consensus.on_send(NODE_2, message)
@@ -115,7 +115,9 @@ def test_detects_needless_reset_and_votes_with_corrupt_log(harness: CheckerHarne
     harness.consensus.identity.acceptors_with_lost_log.add(NODE_3)
     harness.consensus.on_start(NODE_3, promised=LOW_BALLOT, decided_end=SLOT_0)
     with pytest.raises(CheckFailed, match="Log integrity"):
-        harness.consensus.on_send(NODE_3, HeartbeatReply(HIGH_BALLOT, read_round=1, sent_at=0.0, decided_end=SLOT_0))
+        harness.consensus.on_send(
+            NODE_3, HeartbeatReply(HIGH_BALLOT, heartbeat_number=1, sent_at=0.0, decided_end=SLOT_0)
+        )
     harness.consensus.identity.on_log_reset(NODE_3)
 
 
@@ -181,7 +183,9 @@ def test_detects_decision_of_unchosen_value(harness: CheckerHarness) -> None:
     with pytest.raises(CheckFailed, match="Agreement"):
         harness.consensus.on_decide(NODE_1, DecidedValue(SLOT_0, VALUE, proposal_id=None))
     with pytest.raises(CheckFailed, match="Agreement"):
-        harness.consensus.on_send(NODE_3, HeartbeatReply(LOW_BALLOT, read_round=1, sent_at=0.0, decided_end=SLOT_1))
+        harness.consensus.on_send(
+            NODE_3, HeartbeatReply(LOW_BALLOT, heartbeat_number=1, sent_at=0.0, decided_end=SLOT_1)
+        )
     harness.elect(LOW_BALLOT)
     harness.choose(SLOT_0, LOW_BALLOT, VALUE)
     with pytest.raises(CheckFailed, match=r"Agreement: .* not batch "):
@@ -214,28 +218,28 @@ def test_detects_skipped_repeated_or_undecided_slot(harness: CheckerHarness) -> 
 
 def test_detects_read_confirmed_by_earlier_round(harness: CheckerHarness) -> None:
     harness.elect(LOW_BALLOT)
-    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=1, sent_at=0.0))
+    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, heartbeat_number=1, sent_at=0.0))
     harness.consensus.on_read_index_requested(NODE_1, ReadId(1))
     harness.consensus.on_read_index_requested(NODE_1, ReadId(2))
     harness.consensus.on_receive(
-        NODE_1, NODE_2, HeartbeatReply(LOW_BALLOT, read_round=1, sent_at=0.0, decided_end=SLOT_0)
+        NODE_1, NODE_2, HeartbeatReply(LOW_BALLOT, heartbeat_number=1, sent_at=0.0, decided_end=SLOT_0)
     )
     with pytest.raises(CheckFailed, match="Linearizable reads"):
         harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), previous_decided_end=SLOT_0)
-    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=2, sent_at=0.0))
+    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, heartbeat_number=2, sent_at=0.0))
     harness.consensus.on_receive(
-        NODE_1, NODE_2, HeartbeatReply(LOW_BALLOT, read_round=2, sent_at=0.0, decided_end=SLOT_0)
+        NODE_1, NODE_2, HeartbeatReply(LOW_BALLOT, heartbeat_number=2, sent_at=0.0, decided_end=SLOT_0)
     )
     harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(2), index=SLOT_0), previous_decided_end=SLOT_0)
 
 
 def test_detects_read_confirmed_after_promising_higher_ballot(harness: CheckerHarness) -> None:
     harness.elect(LOW_BALLOT)
-    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=1, sent_at=0.0))
+    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, heartbeat_number=1, sent_at=0.0))
     harness.consensus.on_read_index_requested(NODE_1, ReadId(1))
-    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=2, sent_at=0.0))
+    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, heartbeat_number=2, sent_at=0.0))
     harness.consensus.on_receive(
-        NODE_1, NODE_3, HeartbeatReply(LOW_BALLOT, read_round=2, sent_at=0.0, decided_end=SLOT_0)
+        NODE_1, NODE_3, HeartbeatReply(LOW_BALLOT, heartbeat_number=2, sent_at=0.0, decided_end=SLOT_0)
     )
     harness.persist(NODE_1, PromiseRecord(HIGH_BALLOT))
     with pytest.raises(CheckFailed, match="Linearizable reads"):

@@ -2,8 +2,9 @@
 
 In each heartbeat reply, an acceptor *grants* the leader a period in which it will not help elect another one. With
 grants from a quorum, the leader reads without a round trip. The checker reports violations as "Clock independence".
-`LOW_BALLOT` is node 1's and `HIGH_BALLOT` node 2's; `decided_end` is the first undecided slot, and `read_round` numbers
-a leader's heartbeat rounds. `consensus.read_leases` is the checker, and its `reads` counts reads served under a lease.
+`LOW_BALLOT` is node 1's and `HIGH_BALLOT` node 2's; `decided_end` is the first undecided slot, and `heartbeat_number`
+numbers a leader's heartbeat rounds. `consensus.read_leases` is the checker, and its `reads` counts reads served under a
+lease.
 """
 
 from random import Random
@@ -137,11 +138,13 @@ def harness() -> CheckerHarness:
     return harness
 
 
-def grant(harness: CheckerHarness, grantor: NodeId, *, ballot: Ballot = LOW_BALLOT, read_round: int = 1) -> None:
+def grant(harness: CheckerHarness, grantor: NodeId, *, ballot: Ballot = LOW_BALLOT, heartbeat_number: int = 1) -> None:
     """Exchange a heartbeat and a one-second grant with no delay."""
     leader = ballot.node_id
-    harness.consensus.on_send(leader, Heartbeat(ballot, decided_end=SLOT_0, read_round=read_round, sent_at=0.0))
-    reply = HeartbeatReply(ballot, read_round=read_round, sent_at=0.0, decided_end=SLOT_0, lease_s=1.0)
+    harness.consensus.on_send(
+        leader, Heartbeat(ballot, decided_end=SLOT_0, heartbeat_number=heartbeat_number, sent_at=0.0)
+    )
+    reply = HeartbeatReply(ballot, heartbeat_number=heartbeat_number, sent_at=0.0, decided_end=SLOT_0, lease_s=1.0)
     harness.consensus.on_send(grantor, reply)
     harness.consensus.on_receive(leader, grantor, reply)
 
@@ -168,13 +171,13 @@ def test_checker_detects_read_after_lease_expiry(harness: CheckerHarness) -> Non
 
 def test_checker_ignores_delayed_and_lost_grants(harness: CheckerHarness) -> None:
     harness.elapsed_s = 1.1
-    late = HeartbeatReply(LOW_BALLOT, read_round=1, sent_at=0.0, decided_end=SLOT_0, lease_s=1.0)
+    late = HeartbeatReply(LOW_BALLOT, heartbeat_number=1, sent_at=0.0, decided_end=SLOT_0, lease_s=1.0)
     harness.consensus.on_receive(NODE_1, NODE_2, late)
     with pytest.raises(CheckFailed, match="Clock independence"):
         serve_read(harness)
-    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=2, sent_at=0.0))
+    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, heartbeat_number=2, sent_at=0.0))
     harness.consensus.on_send(
-        NODE_2, HeartbeatReply(LOW_BALLOT, read_round=2, sent_at=0.0, decided_end=SLOT_0, lease_s=1.0)
+        NODE_2, HeartbeatReply(LOW_BALLOT, heartbeat_number=2, sent_at=0.0, decided_end=SLOT_0, lease_s=1.0)
     )  # Never delivered.
     with pytest.raises(CheckFailed, match="Clock independence"):
         serve_read(harness)
@@ -219,6 +222,6 @@ def test_checker_enforces_older_grant_after_newer_one(harness: CheckerHarness) -
 def test_checker_detects_unconfirmed_read_without_grants() -> None:
     harness = CheckerHarness()
     harness.elect(LOW_BALLOT)
-    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, read_round=1, sent_at=0.0))
+    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, heartbeat_number=1, sent_at=0.0))
     with pytest.raises(CheckFailed, match="Linearizable reads"):
         serve_read(harness)

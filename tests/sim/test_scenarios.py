@@ -31,7 +31,7 @@ _ELECTION_TIMEOUT_S = 0.5
 
 def test_leader_accepts_own_proposals_beyond_cache_size() -> None:
     """Regression: the leader dropped its own Accept as too far ahead, and never retransmitted it to itself."""
-    world = start_world(nodes=2, cached_slots_max=1, inflight_slots_max=8, batch_entries_max=1)
+    world = start_world(nodes=2, cached_slots_max=1, inflight_slots_max=8, batch_requests_max=1)
     leader = wait_for_election(world)
     requests = [send(world, leader, Put(b"k", b"%d" % number)) for number in range(8)]
     assert world.run_until(lambda: all(request.replies for request in requests), within_s=1.0)
@@ -40,7 +40,7 @@ def test_leader_accepts_own_proposals_beyond_cache_size() -> None:
 
 def test_follower_with_small_cache_needs_no_retransmission() -> None:
     """Regression: a follower checked its cache limit before advancing to the commit index carried by the Accept."""
-    world = start_world(nodes=3, cached_slots_max=1, inflight_slots_max=1, batch_entries_max=1)
+    world = start_world(nodes=3, cached_slots_max=1, inflight_slots_max=1, batch_requests_max=1)
     leader = wait_for_election(world)
     requests = [send(world, leader, Put(b"k", b"%d" % number)) for number in range(8)]
     assert world.run_until(lambda: all(request.replies for request in requests), within_s=0.25)

@@ -6,7 +6,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
 
-from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record, Write
+from kvstore.paxos.durability import AcceptRecord, LearnRecord, LogWrite, PromiseRecord, Record
 from kvstore.paxos.types import Ballot, NodeId, Payload, Slot, WriteId
 from kvstore.storage.sqlite_log import SqliteAcceptorLog
 
@@ -30,8 +30,8 @@ def learn(slot: int, round_: int, data: bytes) -> LearnRecord:
     return LearnRecord(Slot(slot), ballot(round_), Payload(data))
 
 
-def write(*records: Record) -> Write:
-    return Write(WriteId(1), records)
+def write(*records: Record) -> LogWrite:
+    return LogWrite(WriteId(1), records)
 
 
 def open_sqlite(directory: Path, node_id: int = NODE_ID) -> SqliteAcceptorLog:

@@ -44,7 +44,7 @@ CONFIGURATION = Configuration(
     voters=(NodeId(1), NodeId(12)),
     learners=(NodeId(3),),
     addresses={NodeId(12): "b:2", NodeId(1): "a:1"},
-    lease_ms=500,
+    read_lease_ms=500,
 )
 
 

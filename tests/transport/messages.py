@@ -13,8 +13,8 @@ from kvstore.paxos.membership import (
     ListMembers,
     MemberProgress,
     PromoteMember,
-    Reason,
     Refusal,
+    RefusalReason,
     RemoveMember,
     UpdateMember,
 )
@@ -74,7 +74,7 @@ def _configurations(draw: st.DrawFn) -> Configuration:
         voters=tuple(sorted(members[:voters])),
         learners=tuple(members[voters:]),
         addresses=addresses,
-        lease_ms=draw(st.integers(0, 2**32 - 1)),
+        read_lease_ms=draw(st.integers(0, 2**32 - 1)),
         storage_ids={member: draw(st.binary(max_size=16)) for member in addresses},
         promoting=tuple(members[voters::2]),
         leaving=tuple(members[voters + 1 :: 2]),
@@ -98,7 +98,7 @@ CHANGES = st.one_of(
 OUTCOMES = st.builds(
     ChangeOutcome,
     CONFIGURATIONS,
-    st.none() | st.builds(Refusal, st.sampled_from(Reason), ADDRESSES),
+    st.none() | st.builds(Refusal, st.sampled_from(RefusalReason), ADDRESSES),
     st.tuples(st.builds(MemberProgress, NODE_IDS, st.booleans(), NUMBERS)),
 )
 VALUES = st.one_of(st.just(Noop()), st.binary(max_size=200).map(Payload), CONFIGURATIONS)
@@ -107,14 +107,14 @@ VALUES = st.one_of(st.just(Noop()), st.binary(max_size=200).map(Payload), CONFIG
 @st.composite
 def _promises(draw: st.DrawFn) -> Promise:
     # Leaves room below NUMBER_MAX for the slots of the entries.
-    slot = from_slot = draw(st.integers(0, NUMBER_MAX - 10**4))
+    slot = page_start = draw(st.integers(0, NUMBER_MAX - 10**4))
     entries = []
     for gap in draw(st.lists(st.integers(0, 100), max_size=5)):
         slot += gap
         entries.append(AcceptedEntry(Slot(slot), draw(BALLOTS), draw(VALUES)))
         slot += 1
-    ends = st.integers(max(slot, from_slot + 1), NUMBER_MAX).map(Slot)
-    return Promise(draw(BALLOTS), Slot(from_slot), tuple(entries), draw(st.none() | ends), draw(SLOTS), draw(SLOTS))
+    ends = st.integers(max(slot, page_start + 1), NUMBER_MAX).map(Slot)
+    return Promise(draw(BALLOTS), Slot(page_start), tuple(entries), draw(st.none() | ends), draw(SLOTS), draw(SLOTS))
 
 
 @st.composite

@@ -59,7 +59,7 @@ def numbered(number: int) -> CatchUp:
 
 def forward(value: bytes) -> Forward:
     """Return a message whose size is set by `value`."""
-    return Forward(number=1, batch=CommandBatch(entries=[Entry(put=PutRequest(value=value))]))
+    return Forward(message_id=1, batch=CommandBatch(entries=[Entry(put=PutRequest(value=value))]))
 
 
 def make_handshake(**changes: Any) -> Handshake:
@@ -111,7 +111,7 @@ class Receiver:
         self.messages += [(sender, message) for message in messages]
 
     def received_numbers(self, sender: NodeId = DIALER) -> list[int]:
-        return [message.from_slot for node_id, message in self.messages if node_id == sender]
+        return [message.page_start for node_id, message in self.messages if node_id == sender]
 
 
 @contextlib.asynccontextmanager

@@ -111,7 +111,7 @@ def test_frame_round_trip_matches_protobuf(messages: list[PeerMessage], has_hand
 @pytest.mark.parametrize("size", [0, 1, 127, 128, 16_383, 16_384, 300_000])
 def test_frame_length_prefix_boundaries(size: int) -> None:
     large = Accept(Ballot(1, NodeId(1)), Slot(0), Payload(b"x" * size), decided_end=Slot(0))
-    small = Heartbeat(Ballot(1, NodeId(1)), decided_end=Slot(0), read_round=0, sent_at=0.0)
+    small = Heartbeat(Ballot(1, NodeId(1)), decided_end=Slot(0), heartbeat_number=0, sent_at=0.0)
 
     assert decode_messages(parse_frame(encode_frame([encode(large), encode(small)]))) == [large, small]
 
@@ -163,13 +163,13 @@ def promise(*slots: int, **fields: object) -> dict[str, object]:
 
 MALFORMED = [
     ({}, "unknown message kind"),
-    ({"prepare": {"fromSlot": 1}}, "Prepare without ballot"),
+    ({"prepare": {"pageStart": 1}}, "Prepare without ballot"),
     ({"prepare": {"ballot": {}}}, "zero ballot"),
     ({"prepare": {"ballot": {"round": 3}}}, "invalid ballot 3.0"),
     ({"nack": {"promised": {"nodeId": 3}}}, "invalid ballot 0.3"),
     ({"transfer": {"ballot": {"round": 2**63, "nodeId": 1}}}, f"round {2**63} exceeds"),
     ({"preVoteReply": {"preVoteId": 1}}, "PreVoteReply without promised"),
-    ({"catchUp": {"fromSlot": 2**63}}, f"from_slot {2**63} exceeds"),
+    ({"catchUp": {"pageStart": 2**63}}, f"page_start {2**63} exceeds"),
     ({"accept": entry(NUMBER_MAX)}, f"slot {NUMBER_MAX} exceeds"),
     ({"accept": entry(4, value=None)}, "Accept in slot 4 without a value"),
     ({"accept": entry(4, value={})}, "without a value"),
@@ -183,10 +183,10 @@ MALFORMED = [
     ({"decided": {"values": [entry(3, ballot=None)], "decidedEnd": 4}}, "DecidedValue without ballot"),
     (promise(5, 4, lastPage=True), "slot 4 is out of order"),
     (promise(4, 4, lastPage=True), "slot 4 is out of order"),
-    (promise(5, fromSlot=6, lastPage=True), "slot 5 is out of order"),
-    (promise(7, nextSlot=7), "slot 7 is out of order"),
-    (promise(fromSlot=6, nextSlot=6), "from slot 6 has next_slot 6"),
-    (promise(nextSlot=6, lastPage=True), "last Promise page has next_slot 6"),
+    (promise(5, pageStart=6, lastPage=True), "slot 5 is out of order"),
+    (promise(7, nextPageStart=7), "slot 7 is out of order"),
+    (promise(pageStart=6, nextPageStart=6), "from slot 6 has next_page_start 6"),
+    (promise(nextPageStart=6, lastPage=True), "last Promise page has next_page_start 6"),
     (promise(accepted=[entry(4, value=None)], lastPage=True), "AcceptedValue in slot 4 without a value"),
     ({"leaseTtlReply": {"leaseIds": [7], "remainingS": [1, 2]}}, "2 TTLs for 1 leases"),
     ({"readIndexReply": {"index": 2**63}}, f"index {2**63} exceeds"),
@@ -203,7 +203,7 @@ def test_malformed_message_is_rejected(wire: dict[str, object], error: str) -> N
         decode_messages(
             parse_frame(
                 encode_frame(
-                    [encode(Heartbeat(Ballot(1, NodeId(1)), decided_end=Slot(0), read_round=0, sent_at=0.0)), raw]
+                    [encode(Heartbeat(Ballot(1, NodeId(1)), decided_end=Slot(0), heartbeat_number=0, sent_at=0.0)), raw]
                 )
             )
         )
@@ -245,7 +245,7 @@ def test_addresses_are_decoded_in_node_order() -> None:
 @pytest.mark.parametrize("number", [-1, 2**64])
 def test_encoding_out_of_range_number_raises(number: int) -> None:
     with pytest.raises(ValueError, match="out of range"):
-        encode(Heartbeat(Ballot(1, NodeId(1)), decided_end=Slot(number), read_round=0, sent_at=0.0))
+        encode(Heartbeat(Ballot(1, NodeId(1)), decided_end=Slot(number), heartbeat_number=0, sent_at=0.0))
 
 
 @pytest.mark.parametrize("size", [2**15, 2**15 + 1, 2**21 - 1, 2**21])

@@ -3,7 +3,7 @@
 A link is the outbound connection to a peer on one channel: *protocol* for votes and heartbeats, or *bulk* for large
 transfers. It repeats its handshake to report the *log sequence*, the number of the node's last log record, by which the
 peer detects a rolled-back log. `dialer.send(1, 2)` sends the small messages `numbered(1)` and `numbered(2)`, which
-carry their number in `catch_up.from_slot`. `forward(value)` builds a message that contains a put of `value`.
+carry their number in `catch_up.page_start`. `forward(value)` builds a message that contains a put of `value`.
 """
 
 import asyncio
@@ -244,7 +244,7 @@ async def test_blocked_bulk_channel_does_not_delay_protocol_channel() -> None:
             await bulk_stopped.wait()
             return
         while (raw := await context.read()) is not EOF:
-            numbers.extend(message.catch_up.from_slot for message in pb.Frame.FromString(raw).messages)
+            numbers.extend(message.catch_up.page_start for message in pb.Frame.FromString(raw).messages)
 
     numbers: list[int] = []
     connections: set[str] = set()

@@ -1,7 +1,7 @@
 """A *thrifty* leader, node 1, sends at once to its fastest majority only, and to the other members at a deadline.
 
-Linearizable reads wait for a majority to answer a heartbeat. `read_round` numbers the heartbeats, and `decided_end` is
-the leader's commit position.
+Linearizable reads wait for a majority to answer a heartbeat. `heartbeat_number` numbers the heartbeats, and
+`decided_end` is the leader's commit position.
 """
 
 from dataclasses import replace
@@ -20,17 +20,17 @@ VOTERS, LEARNER = (1, 2, 3, 4, 5), 6
 PEERS = [2, 3, 4, 5, LEARNER]
 
 
-def heartbeat(read_round: int, now: float = 0.0) -> Heartbeat:
-    return Heartbeat(BALLOT, decided_end=10, read_round=read_round, sent_at=now)
+def heartbeat(heartbeat_number: int, now: float = 0.0) -> Heartbeat:
+    return Heartbeat(BALLOT, decided_end=10, heartbeat_number=heartbeat_number, sent_at=now)
 
 
 def recipients(thrifty: ThriftySender, message, now: float = 0.0) -> list[int]:
     return [envelope.to for envelope in thrifty.select([Envelope(peer, message) for peer in PEERS], now)]
 
 
-def answer(thrifty: ThriftySender, *, read_round: int, senders: list[int]) -> None:
+def answer(thrifty: ThriftySender, *, heartbeat_number: int, senders: list[int]) -> None:
     for sender in senders:
-        thrifty.observe(sender, HeartbeatReply(BALLOT, read_round, sent_at=0.0, decided_end=10), VOTERS, now=0.0)
+        thrifty.observe(sender, HeartbeatReply(BALLOT, heartbeat_number, sent_at=0.0, decided_end=10), VOTERS, now=0.0)
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def thrifty() -> ThriftySender:
     """Return a sender for which nodes 3 and 5 are the fastest voters."""
     thrifty = ThriftySender()
     assert recipients(thrifty, heartbeat(1)) == PEERS
-    answer(thrifty, read_round=1, senders=[LEARNER, 5, 3, 2, 4])
+    answer(thrifty, heartbeat_number=1, senders=[LEARNER, 5, 3, 2, 4])
     return thrifty
 
 
@@ -51,9 +51,9 @@ def test_others_get_only_the_newest_heartbeat_at_the_deadline(thrifty: ThriftySe
 
 
 def test_stalled_voter_is_replaced(thrifty: ThriftySender) -> None:
-    answer(thrifty, read_round=2, senders=[3])
-    answer(thrifty, read_round=1, senders=[5])  # a late reply does not count
-    answer(thrifty, read_round=2, senders=[4, 2])
+    answer(thrifty, heartbeat_number=2, senders=[3])
+    answer(thrifty, heartbeat_number=1, senders=[5])  # a late reply does not count
+    answer(thrifty, heartbeat_number=2, senders=[4, 2])
     assert recipients(thrifty, heartbeat(3)) == [3, 4]
 
 

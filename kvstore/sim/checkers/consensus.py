@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
-from kvstore.paxos.durability import AcceptRecord, EffectiveConfiguration, LearnRecord, PromiseRecord, Write
+from kvstore.paxos.durability import AcceptRecord, EffectiveConfiguration, LearnRecord, LogWrite, PromiseRecord
 from kvstore.paxos.effects import DecidedValue, ReadReady
 from kvstore.paxos.messages import (
     Accept,
@@ -40,20 +40,20 @@ from kvstore.sim.engine.events import AnyMessage
 class _PromisePages:
     """The pages of one acceptor's promise that its candidate has received."""
 
-    next_slot: Slot | None
+    next_page_start: Slot | None
     accepted: dict[Slot, AcceptedEntry] = field(default_factory=dict)
     start_slot: Slot = Slot(0)
     """The acceptor reported all lower slots as decided or truncated."""
 
     @property
     def is_complete(self) -> bool:
-        return self.next_slot is None
+        return self.next_page_start is None
 
     def add_page(self, page: Promise) -> bool:
         """Return whether `page` completes the promise. Duplicate and out-of-order pages are ignored."""
-        if self.next_slot != page.from_slot:
+        if self.next_page_start != page.page_start:
             return False
-        self.next_slot = page.next_slot
+        self.next_page_start = page.next_page_start
         self.accepted.update({entry.slot: entry for entry in page.accepted})
         self.start_slot = max(self.start_slot, page.decided_end, page.first_slot)
         return self.is_complete
@@ -163,13 +163,15 @@ class ConsensusChecker:
         node.reads.clear()
         # A restarted node has forgotten the read leases that it granted. It waits out the lease duration configured
         # now, even if an earlier configuration had a longer one.
-        lease_ms = self.configuration_at(decided_end).lease_ms
+        read_lease_ms = self.configuration_at(decided_end).read_lease_ms
         if any(
-            entry.configuration.lease_ms > lease_ms for entry in self.configurations if entry.from_slot <= decided_end
+            entry.configuration.read_lease_ms > read_lease_ms
+            for entry in self.configurations
+            if entry.from_slot <= decided_end
         ):
-            self.read_leases.shorten_grants(node_id, lease_s=lease_ms / 1000)
+            self.read_leases.shorten_grants(node_id, lease_s=read_lease_ms / 1000)
 
-    def on_durable(self, node_id: NodeId, write: Write) -> None:
+    def on_durable(self, node_id: NodeId, write: LogWrite) -> None:
         """Check a durable write. Its votes count from now on, even if they are never reported."""
         node = self._nodes[node_id]
         for record in write.records:
@@ -291,13 +293,13 @@ class ConsensusChecker:
         """Record a promise or heartbeat acknowledgement that a node takes from its inbox."""
         if isinstance(message, HeartbeatReply):
             node = self._nodes[node_id]
-            acked_round = (message.ballot, message.read_round)
+            acked_round = (message.ballot, message.heartbeat_number)
             node.acked_rounds[sender] = max(acked_round, node.acked_rounds.get(sender, acked_round))
             self.read_leases.on_receive(sender, message)
             return
         if not isinstance(message, Promise) or message.ballot.node_id != node_id:
             return
-        promise = self._promises.setdefault(message.ballot, {}).setdefault(sender, _PromisePages(message.from_slot))
+        promise = self._promises.setdefault(message.ballot, {}).setdefault(sender, _PromisePages(message.page_start))
         if promise.add_page(message):
             self._promised_by.setdefault(message.ballot, []).append(sender)
 
@@ -319,7 +321,7 @@ class ConsensusChecker:
             case Heartbeat(ballot=ballot):
                 self._check_ballot(node_id, node, ballot)
                 self._check_decided_end(node_id, message.decided_end)
-                node.newest_round = max(node.newest_round, (ballot, message.read_round))
+                node.newest_round = max(node.newest_round, (ballot, message.heartbeat_number))
             case HeartbeatReply() | PreVoteReply():
                 self._check_decided_end(node_id, message.decided_end)
             case Prepare(ballot=ballot):

@@ -31,7 +31,7 @@ class ReadLeaseChecker:
         self._grants: dict[NodeId, dict[Ballot, float]] = {}
         """Expiry times by grantor and ballot."""
         self._replies: dict[tuple[NodeId, Ballot, int], float] = {}
-        """Expiry time of the grant in a node's first reply to each heartbeat round, which `read_round` numbers."""
+        """Expiry time of the grant in a node's first reply to each heartbeat."""
         self._received_grants: dict[Ballot, dict[NodeId, float]] = {}
         self._transferred: dict[Ballot, None] = {}
         self.reads_served = 0
@@ -40,9 +40,9 @@ class ReadLeaseChecker:
     def on_send(self, node_id: NodeId, message: AnyMessage) -> None:
         """Record a grant or leadership transfer, or check that no grant forbids a Prepare or Promise."""
         match message:
-            case HeartbeatReply(ballot=ballot, read_round=read_round, lease_s=lease_s) if lease_s > 0:
+            case HeartbeatReply(ballot=ballot, heartbeat_number=heartbeat_number, lease_s=lease_s) if lease_s > 0:
                 until = self._elapsed_s(node_id) + lease_s
-                self._replies.setdefault((node_id, ballot, read_round), until)
+                self._replies.setdefault((node_id, ballot, heartbeat_number), until)
                 self._grants.setdefault(node_id, {})[ballot] = until
             case Transfer(ballot):
                 self._transferred[ballot] = None
@@ -53,7 +53,7 @@ class ReadLeaseChecker:
 
     def on_receive(self, sender: NodeId, reply: HeartbeatReply) -> None:
         """Record that the leader received a heartbeat reply."""
-        until = self._replies.get((sender, reply.ballot, reply.read_round))
+        until = self._replies.get((sender, reply.ballot, reply.heartbeat_number))
         if until is not None:
             grants = self._received_grants.setdefault(reply.ballot, {})
             grants[sender] = max(until, grants.get(sender, until))

@@ -94,10 +94,10 @@ def format_message(message: AnyMessage) -> str:
             return "PreVote"
         case PreVoteReply():
             return "PreVoteReply: " + ("rejected" if message.has_live_leader else "granted")
-        case Prepare(ballot, from_slot):
-            return f"Prepare {ballot} from slot {from_slot}"
+        case Prepare(ballot, page_start):
+            return f"Prepare {ballot} from slot {page_start}"
         case Promise():
-            more = "" if message.next_slot is None else ", and more"
+            more = "" if message.next_page_start is None else ", and more"
             return f"Promise {message.ballot}: accepted {_format_entries(message.accepted)}{more}"
         case Accept():
             return f"Accept {message.ballot} slot {message.slot}: {format_value(message.value)}"
@@ -109,8 +109,8 @@ def format_message(message: AnyMessage) -> str:
             return f"Heartbeat {message.ballot}: decided below {message.decided_end}"
         case HeartbeatReply():
             return f"HeartbeatReply {message.ballot}: decided below {message.decided_end}"
-        case CatchUp(from_slot):
-            return f"CatchUp from slot {from_slot}"
+        case CatchUp(page_start):
+            return f"CatchUp from slot {page_start}"
         case Decided(entries):
             return f"Decided: {_format_entries(entries)}"
         case Forward():

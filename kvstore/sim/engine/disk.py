@@ -19,7 +19,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final, NamedTuple
 
-from kvstore.paxos.durability import Write
+from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.engine.events import LogReset, LogWriteLost, LogWritePersisted, LogWriteStarted, Trace
@@ -127,7 +127,7 @@ class LogFiles:
         self._disk.reset_log(self._node_id, rng=rng)
         self._backups.clear()
 
-    def append(self, log: MemoryAcceptorLog, write: Write) -> None:
+    def append(self, log: MemoryAcceptorLog, write: LogWrite) -> None:
         """Commit a write to the WAL, and checkpoint if it is full."""
         self._wal.append(log.sequence + 1)
         log.append(write)
@@ -139,7 +139,7 @@ class LogFiles:
         log.truncate(first_slot=first_slot)
         self._wal.clear()
 
-    def append_without_mark(self, write: Write) -> None:
+    def append_without_mark(self, write: LogWrite) -> None:
         """Commit a write whose process crashed before it could advance the high-water mark."""
         end = next(reversed(self._disk.records.values()), self._meta.anchor)
         self._wal.append(end.sequence + 1)
@@ -283,7 +283,7 @@ class SimulatedDisk:
         self.acceptor_id: NodeId | None = None
         self.is_rolled_back = False
         self._log: MemoryAcceptorLog | None = None
-        self._pending: deque[tuple[Write, Callable[[], None]]] = deque()
+        self._pending: deque[tuple[LogWrite, Callable[[], None]]] = deque()
         self._busy_until = 0.0
         self.slowdowns: dict[int, float] = {}
         """The latency factor of each active fault, by its number in the fault plan. The largest applies."""
@@ -331,7 +331,7 @@ class SimulatedDisk:
         if self.acceptor_id is not None:
             self._checker.identity.acceptors_with_lost_log.add(self.acceptor_id)
 
-    def start_write(self, write: Write, *, then: Callable[[], None]) -> bool:
+    def start_write(self, write: LogWrite, *, then: Callable[[], None]) -> bool:
         """Start a write and call `then` once it is durable. Return False on an I/O error, which is fatal."""
         now = self._scheduler.now
         self._trace.emit(LogWriteStarted(now, self._node_id, write))
@@ -358,7 +358,7 @@ class SimulatedDisk:
         self._files.truncate(self._log, first_slot)
 
     @property
-    def pending_writes(self) -> list[Write]:
+    def pending_writes(self) -> list[LogWrite]:
         """The writes that have begun and are not durable yet."""
         return [write for write, _ in self._pending]
 
@@ -401,7 +401,7 @@ class SimulatedDisk:
         """Return how far the log of peer `node_id` is known to have reached, according to this node's disk."""
         return self._files.peer_log_sequence(node_id)
 
-    def _finish(self, log: MemoryAcceptorLog | None, write: Write) -> None:
+    def _finish(self, log: MemoryAcceptorLog | None, write: LogWrite) -> None:
         if log is not self._log or not self._pending:
             return  # The process has crashed since.
         assert log is not None

@@ -116,12 +116,12 @@ def describe_message(message: events.AnyMessage) -> str:
         case paxos.PreVoteReply():
             status = "has a live leader" if message.has_live_leader else "has no live leader"
             return f"PreVoteReply {message.pre_vote_id}: {status}, promised {message.promised}"
-        case paxos.Prepare(ballot, from_slot):
-            return f"Prepare {ballot} from slot {from_slot}"
+        case paxos.Prepare(ballot, page_start):
+            return f"Prepare {ballot} from slot {page_start}"
         case paxos.Promise():
-            more = "" if message.next_slot is None else f", more from {message.next_slot}"
+            more = "" if message.next_page_start is None else f", more from {message.next_page_start}"
             return (
-                f"Promise {message.ballot} from slot {message.from_slot}: {_entries(message.accepted)}{more}, "
+                f"Promise {message.ballot} from slot {message.page_start}: {_entries(message.accepted)}{more}, "
                 f"decided below {message.decided_end}"
             )
         case paxos.Accept():
@@ -133,14 +133,16 @@ def describe_message(message: events.AnyMessage) -> str:
             return f"Accepted {ballot} slots [{start}, {end})"
         case paxos.Nack(promised):
             return f"Nack, promised {promised}"
-        case paxos.Heartbeat():  # `read_round` numbers the heartbeats, and is unrelated to the ballot's round
-            return f"Heartbeat {message.ballot} round {message.read_round}, decided below {message.decided_end}"
+        case paxos.Heartbeat():  # `heartbeat_number` numbers the heartbeats, and is unrelated to the ballot's round
+            return f"Heartbeat {message.ballot} round {message.heartbeat_number}, decided below {message.decided_end}"
         case paxos.HeartbeatReply():
-            reply = f"HeartbeatReply {message.ballot} round {message.read_round}, decided below {message.decided_end}"
+            reply = (
+                f"HeartbeatReply {message.ballot} round {message.heartbeat_number}, decided below {message.decided_end}"
+            )
             # Not an etcd lease: the follower ignores other candidates for this long.
             return reply + (f", lease of {message.lease_s * 1000:g} ms" if message.lease_s else "")
-        case paxos.CatchUp(from_slot):
-            return f"CatchUp from slot {from_slot}"
+        case paxos.CatchUp(page_start):
+            return f"CatchUp from slot {page_start}"
         case paxos.Decided(entries, decided_end):
             return f"Decided {_entries(entries)}, decided below {decided_end}"
         case paxos.SnapshotOffer(first_slot, decided_end):

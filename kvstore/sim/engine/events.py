@@ -25,7 +25,7 @@ from kvproto.etcd.rpc_pb2 import (
     RangeResponse,
 )
 
-from kvstore.paxos.durability import Write
+from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import Role
 from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.messages import Message
@@ -131,7 +131,7 @@ class LogWriteStarted:
 
     at: float
     node: NodeId
-    write: Write
+    write: LogWrite
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +140,7 @@ class LogWritePersisted:
 
     at: float
     node: NodeId
-    write: Write
+    write: LogWrite
     during_crash: bool
 
 
@@ -150,7 +150,7 @@ class LogWriteLost:
 
     at: float
     node: NodeId
-    write: Write
+    write: LogWrite
     reached_disk: bool
 
 

@@ -35,21 +35,21 @@ def host_of(address: str) -> NodeId:
 
 
 def bootstrapped_cluster(
-    initial_members: Mapping[NodeId, Random], *, reconfig_delay_slots: int, lease_ms: int = 0
+    initial_members: Mapping[NodeId, Random], *, reconfig_delay_slots: int, read_lease_ms: int = 0
 ) -> ClusterInfo:
     """Return what the initial members agree on when they form a cluster.
 
     Args:
         initial_members: The initial members, each with the generator from which its storage id is drawn.
         reconfig_delay_slots: Number of slots after which a decided membership change takes effect.
-        lease_ms: Duration of the leader's read lease; 0 disables it.
+        read_lease_ms: Duration of the leader's read lease; 0 disables it.
     """
     return ClusterInfo(
         cluster_id=b"simulate",
         storage_ids={node_id: rng.randbytes(STORAGE_ID_BYTES) for node_id, rng in initial_members.items()},
         peers={node_id: address_of(node_id) for node_id in initial_members},
         reconfig_delay_slots=reconfig_delay_slots,
-        lease_ms=lease_ms,
+        read_lease_ms=read_lease_ms,
     )
 
 

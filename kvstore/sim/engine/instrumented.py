@@ -6,7 +6,7 @@ from random import Random
 from kvproto.command_pb2 import CommandBatch
 
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import DurableState
+from kvstore.paxos.durability import RecoveredState
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.types import PaxosConfig, ProposalId, ReadId, Value
 from kvstore.sim.engine.state_file import StateFile
@@ -23,7 +23,7 @@ class InstrumentedPaxos(Paxos):
     def __init__(
         self,
         config: PaxosConfig,
-        recovered: DurableState,
+        recovered: RecoveredState,
         *,
         rng: Random,
         now: float,

@@ -16,18 +16,18 @@ from random import Random
 from typing import Final, assert_never
 
 from kvstore.bootstrap import load_configurations, recover_replica
-from kvstore.paxos.durability import DurableState, Write
+from kvstore.paxos.durability import LogWrite, RecoveredState
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.membership import exit_reason
 from kvstore.paxos.messages import Envelope
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, ReadId, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.steps import (
-    Commit,
+    AppendLog,
     FetchSnapshot,
-    LeadershipStep,
     MembershipChanged,
     ReadLog,
+    ReportLeadership,
     Respond,
     Send,
     StateQuarantined,
@@ -181,7 +181,9 @@ class Incarnation:
         self._timer_id = 0
         self._causes: tuple[int, ...] = ()  # numbers of the messages received in this iteration, for the trace
 
-    def _make_paxos(self, config: PaxosConfig, durable: DurableState, *, rng: Random, now: float) -> InstrumentedPaxos:
+    def _make_paxos(
+        self, config: PaxosConfig, durable: RecoveredState, *, rng: Random, now: float
+    ) -> InstrumentedPaxos:
         self.recovered = durable
         self.paxos = InstrumentedPaxos(
             config,
@@ -340,16 +342,16 @@ class Incarnation:
         match step:
             case Send(messages):
                 self._send(messages)
-            case Commit(write):
+            case AppendLog(write):
                 self._write_log(write)
             case ReadLog(read):
                 entries = self.log.read_decided(read.start, read.end, bytes_max=_LOG_PAGE_BYTES_MAX)
-                self._send([self.replica.log_page(read, entries)])
+                self._send([self.replica.catch_up_reply(read, entries)])
             case Respond(responses):
                 self._hit_failpoint("apply.after")
                 for response in responses:
                     self.handler.complete(response)
-            case LeadershipStep(change):
+            case ReportLeadership(change):
                 leader = change.leader and self._consensus.identity.host_of(change.leader)
                 self._trace.emit(
                     LeadershipChanged(self._scheduler.now, self._node_id, change.role, leader, change.ballot)
@@ -379,13 +381,13 @@ class Incarnation:
             self._hit_failpoint("send.middle")
         self._hit_failpoint("send.after")
 
-    def _write_log(self, write: Write) -> None:
+    def _write_log(self, write: LogWrite) -> None:
         self._hit_failpoint("commit.before")
         self._blocked = self._blocks_on_log_writes
         if not self._disk.start_write(write, then=lambda: self._on_persisted(write)):
             self._kill("disk error")
 
-    def _on_persisted(self, write: Write) -> None:
+    def _on_persisted(self, write: LogWrite) -> None:
         if not self._blocked:
             self.post(lambda now: self.replica.on_persisted(write.write_id, now))
             return

@@ -189,7 +189,7 @@ class _WatchTask:
         self._batch: tuple[tuple[Event, ...], int] | None = None  # unread events, complete up to this revision
         self._error: KvError | None = None
         self._failure_to_report: Failure | None = None
-        self._created_revision = 0  # the cursor may move on before `wait_created` wakes
+        self._created_revision = max(0, cursor.next_revision - 1)  # the cursor may move on before `wait_created` wakes
         self._is_stopped = False
         self._state_changed = asyncio.Event()  # set on creation, on each batch and on termination
         self._batch_consumed = asyncio.Event()
@@ -197,6 +197,7 @@ class _WatchTask:
         self._server_version: str | None = None
         self._pid = os.getpid()
         self._task = connections.spawn(self._run())
+        self._task.add_done_callback(self._on_task_done)  # runs even if the task is cancelled before it starts
 
     @property
     def is_inherited(self) -> bool:
@@ -204,8 +205,8 @@ class _WatchTask:
         return self._pid != os.getpid()
 
     async def wait_created(self) -> int:
-        """Wait until a server accepts the watch, and return the revision after which events are delivered."""
-        while not self._cursor.is_created:
+        """Wait until the watch is accepted or stopped, and return the revision after which events are delivered."""
+        while not (self._cursor.is_created or self._is_stopped):
             if self._error is not None:
                 raise copy(self._error)
             await self._wait_for_change()
@@ -271,11 +272,13 @@ class _WatchTask:
                 await asyncio.sleep(self._limit_s(backoff_s))
         except KvError as error:
             self._error = copy(error)  # drops the traceback, which would keep the connections alive
-        except asyncio.CancelledError:  # not re-raised, because the task would store the traceback
-            self._error = ClientClosed()
-        finally:
-            self._stream = None
-            self._state_changed.set()
+        except asyncio.CancelledError:
+            pass  # if it were re-raised, the task would store its traceback
+
+    def _on_task_done(self, _task: object) -> None:
+        self._error = self._error or ClientClosed()
+        self._stream = None
+        self._state_changed.set()
 
     def _limit_s(self, duration_s: float) -> float:
         """Shorten a wait so that it ends by the deadline for creating the watch."""

@@ -1,11 +1,12 @@
 """Watches against kvstore and etcd, and unit tests of the resume cursor and event buffer."""
 
+import asyncio
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kvclient import ClientClosed, Compacted, Event, KeyValue, Put, RequestRejected, ResourceExhausted
+from kvclient import AsyncClient, ClientClosed, Compacted, Event, KeyValue, Put, RequestRejected, ResourceExhausted
 from kvclient._retry import Failure
 from kvclient.errors import Code
 from kvclient.keys import prefix_range, single_key
@@ -91,6 +92,15 @@ def test_close_wakes_a_blocked_reader(client):
         client.put("b", "")
         watch.close()
         assert future.result(WAIT_S) is None
+
+
+async def test_close_wakes_a_reader_whose_watch_is_still_starting(server):
+    async with AsyncClient(server.endpoint) as client, asyncio.timeout(WAIT_S):
+        watch = client.watch("a", start_revision=5)
+        event, _ = await asyncio.gather(watch.next(), watch.close())
+        assert (event, watch.revision) == (None, 4)
+        error, _ = await asyncio.gather(client.watch("a").next(), client.close(), return_exceptions=True)
+        assert type(error) is ClientClosed
 
 
 def test_closing_the_client_fails_its_watches(client):

@@ -221,7 +221,7 @@ class KeepAlive:
         cluster = self._connections.context.cluster
         self.cluster_id = cluster.id
         cluster.listeners.add(self._on_cluster_changed)
-        self._task.add_done_callback(lambda _: cluster.listeners.discard(self._on_cluster_changed))
+        self._task.add_done_callback(self._on_renewal_ended)  # runs even if the task is cancelled before it starts
 
     async def stop(self, timeout_s: float) -> None:
         """Revoke the lease, which deletes its keys. If that fails, the lease expires by itself.
@@ -281,16 +281,16 @@ class KeepAlive:
         return result
 
     async def _renew_loop(self) -> None:
-        try:
+        with suppress(asyncio.CancelledError):  # a stored traceback would keep connections alive
             while (now := clock()) < self._deadline.expires_at and not self.is_inherited:
                 if now < self._deadline.renew_at:
                     await asyncio.sleep(min(CLOCK_CHECK_S, self._deadline.renew_at - now))
                 else:
                     await self._renew(now)
-        except asyncio.CancelledError:
-            pass  # a stored traceback would keep connections alive
-        finally:
-            self._mark_lost()
+
+    def _on_renewal_ended(self, _task: object) -> None:
+        self._connections.context.cluster.listeners.discard(self._on_cluster_changed)
+        self._mark_lost()
 
     def _on_cluster_changed(self, failure: Failure) -> None:
         """Give up the lease: the cluster was restored from a backup, which rolled back the data that it guarded."""

@@ -57,6 +57,14 @@ def test_lease_expires_locally_when_server_is_down(connect, real_etcd):
         work()
 
 
+async def test_lease_is_lost_when_the_client_closes_right_after_the_grant(server):
+    async with AsyncClient(server.endpoint) as client:
+        lease = client.lease(600)
+        await lease.acquire()
+    assert not lease.is_held
+    assert await lease.wait_until_lost()
+
+
 def test_low_level_lease_calls(client):
     lease = client.leases.grant(60)
     assert lease.granted_ttl_s == 60

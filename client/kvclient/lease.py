@@ -422,7 +422,8 @@ class AsyncLeaseHolder:
         return keep_alive.error() if keep_alive.is_lost else None
 
     async def _start_lease(self, timeout_s: float) -> KeepAlive:
-        assert self._keep_alive is None or not self._keep_alive.is_held, "already acquired"
+        if self._keep_alive is not None and self._keep_alive.is_held:
+            raise RuntimeError("the lease has already been acquired")
         self._keep_alive = keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
         await keep_alive.start(timeout_s)
         return keep_alive
@@ -495,6 +496,7 @@ class LeaseHolder:
             Always True.
 
         Raises:
+            RuntimeError: If the lease is already held.
             KvError: If a request fails.
         """
         return self._run(self._inner.acquire())

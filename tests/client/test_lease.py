@@ -87,6 +87,11 @@ def test_unknown_lease(client):
         client.put("a", "1", lease=7)
 
 
+def test_held_lease_cannot_be_acquired_again(connect, server):
+    with connect(server.endpoint).lease(600) as lease, pytest.raises(RuntimeError, match="already"):
+        lease.acquire()
+
+
 def test_ttl_must_be_positive(client):
     with pytest.raises(ValueError, match="at least 1 second"):
         client.lease(0)

@@ -438,15 +438,16 @@ class AsyncLeaderObserver:
         self._watch: AsyncWatch | None = None
         self._cluster_id = 0
         self._has_yielded = False
+        self._is_closed = False
         self._leader: KeyValue | None = None
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> KeyValue | None:
-        while True:
+        while not self._is_closed:
             if self._watch is not None and not await self._wait_for_change(self._watch):
-                raise StopAsyncIteration
+                break
             call = _holder_call(self._key_range)
             leader, revision = await self._connections.run_unary(call, self._timeout_s, cluster_id=self._cluster_id)
             self._cluster_id = self._connections.context.cluster.id
@@ -456,9 +457,11 @@ class AsyncLeaderObserver:
             if leader != self._leader or not self._has_yielded:
                 self._leader, self._has_yielded = leader, True
                 return leader and strip_key(leader, self._namespace)
+        raise StopAsyncIteration
 
     async def close(self) -> None:
         """End the iteration, waking any task that is waiting for the next leader."""
+        self._is_closed = True
         if self._watch is not None:
             await self._watch.close()
 

@@ -114,6 +114,13 @@ def test_campaign_proclaim_and_observe(client, store):
     assert list(leaders) == []
 
 
+def test_observer_closed_before_its_first_read_yields_nothing(connect, server):
+    leaders = connect(server.endpoint).election("scheduler").observe()
+    leaders.close()
+    with pytest.raises(StopIteration):
+        next(leaders)
+
+
 def test_proclaim_fails_after_losing_leadership(client):
     with client.election("scheduler").campaign("ada") as leadership:
         client.delete(leadership.key)

@@ -18,6 +18,7 @@ from kvclient.cli.common import (
     parse_endpoints_option,
     parse_lease_id,
     parse_timeout_option,
+    parse_ttl,
     preview,
     print_error,
     revision_option,
@@ -109,7 +110,7 @@ def main(ctx: click.Context, endpoints: str, timeout: float, output: str | None,
 @click.argument("key", type=BYTES)
 @click.argument("value", type=BYTES)
 @click.option("--lease", "lease_id", type=parse_lease_id, metavar="ID", help="Attach the key to this lease (hex id).")
-@click.option("--ttl", type=click.IntRange(min=1), metavar="S", help="Delete the key after this many seconds.")
+@click.option("--ttl", type=parse_ttl, metavar="S", help="Delete the key after this many seconds.")
 @click.pass_obj
 def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, ttl: int | None) -> None:
     """Set KEY to VALUE.

@@ -152,6 +152,11 @@ def parse_lease_id(value: str) -> int:
     return number
 
 
+def parse_ttl(value: str | int) -> int:
+    """Parse a time to live in seconds, or raise `click.BadParameter`."""
+    return int(click.IntRange(1, INT64_MAX).convert(value, param=None, ctx=None))
+
+
 def check_non_negative(ctx: click.Context, param: click.Parameter, value: int) -> int:
     """Validate that an option is a non-negative int64 (a click callback)."""
     if not 0 <= value <= INT64_MAX:

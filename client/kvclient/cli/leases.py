@@ -6,14 +6,23 @@ from typing import Final
 import click
 
 from kvclient.cli import render
-from kvclient.cli.common import BYTES, ExitCode, Settings, parse_lease_id, print_error, raise_on_sigterm, run_command
+from kvclient.cli.common import (
+    BYTES,
+    ExitCode,
+    Settings,
+    parse_lease_id,
+    parse_ttl,
+    print_error,
+    raise_on_sigterm,
+    run_command,
+)
 from kvclient.concurrency import Lock
 from kvclient.errors import NotAcquired
 from kvclient.lease import DEFAULT_TTL_S
 
 TTL_OPTION: Final = click.option(
     "--ttl",
-    type=click.IntRange(min=1),
+    type=parse_ttl,
     default=DEFAULT_TTL_S,
     show_default=True,
     metavar="S",
@@ -45,7 +54,7 @@ def lease() -> None:
 
 
 @lease.command()
-@click.argument("ttl", type=click.IntRange(min=1), metavar="SECONDS")
+@click.argument("ttl", type=parse_ttl, metavar="SECONDS")
 @click.pass_obj
 def grant(settings: Settings, ttl: int) -> None:
     """Create a lease with a TTL of SECONDS and print its id.

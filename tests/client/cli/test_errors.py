@@ -32,6 +32,8 @@ from tests.waiting import WAIT_S
         (["put", "a", "1", "2"], "unexpected extra argument"),
         (["put", "a", "-5"], "No such option"),
         (["put", "a", "1", "--lease", "7", "--ttl", "60"], "mutually exclusive"),
+        (["put", "a", "1", "--ttl", str(INT64_MAX + 1)], "not in the range"),
+        (["lease", "grant", str(INT64_MAX + 1)], "not in the range"),
         (["get"], "Missing argument 'KEY'"),
         (["get", ""], "KEY is empty"),
         (["lock", ""], "the name is empty"),

@@ -24,7 +24,7 @@ from typing import Final
 from kvstore.integrity import check_pages
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration, RecoveredState
-from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot
+from kvstore.paxos.types import AcceptorId, Configuration, NodeId, PaxosConfig, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.state import Store, open_state
@@ -227,8 +227,8 @@ def recover_replica(
     Args:
         log: The open log of a bootstrapped cluster. It is truncated if the state is ahead of it.
         store: The open state machine.
-        paxos_config: Consensus settings. The node id and reconfiguration delay are taken from the log.
-        replica_config: Replica settings. The node id and incarnation (start count) are taken from the log.
+        paxos_config: Consensus settings. The acceptor id and reconfiguration delay are taken from the log.
+        replica_config: Replica settings. The acceptor id and incarnation (start count) are taken from the log.
         rng: Source of election jitter.
         now: Monotonic time in seconds.
         make_paxos: Called like `Paxos`; the simulator passes an instrumented subclass.
@@ -258,9 +258,9 @@ def recover_replica(
         decided_end=Slot(store.applied_end),
     )
     return Replica(
-        replace(replica_config, node_id=log.acceptor_id, incarnation=identity.incarnation),
+        replace(replica_config, acceptor_id=log.acceptor_id, incarnation=identity.incarnation),
         make_paxos(
-            replace(paxos_config, node_id=log.acceptor_id, reconfig_delay_slots=cluster.reconfig_delay_slots),
+            replace(paxos_config, acceptor_id=log.acceptor_id, reconfig_delay_slots=cluster.reconfig_delay_slots),
             durable,
             rng=rng,
             now=now,
@@ -311,7 +311,7 @@ def _has_gap(log: AcceptorLog, start: Slot, end: Slot) -> bool:
 
 
 def _mark_decided(
-    accepted: dict[Slot, AcceptedValue], latest: Configuration, node_id: NodeId
+    accepted: dict[Slot, AcceptedValue], latest: Configuration, acceptor_id: AcceptorId
 ) -> dict[Slot, AcceptedValue]:
     """Mark the slots before the member list `latest` as decided, if it makes this node the only voter.
 
@@ -321,7 +321,7 @@ def _mark_decided(
     Returns:
         `accepted`, with `learned` (known to be decided) set for those slots.
     """
-    if latest.voters != (node_id,) or latest.leaving:  # `leaving`: former voters still being removed
+    if latest.voters != (acceptor_id,) or latest.leaving:  # `leaving`: former voters still being removed
         return accepted
     end = min((slot for slot, stored in accepted.items() if stored.value == latest), default=0)
     return {slot: replace(stored, learned=True) if slot < end else stored for slot, stored in accepted.items()}

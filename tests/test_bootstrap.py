@@ -36,7 +36,7 @@ GARBAGE = b"this is no database" * 100
 
 
 def store_initial_members(log: SqliteAcceptorLog, size: int) -> None:
-    peers = {NodeId(number): f"127.0.0.1:{number}" for number in range(1, size + 1)}
+    peers = {NodeId(node_id): f"127.0.0.1:{node_id}" for node_id in range(1, size + 1)}
     storage_ids = dict.fromkeys(peers, log.identity.storage_id)
     log.store_cluster_info(
         ClusterInfo(cluster_id=b"cluster1", storage_ids=storage_ids, peers=peers, reconfig_delay_slots=64)
@@ -49,8 +49,8 @@ def recover(log: SqliteAcceptorLog, store: Store) -> Replica:
     return recover_replica(
         log,
         store,
-        paxos_config=PaxosConfig(node_id=node_id),
-        replica_config=ReplicaConfig(node_id=node_id, incarnation=1),
+        paxos_config=PaxosConfig(acceptor_id=node_id),
+        replica_config=ReplicaConfig(acceptor_id=node_id, incarnation=1),
         rng=Random(0),
         now=0.0,
     )
@@ -125,9 +125,9 @@ def test_initial_member_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Pat
     with closing(open_sqlite(tmp_path / "data")) as log:
         store_initial_members(log, 1)
         grown = log.cluster_info.configuration
-        for number in (2, 3):
-            grown = next_configuration(grown, Join(number, f"node{number}:1", bytes([number]) * 16))
-            grown = next_configuration(grown, PromoteMember(number))
+        for node_id in (2, 3):
+            grown = next_configuration(grown, Join(node_id, f"node{node_id}:1", bytes([node_id]) * 16))
+            grown = next_configuration(grown, PromoteMember(node_id))
         log.store_configuration(grown)
         log.store_configuration(log.cluster_info.initial_configuration)  # ignored, because it is older
         log.truncate(first_slot=Slot(1))

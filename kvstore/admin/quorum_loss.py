@@ -125,7 +125,7 @@ def _create_log(directory: Path, node_id: NodeId, configurations: tuple[Configur
             cluster_id=os.urandom(_CLUSTER_ID_BYTES),
             storage_ids={node_id: log.identity.storage_id},  # the random id of this data directory
             peers={node_id: old.addresses[member]},
-            reconfig_delay_slots=PaxosConfig(node_id=node_id).reconfig_delay_slots,
+            reconfig_delay_slots=PaxosConfig(acceptor_id=member).reconfig_delay_slots,
             read_lease_ms=old.read_lease_ms,  # the leader's read lease, if any
         )
         log.store_cluster_info(cluster)

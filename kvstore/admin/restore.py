@@ -17,7 +17,7 @@ from typing import BinaryIO, Final, TypeVar
 
 from kvstore import platform
 from kvstore.bootstrap import is_state_marked_corrupt, load_configurations
-from kvstore.paxos.types import Configuration, Payload, node_number
+from kvstore.paxos.types import Configuration, Payload, node_id_of
 from kvstore.replica.applier import member_set
 from kvstore.snapshot.create import copy_state
 from kvstore.state import Store, open_state
@@ -232,8 +232,7 @@ def reset_acceptor_log(data_dir: Path) -> None:
     meta = try_read_meta(data_dir / "acceptor.db")
     if meta is not None and meta.cluster_info is not None:
         configuration = meta.cluster_info.configuration
-        # A voter's id combines its node's `--id`, which `node_number` extracts, with a count of its earlier logs.
-        others = [voter for voter in configuration.voters if node_number(voter) != meta.identity.node_id]
+        others = [voter for voter in configuration.voters if node_id_of(voter) != meta.identity.node_id]
         if len(others) < configuration.quorum_size:
             raise AdminError(
                 f"cannot reset the log in {data_dir}: without this node there is no quorum to admit it again; "

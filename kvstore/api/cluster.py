@@ -3,8 +3,7 @@
 Unlike in etcd, a member that is added as a voter does not count towards a quorum until it has caught up. Until then
 etcd's clients see it as an unstarted voter, so a tool that waits for a member to start also waits for it to vote.
 
-The member id that clients see is the *node number*, the node's `--id`. A `NodeId` in the configuration combines that
-number with a count of the earlier members that had it.
+The member id that clients see is the node id, the node's `--id`.
 """
 
 import re
@@ -42,7 +41,7 @@ from kvstore.paxos.membership import (
     RemoveMember,
     UpdateMember,
 )
-from kvstore.paxos.types import NODE_NUMBER_MAX, Configuration, NodeId, node_number
+from kvstore.paxos.types import NODE_ID_MAX, AcceptorId, Configuration, NodeId, node_id_of
 
 _DETAILS_TIMEOUT_S: Final = 2.0
 _PEER_URL: Final = re.compile(r"https?://(\[[0-9a-fA-F:.]{2,45}\]|[\w.-]{1,253}):(\d{1,5})", re.ASCII)
@@ -99,9 +98,9 @@ class ClusterService(Service):
         """
         await self._check_call(context)
         address = _parse_peer_urls(request.peerURLs, self._scheme, context)
-        if request.ID > NODE_NUMBER_MAX:
-            raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: member id {request.ID} is above {NODE_NUMBER_MAX}")
-        members = await self._change(AddMember(address, request.isLearner, request.ID), context)
+        if request.ID > NODE_ID_MAX:
+            raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: member id {request.ID} is above {NODE_ID_MAX}")
+        members = await self._change(AddMember(address, request.isLearner, NodeId(request.ID)), context)
         added = next((member for member in members if f"{self._scheme}://{address}" in member.peerURLs), None)
         return self._fill_header(MemberAddResponse(member=added, members=members))
 
@@ -145,21 +144,21 @@ class ClusterService(Service):
                 outcome = await self._with_deadline(self._backend.change_members(ListMembers()), context)
         members = {member.ID: member for member in self._members(outcome.configuration, with_roles=True)}
         for progress in outcome.progress:
-            details = members[node_number(progress.node_id)].details
+            details = members[node_id_of(progress.acceptor_id)].details
             details.is_reachable, details.lag_slots = progress.is_reachable, progress.lag_slots
         return list(members.values())
 
     def _members(self, configuration: Configuration, *, with_roles: bool = False) -> list[Member]:
         published = {member.node_id: member for member in self._backend.store.members()}
         members, status = [], self._backend.status()
-        for node_id in sorted(configuration.members, key=node_number):
-            role = _role(configuration, node_id, status)
+        for acceptor_id in sorted(configuration.members, key=node_id_of):
+            role = _role(configuration, acceptor_id, status)
             member = Member(
-                ID=node_number(node_id),
+                ID=node_id_of(acceptor_id),
                 isLearner=role in (MemberDetails.LEARNER, MemberDetails.LEAVING),
-                details=MemberDetails(role=role, is_connected=node_id in status.connected) if with_roles else None,
+                details=MemberDetails(role=role, is_connected=acceptor_id in status.connected) if with_roles else None,
             )
-            if not (address := configuration.addresses[node_id]).startswith(_WILDCARDS):
+            if not (address := configuration.addresses[acceptor_id]).startswith(_WILDCARDS):
                 member.peerURLs.append(f"{self._scheme}://{address}")
             attributes = published.get(member.ID)
             if attributes is not None and (with_roles or role != MemberDetails.JOINING):
@@ -171,18 +170,18 @@ class ClusterService(Service):
         return members
 
 
-def _role(configuration: Configuration, node_id: NodeId, status: NodeStatus) -> "MemberDetails.Role":
-    if node_id in status.pending_voters:  # promotion decided, but not yet in effect
+def _role(configuration: Configuration, acceptor_id: AcceptorId, status: NodeStatus) -> "MemberDetails.Role":
+    if acceptor_id in status.pending_voters:  # promotion decided, but not yet in effect
         return MemberDetails.JOINING
-    if node_id in configuration.voters:
-        return MemberDetails.LEADER if node_number(node_id) == status.leader else MemberDetails.VOTER
-    if node_id in configuration.leaving:  # no longer votes, and is about to be removed
+    if acceptor_id in configuration.voters:
+        return MemberDetails.LEADER if node_id_of(acceptor_id) == status.leader else MemberDetails.VOTER
+    if acceptor_id in configuration.leaving:  # no longer votes, and is about to be removed
         return MemberDetails.LEAVING
-    return MemberDetails.JOINING if node_id in configuration.promoting else MemberDetails.LEARNER
+    return MemberDetails.JOINING if acceptor_id in configuration.promoting else MemberDetails.LEARNER
 
 
 def _parse_member_id(member_id: int, context: Context) -> NodeId:
-    if not 0 < member_id <= NODE_NUMBER_MAX:
+    if not 0 < member_id <= NODE_ID_MAX:
         raise _etcd_error(*_ETCD_ERRORS[RefusalReason.NOT_FOUND], f"there is no node {member_id}", context)
     return NodeId(member_id)
 

@@ -2,7 +2,7 @@
 
 A *slot* is a position in the Paxos log. `decided_end` and `applied_end` count the decided and the applied slots. A
 *read barrier* is etcd's ReadIndex wait. A large slot is applied in several steps; at a *slot boundary*, none is partly
-applied. `node_number` converts a voter's id in Paxos to the member id that clients see.
+applied.
 """
 
 import re
@@ -35,7 +35,7 @@ from kvproto.status import Code
 
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, NoLeader, SnapshotFailed, TimedOut
-from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS, node_number
+from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS, node_id_of
 from kvstore.state.errors import RequestRejected
 
 ETCD_API_VERSION = "3.6.0"
@@ -167,7 +167,7 @@ class MaintenanceService(Service):
         leader = self._backend.status().leader
         if leader != self._backend.header_fields().member_id:
             raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: not leader")
-        if request.targetID not in [node_number(voter) for voter in self._backend.configuration().voters]:
+        if request.targetID not in [node_id_of(voter) for voter in self._backend.configuration().voters]:
             raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
         if request.targetID != leader:
             await self._with_deadline(self._backend.move_leader(request.targetID), context)

@@ -49,7 +49,7 @@ from kvstore.server.config import (
 )
 from kvstore.server.logs import configure
 from kvstore.server.server import serve
-from kvstore.server.startup import ClusterMismatch, ReplacementNeeded, find_member_number
+from kvstore.server.startup import ClusterMismatch, ReplacementNeeded, find_own_node_id
 from kvstore.storage.recovery import read_node_id
 from kvstore.transport.connector import Connector
 
@@ -143,8 +143,8 @@ def build_config(
         )
     if node_id is None:
         connector = Connector(None if peer_tls is None else Credentials(peer_tls))
-        node_id = 1 + position if is_new else asyncio.run(find_member_number(connector, members[name], addresses))
-    # The other members' numbers matter only for bootstrap.
+        node_id = 1 + position if is_new else asyncio.run(find_own_node_id(connector, members[name], addresses))
+    # The other members' ids matter only for bootstrap.
     peers = dict(zip((n for n in itertools.count(1) if n != node_id), addresses, strict=False))
     peers[node_id] = members[name]
     if listen_client_http_urls:
@@ -154,7 +154,7 @@ def build_config(
     is_https = parse_client_urls(listen_client_urls, flag="--listen-client-urls", tls=client_tls)
     config = ServerConfig.build(
         node_id=node_id,
-        peers=",".join(f"{number}={address}" for number, address in peers.items()),
+        peers=",".join(f"{peer}={address}" for peer, address in peers.items()),
         listen_client=str(clients[0]),
         listen_peer=str(listen_peer),
         advertise_client=advertise_client_urls,

@@ -8,7 +8,7 @@ A node that has *reset* its corrupt log, that is, replaced it with an empty one,
 acceptor, so the promises that it has lost belong to an id that never votes again (the Stable identity invariant).
 
 A *storage id* identifies one acceptor log (a node's WAL) and changes if that log is recreated. An *acceptor id* is the
-id under which that log votes: it combines the *node number* (the operator's `--id`, stored as `identity.node_id`) with
+id under which that log votes: it combines the *node id* (the operator's `--id`, stored as `identity.node_id`) with
 a count of that node's earlier logs.
 """
 
@@ -20,7 +20,7 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.membership import ChangeOutcome, Join, Refusal, RefusalReason
-from kvstore.paxos.types import LATEST_CLUSTER_VERSION, NODE_NUMBER_MAX, Configuration, generation_of
+from kvstore.paxos.types import LATEST_CLUSTER_VERSION, NODE_ID_MAX, Configuration, generation_of, node_id_of
 from kvstore.storage.interface import STORAGE_ID_BYTES, AcceptorLog, ClusterInfo
 from kvstore.transport.codec import (
     configuration_from_wire,
@@ -58,7 +58,7 @@ class Joiner:
         state: The member lists in the node's state database, as a further source of addresses.
         has_data: Whether the state database has applied any log entry.
         is_learner: Stay a learner.
-        replace: Take over from the member with the same node number.
+        replace: Take over from the member with the same node id.
         auto_join: Replace that member if there is one, and otherwise be added, even after a removal.
         version: Highest cluster version that the node supports.
 
@@ -93,7 +93,7 @@ class Joiner:
         self._may_add_or_replace = auto_join and not must_rejoin(log)
         replaced_log = log.replaced_log
         join = Join(
-            number=log.identity.node_id,
+            node_id=log.identity.node_id,
             address=address,
             storage_id=log.identity.storage_id,
             is_learner=is_learner,
@@ -150,8 +150,8 @@ class Joiner:
         self._log.store_cluster_info(
             ClusterInfo(
                 cluster_id=reply.cluster_id,
-                storage_ids=initial.storage_ids,
-                peers=initial.addresses,
+                storage_ids={node_id_of(member): storage_id for member, storage_id in initial.storage_ids.items()},
+                peers={node_id_of(member): address for member, address in initial.addresses.items()},
                 reconfig_delay_slots=reply.reconfig_delay_slots,
                 read_lease_ms=initial.read_lease_ms,
                 version=initial.version,
@@ -171,7 +171,7 @@ class Joiner:
             RefusalReason.NOT_FOUND if join.replace else RefusalReason.ID_EXISTS
         ):
             join.replace = not join.replace
-            self.waiting_for = f"asking to {'replace' if join.replace else 'add'} member {join.number}"
+            self.waiting_for = f"asking to {'replace' if join.replace else 'add'} member {join.node_id}"
             return
         if (
             refusal.reason is RefusalReason.WRONG_CLUSTER
@@ -205,11 +205,11 @@ def parse_join(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | pb.JoinR
     if request.cluster_id not in (b"", cluster.cluster_id):
         message = _describe_wrong_cluster(stored=request.cluster_id, reached=cluster.cluster_id)
         refusal = Refusal(RefusalReason.WRONG_CLUSTER, message)
-    elif len(join.storage_id) == STORAGE_ID_BYTES and 0 < join.number <= NODE_NUMBER_MAX:
+    elif len(join.storage_id) == STORAGE_ID_BYTES and 0 < join.node_id <= NODE_ID_MAX:
         return join
     elif request.HasField("join"):
         refusal = Refusal(
-            RefusalReason.INVALID, f"invalid node id {join.number} or {len(join.storage_id)}-byte storage id"
+            RefusalReason.INVALID, f"invalid node id {join.node_id} or {len(join.storage_id)}-byte storage id"
         )
     return join_reply(cluster, ChangeOutcome(cluster.configuration, refusal))
 

@@ -27,7 +27,7 @@ Ongaro, "Consensus: Bridging Theory and Practice" (2014), cited as the Raft thes
     §6.4  read index              LeaderState.take_confirmed_reads
     §9.6  pre-vote                Follower.start_pre_vote
 
-Sets of nodes are `dict[NodeId, None]`, whose iteration order is defined, so that a simulation replays exactly.
+Sets of nodes are `dict[AcceptorId, None]`, whose iteration order is defined, so that a simulation replays exactly.
 """
 
 from kvstore.paxos.core import Paxos
@@ -44,9 +44,9 @@ from kvstore.paxos.durability import (
 from kvstore.paxos.effects import Effects, LeadershipChanged, Role, Status
 from kvstore.paxos.types import (
     ZERO_BALLOT,
+    AcceptorId,
     Ballot,
     Configuration,
-    NodeId,
     Noop,
     NotLeader,
     PaxosConfig,
@@ -64,6 +64,7 @@ __all__ = [
     "ZERO_BALLOT",
     "AcceptRecord",
     "AcceptedValue",
+    "AcceptorId",
     "Ballot",
     "Configuration",
     "EffectiveConfiguration",
@@ -71,7 +72,6 @@ __all__ = [
     "LeadershipChanged",
     "LearnRecord",
     "LogWrite",
-    "NodeId",
     "Noop",
     "NotLeader",
     "Paxos",

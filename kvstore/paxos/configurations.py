@@ -14,10 +14,10 @@ from collections.abc import Collection, Mapping
 from math import inf
 
 from kvstore.paxos.durability import EffectiveConfiguration
-from kvstore.paxos.types import Configuration, NodeId, Slot
+from kvstore.paxos.types import AcceptorId, Configuration, Slot
 
 
-def is_quorum(configuration: Configuration, nodes: Collection[NodeId]) -> bool:
+def is_quorum(configuration: Configuration, nodes: Collection[AcceptorId]) -> bool:
     """Return whether `nodes` include a majority of the configuration's voters."""
     return len([voter for voter in configuration.voters if voter in nodes]) >= configuration.quorum_size
 
@@ -78,11 +78,11 @@ class ConfigurationSchedule:
         """Return the shortest read lease among the active configurations; 0 disables lease reads."""
         return min([configuration.read_lease_ms for configuration in self.active(decided_end)]) / 1000
 
-    def is_joint_quorum(self, decided_end: Slot, nodes: Collection[NodeId]) -> bool:
+    def is_joint_quorum(self, decided_end: Slot, nodes: Collection[AcceptorId]) -> bool:
         """Return whether `nodes` include a majority of every active configuration."""
         return all(is_quorum(configuration, nodes) for configuration in self.active(decided_end))
 
-    def reached_by_quorum(self, decided_end: Slot, values: Mapping[NodeId, float]) -> float:
+    def reached_by_quorum(self, decided_end: Slot, values: Mapping[AcceptorId, float]) -> float:
         """Return the highest value that a joint quorum has reached.
 
         For three voters with values 5, 7 and 9, the result is 7. A voter missing from `values` counts as -inf.
@@ -93,11 +93,11 @@ class ConfigurationSchedule:
             floors.append(descending[configuration.quorum_size - 1])
         return min(floors)
 
-    def members(self, decided_end: Slot) -> tuple[NodeId, ...]:
+    def members(self, decided_end: Slot) -> tuple[AcceptorId, ...]:
         """Return the voters and learners of all active configurations."""
         return tuple(dict.fromkeys([m for c in self.active(decided_end) for m in c.members]))
 
-    def voters(self, decided_end: Slot) -> tuple[NodeId, ...]:
+    def voters(self, decided_end: Slot) -> tuple[AcceptorId, ...]:
         """Return the voters of all active configurations."""
         return tuple(dict.fromkeys(v for c in self.active(decided_end) for v in c.voters))
 

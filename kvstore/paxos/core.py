@@ -41,9 +41,9 @@ from kvstore.paxos.read_lease import ReadLeaseGrants
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import (
     ZERO_BALLOT,
+    AcceptorId,
     Ballot,
     Configuration,
-    NodeId,
     PaxosConfig,
     Payload,
     ProposalId,
@@ -72,10 +72,10 @@ class Paxos:
 
     def __init__(self, config: PaxosConfig, recovered: RecoveredState, *, rng: Random, now: float) -> None:
         self._config = config
-        self._node_id = config.node_id
+        self._acceptor_id = config.acceptor_id
         self._now = now
         self._barrier = DurabilityBarrier(durable_promise=recovered.promised)
-        self._outbox = Outbox(self._node_id, self._barrier)
+        self._outbox = Outbox(self._acceptor_id, self._barrier)
         self._acceptor = Acceptor(
             self._barrier,
             promised=recovered.promised,
@@ -109,12 +109,12 @@ class Paxos:
             timeouts=self._timeouts,
         )
         self._log_reads: list[LogRead] = []
-        self._leadership_reported: tuple[NodeId | None, Role, Ballot] = (None, Role.FOLLOWER, ZERO_BALLOT)
+        self._leadership_reported: tuple[AcceptorId | None, Role, Ballot] = (None, Role.FOLLOWER, ZERO_BALLOT)
         self._learner.decide_learned()
 
     # Inputs
 
-    def receive(self, sender: NodeId, message: Message, now: float) -> None:
+    def receive(self, sender: AcceptorId, message: Message, now: float) -> None:
         """Handle a peer's message. Messages may be lost, duplicated or reordered."""
         self._advance_clock(now)
         self._dispatch(sender, message)
@@ -166,7 +166,7 @@ class Paxos:
         self._advance_clock(now)
         self._proposer.announce_decided(self._now)
 
-    def transfer_leadership(self, target: NodeId, now: float) -> None:
+    def transfer_leadership(self, target: AcceptorId, now: float) -> None:
         """Stop proposing, and make `target` campaign once all slots in flight are decided.
 
         Raises:
@@ -176,10 +176,10 @@ class Paxos:
         self._proposer.transfer_leadership(target, self._now)
         self._make_progress()
 
-    def on_link_lost(self, node_id: NodeId, now: float) -> None:
-        """Report a broken connection. If `node_id` is the leader, a pre-vote starts before the election timeout."""
+    def on_link_lost(self, acceptor_id: AcceptorId, now: float) -> None:
+        """Report a broken connection. If `acceptor_id` is the leader, a pre-vote starts before the election timeout."""
         self._advance_clock(now)
-        if self._proposer.role is Role.FOLLOWER and self._election.leader == node_id:
+        if self._proposer.role is Role.FOLLOWER and self._election.leader == acceptor_id:
             self._election.on_leader_disconnected(self._now)
 
     def tick(self, now: float) -> None:
@@ -253,7 +253,7 @@ class Paxos:
         return self._proposer.role is Role.LEADER
 
     @property
-    def leader(self) -> NodeId | None:
+    def leader(self) -> AcceptorId | None:
         """The presumed leader, which may be this node."""
         return self._election.leader
 
@@ -281,7 +281,7 @@ class Paxos:
         """Return a summary of this node's state."""
         decided_end = self._learner.decided_end
         return Status(
-            node_id=self._node_id,
+            acceptor_id=self._acceptor_id,
             role=self._proposer.role,
             leader=self._election.leader,
             ballot=self._election.ballot,
@@ -335,7 +335,7 @@ class Paxos:
         """Return the members' latest reports, or None if this node is not the leader."""
         return self._proposer.progress()
 
-    def best_successor(self) -> NodeId | None:
+    def best_successor(self) -> AcceptorId | None:
         """Return the best target for a leadership transfer; None if there is none or this node is not the leader."""
         return self._proposer.best_successor(self._now)
 
@@ -360,7 +360,7 @@ class Paxos:
         self._make_progress()
         return proposal_id
 
-    def _dispatch(self, sender: NodeId, message: Message) -> None:
+    def _dispatch(self, sender: AcceptorId, message: Message) -> None:
         match message:
             case Accept():  # phase 2a
                 self._follower.on_accept(sender, message, self._now)
@@ -402,7 +402,7 @@ class Paxos:
         """
         while True:
             while self._outbox.to_self:
-                self._dispatch(self._node_id, self._outbox.to_self.popleft())
+                self._dispatch(self._acceptor_id, self._outbox.to_self.popleft())
             self._proposer.decide_chosen(self._now)
             self._proposer.propose_recovered_values(self._now)
             if not self._outbox.to_self:
@@ -436,25 +436,25 @@ class Paxos:
         if isinstance(value, Configuration):
             self._read_leases.on_duration_changed()
 
-    def _on_catch_up(self, sender: NodeId, message: CatchUp) -> None:
+    def _on_catch_up(self, sender: AcceptorId, message: CatchUp) -> None:
         response = self._learner.serve_catch_up(sender, message)
         if isinstance(response, LogRead):
             self._log_reads.append(response)
         else:
             self._outbox.send(sender, response)
 
-    def _on_decided(self, sender: NodeId, message: Decided) -> None:
+    def _on_decided(self, sender: AcceptorId, message: Decided) -> None:
         self._catch_up.observe(sender, message.decided_end)
         made_progress = self._learner.learn(message.entries)
         self._catch_up.on_response(made_progress=made_progress, peers=self._catch_up_peers)
 
     @property
-    def _catch_up_peers(self) -> tuple[NodeId, ...]:
+    def _catch_up_peers(self) -> tuple[AcceptorId, ...]:
         """The other members, plus the leader if it joined in a configuration that this node has not learned yet."""
         members = self._learner.configurations.members(self._learner.decided_end)
-        peers = tuple(member for member in members if member != self._node_id)
+        peers = tuple(member for member in members if member != self._acceptor_id)
         leader = self._election.leader
-        if leader is None or leader == self._node_id or leader in peers:
+        if leader is None or leader == self._acceptor_id or leader in peers:
             return peers
         return (leader, *peers)
 

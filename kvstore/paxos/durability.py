@@ -12,7 +12,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from kvstore.paxos.messages import Accepted, Envelope, Message
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Slot, Value, WriteId
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, Slot, Value, WriteId
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,17 +174,17 @@ class DurabilityBarrier:
 class Outbox:
     """Outgoing messages. Those addressed to this node go to `to_self`, which `Paxos` handles as input."""
 
-    def __init__(self, node_id: NodeId, barrier: DurabilityBarrier) -> None:
-        self._node_id = node_id
+    def __init__(self, acceptor_id: AcceptorId, barrier: DurabilityBarrier) -> None:
+        self._acceptor_id = acceptor_id
         self._barrier = barrier
         self._messages: list[Envelope[Message]] = []
         self.to_self: deque[Message] = deque()
 
-    def send(self, to: NodeId, message: Message) -> None:
+    def send(self, to: AcceptorId, message: Message) -> None:
         """Send `message` without waiting for the disk."""
         self._post(Envelope(to, message))
 
-    def send_when_durable(self, to: NodeId, message: Message) -> None:
+    def send_when_durable(self, to: AcceptorId, message: Message) -> None:
         """Send `message` once all records so far are durable."""
         envelope = self._barrier.send_when_durable(Envelope(to, message))
         if envelope is not None:
@@ -201,7 +201,7 @@ class Outbox:
         return tuple(messages)
 
     def _post(self, envelope: Envelope[Message]) -> None:
-        if envelope.to == self._node_id:
+        if envelope.to == self._acceptor_id:
             self.to_self.append(envelope.message)
         else:
             self._messages.append(envelope)

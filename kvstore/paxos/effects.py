@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.messages import Envelope, Message
-from kvstore.paxos.types import Ballot, NodeId, ProposalId, ReadId, Slot, Value
+from kvstore.paxos.types import AcceptorId, Ballot, ProposalId, ReadId, Slot, Value
 
 
 class Role(enum.Enum):
@@ -50,7 +50,7 @@ class ReadFailed:
 class LogRead:
     """Instructs the driver to send `requester` the decided slots [start, end) from the log on disk."""
 
-    requester: NodeId
+    requester: AcceptorId
     start: Slot
     end: Slot
 
@@ -59,7 +59,7 @@ class LogRead:
 class LeadershipChanged:
     """The presumed leader, its ballot or this node's role has changed."""
 
-    leader: NodeId | None
+    leader: AcceptorId | None
     ballot: Ballot
     role: Role
 
@@ -98,9 +98,9 @@ class Status:
         proposal_capacity: How many more values this node can propose now.
     """
 
-    node_id: NodeId
+    acceptor_id: AcceptorId
     role: Role
-    leader: NodeId | None
+    leader: AcceptorId | None
     ballot: Ballot
     promised: Ballot
     decided_end: Slot
@@ -123,15 +123,15 @@ class MemberReport(NamedTuple):
 class ClusterProgress:
     """The leader's reports from all members that have replied to it, and from itself."""
 
-    reports: Mapping[NodeId, MemberReport]
+    reports: Mapping[AcceptorId, MemberReport]
     leader_since: float
     timeout_s: float  # the election timeout
 
-    def replied_since(self, since: float) -> list[NodeId]:
+    def replied_since(self, since: float) -> list[AcceptorId]:
         """Return the members that replied to a heartbeat sent after `since`. The leader is always among them."""
         return [member for member, report in self.reports.items() if report.sent_at > since]
 
-    def is_silent(self, member: NodeId, now: float) -> bool:
+    def is_silent(self, member: AcceptorId, now: float) -> bool:
         """Return whether `member` has not replied for an election timeout."""
         report = self.reports.get(member)
         return now - (self.leader_since if report is None else report.sent_at) >= self.timeout_s

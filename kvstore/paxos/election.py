@@ -13,7 +13,7 @@ with the measured round-trip time.
 from random import Random
 
 from kvstore.paxos.timeouts import AdaptiveTimeouts
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId, PaxosConfig
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, PaxosConfig
 
 
 class Election:
@@ -33,19 +33,19 @@ class Election:
         self._config = config
         self._timeouts = timeouts
         self._rng = rng
-        self.leader: NodeId | None = None
+        self.leader: AcceptorId | None = None
         self.ballot = ZERO_BALLOT
         self.highest_seen = highest_seen
         self._leader_contact_at = float("-inf")
         self.pre_vote_id = 0
-        self.pre_votes: dict[NodeId, None] | None = None
+        self.pre_votes: dict[AcceptorId, None] | None = None
         self._has_deferred = False
         self.deadline = now
         self.reset_timer(now)
 
     # Leader tracking
 
-    def set_leader(self, leader: NodeId | None, ballot: Ballot) -> None:
+    def set_leader(self, leader: AcceptorId | None, ballot: Ballot) -> None:
         """Record the leader of `ballot`, or None if that ballot is still in phase 1."""
         self.leader = leader
         self.ballot = ballot
@@ -63,7 +63,7 @@ class Election:
         """Follow the leader of `ballot`, unless a leader with a higher ballot is still live."""
         # Returning to a lower ballot is safe: the caller checked the promise, and following promises nothing.
         if ballot >= self.ballot or not self.has_live_leader(now):
-            self.set_leader(ballot.node_id, ballot)
+            self.set_leader(ballot.acceptor_id, ballot)
             self.on_leader_contact(now)
 
     def on_leader_contact(self, now: float) -> None:
@@ -98,19 +98,19 @@ class Election:
 
     # Pre-vote
 
-    def start_pre_vote(self, node_id: NodeId, now: float) -> int:
-        """Start a pre-vote that only the local `node_id` has granted so far, and return its id."""
+    def start_pre_vote(self, acceptor_id: AcceptorId, now: float) -> int:
+        """Start a pre-vote that only the local `acceptor_id` has granted so far, and return its id."""
         self.pre_vote_id += 1
         self._has_deferred = False
-        self.pre_votes = {node_id: None}
+        self.pre_votes = {acceptor_id: None}
         self.deadline = now + self._timeouts.election_timeout_s * self._rng.uniform(0.5, 1.0)
         return self.pre_vote_id
 
-    def record_pre_vote(self, node_id: NodeId, pre_vote_id: int) -> bool:
+    def record_pre_vote(self, acceptor_id: AcceptorId, pre_vote_id: int) -> bool:
         """Count a peer's grant. Return False if that pre-vote is no longer running."""
         if pre_vote_id != self.pre_vote_id or self.pre_votes is None:
             return False
-        self.pre_votes[node_id] = None
+        self.pre_votes[acceptor_id] = None
         return True
 
     def end_pre_vote(self) -> None:

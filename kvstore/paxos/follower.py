@@ -30,7 +30,7 @@ from kvstore.paxos.messages import (
 from kvstore.paxos.proposer import Proposer
 from kvstore.paxos.read_lease import ReadLeaseGrants
 from kvstore.paxos.timeouts import AdaptiveTimeouts
-from kvstore.paxos.types import Ballot, NodeId, PaxosConfig, Slot
+from kvstore.paxos.types import AcceptorId, Ballot, PaxosConfig, Slot
 
 
 class Follower:
@@ -50,7 +50,7 @@ class Follower:
         timeouts: AdaptiveTimeouts,
     ) -> None:
         self._config = config
-        self._node_id = config.node_id
+        self._acceptor_id = config.acceptor_id
         self._outbox = outbox
         self._acceptor = acceptor
         self._read_leases = read_leases
@@ -62,7 +62,7 @@ class Follower:
 
     # Voting
 
-    def on_prepare(self, sender: NodeId, message: Prepare, now: float) -> None:
+    def on_prepare(self, sender: AcceptorId, message: Prepare, now: float) -> None:
         """Run phase 1b: promise the ballot and report one page of accepted values, or reply with a Nack."""
         if message.ballot < self._acceptor.promised:
             self._outbox.send(sender, Nack(self._acceptor.promised))
@@ -73,11 +73,11 @@ class Follower:
             return  # The candidate will retry. A Nack would only make it raise its ballot.
         self._read_leases.on_promise(message.ballot)
         if message.ballot > self._acceptor.promised:
-            if sender != self._node_id:
+            if sender != self._acceptor_id:
                 self._proposer.step_down_if_preempted(message.ballot, now)
                 self._election.set_leader(None, message.ballot)
             self._acceptor.prepare(message.ballot)
-        if sender != self._node_id and self._election.leader is None:
+        if sender != self._acceptor_id and self._election.leader is None:
             # Every page request shows progress, so give the candidate more time.
             self._election.end_pre_vote()
             self._election.reset_timer(now)
@@ -98,12 +98,12 @@ class Follower:
             ),
         )
 
-    def on_accept(self, sender: NodeId, message: Accept, now: float) -> None:
+    def on_accept(self, sender: AcceptorId, message: Accept, now: float) -> None:
         """Run phase 2b: vote for the value and reply with Accepted, or reply with a Nack."""
         if message.ballot < self._acceptor.promised:
             self._outbox.send(sender, Nack(self._acceptor.promised))
             return
-        if sender != self._node_id:
+        if sender != self._acceptor_id:
             self._follow(message.ballot, now)
         if message.slot < self._acceptor.first_slot:
             return  # The slot is decided and truncated, which the leader learns from this node's Promise.
@@ -122,7 +122,7 @@ class Follower:
 
     # Following
 
-    def on_heartbeat(self, sender: NodeId, message: Heartbeat, now: float) -> None:
+    def on_heartbeat(self, sender: AcceptorId, message: Heartbeat, now: float) -> None:
         """Learn the leader's `decided_end`, confirm its leadership and grant a read lease if leases are enabled."""
         if message.ballot < self._acceptor.promised:
             self._outbox.send(sender, Nack(self._acceptor.promised))
@@ -150,13 +150,13 @@ class Follower:
         self._proposer.step_down_if_preempted(ballot, now)
         self._election.follow(ballot, now)
 
-    def _learn_decided_end(self, source: NodeId, ballot: Ballot, end: Slot) -> None:
+    def _learn_decided_end(self, source: AcceptorId, ballot: Ballot, end: Slot) -> None:
         self._catch_up.observe(source, end)
         self._learner.decide_below(end, ballot=ballot)
 
     # Pre-vote (Raft thesis, §9.6)
 
-    def on_pre_vote(self, sender: NodeId, message: PreVote, now: float) -> None:
+    def on_pre_vote(self, sender: AcceptorId, message: PreVote, now: float) -> None:
         """Reply whether this node has a live leader."""
         # A PreVote from the presumed leader means that it has stepped down.
         has_live_leader = self._proposer.role is Role.LEADER or (
@@ -174,14 +174,14 @@ class Follower:
         if not self._is_voter:
             return False
         self._election.clear_leader()
-        pre_vote_id = self._election.start_pre_vote(self._node_id, now)
-        self._timeouts.on_pre_vote_sent(pre_vote_id, self._node_id, now)
+        pre_vote_id = self._election.start_pre_vote(self._acceptor_id, now)
+        self._timeouts.on_pre_vote_sent(pre_vote_id, self._acceptor_id, now)
         for voter in self._other_voters:
             self._outbox.send(voter, PreVote(pre_vote_id))
         self._campaign_if_pre_vote_won(now)
         return True
 
-    def on_pre_vote_reply(self, sender: NodeId, message: PreVoteReply, now: float) -> None:
+    def on_pre_vote_reply(self, sender: AcceptorId, message: PreVoteReply, now: float) -> None:
         """Count a reply to a pre-vote, and campaign once there are enough."""
         self._election.observe_ballot(message.promised)
         responders = self._timeouts.on_pre_vote_reply(message.pre_vote_id, sender)
@@ -214,17 +214,17 @@ class Follower:
             self._election.deadline = self._read_leases.until
             return
         highest = max(self._acceptor.promised, self._election.highest_seen)
-        ballot = Ballot(highest.round + 1, self._node_id)
+        ballot = Ballot(highest.round + 1, self._acceptor_id)
         prepare = self._proposer.become_candidate(ballot, transferred_from=transferred_from, now=now)
-        self.on_prepare(self._node_id, prepare, now)
+        self.on_prepare(self._acceptor_id, prepare, now)
         self._proposer.send_prepares(now)
 
     @property
     def _is_voter(self) -> bool:
         voters = self._learner.configurations.voters(self._learner.decided_end)
-        return self._node_id in voters
+        return self._acceptor_id in voters
 
     @property
-    def _other_voters(self) -> tuple[NodeId, ...]:
+    def _other_voters(self) -> tuple[AcceptorId, ...]:
         voters = self._learner.configurations.voters(self._learner.decided_end)
-        return tuple(voter for voter in voters if voter != self._node_id)
+        return tuple(voter for voter in voters if voter != self._acceptor_id)

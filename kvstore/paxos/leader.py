@@ -17,7 +17,7 @@ from math import inf
 from kvstore.paxos.configurations import ConfigurationSchedule, is_quorum
 from kvstore.paxos.effects import MemberReport, ReadReady
 from kvstore.paxos.messages import AcceptedEntry, Promise
-from kvstore.paxos.types import Ballot, Configuration, NodeId, Noop, ReadId, Slot, Value
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Noop, ReadId, Slot, Value
 
 
 @dataclass(slots=True)
@@ -44,20 +44,20 @@ class PhaseOne:
         self.from_slot = from_slot
         self.transferred_from = transferred_from
         self.resend_at = inf
-        self.promised_by: dict[NodeId, None] = {}
+        self.promised_by: dict[AcceptorId, None] = {}
         self.reported_decided_end = from_slot
         self.recovered_end = from_slot
         self.adopted: dict[Slot, AcceptedEntry] = {}
-        self._partial: dict[NodeId, _PartialPromise] = {}
+        self._partial: dict[AcceptorId, _PartialPromise] = {}
 
-    def next_page_start(self, node_id: NodeId) -> Slot | None:
-        """Return the first slot of the next page to request from `node_id`, or None if its promise is complete."""
-        if node_id in self.promised_by:
+    def next_page_start(self, acceptor_id: AcceptorId) -> Slot | None:
+        """Return the first slot of the next page to request from `acceptor_id`, or None if its promise is complete."""
+        if acceptor_id in self.promised_by:
             return None
-        partial = self._partial.get(node_id)
+        partial = self._partial.get(acceptor_id)
         return partial.next_page_start if partial else self.from_slot
 
-    def receive(self, sender: NodeId, promise: Promise) -> bool:
+    def receive(self, sender: AcceptorId, promise: Promise) -> bool:
         """Add one page of a promise. Return False, changing nothing, for a duplicate or unrequested page."""
         assert promise.ballot == self.ballot
         if promise.page_start != self.next_page_start(sender):
@@ -92,7 +92,7 @@ class Proposal:
     value: Value
     resend_at: float
     resend_s: float
-    accepted_by: dict[NodeId, None] = field(default_factory=dict)
+    accepted_by: dict[AcceptorId, None] = field(default_factory=dict)
     chosen: bool = False
 
 
@@ -107,7 +107,7 @@ class _WaitingRead:
 class PendingTransfer:
     """A leadership transfer in progress. The Transfer message is `sent` once no slots are in flight."""
 
-    target: NodeId
+    target: AcceptorId
     deadline: float
     sent: bool = False
 
@@ -117,14 +117,14 @@ class LeaderState:
 
     def __init__(
         self,
-        node_id: NodeId,
+        acceptor_id: AcceptorId,
         phase_one: PhaseOne,
         configurations: ConfigurationSchedule,
         *,
         decided_end: Slot,
         now: float,
     ) -> None:
-        self._node_id = node_id
+        self._acceptor_id = acceptor_id
         self._configurations = configurations
         self.phase_one = phase_one
         self.ballot = phase_one.ballot
@@ -135,11 +135,11 @@ class LeaderState:
         self.heartbeat_number = 0  # number of the latest heartbeat
         self.reads: list[_WaitingRead] = []
         # Per follower, the send time of the latest heartbeat that it acknowledged.
-        self._last_contact: dict[NodeId, float] = dict.fromkeys(phase_one.promised_by, now)
-        self.reports: dict[NodeId, MemberReport] = {}
+        self._last_contact: dict[AcceptorId, float] = dict.fromkeys(phase_one.promised_by, now)
+        self.reports: dict[AcceptorId, MemberReport] = {}
         self.elected_at = now
-        self._acked_heartbeats: dict[NodeId, float] = {}
-        self._lease_expiries: dict[NodeId, float] = {}  # on the leader's clock
+        self._acked_heartbeats: dict[AcceptorId, float] = {}
+        self._lease_expiries: dict[AcceptorId, float] = {}  # on the leader's clock
         self.rtt_sampled_at = now
         self.heartbeat_at = now  # the first heartbeat is due immediately
         self.announced_end = decided_end  # last decided_end sent to the followers
@@ -208,7 +208,7 @@ class LeaderState:
             for member in value.members:
                 self._last_contact.setdefault(member, now)  # Give new members a full timeout to reply.
 
-    def record_votes(self, sender: NodeId, *, start: Slot, end: Slot) -> None:
+    def record_votes(self, sender: AcceptorId, *, start: Slot, end: Slot) -> None:
         """Count the votes of `sender` for the slots [start, end), and mark those with a quorum as chosen."""
         if end - start > len(self.in_flight):
             slots: Iterator[Slot] = (slot for slot in self.in_flight if start <= slot < end)
@@ -256,7 +256,7 @@ class LeaderState:
     # Quorum contact and linearizable reads
 
     def record_heartbeat_reply(
-        self, sender: NodeId, report: MemberReport, *, heartbeat_number: int, lease_until: float
+        self, sender: AcceptorId, report: MemberReport, *, heartbeat_number: int, lease_until: float
     ) -> None:
         """Record a follower's acknowledgement. Replies may arrive out of order."""
         self._lease_expiries[sender] = max(self._lease_expiries.get(sender, lease_until), lease_until)
@@ -266,7 +266,7 @@ class LeaderState:
 
     def last_quorum_contact(self, decided_end: Slot, *, now: float) -> float:
         """Return the latest time at which a quorum was known to follow this leader."""
-        return self._configurations.reached_by_quorum(decided_end, self._last_contact | {self._node_id: now})
+        return self._configurations.reached_by_quorum(decided_end, self._last_contact | {self._acceptor_id: now})
 
     def add_read(self, read_id: ReadId, *, index: Slot) -> None:
         """Queue a read for the next heartbeat. One sent before the read arrived cannot confirm it."""
@@ -283,13 +283,13 @@ class LeaderState:
         """
         if self.transfer is not None:
             return False
-        expiries = self._lease_expiries | {self._node_id: inf}
+        expiries = self._lease_expiries | {self._acceptor_id: inf}
         return now < self._configurations.reached_by_quorum(decided_end, expiries)
 
     def take_confirmed_reads(self, decided_end: Slot, *, now: float) -> list[ReadReady]:
         """Remove and return the reads confirmed by a quorum or covered by the lease (Raft thesis, §6.4)."""
         assert self.reads, "no read is waiting"
-        acked_heartbeats = self._acked_heartbeats | {self._node_id: self.heartbeat_number}
+        acked_heartbeats = self._acked_heartbeats | {self._acceptor_id: self.heartbeat_number}
         confirmed_number = self._configurations.reached_by_quorum(decided_end, acked_heartbeats)
         if confirmed_number < self.reads[-1].heartbeat_number and self.holds_lease(decided_end, now=now):
             confirmed_number = inf
@@ -306,7 +306,7 @@ class LeaderState:
         self.reads = [read for read in self.reads if read.heartbeat_number > confirmed_number]
         return ready
 
-    def best_successor(self, voters: tuple[NodeId, ...], *, now: float, timeout_s: float) -> NodeId | None:
+    def best_successor(self, voters: tuple[AcceptorId, ...], *, now: float, timeout_s: float) -> AcceptorId | None:
         """Return the most up-to-date of the voters that replied within `timeout_s`, if any."""
-        live = [v for v in voters if v != self._node_id and now - self._last_contact.get(v, -inf) <= timeout_s]
+        live = [v for v in voters if v != self._acceptor_id and now - self._last_contact.get(v, -inf) <= timeout_s]
         return max(live, key=lambda v: (self.reports[v].decided_end if v in self.reports else 0, -v), default=None)

@@ -19,7 +19,7 @@ from kvstore.paxos.durability import EffectiveConfiguration, RecoveredState
 from kvstore.paxos.effects import DecidedValue, LogRead
 from kvstore.paxos.messages import CatchUp, Decided, DecidedEntry, SnapshotOffer
 from kvstore.paxos.timeouts import AdaptiveTimeouts
-from kvstore.paxos.types import Ballot, Configuration, NodeId, PaxosConfig, ProposalId, Slot, Value
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, PaxosConfig, ProposalId, Slot, Value
 
 
 class Learner:
@@ -159,7 +159,7 @@ class Learner:
 
     # Serving lagging peers
 
-    def serve_catch_up(self, requester: NodeId, request: CatchUp) -> Decided | SnapshotOffer | LogRead:
+    def serve_catch_up(self, requester: AcceptorId, request: CatchUp) -> Decided | SnapshotOffer | LogRead:
         """Return a page of slots from memory, a `LogRead` if they are on disk, or a `SnapshotOffer` if truncated."""
         start = request.page_start
         # Until it is truncated, the log below an installed snapshot may hold votes for values that were never chosen.
@@ -217,13 +217,13 @@ class CatchUpScheduler:
     def __init__(self, timeouts: AdaptiveTimeouts) -> None:
         self._timeouts = timeouts
         self.known_end = Slot(0)  # highest decided_end reported by any peer
-        self._source: NodeId | None = None
+        self._source: AcceptorId | None = None
         self.retry_at: float | None = None  # earliest time of the next request; None means immediately
         self._in_flight = False
         self._empty_responses = 0
         self._probes = 0
 
-    def observe(self, source: NodeId, decided_end: Slot) -> None:
+    def observe(self, source: AcceptorId, decided_end: Slot) -> None:
         """Record that `source` has decided every slot below `decided_end`."""
         if decided_end > self.known_end:
             self.known_end = decided_end
@@ -234,7 +234,7 @@ class CatchUpScheduler:
         """Return whether no slots are missing and no retry timer is running."""
         return decided_end >= self.known_end and self.retry_at is None
 
-    def start_request(self, *, decided_end: Slot, peers: tuple[NodeId, ...], now: float) -> NodeId | None:
+    def start_request(self, *, decided_end: Slot, peers: tuple[AcceptorId, ...], now: float) -> AcceptorId | None:
         """Return the peer to send CatchUp to, or None if no request is due. A timeout moves on to the next peer."""
         if decided_end >= self.known_end or not peers:
             self.retry_at = None
@@ -251,7 +251,7 @@ class CatchUpScheduler:
         self._in_flight = True
         return self._source
 
-    def on_response(self, *, made_progress: bool, peers: tuple[NodeId, ...]) -> None:
+    def on_response(self, *, made_progress: bool, peers: tuple[AcceptorId, ...]) -> None:
         """Allow the next request immediately, to another peer if this one had nothing new.
 
         After every peer has failed to help, wait until `retry_at` to avoid a busy loop over the network.
@@ -269,12 +269,12 @@ class CatchUpScheduler:
         else:
             self._empty_responses = 0
 
-    def next_probe_target(self, peers: tuple[NodeId, ...]) -> NodeId | None:
+    def next_probe_target(self, peers: tuple[AcceptorId, ...]) -> AcceptorId | None:
         """Return the next peer, round-robin, to query when no slots are known to be missing."""
         self._probes += 1
         return peers[self._probes % len(peers)] if peers else None
 
-    def _rotate_source(self, peers: tuple[NodeId, ...]) -> None:
+    def _rotate_source(self, peers: tuple[AcceptorId, ...]) -> None:
         if self._source in peers:
             self._source = peers[(peers.index(self._source) + 1) % len(peers)]
         else:

@@ -5,13 +5,12 @@ A member goes through these states, one configuration per step:
     added ──Join──▶ learner ──caught up──▶ voter ──RemoveMember──▶ leaving ──▶ removed
 
 An added member has an address but no disk yet. Joining binds its acceptor id to one storage id for good, so that an
-acceptor can never forget its votes; a new disk for the same node number gets a new acceptor id. A leaving member is a
+acceptor can never forget its votes; a new disk for the same node id gets a new acceptor id. A leaving member is a
 learner that stays until the remaining voters no longer need its copy of the log.
 
-Changes name members by node number. `kvstore.replica.reconfiguration` decides when a change is safe to make.
+Changes name members by node id. `kvstore.replica.reconfiguration` decides when a change is safe to make.
 
-A *node number* is the operator's `--id`. With a *generation*, which counts that node's earlier disks, it forms the
-*acceptor id*, which is what a `NodeId` holds. A *storage id* identifies one disk's log. An *epoch* is the sequence
+A *storage id* identifies one disk's log. An *epoch* is the sequence
 number of a membership configuration. The *cluster version* is the protocol version that all members support.
 `Configuration.promoting` lists the learners that become voters automatically once they have caught up.
 """
@@ -23,32 +22,36 @@ from typing import Final, assert_never
 
 from kvstore.paxos.types import (
     LATEST_CLUSTER_VERSION,
-    NODE_NUMBER_MAX,
+    NODE_ID_MAX,
     OLDEST_CLUSTER_VERSION,
+    AcceptorId,
     Configuration,
     NodeId,
-    acceptor_id,
     generation_of,
-    node_number,
+    make_acceptor_id,
+    node_id_of,
 )
 
 MEMBERS_MAX: Final = 32
 CHANGE_IDS_MAX: Final = 16  # latest requests that a configuration remembers, to detect duplicates
 _ADDRESS_LENGTH_MAX: Final = 300
 
+NEXT_UNUSED_NODE_ID: Final = NodeId(0)
+"""Lets the cluster choose the id of a new member."""
+
 
 @dataclass(frozen=True, slots=True)
 class AddMember:
-    """Reserve an address and a number (0 for the next unused one) for a node that will join later."""
+    """Reserve an address and a node id for a node that will join later."""
 
     address: str
     is_learner: bool = False
-    number: int = 0
+    node_id: NodeId = NEXT_UNUSED_NODE_ID
 
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """Admit the disk `storage_id` as node `number`, which is added first if necessary.
+    """Admit the disk `storage_id` as node `node_id`, which is added first if necessary.
 
     Attributes:
         is_learner: Do not promote the node. A member that already exists keeps its role.
@@ -58,7 +61,7 @@ class Join:
         version: Highest cluster version that the node supports.
     """
 
-    number: int
+    node_id: NodeId
     address: str
     storage_id: bytes
     is_learner: bool = False
@@ -72,21 +75,21 @@ class Join:
 class PromoteMember:
     """Make a learner a voter."""
 
-    number: int
+    node_id: NodeId
 
 
 @dataclass(frozen=True, slots=True)
 class RemoveMember:
     """Remove a learner, or make a voter leave."""
 
-    number: int
+    node_id: NodeId
 
 
 @dataclass(frozen=True, slots=True)
 class UpdateMember:
     """Change a member's peer address."""
 
-    number: int
+    node_id: NodeId
     address: str
 
 
@@ -128,7 +131,7 @@ class Refusal:
 class MemberProgress:
     """The leader's view of a member. `lag_slots` counts the decided slots that the member is not known to have."""
 
-    node_id: NodeId
+    acceptor_id: AcceptorId
     is_reachable: bool
     lag_slots: int
 
@@ -165,122 +168,124 @@ def next_epoch(changed: Configuration, *, change_id: str = "") -> Configuration:
     return replace(changed, epoch=changed.epoch + 1, change_ids=(*changed.change_ids, change_id)[-CHANGE_IDS_MAX:])
 
 
-def exit_reason(configuration: Configuration, node_id: NodeId, *, version: int = LATEST_CLUSTER_VERSION) -> str | None:
+def exit_reason(
+    configuration: Configuration, acceptor_id: AcceptorId, *, version: int = LATEST_CLUSTER_VERSION
+) -> str | None:
     """Return why a node that was once admitted can no longer take part in the cluster, or None if it can."""
-    number = node_number(node_id)
-    if node_id in configuration.members:
-        return check_version(configuration, number, version)
-    if (successor := configuration.find(number)) is not None:
+    node_id = node_id_of(acceptor_id)
+    if acceptor_id in configuration.members:
+        return check_version(configuration, node_id, version)
+    if (successor := configuration.find(node_id)) is not None:
         return (
-            f"node {number} was replaced by a node at {configuration.addresses.get(successor)}; "
+            f"node {node_id} was replaced by a node at {configuration.addresses.get(successor)}; "
             "its old data directory can never be used again and may be deleted"
         )
-    return f"node {number} was removed from the cluster; to add it again, use --join with an empty data directory"
+    return f"node {node_id} was removed from the cluster; to add it again, use --join with an empty data directory"
 
 
-def check_version(configuration: Configuration, number: int, version: int) -> str | None:
+def check_version(configuration: Configuration, node_id: NodeId, version: int) -> str | None:
     """Return an error message if a node that supports cluster versions up to `version` is too old."""
     if version >= configuration.version:
         return None
     if version < OLDEST_CLUSTER_VERSION:  # Such a release predates cluster versions, which a rolling upgrade needs.
         return (
-            f"node {number} runs an earlier release with peer protocol {version}, which cannot share a cluster "
+            f"node {node_id} runs an earlier release with peer protocol {version}, which cannot share a cluster "
             f"with protocol {OLDEST_CLUSTER_VERSION} or later; stop and upgrade all nodes"
         )
     return (
-        f"node {number} supports version {version}, but the cluster is at version {configuration.version}; upgrade it"
+        f"node {node_id} supports version {version}, but the cluster is at version {configuration.version}; upgrade it"
     )
 
 
-def format_nodes(nodes: tuple[NodeId, ...]) -> str:
-    """Return the sorted node numbers, separated by commas."""
-    return ", ".join(map(str, sorted(map(node_number, nodes))))
+def format_nodes(nodes: tuple[AcceptorId, ...]) -> str:
+    """Return the sorted node ids, separated by commas."""
+    return ", ".join(map(str, sorted(map(node_id_of, nodes))))
 
 
-def _unused_number(current: Configuration) -> int:
-    """Return the number after the highest ever used or, if that would be too large, the lowest never used."""
-    used = set(map(node_number, current.members + current.removed))
-    first = max(used) + 1 if max(used) < NODE_NUMBER_MAX else 1
-    return next(number for number in itertools.count(first) if number not in used)
+def _unused_node_id(current: Configuration) -> NodeId:
+    """Return the node id after the highest ever used or, if that would be too large, the lowest never used."""
+    used = set(map(node_id_of, current.members + current.removed))
+    first = max(used) + 1 if max(used) < NODE_ID_MAX else 1
+    return next(NodeId(node_id) for node_id in itertools.count(first) if node_id not in used)
 
 
 def _add(current: Configuration, change: AddMember) -> Configuration | Refusal:
-    number = change.number or _unused_number(current)
-    if not 0 < number <= NODE_NUMBER_MAX:
-        return Refusal(RefusalReason.INVALID, f"node id {number} is not from 1 to {NODE_NUMBER_MAX}")
-    if current.find(number) is not None:
-        return Refusal(RefusalReason.ID_EXISTS, f"node {number} is already a member; choose another id")
+    node_id = change.node_id or _unused_node_id(current)
+    if not 0 < node_id <= NODE_ID_MAX:
+        return Refusal(RefusalReason.INVALID, f"node id {node_id} is not from 1 to {NODE_ID_MAX}")
+    if current.find(node_id) is not None:
+        return Refusal(RefusalReason.ID_EXISTS, f"node {node_id} is already a member; choose another id")
     if len(current.members) >= MEMBERS_MAX:
         return Refusal(
             RefusalReason.TOO_MANY_MEMBERS, f"the cluster has the maximum of {MEMBERS_MAX} members; remove one"
         )
-    earlier = [generation_of(removed) for removed in current.removed if node_number(removed) == number]
-    member = acceptor_id(number, max(earlier, default=-1) + 1)
+    earlier = [generation_of(removed) for removed in current.removed if node_id_of(removed) == node_id]
+    member = make_acceptor_id(node_id, max(earlier, default=-1) + 1)
     added = replace(
         current,
         learners=_with(current.learners, member),
         promoting=current.promoting if change.is_learner else _with(current.promoting, member),
-        removed=tuple(removed for removed in current.removed if node_number(removed) != number),
+        removed=tuple(removed for removed in current.removed if node_id_of(removed) != node_id),
     )
     return _set_address(added, member, change.address)
 
 
 def _join(current: Configuration, join: Join) -> Configuration | Refusal:
-    if join.number == 0:
-        return _not_found(current, join.number)
-    if too_old := check_version(current, join.number, join.version):
+    if join.node_id == 0:
+        return _not_found(current, join.node_id)
+    if too_old := check_version(current, join.node_id, join.version):
         return Refusal(RefusalReason.VERSION, too_old)
-    member = current.find(join.number)
+    member = current.find(join.node_id)
     if member is None:
         if join.replace or join.was_member:
-            return _not_found(current, join.number, "; to add it, use --join with an empty directory and no --replace")
-        added = _add(current, AddMember(join.address, join.is_learner, join.number))
+            return _not_found(current, join.node_id, "; to add it, use --join with an empty directory and no --replace")
+        added = _add(current, AddMember(join.address, join.is_learner, join.node_id))
     elif member in current.leaving:
-        return Refusal(RefusalReason.IN_PROGRESS, f"node {join.number} is being removed")
+        return Refusal(RefusalReason.IN_PROGRESS, f"node {join.node_id} is being removed")
     elif current.storage_ids.get(member, join.storage_id) == join.storage_id and member in current.learners:
         added = _set_address(current, member, join.address)
     else:
         added = _replace_member(current, member, join)
     if isinstance(added, Refusal):
         return added
-    member = added.find(join.number)
+    member = added.find(join.node_id)
     assert member is not None
     return replace(added, storage_ids={**added.storage_ids, member: join.storage_id})
 
 
-def _replace_member(current: Configuration, member: NodeId, join: Join) -> Configuration | Refusal:
+def _replace_member(current: Configuration, member: AcceptorId, join: Join) -> Configuration | Refusal:
     # A voter's disk records that it has joined, so only an old copy of that disk would ask to join again.
     if current.storage_ids.get(member) == join.storage_id:
         return Refusal(
             RefusalReason.ID_EXISTS,
-            f"the data directory of node {join.number} is a copy from before it joined; empty it and use --replace",
+            f"the data directory of node {join.node_id} is a copy from before it joined; empty it and use --replace",
         )
     if not join.replace and current.storage_ids.get(member) not in join.replaced_storage_ids:
         if join.was_member:
             return Refusal(
                 RefusalReason.NOT_FOUND,
-                f"node {join.number} was replaced by a node at {current.addresses[member]}; this data directory can "
+                f"node {join.node_id} was replaced by a node at {current.addresses[member]}; this data directory can "
                 "never be used again. If that node has lost its data too, replace it from an empty directory",
             )
         return Refusal(
             RefusalReason.ID_EXISTS,
-            f"node {join.number} is already a member, with another data directory; "
+            f"node {join.node_id} is already a member, with another data directory; "
             "choose another id, or use --replace if that directory is lost",
         )
     if current.voters == (member,):
         return Refusal(
-            RefusalReason.STILL_ALIVE, f"node {join.number} is running and is the only voter; choose another id"
+            RefusalReason.STILL_ALIVE, f"node {join.node_id} is running and is the only voter; choose another id"
         )
     is_learner = member not in current.voters + current.promoting
-    return _add(_drop(current, member), AddMember(join.address, is_learner, join.number))
+    return _add(_drop(current, member), AddMember(join.address, is_learner, join.node_id))
 
 
 def _change_member(
     current: Configuration, change: PromoteMember | RemoveMember | UpdateMember
 ) -> Configuration | Refusal:
-    member = current.find(change.number)
+    member = current.find(change.node_id)
     if member is None:
-        return _not_found(current, change.number)
+        return _not_found(current, change.node_id)
     match change:
         case PromoteMember():
             return _promote(current, member)
@@ -292,13 +297,11 @@ def _change_member(
             assert_never(change)
 
 
-def _promote(current: Configuration, member: NodeId) -> Configuration | Refusal:
+def _promote(current: Configuration, member: AcceptorId) -> Configuration | Refusal:
     if member in current.voters:
-        return Refusal(RefusalReason.NOT_LEARNER, f"node {node_number(member)} is already a voter")
+        return Refusal(RefusalReason.NOT_LEARNER, f"node {node_id_of(member)} is already a voter")
     if member not in current.storage_ids:
-        return Refusal(
-            RefusalReason.LEARNER_NOT_READY, f"node {node_number(member)} has not joined yet; start it first"
-        )
+        return Refusal(RefusalReason.LEARNER_NOT_READY, f"node {node_id_of(member)} has not joined yet; start it first")
     return replace(
         current,
         voters=_with(current.voters, member),
@@ -308,11 +311,11 @@ def _promote(current: Configuration, member: NodeId) -> Configuration | Refusal:
     )
 
 
-def _remove(current: Configuration, member: NodeId) -> Configuration | Refusal:
+def _remove(current: Configuration, member: AcceptorId) -> Configuration | Refusal:
     if member in current.learners:
         return _drop(current, member)
     if current.voters == (member,):
-        return Refusal(RefusalReason.LAST_VOTER, f"node {node_number(member)} is the last voter; add another one first")
+        return Refusal(RefusalReason.LAST_VOTER, f"node {node_id_of(member)} is the last voter; add another one first")
     return replace(
         current,
         voters=_without(current.voters, member),
@@ -321,7 +324,7 @@ def _remove(current: Configuration, member: NodeId) -> Configuration | Refusal:
     )
 
 
-def _drop(current: Configuration, member: NodeId) -> Configuration:
+def _drop(current: Configuration, member: AcceptorId) -> Configuration:
     return replace(
         current,
         voters=_without(current.voters, member),
@@ -334,7 +337,7 @@ def _drop(current: Configuration, member: NodeId) -> Configuration:
     )
 
 
-def _set_address(current: Configuration, member: NodeId, address: str) -> Configuration | Refusal:
+def _set_address(current: Configuration, member: AcceptorId, address: str) -> Configuration | Refusal:
     if not 0 < len(address) <= _ADDRESS_LENGTH_MAX:
         return Refusal(
             RefusalReason.INVALID, f"a peer address has 1 to {_ADDRESS_LENGTH_MAX} characters, not {len(address)}"
@@ -342,19 +345,19 @@ def _set_address(current: Configuration, member: NodeId, address: str) -> Config
     owner = current.find_address(address)
     if owner is not None and owner != member:
         return Refusal(
-            RefusalReason.ADDRESS_EXISTS, f"{address} is already the peer address of node {node_number(owner)}"
+            RefusalReason.ADDRESS_EXISTS, f"{address} is already the peer address of node {node_id_of(owner)}"
         )
     return replace(current, addresses={**current.addresses, member: address})
 
 
-def _not_found(current: Configuration, number: int, advice: str = "") -> Refusal:
+def _not_found(current: Configuration, node_id: NodeId, advice: str = "") -> Refusal:
     members = format_nodes(current.members)
-    return Refusal(RefusalReason.NOT_FOUND, f"node {number} is not a member: the cluster has nodes {members}{advice}")
+    return Refusal(RefusalReason.NOT_FOUND, f"node {node_id} is not a member: the cluster has nodes {members}{advice}")
 
 
-def _with(nodes: tuple[NodeId, ...], node_id: NodeId) -> tuple[NodeId, ...]:
-    return tuple(sorted((*nodes, node_id)))
+def _with(nodes: tuple[AcceptorId, ...], acceptor_id: AcceptorId) -> tuple[AcceptorId, ...]:
+    return tuple(sorted((*nodes, acceptor_id)))
 
 
-def _without(nodes: tuple[NodeId, ...], node_id: NodeId) -> tuple[NodeId, ...]:
-    return tuple(other for other in nodes if other != node_id)
+def _without(nodes: tuple[AcceptorId, ...], acceptor_id: AcceptorId) -> tuple[AcceptorId, ...]:
+    return tuple(other for other in nodes if other != acceptor_id)

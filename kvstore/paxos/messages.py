@@ -10,7 +10,7 @@ A *read lease* is a period in which no other leader can be elected, so the leade
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Ballot, NodeId, Slot, Value
+from kvstore.paxos.types import LATEST_CLUSTER_VERSION, AcceptorId, Ballot, Slot, Value
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,5 +191,5 @@ Content_co = TypeVar("Content_co", covariant=True)
 class Envelope(Generic[Content_co]):
     """A message and its destination. The replica layer also uses it for its own message types."""
 
-    to: NodeId
+    to: AcceptorId
     message: Content_co

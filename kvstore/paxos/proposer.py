@@ -22,9 +22,9 @@ from kvstore.paxos.learner import Learner
 from kvstore.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatReply, Nack, Prepare, Promise, Transfer
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import (
+    AcceptorId,
     Ballot,
     Configuration,
-    NodeId,
     Noop,
     NotLeader,
     PaxosConfig,
@@ -51,7 +51,7 @@ class Proposer:
     ) -> None:
         self._config = config
         self._timeouts = timeouts
-        self._node_id = config.node_id
+        self._acceptor_id = config.acceptor_id
         self._barrier = barrier
         self._outbox = outbox
         self._learner = learner
@@ -102,12 +102,12 @@ class Proposer:
         phase_one.resend_at = now + self._timeouts.resend_s if unprepared else inf
         for voter in dict.fromkeys(v for c in unprepared for v in c.voters):
             next_page_start = phase_one.next_page_start(voter)
-            if voter != self._node_id and next_page_start is not None:
+            if voter != self._acceptor_id and next_page_start is not None:
                 self._outbox.send_when_durable(
                     voter, Prepare(phase_one.ballot, next_page_start, phase_one.transferred_from)
                 )
 
-    def on_promise(self, sender: NodeId, message: Promise, now: float) -> None:
+    def on_promise(self, sender: AcceptorId, message: Promise, now: float) -> None:
         """Request the promise's next page, or become leader if this page completes a quorum."""
         phase_one = self._phase_one
         if phase_one is None or phase_one.ballot != message.ballot or not phase_one.receive(sender, message):
@@ -128,10 +128,10 @@ class Proposer:
         self.role = Role.LEADER
         self._candidacy = None
         self._leader_state = LeaderState(
-            self._node_id, phase_one, self._configurations, decided_end=self._learner.decided_end, now=now
+            self._acceptor_id, phase_one, self._configurations, decided_end=self._learner.decided_end, now=now
         )
         phase_one.resend_at = inf
-        self._election.set_leader(self._node_id, phase_one.ballot)
+        self._election.set_leader(self._acceptor_id, phase_one.ballot)
 
     # Phase 2
 
@@ -179,7 +179,7 @@ class Proposer:
             self._outbox.send(member, accept)
         leader_state.mark_announced(self._learner.decided_end)
 
-    def on_accepted(self, sender: NodeId, message: Accepted) -> None:
+    def on_accepted(self, sender: AcceptorId, message: Accepted) -> None:
         """Count the votes of `sender` if they are for the current ballot."""
         if self._leader_state is not None and message.ballot == self._leader_state.ballot:
             self._leader_state.record_votes(sender, start=message.start, end=message.end)
@@ -239,7 +239,7 @@ class Proposer:
         if self._leader_state is None:
             return None
         own = MemberReport(inf, self._learner.decided_end, 0, self._learner.durable_epoch, self._config.version)
-        reports = self._leader_state.reports | {self._node_id: own}
+        reports = self._leader_state.reports | {self._acceptor_id: own}
         return ClusterProgress(reports, self._leader_state.elected_at, self._timeouts.election_timeout_s)
 
     # Timers and heartbeats
@@ -258,7 +258,7 @@ class Proposer:
         for slot, proposal in leader_state.due_for_resend(now, wait_max_s=self._timeouts.election_timeout_s):
             accept = Accept(leader_state.ballot, slot, proposal.value, self._learner.decided_end)
             for member in self._configurations.at(slot).members:
-                if member != self._node_id and member not in proposal.accepted_by:
+                if member != self._acceptor_id and member not in proposal.accepted_by:
                     self._outbox.send(member, accept)
 
     def announce_decided(self, now: float) -> None:
@@ -281,7 +281,7 @@ class Proposer:
             leader_state.ballot, decided_end, leader_state.heartbeat_number, now, self._timeouts.round_trip_timeout_s
         )
         for member in self._configurations.members(decided_end):
-            if member != self._node_id:
+            if member != self._acceptor_id:
                 self._outbox.send(member, heartbeat)
         leader_state.heartbeat_at = now + self._config.heartbeat_s
         leader_state.mark_announced(decided_end)
@@ -297,7 +297,7 @@ class Proposer:
             and now - leader_state.last_decided_at >= 2 * timeout_s
         )
 
-    def on_heartbeat_reply(self, sender: NodeId, message: HeartbeatReply, now: float) -> None:
+    def on_heartbeat_reply(self, sender: AcceptorId, message: HeartbeatReply, now: float) -> None:
         """Record a follower's confirmation of leadership and read lease, and sample the quorum's round-trip time."""
         leader_state = self._leader_state
         if leader_state is None or message.ballot != leader_state.ballot:
@@ -344,11 +344,11 @@ class Proposer:
 
     # Leadership transfer (Raft thesis, §3.10)
 
-    def transfer_leadership(self, target: NodeId, now: float) -> None:
+    def transfer_leadership(self, target: AcceptorId, now: float) -> None:
         """Stop proposing and start a transfer to `target`. See `Paxos.transfer_leadership` for errors."""
         if self._leader_state is None:
             raise NotLeader(self._election.leader)
-        assert target != self._node_id
+        assert target != self._acceptor_id
         self._leader_state.transfer = PendingTransfer(target, now + self._timeouts.election_timeout_s)
 
     def send_transfer_if_ready(self) -> None:
@@ -361,7 +361,7 @@ class Proposer:
         leader_state.transfer.sent = True
         self._outbox.send(leader_state.transfer.target, Transfer(leader_state.ballot))
 
-    def best_successor(self, now: float) -> NodeId | None:
+    def best_successor(self, now: float) -> AcceptorId | None:
         """Return the most up-to-date live voter; None if there is none or this node is not the leader."""
         if self._leader_state is None:
             return None
@@ -391,7 +391,7 @@ class Proposer:
         self.role = Role.FOLLOWER
         self._candidacy = None
         self._leader_state = None
-        if self._election.leader == self._node_id:
+        if self._election.leader == self._acceptor_id:
             self._election.clear_leader()
         self._election.reset_timer(now)
 

@@ -12,7 +12,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
-from kvstore.paxos.types import NodeId, PaxosConfig
+from kvstore.paxos.types import AcceptorId, PaxosConfig
 
 _SAMPLE_WINDOW: Final = 3  # recent round trips whose minimum is used
 
@@ -21,7 +21,7 @@ _SAMPLE_WINDOW: Final = 3  # recent round trips whose minimum is used
 class _TimedPreVote:
     pre_vote_id: int
     sent_at: float
-    responders: dict[NodeId, None]
+    responders: dict[AcceptorId, None]
 
 
 class AdaptiveTimeouts:
@@ -68,16 +68,16 @@ class AdaptiveTimeouts:
             self._smoothed_s = None
             self.round_trip_timeout_s = min(round_trip_timeout_s, self._rto_max_s)
 
-    def on_pre_vote_sent(self, pre_vote_id: int, node_id: NodeId, now: float) -> None:
-        """Start timing a pre-vote by the local `node_id`, unless replies to an earlier one may still arrive."""
+    def on_pre_vote_sent(self, pre_vote_id: int, acceptor_id: AcceptorId, now: float) -> None:
+        """Start timing a pre-vote by the local `acceptor_id`, unless replies to an earlier one may still arrive."""
         if self._pre_vote is None or now - self._pre_vote.sent_at > self._rto_max_s:
-            self._pre_vote = _TimedPreVote(pre_vote_id, now, {node_id: None})
+            self._pre_vote = _TimedPreVote(pre_vote_id, now, {acceptor_id: None})
 
-    def on_pre_vote_reply(self, pre_vote_id: int, node_id: NodeId) -> Collection[NodeId]:
+    def on_pre_vote_reply(self, pre_vote_id: int, acceptor_id: AcceptorId) -> Collection[AcceptorId]:
         """Record a reply and return all responders so far, or nothing if this pre-vote is not being timed."""
         if self._pre_vote is None or self._pre_vote.pre_vote_id != pre_vote_id:
             return ()
-        self._pre_vote.responders[node_id] = None
+        self._pre_vote.responders[acceptor_id] = None
         return self._pre_vote.responders
 
     def on_pre_vote_quorum(self, now: float) -> None:

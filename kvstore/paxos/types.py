@@ -8,9 +8,13 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NewType
 
 NodeId = NewType("NodeId", int)
-"""An acceptor's id: the operator's node number, starting at 1, plus a generation in the high bits.
+"""A node's `--id`, starting at 1, which etcd's API calls the member ID. It stays the same when the node is replaced."""
 
-The generation counts the disks that had this number before, so an id is never reused. Only `ZERO_BALLOT` uses 0.
+AcceptorId = NewType("AcceptorId", int)
+"""The identity under which one log takes part in Paxos: a node id, plus a generation in the high bits.
+
+The generation counts the earlier logs that had this node id, so an acceptor id is never reused. Only `ZERO_BALLOT`
+uses 0.
 """
 
 Slot = NewType("Slot", int)
@@ -21,7 +25,7 @@ WriteId = NewType("WriteId", int)
 ProposalId = NewType("ProposalId", int)
 ReadId = NewType("ReadId", int)
 
-NODE_NUMBER_MAX: Final = 2**31 - 1
+NODE_ID_MAX: Final = 2**31 - 1
 _GENERATION_SHIFT: Final = 32
 
 LATEST_CLUSTER_VERSION: Final = 4
@@ -41,32 +45,32 @@ They hold the --max-txn-ops limit, the leases of a batch of puts, and whether an
 """
 
 
-def acceptor_id(number: int, generation: int) -> NodeId:
-    """Combine a node number and a generation."""
-    return NodeId(generation << _GENERATION_SHIFT | number)
+def make_acceptor_id(node_id: NodeId, generation: int) -> AcceptorId:
+    """Combine a node id and a generation. The initial members of a cluster have generation 0."""
+    return AcceptorId(generation << _GENERATION_SHIFT | node_id)
 
 
-def node_number(node_id: int) -> NodeId:
-    """Return the number by which operators and clients know an acceptor."""
-    return NodeId(node_id & (1 << _GENERATION_SHIFT) - 1)
+def node_id_of(acceptor_id: AcceptorId) -> NodeId:
+    """Return the id by which operators and clients know an acceptor."""
+    return NodeId(acceptor_id & (1 << _GENERATION_SHIFT) - 1)
 
 
-def generation_of(node_id: int) -> int:
-    """Return how many acceptors had this one's node number before it."""
-    return node_id >> _GENERATION_SHIFT
+def generation_of(acceptor_id: AcceptorId) -> int:
+    """Return how many acceptors had this one's node id before it."""
+    return acceptor_id >> _GENERATION_SHIFT
 
 
 class Ballot(NamedTuple):
-    """A proposal number. The node id keeps different proposers' numbers disjoint ("Paxos Made Simple", §2.5)."""
+    """A proposal number. The acceptor id keeps the proposers' numbers disjoint ("Paxos Made Simple", §2.5)."""
 
     round: int
-    node_id: NodeId
+    acceptor_id: AcceptorId
 
     def __str__(self) -> str:
-        return f"{self.round}.{node_number(self.node_id)}"
+        return f"{self.round}.{node_id_of(self.acceptor_id)}"
 
 
-ZERO_BALLOT = Ballot(0, NodeId(0))
+ZERO_BALLOT = Ballot(0, AcceptorId(0))
 """Below every ballot that a node can propose in."""
 
 
@@ -95,21 +99,21 @@ class Configuration:
         storage_ids: For each member that has started, the id generated when its log was created.
         promoting: Learners that become voters once they have caught up.
         leaving: Learners that were voters and are being removed.
-        removed: The last acceptor id of each node number that is no longer in use.
+        removed: The last acceptor id of each node id that is no longer in use.
         version: The cluster version, which every member supports.
         change_ids: Ids of the requests that led to the latest epochs, oldest first. The id is empty for a change that
             the leader made by itself, such as an automatic promotion.
     """
 
     epoch: int
-    voters: tuple[NodeId, ...]
-    learners: tuple[NodeId, ...] = ()
-    addresses: Mapping[NodeId, str] = field(default_factory=dict)
+    voters: tuple[AcceptorId, ...]
+    learners: tuple[AcceptorId, ...] = ()
+    addresses: Mapping[AcceptorId, str] = field(default_factory=dict)
     read_lease_ms: int = 0
-    storage_ids: Mapping[NodeId, bytes] = field(default_factory=dict)
-    promoting: tuple[NodeId, ...] = ()
-    leaving: tuple[NodeId, ...] = ()
-    removed: tuple[NodeId, ...] = ()
+    storage_ids: Mapping[AcceptorId, bytes] = field(default_factory=dict)
+    promoting: tuple[AcceptorId, ...] = ()
+    leaving: tuple[AcceptorId, ...] = ()
+    removed: tuple[AcceptorId, ...] = ()
     version: int = OLDEST_CLUSTER_VERSION
     change_ids: tuple[str, ...] = ()
 
@@ -119,7 +123,7 @@ class Configuration:
         assert not set(self.voters) & set(self.learners), "a node cannot be both voter and learner"
 
     @property
-    def members(self) -> tuple[NodeId, ...]:
+    def members(self) -> tuple[AcceptorId, ...]:
         """The voters, followed by the learners."""
         return self.voters + self.learners
 
@@ -128,11 +132,11 @@ class Configuration:
         """A majority of the voters, so that any two quorums intersect."""
         return len(self.voters) // 2 + 1
 
-    def find(self, number: int) -> NodeId | None:
-        """Return the member with this node number, if any."""
-        return next((member for member in self.members if node_number(member) == number), None)
+    def find(self, node_id: NodeId) -> AcceptorId | None:
+        """Return the member with this node id, if any."""
+        return next((member for member in self.members if node_id_of(member) == node_id), None)
 
-    def find_address(self, address: str) -> NodeId | None:
+    def find_address(self, address: str) -> AcceptorId | None:
         """Return the member with this peer address, if any."""
         return next((member for member in self.members if self.addresses.get(member) == address), None)
 
@@ -147,7 +151,7 @@ class PaxosError(Exception):
 class NotLeader(PaxosError):
     """The call requires the leader. `hint` is the presumed leader, if any."""
 
-    def __init__(self, hint: NodeId | None) -> None:
+    def __init__(self, hint: AcceptorId | None) -> None:
         super().__init__(f"not the leader; try node {hint}" if hint else "not the leader; no leader is known")
         self.hint = hint
 
@@ -176,7 +180,7 @@ class PaxosConfig:
         version: Highest cluster version that this node supports.
     """
 
-    node_id: NodeId
+    acceptor_id: AcceptorId
     heartbeat_s: float = 0.1
     election_timeout_s: float = 1.0
     timeout_growth_max: float = 10.0

@@ -20,7 +20,7 @@ from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import DecidedValue
-from kvstore.paxos.types import Configuration, Noop, Payload, Slot, generation_of, node_number
+from kvstore.paxos.types import Configuration, Noop, Payload, Slot, generation_of, node_id_of
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.corruption import CorruptionCheck
 from kvstore.replica.reconfiguration import Membership
@@ -42,10 +42,10 @@ class _QueuedSlot(NamedTuple):
 
 
 def member_set(configuration: Configuration) -> MemberSet:
-    """Return the voters' node numbers (etcd's member ids), and each member's generation: how often it was replaced."""
+    """Return the voters' node ids (etcd's member ids), and each member's generation: how often it was replaced."""
     return MemberSet(
-        voters=sorted(map(node_number, configuration.voters)),
-        generations={node_number(member): generation_of(member) for member in configuration.members},
+        voters=sorted(map(node_id_of, configuration.voters)),
+        generations={node_id_of(member): generation_of(member) for member in configuration.members},
     )
 
 
@@ -202,7 +202,7 @@ class Applier:
             lease_ids: list[int] = []
             if batch is not None:
                 self.highest_backlog_ballot = max(
-                    self.highest_backlog_ballot, (batch.origin.round, batch.origin.node_id)
+                    self.highest_backlog_ballot, (batch.origin.round, batch.origin.acceptor_id)
                 )
                 for entry in batch.entries:
                     match entry.WhichOneof("command"):

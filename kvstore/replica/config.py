@@ -5,7 +5,7 @@ A *session* numbers a client's writes so that retries are applied once; it is un
 
 from dataclasses import dataclass
 
-from kvstore.paxos.types import NodeId
+from kvstore.paxos.types import AcceptorId
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.replica.maintenance import RETAIN_ALL, HistoryRetention
 from kvstore.state.resumable import WORK_PER_ITERATION
@@ -34,7 +34,7 @@ class ReplicaConfig:
         backlog_bytes_max: Size of decided but unapplied slots at which the replica stops accepting new ones.
     """
 
-    node_id: NodeId
+    acceptor_id: AcceptorId
     incarnation: int
     retry_s: float = 0.3
     forward_timeout_s: float = 1.0

@@ -9,9 +9,6 @@ removes alarms that were decided late or whose cause an operator has repaired.
 
 A hash covers the slots from its `start_slot` up to, but excluding, its `end`. Hashes with different algorithm versions
 or start slots, as after a rolling upgrade, are not compared (`kvstore.state.state_hash`).
-
-Alarms name a node by its `node_number`, etcd's member id, which unlike its `NodeId` stays the same when the node is
-replaced.
 """
 
 from collections.abc import Callable, Collection
@@ -22,7 +19,7 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember, AlarmRequest
 
 from kvstore.paxos.configurations import ConfigurationSchedule
-from kvstore.paxos.types import NodeId, Slot, node_number
+from kvstore.paxos.types import AcceptorId, Slot, node_id_of
 from kvstore.replica.messages import StateDigest
 from kvstore.state.auth import INTERNAL
 from kvstore.state.errors import StateCorrupt
@@ -38,17 +35,17 @@ _RECHECK_MAX_S = 60.0
 class DigestTable:
     """The state hashes of the most recent checks, by slot. Only those of that slot's voters count."""
 
-    def __init__(self, node_id: NodeId) -> None:
-        self._node_id = node_id
-        self._local: dict[Slot, tuple[StateDigest, Collection[NodeId]]] = {}
-        self._remote: dict[Slot, dict[NodeId, StateDigest]] = {}
+    def __init__(self, acceptor_id: AcceptorId) -> None:
+        self._acceptor_id = acceptor_id
+        self._local: dict[Slot, tuple[StateDigest, Collection[AcceptorId]]] = {}
+        self._remote: dict[Slot, dict[AcceptorId, StateDigest]] = {}
 
-    def add_local(self, local: StateDigest, voters: Collection[NodeId]) -> None:
+    def add_local(self, local: StateDigest, voters: Collection[AcceptorId]) -> None:
         """Record this replica's hash, and the voters at its slot."""
         self._local[local.end] = (local, voters)
         _evict_oldest(self._local)
 
-    def add_remote(self, sender: NodeId, message: StateDigest) -> None:
+    def add_remote(self, sender: AcceptorId, message: StateDigest) -> None:
         """Record a peer's hash."""
         self._remote.setdefault(message.end, {})[sender] = message
         _evict_oldest(self._remote)
@@ -75,14 +72,14 @@ class DigestTable:
                 return end
         return None
 
-    def _majority(self, local: StateDigest, voters: Collection[NodeId]) -> bytes | None:
+    def _majority(self, local: StateDigest, voters: Collection[AcceptorId]) -> bytes | None:
         digests = self._comparable_digests(local, voters)
         return next((digest for digest in digests if 2 * digests.count(digest) > len(voters)), None)
 
-    def _comparable_digests(self, local: StateDigest, voters: Collection[NodeId]) -> list[bytes]:
+    def _comparable_digests(self, local: StateDigest, voters: Collection[AcceptorId]) -> list[bytes]:
         return [
             other.digest
-            for sender, other in (self._remote.get(local.end, {}) | {self._node_id: local}).items()
+            for sender, other in (self._remote.get(local.end, {}) | {self._acceptor_id: local}).items()
             if sender in voters and (other.version, other.start_slot) == (local.version, local.start_slot)
         ]
 
@@ -92,10 +89,12 @@ def _evict_oldest(by_slot: dict[Slot, Any]) -> None:
         del by_slot[min(by_slot)]
 
 
-def corrupt_alarm_entry(node_id: NodeId, *, deactivate: bool = False) -> Entry:
+def corrupt_alarm_entry(acceptor_id: AcceptorId, *, deactivate: bool = False) -> Entry:
     """Return the idempotent entry that activates or deactivates a node's CORRUPT alarm."""
     action = AlarmRequest.DEACTIVATE if deactivate else AlarmRequest.ACTIVATE
-    return Entry(credential=INTERNAL, alarm=AlarmRequest(action=action, memberID=node_number(node_id), alarm=CORRUPT))
+    return Entry(
+        credential=INTERNAL, alarm=AlarmRequest(action=action, memberID=node_id_of(acceptor_id), alarm=CORRUPT)
+    )
 
 
 class CorruptionCheck:
@@ -103,18 +102,18 @@ class CorruptionCheck:
 
     def __init__(
         self,
-        node_id: NodeId,
+        acceptor_id: AcceptorId,
         store: Store,
         *,
-        send: Callable[[NodeId, StateDigest], None],
+        send: Callable[[AcceptorId, StateDigest], None],
         write: Callable[[Entry], None],
     ) -> None:
-        self._node_id = node_id
+        self._acceptor_id = acceptor_id
         self._store = store
         self._send = send
         self._write = write
-        self._digests = DigestTable(node_id)
-        self._alarm = AlarmMember(memberID=node_number(node_id), alarm=CORRUPT)
+        self._digests = DigestTable(acceptor_id)
+        self._alarm = AlarmMember(memberID=node_id_of(acceptor_id), alarm=CORRUPT)
         self._alarm_slot = Slot(0)  # of the last activation; only a match at or after it clears the alarm
         self._split_at: Slot | None = None  # the last check without a majority for which this node raised its alarm
         self._cleared_at: Slot | None = None  # the last matching check for which it cleared the alarm
@@ -140,11 +139,11 @@ class CorruptionCheck:
         digest = StateDigest(end, self._store.state_hash, HASH_VERSION, Slot(self._store.state_hash_start_slot))
         self._digests.add_local(digest, configurations.at(end).voters)
         for member in configurations.members(end):
-            if member != self._node_id:
+            if member != self._acceptor_id:
                 self._send(member, digest)
         self._evaluate()
 
-    def receive(self, sender: NodeId, digest: StateDigest) -> None:
+    def receive(self, sender: AcceptorId, digest: StateDigest) -> None:
         """Record a peer's hash. Raises `StateCorrupt` if the local one differs from the majority's."""
         self._digests.add_remote(sender, digest)
         self._evaluate()
@@ -155,7 +154,7 @@ class CorruptionCheck:
             self.recheck_at, self._backoff_s = inf, _RECHECK_MIN_S
             return
         if not self._check_started:
-            self._write(corrupt_alarm_entry(self._node_id))
+            self._write(corrupt_alarm_entry(self._acceptor_id))
         self._check_started = False
         self.recheck_at = now + self._backoff_s
         self._backoff_s = min(2 * self._backoff_s, _RECHECK_MAX_S)
@@ -171,9 +170,9 @@ class CorruptionCheck:
         split_at = self._digests.find_split()
         if split_at not in (None, self._split_at) and not self._has_alarm:
             self._split_at = split_at
-            self._write(corrupt_alarm_entry(self._node_id))
+            self._write(corrupt_alarm_entry(self._acceptor_id))
         if self.recheck_at < inf:
             match_slot = self._digests.find_majority_match(since=self._alarm_slot)
             if match_slot not in (None, self._cleared_at) and self._has_alarm:
                 self._cleared_at = match_slot
-                self._write(corrupt_alarm_entry(self._node_id, deactivate=True))
+                self._write(corrupt_alarm_entry(self._acceptor_id, deactivate=True))

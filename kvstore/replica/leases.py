@@ -18,7 +18,7 @@ from math import inf
 from kvproto.command_pb2 import ExpireLeases
 
 from kvstore.paxos.effects import LeadershipChanged, Role
-from kvstore.paxos.types import Ballot, NodeId
+from kvstore.paxos.types import AcceptorId, Ballot
 from kvstore.replica.applier import Applier
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.lease_expiry import LeaseTimers
@@ -152,7 +152,7 @@ class LeaseRequests:
 
 @dataclass(slots=True)
 class _PeerRequest:
-    requester: NodeId
+    requester: AcceptorId
     message_id: int
     renew: bool
     lease_ids: tuple[int, ...]  # those still without a reply
@@ -168,12 +168,12 @@ class LeaseManager:
         reads: LinearizableReads,
         applier: Applier,
         *,
-        send: Callable[[NodeId, LeaseTtl | LeaseTtlReply], None],
+        send: Callable[[AcceptorId, LeaseTtl | LeaseTtlReply], None],
         clock_drift_max: float,
     ) -> None:
         self.requests = LeaseRequests(config.incarnation, pending_requests_max=config.pending_requests_max)
         self.is_leader = False  # updated only after a loop iteration has applied its slots, so it can lag behind Paxos
-        self._node_id = config.node_id
+        self._acceptor_id = config.acceptor_id
         self._store = store
         self._reads = reads
         self._applier = applier
@@ -195,15 +195,15 @@ class LeaseManager:
             self._grace_end = min(now + _STALL_GRACE_S, self._grace_start + _STALL_GRACE_MAX_S)
         self._ticked_at = now
 
-    def dispatch(self, leader: NodeId, now: float) -> None:
+    def dispatch(self, leader: AcceptorId, now: float) -> None:
         """Send the queued requests to `leader`, which may be this node."""
         for message in self.requests.take_messages(now):
-            if leader == self._node_id:
+            if leader == self._acceptor_id:
                 self.receive(leader, message)
             else:
                 self._send(leader, message)
 
-    def receive(self, sender: NodeId, message: LeaseTtl) -> None:
+    def receive(self, sender: AcceptorId, message: LeaseTtl) -> None:
         """Start confirming leadership for a request, or reject it if this node is overloaded or not the leader."""
         pending = _PeerRequest(sender, message.message_id, message.renew, message.lease_ids)
         if self.is_leader:
@@ -250,9 +250,9 @@ class LeaseManager:
 
     def on_applied(self, now: float) -> None:
         """Update the timers with the leases that this iteration granted or ended."""
-        round_, node_id = max(self._store.highest_ballot, self._applier.highest_backlog_ballot)
+        round_, acceptor_id = max(self._store.highest_ballot, self._applier.highest_backlog_ballot)
         self._timers.on_applied(
-            self._store.take_lease_changes(), highest_ballot=Ballot(round_, NodeId(node_id)), now=now
+            self._store.take_lease_changes(), highest_ballot=Ballot(round_, AcceptorId(acceptor_id)), now=now
         )
 
     def take_due(self, now: float) -> ExpireLeases | None:
@@ -283,7 +283,7 @@ class LeaseManager:
 
     def _reply(self, pending: _PeerRequest, remaining_s: dict[int, int]) -> None:
         reply = LeaseTtlReply(pending.message_id, remaining_s)
-        if pending.requester == self._node_id:
+        if pending.requester == self._acceptor_id:
             self.requests.on_reply(reply)
         else:
             self._send(pending.requester, reply)

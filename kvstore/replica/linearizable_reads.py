@@ -10,7 +10,7 @@ A *request id* identifies a local read, a *message id* a `ReadIndex` message, an
 from dataclasses import dataclass
 from math import inf
 
-from kvstore.paxos.types import NodeId, ReadId, Slot
+from kvstore.paxos.types import AcceptorId, ReadId, Slot
 from kvstore.replica.writes import Overloaded
 
 
@@ -18,7 +18,7 @@ from kvstore.replica.writes import Overloaded
 class RemoteReader:
     """A follower's ReadIndex request."""
 
-    node_id: NodeId
+    acceptor_id: AcceptorId
     message_id: int  # the id of the follower's message, which the reply repeats
 
 

@@ -11,8 +11,7 @@ members, promotes learners that have caught up, and raises the cluster version o
 A slot is a position in the replicated log. α (`reconfig_delay_slots`) is the fixed number of slots after which a
 decided membership change takes effect. A configuration's `epoch` is its sequence number. Its `storage_ids` name the
 members that have started at least once, `promoting` the learners that are to become voters, `leaving` the former voters
-being removed, and `change_ids` the latest requests that led to it. Operators know a member by its *node number*; a
-replacement keeps that number but gets a new `NodeId`.
+being removed, and `change_ids` the latest requests that led to it.
 """
 
 from collections.abc import Callable
@@ -38,7 +37,7 @@ from kvstore.paxos.membership import (
     next_configuration,
     next_epoch,
 )
-from kvstore.paxos.types import Configuration, NodeId, node_number
+from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.steps import MembershipResult
@@ -58,7 +57,7 @@ class _LocalRequest:
 
 @dataclass(slots=True)
 class _ReceivedRequest:
-    sender: NodeId
+    sender: AcceptorId
     message: ChangeRequest
     arrived_at: float
     repeated_at: float
@@ -78,7 +77,7 @@ class Membership:
         paxos: Paxos,
         configuration: Configuration,
         *,
-        send: Callable[[NodeId, ChangeRequest | ChangeReply], None],
+        send: Callable[[AcceptorId, ChangeRequest | ChangeReply], None],
     ) -> None:
         self._config = config
         self._paxos = paxos
@@ -89,7 +88,7 @@ class Membership:
         self._requests: dict[str, _LocalRequest] = {}
         self._request_count = 0
         self._results: list[MembershipResult] = []
-        self._leader: NodeId | None = None  # to which the requests were last sent
+        self._leader: AcceptorId | None = None  # to which the requests were last sent
 
     def request(self, change: Change) -> int:
         """Start a change and return the request id of its `MembershipResult`. Raises `Overloaded`."""
@@ -111,7 +110,7 @@ class Membership:
             return
         self.configuration = configuration
         self.has_work = True
-        if self._config.node_id not in configuration.members:  # The leader's reply can no longer reach this node.
+        if self._config.acceptor_id not in configuration.members:  # The leader's reply can no longer reach this node.
             for change_id in configuration.change_ids:
                 self._complete(change_id, ChangeOutcome(configuration))
 
@@ -120,7 +119,7 @@ class Membership:
         self.learn(self._paxos.configurations()[-1].configuration)
         self.has_work = True
 
-    def receive(self, sender: NodeId, message: ChangeRequest | ChangeReply, now: float) -> None:
+    def receive(self, sender: AcceptorId, message: ChangeRequest | ChangeReply, now: float) -> None:
         """Handle a follower's request or the leader's reply."""
         self.has_work = True
         if isinstance(message, ChangeRequest):
@@ -136,7 +135,7 @@ class Membership:
             if now < request.send_at and leader == self._leader:
                 continue
             request.send_at = now + self._config.retry_s
-            if leader == self._config.node_id:
+            if leader == self._config.acceptor_id:
                 self._coordinator.receive(leader, request.message, now)
             elif leader is not None:
                 self._send(leader, request.message)
@@ -165,10 +164,10 @@ class Membership:
         return bool(self._results) or self._last_taken is not self.configuration
 
     def _change_id(self, request_id: int) -> str:
-        return f"{self._config.node_id}.{self._config.incarnation}.{request_id}"
+        return f"{self._config.acceptor_id}.{self._config.incarnation}.{request_id}"
 
-    def _reply(self, to: NodeId, reply: ChangeReply) -> None:
-        if to == self._config.node_id:
+    def _reply(self, to: AcceptorId, reply: ChangeReply) -> None:
+        if to == self._config.acceptor_id:
             self._complete(reply.change_id, reply.outcome)
         else:
             self._send(to, reply)
@@ -181,14 +180,16 @@ class Membership:
 class Coordinator:
     """The leader's side of membership changes. `reply` delivers an outcome to the node that requested it."""
 
-    def __init__(self, config: ReplicaConfig, paxos: Paxos, *, reply: Callable[[NodeId, ChangeReply], None]) -> None:
+    def __init__(
+        self, config: ReplicaConfig, paxos: Paxos, *, reply: Callable[[AcceptorId, ChangeReply], None]
+    ) -> None:
         self._config = config
         self._paxos = paxos
         self._reply = reply
         self._requests: dict[str, _ReceivedRequest] = {}
         self._refusals: dict[str, Refusal] = {}  # so that a duplicate of a refused request cannot succeed
 
-    def receive(self, sender: NodeId, message: ChangeRequest, now: float) -> None:
+    def receive(self, sender: AcceptorId, message: ChangeRequest, now: float) -> None:
         """Queue a request, or drop it if too many are waiting. Its sender repeats it until it gets a reply."""
         if message.change_id in self._requests:
             self._requests[message.change_id].repeated_at = now
@@ -225,12 +226,12 @@ class Coordinator:
 
     def _continue_changes(self, current: Configuration, progress: ClusterProgress, now: float) -> None:
         """Take the next step that needs no request."""
-        if self._config.node_id in current.leaving:
+        if self._config.acceptor_id in current.leaving:
             if (successor := self._paxos.best_successor()) is not None:
                 self._paxos.transfer_leadership(successor, now)
             return
-        changes: list[Change] = [RemoveMember(node_number(member)) for member in current.leaving]
-        changes += [PromoteMember(node_number(member)) for member in current.promoting]
+        changes: list[Change] = [RemoveMember(node_id_of(member)) for member in current.leaving]
+        changes += [PromoteMember(node_id_of(member)) for member in current.promoting]
         since = now - progress.timeout_s / 2  # half an election timeout ago
         for change in changes:
             target = next_configuration(current, change)
@@ -282,10 +283,10 @@ class Coordinator:
         live = progress.replied_since(request.arrived_at)
         if isinstance(target, Refusal) or target is current:
             return target if is_quorum(current, live) else None  # A deposed leader's configuration may be outdated.
-        replaced = current.find(message.change.number) if isinstance(message.change, Join) else None
+        replaced = current.find(message.change.node_id) if isinstance(message.change, Join) else None
         if replaced is not None and replaced not in target.members:
             if replaced in live:
-                where = f"node {node_number(replaced)} is still running at {current.addresses.get(replaced)}"
+                where = f"node {node_id_of(replaced)} is still running at {current.addresses.get(replaced)}"
                 return Refusal(RefusalReason.STILL_ALIVE, f"{where}; stop it before you replace it")
             if not progress.is_silent(replaced, now):
                 return None
@@ -302,7 +303,7 @@ class Coordinator:
             RefusalReason.IN_PROGRESS, "another membership change is in progress; retry when it has finished"
         )
 
-    def _member_progress(self, member: NodeId, progress: ClusterProgress, now: float) -> MemberProgress:
+    def _member_progress(self, member: AcceptorId, progress: ClusterProgress, now: float) -> MemberProgress:
         report = progress.reports.get(member)
         if report is not None and not progress.is_silent(member, now):
             return MemberProgress(member, is_reachable=True, lag_slots=report.lag_slots)
@@ -320,11 +321,11 @@ def _check_health(
             continue
         if voter not in live:
             return Refusal(
-                RefusalReason.LEARNER_NOT_READY, f"node {node_number(voter)} is not responding; is it running?"
+                RefusalReason.LEARNER_NOT_READY, f"node {node_id_of(voter)} is not responding; is it running?"
             )
         report = progress.reports[voter]
         if report.lag_slots > PROMOTION_LAG_SLOTS_MAX or report.durable_epoch < current.epoch:
-            behind = f"node {node_number(voter)} is still catching up ({report.lag_slots} slots behind)"
+            behind = f"node {node_id_of(voter)} is still catching up ({report.lag_slots} slots behind)"
             return Refusal(RefusalReason.LEARNER_NOT_READY, f"{behind}; retry later")
     for configuration in (target, current):
         if not is_quorum(configuration, live):

@@ -33,7 +33,7 @@ from kvstore.paxos.messages import (
     Message,
     SnapshotOffer,
 )
-from kvstore.paxos.types import Ballot, Configuration, NodeId, Payload, ProposalId, Slot, WriteId, node_number
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Payload, ProposalId, Slot, WriteId, node_id_of
 from kvstore.replica.applier import Applier
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.corruption import CorruptionCheck, corrupt_alarm_entry
@@ -87,7 +87,7 @@ class _Iteration:
     decided: list[DecidedValue] = field(default_factory=list)
     lost_proposals: list[ProposalId] = field(default_factory=list)
     leadership: LeadershipChanged | None = None
-    snapshot_source: NodeId | None = None
+    snapshot_source: AcceptorId | None = None
 
 
 class Replica:
@@ -121,7 +121,7 @@ class Replica:
         self._paxos = paxos
         self.store = store
         self.writes = WritePipeline(
-            config.node_id,
+            config.acceptor_id,
             config.incarnation,
             pending_requests_max=config.pending_requests_max,
             batch_requests_max=config.batch_requests_max,
@@ -143,14 +143,14 @@ class Replica:
                 end=Slot(store.applied_end),
                 log_bytes=log_bytes,
             ),
-            node_id=node_number(config.node_id),
+            node_id=node_id_of(config.acceptor_id),
             session_ttl_s=config.session_ttl_s,
             history=config.history,
             quota_bytes=config.quota_bytes,
             index_quota_bytes=config.index_quota_bytes,
         )
         self._proposals = Proposals(paxos, self.writes, requests_max=config.batch_requests_max)
-        self._corruption_check = CorruptionCheck(config.node_id, store, send=self._send, write=self._write_internal)
+        self._corruption_check = CorruptionCheck(config.acceptor_id, store, send=self._send, write=self._write_internal)
         self.membership = Membership(config, paxos, known_configuration, send=self._send)
         self.membership.on_decided()
         self._applier = Applier(
@@ -178,13 +178,13 @@ class Replica:
             maintenance=self._maintenance,
             send=self._send,
         )
-        self._corrupt_alarm = corrupt_alarm_entry(config.node_id)
+        self._corrupt_alarm = corrupt_alarm_entry(config.acceptor_id)
         self._corruption: StateCorrupt | None = None  # set while quarantined
         self._quarantine_reported = self._alarm_decided = False
         self._persisted_at = -inf
         self._iteration = _Iteration()
 
-    def receive(self, sender: NodeId, message: Message | ReplicaMessage, now: float) -> None:
+    def receive(self, sender: AcceptorId, message: Message | ReplicaMessage, now: float) -> None:
         """Handle a peer's message. Messages may be reordered or duplicated."""
         match message:
             case Accepted() | Heartbeat() | HeartbeatReply():  # the most frequent cases come first
@@ -284,16 +284,16 @@ class Replica:
         """Whether so many decided slots wait to be applied that the replica accepts no further ones."""
         return self._applier.is_full and self._corruption is None
 
-    def link_up(self, node_id: NodeId) -> None:
+    def link_up(self, acceptor_id: AcceptorId) -> None:
         """Report that a peer has become reachable."""
-        self._router.link_up(node_id)
+        self._router.link_up(acceptor_id)
 
-    def link_lost(self, node_id: NodeId, now: float) -> None:
+    def link_lost(self, acceptor_id: AcceptorId, now: float) -> None:
         """Report that a peer has become unreachable."""
-        self._router.link_lost(node_id)
-        self._paxos.on_link_lost(node_id, now)
+        self._router.link_lost(acceptor_id)
+        self._paxos.on_link_lost(acceptor_id, now)
 
-    def transfer_leadership(self, now: float, *, to: NodeId | None = None) -> NodeId | None:
+    def transfer_leadership(self, now: float, *, to: AcceptorId | None = None) -> AcceptorId | None:
         """Start a transfer to `to` or to the best successor. Return the target, or None if no transfer is possible."""
         successor = self._paxos.best_successor()
         if successor is not None:
@@ -454,7 +454,7 @@ class Replica:
         self._router.resolve_reads(effects)
         return effects.write
 
-    def _check_digest(self, sender: NodeId, digest: StateDigest) -> None:
+    def _check_digest(self, sender: AcceptorId, digest: StateDigest) -> None:
         if self._corruption is None:
             try:
                 self._corruption_check.receive(sender, digest)
@@ -490,5 +490,5 @@ class Replica:
         with suppress(Overloaded):  # the alarm checks run again later
             self._node_session.add(entry)
 
-    def _send(self, to: NodeId, message: Message | ReplicaMessage) -> None:
+    def _send(self, to: AcceptorId, message: Message | ReplicaMessage) -> None:
         self._iteration.messages.append(Envelope(to, message))

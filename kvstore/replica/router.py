@@ -14,7 +14,7 @@ from kvproto.command_pb2 import Entry
 
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import Effects
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.paxos.types import AcceptorId, Slot
 from kvstore.replica.applier import Applier
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.leases import LeaseManager
@@ -38,7 +38,7 @@ class Router:
         reads: LinearizableReads,
         leases: LeaseManager,
         maintenance: MaintenanceScheduler,
-        send: Callable[[NodeId, Forward | ForwardRejected | ReadIndex | ReadIndexReply], None],
+        send: Callable[[AcceptorId, Forward | ForwardRejected | ReadIndex | ReadIndexReply], None],
     ) -> None:
         self._config = config
         self._paxos = paxos
@@ -49,11 +49,11 @@ class Router:
         self._leases = leases
         self._maintenance = maintenance
         self._send = send
-        self._reachable: dict[NodeId, None] = {}
+        self._reachable: dict[AcceptorId, None] = {}
         self._backoff_until = -inf  # -inf while not backing off
 
     def receive(
-        self, sender: NodeId, message: Forward | ForwardRejected | ReadIndex | ReadIndexReply, now: float
+        self, sender: AcceptorId, message: Forward | ForwardRejected | ReadIndex | ReadIndexReply, now: float
     ) -> None:
         """Handle a follower's request or the leader's reply."""
         match message:
@@ -78,16 +78,16 @@ class Router:
         """End the backoff, so that the next `dispatch` sends to the new leader."""
         self._backoff_until = now
 
-    def link_up(self, node_id: NodeId) -> None:
+    def link_up(self, acceptor_id: AcceptorId) -> None:
         """Mark a peer as reachable."""
-        self._reachable[node_id] = None
-        if node_id == self._paxos.leader:
+        self._reachable[acceptor_id] = None
+        if acceptor_id == self._paxos.leader:
             # Resend only the forwarded writes, which may have been lost with the old connection.
             self._writes.resend(proposals=())
 
-    def link_lost(self, node_id: NodeId) -> None:
+    def link_lost(self, acceptor_id: AcceptorId) -> None:
         """Mark a peer as unreachable."""
-        self._reachable.pop(node_id, None)
+        self._reachable.pop(acceptor_id, None)
 
     def dispatch(self, now: float) -> None:
         """Dispatch all requests that are due. Lease requests precede reads, because serving them starts a read."""
@@ -100,7 +100,7 @@ class Router:
             self._writes.resend_overdue(now)
         if self._leases.requests.has_queued:
             is_leader = self._paxos.is_leader and self._leases.is_leader  # the lease manager learns of elections later
-            leader = self._config.node_id if is_leader else self._available_leader()
+            leader = self._config.acceptor_id if is_leader else self._available_leader()
             if leader is not None:
                 self._leases.dispatch(leader, now)
         if self._reads.has_queued:
@@ -127,10 +127,10 @@ class Router:
         """Process Paxos's leadership confirmations and reply to the followers that requested them."""
         for ready in effects.reads_ready:
             for reader in self._reads.on_confirmed(ready.read_id, ready.index):
-                self._send(reader.node_id, ReadIndexReply(reader.message_id, confirmed=True, index=ready.index))
+                self._send(reader.acceptor_id, ReadIndexReply(reader.message_id, confirmed=True, index=ready.index))
         for failed in effects.reads_failed:
             for reader in self._reads.on_failed(failed.read_id):
-                self._send(reader.node_id, ReadIndexReply(reader.message_id, confirmed=False, index=Slot(0)))
+                self._send(reader.acceptor_id, ReadIndexReply(reader.message_id, confirmed=False, index=Slot(0)))
 
     def next_deadline(self) -> float:
         """Return when to call `dispatch` next if no input arrives; -inf means immediately."""
@@ -153,7 +153,7 @@ class Router:
             self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_group())
             return
         for reader in self._reads.take_remote():
-            self._send(reader.node_id, ReadIndexReply(reader.message_id, confirmed=False, index=Slot(0)))
+            self._send(reader.acceptor_id, ReadIndexReply(reader.message_id, confirmed=False, index=Slot(0)))
         if self._reads.has_queued_local and (leader := self._available_leader()) is not None:
             self._send(leader, ReadIndex(self._reads.start_request(now)))
 
@@ -172,7 +172,7 @@ class Router:
         if self._forward_is_due and (leader := self._available_leader()) is not None:
             self._forward(leader, now)
 
-    def _forward(self, leader: NodeId, now: float) -> None:
+    def _forward(self, leader: AcceptorId, now: float) -> None:
         for number, batch in self._writes.take_forwards(now):
             self._send(leader, Forward(number, batch))
 
@@ -186,7 +186,7 @@ class Router:
         if now >= self._backoff_until:
             self._backoff_until = -inf
 
-    def _available_leader(self) -> NodeId | None:
+    def _available_leader(self) -> AcceptorId | None:
         """Return the leader if it is a reachable peer and no backoff is active."""
         leader = self._paxos.leader
         return leader if leader in self._reachable and self._backoff_until == -inf else None

@@ -16,7 +16,7 @@ from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import LeadershipChanged, LogRead
 from kvstore.paxos.membership import ChangeOutcome
 from kvstore.paxos.messages import Envelope, Message
-from kvstore.paxos.types import Configuration, NodeId, Slot
+from kvstore.paxos.types import AcceptorId, Configuration, Slot
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import Result
@@ -54,7 +54,7 @@ class TruncateLog:
 class FetchSnapshot:
     """Fetch a snapshot from `source`, which has truncated slots this replica needs. Repeats until one is installed."""
 
-    source: NodeId
+    source: AcceptorId
 
 
 @dataclass(frozen=True, slots=True)

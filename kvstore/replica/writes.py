@@ -24,7 +24,7 @@ from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
 
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
-from kvstore.paxos.types import NodeId, ProposalId
+from kvstore.paxos.types import AcceptorId, ProposalId
 from kvstore.state.limits import COST_LIMITS_VERSION
 from kvstore.state.results import PutBatchResult, Rejection, Result, SessionOpened
 from kvstore.state.validation import is_plain_put
@@ -198,14 +198,14 @@ class _SentForward(NamedTuple):
 class ReceivedForward(NamedTuple):
     """A follower's `Forward`, queued on the leader."""
 
-    sender: NodeId
+    sender: AcceptorId
     message_id: int
     batch: CommandBatch
     request_count: int
     size_bytes: int
 
     @classmethod
-    def of(cls, sender: NodeId, number: int, batch: CommandBatch) -> Self:
+    def of(cls, sender: AcceptorId, number: int, batch: CommandBatch) -> Self:
         """Wrap `batch` with its request count and size."""
         return cls(sender, number, batch, sum(map(count_requests, batch.entries)), batch.ByteSize())
 
@@ -229,7 +229,7 @@ class WritePipeline:
 
     def __init__(
         self,
-        node_id: NodeId,
+        acceptor_id: AcceptorId,
         incarnation: int,
         *,
         pending_requests_max: int,
@@ -237,7 +237,7 @@ class WritePipeline:
         bytes_max: int,
         forward_timeout_s: float,
     ) -> None:
-        self._node_id = node_id
+        self._acceptor_id = acceptor_id
         self._incarnation = incarnation
         self._pending_requests_max = pending_requests_max
         self._batch_requests_max = batch_requests_max
@@ -272,7 +272,7 @@ class WritePipeline:
         number = self._next_open_request
         self._next_open_request += 1
         request = OpenSession(
-            node_id=self._node_id, incarnation=self._incarnation, number=number, token_hash=token_hash
+            acceptor_id=self._acceptor_id, incarnation=self._incarnation, number=number, token_hash=token_hash
         )
         self._open_requests[number] = entry = Entry(open_session=request)
         self.submit_internal(entry)
@@ -456,7 +456,7 @@ class WritePipeline:
 
     def _stamp_origin(self, proposal: ProposedBatch) -> ProposedBatch:
         origin = proposal.batch.origin
-        origin.node_id = self._node_id
+        origin.acceptor_id = self._acceptor_id
         origin.incarnation = self._incarnation
         origin.cost_limits_version = COST_LIMITS_VERSION
         origin.number = self._next_batch_number
@@ -508,7 +508,7 @@ class WritePipeline:
         self._with_results[submission.session] = attached
 
     def _complete_open(self, request: OpenSession, opened: SessionOpened) -> None:
-        is_ours = request.node_id == self._node_id and request.incarnation == self._incarnation
+        is_ours = request.acceptor_id == self._acceptor_id and request.incarnation == self._incarnation
         if is_ours and self._open_requests.pop(request.number, None) is not None:
             self._new_sessions.append((request.number, opened.session))
 

@@ -15,7 +15,7 @@ from kvstore.api.auth.tokens import TOKEN_TTL_S
 from kvstore.api.watch import PROGRESS_INTERVAL_S
 from kvstore.net import is_wildcard
 from kvstore.net.tls import TlsConfig
-from kvstore.paxos.types import NODE_NUMBER_MAX, NodeId
+from kvstore.paxos.types import NODE_ID_MAX, NodeId
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.replica.maintenance import RETAIN_ALL, HistoryRetention
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
@@ -75,8 +75,8 @@ def parse_peers(text: str, *, flag: str = "--peers") -> dict[NodeId, Address]:
     peers: dict[NodeId, Address] = {}
     for part in filter(None, (p.strip() for p in text.split(","))):
         number, equals, address = part.partition("=")
-        if not equals or not number.strip().isdigit() or not 0 < int(number) <= NODE_NUMBER_MAX:
-            raise ConfigError(f"{flag}: {part!r} is not ID=HOST:PORT with an ID from 1 to {NODE_NUMBER_MAX}")
+        if not equals or not number.strip().isdigit() or not 0 < int(number) <= NODE_ID_MAX:
+            raise ConfigError(f"{flag}: {part!r} is not ID=HOST:PORT with an ID from 1 to {NODE_ID_MAX}")
         node_id = NodeId(int(number))
         if node_id in peers:
             raise ConfigError(f"{flag}: node {node_id} is listed twice, as {peers[node_id]} and as {address}")
@@ -368,8 +368,8 @@ def _check_audit_log(path: Path) -> None:
 
 
 def _check_join_flags(node_id: int | None, *, has_peers: bool, has_join: bool, learner: bool, replace: bool) -> None:
-    if has_join and not 0 < (node_id or 0) <= NODE_NUMBER_MAX:
-        raise ConfigError(f"--join needs an --id from 1 to {NODE_NUMBER_MAX}")
+    if has_join and not 0 < (node_id or 0) <= NODE_ID_MAX:
+        raise ConfigError(f"--join needs an --id from 1 to {NODE_ID_MAX}")
     if replace and not (has_join or has_peers):
         raise ConfigError("--replace needs --join, with client endpoints of the running cluster")
     if learner and not (has_join or replace):

@@ -19,7 +19,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from kvstore.api import ETCD_API_VERSION
-from kvstore.paxos.types import node_number
+from kvstore.paxos.types import node_id_of
 from kvstore.platform import monotonic_clock
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ServerConfig
@@ -165,8 +165,8 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
     now, status = monotonic_clock(), replica.status()
     lags, ages = {}, {}
     for member in replica.membership.configuration.members:
-        if member != status.node_id:
-            peer, report = str(node_number(member)), progress.reports.get(member)
+        if member != status.acceptor_id:
+            peer, report = str(node_id_of(member)), progress.reports.get(member)
             ages[peer] = now - (progress.leader_since if report is None else report.sent_at)
             if report is not None:
                 # A healthy peer's report is up to a heartbeat old, which must not count as lag. Only a peer that
@@ -186,7 +186,7 @@ def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
     sent, received, failures = Counter[str](), Counter[str](), Counter[str]()
     round_trips = {}
     for (member, channel), link in transport.stats().items():
-        peer = f"{node_number(member):x}"
+        peer = f"{node_id_of(member):x}"
         sent[peer] += link.bytes_sent
         failures[peer] += link.failed_connections + link.dropped_messages
         if channel is Channel.PROTOCOL:  # once per peer; its other link carries bulk data

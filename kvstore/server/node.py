@@ -12,8 +12,7 @@ that neither waits for the next commit.
 A *quarantined* node has found its state corrupt: it still votes, but serves no clients. A *session* is not etcd's
 lease-based one: it numbers a client's writes and caches their responses, so that a retry is applied only once.
 `decided_end` and `applied_end` are etcd's commit and applied index as exclusive bounds; otherwise *commit* means a
-local SQLite commit. A configuration's *epoch* rises with each membership change. `node_number` turns a node's id in
-Paxos, which changes when the node is replaced, into the member id that clients see.
+local SQLite commit. A configuration's *epoch* rises with each membership change.
 """
 
 import asyncio
@@ -48,7 +47,7 @@ from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.messages import Envelope, Message
-from kvstore.paxos.types import Ballot, Configuration, NodeId, node_number
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, NodeId, node_id_of
 from kvstore.platform import monotonic_clock
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
@@ -214,14 +213,14 @@ class Node:
         self._on_membership = _Callbacks()
         self._on_applied = _Callbacks()
         self._write_capacity = asyncio.Event()
-        self._snapshot_offer: asyncio.Future[NodeId] | None = None
+        self._snapshot_offer: asyncio.Future[AcceptorId] | None = None
         self.corruption: StateCorrupt | None = None
         self._quarantined = asyncio.Event()
         self._alarm_decided = asyncio.Event()
 
     # Peer events
 
-    def receive(self, sender: NodeId, messages: Sequence[Message | ReplicaMessage]) -> None:
+    def receive(self, sender: AcceptorId, messages: Sequence[Message | ReplicaMessage]) -> None:
         """Queue a peer's messages for the next iteration, or drop them if the inbox is full."""
         if len(self._inbox) > _INBOX_MAX:
             self.dropped_messages += len(messages)  # Paxos tolerates message loss
@@ -232,15 +231,15 @@ class Node:
             if not self.replica.is_redundant(message):  # a vote beyond the quorum changes nothing
                 self._post(partial(self.replica.receive, sender, message))
 
-    def link_up(self, node_id: NodeId) -> None:
+    def link_up(self, peer: AcceptorId) -> None:
         """Notify the replica that the link to a peer is connected."""
-        self._connected |= {node_id}
-        self._post(lambda _now: self.replica.link_up(node_id))
+        self._connected |= {peer}
+        self._post(lambda _now: self.replica.link_up(peer))
 
-    def link_lost(self, node_id: NodeId) -> None:
+    def link_lost(self, peer: AcceptorId) -> None:
         """Notify the replica that the link to a peer has failed."""
-        self._connected -= {node_id}
-        self._post(lambda now: self.replica.link_lost(node_id, now))
+        self._connected -= {peer}
+        self._post(lambda now: self.replica.link_lost(peer, now))
 
     def learn_configuration(self, configuration: Configuration) -> None:
         """Pass a configuration that a peer knows to be decided to the replica."""
@@ -396,7 +395,9 @@ class Node:
     def leader(self) -> Leader:
         """Return the leader's id, or 0 if there is none, and its client URLs."""
         status = self.replica.status()
-        leader = Leader(node_id=node_number(status.leader or NodeId(0)), is_this_node=status.leader == status.node_id)
+        leader = Leader(
+            node_id=node_id_of(status.leader or AcceptorId(0)), is_this_node=status.leader == status.acceptor_id
+        )
         for member in self.store.members():
             if member.node_id == leader.node_id:
                 leader.client_urls.extend(member.client_urls)
@@ -413,9 +414,9 @@ class Node:
         newest, in_effect = self.configuration().voters, self.replica.configurations()[0].configuration.voters
         leaderless_s = 0.0 if self._leaderless_since is None else monotonic_clock() - self._leaderless_since
         return NodeStatus(
-            leader=status.leader and node_number(status.leader),
+            leader=status.leader and node_id_of(status.leader),
             decided_end=status.decided_end,
-            is_learner=status.node_id not in newest or status.node_id not in in_effect,
+            is_learner=status.acceptor_id not in newest or status.acceptor_id not in in_effect,
             pending_voters=() if newest == in_effect else tuple(voter for voter in newest if voter not in in_effect),
             connected=self._connected,
             election_grace_s=max(0.0, self._election_grace_s - leaderless_s),
@@ -460,7 +461,7 @@ class Node:
             raise Quarantined
         return file
 
-    async def next_snapshot_offer(self) -> NodeId:
+    async def next_snapshot_offer(self) -> AcceptorId:
         """Wait until a peer offers a snapshot that this node needs.
 
         Offers that arrive while no caller is waiting are dropped; peers repeat them.
@@ -527,12 +528,12 @@ class Node:
         self._stopping = True
         self._has_work.set()
 
-    async def transfer_leadership(self, to: NodeId | None = None) -> None:
+    async def transfer_leadership(self, to: AcceptorId | None = None) -> None:
         """Transfer leadership to `to` or to any suitable voter, and wait until this node has stepped down.
 
         Returns immediately if this node is not the leader or there is no successor.
         """
-        selection: asyncio.Future[NodeId | None] = asyncio.get_running_loop().create_future()
+        selection: asyncio.Future[AcceptorId | None] = asyncio.get_running_loop().create_future()
 
         def start_transfer(now: float) -> None:
             if not selection.done():  # the caller may have been cancelled
@@ -542,7 +543,7 @@ class Node:
         successor = await selection
         if successor is None:
             return
-        logger.info("transferring leadership", extra={"successor": node_number(successor)})
+        logger.info("transferring leadership", extra={"successor": node_id_of(successor)})
         while self.is_leader:
             await self._wait_leadership_change()
 
@@ -727,8 +728,8 @@ class Node:
         self._transport.set_members(configuration)
         fields = {
             "epoch": configuration.epoch,
-            "voters": sorted(map(node_number, configuration.voters)),
-            "learners": sorted(map(node_number, configuration.learners)),
+            "voters": sorted(map(node_id_of, configuration.voters)),
+            "learners": sorted(map(node_id_of, configuration.learners)),
             "cluster_version": configuration.version,
         }
         logger.info("membership changed", extra=fields)
@@ -738,7 +739,7 @@ class Node:
         if change.role is Role.LEADER:
             logger.info("became leader", extra={"ballot": str(change.ballot)})
         elif change.leader is not None:
-            logger.info("became follower", extra={"leader": node_number(change.leader), "ballot": str(change.ballot)})
+            logger.info("became follower", extra={"leader": node_id_of(change.leader), "ballot": str(change.ballot)})
         else:
             logger.info("no leader", extra={"role": change.role.value, "ballot": str(change.ballot)})
         if change.leader is not None:

@@ -57,7 +57,7 @@ from kvstore.net.ports import check_bind
 from kvstore.net.tls import Certificate
 from kvstore.paxos.effects import Status
 from kvstore.paxos.membership import UpdateMember
-from kvstore.paxos.types import Configuration, NodeId, PaxosConfig
+from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, make_acceptor_id
 from kvstore.platform import monotonic_clock, notify_systemd_ready
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
@@ -399,17 +399,17 @@ class Server:
         assert self._snapshots is not None, "peers are accepted only once the node runs"
         return self._snapshots.acquire(snapshot_id)
 
-    def _make_handshake(self, log: SqliteAcceptorLog, peer: NodeId, channel: Channel) -> Handshake:
+    def _make_handshake(self, log: SqliteAcceptorLog, peer: AcceptorId, channel: Channel) -> Handshake:
         config, identity, cluster = self._config, log.identity, log.cluster_info
         assert cluster is not None, "the cluster is not bootstrapped"
         return Handshake(
             cluster_id=cluster.cluster_id,
-            node_id=log.acceptor_id,
+            acceptor_id=log.acceptor_id,
             storage_id=identity.storage_id,
             incarnation=identity.incarnation,
             configuration=cluster.configuration,
             log_sequence=log.sequence,
-            to_node_id=peer,
+            to_acceptor_id=peer,
             channel=channel,
             address=str(config.advertise_peer),
         )
@@ -417,9 +417,9 @@ class Server:
     def _create_transport(self, log: SqliteAcceptorLog, store: Store, bootstrap: ClusterBootstrap) -> PeerTransport:
         history = PeerHistory(
             load_sequence=log.peer_log_sequence,
-            store_sequence=lambda node_id, sequence: log.record_peer_log_sequence(node_id, log_sequence=sequence),
+            store_sequence=lambda peer, sequence: log.record_peer_log_sequence(peer, log_sequence=sequence),
         )
-        addresses = {number: str(address) for number, address in self._config.peer_addresses.items()}
+        addresses = {node_id: str(address) for node_id, address in self._config.peer_addresses.items()}
         tls = self._config.peer_tls
         identities = PeerIdentities(
             bootstrap.peers,
@@ -428,7 +428,7 @@ class Server:
             is_unprivileged_user=partial(self._is_unprivileged_user, store),
         )
         return PeerTransport(
-            node_id=log.acceptor_id,
+            acceptor_id=log.acceptor_id,
             incarnation=log.identity.incarnation,
             listen=",".join(map(str, self._config.peer_listeners)),
             connector=Connector(self._tls.peer),
@@ -468,7 +468,7 @@ class Server:
             raise CallRejected(error.code, error.message) from error
         if outcome.refusal is None:
             caller = {"address": parsed.address, "certificate": certificate.common_name if certificate else ""}
-            self._audit.record("admin", None, method="Join", outcome="ok", node=str(parsed.number), **caller)
+            self._audit.record("admin", None, method="Join", outcome="ok", node=str(parsed.node_id), **caller)
         return join_reply(log.cluster_info, outcome)
 
     async def _recover(
@@ -477,12 +477,12 @@ class Server:
         """Recover the replica, first fetching a snapshot if the node is new or has lost its state."""
         config = self._config
         timing = PaxosConfig(
-            node_id=config.node_id,
+            acceptor_id=make_acceptor_id(config.node_id, generation=0),  # The log supplies the real generation.
             heartbeat_s=config.heartbeat_ms / 1000,
             election_timeout_s=config.election_timeout_ms / 1000,
         )
         settings = ReplicaConfig(
-            node_id=config.node_id,
+            acceptor_id=make_acceptor_id(config.node_id, generation=0),  # The log supplies the real generation.
             incarnation=log.identity.incarnation,
             retry_s=3 * timing.heartbeat_s,
             forward_timeout_s=timing.election_timeout_s,
@@ -566,7 +566,7 @@ class Server:
             except OSError as error:
                 logger.warning("cannot report readiness to systemd", extra={"reason": error})
 
-    def _on_membership_change(self, node: Node, acceptor_id: NodeId) -> None:
+    def _on_membership_change(self, node: Node, acceptor_id: AcceptorId) -> None:
         configuration = node.configuration()
         if (error := membership_error(configuration, acceptor_id)) is not None:
             self._fail(error)
@@ -640,7 +640,7 @@ async def publish_member(member: PublishMember, node: Node) -> None:
             await asyncio.sleep(_PUBLISH_RETRY_S)
 
 
-async def _publish_peer_address(config: ServerConfig, node: Node, acceptor_id: NodeId) -> None:
+async def _publish_peer_address(config: ServerConfig, node: Node, acceptor_id: AcceptorId) -> None:
     """Update this node's peer address in the member list if its settings ask for that, retrying until it is done."""
     address, is_wildcard_host = str(config.advertise_peer), is_wildcard(config.peers[config.node_id].host)
     # A one-node cluster may be listed under a wildcard such as 0.0.0.0, which nodes that join later cannot dial.

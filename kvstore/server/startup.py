@@ -8,7 +8,7 @@ that does not answer might belong to a cluster, so a bootstrap needs every node 
 A member that has discarded its corrupt log never bootstraps: it must *rejoin* its cluster.
 
 A *storage id* is the random id of a member's data directory. An *acceptor id* is a member's identity in Paxos, which
-changes when the member is replaced; `node_number` converts it to the `--id`. The configuration with the highest *epoch*
+changes when the member is replaced. The configuration with the highest *epoch*
 is the newest membership, and `applied_end` is the first slot that a store has not applied.
 """
 
@@ -29,7 +29,7 @@ from kvstore.frontend import Frontend
 from kvstore.membership.initial_cluster import BootstrapFailure, ClusterBootstrap, bootstrap_cluster
 from kvstore.membership.join import Joiner, JoinFailed, must_rejoin, refresh_membership
 from kvstore.paxos.membership import RefusalReason, exit_reason
-from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, Slot, node_number
+from kvstore.paxos.types import AcceptorId, Configuration, NodeId, PaxosConfig, Slot, node_id_of
 from kvstore.server.config import Address, ServerConfig
 from kvstore.server.tls import NodeTls
 from kvstore.snapshot.install import SnapshotFetcher
@@ -43,7 +43,7 @@ from kvstore.transport.wire import JOIN_METHOD, MalformedMessage
 
 logger = logging.getLogger(__name__)
 
-_RECONFIG_DELAY_SLOTS: Final = PaxosConfig(node_id=NodeId(1)).reconfig_delay_slots
+_RECONFIG_DELAY_SLOTS: Final = PaxosConfig(acceptor_id=AcceptorId(1)).reconfig_delay_slots
 _MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"
 _QUERY_TIMEOUT_S: Final = 2.0
 # The leader needs one election timeout to see that the node to replace is down.
@@ -69,7 +69,7 @@ class NodeRemoved(ClusterMismatch):
     """This node has just learned that it was removed from the cluster, or replaced."""
 
 
-def membership_error(configuration: Configuration, acceptor_id: NodeId) -> ClusterMismatch | None:
+def membership_error(configuration: Configuration, acceptor_id: AcceptorId) -> ClusterMismatch | None:
     """Return why a node must exit now that it knows `configuration`, or None if it may run."""
     reason = exit_reason(configuration, acceptor_id)
     if reason is None:
@@ -145,7 +145,7 @@ class Startup:
         while True:
             transport.set_members(self._cluster.configuration)
             for source in transport.peers:
-                self._frontend.suspend(f"this node is fetching a snapshot from node {node_number(source)}")
+                self._frontend.suspend(f"this node is fetching a snapshot from node {node_id_of(source)}")
                 await fetcher.catch_up(source)
                 if store.applied_end >= min_applied_end:
                     return
@@ -220,7 +220,7 @@ class Startup:
 
     def _other_peers(self) -> list[str]:
         addresses = self._config.peers | self._config.peer_addresses
-        return [str(address) for number, address in addresses.items() if number != self._config.node_id]
+        return [str(address) for node_id, address in addresses.items() if node_id != self._config.node_id]
 
     async def _find_seeds(self) -> list[str]:
         """Return peer addresses of other members, from the settings and from the `--join` endpoints."""
@@ -251,7 +251,7 @@ class Startup:
             logger.info("not ready", extra={"reason": reason})
 
 
-async def find_member_number(connector: Connector, address: Address, peers: Sequence[Address]) -> NodeId:
+async def find_own_node_id(connector: Connector, address: Address, peers: Sequence[Address]) -> NodeId:
     """Return the id that MemberAdd assigned to the peer address `address`.
 
     Raises:
@@ -263,13 +263,13 @@ async def find_member_number(connector: Connector, address: Address, peers: Sequ
         tried = ",".join(map(str, peers)) + _describe_refusals(connector.refusals)
         raise ClusterMismatch(f"cannot fetch the member list from any other peer URL: {tried}")
     newest = configuration_from_wire(max((reply.configuration for reply in replies), key=lambda wire: wire.epoch))
-    node_id = newest.find_address(str(address))
-    if node_id is None:
+    member = newest.find_address(str(address))
+    if member is None:
         url = f"{connector.scheme}://{address}"
         raise ClusterMismatch(f"no member has the peer URL {url}; first run: etcdctl member add NAME --peer-urls={url}")
-    if node_id in newest.storage_ids:
-        raise ReplacementNeeded(f"node {node_number(node_id)} is already a member, with another data directory")
-    return node_number(node_id)
+    if member in newest.storage_ids:
+        raise ReplacementNeeded(f"node {node_id_of(member)} is already a member, with another data directory")
+    return node_id_of(member)
 
 
 def _describe_refusals(refusals: dict[str, str]) -> str:

@@ -4,7 +4,7 @@ The administrator is careless: requests overlap, go to any node and ignore the c
 has to refuse those that would lose the quorum. A removed node's disk may be destroyed as soon as the removal is
 acknowledged. Only the loss of members' disks is limited, because no protocol survives the loss of a majority.
 
-A *host* is a simulated machine. Operators know a member by its *node number*, which a replacement inherits. Paxos knows
+A *host* is a simulated machine. Operators know a member by its *node id*, which a replacement inherits. Paxos knows
 it by its *acceptor id*, which is never reused.
 """
 
@@ -12,7 +12,7 @@ from itertools import count
 from random import Random
 
 from kvstore.paxos.membership import AddMember, Change, ChangeOutcome, PromoteMember, RemoveMember
-from kvstore.paxos.types import NodeId, node_number
+from kvstore.paxos.types import AcceptorId, NodeId, node_id_of
 from kvstore.sim.engine.handshake import address_of
 from kvstore.sim.engine.process import Process
 from kvstore.sim.world import World
@@ -24,8 +24,8 @@ class Administrator:
     def __init__(self, world: World) -> None:
         self._world = world
         self._removing: set[NodeId] = set()
-        """Node numbers whose removal was requested. Even a request that timed out may still succeed."""
-        self._replacing: set[NodeId] = set()
+        """Node ids whose removal was requested. Even a request that timed out may still succeed."""
+        self._replacing: set[AcceptorId] = set()
         """Acceptors being replaced. They count as lost, because peers reject them before the change takes effect."""
 
     def change_membership(self, target: Process, rng: Random) -> bool:
@@ -49,14 +49,14 @@ class Administrator:
         match rng.choices(list(weights), list(weights.values()))[0]:
             case "join":
                 host = rng.choice(spares)
-                world.join(host, number=self._number_for(host), is_learner=rng.random() < 0.2)
+                world.join(host, node_id=self._node_id_for(host), is_learner=rng.random() < 0.2)
             case "add":
                 self._request(AddMember(address_of(rng.choice(spares)), is_learner=rng.random() < 0.3), rng)
             case "promote":
-                self._request(PromoteMember(node_number(rng.choice(configuration.learners))), rng)
+                self._request(PromoteMember(node_id_of(rng.choice(configuration.learners))), rng)
             case "remove":
-                self._removing.add(node_number(member))
-                self._request(RemoveMember(node_number(member)), rng)
+                self._removing.add(node_id_of(member))
+                self._request(RemoveMember(node_id_of(member)), rng)
         return True
 
     def replace_elsewhere(self, process: Process, rng: Random) -> bool:
@@ -65,7 +65,7 @@ class Administrator:
         if process.acceptor_id is None or not spares or self._has_undetected_rollback():
             return False
         self._replacing.add(process.acceptor_id)
-        self._world.join(rng.choice(spares), number=node_number(process.acceptor_id), replace=True)
+        self._world.join(rng.choice(spares), node_id=node_id_of(process.acceptor_id), replace=True)
         return True
 
     def can_lose_log(self, process: Process) -> bool:
@@ -77,7 +77,7 @@ class Administrator:
         # Until the newest configuration is durably in effect, the previous one needs a quorum too.
         is_settled = self._world.reconfiguration_checker.is_durably_in_effect(consensus.newest_configuration)
         for entry in consensus.configurations[-1 if is_settled else -2 :]:
-            staying = {voter for voter in entry.configuration.voters if node_number(voter) not in self._removing}
+            staying = {voter for voter in entry.configuration.voters if node_id_of(voter) not in self._removing}
             # Intact voters must outnumber all lost members, since a lost learner may yet be promoted.
             if len(staying - lost) <= len(lost.intersection(entry.configuration.members)):
                 return False
@@ -93,12 +93,12 @@ class Administrator:
     def _spare_hosts(self) -> list[NodeId]:
         return [host for host, process in self._world.processes.items() if not process.is_in_service]
 
-    def _number_for(self, host: NodeId) -> int:
-        """Return the node number that `AddMember` reserved for `host`, or else the lowest free one >= `host`."""
+    def _node_id_for(self, host: NodeId) -> int:
+        """Return the node id that `AddMember` reserved for `host`, or else the lowest free one >= `host`."""
         configuration = self._world.consensus_checker.newest_configuration
         if (reserved := configuration.find_address(address_of(host))) is not None:
-            return node_number(reserved)
-        return next(number for number in count(host) if configuration.find(number) is None)
+            return node_id_of(reserved)
+        return next(node_id for node_id in count(host) if configuration.find(NodeId(node_id)) is None)
 
     def _request(self, change: Change, rng: Random) -> None:
         world = self._world

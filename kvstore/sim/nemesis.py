@@ -2,7 +2,7 @@
 
 A `Process` is a simulated machine, addressed by its `node_id`. It is *in service* if it has a node that should be
 running, even if that is down now. Paxos knows the node by its *acceptor id*, which is never reused, and operators by
-its *node number*, which a replacement inherits. A fault's `amount` is a probability, factor, duration or failpoint hit
+its *node id*, which a replacement inherits. A fault's `amount` is a probability, factor, duration or failpoint hit
 count, depending on its kind.
 """
 
@@ -12,7 +12,7 @@ from functools import partial
 from random import Random
 from typing import Final, assert_never
 
-from kvstore.paxos.types import NodeId, node_number
+from kvstore.paxos.types import NodeId, node_id_of
 from kvstore.sim.administrator import Administrator
 from kvstore.sim.engine.disk import LogFiles
 from kvstore.sim.engine.events import FaultBegan, FaultEnded
@@ -306,7 +306,7 @@ class Nemesis:
         """Erase a node's disk, and later start it with `--replace`."""
         if process.acceptor_id is None or not self._administrator.can_lose_log(process):
             return None
-        process.provision(node_number(process.acceptor_id), JoinOptions(replace=True))
+        process.provision(node_id_of(process.acceptor_id), JoinOptions(replace=True))
         return lambda: _ensure_started(process)
 
     def _replace(self, fault: Fault, process: Process) -> _Undo | None:

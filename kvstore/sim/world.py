@@ -3,7 +3,7 @@
 A world injects no faults by itself. Scenarios call methods such as `crash` and `partition`, and `simulation` applies a
 random fault plan.
 
-A `node_id` or `host` here numbers a machine. The node on it has a `number`, its `--id`, and votes under an *acceptor
+A `node_id` or `host` here numbers a machine. The node on it has a node id, its `--id`, and votes under an *acceptor
 id*, which changes when its log is replaced. Configurations list their members by acceptor id.
 """
 
@@ -16,7 +16,7 @@ from typing import Final
 
 from kvstore.paxos.effects import Role
 from kvstore.paxos.membership import Change, ChangeOutcome
-from kvstore.paxos.types import NodeId, PaxosConfig
+from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig, make_acceptor_id
 from kvstore.replica.config import APPLY_WORK_MAX, ReplicaConfig
 from kvstore.replica.maintenance import HistoryRetention
 from kvstore.sim.checkers.consensus import ConsensusChecker
@@ -133,11 +133,13 @@ class World:
         )
         self.consensus_checker: ConsensusChecker = ConsensusChecker(
             self.tracker,
-            self.initial_members,
+            [make_acceptor_id(node_id, generation=0) for node_id in self.initial_members],
             cluster.initial_configuration,
             reconfig_delay_slots=config.reconfig_delay_slots,
             inflight_slots_max=config.inflight_slots_max,
-            elapsed_s=lambda node_id: self.processes[self.consensus_checker.identity.host_of(node_id)].clock.elapsed_s,
+            elapsed_s=lambda acceptor: (
+                self.processes[self.consensus_checker.identity.host_of(acceptor)].clock.elapsed_s
+            ),
         )
         self.reconfiguration_checker = ReconfigurationChecker(self.tracker, self.consensus_checker.configurations)
         self.trace.subscribe(self.reconfiguration_checker.on_event)
@@ -242,12 +244,12 @@ class World:
         with self.reporting_violations():
             self.processes[NodeId(node_id)].start()
 
-    def join(self, host: int, *, number: int | None = None, is_learner: bool = False, replace: bool = False) -> None:
+    def join(self, host: int, *, node_id: int | None = None, is_learner: bool = False, replace: bool = False) -> None:
         """Erase a machine and start a node on it with `--join`. By default the node has the machine's number."""
         process = self.processes[NodeId(host)]
         with self.reporting_violations():
             options = JoinOptions(seeds=tuple(self.up_nodes), is_learner=is_learner, replace=replace)
-            process.provision(NodeId(number or host), options)
+            process.provision(NodeId(node_id or host), options)
             process.start()
 
     def change_membership(self, node_id: int, change: Change) -> list[ChangeOutcome | None]:
@@ -363,7 +365,7 @@ class World:
         """The nodes that are running or paused."""
         return [node_id for node_id, process in self.processes.items() if process.is_up]
 
-    def members(self) -> dict[NodeId, NodeId]:
+    def members(self) -> dict[NodeId, AcceptorId]:
         """Return the acceptor on each machine according to the newest configuration, except unstarted members."""
         newest = self.consensus_checker.newest_configuration
         # A member is listed in `storage_ids`, with the id of its disk, once it has started.
@@ -454,10 +456,10 @@ class World:
 
 
 def _settings(config: WorldConfig) -> NodeSettings:
-    placeholder_id = NodeId(1)  # Replaced at start-up.
+    placeholder_id = AcceptorId(1)  # Replaced at start-up.
     return NodeSettings(
         paxos=PaxosConfig(
-            node_id=placeholder_id,
+            acceptor_id=placeholder_id,
             heartbeat_s=config.heartbeat_s,
             election_timeout_s=config.election_timeout_s,
             reconfig_delay_slots=config.reconfig_delay_slots,
@@ -467,7 +469,7 @@ def _settings(config: WorldConfig) -> NodeSettings:
             clock_drift_max=config.clock_drift_max,
         ),
         replica=ReplicaConfig(
-            node_id=placeholder_id,
+            acceptor_id=placeholder_id,
             incarnation=1,  # The node's number of starts; also replaced at start-up.
             retry_s=3 * config.heartbeat_s,
             session_ttl_s=config.session_ttl_s,

@@ -17,7 +17,7 @@ from typing import Final
 
 from kvstore import platform
 from kvstore.failpoints import failpoint
-from kvstore.paxos.types import NodeId, node_number
+from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.snapshot.create import compute_digest
 from kvstore.state import Store, open_state
 from kvstore.state.database.schema import mark_as_installed_snapshot
@@ -131,7 +131,7 @@ class SnapshotFetcher:
         state: Path,
         store: Store,
         *,
-        fetch: Callable[[NodeId, SnapshotDestination], Awaitable[None]],
+        fetch: Callable[[AcceptorId, SnapshotDestination], Awaitable[None]],
         run_exclusive: Callable[[Callable[[], bool]], Awaitable[bool]],
     ) -> None:
         self._state = state
@@ -140,7 +140,7 @@ class SnapshotFetcher:
         self._run_exclusive = run_exclusive
         self._incoming = IncomingSnapshot(state)
 
-    async def run(self, next_offer: Callable[[], Awaitable[NodeId]]) -> None:
+    async def run(self, next_offer: Callable[[], Awaitable[AcceptorId]]) -> None:
         """Install snapshots until cancelled. `next_offer` waits for a peer to offer one and returns its id."""
         try:
             while True:
@@ -148,9 +148,9 @@ class SnapshotFetcher:
         finally:
             self._incoming.discard()
 
-    async def catch_up(self, source: NodeId) -> None:
+    async def catch_up(self, source: AcceptorId) -> None:
         """Make one attempt to fetch and install the snapshot of `source`. A failure is only logged."""
-        peer = node_number(source)  # the id that operators know; `source` also counts the node's replacements
+        peer = node_id_of(source)
         logger.info("fetching snapshot", extra={"peer": peer})
         try:
             await self._fetch(source, self._incoming)

@@ -4,7 +4,7 @@ Alarms are replicated so that every replica rejects the same commands. NOSPACE b
 deletes and compaction. CORRUPT marks one member's database as wrong, and blocks all writes once the unaffected voters
 are no longer a majority. Neither alarm blocks reads.
 
-A *node number*, stored in the `node_id` fields, is what etcd calls a member id. It stays the same when the node is
+A *node id*, stored in the `node_id` fields, is what etcd calls a member id. It stays the same when the node is
 replaced. The *state hash* is a running digest of all changes, which replicas compare to detect divergence.
 """
 

@@ -16,11 +16,11 @@ MEMBER_SET = "member_set"
 
 
 class MemberSet(NamedTuple):
-    """The newest applied membership, by node number.
+    """The newest applied membership, by node id.
 
     Attributes:
         voters: The voting members.
-        generations: For every member, a number that is 0 for an initial member and changes when it is replaced.
+        generations: For every member, a counter that is 0 for an initial member and changes when it is replaced.
     """
 
     voters: Sequence[int]
@@ -35,7 +35,7 @@ class Members:
         self._hash = state_hash
 
     def all(self) -> list[PublishMember]:
-        """Return the members, sorted by node number."""
+        """Return the members, sorted by node id."""
         return [
             PublishMember(
                 node_id=node_id, name=name, client_urls=json.loads(client_urls), peer_urls=json.loads(peer_urls)
@@ -54,17 +54,17 @@ class Members:
         return MemberPublished(member.node_id)
 
     def voters(self) -> Sequence[int]:
-        """Return the node numbers of the voters."""
+        """Return the node ids of the voters."""
         current = self._member_set()
         return [member.node_id for member in self.all()] if current is None else current.voters
 
     def reconfigure(self, members: MemberSet) -> list[int]:
-        """Store a new membership. Delete the members that were removed or replaced, and return their numbers."""
+        """Store a new membership. Delete the members that were removed or replaced, and return their node ids."""
         previous = self._member_set()
         generations = {} if previous is None else previous.generations
         published = [member.node_id for member in self.all()]
-        gone = [number for number in published if members.generations.get(number) != generations.get(number, 0)]
-        self._connection.executemany("DELETE FROM members WHERE node_id = ?", [(number,) for number in gone])
+        gone = [node_id for node_id in published if members.generations.get(node_id) != generations.get(node_id, 0)]
+        self._connection.executemany("DELETE FROM members WHERE node_id = ?", [(node_id,) for node_id in gone])
         META.write(self._connection, [(MEMBER_SET, json.dumps([members.voters, sorted(members.generations.items())]))])
         return gone
 

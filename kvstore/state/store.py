@@ -276,15 +276,15 @@ class Store:
         try:
             if batch is not None:
                 self._select_limits(slot, batch)
-                self._leases.begin_batch((batch.origin.round, batch.origin.node_id))
+                self._leases.begin_batch((batch.origin.round, batch.origin.acceptor_id))
                 for entry in batch.entries:
                     yield 1
                     results.append((yield from self._executor.apply(slot, entry)))
             if configuration is not None:
                 self._hash.add_event("configuration", configuration)
             if members is not None:
-                for number in self._members.reconfigure(members):
-                    self._alarms.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=number))
+                for node_id in self._members.reconfigure(members):
+                    self._alarms.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=node_id))
             yield from self._hash.end_slot(slot, self._revisions.logical_rows)
         except sqlite3.Error as error:
             raise self._fail(error) from error

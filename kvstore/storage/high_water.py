@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvstore import platform
-from kvstore.paxos.types import Ballot, NodeId, Slot
+from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot
 from kvstore.storage.directory import sync_directory, translate_os_errors
 from kvstore.storage.errors import LogIntegrityError, LogWriteFailed, UnknownFormat
 from kvstore.storage.interface import STORAGE_ID_BYTES
@@ -240,7 +240,7 @@ def _encode(mark: HighWaterMark, *, write_number: int) -> bytes:
         mark.sequence,
         mark.chain,
         mark.promised.round,
-        mark.promised.node_id,
+        mark.promised.acceptor_id,
         mark.highest_accepted,
         mark.first_slot,
     )
@@ -262,7 +262,7 @@ def _decode(data: bytes) -> tuple[int, HighWaterMark] | None:
         cluster_id=cluster[:length] or None,
         sequence=sequence,
         chain=chain,
-        promised=Ballot(ballot_round, NodeId(ballot_node)),
+        promised=Ballot(ballot_round, AcceptorId(ballot_node)),
         highest_accepted=highest,
         first_slot=Slot(first),
     )

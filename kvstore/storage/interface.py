@@ -11,7 +11,15 @@ from typing import Protocol
 
 from kvstore.paxos.durability import AcceptedValue, LogWrite
 from kvstore.paxos.messages import DecidedEntry
-from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Ballot, Configuration, NodeId, Slot, acceptor_id
+from kvstore.paxos.types import (
+    LATEST_CLUSTER_VERSION,
+    AcceptorId,
+    Ballot,
+    Configuration,
+    NodeId,
+    Slot,
+    make_acceptor_id,
+)
 from kvstore.storage.errors import WrongCluster
 
 STORAGE_ID_TIME_BYTES = 6
@@ -63,12 +71,13 @@ class ClusterInfo:
     @property
     def initial_configuration(self) -> Configuration:
         """The configuration of the cluster's first slot."""
+        acceptor_ids = {node_id: make_acceptor_id(node_id, generation=0) for node_id in self.peers}
         return Configuration(
             epoch=1,
-            voters=tuple(sorted(self.peers)),
-            addresses=self.peers,
+            voters=tuple(sorted(acceptor_ids.values())),
+            addresses={acceptor_ids[node_id]: address for node_id, address in self.peers.items()},
             read_lease_ms=self.read_lease_ms,
-            storage_ids=self.storage_ids,
+            storage_ids={acceptor_ids[node_id]: storage_id for node_id, storage_id in self.storage_ids.items()},
             version=self.version,
         )
 
@@ -145,7 +154,7 @@ class AcceptorLog(Protocol):
         """The node's cluster, or None until it has bootstrapped or joined one."""
 
     @property
-    def acceptor_id(self) -> NodeId:
+    def acceptor_id(self) -> AcceptorId:
         """The id under which this log votes. It is final once `cluster_info` is stored."""
 
     @property
@@ -185,10 +194,10 @@ class AcceptorLog(Protocol):
     def store_configuration(self, configuration: Configuration) -> None:
         """Durably store a decided configuration in `cluster_info`, if it is newer. Raises like `append`."""
 
-    def record_peer_log_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
+    def record_peer_log_sequence(self, peer: AcceptorId, *, log_sequence: int) -> None:
         """Remember the number of a peer's last durable record. It is persisted with a later commit or on `close`."""
 
-    def peer_log_sequence(self, node_id: NodeId) -> int:
+    def peer_log_sequence(self, peer: AcceptorId) -> int:
         """Return the highest sequence recorded for a peer, or 0. A peer that reports less has lost data."""
 
     def stats(self) -> LogStats:
@@ -208,7 +217,7 @@ def validate_cluster_info(stored: ClusterInfo | None, given: ClusterInfo, identi
         if stored != given:
             raise WrongCluster("bootstrap configuration", stored=str(stored), given=str(given))
         return False
-    storage_id = given.configuration.storage_ids.get(acceptor_id(identity.node_id, given.generation))
+    storage_id = given.configuration.storage_ids.get(make_acceptor_id(identity.node_id, given.generation))
     if storage_id != identity.storage_id:
         raise WrongCluster(
             f"storage id of node {identity.node_id}",

@@ -14,7 +14,7 @@ from random import Random
 
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.messages import DecidedEntry
-from kvstore.paxos.types import Configuration, NodeId, Slot, acceptor_id
+from kvstore.paxos.types import AcceptorId, Configuration, NodeId, Slot, make_acceptor_id
 from kvstore.storage.errors import DiskFull, WrongNode
 from kvstore.storage.high_water import HighWaterMark
 from kvstore.storage.index import LogIndex
@@ -125,9 +125,9 @@ class MemoryAcceptorLog:
         return self._meta.cluster_info
 
     @property
-    def acceptor_id(self) -> NodeId:
+    def acceptor_id(self) -> AcceptorId:
         """The id under which this log votes: the node id and the count of its earlier logs. Final after joining."""
-        return acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
+        return make_acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
 
     @property
     def replaced_log(self) -> ReplacedLog | None:
@@ -188,13 +188,13 @@ class MemoryAcceptorLog:
             self._store(replace(self._meta, cluster_info=replace(self._meta.cluster_info, latest=configuration)))
             self._end_commit()
 
-    def record_peer_log_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
+    def record_peer_log_sequence(self, peer: AcceptorId, *, log_sequence: int) -> None:
         """Remember the number of a peer's last record, to detect if it loses some. Stored with the next commit."""
-        self._peer_log_sequences[node_id] = max(log_sequence, self.peer_log_sequence(node_id))
+        self._peer_log_sequences[peer] = max(log_sequence, self.peer_log_sequence(peer))
 
-    def peer_log_sequence(self, node_id: NodeId) -> int:
+    def peer_log_sequence(self, peer: AcceptorId) -> int:
         """Return the highest sequence recorded for a peer, or 0."""
-        return self._peer_log_sequences.get(node_id, 0)
+        return self._peer_log_sequences.get(peer, 0)
 
     def stats(self) -> LogStats:
         """Return size and commit counters. The size covers only the values."""

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from kvstore.paxos.types import OLDEST_CLUSTER_VERSION, Ballot, NodeId, Slot
+from kvstore.paxos.types import OLDEST_CLUSTER_VERSION, AcceptorId, Ballot, NodeId, Slot
 from kvstore.storage.errors import CorruptMeta
 from kvstore.storage.interface import ClusterInfo, Identity, ReplacedLog
 from kvstore.storage.records import Anchor, configuration_from_json, configuration_to_json
@@ -40,7 +40,7 @@ class Meta:
     identity: Identity
     anchor: Anchor
     cluster_info: ClusterInfo | None
-    peer_log_sequences: dict[NodeId, int]
+    peer_log_sequences: dict[AcceptorId, int]
     replaced_log: ReplacedLog | None = None
 
 
@@ -68,13 +68,13 @@ def read_meta(connection: sqlite3.Connection) -> Meta | None:
         anchor=Anchor(
             sequence=anchor["sequence"],
             chain=bytes.fromhex(anchor["chain"]),
-            promised=Ballot(anchor["promised"][0], NodeId(anchor["promised"][1])),
+            promised=Ballot(anchor["promised"][0], AcceptorId(anchor["promised"][1])),
             first_slot=Slot(anchor["first_slot"]),
             # Set by earlier releases, which emptied a corrupt log instead of replacing it with a new one.
             was_reset_in_place=anchor.get(_WAS_RESET_IN_PLACE, False),
         ),
         cluster_info=cluster_info,
-        peer_log_sequences={NodeId(int(node)): sequence for node, sequence in rows.get(_PEERS, {}).items()},
+        peer_log_sequences={AcceptorId(int(node)): sequence for node, sequence in rows.get(_PEERS, {}).items()},
         replaced_log=_decode_replaced_log(rows[_REPLACED_LOG]) if _REPLACED_LOG in rows else None,
     )
 
@@ -112,7 +112,7 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
     _write(connection, _CLUSTER_INFO, fields)
 
 
-def write_peer_log_sequences(connection: sqlite3.Connection, sequences: Mapping[NodeId, int]) -> None:
+def write_peer_log_sequences(connection: sqlite3.Connection, sequences: Mapping[AcceptorId, int]) -> None:
     """Store the highest log sequence seen from each peer."""
     _write(connection, _PEERS, {str(node): sequence for node, sequence in sequences.items()})
 

@@ -21,6 +21,7 @@ from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, R
 from kvstore.paxos.types import (
     OLDEST_CLUSTER_VERSION,
     ZERO_BALLOT,
+    AcceptorId,
     Ballot,
     Configuration,
     NodeId,
@@ -79,9 +80,9 @@ def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
         "epoch": configuration.epoch,
         "voters": configuration.voters,
         "learners": configuration.learners,
-        "addresses": {str(node_id): address for node_id, address in configuration.addresses.items()},
+        "addresses": {str(member): address for member, address in configuration.addresses.items()},
         "lease_ms": configuration.read_lease_ms,
-        "storage_ids": {str(node_id): storage_id.hex() for node_id, storage_id in configuration.storage_ids.items()},
+        "storage_ids": {str(member): storage_id.hex() for member, storage_id in configuration.storage_ids.items()},
         "promoting": configuration.promoting,
         "leaving": configuration.leaving,
         "removed": configuration.removed,
@@ -94,11 +95,11 @@ def configuration_from_json(fields: dict[str, Any]) -> Configuration:
     """Read a stored configuration. Releases with fixed membership did not write the fields after `read_lease_ms`."""
     return Configuration(
         epoch=fields["epoch"],
-        voters=tuple(NodeId(n) for n in fields["voters"]),
-        learners=tuple(NodeId(n) for n in fields["learners"]),
-        addresses={NodeId(n): fields["addresses"][str(n)] for n in sorted(map(int, fields["addresses"]))},
+        voters=tuple(AcceptorId(n) for n in fields["voters"]),
+        learners=tuple(AcceptorId(n) for n in fields["learners"]),
+        addresses={AcceptorId(n): fields["addresses"][str(n)] for n in sorted(map(int, fields["addresses"]))},
         read_lease_ms=fields["lease_ms"],
-        storage_ids={NodeId(int(n)): bytes.fromhex(text) for n, text in fields.get("storage_ids", {}).items()},
+        storage_ids={AcceptorId(int(n)): bytes.fromhex(text) for n, text in fields.get("storage_ids", {}).items()},
         promoting=tuple(fields.get("promoting", ())),
         leaving=tuple(fields.get("leaving", ())),
         removed=tuple(fields.get("removed", ())),
@@ -122,7 +123,7 @@ class Row(NamedTuple):
     @property
     def ballot(self) -> Ballot:
         """The ballot stored in `round` and `node`."""
-        return Ballot(self.round, NodeId(self.node))
+        return Ballot(self.round, AcceptorId(self.node))
 
     @property
     def implies_promise(self) -> bool:

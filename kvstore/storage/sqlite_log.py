@@ -17,7 +17,7 @@ from typing import Self
 
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.messages import DecidedEntry
-from kvstore.paxos.types import Configuration, NodeId, Slot, acceptor_id
+from kvstore.paxos.types import AcceptorId, Configuration, NodeId, Slot, make_acceptor_id
 from kvstore.storage import schema
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import DiskFull, LogIntegrityError, LogWriteFailed, StorageError, WrongNode, WrongReadMode
@@ -143,12 +143,12 @@ class SqliteAcceptorLog:
         return self._cluster_info
 
     @property
-    def acceptor_id(self) -> NodeId:
+    def acceptor_id(self) -> AcceptorId:
         """The id under which this log votes, which can change until the node has joined a cluster.
 
         It combines the node id with the generation, which is the number of logs that the node had before this one.
         """
-        return acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
+        return make_acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
 
     @property
     def replaced_log(self) -> ReplacedLog | None:
@@ -227,15 +227,15 @@ class SqliteAcceptorLog:
                 write_cluster_info(self._connection, cluster_info)
             self._cluster_info = cluster_info
 
-    def record_peer_log_sequence(self, node_id: NodeId, *, log_sequence: int) -> None:
+    def record_peer_log_sequence(self, peer: AcceptorId, *, log_sequence: int) -> None:
         """Remember the number of a peer's last record, to detect if it loses some. Stored with a later commit."""
-        if log_sequence > self.peer_log_sequence(node_id):
-            self._peer_log_sequences[node_id] = log_sequence
+        if log_sequence > self.peer_log_sequence(peer):
+            self._peer_log_sequences[peer] = log_sequence
             self._peer_sequences_changed = True
 
-    def peer_log_sequence(self, node_id: NodeId) -> int:
+    def peer_log_sequence(self, peer: AcceptorId) -> int:
         """Return the highest sequence recorded for a peer, or 0."""
-        return self._peer_log_sequences.get(node_id, 0)
+        return self._peer_log_sequences.get(peer, 0)
 
     def stats(self) -> LogStats:
         """Return size and commit counters."""

@@ -131,7 +131,7 @@ class InProcessCluster:
             raise ClusterError(f"an in-process cluster has from 1 to {NODES_MAX} nodes, not {nodes}")
         self._secure = secure
         self._given_dir = data_dir
-        self.node_ids = tuple(NodeId(number) for number in range(1, nodes + 1))
+        self.node_ids = tuple(NodeId(node_id) for node_id in range(1, nodes + 1))
         self._heartbeat_ms = heartbeat_ms
         self._election_timeout_ms = election_timeout_ms
         self._base_port: int | None = None
@@ -488,9 +488,9 @@ class InProcessCluster:
             if status.role is not Role.LEADER:
                 continue
             supporters = [
-                other_status.node_id
+                other_status.acceptor_id
                 for other, other_status in statuses.items()
-                if other_status.leader == status.node_id
+                if other_status.leader == status.acceptor_id
                 and self._can_send(node_id, other)
                 and self._can_send(other, node_id)
             ]
@@ -550,8 +550,8 @@ class InProcessCluster:
         return members[NodeId(node_id)]
 
     def _group(self, group: int | Iterable[int]) -> frozenset[NodeId]:
-        numbers = (group,) if isinstance(group, int) else tuple(group)
-        return frozenset(self._member(number).config.node_id for number in numbers)
+        node_ids = (group,) if isinstance(group, int) else tuple(group)
+        return frozenset(self._member(node_id).config.node_id for node_id in node_ids)
 
 
 def _peer_address(base_port: int, node_id: NodeId) -> str:

@@ -49,7 +49,7 @@ from kvstore.paxos.messages import (
     SnapshotOffer,
     Transfer,
 )
-from kvstore.paxos.types import Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Noop, Payload, Slot, Value
 from kvstore.replica.messages import (
     ChangeReply,
     ChangeRequest,
@@ -436,7 +436,7 @@ def refusal_from_wire(wire: pb.Refusal) -> Refusal:
 
 
 def _encode_ballot(out: pb.Ballot, ballot: Ballot) -> None:
-    out.round, out.node_id = ballot
+    out.round, out.acceptor_id = ballot
 
 
 def _encode_entry(out: pb.AcceptedValue | pb.DecidedValue, entry: AcceptedEntry | DecidedEntry) -> None:
@@ -481,9 +481,9 @@ def _decode_seconds(wire: Any, name: str) -> float:
 
 def _decode_ballot(wire: Any, name: str = "ballot") -> Ballot:
     ballot = getattr(wire, name)
-    ballot_round, node_id = ballot.round, ballot.node_id
-    if 0 < ballot_round <= NUMBER_MAX and 0 < node_id <= NUMBER_MAX:
-        return Ballot(ballot_round, node_id)
+    ballot_round, acceptor_id = ballot.round, ballot.acceptor_id
+    if 0 < ballot_round <= NUMBER_MAX and 0 < acceptor_id <= NUMBER_MAX:
+        return Ballot(ballot_round, acceptor_id)
     raise MalformedMessage(f"{wire.DESCRIPTOR.name} has the zero ballot {_decode_ballot_or_zero(wire, name)}")
 
 
@@ -494,9 +494,9 @@ def _decode_ballot_or_zero(wire: Any, name: str) -> Ballot:
     ballot = getattr(wire, name)
     if ballot.round > NUMBER_MAX:
         raise MalformedMessage(f"round {ballot.round} exceeds {NUMBER_MAX}")
-    if (ballot.round == 0) != (ballot.node_id == 0) or ballot.node_id > NUMBER_MAX:
-        raise MalformedMessage(f"invalid ballot {ballot.round}.{ballot.node_id}")
-    return Ballot(ballot.round, NodeId(ballot.node_id))
+    if (ballot.round == 0) != (ballot.acceptor_id == 0) or ballot.acceptor_id > NUMBER_MAX:
+        raise MalformedMessage(f"invalid ballot {ballot.round}.{ballot.acceptor_id}")
+    return Ballot(ballot.round, AcceptorId(ballot.acceptor_id))
 
 
 def _decode_value(wire: Any) -> Value:
@@ -534,15 +534,17 @@ def configuration_from_wire(wire: pb.Configuration) -> Configuration:
         raise MalformedMessage(f"epoch {wire.epoch} exceeds {NUMBER_MAX}")
     return Configuration(
         epoch=wire.epoch,
-        voters=tuple(NodeId(voter) for voter in voters),
-        learners=tuple(NodeId(learner) for learner in learners),
+        voters=tuple(AcceptorId(voter) for voter in voters),
+        learners=tuple(AcceptorId(learner) for learner in learners),
         # Protobuf maps are unordered, but every replica must store the same bytes for a configuration.
-        addresses={NodeId(node_id): wire.addresses[node_id] for node_id in sorted(wire.addresses)},
+        addresses={AcceptorId(acceptor_id): wire.addresses[acceptor_id] for acceptor_id in sorted(wire.addresses)},
         read_lease_ms=wire.read_lease_ms,
-        storage_ids={NodeId(node_id): wire.storage_ids[node_id] for node_id in sorted(wire.storage_ids)},
-        promoting=tuple(map(NodeId, wire.promoting)),
-        leaving=tuple(map(NodeId, wire.leaving)),
-        removed=tuple(map(NodeId, wire.removed)),
+        storage_ids={
+            AcceptorId(acceptor_id): wire.storage_ids[acceptor_id] for acceptor_id in sorted(wire.storage_ids)
+        },
+        promoting=tuple(map(AcceptorId, wire.promoting)),
+        leaving=tuple(map(AcceptorId, wire.leaving)),
+        removed=tuple(map(AcceptorId, wire.removed)),
         version=wire.version,
         change_ids=tuple(wire.change_ids),
     )

@@ -9,7 +9,7 @@ Each side brings the newest configuration (member list) that it knows to be deci
 which counts membership changes, says who is a member. A lagging node thus admits a leader that it has never heard of,
 and a removed node learns of its removal when it dials.
 
-A `NodeId` combines the operator's `--id` (the *node number*) with a *generation* that grows with each replacement.
+An acceptor id combines the node id (`--id`) with a *generation* that grows with each replacement.
 """
 
 import enum
@@ -20,7 +20,7 @@ from typing import Final
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.membership import check_version, format_nodes
-from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Configuration, NodeId, node_number
+from kvstore.paxos.types import LATEST_CLUSTER_VERSION, AcceptorId, Configuration, node_id_of
 from kvstore.transport.codec import configuration_from_wire, configuration_to_wire
 from kvstore.transport.wire import NUMBER_MAX, MalformedMessage
 
@@ -50,12 +50,12 @@ class Handshake:
     """
 
     cluster_id: bytes
-    node_id: NodeId
+    acceptor_id: AcceptorId
     storage_id: bytes
     incarnation: int
     configuration: Configuration | None
     log_sequence: int
-    to_node_id: NodeId
+    to_acceptor_id: AcceptorId
     channel: Channel
     address: str = ""
     version: int = LATEST_CLUSTER_VERSION
@@ -65,7 +65,7 @@ class Handshake:
 class HandshakeContext:
     """The listening node's view of the cluster. The `_seen` fields are the dialer's highest earlier values, or 0."""
 
-    node_id: NodeId
+    acceptor_id: AcceptorId
     cluster_id: bytes
     configuration: Configuration
     incarnation_seen: int
@@ -88,30 +88,30 @@ class PeerHistory:
     """The highest incarnation (in memory) and log sequence (persisted by the callbacks) seen from each peer."""
 
     def __init__(
-        self, *, load_sequence: Callable[[NodeId], int], store_sequence: Callable[[NodeId, int], None]
+        self, *, load_sequence: Callable[[AcceptorId], int], store_sequence: Callable[[AcceptorId, int], None]
     ) -> None:
         self._load_sequence = load_sequence
         self._store_sequence = store_sequence
-        self._incarnations: dict[NodeId, int] = {}
+        self._incarnations: dict[AcceptorId, int] = {}
 
-    def incarnation(self, node_id: NodeId) -> int:
+    def incarnation(self, acceptor_id: AcceptorId) -> int:
         """Return the peer's highest incarnation, or 0."""
-        return self._incarnations.get(node_id, 0)
+        return self._incarnations.get(acceptor_id, 0)
 
-    def log_sequence(self, node_id: NodeId) -> int:
+    def log_sequence(self, acceptor_id: AcceptorId) -> int:
         """Return the peer's highest log sequence, or 0."""
-        return self._load_sequence(node_id)
+        return self._load_sequence(acceptor_id)
 
     def record(self, handshake: Handshake) -> None:
         """Record an accepted handshake."""
-        node_id = handshake.node_id
-        self._incarnations[node_id] = max(self.incarnation(node_id), handshake.incarnation)
-        self._store_sequence(node_id, handshake.log_sequence)
+        acceptor_id = handshake.acceptor_id
+        self._incarnations[acceptor_id] = max(self.incarnation(acceptor_id), handshake.incarnation)
+        self._store_sequence(acceptor_id, handshake.log_sequence)
 
 
 def verify_handshake(handshake: Handshake, context: HandshakeContext) -> HandshakeRejection | None:
     """Return the rejection of an unacceptable handshake, or None to accept it."""
-    peer = node_number(handshake.node_id)
+    peer = node_id_of(handshake.acceptor_id)
     if handshake.cluster_id != context.cluster_id:
         return HandshakeRejection(
             f"node {peer} belongs to cluster {handshake.cluster_id.hex() or 'none'}, "
@@ -123,9 +123,9 @@ def verify_handshake(handshake: Handshake, context: HandshakeContext) -> Handsha
         newest = handshake.configuration
     reason = (
         check_version(newest, peer, handshake.version)
-        or check_version(newest, node_number(context.node_id), context.version)
+        or check_version(newest, node_id_of(context.acceptor_id), context.version)
         or _check_member(handshake, newest)
-        or _check_destination(handshake, context.node_id)
+        or _check_destination(handshake, context.acceptor_id)
     )
     if reason is not None:
         return HandshakeRejection(reason, configuration=context.configuration)
@@ -145,10 +145,10 @@ def verify_handshake(handshake: Handshake, context: HandshakeContext) -> Handsha
 
 
 def _check_member(handshake: Handshake, configuration: Configuration) -> str | None:
-    peer = node_number(handshake.node_id)
-    storage_id = configuration.storage_ids.get(handshake.node_id)
+    peer = node_id_of(handshake.acceptor_id)
+    storage_id = configuration.storage_ids.get(handshake.acceptor_id)
     if storage_id is None:
-        if configuration.find(peer) not in (None, handshake.node_id):
+        if configuration.find(peer) not in (None, handshake.acceptor_id):
             return f"node {peer} was replaced, and this is its old data directory"
         return f"node {peer} is not a member: the configuration has nodes {format_nodes(configuration.members)}"
     if handshake.storage_id != storage_id:
@@ -159,12 +159,12 @@ def _check_member(handshake: Handshake, configuration: Configuration) -> str | N
     return None
 
 
-def _check_destination(handshake: Handshake, node_id: NodeId) -> str | None:
-    peer, dialed, reached = map(node_number, (handshake.node_id, handshake.to_node_id, node_id))
-    if handshake.to_node_id != node_id:
+def _check_destination(handshake: Handshake, acceptor_id: AcceptorId) -> str | None:
+    peer, dialed, reached = map(node_id_of, (handshake.acceptor_id, handshake.to_acceptor_id, acceptor_id))
+    if handshake.to_acceptor_id != acceptor_id:
         found = "another generation of it" if dialed == reached else f"node {reached}"
         return f"node {peer} dialed node {dialed}, but reached {found}"
-    if handshake.node_id == node_id:
+    if handshake.acceptor_id == acceptor_id:
         return f"two nodes are running with node id {peer}"
     return None
 
@@ -196,13 +196,13 @@ def handshake_to_wire(handshake: Handshake) -> pb.Handshake:
     return pb.Handshake(
         protocol_version=handshake.version,
         cluster_id=handshake.cluster_id,
-        node_id=handshake.node_id,
+        acceptor_id=handshake.acceptor_id,
         storage_id=handshake.storage_id,
         incarnation=handshake.incarnation,
         configuration=configuration_to_wire(handshake.configuration) if handshake.configuration else None,
         address=handshake.address,
         log_sequence=handshake.log_sequence,
-        to_node_id=handshake.to_node_id,
+        to_acceptor_id=handshake.to_acceptor_id,
         channel=_CHANNEL_TO_WIRE[handshake.channel],
     )
 
@@ -214,21 +214,21 @@ def handshake_from_wire(frame: pb.Frame | pb.SnapshotRequest) -> Handshake:
     wire = frame.handshake
     channel = _CHANNEL_FROM_WIRE.get(wire.channel)
     if channel is None:
-        raise MalformedMessage(f"node {wire.node_id} requested unknown channel {wire.channel}")
-    if wire.node_id == 0:
+        raise MalformedMessage(f"node {wire.acceptor_id} requested unknown channel {wire.channel}")
+    if wire.acceptor_id == 0:
         raise MalformedMessage("handshake has the invalid node id 0")
-    for name in ("node_id", "incarnation", "log_sequence"):
+    for name in ("acceptor_id", "incarnation", "log_sequence"):
         if getattr(wire, name) > NUMBER_MAX:
-            raise MalformedMessage(f"node {wire.node_id} has {name} {getattr(wire, name)}, above {NUMBER_MAX}")
+            raise MalformedMessage(f"node {wire.acceptor_id} has {name} {getattr(wire, name)}, above {NUMBER_MAX}")
     return Handshake(
         version=wire.protocol_version,
         cluster_id=wire.cluster_id,
-        node_id=NodeId(wire.node_id),
+        acceptor_id=AcceptorId(wire.acceptor_id),
         storage_id=wire.storage_id,
         incarnation=wire.incarnation,
         configuration=_configuration_of(wire),
         address=wire.address,
         log_sequence=wire.log_sequence,
-        to_node_id=NodeId(wire.to_node_id),
+        to_acceptor_id=AcceptorId(wire.to_acceptor_id),
         channel=channel,
     )

@@ -10,9 +10,7 @@ not in the member list, or replace a member from another host. Without it, an ad
 A node that has missed the addition refuses the new member until it gets the new member list from an existing one.
 
 Peers make four calls: `Link` streams messages, `Snapshot` downloads the database, `Hello` asks for a node's identity,
-and `Join` asks to become a member. A node's *number* is its `--id`, which is also the node id in certificates and in
-`Hello`. Handshakes and member lists use a wider id that also tells a node from its replacements; `node_number` extracts
-the number from it. A node's *storage id* identifies its data directory.
+and `Join` asks to become a member. A node's *storage id* identifies its data directory.
 """
 
 from collections.abc import Callable, Mapping
@@ -20,7 +18,7 @@ from collections.abc import Callable, Mapping
 from kvproto import paxos_pb2 as pb
 
 from kvstore.net.tls import Certificate
-from kvstore.paxos.types import Configuration, NodeId, node_number
+from kvstore.paxos.types import Configuration, NodeId, node_id_of
 from kvstore.transport.handshake import Handshake, HandshakeRejection
 
 
@@ -50,31 +48,31 @@ class PeerIdentities:
 
     def set_members(self, configuration: Configuration) -> None:
         """Adopt a newer member list."""
-        listed: dict[int, str] = {node_number(member): address for member, address in configuration.addresses.items()}
+        listed: dict[int, str] = {node_id_of(member): address for member, address in configuration.addresses.items()}
         if self._configuration is not None:
-            for number, _ in self._listed.items() - listed.items():
-                self._overrides.pop(number, None)
+            for node_id, _ in self._listed.items() - listed.items():
+                self._overrides.pop(node_id, None)
         self._configuration, self._listed = configuration, listed
 
-    def check_member(self, certificate: Certificate, number: int, *, claimed_address: str = "") -> str | None:
-        """Check that `certificate` belongs to the node whose `--id` is `number`."""
-        known = [addresses[number] for addresses in (self._listed, self._overrides) if number in addresses]
+    def check_member(self, certificate: Certificate, node_id: int, *, claimed_address: str = "") -> str | None:
+        """Check that `certificate` belongs to the node `node_id`."""
+        known = [addresses[node_id] for addresses in (self._listed, self._overrides) if node_id in addresses]
         if certificate.is_for_nodes and not self._proves_node(certificate):
             if self._is_unprivileged_user(certificate.common_name):  # a client may run on a member's host
                 return f"{certificate} belongs to a user; if it is a node's, list all nodes in --peer-cert-allowed-cn"
             if not known:
                 return (
-                    f"{certificate} is valid only for known members, and node {number} is not one; if the node that "
+                    f"{certificate} is valid only for known members, and node {node_id} is not one; if the node that "
                     "refuses it has missed its addition and cannot catch up, give it the address in --peer-addresses"
                 )
-        problem = certificate.check_node(number, known or [claimed_address])
+        problem = certificate.check_node(node_id, known or [claimed_address])
         if problem and known and certificate.is_for_nodes and not certificate.node_ids:
-            return f"{problem}, the host of node {number}; if that node has moved, run 'kv-client member update'"
+            return f"{problem}, the host of node {node_id}; if that node has moved, run 'kv-client member update'"
         return problem
 
     def check_handshake(self, certificate: Certificate, handshake: Handshake) -> HandshakeRejection | None:
         """Check the caller of `Link` or `Snapshot`."""
-        problem = self.check_member(certificate, node_number(handshake.node_id), claimed_address=handshake.address)
+        problem = self.check_member(certificate, node_id_of(handshake.acceptor_id), claimed_address=handshake.address)
         return None if problem is None else HandshakeRejection(problem)
 
     def check_hello(self, certificate: Certificate, request: pb.HelloRequest) -> str | None:
@@ -88,18 +86,18 @@ class PeerIdentities:
         if not request.HasField("join"):
             return certificate.check_node(None, ())
         join = request.join
-        if problem := certificate.check_node(join.number, [join.address]):
+        if problem := certificate.check_node(join.node_id, [join.address]):
             return problem
         assert self._configuration is not None, "only members serve Join"
         if not self._proves_node(certificate):
-            if join.number not in self._listed:
+            if join.node_id not in self._listed:
                 return (
-                    f"{certificate} is valid only for known members, and node {join.number} is not one; "
-                    f"first run 'kv-client member add --id {join.number} {join.address}' as root"
+                    f"{certificate} is valid only for known members, and node {join.node_id} is not one; "
+                    f"first run 'kv-client member add --id {join.node_id} {join.address}' as root"
                 )
         elif join.replace and join.storage_id not in self._configuration.storage_ids.values():
             return None  # a replacement may run on another host; the leader admits it only if the old node is down
-        return self.check_member(certificate, join.number, claimed_address=join.address)
+        return self.check_member(certificate, join.node_id, claimed_address=join.address)
 
     def _proves_node(self, certificate: Certificate) -> bool:
         return bool(certificate.node_ids) or self._has_allowed_names

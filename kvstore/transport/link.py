@@ -27,7 +27,7 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.net import Spawn
 from kvstore.net.http2.client import ClientCall
-from kvstore.paxos.types import NodeId, node_number
+from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.timing import Histogram, doubling_buckets
 from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_to_wire, rejection_from_wire
@@ -216,22 +216,22 @@ class PeerLink:
     def __init__(
         self,
         *,
-        peer: NodeId,
+        peer: AcceptorId,
         connector: Connector,
         address: str,
         channel: Channel,
         make_handshake: Callable[[], Handshake],
         queue: OutboundQueue,
         rng: Random,
-        on_up: Callable[[NodeId], None],
-        on_lost: Callable[[NodeId], None],
-        on_rejected: Callable[[NodeId, HandshakeRejection], None],
+        on_up: Callable[[AcceptorId], None],
+        on_lost: Callable[[AcceptorId], None],
+        on_rejected: Callable[[AcceptorId, HandshakeRejection], None],
     ) -> None:
         self.peer = peer
         self.address = address
         self._addresses = deque([address])  # the first is dialed next
         self._channel = channel
-        self._log_fields = {"peer": node_number(peer), "address": address, "channel": channel.value}
+        self._log_fields = {"peer": node_id_of(peer), "address": address, "channel": channel.value}
         self._make_handshake = make_handshake
         self._queue = queue
         self._rng = rng
@@ -386,9 +386,9 @@ class PeerLink:
             return f"malformed handshake reply of {len(raw)} bytes; check --peers"
         if rejection is not None:
             return self._handle_rejection(rejection)
-        if reply.node_id != self.peer:
+        if reply.acceptor_id != self.peer:
             return self._handle_rejection(
-                HandshakeRejection(f"{self.address} should be node {self.peer}, but is node {reply.node_id}")
+                HandshakeRejection(f"{self.address} should be node {self.peer}, but is node {reply.acceptor_id}")
             )
         return await self._serve(call, handshake)
 

@@ -9,10 +9,9 @@ The *protocol* channel carries votes and heartbeats; the *bulk* channel carries 
 import enum
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Generic, TypeVar
 
 from kvstore.paxos.messages import CatchUp, Decided, SnapshotOffer
-from kvstore.paxos.types import NodeId
 from kvstore.replica.messages import Forward, ForwardRejected
 from kvstore.transport.handshake import Channel
 
@@ -31,7 +30,10 @@ _HEARTBEATS: Final = (Direction.INBOUND, Channel.PROTOCOL)  # the connection on 
 _REQUIRED: Final = frozenset({_HEARTBEATS, (Direction.OUTBOUND, Channel.PROTOCOL), (Direction.OUTBOUND, Channel.BULK)})
 
 
-class LinkState:
+PeerId = TypeVar("PeerId")
+
+
+class LinkState(Generic[PeerId]):
     """Tracks which peers are usable: both outbound connections and the inbound protocol connection are open.
 
     The inbound bulk connection is not required, because everything it carries is retried or available from other peers.
@@ -41,12 +43,12 @@ class LinkState:
         on_lost: Called when a peer stops being usable, and whenever its inbound protocol connection closes.
     """
 
-    def __init__(self, *, on_up: Callable[[NodeId], None], on_lost: Callable[[NodeId], None]) -> None:
+    def __init__(self, *, on_up: Callable[[PeerId], None], on_lost: Callable[[PeerId], None]) -> None:
         self._on_up = on_up
         self._on_lost = on_lost
-        self._missing: defaultdict[NodeId, set[tuple[Direction, Channel]]] = defaultdict(lambda: set(_REQUIRED))
+        self._missing: defaultdict[PeerId, set[tuple[Direction, Channel]]] = defaultdict(lambda: set(_REQUIRED))
 
-    def opened(self, peer: NodeId, direction: Direction, channel: Channel) -> None:
+    def opened(self, peer: PeerId, direction: Direction, channel: Channel) -> None:
         """Record an accepted handshake. Does nothing if the connection already counts as open."""
         missing = self._missing[peer]
         if (direction, channel) in missing:
@@ -54,7 +56,7 @@ class LinkState:
             if not missing:
                 self._on_up(peer)
 
-    def closed(self, peer: NodeId, direction: Direction, channel: Channel) -> None:
+    def closed(self, peer: PeerId, direction: Direction, channel: Channel) -> None:
         """Record the end of a connection. Does nothing if it already counts as closed."""
         missing, connection = self._missing[peer], (direction, channel)
         if connection in _REQUIRED - missing:

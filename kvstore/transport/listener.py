@@ -27,7 +27,7 @@ from kvproto.status import Code
 from kvstore.net import Listener, Spawn, connection_limits
 from kvstore.net.http2 import BufferQuota, CallRejected
 from kvstore.net.tls import Certificate, Credentials
-from kvstore.paxos.types import NodeId
+from kvstore.paxos.types import AcceptorId
 from kvstore.transport import wire
 from kvstore.transport.codec import PeerMessage, decode_messages
 from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_from_wire, rejection_to_wire
@@ -39,7 +39,15 @@ from kvstore.transport.wire import MalformedMessage, parse_frame
 logger = logging.getLogger(__name__)
 
 _HANDSHAKE_TIMEOUT_S: Final = 5.0
-_FIXED_FIELDS: Final = ("version", "cluster_id", "node_id", "storage_id", "incarnation", "to_node_id", "channel")
+_FIXED_FIELDS: Final = (
+    "version",
+    "cluster_id",
+    "acceptor_id",
+    "storage_id",
+    "incarnation",
+    "to_acceptor_id",
+    "channel",
+)
 _SHUTTING_DOWN: Final = "the node is shutting down"
 _STILL_STARTING: Final = "the node is still starting"
 
@@ -56,7 +64,7 @@ class PeerListener:
     def __init__(
         self,
         *,
-        node_id: NodeId,
+        acceptor_id: AcceptorId,
         incarnation: int,
         address: str,
         tls: Credentials | None,
@@ -65,8 +73,8 @@ class PeerListener:
         handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
         handle_join: Callable[[pb.JoinRequest, Certificate | None], Awaitable[pb.JoinReply]],
         on_handshake: Callable[[Handshake], None],
-        on_messages: Callable[[NodeId, list[PeerMessage]], None],
-        on_lost: Callable[[NodeId], None],
+        on_messages: Callable[[AcceptorId, list[PeerMessage]], None],
+        on_lost: Callable[[AcceptorId], None],
         open_snapshot: SnapshotProvider,
         handshake_timeout_s: float = _HANDSHAKE_TIMEOUT_S,
     ) -> None:
@@ -77,16 +85,16 @@ class PeerListener:
         self._handle_hello = handle_hello
         self._handle_join = handle_join
         self._handshake_timeout_s = handshake_timeout_s
-        self._node_id = node_id
+        self._acceptor_id = acceptor_id
         self._incarnation = incarnation
         self._verify = verify
         self._on_handshake = on_handshake
         self._on_messages = on_messages
         self._on_lost = on_lost
         self._accepts_streams = self._closing = False
-        self._streams: dict[tuple[NodeId, Channel], _LinkHandler] = {}
+        self._streams: dict[tuple[AcceptorId, Channel], _LinkHandler] = {}
         self._snapshots = SnapshotSender(open_snapshot, verify=self._check_handshake)
-        self.bytes_received: dict[NodeId, int] = defaultdict(int)
+        self.bytes_received: dict[AcceptorId, int] = defaultdict(int)
         self._buffers = BufferQuota()
         self._connections: set[InboundConnection] = set()
         self._listener = Listener(
@@ -109,7 +117,7 @@ class PeerListener:
         """Start accepting `Link`, `Join` and `Snapshot` calls, once this node belongs to a cluster."""
         self._accepts_streams = True
 
-    def disconnect(self, peer: NodeId) -> None:
+    def disconnect(self, peer: AcceptorId) -> None:
         """End the streams of a former member. The rejection of its next handshake tells it why."""
         for channel in Channel:
             if (stream := self._streams.get((peer, channel))) is not None:
@@ -179,7 +187,7 @@ class PeerListener:
         if stream.handshake is None:
             self._on_first_frame(stream, frame)
             return
-        self.bytes_received[stream.handshake.node_id] += len(data)
+        self.bytes_received[stream.handshake.acceptor_id] += len(data)
         messages = decode_messages(frame)
         if frame.HasField("handshake"):
             handshake = handshake_from_wire(frame)
@@ -187,7 +195,7 @@ class PeerListener:
             stream.handshake = handshake
             self._on_handshake(handshake)
         if messages:
-            self._on_messages(stream.handshake.node_id, messages)
+            self._on_messages(stream.handshake.acceptor_id, messages)
 
     def _on_first_frame(self, stream: "_LinkHandler", frame: pb.Frame) -> None:
         handshake, reply = handshake_from_wire(frame), stream.reply
@@ -196,7 +204,9 @@ class PeerListener:
         if not self._accepts_streams:
             raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
         rejection = self._check_handshake(handshake, reply.connection.certificate)
-        response = pb.HandshakeReply(accepted=rejection is None, node_id=self._node_id, incarnation=self._incarnation)
+        response = pb.HandshakeReply(
+            accepted=rejection is None, acceptor_id=self._acceptor_id, incarnation=self._incarnation
+        )
         if rejection is not None:
             fields = {"address": str(reply.connection), "channel": handshake.channel.value, "reason": rejection.reason}
             logger.warning("rejected peer handshake", extra=fields)
@@ -213,22 +223,22 @@ class PeerListener:
     def _register(self, stream: "_LinkHandler", handshake: Handshake) -> None:
         stream.handshake = handshake
         for channel in Channel:
-            other = self._streams.get((handshake.node_id, channel))
+            other = self._streams.get((handshake.acceptor_id, channel))
             if other is None:
                 continue
             assert other.handshake is not None
             if channel is handshake.channel or other.handshake.incarnation < handshake.incarnation:
-                del self._streams[handshake.node_id, channel]
+                del self._streams[handshake.acceptor_id, channel]
                 other.reply.end(Code.ABORTED, f"replaced by a newer stream of incarnation {handshake.incarnation}")
-        self._streams[handshake.node_id, handshake.channel] = stream
+        self._streams[handshake.acceptor_id, handshake.channel] = stream
 
     def _unregister(self, stream: "_LinkHandler", handshake: Handshake) -> None:
-        key = (handshake.node_id, handshake.channel)
+        key = (handshake.acceptor_id, handshake.channel)
         if self._streams.get(key) is not stream:
             return  # replaced, so the peer is still connected
         del self._streams[key]
         if handshake.channel is Channel.PROTOCOL and not self._closing:
-            self._on_lost(handshake.node_id)
+            self._on_lost(handshake.acceptor_id)
 
 
 def _deny_if(problem: str | None) -> None:
@@ -260,7 +270,7 @@ class _LinkHandler:
         try:
             self.on_frame(self, message)
         except MalformedMessage as error:
-            peer = None if self.handshake is None else self.handshake.node_id
+            peer = None if self.handshake is None else self.handshake.acceptor_id
             fields = {"peer": peer, "address": str(self.reply.connection), "reason": str(error)[:1000]}
             logger.error("closing malformed peer stream", extra=fields)
             raise CallRejected(Code.INVALID_ARGUMENT, str(error)) from error

@@ -19,7 +19,7 @@ from kvproto.status import Code
 
 from kvstore.net.http2 import CallRejected
 from kvstore.net.tls import Certificate
-from kvstore.paxos.types import NodeId, node_number
+from kvstore.paxos.types import NodeId, node_id_of
 from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import Handshake, HandshakeRejection, handshake_from_wire, handshake_to_wire
 from kvstore.transport.inbound import ReplyStream
@@ -120,7 +120,7 @@ class SnapshotSender:
         rejection = self._verify(peer, reply.connection.certificate)
         if rejection is not None:
             raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
-        member_id = node_number(peer.node_id)  # unlike `node_id`, this stays the same when a node is replaced
+        member_id = node_id_of(peer.acceptor_id)
         task = asyncio.get_running_loop().create_task(self._serve(request, member_id, reply))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -16,7 +16,7 @@ from math import inf
 from typing import Final
 
 from kvstore.paxos.messages import Accept, Accepted, Envelope, Heartbeat, HeartbeatReply
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot
 from kvstore.replica.messages import Forward, ReadIndex
 from kvstore.transport.codec import PeerMessage
 
@@ -30,10 +30,10 @@ class _FastestMajority:
 
     def __init__(self) -> None:
         self._newest = (ZERO_BALLOT, 0)  # the leader's ballot, and the number of the message within it
-        self._responders: set[NodeId] = set()  # the voters that have answered `_newest`
-        self._fastest: set[NodeId] = set()
+        self._responders: set[AcceptorId] = set()  # the voters that have answered `_newest`
+        self._fastest: set[AcceptorId] = set()
 
-    def on_reply(self, sender: NodeId, answered: tuple[Ballot, int], voters: Collection[NodeId]) -> None:
+    def on_reply(self, sender: AcceptorId, answered: tuple[Ballot, int], voters: Collection[AcceptorId]) -> None:
         if sender not in voters or answered < self._newest:
             return
         if answered > self._newest:
@@ -42,7 +42,7 @@ class _FastestMajority:
         if len(self._responders) == len(voters) // 2:  # the leader itself completes the majority
             self._fastest = set(self._responders)
 
-    def excludes(self, member: NodeId) -> bool:
+    def excludes(self, member: AcceptorId) -> bool:
         return bool(self._fastest) and member not in self._fastest
 
 
@@ -55,15 +55,15 @@ class ThriftySender:
 
     def __init__(self) -> None:
         self.deadline = inf
-        self._delayed: dict[NodeId, list[Envelope[PeerMessage]]] = {}
+        self._delayed: dict[AcceptorId, list[Envelope[PeerMessage]]] = {}
         # The two can differ, because only writes wait for a disk.
         self._read_majority = _FastestMajority()
         self._write_majority = _FastestMajority()
-        self._last_heartbeat: dict[NodeId, Heartbeat] = {}  # the last one that each peer got without delay
-        self._last_accept_at: dict[NodeId, float] = {}  # likewise
-        self._has_clients_until: dict[NodeId, float] = {}
+        self._last_heartbeat: dict[AcceptorId, Heartbeat] = {}  # the last one that each peer got without delay
+        self._last_accept_at: dict[AcceptorId, float] = {}  # likewise
+        self._has_clients_until: dict[AcceptorId, float] = {}
 
-    def observe(self, sender: NodeId, message: PeerMessage, voters: Collection[NodeId], now: float) -> None:
+    def observe(self, sender: AcceptorId, message: PeerMessage, voters: Collection[AcceptorId], now: float) -> None:
         """Learn from an incoming message which of `voters` are the fastest, or that its sender has clients waiting."""
         if type(message) is Accepted:
             self._write_majority.on_reply(sender, (message.ballot, message.end), voters)
@@ -97,7 +97,7 @@ class ThriftySender:
             self.deadline = inf
         return selected
 
-    def _can_wait(self, to: NodeId, message: PeerMessage, now: float) -> bool:
+    def _can_wait(self, to: AcceptorId, message: PeerMessage, now: float) -> bool:
         """Return whether the peer is not needed, and has just got a similar message without delay.
 
         The second condition spares a quiet cluster any delay, and regularly lets all voters compete to be fastest.

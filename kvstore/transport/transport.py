@@ -5,8 +5,7 @@ handshake. Links try both, so a peer stays reachable if it has moved or its conf
 that is dialed never matters for safety: the certificate and the handshake verify who is at the other end.
 
 The *channels* are protocol (votes, heartbeats) and bulk (catch-up, forwarded writes). The *incarnation* counts a node's
-starts. Its *log sequence* is the number of its last durable log record. A *node number* is the operator's `--id`; a
-`NodeId` also distinguishes a node from its replacements.
+starts. Its *log sequence* is the number of its last durable log record.
 """
 
 import asyncio
@@ -19,7 +18,7 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.net import Spawn
 from kvstore.net.tls import Certificate
-from kvstore.paxos.types import Configuration, NodeId, node_number
+from kvstore.paxos.types import AcceptorId, Configuration, NodeId, node_id_of
 from kvstore.transport.codec import PeerMessage, encode
 from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import (
@@ -43,7 +42,7 @@ _QUEUE_BYTES_MAX: Final = 64 << 20
 _REMOVED_PEER_GRACE_S: Final = 0.5
 
 MessageFilter: TypeAlias = Callable[[NodeId, NodeId], bool]
-"""Returns whether a message from the first node number may reach the second. Tests use it for partitions."""
+"""Returns whether a message from the first node id may reach the second. Tests use it for partitions."""
 
 
 class PeerTransport:
@@ -53,7 +52,7 @@ class PeerTransport:
         listen: The comma-separated addresses of the peer port.
         connector: Opens outgoing connections. The listener uses the same TLS credentials.
         identities: Matches certificates with members. The transport keeps its member list current.
-        addresses: Addresses to dial instead of the configured ones, by node number, until that peer has connected.
+        addresses: Addresses to dial instead of the configured ones, by node id, until that peer has connected.
         history: The highest incarnation and log sequence seen from each peer.
         make_handshake: Builds this node's handshake for a peer and channel.
         handle_hello: Answers `Hello`, a request for this node's identity.
@@ -74,7 +73,7 @@ class PeerTransport:
     def __init__(
         self,
         *,
-        node_id: NodeId,
+        acceptor_id: AcceptorId,
         incarnation: int,
         listen: str,
         connector: Connector,
@@ -82,13 +81,13 @@ class PeerTransport:
         addresses: Mapping[NodeId, str],
         rng: Random,
         history: PeerHistory,
-        make_handshake: Callable[[NodeId, Channel], Handshake],
+        make_handshake: Callable[[AcceptorId, Channel], Handshake],
         handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
         handle_join: Callable[[pb.JoinRequest, Certificate | None], Awaitable[pb.JoinReply]],
         on_configuration: Callable[[Configuration], None],
-        on_messages: Callable[[NodeId, list[PeerMessage]], None],
-        on_up: Callable[[NodeId], None],
-        on_lost: Callable[[NodeId], None],
+        on_messages: Callable[[AcceptorId, list[PeerMessage]], None],
+        on_up: Callable[[AcceptorId], None],
+        on_lost: Callable[[AcceptorId], None],
         on_log_rollback: Callable[[str], None],
         on_stale_incarnation: Callable[[str], None],
         on_wrong_cluster: Callable[[str], None],
@@ -96,7 +95,7 @@ class PeerTransport:
         message_filter: MessageFilter | None = None,
         spawn: Spawn = asyncio.create_task,
     ) -> None:
-        self._node_id = node_id
+        self._acceptor_id = acceptor_id
         self._connector = connector
         self._identities = identities
         self._unflushed: dict[PeerLink, None] = {}
@@ -109,19 +108,19 @@ class PeerTransport:
         self._on_log_rollback = on_log_rollback
         self._on_stale_incarnation = on_stale_incarnation
         self._on_wrong_cluster = on_wrong_cluster
-        self._same_cluster: dict[NodeId, bool] = {}
-        self._reported_sequence: dict[NodeId, int] = {}  # the highest log sequence sent to each peer
+        self._same_cluster: dict[AcceptorId, bool] = {}
+        self._reported_sequence: dict[AcceptorId, int] = {}  # the highest log sequence sent to each peer
         self._message_filter = message_filter
         self._spawn = spawn
         self._cluster_id: bytes | None = None
-        self._configuration = Configuration(epoch=0, voters=(node_id,))
+        self._configuration = Configuration(epoch=0, voters=(acceptor_id,))
         self._address_overrides = dict(addresses)
-        self._announced: dict[NodeId, str] = {}  # the address in each peer's latest handshake
+        self._announced: dict[AcceptorId, str] = {}  # the address in each peer's latest handshake
         self._closing_links: set[asyncio.Task[None]] = set()
-        self._links: dict[NodeId, dict[Channel, PeerLink]] = {}
+        self._links: dict[AcceptorId, dict[Channel, PeerLink]] = {}
         self._last_encoded: tuple[PeerMessage | None, bytes] = (None, b"")  # a broadcast is encoded once
         self._listener = PeerListener(
-            node_id=node_id,
+            acceptor_id=acceptor_id,
             incarnation=incarnation,
             address=listen,
             tls=connector.tls,
@@ -152,7 +151,7 @@ class PeerTransport:
         self._identities.set_members(configuration)
         for peer, address in previous.addresses.items():
             if configuration.addresses.get(peer) != address:
-                self._address_overrides.pop(node_number(peer), None)
+                self._address_overrides.pop(node_id_of(peer), None)
         if self._cluster_id is None:
             return
         for peer in self._links.keys() - configuration.members:
@@ -164,24 +163,24 @@ class PeerTransport:
                 link.set_addresses(self._addresses_of(peer))
 
     @property
-    def peers(self) -> list[NodeId]:
+    def peers(self) -> list[AcceptorId]:
         """The other members, voters first, except those that were added but have never started."""
         started = self._configuration.storage_ids  # a member's data directory gets its id at the first start
-        return [peer for peer in self._configuration.members if peer != self._node_id and peer in started]
+        return [peer for peer in self._configuration.members if peer != self._acceptor_id and peer in started]
 
     @property
     def is_unreachable(self) -> bool:
         """Whether this node is connected to a peer, but no peer has ever connected to it."""
         return not self._announced and any(links[Channel.PROTOCOL].up for links in self._links.values())
 
-    def address_of(self, peer: NodeId) -> str:
+    def address_of(self, peer: AcceptorId) -> str:
         """Return the address at which a member is dialed."""
         return self._links[peer][Channel.BULK].address if peer in self._links else self._addresses_of(peer)[0]
 
-    def send(self, to: NodeId, message: PeerMessage) -> None:
+    def send(self, to: AcceptorId, message: PeerMessage) -> None:
         """Queue a message for the next `flush`. It may be lost, and is dropped if `to` is unknown."""
         channels = self._links.get(to)
-        if channels is None or not self._allows(self._node_id, to):
+        if channels is None or not self._allows(self._acceptor_id, to):
             return
         last_message, encoded = self._last_encoded
         if last_message is not message:
@@ -197,18 +196,18 @@ class PeerTransport:
             link.flush()
         self._unflushed.clear()
 
-    async def fetch_snapshot(self, source: NodeId, destination: SnapshotDestination) -> None:
+    async def fetch_snapshot(self, source: AcceptorId, destination: SnapshotDestination) -> None:
         """Download a snapshot from the peer `source`. Raises `SnapshotTransferError`."""
-        if source not in self.peers or not self._allows(source, self._node_id):
-            raise SnapshotTransferError(f"node {node_number(source)} cannot be reached")
+        if source not in self.peers or not self._allows(source, self._acceptor_id):
+            raise SnapshotTransferError(f"node {node_id_of(source)} cannot be reached")
         handshake = self._handshake_for(source, Channel.BULK)
         await fetch_snapshot(self._connector_for(source), self.address_of(source), handshake, destination)
 
-    def stats(self) -> dict[tuple[NodeId, Channel], LinkStats]:
+    def stats(self) -> dict[tuple[AcceptorId, Channel], LinkStats]:
         """Return the state and counters of every outbound link."""
         return {(peer, channel): links[channel].stats() for peer, links in self._links.items() for channel in links}
 
-    def bytes_received(self, peer: NodeId) -> int:
+    def bytes_received(self, peer: AcceptorId) -> int:
         """Return the total size of the messages that `peer` has sent to this process."""
         return self._listener.bytes_received[peer]
 
@@ -218,17 +217,17 @@ class PeerTransport:
         await asyncio.gather(*links, *self._closing_links)
         await self._listener.close(grace_s)
 
-    def _connector_for(self, peer: NodeId) -> Connector:
-        return self._connector.expecting(lambda found: self._identities.check_member(found, node_number(peer)))
+    def _connector_for(self, peer: AcceptorId) -> Connector:
+        return self._connector.expecting(lambda found: self._identities.check_member(found, node_id_of(peer)))
 
-    def _addresses_of(self, peer: NodeId) -> list[str]:
-        configured = self._address_overrides.get(node_number(peer)) or self._configuration.addresses[peer]
+    def _addresses_of(self, peer: AcceptorId) -> list[str]:
+        configured = self._address_overrides.get(node_id_of(peer)) or self._configuration.addresses[peer]
         return [self._announced.get(peer) or configured, configured]
 
-    def _allows(self, sender: NodeId, receiver: NodeId) -> bool:
-        return self._message_filter is None or self._message_filter(node_number(sender), node_number(receiver))
+    def _allows(self, sender: AcceptorId, receiver: AcceptorId) -> bool:
+        return self._message_filter is None or self._message_filter(node_id_of(sender), node_id_of(receiver))
 
-    def _disconnect(self, peer: NodeId) -> None:
+    def _disconnect(self, peer: AcceptorId) -> None:
         for channel, link in self._links.pop(peer).items():
             task = self._spawn(link.close(_REMOVED_PEER_GRACE_S), name="close link")
             self._closing_links.add(task)
@@ -236,7 +235,7 @@ class PeerTransport:
             self._state.closed(peer, Direction.OUTBOUND, channel)
         self._listener.disconnect(peer)
 
-    def _start_link(self, peer: NodeId, channel: Channel) -> PeerLink:
+    def _start_link(self, peer: AcceptorId, channel: Channel) -> PeerLink:
         link = PeerLink(
             peer=peer,
             connector=self._connector_for(peer),
@@ -252,18 +251,18 @@ class PeerTransport:
         link.start(self._spawn)
         return link
 
-    def _handshake_for(self, peer: NodeId, channel: Channel) -> Handshake:
+    def _handshake_for(self, peer: AcceptorId, channel: Channel) -> Handshake:
         handshake = self._make_handshake(peer, channel)
         self._reported_sequence[peer] = max(self._reported_sequence.get(peer, 0), handshake.log_sequence)
         return handshake
 
-    def _on_link_up(self, peer: NodeId, channel: Channel) -> None:
+    def _on_link_up(self, peer: AcceptorId, channel: Channel) -> None:
         self._same_cluster[peer] = True
         self._state.opened(peer, Direction.OUTBOUND, channel)
 
-    def _handle_rejection(self, peer: NodeId, rejection: HandshakeRejection) -> None:
+    def _handle_rejection(self, peer: AcceptorId, rejection: HandshakeRejection) -> None:
         """React to a rejection. Each field, such as the peer's `cluster_id`, is set only if its check failed."""
-        logger.warning("handshake rejected by peer", extra={"peer": node_number(peer), "reason": rejection.reason})
+        logger.warning("handshake rejected by peer", extra={"peer": node_id_of(peer), "reason": rejection.reason})
         if rejection.configuration is not None and not rejection.cluster_id:
             self._on_configuration(rejection.configuration)
         # Handshakes on different channels can overtake each other, so only a sequence never sent proves a rollback.
@@ -274,38 +273,38 @@ class PeerTransport:
         if rejection.cluster_id and peer in self._links and peer not in self._same_cluster:
             self._count_foreign_peer(peer, rejection.cluster_id)
 
-    def _count_foreign_peer(self, peer: NodeId, cluster_id: bytes) -> None:
+    def _count_foreign_peer(self, peer: AcceptorId, cluster_id: bytes) -> None:
         assert self._cluster_id is not None, "links are dialed only after joining"
         self._same_cluster[peer] = False
         remaining = sum(self._same_cluster.get(voter, True) for voter in self._configuration.voters)
         if remaining < self._configuration.quorum_size:
             self._on_wrong_cluster(
-                f"data directory of another cluster: node {node_number(self._node_id)} belongs to cluster "
-                f"{self._cluster_id.hex()}, node {node_number(peer)} at {self.address_of(peer)} to cluster "
+                f"data directory of another cluster: node {node_id_of(self._acceptor_id)} belongs to cluster "
+                f"{self._cluster_id.hex()}, node {node_id_of(peer)} at {self.address_of(peer)} to cluster "
                 f"{cluster_id.hex()}; start it with its own data directory, or with an empty one and --join"
             )
 
-    def _deliver(self, sender: NodeId, messages: list[PeerMessage]) -> None:
-        if self._allows(sender, self._node_id):
+    def _deliver(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
+        if self._allows(sender, self._acceptor_id):
             self._on_messages(sender, messages)
 
     def _on_handshake(self, handshake: Handshake) -> None:
         self._history.record(handshake)
         if handshake.configuration is not None:
             self._on_configuration(handshake.configuration)
-        self._address_overrides.pop(node_number(handshake.node_id), None)
-        self._announced[handshake.node_id] = handshake.address
-        self._same_cluster[handshake.node_id] = True
-        self._state.opened(handshake.node_id, Direction.INBOUND, handshake.channel)
-        for link in self._links.get(handshake.node_id, {}).values():
-            link.set_addresses(self._addresses_of(handshake.node_id))
+        self._address_overrides.pop(node_id_of(handshake.acceptor_id), None)
+        self._announced[handshake.acceptor_id] = handshake.address
+        self._same_cluster[handshake.acceptor_id] = True
+        self._state.opened(handshake.acceptor_id, Direction.INBOUND, handshake.channel)
+        for link in self._links.get(handshake.acceptor_id, {}).values():
+            link.set_addresses(self._addresses_of(handshake.acceptor_id))
             link.redial_now()
 
     def _verify(self, handshake: Handshake) -> HandshakeRejection | None:
         assert self._cluster_id is not None, "streams are accepted only after joining"
-        peer = handshake.node_id
+        peer = handshake.acceptor_id
         context = HandshakeContext(
-            node_id=self._node_id,
+            acceptor_id=self._acceptor_id,
             cluster_id=self._cluster_id,
             configuration=self._configuration,
             incarnation_seen=self._history.incarnation(peer),

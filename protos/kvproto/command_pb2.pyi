@@ -15,18 +15,18 @@ class CommandBatch(_message.Message):
     def __init__(self, entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., origin: _Optional[_Union[Origin, _Mapping]] = ...) -> None: ...
 
 class Origin(_message.Message):
-    __slots__ = ("node_id", "incarnation", "number", "round", "cost_limits_version")
-    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("acceptor_id", "incarnation", "number", "round", "cost_limits_version")
+    ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     COST_LIMITS_VERSION_FIELD_NUMBER: _ClassVar[int]
-    node_id: int
+    acceptor_id: int
     incarnation: int
     number: int
     round: int
     cost_limits_version: int
-    def __init__(self, node_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., cost_limits_version: _Optional[int] = ...) -> None: ...
+    def __init__(self, acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., cost_limits_version: _Optional[int] = ...) -> None: ...
 
 class Entry(_message.Message):
     __slots__ = ("session", "sequence", "put", "delete_range", "txn", "publish_member", "open_session", "expire_sessions", "lease_grant", "lease_revoke", "expire_leases", "compaction", "alarm", "put_batch", "auth", "acknowledged_below", "txn_operations_max", "allows_alarm_without_member", "credential")
@@ -83,16 +83,16 @@ class PublishMember(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., name: _Optional[str] = ..., client_urls: _Optional[_Iterable[str]] = ..., peer_urls: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class OpenSession(_message.Message):
-    __slots__ = ("node_id", "incarnation", "number", "token_hash")
-    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("acceptor_id", "incarnation", "number", "token_hash")
+    ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     TOKEN_HASH_FIELD_NUMBER: _ClassVar[int]
-    node_id: int
+    acceptor_id: int
     incarnation: int
     number: int
     token_hash: bytes
-    def __init__(self, node_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., number: _Optional[int] = ..., token_hash: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., number: _Optional[int] = ..., token_hash: _Optional[bytes] = ...) -> None: ...
 
 class ExpireSessions(_message.Message):
     __slots__ = ("unused_since_slot",)

@@ -17,12 +17,12 @@ CHANNEL_PROTOCOL: Channel
 CHANNEL_BULK: Channel
 
 class Ballot(_message.Message):
-    __slots__ = ("round", "node_id")
+    __slots__ = ("round", "acceptor_id")
     ROUND_FIELD_NUMBER: _ClassVar[int]
-    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
     round: int
-    node_id: int
-    def __init__(self, round: _Optional[int] = ..., node_id: _Optional[int] = ...) -> None: ...
+    acceptor_id: int
+    def __init__(self, round: _Optional[int] = ..., acceptor_id: _Optional[int] = ...) -> None: ...
 
 class Noop(_message.Message):
     __slots__ = ()
@@ -295,18 +295,18 @@ class StateDigest(_message.Message):
     def __init__(self, end: _Optional[int] = ..., digest: _Optional[bytes] = ..., version: _Optional[int] = ..., start_slot: _Optional[int] = ...) -> None: ...
 
 class AddMember(_message.Message):
-    __slots__ = ("address", "is_learner", "number")
+    __slots__ = ("address", "is_learner", "node_id")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     IS_LEARNER_FIELD_NUMBER: _ClassVar[int]
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
     address: str
     is_learner: bool
-    number: int
-    def __init__(self, address: _Optional[str] = ..., is_learner: bool = ..., number: _Optional[int] = ...) -> None: ...
+    node_id: int
+    def __init__(self, address: _Optional[str] = ..., is_learner: bool = ..., node_id: _Optional[int] = ...) -> None: ...
 
 class JoinMember(_message.Message):
-    __slots__ = ("number", "address", "storage_id", "is_learner", "replace", "replaced_storage_ids", "was_member", "version")
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("node_id", "address", "storage_id", "is_learner", "replace", "replaced_storage_ids", "was_member", "version")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STORAGE_ID_FIELD_NUMBER: _ClassVar[int]
     IS_LEARNER_FIELD_NUMBER: _ClassVar[int]
@@ -314,7 +314,7 @@ class JoinMember(_message.Message):
     REPLACED_STORAGE_IDS_FIELD_NUMBER: _ClassVar[int]
     WAS_MEMBER_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
-    number: int
+    node_id: int
     address: str
     storage_id: bytes
     is_learner: bool
@@ -322,27 +322,27 @@ class JoinMember(_message.Message):
     replaced_storage_ids: _containers.RepeatedScalarFieldContainer[bytes]
     was_member: bool
     version: int
-    def __init__(self, number: _Optional[int] = ..., address: _Optional[str] = ..., storage_id: _Optional[bytes] = ..., is_learner: bool = ..., replace: bool = ..., replaced_storage_ids: _Optional[_Iterable[bytes]] = ..., was_member: bool = ..., version: _Optional[int] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ..., storage_id: _Optional[bytes] = ..., is_learner: bool = ..., replace: bool = ..., replaced_storage_ids: _Optional[_Iterable[bytes]] = ..., was_member: bool = ..., version: _Optional[int] = ...) -> None: ...
 
 class PromoteMember(_message.Message):
-    __slots__ = ("number",)
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
-    number: int
-    def __init__(self, number: _Optional[int] = ...) -> None: ...
+    __slots__ = ("node_id",)
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    def __init__(self, node_id: _Optional[int] = ...) -> None: ...
 
 class RemoveMember(_message.Message):
-    __slots__ = ("number",)
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
-    number: int
-    def __init__(self, number: _Optional[int] = ...) -> None: ...
+    __slots__ = ("node_id",)
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    def __init__(self, node_id: _Optional[int] = ...) -> None: ...
 
 class UpdateMember(_message.Message):
-    __slots__ = ("number", "address")
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("node_id", "address")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
-    number: int
+    node_id: int
     address: str
-    def __init__(self, number: _Optional[int] = ..., address: _Optional[str] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., address: _Optional[str] = ...) -> None: ...
 
 class ListMembers(_message.Message):
     __slots__ = ()
@@ -377,14 +377,14 @@ class Refusal(_message.Message):
     def __init__(self, reason: _Optional[int] = ..., message: _Optional[str] = ...) -> None: ...
 
 class MemberProgress(_message.Message):
-    __slots__ = ("node_id", "is_reachable", "lag_slots")
-    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("acceptor_id", "is_reachable", "lag_slots")
+    ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
     IS_REACHABLE_FIELD_NUMBER: _ClassVar[int]
     LAG_SLOTS_FIELD_NUMBER: _ClassVar[int]
-    node_id: int
+    acceptor_id: int
     is_reachable: bool
     lag_slots: int
-    def __init__(self, node_id: _Optional[int] = ..., is_reachable: bool = ..., lag_slots: _Optional[int] = ...) -> None: ...
+    def __init__(self, acceptor_id: _Optional[int] = ..., is_reachable: bool = ..., lag_slots: _Optional[int] = ...) -> None: ...
 
 class ChangeReply(_message.Message):
     __slots__ = ("change_id", "configuration", "refusal", "progress")
@@ -447,34 +447,34 @@ class PeerMessage(_message.Message):
     def __init__(self, pre_vote: _Optional[_Union[PreVote, _Mapping]] = ..., pre_vote_reply: _Optional[_Union[PreVoteReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., nack: _Optional[_Union[Nack, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., decided: _Optional[_Union[Decided, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., transfer: _Optional[_Union[Transfer, _Mapping]] = ..., forward: _Optional[_Union[Forward, _Mapping]] = ..., forward_rejected: _Optional[_Union[ForwardRejected, _Mapping]] = ..., read_index: _Optional[_Union[ReadIndex, _Mapping]] = ..., read_index_reply: _Optional[_Union[ReadIndexReply, _Mapping]] = ..., lease_ttl: _Optional[_Union[LeaseTtl, _Mapping]] = ..., lease_ttl_reply: _Optional[_Union[LeaseTtlReply, _Mapping]] = ..., state_digest: _Optional[_Union[StateDigest, _Mapping]] = ..., change_request: _Optional[_Union[ChangeRequest, _Mapping]] = ..., change_reply: _Optional[_Union[ChangeReply, _Mapping]] = ...) -> None: ...
 
 class Handshake(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "node_id", "storage_id", "incarnation", "log_sequence", "to_node_id", "channel", "configuration", "address")
+    __slots__ = ("protocol_version", "cluster_id", "acceptor_id", "storage_id", "incarnation", "log_sequence", "to_acceptor_id", "channel", "configuration", "address")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
-    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
     STORAGE_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     LOG_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
-    TO_NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    TO_ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
     CHANNEL_FIELD_NUMBER: _ClassVar[int]
     CONFIGURATION_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     cluster_id: bytes
-    node_id: int
+    acceptor_id: int
     storage_id: bytes
     incarnation: int
     log_sequence: int
-    to_node_id: int
+    to_acceptor_id: int
     channel: Channel
     configuration: Configuration
     address: str
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., log_sequence: _Optional[int] = ..., to_node_id: _Optional[int] = ..., channel: _Optional[_Union[Channel, str]] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., address: _Optional[str] = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., acceptor_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., log_sequence: _Optional[int] = ..., to_acceptor_id: _Optional[int] = ..., channel: _Optional[_Union[Channel, str]] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., address: _Optional[str] = ...) -> None: ...
 
 class HandshakeReply(_message.Message):
-    __slots__ = ("accepted", "reason", "node_id", "incarnation", "log_sequence_seen", "incarnation_seen", "cluster_id", "configuration")
+    __slots__ = ("accepted", "reason", "acceptor_id", "incarnation", "log_sequence_seen", "incarnation_seen", "cluster_id", "configuration")
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
-    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     LOG_SEQUENCE_SEEN_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_SEEN_FIELD_NUMBER: _ClassVar[int]
@@ -482,13 +482,13 @@ class HandshakeReply(_message.Message):
     CONFIGURATION_FIELD_NUMBER: _ClassVar[int]
     accepted: bool
     reason: str
-    node_id: int
+    acceptor_id: int
     incarnation: int
     log_sequence_seen: int
     incarnation_seen: int
     cluster_id: bytes
     configuration: Configuration
-    def __init__(self, accepted: bool = ..., reason: _Optional[str] = ..., node_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., log_sequence_seen: _Optional[int] = ..., incarnation_seen: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ...) -> None: ...
+    def __init__(self, accepted: bool = ..., reason: _Optional[str] = ..., acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., log_sequence_seen: _Optional[int] = ..., incarnation_seen: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("handshake", "messages")

@@ -174,11 +174,11 @@ def handshake(**fields: Any) -> pb.Handshake:
     defaults = {
         "protocol_version": PROTOCOL_VERSION,
         "cluster_id": b"another!",
-        "node_id": 2,
+        "acceptor_id": 2,
         "storage_id": b"b" * 16,
         "incarnation": 1,
     }
-    return pb.Handshake(**{**defaults, "to_node_id": 1, "channel": pb.CHANNEL_PROTOCOL, **fields})
+    return pb.Handshake(**{**defaults, "to_acceptor_id": 1, "channel": pb.CHANNEL_PROTOCOL, **fields})
 
 
 def send_frames(channel: grpc.Channel, *frames: bytes) -> list[pb.HandshakeReply]:
@@ -199,7 +199,7 @@ def test_peer_stream_without_handshake(peer_channel: tuple[int, grpc.Channel], f
 def test_handshake_from_another_cluster(peer_channel: tuple[int, grpc.Channel]) -> None:
     node_id, channel = peer_channel
 
-    (reply,) = send_frames(channel, pb.Frame(handshake=handshake(to_node_id=node_id)).SerializeToString())
+    (reply,) = send_frames(channel, pb.Frame(handshake=handshake(to_acceptor_id=node_id)).SerializeToString())
 
     assert not reply.accepted
     assert reply.reason.startswith(f"node 2 belongs to cluster {b'another!'.hex()}, this node to cluster ")
@@ -212,7 +212,12 @@ def test_invalid_handshake_fields(peer_channel: tuple[int, grpc.Channel]) -> Non
     hello = channel.unary_unary("/kvstore.paxos.v1.Peer/Hello", None, pb.HelloReply.FromString)
     info = hello(pb.HelloRequest(protocol_version=PROTOCOL_VERSION, node_id=other).SerializeToString(), timeout=30)
     storage_ids = {member.node_id: member.storage_id for member in info.known}
-    valid = {"cluster_id": info.cluster_id, "node_id": other, "storage_id": storage_ids[other], "to_node_id": node_id}
+    valid = {
+        "cluster_id": info.cluster_id,
+        "acceptor_id": other,
+        "storage_id": storage_ids[other],
+        "to_acceptor_id": node_id,
+    }
 
     def rejection_reason(**fields: Any) -> str:
         (reply,) = send_frames(channel, pb.Frame(handshake=handshake(**valid | fields)).SerializeToString())
@@ -220,10 +225,10 @@ def test_invalid_handshake_fields(peer_channel: tuple[int, grpc.Channel]) -> Non
         return reply.reason
 
     assert "an earlier release with peer protocol 1" in rejection_reason(protocol_version=1)
-    assert rejection_reason(to_node_id=9) == f"node {other} dialed node 9, but reached node {node_id}"
-    assert rejection_reason(node_id=9) == "node 9 is not a member: the configuration has nodes 1, 2, 3"
+    assert rejection_reason(to_acceptor_id=9) == f"node {other} dialed node 9, but reached node {node_id}"
+    assert rejection_reason(acceptor_id=9) == "node 9 is not a member: the configuration has nodes 1, 2, 3"
     assert (
-        rejection_reason(node_id=node_id, storage_id=storage_ids[node_id])
+        rejection_reason(acceptor_id=node_id, storage_id=storage_ids[node_id])
         == f"two nodes are running with node id {node_id}"
     )
     wiped = rejection_reason(storage_id=b"\x01" * 16)

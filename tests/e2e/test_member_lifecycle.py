@@ -33,13 +33,13 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
 
 
 def peer_list(*members: Node) -> str:
-    return ",".join(f"{number}={node.peer}" for number, node in enumerate(members, 1))
+    return ",".join(f"{node_id}={node.peer}" for node_id, node in enumerate(members, 1))
 
 
 def bootstrap(*members: Node) -> None:
     """Start a new cluster, and write "first" to the one key that `Node.put` and `Node.get` use."""
-    for number, node in enumerate(members, 1):
-        node.start("--id", number, "--peers", peer_list(*members))
+    for node_id, node in enumerate(members, 1):
+        node.start("--id", node_id, "--peers", peer_list(*members))
     for node in members:
         node.wait_voting()
     members[0].put("first")
@@ -195,8 +195,8 @@ def test_overlapping_change_is_refused(nodes: Nodes) -> None:
         assert all("another membership change is in progress" in error for error in errors.values())
         added = calls.keys() - errors.keys()
         assert one.peers().keys() == {1, *added}
-        for number in added:
-            one.member_rpc("Remove", ID=number)
+        for node_id in added:
+            one.member_rpc("Remove", ID=node_id)
         return bool(errors)
 
     until_blocking(changes_overlap)

@@ -69,7 +69,7 @@ class ProxiedCluster:
 
     def _live_connections(self, sender: int, to: int, channel: int) -> list[ProxiedConnection]:
         healthy = [c for c in self._proxies[to].connections if not (c in self._failed or c.dialer.is_closing())]
-        return [c for c in healthy if (c.handshake.node_id, c.handshake.channel) == (sender, channel)]
+        return [c for c in healthy if (c.handshake.acceptor_id, c.handshake.channel) == (sender, channel)]
 
     async def _probe_all_nodes(self) -> None:
         await asyncio.gather(*map(self._put_and_get, self._cluster.node_ids))

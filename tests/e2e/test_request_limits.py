@@ -27,17 +27,17 @@ FLAGS = {
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, Node]]:
     with machines(tmp_path_factory.mktemp("limits"), 3) as nodes:
-        peers = ",".join(f"{number}={node.peer}" for number, node in nodes.items())
-        for number, node in nodes.items():
-            node.start("--id", number, "--peers", peers, *STABLE_LEADER, *FLAGS[number])
-        yield {number: node.wait_voting() for number, node in nodes.items()}
+        peers = ",".join(f"{node_id}={node.peer}" for node_id, node in nodes.items())
+        for node_id, node in nodes.items():
+            node.start("--id", node_id, "--peers", peers, *STABLE_LEADER, *FLAGS[node_id])
+        yield {node_id: node.wait_voting() for node_id, node in nodes.items()}
 
 
-def make_leader(nodes: dict[int, Node], number: int) -> None:
+def make_leader(nodes: dict[int, Node], node_id: int) -> None:
     """Make the node under test the leader, because a pipelined (streaming) client always moves to the leader."""
-    nodes[number].call("KV/Range", rpc.RangeRequest(key=b"catch up"))
-    leader = nodes[number].call("Maintenance/Status", rpc.StatusRequest()).leader
-    nodes[leader].call("Maintenance/MoveLeader", rpc.MoveLeaderRequest(targetID=number))
+    nodes[node_id].call("KV/Range", rpc.RangeRequest(key=b"catch up"))
+    leader = nodes[node_id].call("Maintenance/Status", rpc.StatusRequest()).leader
+    nodes[leader].call("Maintenance/MoveLeader", rpc.MoveLeaderRequest(targetID=node_id))
 
 
 def assert_replicas_agree(nodes: dict[int, Node]) -> None:
@@ -47,11 +47,11 @@ def assert_replicas_agree(nodes: dict[int, Node]) -> None:
 
 
 @pytest.mark.parametrize("pipelined", [False, True])
-@pytest.mark.parametrize(("number", "limit"), [(HIGH, 1000), (DEFAULT, 128), (LOW, 4)])
-def test_transaction_limit(nodes: dict[int, Node], number: int, limit: int, pipelined: bool) -> None:
-    make_leader(nodes, number)
+@pytest.mark.parametrize(("node_id", "limit"), [(HIGH, 1000), (DEFAULT, 128), (LOW, 4)])
+def test_transaction_limit(nodes: dict[int, Node], node_id: int, limit: int, pipelined: bool) -> None:
+    make_leader(nodes, node_id)
     keys = [f"key/{index}" for index in range(limit + 1)]
-    with Client(nodes[number].client, timeout=WAIT_S, pipelined=pipelined) as client:
+    with Client(nodes[node_id].client, timeout=WAIT_S, pipelined=pipelined) as client:
         for operations in ([Put(key, "") for key in keys], [Get(key) for key in keys]):
             assert client.txn().then(*operations[:limit]).commit().succeeded
             with pytest.raises(InvalidArgument, match="too many operations"):

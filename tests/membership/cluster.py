@@ -1,6 +1,6 @@
 """A deterministic cluster whose nodes come and go. Every message passes the real handshake check and codec.
 
-A node's *number* is its member id. Its *acceptor id* identifies it in Paxos, and changes when the node is replaced. A
+A *node id* is its member id. Its *acceptor id* identifies it in Paxos, and changes when the node is replaced. A
 *storage id* identifies a node's log, and the *incarnation* counts its starts. A replica yields its I/O as *steps*,
 which this cluster performs.
 """
@@ -18,7 +18,7 @@ from kvstore.bootstrap import SnapshotNeeded, recover_replica
 from kvstore.membership.join import Joiner, join_reply, parse_join
 from kvstore.paxos.effects import Role
 from kvstore.paxos.membership import Change, ChangeOutcome, Join, exit_reason
-from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Configuration, NodeId, PaxosConfig, node_number
+from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Configuration, NodeId, PaxosConfig, node_id_of
 from kvstore.replica import steps
 from kvstore.replica.config import ReplicaConfig
 from kvstore.state import Store
@@ -49,10 +49,10 @@ class VolatileStore(Store):
 
 
 class Node:
-    def __init__(self, number: int, rng: Random) -> None:
-        self.number = NodeId(number)
+    def __init__(self, node_id: int, rng: Random) -> None:
+        self.node_id = NodeId(node_id)
         self.disk = MemoryDisk()
-        self.log = MemoryAcceptorLog.open(self.disk, node_id=self.number, rng=rng)
+        self.log = MemoryAcceptorLog.open(self.disk, node_id=self.node_id, rng=rng)
         self.store = VolatileStore()
         self.exit_reason: str | None = None
         self.version = LATEST_CLUSTER_VERSION
@@ -71,15 +71,15 @@ class Node:
         self.replica = recover_replica(
             self.log,
             self.store,
-            paxos_config=PaxosConfig(node_id=self.number, inflight_slots_max=4, version=self.version),
-            replica_config=ReplicaConfig(node_id=self.number, incarnation=1),
+            paxos_config=PaxosConfig(acceptor_id=self.node_id, inflight_slots_max=4, version=self.version),
+            replica_config=ReplicaConfig(acceptor_id=self.node_id, incarnation=1),
             rng=rng,
             now=now,
         )
 
 
 class Cluster:
-    """Starts nodes 1 to `size`, with node 1 as the leader. `drop` selects messages to lose, by node numbers."""
+    """Starts nodes 1 to `size`, with node 1 as the leader. `drop` selects messages to lose, by node ids."""
 
     def __init__(self, size: int = 3, *, read_lease_ms: int = 0) -> None:
         self.rng = Random(0)
@@ -87,11 +87,11 @@ class Cluster:
         self.drop: Callable[[int, int, PeerMessage], bool] = lambda *_: False
         self.running: dict[NodeId, Node] = {}
         self._network: deque[tuple[Node, NodeId, PeerMessage]] = deque()
-        self.nodes = {number: Node(number, self.rng) for number in range(1, size + 1)}
+        self.nodes = {node_id: Node(node_id, self.rng) for node_id in range(1, size + 1)}
         initial_members = ClusterInfo(
             cluster_id=CLUSTER_ID,
-            storage_ids={node.number: node.log.identity.storage_id for node in self.nodes.values()},
-            peers={node.number: f"node{node.number}:1" for node in self.nodes.values()},
+            storage_ids={node.node_id: node.log.identity.storage_id for node in self.nodes.values()},
+            peers={node.node_id: f"node{node.node_id}:1" for node in self.nodes.values()},
             reconfig_delay_slots=8,
             read_lease_ms=read_lease_ms,  # duration of the leader's read lease
         )
@@ -100,14 +100,14 @@ class Cluster:
             self.start(node)
         self.elect(1)
 
-    def __getitem__(self, number: int) -> Node:
-        return self.nodes[number]
+    def __getitem__(self, node_id: int) -> Node:
+        return self.nodes[node_id]
 
     # Nodes
 
     def start(self, node: Node) -> None:
         """Start or restart a node as after a power failure."""
-        node.log = MemoryAcceptorLog.open(node.disk, node_id=node.number, rng=self.rng)
+        node.log = MemoryAcceptorLog.open(node.disk, node_id=node.node_id, rng=self.rng)
         node.load_state(node.store.durable)
         try:
             node.recover(self.rng, self.now)
@@ -121,19 +121,19 @@ class Cluster:
             node.replica.link_up(other.log.acceptor_id)
         self.running[node.log.acceptor_id] = node
 
-    def stop(self, number: int) -> Node:
-        return self.running.pop(self[number].log.acceptor_id)
+    def stop(self, node_id: int) -> Node:
+        return self.running.pop(self[node_id].log.acceptor_id)
 
     def admit(self, node: Node, **options: Any) -> None:
         """Run the join protocol without starting the node."""
-        joiner = Joiner(node.log, address=f"node{node.number}:1", seeds=["seed:1"], **options)
+        joiner = Joiner(node.log, address=f"node{node.node_id}:1", seeds=["seed:1"], **options)
         cluster = self.leader().log.cluster_info
         request = parse_join(joiner.request, cluster)
         assert joiner.on_reply(join_reply(cluster, self.change(request)) if isinstance(request, Join) else request)
-        self.nodes[node.number] = node
+        self.nodes[node.node_id] = node
 
-    def join(self, number: int, **options: Any) -> Node:
-        node = Node(number, self.rng)
+    def join(self, node_id: int, **options: Any) -> Node:
+        node = Node(node_id, self.rng)
         self.admit(node, **options)
         self.start(node)
         self.run(1.0)
@@ -146,15 +146,15 @@ class Cluster:
         self.run_until(lambda: len(leaders()) == 1)
         return leaders()[0]
 
-    def elect(self, number: int) -> None:
-        if (leader := self.leader()) is not self[number]:
-            leader.replica.transfer_leadership(self.now, to=self[number].log.acceptor_id)
+    def elect(self, node_id: int) -> None:
+        if (leader := self.leader()) is not self[node_id]:
+            leader.replica.transfer_leadership(self.now, to=self[node_id].log.acceptor_id)
         self.run(0.3)
-        assert self.leader() is self[number]
+        assert self.leader() is self[node_id]
 
     def voters(self) -> list[int]:
         """Return the numbers of the voters in effect."""
-        return sorted(map(node_number, self.leader().replica.configurations()[0].configuration.voters))
+        return sorted(map(node_id_of, self.leader().replica.configurations()[0].configuration.voters))
 
     # Requests
 
@@ -195,21 +195,25 @@ class Cluster:
 
     def _deliver(self, sender: Node, to: NodeId, message: PeerMessage) -> None:
         receiver = self.running.get(to)
-        if not receiver or to not in sender.configuration.members or self.drop(sender.number, receiver.number, message):
+        if (
+            not receiver
+            or to not in sender.configuration.members
+            or self.drop(sender.node_id, receiver.node_id, message)
+        ):
             return
         handshake = Handshake(
             cluster_id=CLUSTER_ID,
-            node_id=sender.log.acceptor_id,
+            acceptor_id=sender.log.acceptor_id,
             storage_id=sender.log.identity.storage_id,
             incarnation=1,
             configuration=sender.configuration,
             log_sequence=0,
-            to_node_id=to,
+            to_acceptor_id=to,
             channel=Channel.PROTOCOL,
             version=sender.version,
         )
         context = HandshakeContext(
-            node_id=to,
+            acceptor_id=to,
             cluster_id=CLUSTER_ID,
             configuration=receiver.configuration,
             incarnation_seen=0,
@@ -220,7 +224,7 @@ class Cluster:
             sender.replica.membership.learn(rejection.configuration)
         else:
             receiver.replica.membership.learn(handshake.configuration)
-            receiver.replica.receive(handshake.node_id, decode(encode(message)), self.now)
+            receiver.replica.receive(handshake.acceptor_id, decode(encode(message)), self.now)
 
     def _perform(self, node: Node, step: steps.Step) -> None:
         match step:

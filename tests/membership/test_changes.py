@@ -1,6 +1,6 @@
 """Adding, promoting, moving and removing members, and raising the cluster version.
 
-A node's *number* is its member id. A configuration's *epoch* increases by one with each change. *Padding* is the no-ops
+A *node id* is its member id. A configuration's *epoch* increases by one with each change. *Padding* is the no-ops
 that advance the log to the slot where a decided configuration takes effect. A *checkpoint* makes a node's applied state
 durable. `via` is the node that receives a request.
 """
@@ -23,7 +23,7 @@ from kvstore.paxos.membership import (
     UpdateMember,
 )
 from kvstore.paxos.messages import Accept, Decided
-from kvstore.paxos.types import LATEST_CLUSTER_VERSION, NODE_NUMBER_MAX, Configuration, Noop, Slot
+from kvstore.paxos.types import LATEST_CLUSTER_VERSION, NODE_ID_MAX, Configuration, Noop, Slot
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.reconfiguration import PROMOTION_LAG_SLOTS_MAX
 from kvstore.state.database.schema import FORMAT_VERSION
@@ -36,10 +36,10 @@ def is_padding(_sender: int, _to: int, message: object) -> bool:
     return isinstance(message, Accept) and message.value == Noop()
 
 
-def raise_alarm(cluster: Cluster, number: int, alarm: int) -> None:
+def raise_alarm(cluster: Cluster, node_id: int, alarm: int) -> None:
     """Raise an alarm for a member, which must first have published its name and URLs."""
-    cluster.write(Entry(publish_member=PublishMember(node_id=number)))
-    cluster.write(Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=number, alarm=alarm)))
+    cluster.write(Entry(publish_member=PublishMember(node_id=node_id)))
+    cluster.write(Entry(alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=node_id, alarm=alarm)))
 
 
 @pytest.mark.parametrize("size", [1, 3])
@@ -72,22 +72,22 @@ def test_member_that_never_starts_does_not_count_towards_the_quorum() -> None:
     assert cluster.change(RemoveMember(2)).configuration.members == (1,)
 
 
-def test_cluster_assigns_numbers_that_were_never_used() -> None:
+def test_cluster_assigns_node_ids_that_were_never_used() -> None:
     cluster = Cluster()
     cluster.change(RemoveMember(3))
     assert cluster.change(AddMember("new:1")).configuration.find_address("new:1") == 4
-    assert cluster.change(AddMember("highest:1", number=NODE_NUMBER_MAX)).refusal is None
-    cluster.change(RemoveMember(NODE_NUMBER_MAX))
+    assert cluster.change(AddMember("highest:1", node_id=NODE_ID_MAX)).refusal is None
+    cluster.change(RemoveMember(NODE_ID_MAX))
     assert cluster.change(AddMember("next:1")).configuration.find_address("next:1") == 5
 
 
 @pytest.mark.parametrize(
     ("size", "change", "reason"),
     [
-        (3, AddMember("new:1", number=2), RefusalReason.ID_EXISTS),
+        (3, AddMember("new:1", node_id=2), RefusalReason.ID_EXISTS),
         (3, AddMember("node2:1"), RefusalReason.ADDRESS_EXISTS),
         (3, AddMember(""), RefusalReason.INVALID),
-        (3, AddMember("new:1", number=2**40), RefusalReason.INVALID),
+        (3, AddMember("new:1", node_id=2**40), RefusalReason.INVALID),
         (3, UpdateMember(1, "node2:1"), RefusalReason.ADDRESS_EXISTS),
         (3, UpdateMember(9, "new:1"), RefusalReason.NOT_FOUND),
         (3, RemoveMember(2**64 - 1), RefusalReason.NOT_FOUND),
@@ -169,7 +169,7 @@ def test_recovered_proposal_of_a_deposed_leader_does_not_undo_a_change() -> None
     leader = cluster.leader()
     leader.replica.membership.request(AddMember("kept:1"))
     cluster.run(0.5)
-    cluster.stop(leader.number)
+    cluster.stop(leader.node_id)
     cluster.drop = lambda *_: False
     cluster.start(cluster[1])
     cluster.put()
@@ -250,10 +250,10 @@ def test_only_corrupt_voters_block_writes() -> None:
 
 def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes() -> None:
     cluster = Cluster()
-    for number in (1, 2, 3):
+    for node_id in (1, 2, 3):
         assert cluster.leader().configuration.version == LATEST_CLUSTER_VERSION
-        cluster.stop(number).version = LATEST_CLUSTER_VERSION + 1
-        cluster.start(cluster[number])
+        cluster.stop(node_id).version = LATEST_CLUSTER_VERSION + 1
+        cluster.start(cluster[node_id])
         cluster.run(3.0)
     assert [node.configuration.version for node in cluster.running.values()] == [LATEST_CLUSTER_VERSION + 1] * 3
     with pytest.raises(JoinFailed, match=f"version {LATEST_CLUSTER_VERSION}, .* version {LATEST_CLUSTER_VERSION + 1}"):

@@ -1,6 +1,6 @@
 """Joining a running cluster, and replacing a member's lost or corrupt disk.
 
-A node's *number* is its member id. Its *acceptor id* identifies it in Paxos and changes with each new log. A *reset*
+A *node id* is its member id. Its *acceptor id* identifies it in Paxos and changes with each new log. A *reset*
 replaces a corrupt log with an empty one. The member list's *epoch* increases with each change. `has_data` means that
 the joining node's key-value database (its *state*) has already applied log entries.
 """
@@ -19,8 +19,8 @@ from tests.membership.cluster import Cluster, Node
 
 
 def reset_log(cluster: Cluster, node: Node) -> Node:
-    node.disk.reset_log(node.number, rng=cluster.rng)
-    node.log = MemoryAcceptorLog.open(node.disk, node_id=node.number, rng=cluster.rng)
+    node.disk.reset_log(node.node_id, rng=cluster.rng)
+    node.log = MemoryAcceptorLog.open(node.disk, node_id=node.node_id, rng=cluster.rng)
     return node
 
 
@@ -115,7 +115,7 @@ def test_waiting_joiner_skips_members_that_never_started() -> None:
     assert {joiner.next_address() for _ in range(3)} == {"node1:1", "node2:1"}
 
 
-def test_reused_number_gets_a_new_acceptor_id() -> None:
+def test_reused_node_id_gets_a_new_acceptor_id() -> None:
     cluster = Cluster()
     ids = {cluster[3].log.acceptor_id}
     for _ in range(2):
@@ -125,7 +125,7 @@ def test_reused_number_gets_a_new_acceptor_id() -> None:
 
 
 @pytest.mark.parametrize(
-    ("number", "options", "reason"),
+    ("node_id", "options", "reason"),
     [
         (3, {}, RefusalReason.ID_EXISTS),
         (3, {"replace": True}, RefusalReason.STILL_ALIVE),
@@ -134,9 +134,9 @@ def test_reused_number_gets_a_new_acceptor_id() -> None:
         (4, {"has_data": True}, RefusalReason.WRONG_CLUSTER),
     ],
 )
-def test_invalid_join_is_refused(number: int, options: dict[str, bool], reason: RefusalReason) -> None:
+def test_invalid_join_is_refused(node_id: int, options: dict[str, bool], reason: RefusalReason) -> None:
     cluster = Cluster()
-    assert_refused(cluster, Node(number, cluster.rng), reason, **options)
+    assert_refused(cluster, Node(node_id, cluster.rng), reason, **options)
 
 
 @pytest.mark.parametrize("resets", [1, 2])
@@ -193,12 +193,12 @@ def test_membership_survives_the_loss_of_the_state() -> None:
 
 
 def auto_join(cluster: Cluster, node: Node) -> None:
-    """Join as the replacement of the member with this node's number, or as a new member if there is none."""
-    joiner = Joiner(node.log, address=f"node{node.number}:1", seeds=["seed:1"], auto_join=True)
+    """Join as the replacement of the member with this node's id, or as a new member if there is none."""
+    joiner = Joiner(node.log, address=f"node{node.node_id}:1", seeds=["seed:1"], auto_join=True)
     info = cluster.leader().log.cluster_info
     # The joiner may need two requests, one for each way of joining. `on_reply` returns whether it was admitted.
     assert any(joiner.on_reply(join_reply(info, cluster.change(parse_join(joiner.request, info)))) for _ in range(2))
-    cluster.nodes[node.number] = node
+    cluster.nodes[node.node_id] = node
     cluster.start(node)
     cluster.run_until(lambda: node.log.acceptor_id in cluster.leader().configuration.voters)
 

@@ -116,8 +116,9 @@ MUTANTS: Final = (
         "reuses the recovered ballot after a restart",
         Edit(
             Follower._campaign,
-            "ballot = Ballot(highest.round + 1, self._node_id)",
-            "ballot = highest if highest.node_id == self._node_id else Ballot(highest.round + 1, self._node_id)",
+            "ballot = Ballot(highest.round + 1, self._acceptor_id)",
+            "ballot = highest if highest.acceptor_id == self._acceptor_id "
+            "else Ballot(highest.round + 1, self._acceptor_id)",
         ),
         test="tests/paxos/test_paxos_made_simple.py::test_chosen_value_survives_restart_of_all_nodes",
     ),
@@ -125,8 +126,8 @@ MUTANTS: Final = (
         "campaigns without incrementing the round",
         Edit(
             Follower._campaign,
-            "Ballot(highest.round + 1, self._node_id)",
-            "Ballot(max(1, highest.round), self._node_id)",
+            "Ballot(highest.round + 1, self._acceptor_id)",
+            "Ballot(max(1, highest.round), self._acceptor_id)",
         ),
         test="tests/paxos/test_paxos_made_simple.py::test_chosen_value_survives_restart_of_all_nodes",
     ),
@@ -144,7 +145,9 @@ MUTANTS: Final = (
     Mutant(
         "counts the leader's own vote before it is durable",
         Edit(
-            LeaderState.record_votes, "slot), proposal.accepted_by)", "slot), (self._node_id, *proposal.accepted_by))"
+            LeaderState.record_votes,
+            "slot), proposal.accepted_by)",
+            "slot), (self._acceptor_id, *proposal.accepted_by))",
         ),
         test="tests/paxos/test_replication.py::test_leaders_own_vote_counts_only_when_durable",
     ),

@@ -71,7 +71,9 @@ MUTANTS: Final = (
         "keeps leading after its removal",
         Edit(Coordinator._continue_changes, "self._paxos.transfer_leadership(successor, now)", "pass"),
     ),
-    Mutant("keeps running after its removal", Edit(exit_reason, "if node_id in configuration.members:", "if True:")),
+    Mutant(
+        "keeps running after its removal", Edit(exit_reason, "if acceptor_id in configuration.members:", "if True:")
+    ),
     Mutant(
         "does not tell a removed node why it is rejected",
         Edit(verify_handshake, "reason, configuration=context.configuration", "reason"),

@@ -24,7 +24,7 @@ MUTANTS: Final = (
         Edit(
             Follower.on_prepare,
             "if self._read_leases.blocks_candidate(",
-            "if sender == self._node_id and self._read_leases.blocks_candidate(",
+            "if sender == self._acceptor_id and self._read_leases.blocks_candidate(",
         ),
         test="tests/paxos/test_read_lease.py::test_bounded_clock_drift_is_safe",
     ),
@@ -38,7 +38,7 @@ MUTANTS: Final = (
         Edit(
             Follower.on_prepare,
             "if self._read_leases.blocks_candidate(",
-            "if sender != self._node_id and self._read_leases.blocks_candidate(",
+            "if sender != self._acceptor_id and self._read_leases.blocks_candidate(",
         ),
         test="tests/paxos/test_read_lease.py::test_election_waits_for_lease_expiry",
     ),

@@ -18,7 +18,7 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptRecord, EffectiveConfiguration, LogWrite, RecoveredState
 from kvstore.paxos.effects import Effects, LogRead, Role
 from kvstore.paxos.messages import Decided, Message, SnapshotOffer
-from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, ProposalId, ReadId, Slot, Value, WriteId
+from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, ProposalId, ReadId, Slot, Value, WriteId
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.instrumented import InstrumentedPaxos
@@ -31,8 +31,8 @@ ELECTION_TIMEOUT_S = 1.0  # the default of PaxosConfig
 
 @dataclass(frozen=True, slots=True)
 class Packet:
-    sender: NodeId
-    to: NodeId
+    sender: AcceptorId
+    to: AcceptorId
     message: Message
 
 
@@ -55,7 +55,7 @@ class Node:
 
     @property
     def core(self) -> Paxos:
-        assert self.paxos is not None, f"node {self.config.node_id} is down"
+        assert self.paxos is not None, f"node {self.config.acceptor_id} is down"
         return self.paxos
 
     @property
@@ -85,18 +85,18 @@ class Cluster:
     ) -> None:
         self.initial_configuration = Configuration(
             epoch=1,
-            voters=tuple(map(NodeId, voters)),
-            learners=tuple(map(NodeId, learners)),
+            voters=tuple(map(AcceptorId, voters)),
+            learners=tuple(map(AcceptorId, learners)),
             read_lease_ms=read_lease_ms,
         )
-        self.nodes: dict[NodeId, Node] = {}
+        self.nodes: dict[AcceptorId, Node] = {}
         self.rng = Random(seed)
         self.now = 0.0
         self.network: list[Packet] = []
-        self.blocked: set[tuple[NodeId, NodeId]] = set()
+        self.blocked: set[tuple[AcceptorId, AcceptorId]] = set()
         self.keep_history = False
-        for node_id in (*self.initial_configuration.members, *map(NodeId, spare)):
-            config = PaxosConfig(node_id=node_id, **settings)  # type: ignore[arg-type]
+        for node_id in (*self.initial_configuration.members, *map(AcceptorId, spare)):
+            config = PaxosConfig(acceptor_id=node_id, **settings)  # type: ignore[arg-type]
             self.nodes[node_id] = Node(config, clock_rate=(clock_rates or {}).get(node_id, 1.0))
         self.checker = ConsensusChecker(
             InvariantTracker(),
@@ -112,27 +112,27 @@ class Cluster:
     # Inspection
 
     def clock(self, node_id: int) -> float:
-        return self.now * self.nodes[NodeId(node_id)].clock_rate
+        return self.now * self.nodes[AcceptorId(node_id)].clock_rate
 
     def time_at(self, node_id: int, clock: float) -> float:
         """Convert a reading of the node's clock to real time."""
-        return clock / self.nodes[NodeId(node_id)].clock_rate
+        return clock / self.nodes[AcceptorId(node_id)].clock_rate
 
     def core(self, node_id: int) -> Paxos:
-        return self.nodes[NodeId(node_id)].core
+        return self.nodes[AcceptorId(node_id)].core
 
     @property
-    def up(self) -> list[NodeId]:
+    def up(self) -> list[AcceptorId]:
         return [node_id for node_id, node in self.nodes.items() if node.paxos is not None]
 
     @property
-    def down(self) -> list[NodeId]:
+    def down(self) -> list[AcceptorId]:
         return [node_id for node_id, node in self.nodes.items() if node.paxos is None]
 
-    def leaders(self) -> list[NodeId]:
+    def leaders(self) -> list[AcceptorId]:
         return [n for n in self.up if self.core(n).status().role is Role.LEADER]
 
-    def leader(self) -> NodeId:
+    def leader(self) -> AcceptorId:
         """Return the leader with the highest ballot."""
         leaders = self.leaders()
         assert leaders, "no leader"
@@ -140,11 +140,11 @@ class Cluster:
 
     def log(self, node_id: int) -> list[Value]:
         """Return the values that the node has applied, from slot 0."""
-        return [self.checker.decided[Slot(slot)] for slot in range(self.nodes[NodeId(node_id)].applied_end)]
+        return [self.checker.decided[Slot(slot)] for slot in range(self.nodes[AcceptorId(node_id)].applied_end)]
 
     # Single events
 
-    def restart(self, node_id: NodeId) -> None:
+    def restart(self, node_id: AcceptorId) -> None:
         node = self.nodes[node_id]
         assert node.paxos is None
         node.log = MemoryAcceptorLog.open(node.disk, node_id=node_id, rng=Random(node_id))
@@ -169,7 +169,7 @@ class Cluster:
         )
         self.drain(node_id)
 
-    def crash(self, node_id: NodeId, *, synced: int = 0) -> None:
+    def crash(self, node_id: AcceptorId, *, synced: int = 0) -> None:
         """Cut the node's power. Only the first `synced` of its pending writes reach the disk."""
         node = self.nodes[node_id]
         for _ in range(min(synced, len(node.pending))):
@@ -177,14 +177,14 @@ class Cluster:
         node.pending.clear()
         node.paxos = None
 
-    def checkpoint(self, node_id: NodeId, *, applied_end: int | None = None) -> None:
+    def checkpoint(self, node_id: AcceptorId, *, applied_end: int | None = None) -> None:
         """Make the state machine durable up to `applied_end`, by default entirely."""
         node = self.nodes[node_id]
         end = node.applied_end if applied_end is None else Slot(applied_end)
         assert end <= node.applied_end
         node.checkpoint_end = max(node.checkpoint_end, end)
 
-    def truncate_log(self, node_id: NodeId) -> None:
+    def truncate_log(self, node_id: AcceptorId) -> None:
         """Truncate the log up to the node's checkpoint."""
         node = self.nodes[node_id]
         end = node.checkpoint_end
@@ -194,7 +194,7 @@ class Cluster:
         node.core.on_log_truncated(first_slot=end)
         self.drain(node_id)
 
-    def persist(self, node_id: NodeId) -> bool:
+    def persist(self, node_id: AcceptorId) -> bool:
         """Complete the node's oldest pending write. Return False if there is none."""
         node = self.nodes[node_id]
         if not node.pending:
@@ -203,7 +203,7 @@ class Cluster:
         self.call(node_id, lambda core: core.on_persisted(write_id, self.clock(node_id)))
         return True
 
-    def persist_everywhere(self, *, among: Collection[NodeId] | None = None) -> bool:
+    def persist_everywhere(self, *, among: Collection[AcceptorId] | None = None) -> bool:
         """Complete one write on each node, or each of `among`. Return False if none was pending."""
         persisted = 0
         for node_id in self.up:
@@ -223,13 +223,13 @@ class Cluster:
 
     def receive(self, sender: int, to: int, message: Message) -> None:
         """Hand a message to a node directly, bypassing the network."""
-        self.checker.on_receive(NodeId(to), NodeId(sender), message)
-        self.call(NodeId(to), lambda core: core.receive(NodeId(sender), message, self.clock(to)))
+        self.checker.on_receive(AcceptorId(to), AcceptorId(sender), message)
+        self.call(AcceptorId(to), lambda core: core.receive(AcceptorId(sender), message, self.clock(to)))
 
     def drop(self, index: int = 0) -> None:
         self.network.pop(index)
 
-    def install_snapshot(self, source: NodeId, target: NodeId) -> None:
+    def install_snapshot(self, source: AcceptorId, target: AcceptorId) -> None:
         """Replace the state machine of `target` with a copy from `source`."""
         if self.nodes[source].paxos is None:
             return
@@ -254,30 +254,32 @@ class Cluster:
                 self.tick(node_id)
 
     def tick(self, node_id: int) -> None:
-        self.call(NodeId(node_id), lambda core: core.tick(self.clock(node_id)))
+        self.call(AcceptorId(node_id), lambda core: core.tick(self.clock(node_id)))
 
     def propose(self, node_id: int, data: bytes) -> ProposalId:
-        return self.call(NodeId(node_id), lambda core: core.propose(data, self.clock(node_id)))
+        return self.call(AcceptorId(node_id), lambda core: core.propose(data, self.clock(node_id)))
 
     def propose_configuration(self, node_id: int, configuration: Configuration) -> ProposalId:
-        return self.call(NodeId(node_id), lambda core: core.propose_configuration(configuration, self.clock(node_id)))
+        return self.call(
+            AcceptorId(node_id), lambda core: core.propose_configuration(configuration, self.clock(node_id))
+        )
 
     def read(self, node_id: int) -> ReadId:
         """Begin a linearizable read."""
-        return self.call(NodeId(node_id), lambda core: core.confirm_leadership(self.clock(node_id)))
+        return self.call(AcceptorId(node_id), lambda core: core.confirm_leadership(self.clock(node_id)))
 
     def transfer(self, node_id: int, target: int) -> None:
-        self.call(NodeId(node_id), lambda core: core.transfer_leadership(NodeId(target), self.clock(node_id)))
+        self.call(AcceptorId(node_id), lambda core: core.transfer_leadership(AcceptorId(target), self.clock(node_id)))
 
     def link_lost(self, node_id: int, peer: int) -> None:
-        self.call(NodeId(node_id), lambda core: core.on_link_lost(NodeId(peer), self.clock(node_id)))
+        self.call(AcceptorId(node_id), lambda core: core.on_link_lost(AcceptorId(peer), self.clock(node_id)))
 
     def block(self, one: int, other: int) -> None:
         """Drop all messages between two nodes."""
-        self.blocked |= {(NodeId(one), NodeId(other)), (NodeId(other), NodeId(one))}
+        self.blocked |= {(AcceptorId(one), AcceptorId(other)), (AcceptorId(other), AcceptorId(one))}
 
     def unblock(self, one: int, other: int) -> None:
-        self.blocked -= {(NodeId(one), NodeId(other)), (NodeId(other), NodeId(one))}
+        self.blocked -= {(AcceptorId(one), AcceptorId(other)), (AcceptorId(other), AcceptorId(one))}
 
     def isolate(self, node_id: int) -> None:
         for other in self.nodes:
@@ -289,7 +291,7 @@ class Cluster:
 
     # Running many events
 
-    def call(self, node_id: NodeId, action: Callable[[Paxos], T]) -> T:
+    def call(self, node_id: AcceptorId, action: Callable[[Paxos], T]) -> T:
         try:
             return action(self.core(node_id))
         finally:
@@ -333,7 +335,7 @@ class Cluster:
 
     # Effects
 
-    def drain(self, node_id: NodeId) -> None:
+    def drain(self, node_id: AcceptorId) -> None:
         """Carry out the core's pending effects, which `take_effects` passes to `_perform`."""
         core = self.core(node_id)
         core.check_invariants()
@@ -341,7 +343,7 @@ class Cluster:
         core.check_invariants()
         assert core.status().decided_end == self.nodes[node_id].applied_end
 
-    def _perform(self, node_id: NodeId, effects: Effects) -> None:
+    def _perform(self, node_id: AcceptorId, effects: Effects) -> None:
         node = self.nodes[node_id]
         for decided in effects.decided:
             self.checker.on_decide(node_id, decided)
@@ -365,12 +367,12 @@ class Cluster:
         if self.keep_history:
             node.history.append(effects)
 
-    def _send(self, sender: NodeId, to: NodeId, message: Message) -> None:
+    def _send(self, sender: AcceptorId, to: AcceptorId, message: Message) -> None:
         assert to != sender
         self.checker.on_send(sender, message)
         self.network.append(Packet(sender, to, message))
 
-    def _sync(self, node_id: NodeId) -> WriteId:
+    def _sync(self, node_id: AcceptorId) -> WriteId:
         """Make the oldest pending write durable without notifying the core."""
         write = self.nodes[node_id].pending.popleft()
         self.checker.on_durable(node_id, write)

@@ -25,13 +25,13 @@ from kvstore.paxos.messages import (
     PreVoteReply,
     Promise,
 )
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, PaxosConfig, Payload, Slot, WriteId
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, PaxosConfig, Payload, Slot, WriteId
 
 M = TypeVar("M")
 
 
-def node(number: int) -> NodeId:
-    return NodeId(number)
+def node(number: int) -> AcceptorId:
+    return AcceptorId(number)
 
 
 def slot(number: int) -> Slot:
@@ -39,7 +39,7 @@ def slot(number: int) -> Slot:
 
 
 def ballot(round_: int, node_id: int) -> Ballot:
-    return Ballot(round_, NodeId(node_id))
+    return Ballot(round_, AcceptorId(node_id))
 
 
 def payload(text: str) -> Payload:
@@ -62,7 +62,7 @@ def empty_promise(in_ballot: Ballot) -> Promise:
 
 
 def config_of(*voters: int, epoch: int = 1, learners: tuple[int, ...] = ()) -> Configuration:
-    return Configuration(epoch, tuple(map(NodeId, voters)), tuple(map(NodeId, learners)))
+    return Configuration(epoch, tuple(map(AcceptorId, voters)), tuple(map(AcceptorId, learners)))
 
 
 class Harness:
@@ -81,9 +81,9 @@ class Harness:
         **settings: float,
     ) -> None:
         self.now = 0.0
-        self.peers = tuple(NodeId(v) for v in voters if v != node_id)
+        self.peers = tuple(AcceptorId(v) for v in voters if v != node_id)
         self.core = Paxos(
-            PaxosConfig(node_id=NodeId(node_id), **settings),  # type: ignore[arg-type]
+            PaxosConfig(acceptor_id=AcceptorId(node_id), **settings),  # type: ignore[arg-type]
             RecoveredState(
                 configurations=schedule or (EffectiveConfiguration(Slot(0), config_of(*voters)),),
                 promised=promised,
@@ -105,7 +105,7 @@ class Harness:
         return effects
 
     def receive(self, sender: int, message: Message) -> Effects:
-        self.core.receive(NodeId(sender), message, self.now)
+        self.core.receive(AcceptorId(sender), message, self.now)
         return self.drain()
 
     def sync(self) -> Effects:
@@ -174,7 +174,7 @@ def messages_of(effects: Effects, kind: type[M]) -> list[M]:
     return [e.message for e in effects.messages if isinstance(e.message, kind)]
 
 
-def to_all(peers: tuple[NodeId, ...], message: Message) -> tuple[Envelope, ...]:
+def to_all(peers: tuple[AcceptorId, ...], message: Message) -> tuple[Envelope, ...]:
     return tuple(Envelope(peer, message) for peer in peers)
 
 

@@ -1,6 +1,6 @@
 """Unit tests of the acceptor: promises, votes, learned values and the records that they write.
 
-A ballot is (round, node id). A *learned* value is known to be chosen, and is stored without a vote. The `barrier`
+A ballot is (round, acceptor id). A *learned* value is known to be chosen, and is stored without a vote. The `barrier`
 batches records into disk writes. `first_slot` is the oldest log position that has not been truncated. A node
 *decides* a slot when it releases the chosen value to its state machine. A *page* is the part of the accepted values
 that fits in one Promise message.

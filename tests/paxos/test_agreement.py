@@ -1,7 +1,7 @@
 """Regression tests for the Agreement invariant: a value that lost its slot must never be treated as decided.
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
-ballot is (round, node id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
+ballot is (round, acceptor id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
 applied. `heartbeat_number` numbers a leader's heartbeats. A value is *chosen* once a quorum has accepted it, and
 *decided* at a node that knows this. In a `Promise`, `next_page_start=None` means that no further part follows, and
 `first_slot` is the oldest slot in the sender's log.

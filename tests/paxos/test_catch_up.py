@@ -1,7 +1,7 @@
 """Catch-up of a lagging node from a peer's cache, log or snapshot.
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `drain` collects its output. A
-ballot is (round, node id). `decided_end` is the first undecided slot (log position).
+ballot is (round, acceptor id). `decided_end` is the first undecided slot (log position).
 """
 
 from kvstore.paxos.durability import EffectiveConfiguration
@@ -18,7 +18,7 @@ from kvstore.paxos.messages import (
     SnapshotOffer,
 )
 from kvstore.paxos.timeouts import AdaptiveTimeouts
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId, PaxosConfig, Payload
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, PaxosConfig, Payload
 from tests.paxos.cluster import Cluster, start_cluster
 from tests.paxos.harness import Harness, ballot, config_of, node, payload, slot
 
@@ -165,12 +165,12 @@ def test_votes_below_snapshot_are_not_served_as_decided() -> None:
 
 def lagging_scheduler(known_end: int = 10, source: int = 3) -> CatchUpScheduler:
     """Return a scheduler that has heard from node `source` that the slots below `known_end` are decided."""
-    scheduler = CatchUpScheduler(AdaptiveTimeouts(PaxosConfig(node_id=node(1), election_timeout_s=1.0)))
+    scheduler = CatchUpScheduler(AdaptiveTimeouts(PaxosConfig(acceptor_id=node(1), election_timeout_s=1.0)))
     scheduler.observe(node(source), slot(known_end))
     return scheduler
 
 
-def request(scheduler: CatchUpScheduler, now: float, *, decided_end: int = 0) -> NodeId | None:
+def request(scheduler: CatchUpScheduler, now: float, *, decided_end: int = 0) -> AcceptorId | None:
     return scheduler.start_request(decided_end=slot(decided_end), peers=PEERS, now=now)
 
 
@@ -239,8 +239,8 @@ def test_lagging_leader_learns_the_slots_that_a_promise_reports_as_decided() -> 
     cluster.propose(1, b"decided")
     cluster.run(0.2)
     cluster.heal()
-    cluster.core(1).transfer_leadership(NodeId(3), cluster.clock(NodeId(1)))
-    cluster.drain(NodeId(1))
+    cluster.core(1).transfer_leadership(AcceptorId(3), cluster.clock(AcceptorId(1)))
+    cluster.drain(AcceptorId(1))
     while cluster.leaders() != [3]:
         assert cluster.persist_everywhere() or cluster.network
         if cluster.network:

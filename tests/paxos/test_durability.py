@@ -1,6 +1,6 @@
 """The durability barrier: holding messages until their write is durable, and coalescing Accepted ranges.
 
-A ballot is (round, node id). `accepted(start, end)` votes for the slots [start, end), by default only for `start`.
+A ballot is (round, acceptor id). `accepted(start, end)` votes for the slots [start, end), by default only for `start`.
 """
 
 import pytest

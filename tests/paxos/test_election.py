@@ -1,7 +1,7 @@
 """Leader election: failover, pre-vote, campaigns, stepping down and the election timer.
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
-ballot is (round, node id). `decided_end` is the first undecided slot (log position). `heartbeat_number` numbers a
+ballot is (round, acceptor id). `decided_end` is the first undecided slot (log position). `heartbeat_number` numbers a
 leader's heartbeats. A promise is sent in pages: `next_page_start` is where the next page starts, and `first_slot` is
 the start of the sender's log. `Harness.tick` advances the clock, by default to the next timer.
 """
@@ -30,7 +30,7 @@ from kvstore.paxos.types import ZERO_BALLOT, NotLeader, PaxosConfig
 from tests.paxos.cluster import ELECTION_TIMEOUT_S, Cluster, start_cluster
 from tests.paxos.harness import Harness, accepted, ballot, empty_promise, messages_of, node, payload, slot, to_all
 
-CONFIG = PaxosConfig(node_id=node(1), heartbeat_s=0.1, election_timeout_s=1.0)
+CONFIG = PaxosConfig(acceptor_id=node(1), heartbeat_s=0.1, election_timeout_s=1.0)
 
 # Failover and pre-vote
 

@@ -1,8 +1,8 @@
 """Unit tests of `PhaseOne` (promises, value selection) and `LeaderState` (votes, quorum contact, read index).
 
-A ballot is (round, node id). `decided_end` is a node's first undecided slot (log position), and `first_slot` the oldest
-in its log. A new leader must propose again in the slots [reported_decided_end, recovered_end). A long promise arrives
-in *pages*.
+A ballot is (round, acceptor id). `decided_end` is a node's first undecided slot (log position), and `first_slot` the
+oldest in its log. A new leader must propose again in the slots [reported_decided_end, recovered_end). A long promise
+arrives in *pages*.
 
 A value is *chosen* once a quorum has accepted it; a node *decides* chosen values in slot order. A configuration (set of
 voters) takes effect `reconfig_delay_slots` after the slot that holds it. `heartbeat_number` numbers the leader's

@@ -1,8 +1,8 @@
 """Leadership transfer (Raft thesis, §3.10).
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `receive` and `drain` return the
-node's effects: the `messages` to send and the disk `write` to make. A ballot is (round, node id). `proposal_capacity`
-is how many more values a leader may propose.
+node's effects: the `messages` to send and the disk `write` to make. A ballot is (round, acceptor id).
+`proposal_capacity` is how many more values a leader may propose.
 """
 
 import pytest

@@ -5,7 +5,7 @@ decides it, and is *active* while it applies to an undecided slot. A *joint quor
 `spare` nodes run but are not members yet.
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
-ballot is (round, node id). `decided_end` is the first undecided slot (log position). `heartbeat_number` numbers a
+ballot is (round, acceptor id). `decided_end` is the first undecided slot (log position). `heartbeat_number` numbers a
 leader's heartbeats. `proposal_capacity` is how many more values a leader may propose. `drain` takes the messages and
 disk writes that `core` has queued.
 """

@@ -9,13 +9,13 @@ from random import Random
 
 import pytest
 
-from kvstore.paxos.types import NodeId
+from kvstore.paxos.types import AcceptorId
 from tests.paxos.cluster import ELECTION_TIMEOUT_S, Cluster
 
-Links = frozenset[tuple[NodeId, NodeId]]
+Links = frozenset[tuple[AcceptorId, AcceptorId]]
 
 
-def hubs(nodes: list[NodeId], up: Links) -> list[NodeId]:
+def hubs(nodes: list[AcceptorId], up: Links) -> list[AcceptorId]:
     """Return the nodes that have two-way links to a quorum, counting themselves."""
     return [n for n in nodes if 1 + sum((n, m) in up and (m, n) in up for m in nodes if m != n) >= len(nodes) // 2 + 1]
 
@@ -37,11 +37,11 @@ def assert_progress(cluster: Cluster, up: Links, *, within_s: float) -> None:
 
 
 def three_node_topologies() -> list[Links]:
-    pairs = [(NodeId(a), NodeId(b)) for a, b in itertools.permutations((1, 2, 3), 2)]
+    pairs = [(AcceptorId(a), AcceptorId(b)) for a, b in itertools.permutations((1, 2, 3), 2)]
     topologies = [
         frozenset(itertools.compress(pairs, mask)) for mask in itertools.product((False, True), repeat=len(pairs))
     ]
-    return [topology for topology in topologies if hubs([NodeId(n) for n in (1, 2, 3)], topology)]
+    return [topology for topology in topologies if hubs([AcceptorId(n) for n in (1, 2, 3)], topology)]
 
 
 @pytest.mark.parametrize("leader", [1, 2, 3])
@@ -63,7 +63,9 @@ def test_star_topology(hub: int) -> None:
         cluster = Cluster(range(1, 6), seed=seed)
         cluster.elect(leaves[seed % 4])
         cluster.run(0.5)
-        star = frozenset((NodeId(a), NodeId(b)) for a, b in itertools.permutations(range(1, 6), 2) if hub in (a, b))
+        star = frozenset(
+            (AcceptorId(a), AcceptorId(b)) for a, b in itertools.permutations(range(1, 6), 2) if hub in (a, b)
+        )
         assert_progress(cluster, star, within_s=4 * ELECTION_TIMEOUT_S)
 
 
@@ -76,9 +78,13 @@ def test_star_topology_with_lagging_hub() -> None:
         for number in range(3):
             cluster.propose(1, b"%d" % number)
         cluster.run(0.3)
-        star = frozenset((NodeId(a), NodeId(b)) for a, b in itertools.permutations(range(1, 6), 2) if 2 in (a, b))
+        star = frozenset(
+            (AcceptorId(a), AcceptorId(b)) for a, b in itertools.permutations(range(1, 6), 2) if 2 in (a, b)
+        )
         assert_progress(
-            cluster, star - {(NodeId(1), NodeId(2)), (NodeId(2), NodeId(1))}, within_s=4 * ELECTION_TIMEOUT_S
+            cluster,
+            star - {(AcceptorId(1), AcceptorId(2)), (AcceptorId(2), AcceptorId(1))},
+            within_s=4 * ELECTION_TIMEOUT_S,
         )
 
 
@@ -99,7 +105,7 @@ def test_chain_topology_keeps_leader() -> None:
 
 def test_random_five_node_partitions() -> None:
     rng = Random(7)
-    pairs = [(NodeId(a), NodeId(b)) for a, b in itertools.permutations(range(1, 6), 2)]
+    pairs = [(AcceptorId(a), AcceptorId(b)) for a, b in itertools.permutations(range(1, 6), 2)]
     for seed in range(15):
         cluster = Cluster(range(1, 6), seed=seed)
         cluster.run(2.0)

@@ -4,7 +4,7 @@ The paper's proposal numbers are ballots here, and its instances are slots. A va
 accepted it, and *decided* once a node has learned that.
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
-ballot is (round, node id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
+ballot is (round, acceptor id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
 applied.
 """
 

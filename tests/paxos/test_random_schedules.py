@@ -21,10 +21,10 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from kvstore.paxos.types import Configuration, NodeId, NotLeader, TooManySlotsInFlight
+from kvstore.paxos.types import AcceptorId, Configuration, NotLeader, TooManySlotsInFlight
 from tests.paxos.cluster import Cluster
 
-NODES = tuple(NodeId(number) for number in range(1, 6))
+NODES = tuple(AcceptorId(number) for number in range(1, 6))
 IN_FLIGHT_MAX = 60
 
 nodes = st.sampled_from(NODES)
@@ -39,7 +39,7 @@ class PaxosMachine(RuleBasedStateMachine):
     @initialize(
         seed=st.integers(0, 3), terms=st.lists(st.tuples(nodes, quorums, st.integers(1, 2), groups), max_size=3)
     )
-    def set_up(self, seed: int, terms: list[tuple[NodeId, set[NodeId], int, set[NodeId]]]) -> None:
+    def set_up(self, seed: int, terms: list[tuple[AcceptorId, set[AcceptorId], int, set[AcceptorId]]]) -> None:
         """Start after up to three leader terms, each a tuple (candidate, voters, slots proposed, receivers)."""
         self.cluster = Cluster(
             NODES, seed=seed, reconfig_delay_slots=4, inflight_slots_max=2, page_entries_max=1, cached_slots_max=2
@@ -55,7 +55,7 @@ class PaxosMachine(RuleBasedStateMachine):
     # Clients
 
     @rule(node_id=nodes)
-    def propose(self, node_id: NodeId) -> None:
+    def propose(self, node_id: AcceptorId) -> None:
         if node_id not in self.cluster.up:
             return
         self.proposals += 1
@@ -71,7 +71,7 @@ class PaxosMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.cluster.leaders())
     @rule(voters=quorums)
-    def reconfigure(self, voters: set[NodeId]) -> None:
+    def reconfigure(self, voters: set[AcceptorId]) -> None:
         self.proposals += 1
         learners = tuple(n for n in NODES if n not in voters)
         configuration = Configuration(epoch=self.proposals + 1, voters=tuple(sorted(voters)), learners=learners)
@@ -80,7 +80,7 @@ class PaxosMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.cluster.leaders())
     @rule(successor=nodes)
-    def transfer(self, successor: NodeId) -> None:
+    def transfer(self, successor: AcceptorId) -> None:
         leader = self.cluster.leader()
         if successor != leader:
             self.cluster.transfer(leader, successor)
@@ -100,7 +100,7 @@ class PaxosMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.cluster.network)
     @rule(node_id=nodes)
-    def deliver_all_to(self, node_id: NodeId) -> None:
+    def deliver_all_to(self, node_id: AcceptorId) -> None:
         while (index := next((i for i, p in enumerate(self.cluster.network) if p.to == node_id), None)) is not None:
             self.cluster.deliver(index)
 
@@ -120,7 +120,7 @@ class PaxosMachine(RuleBasedStateMachine):
         self.cluster.network.clear()
 
     @rule(one=nodes, other=nodes)
-    def block_link(self, one: NodeId, other: NodeId) -> None:
+    def block_link(self, one: AcceptorId, other: AcceptorId) -> None:
         """Block one direction of a link."""
         if one != other:
             self.cluster.blocked.add((one, other))
@@ -132,14 +132,14 @@ class PaxosMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.cluster.up)
     @rule(node_id=nodes, peer=nodes)
-    def report_lost_link(self, node_id: NodeId, peer: NodeId) -> None:
+    def report_lost_link(self, node_id: AcceptorId, peer: AcceptorId) -> None:
         if node_id in self.cluster.up and node_id != peer:
             self.cluster.link_lost(node_id, peer)
 
     # Disks
 
     @rule(node_id=nodes)
-    def persist(self, node_id: NodeId) -> None:
+    def persist(self, node_id: AcceptorId) -> None:
         self.cluster.persist(node_id)
 
     @rule()
@@ -148,7 +148,7 @@ class PaxosMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.cluster.up)
     @rule(node_id=nodes, synced=st.integers(0, 2))
-    def crash(self, node_id: NodeId, synced: int) -> None:
+    def crash(self, node_id: AcceptorId, synced: int) -> None:
         """Cut the node's power after `synced` of its pending log writes have reached the disk."""
         if node_id in self.cluster.up:
             self.cluster.crash(node_id, synced=synced)
@@ -159,7 +159,7 @@ class PaxosMachine(RuleBasedStateMachine):
         self.cluster.restart(self.cluster.down[index % len(self.cluster.down)])
 
     @rule(node_id=nodes, fraction=st.sampled_from((0.5, 1.0)), truncate=st.booleans())
-    def checkpoint(self, node_id: NodeId, fraction: float, truncate: bool) -> None:
+    def checkpoint(self, node_id: AcceptorId, fraction: float, truncate: bool) -> None:
         """Sync `fraction` of the node's applied slots to its state machine on disk, and optionally truncate its log."""
         if node_id in self.cluster.up:
             self.cluster.checkpoint(node_id, applied_end=int(self.cluster.nodes[node_id].applied_end * fraction))
@@ -174,7 +174,7 @@ class PaxosMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.cluster.up)
     @rule(node_id=nodes)
-    def fire_next_timer(self, node_id: NodeId) -> None:
+    def fire_next_timer(self, node_id: AcceptorId) -> None:
         """Jump to this node's next timer, even if other nodes' timers expire earlier."""
         if node_id in self.cluster.up:
             self.cluster.now = max(self.cluster.now, self.cluster.core(node_id).next_deadline())
@@ -183,7 +183,7 @@ class PaxosMachine(RuleBasedStateMachine):
     # Compound steps, which reach deep states quickly
 
     @rule(group=quorums)
-    def run_group(self, group: set[NodeId]) -> None:
+    def run_group(self, group: set[AcceptorId]) -> None:
         """Deliver messages and complete writes within `group` until it is idle."""
         for _ in range(100):
             deliverable = (i for i, p in enumerate(self.cluster.network) if p.to in group and p.sender in group)
@@ -193,7 +193,7 @@ class PaxosMachine(RuleBasedStateMachine):
                 return
 
     @rule(node_id=nodes, group=quorums)
-    def campaign(self, node_id: NodeId, group: set[NodeId]) -> None:
+    def campaign(self, node_id: AcceptorId, group: set[AcceptorId]) -> None:
         """Try to get the node elected by `group`."""
         for _ in range(5):
             if node_id in self.cluster.leaders():
@@ -206,7 +206,7 @@ class PaxosMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.cluster.leaders())
     @rule(group=groups, slots=st.integers(1, 2), index=indexes)
-    def replicate(self, group: set[NodeId], slots: int, index: int) -> None:
+    def replicate(self, group: set[AcceptorId], slots: int, index: int) -> None:
         """Have a leader, possibly a stale one, propose values that reach only `group`."""
         leaders = self.cluster.leaders()
         for _ in range(slots):
@@ -228,7 +228,7 @@ class PaxosMachine(RuleBasedStateMachine):
     @invariant()
     def one_leader_per_ballot(self) -> None:
         for node_id in self.cluster.leaders():
-            assert self.cluster.core(node_id).status().ballot.node_id == node_id
+            assert self.cluster.core(node_id).status().ballot.acceptor_id == node_id
 
 
 SETTINGS = settings(

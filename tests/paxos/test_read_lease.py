@@ -5,9 +5,10 @@ candidates. The duration is part of the `Configuration`, which takes effect `rec
 Most tests isolate leader 1 while its lease is valid, let the others elect a leader and decide a write, and then check
 that node 1 no longer reads locally. The cluster's checker fails on any stale read.
 
-`cluster.core(n)` is node n's `Paxos` object. A ballot is (round, node id). `decided_end` is the first undecided slot
-(log position). `heartbeat_number` numbers a leader's heartbeats. `proposal_capacity` is how many more values a leader
-may propose. A restarted node has forgotten its grants, so it ignores all candidates until `forgotten_grants_until`.
+`cluster.core(n)` is node n's `Paxos` object. A ballot is (round, acceptor id). `decided_end` is the first undecided
+slot (log position). `heartbeat_number` numbers a leader's heartbeats. `proposal_capacity` is how many more values a
+leader may propose. A restarted node has forgotten its grants, so it ignores all candidates until
+`forgotten_grants_until`.
 """
 
 import pytest
@@ -27,7 +28,7 @@ from kvstore.paxos.messages import (
     Transfer,
 )
 from kvstore.paxos.read_lease import ReadLeaseGrants
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Payload, Slot
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, Payload, Slot
 from tests.paxos.cluster import Cluster
 
 LEASE_S = 0.5
@@ -42,7 +43,7 @@ def leased_cluster(voters: int = 3, *, lease_s: float = LEASE_S, **settings: obj
     cluster.run_until(lambda: cluster.leaders() != [], within_s=5.0)
     if cluster.leader() != 1:
         cluster.transfer(cluster.leader(), 1)
-        cluster.run_until(lambda: cluster.leaders() == [NodeId(1)], within_s=5.0)
+        cluster.run_until(lambda: cluster.leaders() == [AcceptorId(1)], within_s=5.0)
     cluster.run(0.3)
     renew_leases(cluster)
     return cluster
@@ -66,7 +67,7 @@ def reads_locally(cluster: Cluster, node_id: int) -> bool:
     """Start a read and return whether it is ready without any message."""
     queued_before = len(cluster.network)
     read_id = cluster.read(node_id)
-    is_ready = read_id in cluster.nodes[NodeId(node_id)].reads_ready
+    is_ready = read_id in cluster.nodes[AcceptorId(node_id)].reads_ready
     assert is_ready == (len(cluster.network) == queued_before), "a read must either be ready or trigger a heartbeat"
     return is_ready
 
@@ -75,7 +76,7 @@ def replies_to(cluster: Cluster, message: Message, *, sender: int = 3, to: int =
     """Inject a message and return the receiver's replies, including those that wait for its disk."""
     cluster.network.clear()
     cluster.receive(sender, to, message)
-    cluster.persist(NodeId(to))
+    cluster.persist(AcceptorId(to))
     return [packet.message for packet in cluster.network]
 
 
@@ -112,7 +113,7 @@ def test_read_uses_quorum_when_leases_are_disabled() -> None:
     cluster = leased_cluster(lease_s=0.0)
     assert not reads_locally(cluster, 1)
     cluster.flush()
-    assert len(cluster.nodes[NodeId(1)].reads_ready) == 1
+    assert len(cluster.nodes[AcceptorId(1)].reads_ready) == 1
 
 
 def test_heartbeats_renew_lease() -> None:
@@ -150,7 +151,7 @@ def test_lease_read_covers_recovered_values() -> None:
     while not any(isinstance(packet.message, Accept) for packet in cluster.network):
         cluster.persist_everywhere()
     cluster.deliver(next(i for i, p in enumerate(cluster.network) if p.to == 2))
-    cluster.persist(NodeId(2))
+    cluster.persist(AcceptorId(2))
     cluster.isolate(1)
     cluster.unblock(2, 3)
     report_leader_down(cluster, 2, 3)
@@ -225,7 +226,7 @@ def test_grantor_does_not_campaign_during_lease() -> None:
 def test_prepare_is_ignored_until_lease_expires() -> None:
     cluster = leased_cluster()
     promised = cluster.core(2).status().promised
-    prepare = Prepare(Ballot(promised.round + 5, NodeId(3)), Slot(0))
+    prepare = Prepare(Ballot(promised.round + 5, AcceptorId(3)), Slot(0))
     assert replies_to(cluster, prepare) == []
     cluster.isolate(1)
     cluster.now += LEASE_S - 0.002
@@ -235,7 +236,7 @@ def test_prepare_is_ignored_until_lease_expires() -> None:
 
 
 def test_stale_prepare_gets_nack_during_lease() -> None:
-    stale = Prepare(Ballot(0, NodeId(3)), Slot(0))
+    stale = Prepare(Ballot(0, AcceptorId(3)), Slot(0))
     assert [type(reply) for reply in replies_to(leased_cluster(), stale)] == [Nack]
 
 
@@ -251,9 +252,9 @@ def test_transfer_does_not_wait_for_lease(voters: int) -> None:
     cluster.transfer(1, 2)
     cluster.flush()
     assert cluster.now == start
-    assert cluster.leaders() == [NodeId(2)]
+    assert cluster.leaders() == [AcceptorId(2)]
     prepares = [
-        e.message for h in cluster.nodes[NodeId(2)].history for e in h.messages if isinstance(e.message, Prepare)
+        e.message for h in cluster.nodes[AcceptorId(2)].history for e in h.messages if isinstance(e.message, Prepare)
     ]
     assert {prepare.transferred_from for prepare in prepares} == {ballot}
     renew_leases(cluster, leader=2)
@@ -273,19 +274,19 @@ def test_transfer_gives_up_lease() -> None:
 def test_only_holder_can_release_lease() -> None:
     cluster = leased_cluster()
     ballot = cluster.core(1).status().ballot
-    for transferred_from in (None, Ballot(ballot.round, NodeId(3)), Ballot(ballot.round + 1, NodeId(1))):
-        prepare = Prepare(Ballot(ballot.round + 1, NodeId(3)), Slot(0), transferred_from)
+    for transferred_from in (None, Ballot(ballot.round, AcceptorId(3)), Ballot(ballot.round + 1, AcceptorId(1))):
+        prepare = Prepare(Ballot(ballot.round + 1, AcceptorId(3)), Slot(0), transferred_from)
         assert replies_to(cluster, prepare) == []
         assert cluster.core(2).promised == ballot
-    cluster.checker.on_send(NodeId(1), Transfer(ballot))  # the transfer that the forged Prepare refers to
-    prepare = Prepare(Ballot(ballot.round + 1, NodeId(3)), Slot(0), ballot)
+    cluster.checker.on_send(AcceptorId(1), Transfer(ballot))  # the transfer that the forged Prepare refers to
+    prepare = Prepare(Ballot(ballot.round + 1, AcceptorId(3)), Slot(0), ballot)
     assert [type(reply) for reply in replies_to(cluster, prepare)] == [Promise]
 
 
 def test_delayed_heartbeat_does_not_displace_newer_lease() -> None:
     """Otherwise the old leader could release the new leader's lease by transferring leadership."""
     grants = ReadLeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), forgotten_grants_until=0.0)
-    old, new = Ballot(1, NodeId(5)), Ballot(2, NodeId(1))
+    old, new = Ballot(1, AcceptorId(5)), Ballot(2, AcceptorId(1))
     assert grants.grant(new, now=9.5, until=10.0)
     assert not grants.grant(old, now=9.9, until=10.4)
     assert grants.blocks_candidate(transferred_from=old, now=9.9)
@@ -299,7 +300,7 @@ def test_delayed_heartbeat_does_not_displace_newer_lease() -> None:
         old, decided_end=cluster.core(1).status().decided_end, heartbeat_number=1_000, sent_at=cluster.clock(1)
     )
     newer = Heartbeat(
-        Ballot(old.round + 1, NodeId(2)), decided_end=Slot(0), heartbeat_number=1, sent_at=cluster.clock(2)
+        Ballot(old.round + 1, AcceptorId(2)), decided_end=Slot(0), heartbeat_number=1, sent_at=cluster.clock(2)
     )
     for sender, heartbeat in ((2, newer), (1, late)):
         cluster.network.clear()
@@ -321,13 +322,13 @@ def test_restarted_acceptor_waits_one_lease(crash_after_s: float) -> None:
     renew_leases(cluster)
     cluster.now += crash_after_s
     cluster.isolate(1)
-    cluster.crash(NodeId(2))
-    cluster.restart(NodeId(2))
+    cluster.crash(AcceptorId(2))
+    cluster.restart(AcceptorId(2))
     start = cluster.now
     report_leader_down(cluster, 3)
     while cluster.now - start < LEASE_S - 0.002:
         cluster.run(0.002, step_s=0.001)
-        assert cluster.leaders() == [NodeId(1)]
+        assert cluster.leaders() == [AcceptorId(1)]
     run_until_failover(cluster, within_s=2.0 if not crash_after_s else BEFORE_STEP_DOWN_S)
     assert not reads_locally(cluster, 1)
 
@@ -335,26 +336,26 @@ def test_restarted_acceptor_waits_one_lease(crash_after_s: float) -> None:
 def test_transfer_does_not_shorten_wait_after_restart() -> None:
     grants = ReadLeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), forgotten_grants_until=10.0)
     assert grants.blocks_candidate(transferred_from=None, now=9.9)
-    assert grants.grant(Ballot(3, NodeId(1)), now=9.0, until=9.5)
-    assert grants.blocks_candidate(transferred_from=Ballot(3, NodeId(1)), now=9.9)
+    assert grants.grant(Ballot(3, AcceptorId(1)), now=9.0, until=9.5)
+    assert grants.blocks_candidate(transferred_from=Ballot(3, AcceptorId(1)), now=9.9)
     assert grants.until == 10.0
     assert not grants.blocks_candidate(transferred_from=None, now=10.0)
 
 
 def test_no_wait_after_restart_when_leases_are_disabled() -> None:
     cluster = leased_cluster(lease_s=0.0)
-    cluster.crash(NodeId(2))
-    cluster.restart(NodeId(2))
+    cluster.crash(AcceptorId(2))
+    cluster.restart(AcceptorId(2))
     assert not cluster.core(2)._read_leases.blocks_candidate(transferred_from=None, now=cluster.clock(2))
 
 
 def test_restart_waits_for_longest_known_lease() -> None:
-    first = Configuration(epoch=1, voters=(NodeId(1),), read_lease_ms=200)
-    second = Configuration(epoch=2, voters=(NodeId(1),), read_lease_ms=700)
+    first = Configuration(epoch=1, voters=(AcceptorId(1),), read_lease_ms=200)
+    second = Configuration(epoch=2, voters=(AcceptorId(1),), read_lease_ms=700)
     applied = (EffectiveConfiguration(Slot(0), first),)
     accepted = {
-        Slot(4): AcceptedValue(Ballot(1, NodeId(1)), second),
-        Slot(5): AcceptedValue(Ballot(1, NodeId(1)), Payload(b"x")),
+        Slot(4): AcceptedValue(Ballot(1, AcceptorId(1)), second),
+        Slot(5): AcceptedValue(Ballot(1, AcceptorId(1)), Payload(b"x")),
     }
     assert RecoveredState(configurations=applied).lease_s == 0.2
     assert RecoveredState(configurations=applied, accepted=accepted).lease_s == 0.7
@@ -394,28 +395,28 @@ def test_longer_lease_takes_effect_after_reconfig_delay() -> None:
     cluster = leased_cluster(reconfig_delay_slots=4, inflight_slots_max=4)
     set_lease_duration(cluster, 2000)
     renew_leases(cluster)
-    remaining_s = leader_state(cluster, 1)._lease_expiries[NodeId(2)] - cluster.clock(1)
+    remaining_s = leader_state(cluster, 1)._lease_expiries[AcceptorId(2)] - cluster.clock(1)
     assert remaining_s == pytest.approx(LEASE_S * (1 - DRIFT), abs=0.01)
     for number in range(6):
         cluster.propose(1, b"%d" % number)
         cluster.flush()
     renew_leases(cluster)
     renew_leases(cluster)
-    remaining_s = leader_state(cluster, 1)._lease_expiries[NodeId(2)] - cluster.clock(1)
+    remaining_s = leader_state(cluster, 1)._lease_expiries[AcceptorId(2)] - cluster.clock(1)
     assert remaining_s == pytest.approx(2.0 * (1 - DRIFT), abs=0.11)
 
 
 def test_no_grant_until_new_duration_is_durable() -> None:
     cluster = leased_cluster(reconfig_delay_slots=1, inflight_slots_max=1)
-    lagging = NodeId(3)
+    lagging = AcceptorId(3)
     cluster.propose_configuration(
         1, Configuration(epoch=2, voters=cluster.initial_configuration.voters, read_lease_ms=2000)
     )
-    while cluster.network or cluster.persist_everywhere(among=[NodeId(1), NodeId(2)]):
+    while cluster.network or cluster.persist_everywhere(among=[AcceptorId(1), AcceptorId(2)]):
         if cluster.network:
             cluster.deliver(0)
     cluster.propose(1, b"after it")
-    while cluster.network or cluster.persist_everywhere(among=[NodeId(1), NodeId(2)]):
+    while cluster.network or cluster.persist_everywhere(among=[AcceptorId(1), AcceptorId(2)]):
         if cluster.network:
             cluster.deliver(0)
     cluster.now = cluster.time_at(1, leader_state(cluster, 1).heartbeat_at) + 1e-9
@@ -448,7 +449,7 @@ def test_lease_does_not_block_holders_own_prepare() -> None:
 
 def test_newer_leader_gets_no_lease_until_old_one_expires() -> None:
     cluster = leased_cluster()
-    newer = Ballot(cluster.core(1).status().ballot.round + 1, NodeId(3))
+    newer = Ballot(cluster.core(1).status().ballot.round + 1, AcceptorId(3))
     assert replies_to(cluster, Heartbeat(newer, decided_end=Slot(0), heartbeat_number=1, sent_at=0.0)) == [
         HeartbeatReply(newer, heartbeat_number=1, sent_at=0.0, decided_end=Slot(0), lease_s=0.0)
     ]
@@ -462,7 +463,7 @@ def test_newer_leader_gets_no_lease_until_old_one_expires() -> None:
 
 def test_lease_blocks_prepare_even_after_accept_in_same_ballot() -> None:
     cluster = leased_cluster()
-    newer = Ballot(cluster.core(1).status().ballot.round + 1, NodeId(3))
+    newer = Ballot(cluster.core(1).status().ballot.round + 1, AcceptorId(3))
     accept = Accept(newer, Slot(0), Payload(b"theirs"), decided_end=Slot(0))
     cluster.checker.proposals[accept.slot, newer] = accept.value  # forged: node 3 never ran phase 1
     assert replies_to(cluster, accept) == [Accepted(newer, start=Slot(0), end=Slot(1))]
@@ -477,7 +478,10 @@ def test_leader_elected_by_old_voters_waits_for_lease_of_new_voters() -> None:
     cluster = leased_cluster(spare=(4, 5), reconfig_delay_slots=2, inflight_slots_max=2)
     cluster.isolate(3)
     cluster.propose_configuration(
-        1, Configuration(epoch=2, voters=(NodeId(1), NodeId(4), NodeId(5)), read_lease_ms=round(LEASE_S * 1000))
+        1,
+        Configuration(
+            epoch=2, voters=(AcceptorId(1), AcceptorId(4), AcceptorId(5)), read_lease_ms=round(LEASE_S * 1000)
+        ),
     )
     cluster.propose(1, b"the last that 2 accepts")
     cluster.flush()

@@ -5,7 +5,7 @@ A read must see all slots below its index. *Recovered* slots are those for which
 decides it. `spare` nodes run but are not members yet.
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
-ballot is (round, node id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
+ballot is (round, acceptor id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
 applied. `heartbeat_number` numbers a leader's heartbeats. `proposal_capacity` is how many more values a leader may
 propose. `drain` returns a node's pending output. `Cluster.flush` delivers messages and completes disk writes until none
 remain.

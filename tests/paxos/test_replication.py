@@ -1,7 +1,7 @@
 """Phase 2: pipelining, counting votes, announcing decisions and reporting the outcome of proposals.
 
 `Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
-ballot is (round, node id). `decided_end` is the first undecided slot (log position). `heartbeat_number` numbers a
+ballot is (round, acceptor id). `decided_end` is the first undecided slot (log position). `heartbeat_number` numbers a
 leader's heartbeats. `proposal_capacity` is how many more values a leader may propose. `drain` returns the node's
 pending `Effects`. `receive_vote(n, ballot, start=s)` delivers node n's vote for slot s.
 """
@@ -146,7 +146,7 @@ def test_decision_is_announced_after_short_delay() -> None:
     leader.receive_vote(2, own_ballot, start=0)
     leader.receive_vote(3, own_ballot, start=0)
     deadline = leader.core.next_deadline()
-    assert deadline == leader.now + PaxosConfig(node_id=node(1)).announce_delay_s
+    assert deadline == leader.now + PaxosConfig(acceptor_id=node(1)).announce_delay_s
     (heartbeat, _) = next_heartbeats(leader)
     assert heartbeat.decided_end == 1
 

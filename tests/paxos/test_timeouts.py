@@ -16,7 +16,7 @@ NODE_1, NODE_2, NODE_3 = node(1), node(2), node(3)
 
 def make_timeouts(*samples: float) -> AdaptiveTimeouts:
     timeouts = AdaptiveTimeouts(
-        PaxosConfig(node_id=NODE_1, heartbeat_s=0.1, election_timeout_s=1.0, timeout_growth_max=10.0)
+        PaxosConfig(acceptor_id=NODE_1, heartbeat_s=0.1, election_timeout_s=1.0, timeout_growth_max=10.0)
     )
     for round_trip_s in samples:
         timeouts.add_sample(round_trip_s)
@@ -94,8 +94,8 @@ def test_timing_of_unanswered_pre_vote_expires() -> None:
 
 def test_invalid_settings_are_rejected() -> None:
     with pytest.raises(ValueError, match="heartbeat"):
-        PaxosConfig(node_id=node(1), heartbeat_s=1.0, election_timeout_s=1.0)
+        PaxosConfig(acceptor_id=node(1), heartbeat_s=1.0, election_timeout_s=1.0)
     with pytest.raises(ValueError, match="reconfig_delay_slots"):
-        PaxosConfig(node_id=node(1), reconfig_delay_slots=4, inflight_slots_max=5)
+        PaxosConfig(acceptor_id=node(1), reconfig_delay_slots=4, inflight_slots_max=5)
     with pytest.raises(ValueError, match="timeout_growth_max"):
-        PaxosConfig(node_id=node(1), timeout_growth_max=0.5)
+        PaxosConfig(acceptor_id=node(1), timeout_growth_max=0.5)

@@ -232,14 +232,14 @@ class Cluster:
         self.sent: list[Packet] = []
         """Every message sent so far."""
         nodes = tuple(NodeId(n) for n in range(1, size + 1))
-        paxos_config = PaxosConfig(node_id=nodes[0], **{"clock_drift_max": 0.0} | (paxos or {}))  # type: ignore[arg-type]
+        paxos_config = PaxosConfig(acceptor_id=nodes[0], **{"clock_drift_max": 0.0} | (paxos or {}))  # type: ignore[arg-type]
         self.info = bootstrapped_cluster(
             dict.fromkeys(nodes, Random(seed)), reconfig_delay_slots=paxos_config.reconfig_delay_slots
         )
         self.initial_configuration = self.info.initial_configuration
         self.settings = NodeSettings(
             paxos=paxos_config,
-            replica=ReplicaConfig(node_id=nodes[0], incarnation=1, retry_s=RETRY_S, **limits),  # type: ignore[arg-type]
+            replica=ReplicaConfig(acceptor_id=nodes[0], incarnation=1, retry_s=RETRY_S, **limits),  # type: ignore[arg-type]
             limits=StateLimits(responses_per_session_max=session_window),
             blocks_on_log_writes=False,
         )

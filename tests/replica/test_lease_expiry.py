@@ -10,12 +10,12 @@ from math import inf
 import pytest
 from kvproto.command_pb2 import ExpireLeases
 
-from kvstore.paxos.types import Ballot, NodeId
+from kvstore.paxos.types import AcceptorId, Ballot
 from kvstore.replica import lease_expiry
 from kvstore.replica.lease_expiry import LeaseTimers
 from kvstore.state import Lease
 
-OLD_BALLOT, CURRENT_BALLOT, NEWER_BALLOT = (Ballot(round_, NodeId(1)) for round_ in (3, 5, 7))
+OLD_BALLOT, CURRENT_BALLOT, NEWER_BALLOT = (Ballot(round_, AcceptorId(1)) for round_ in (3, 5, 7))
 LEASE_ID, OTHER_ID = 7, 8
 
 

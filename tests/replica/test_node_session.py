@@ -36,7 +36,7 @@ def test_first_write_opens_node_session(cluster: Cluster) -> None:
     assert list(follower.results) == request_ids
     entries = [entry for batch in proposed_batches(cluster) for entry in expand_entries(batch.entries)]
     assert [entry.WhichOneof("command") for entry in entries] == ["open_session", *["put"] * 6]
-    assert entries[0].open_session.node_id == follower.node_id
+    assert entries[0].open_session.acceptor_id == follower.node_id
     assert [entry.session for entry in entries[1:]] == [1] * 6
     assert [entry.sequence for entry in entries[1:]] == [*range(1, 7)]
     assert leader.results == leader.opened_sessions == follower.opened_sessions == {}

@@ -23,18 +23,17 @@ from tests.waiting import WAIT_S
 def random_call(rng: Random, cluster_id: bytes) -> tuple[str, bytes]:
     """Return a method and a plausible request, of which some fields or bytes are random."""
     # A storage id identifies a data directory, so a random one is never a member's. An incarnation counts starts.
-    sender = {
-        "protocol_version": LATEST_CLUSTER_VERSION,
-        "node_id": rng.randrange(1, 4),
-        "storage_id": rng.randbytes(16),
-    }
-    handshake = pb.Handshake(**sender, cluster_id=cluster_id, to_node_id=1, channel=pb.CHANNEL_BULK, incarnation=1)
-    join = pb.JoinMember(number=rng.randrange(2, 99), storage_id=rng.randbytes(16), version=LATEST_CLUSTER_VERSION)
+    node_id = rng.randrange(1, 4)
+    sender = {"protocol_version": LATEST_CLUSTER_VERSION, "storage_id": rng.randbytes(16)}
+    handshake = pb.Handshake(
+        **sender, acceptor_id=node_id, cluster_id=cluster_id, to_acceptor_id=1, channel=pb.CHANNEL_BULK, incarnation=1
+    )
+    join = pb.JoinMember(node_id=rng.randrange(2, 99), storage_id=rng.randbytes(16), version=LATEST_CLUSTER_VERSION)
     method, request = rng.choice(
         [
             (wire.LINK_METHOD, pb.Frame(handshake=handshake)),
             (wire.SNAPSHOT_METHOD, pb.SnapshotRequest(handshake=handshake)),
-            (wire.HELLO_METHOD, pb.HelloRequest(**sender)),
+            (wire.HELLO_METHOD, pb.HelloRequest(**sender, node_id=node_id)),
             (wire.JOIN_METHOD, pb.JoinRequest(join=join, cluster_id=cluster_id)),
         ]
     )

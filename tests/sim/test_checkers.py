@@ -29,10 +29,10 @@ from kvstore.state.state_hash import StateHash
 from kvstore.state.store import Store
 
 NODE_1, NODE_2, NODE_3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
-LOW_BALLOT, HIGH_BALLOT = Ballot(round=1, node_id=NODE_1), Ballot(round=2, node_id=NODE_2)
+LOW_BALLOT, HIGH_BALLOT = Ballot(round=1, acceptor_id=NODE_1), Ballot(round=2, acceptor_id=NODE_2)
 SLOT_0, SLOT_1 = Slot(0), Slot(1)
 VALUE = Payload(CommandBatch().SerializeToString())
-OTHER_VALUE = Payload(CommandBatch(origin={"node_id": 1}).SerializeToString())
+OTHER_VALUE = Payload(CommandBatch(origin={"acceptor_id": 1}).SerializeToString())
 
 
 def make_promise(ballot: Ballot, *accepted: AcceptedEntry, continues_at: Slot | None = None) -> Promise:
@@ -59,17 +59,17 @@ class CheckerHarness:
 
     def elect(self, ballot: Ballot, *promises: Promise) -> None:
         """Run phase 1 of `ballot` with one other acceptor, which sends `promises` or an empty promise."""
-        self.persist(ballot.node_id, PromiseRecord(ballot))
-        self.consensus.on_send(ballot.node_id, Prepare(ballot, SLOT_0))
-        other = next(n for n in NODES if n != ballot.node_id)
+        self.persist(ballot.acceptor_id, PromiseRecord(ballot))
+        self.consensus.on_send(ballot.acceptor_id, Prepare(ballot, SLOT_0))
+        other = next(n for n in NODES if n != ballot.acceptor_id)
         self.persist(other, PromiseRecord(ballot))
         for promise in promises or (make_promise(ballot),):
             self.consensus.on_send(other, promise)
-            self.consensus.on_receive(ballot.node_id, other, promise)
+            self.consensus.on_receive(ballot.acceptor_id, other, promise)
 
     def choose(self, slot: Slot, ballot: Ballot, value: Value) -> None:
         """Run phase 2 with the votes of nodes 1 and 2."""
-        self.consensus.on_send(ballot.node_id, Accept(ballot, slot, value, decided_end=SLOT_0))
+        self.consensus.on_send(ballot.acceptor_id, Accept(ballot, slot, value, decided_end=SLOT_0))
         for node in (NODE_1, NODE_2):
             self.persist(node, AcceptRecord(slot, ballot, value))
 

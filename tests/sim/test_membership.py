@@ -1,7 +1,7 @@
 """Joins, replacements and removals of simulated nodes: scripted scenarios and short random runs.
 
-*Spares* are empty machines. A replacement keeps the old node's number (its `--id`), but Paxos knows it by a new
-acceptor id, made of that number and a *generation* that counts replacements. A configuration (member list) is numbered
+*Spares* are empty machines. A replacement keeps the old node's `--id`, but Paxos knows it by a new
+acceptor id, made of that id and a *generation* that counts replacements. A configuration (member list) is numbered
 by its *epoch* and takes effect `reconfig_delay_slots` after it is decided. It is *settled* once a majority of its
 voters has durably applied the log up to that point.
 """
@@ -12,7 +12,7 @@ import pytest
 from kvproto.etcd.rpc_pb2 import RangeResponse
 
 from kvstore.paxos.membership import RemoveMember
-from kvstore.paxos.types import NodeId, acceptor_id
+from kvstore.paxos.types import NodeId, make_acceptor_id
 from kvstore.sim import Simulation, SimulationConfig, World
 from kvstore.sim.checkers.membership import MEMBERSHIP_CHANGE_KINDS
 from kvstore.sim.engine.events import ProcessExited
@@ -31,8 +31,8 @@ def finish_changes(world: World) -> None:
     wait(world, lambda: not world.unfinished_membership_changes())
 
 
-def remove(world: World, number: int, *, via: int) -> None:
-    outcomes = world.change_membership(via, RemoveMember(number))
+def remove(world: World, node_id: int, *, via: int) -> None:
+    outcomes = world.change_membership(via, RemoveMember(node_id))
     wait(world, lambda: bool(outcomes))
     assert outcomes[0] is not None
     assert outcomes[0].refusal is None
@@ -57,8 +57,8 @@ def test_paused_leader_with_a_read_lease_serves_no_read_after_it_is_replaced() -
     world = start_with_spare_machines(read_lease_ms=500)
     old = wait_for_election(world)
     world.pause(old)
-    world.join(4, number=old, replace=True)
-    wait(world, lambda: acceptor_id(old, generation=1) in world.consensus_checker.newest_configuration.voters)
+    world.join(4, node_id=old, replace=True)
+    wait(world, lambda: make_acceptor_id(old, generation=1) in world.consensus_checker.newest_configuration.voters)
     write(world, NodeId(4), b"k", b"after")
     exits, request = collect_events(world, ProcessExited), send(world, old, Range(b"k"))
     world.run_for(0.1)
@@ -74,7 +74,7 @@ def test_replacement_needs_a_quorum_of_the_old_voters_until_it_is_in_effect() ->
     leader = wait_for_election(world)
     replaced, failed, _ = (node_id for node_id in world.initial_members if node_id != leader)
     world.crash(replaced)
-    world.join(5, number=replaced, replace=True)
+    world.join(5, node_id=replaced, replace=True)
     wait(world, lambda: world.processes[leader].replica.membership.configuration.epoch == 2)
     world.crash(failed)
     world.restart(replaced)
@@ -93,7 +93,7 @@ def test_wiped_node_rejoins_only_with_the_replace_flag() -> None:
     assert "--replace" in str(exits)
     world.join(node_id, replace=True)
     finish_changes(world)
-    assert acceptor_id(node_id, generation=1) in world.consensus_checker.newest_configuration.voters
+    assert make_acceptor_id(node_id, generation=1) in world.consensus_checker.newest_configuration.voters
 
 
 @pytest.mark.slow

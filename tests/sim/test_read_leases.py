@@ -140,7 +140,7 @@ def harness() -> CheckerHarness:
 
 def grant(harness: CheckerHarness, grantor: NodeId, *, ballot: Ballot = LOW_BALLOT, heartbeat_number: int = 1) -> None:
     """Exchange a heartbeat and a one-second grant with no delay."""
-    leader = ballot.node_id
+    leader = ballot.acceptor_id
     harness.consensus.on_send(
         leader, Heartbeat(ballot, decided_end=SLOT_0, heartbeat_number=heartbeat_number, sent_at=0.0)
     )
@@ -190,16 +190,16 @@ def test_checker_detects_lease_read_during_transfer(harness: CheckerHarness) -> 
 
 
 def test_checker_detects_promise_or_campaign_during_grant(harness: CheckerHarness) -> None:
-    higher = Ballot(round=2, node_id=NODE_3)
+    higher = Ballot(round=2, acceptor_id=NODE_3)
     harness.consensus.on_start(NODE_2, promised=LOW_BALLOT, decided_end=SLOT_0)
     harness.elapsed_s = 0.9
     with pytest.raises(CheckFailed, match="Clock independence"):
         promise(harness, NODE_2, higher)
-    harness.persist(NODE_2, PromiseRecord(Ballot(round=3, node_id=NODE_2)))
+    harness.persist(NODE_2, PromiseRecord(Ballot(round=3, acceptor_id=NODE_2)))
     with pytest.raises(CheckFailed, match="Clock independence"):
-        harness.consensus.on_send(NODE_2, Prepare(Ballot(round=3, node_id=NODE_2), SLOT_0))
+        harness.consensus.on_send(NODE_2, Prepare(Ballot(round=3, acceptor_id=NODE_2), SLOT_0))
     harness.elapsed_s = 1.0
-    promise(harness, NODE_2, Ballot(round=4, node_id=NODE_3))
+    promise(harness, NODE_2, Ballot(round=4, acceptor_id=NODE_3))
 
 
 def test_checker_allows_promise_after_transfer(harness: CheckerHarness) -> None:
@@ -209,7 +209,7 @@ def test_checker_allows_promise_after_transfer(harness: CheckerHarness) -> None:
 
 def test_checker_enforces_older_grant_after_newer_one(harness: CheckerHarness) -> None:
     """The newer leader may have been elected by a configuration in which node 2 has no vote."""
-    newer = Ballot(round=2, node_id=NODE_3)
+    newer = Ballot(round=2, acceptor_id=NODE_3)
     harness.persist(NODE_3, PromiseRecord(newer))
     harness.elapsed_s = 0.5
     grant(harness, NODE_2, ballot=newer)

@@ -11,7 +11,7 @@ from itertools import cycle
 
 import pytest
 
-from kvstore.paxos.types import NodeId, PaxosConfig
+from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig
 from kvstore.sim import FaultKind, Report, Simulation, SimulationConfig
 from kvstore.state.resumable import finish
 from kvstore.state.store import Store
@@ -56,7 +56,7 @@ def test_some_runs_use_read_leases(reports: list[Report]) -> None:
 def test_read_lease_runs_keep_clock_drift_bounded() -> None:
     seed = next(seed for seed in range(1, 100) if SimulationConfig.draw(seed).world.read_lease_ms)
     simulation = Simulation(seed)
-    world, drift_max = simulation.world, PaxosConfig(node_id=NodeId(1)).clock_drift_max
+    world, drift_max = simulation.world, PaxosConfig(acceptor_id=AcceptorId(1)).clock_drift_max
     assert not any(fault.kind is FaultKind.CLOCK_JUMP for fault in simulation.config.plan)
     observed: dict[NodeId, set[float]] = {node_id: set() for node_id in world.node_ids}
     while simulation.step():

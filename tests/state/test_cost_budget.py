@@ -85,7 +85,7 @@ def is_rejected(result) -> bool:
 
 
 def versioned_batch(*entries, cost_limits_version: int) -> CommandBatch:
-    return CommandBatch(entries=entries, origin={"node_id": 1, "cost_limits_version": cost_limits_version})
+    return CommandBatch(entries=entries, origin={"acceptor_id": 1, "cost_limits_version": cost_limits_version})
 
 
 # The operations of a transaction, and the limit that its rejection must name.

@@ -151,7 +151,7 @@ def test_compare_on_lease(store):
 
 
 def batch_in_ballot(ballot, command):
-    return CommandBatch(entries=[entry(command)], origin={"round": ballot[0], "node_id": ballot[1]})
+    return CommandBatch(entries=[entry(command)], origin={"round": ballot[0], "acceptor_id": ballot[1]})
 
 
 def test_expiry_from_stale_ballot_is_ignored(store):

@@ -7,14 +7,14 @@ from pathlib import Path
 from random import Random
 
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, LogWrite, PromiseRecord, Record
-from kvstore.paxos.types import Ballot, NodeId, Payload, Slot, WriteId
+from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Payload, Slot, WriteId
 from kvstore.storage.sqlite_log import SqliteAcceptorLog
 
 NODE_ID = NodeId(1)
 
 
 def ballot(round_: int, node: int = 1) -> Ballot:
-    return Ballot(round_, NodeId(node))
+    return Ballot(round_, AcceptorId(node))
 
 
 def promise(round_: int) -> PromiseRecord:

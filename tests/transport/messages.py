@@ -35,7 +35,7 @@ from kvstore.paxos.messages import (
     SnapshotOffer,
     Transfer,
 )
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, Slot
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, Noop, Payload, Slot
 from kvstore.replica.messages import (
     ChangeReply,
     ChangeRequest,
@@ -55,18 +55,18 @@ HYPOTHESIS_SETTINGS = settings(max_examples=60, deadline=None, suppress_health_c
 NUMBERS = st.integers(0, 2**64 - 1)
 # NUMBER_MAX is SQLite's largest integer, which bounds the counters that nodes store.
 SLOTS = st.integers(0, NUMBER_MAX).map(Slot)
-NODE_IDS = st.integers(1, NUMBER_MAX).map(NodeId)
+ACCEPTOR_IDS = st.integers(1, NUMBER_MAX).map(AcceptorId)
 VERSIONS = st.integers(0, 2**32 - 1)
 LEASE_IDS = st.integers(-(2**63), 2**63 - 1)
 SECONDS = st.floats(allow_nan=False, allow_infinity=False)
 ADDRESSES = st.text("az09.:-[]é\N{SNOWMAN}", max_size=20)  # also stands in for other free text
 CHANGE_IDS = st.just("1.2.3")  # identifies a membership change; opaque to the codec
-BALLOTS = st.builds(Ballot, st.integers(1, NUMBER_MAX), NODE_IDS)
+BALLOTS = st.builds(Ballot, st.integers(1, NUMBER_MAX), ACCEPTOR_IDS)
 
 
 @st.composite
 def _configurations(draw: st.DrawFn) -> Configuration:
-    members = draw(st.lists(NODE_IDS, min_size=1, max_size=7, unique=True))
+    members = draw(st.lists(ACCEPTOR_IDS, min_size=1, max_size=7, unique=True))
     voters = draw(st.integers(1, len(members)))
     addresses = {member: draw(ADDRESSES) for member in sorted(draw(st.sets(st.sampled_from(members))))}
     return Configuration(
@@ -78,7 +78,7 @@ def _configurations(draw: st.DrawFn) -> Configuration:
         storage_ids={member: draw(st.binary(max_size=16)) for member in addresses},
         promoting=tuple(members[voters::2]),
         leaving=tuple(members[voters + 1 :: 2]),
-        removed=tuple(draw(st.lists(NODE_IDS, max_size=2))),
+        removed=tuple(draw(st.lists(ACCEPTOR_IDS, max_size=2))),
         version=draw(VERSIONS),
         change_ids=tuple(draw(st.lists(ADDRESSES, max_size=2))),
     )
@@ -99,7 +99,7 @@ OUTCOMES = st.builds(
     ChangeOutcome,
     CONFIGURATIONS,
     st.none() | st.builds(Refusal, st.sampled_from(RefusalReason), ADDRESSES),
-    st.tuples(st.builds(MemberProgress, NODE_IDS, st.booleans(), NUMBERS)),
+    st.tuples(st.builds(MemberProgress, ACCEPTOR_IDS, st.booleans(), NUMBERS)),
 )
 VALUES = st.one_of(st.just(Noop()), st.binary(max_size=200).map(Payload), CONFIGURATIONS)
 

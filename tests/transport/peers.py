@@ -21,7 +21,7 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.paxos.messages import CatchUp
-from kvstore.paxos.types import Configuration, NodeId, Slot
+from kvstore.paxos.types import AcceptorId, Configuration, Slot
 from kvstore.replica.messages import Forward
 from kvstore.transport.codec import PeerMessage, encode
 from kvstore.transport.connector import Connector
@@ -38,9 +38,9 @@ from kvstore.transport.link import OutboundQueue, PeerLink
 from kvstore.transport.listener import PeerListener
 from kvstore.transport.wire import GRPC_OPTIONS, LINK_METHOD, SERVICE, encode_frame
 
-LISTENER, DIALER, OTHER_PEER = NodeId(1), NodeId(2), NodeId(3)
+LISTENER, DIALER, OTHER_PEER = AcceptorId(1), AcceptorId(2), AcceptorId(3)
 CLUSTER_ID = b"\xc1" * 8
-STORAGE_IDS = {node_id: bytes([node_id]) * 16 for node_id in (LISTENER, DIALER, OTHER_PEER)}
+STORAGE_IDS = {acceptor_id: bytes([acceptor_id]) * 16 for acceptor_id in (LISTENER, DIALER, OTHER_PEER)}
 CONFIGURATION = Configuration(epoch=1, voters=tuple(STORAGE_IDS), storage_ids=STORAGE_IDS)
 DEADLINE_S = 20.0
 
@@ -66,12 +66,12 @@ def make_handshake(**changes: Any) -> Handshake:
     """Return the handshake of node 2 dialing node 1, with `changes` applied."""
     handshake = Handshake(
         cluster_id=CLUSTER_ID,
-        node_id=DIALER,
+        acceptor_id=DIALER,
         storage_id=STORAGE_IDS[DIALER],
         incarnation=1,
         configuration=CONFIGURATION,
         log_sequence=0,
-        to_node_id=LISTENER,
+        to_acceptor_id=LISTENER,
         channel=Channel.PROTOCOL,
     )
     return dataclasses.replace(handshake, **changes)
@@ -82,36 +82,36 @@ class Receiver:
     """Node 1's listener and a record of its callbacks."""
 
     listener: PeerListener = field(init=False)
-    messages: list[tuple[NodeId, PeerMessage]] = field(default_factory=list)
+    messages: list[tuple[AcceptorId, PeerMessage]] = field(default_factory=list)
     batches: int = 0
     handshakes: list[Handshake] = field(default_factory=list)
-    lost: list[NodeId] = field(default_factory=list)
-    incarnations: dict[NodeId, int] = field(default_factory=dict)
-    sequences: dict[NodeId, int] = field(default_factory=dict)
+    lost: list[AcceptorId] = field(default_factory=list)
+    incarnations: dict[AcceptorId, int] = field(default_factory=dict)
+    sequences: dict[AcceptorId, int] = field(default_factory=dict)
 
     def verify(self, handshake: Handshake) -> HandshakeRejection | None:
         return verify_handshake(
             handshake,
             HandshakeContext(
-                node_id=LISTENER,
+                acceptor_id=LISTENER,
                 cluster_id=CLUSTER_ID,
                 configuration=CONFIGURATION,
-                incarnation_seen=self.incarnations.get(handshake.node_id, 0),
-                log_sequence_seen=self.sequences.get(handshake.node_id, 0),
+                incarnation_seen=self.incarnations.get(handshake.acceptor_id, 0),
+                log_sequence_seen=self.sequences.get(handshake.acceptor_id, 0),
             ),
         )
 
     def on_handshake(self, handshake: Handshake) -> None:
         self.handshakes.append(handshake)
-        self.incarnations[handshake.node_id] = handshake.incarnation
-        self.sequences[handshake.node_id] = handshake.log_sequence
+        self.incarnations[handshake.acceptor_id] = handshake.incarnation
+        self.sequences[handshake.acceptor_id] = handshake.log_sequence
 
-    def on_messages(self, sender: NodeId, messages: list[PeerMessage]) -> None:
+    def on_messages(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
         self.batches += 1
         self.messages += [(sender, message) for message in messages]
 
-    def received_numbers(self, sender: NodeId = DIALER) -> list[int]:
-        return [message.page_start for node_id, message in self.messages if node_id == sender]
+    def received_numbers(self, sender: AcceptorId = DIALER) -> list[int]:
+        return [message.page_start for acceptor_id, message in self.messages if acceptor_id == sender]
 
 
 @contextlib.asynccontextmanager
@@ -125,7 +125,7 @@ async def listening(*, port: int = 0, member: bool = True, **options: Any) -> As
     """Start a listener and yield it with its address. Unless it is a `member`, it serves only `Hello`."""
     receiver = Receiver()
     receiver.listener = PeerListener(
-        node_id=LISTENER,
+        acceptor_id=LISTENER,
         incarnation=1,
         address=f"127.0.0.1:{port}",
         tls=options.pop("tls", None),
@@ -154,7 +154,7 @@ class Dialer:
 
     link: PeerLink = field(init=False)
     handshake: Handshake
-    events: list[tuple[str, NodeId]] = field(default_factory=list)
+    events: list[tuple[str, AcceptorId]] = field(default_factory=list)
     rejections: list[str] = field(default_factory=list)
 
     def send(self, *numbers: int) -> None:
@@ -185,9 +185,9 @@ async def dialing(
         make_handshake=lambda: dialer.handshake,
         queue=OutboundQueue(channel, messages_max=messages_max, bytes_max=bytes_max),
         rng=Random(7),
-        on_up=lambda node_id: dialer.events.append(("up", node_id)),
-        on_lost=lambda node_id: dialer.events.append(("lost", node_id)),
-        on_rejected=lambda _node_id, rejection: dialer.rejections.append(rejection.reason),
+        on_up=lambda acceptor_id: dialer.events.append(("up", acceptor_id)),
+        on_lost=lambda acceptor_id: dialer.events.append(("lost", acceptor_id)),
+        on_rejected=lambda _acceptor_id, rejection: dialer.rejections.append(rejection.reason),
     )
     if start:
         dialer.link.start()
@@ -250,5 +250,5 @@ async def fake_peer(script: PeerScript) -> AsyncIterator[str]:
         await server.stop(0)
 
 
-def accept_reply(node_id: int = LISTENER) -> bytes:
-    return pb.HandshakeReply(accepted=True, node_id=node_id, incarnation=1).SerializeToString()
+def accept_reply(acceptor_id: int = LISTENER) -> bytes:
+    return pb.HandshakeReply(accepted=True, acceptor_id=acceptor_id, incarnation=1).SerializeToString()

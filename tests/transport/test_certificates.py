@@ -61,7 +61,7 @@ async def try_every_call(listener_tls, dialer_tls, caplog, *, claimed=MEMBERS) -
     async with listening(**options) as (receiver, address):
         for method, request, reply_class in (
             (HELLO_METHOD, pb.HelloRequest(node_id=2), pb.HelloReply),
-            (JOIN_METHOD, pb.JoinRequest(join=pb.JoinMember(number=2, address=claims["address"])), pb.JoinReply),
+            (JOIN_METHOD, pb.JoinRequest(join=pb.JoinMember(node_id=2, address=claims["address"])), pb.JoinReply),
         ):
             reply = await connector.call_unary(address, method, request, reply_class, timeout_s=WAIT_S)
             errors.append(connector.refusals[address] if reply is None else None)
@@ -126,7 +126,7 @@ async def test_both_ends_report_plaintext_against_tls(certs, plaintext, caplog):
 
 
 def test_allowed_host_certificate_follows_moves_joins_and_replacements(certs):
-    """`has_allowed_names` means that callers passed a `--peer-cert-allowed-*` check. `number` is a node's `--id`."""
+    """`has_allowed_names` means that callers passed a `--peer-cert-allowed-*` check."""
     old, new = (parse_certificates(issue_for_host(certs, f"db{n}.db.example").cert.read_bytes())[0] for n in (2, 3))
     identities = known_members(has_allowed_names=True)
 
@@ -134,12 +134,12 @@ def test_allowed_host_certificate_follows_moves_joins_and_replacements(certs):
         request = pb.JoinRequest(join=pb.JoinMember(address=NEW_ADDRESS, **fields))
         return identities.check_join(certificate, request) is None
 
-    assert may_join(new, number=4)
-    assert not may_join(old, number=4)
-    assert may_join(new, number=2, replace=True, storage_id=b"a new disk")
-    assert not may_join(new, number=2, replace=True, storage_id=STORAGE_IDS[2])
-    assert identities.check_handshake(new, make_handshake(node_id=4, address=NEW_ADDRESS)) is None
-    assert identities.check_handshake(new, make_handshake(node_id=4, address="")) is not None
+    assert may_join(new, node_id=4)
+    assert not may_join(old, node_id=4)
+    assert may_join(new, node_id=2, replace=True, storage_id=b"a new disk")
+    assert not may_join(new, node_id=2, replace=True, storage_id=STORAGE_IDS[2])
+    assert identities.check_handshake(new, make_handshake(acceptor_id=4, address=NEW_ADDRESS)) is None
+    assert identities.check_handshake(new, make_handshake(acceptor_id=4, address="")) is not None
 
     assert known_members({2: NEW_ADDRESS}).check_member(new, 2) is None
     identities.set_members(MOVED)
@@ -149,10 +149,10 @@ def test_allowed_host_certificate_follows_moves_joins_and_replacements(certs):
 
 def test_peer_addresses_flag_introduces_a_member_but_does_not_let_it_join(certs):
     (certificate,) = parse_certificates(issue_for_host(certs, "db3.db.example").cert.read_bytes())
-    handshake, identities = make_handshake(node_id=4, address=NEW_ADDRESS), known_members({4: NEW_ADDRESS})
+    handshake, identities = make_handshake(acceptor_id=4, address=NEW_ADDRESS), known_members({4: NEW_ADDRESS})
     assert "--peer-addresses" in known_members().check_handshake(certificate, handshake).reason
     assert identities.check_handshake(certificate, handshake) is None
-    request = pb.JoinRequest(join=pb.JoinMember(number=4, address=NEW_ADDRESS))
+    request = pb.JoinRequest(join=pb.JoinMember(node_id=4, address=NEW_ADDRESS))
     assert "member add" in identities.check_join(certificate, request)
 
 

@@ -14,7 +14,7 @@ from kvproto import paxos_pb2 as pb
 from kvproto.command_pb2 import CommandBatch
 
 from kvstore.paxos.messages import Accept, Heartbeat
-from kvstore.paxos.types import Ballot, Configuration, NodeId, Payload, Slot
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Payload, Slot
 from kvstore.transport.codec import PeerMessage, decode, decode_messages, encode
 from kvstore.transport.wire import NUMBER_MAX, MalformedMessage, encode_frame, parse_frame
 from tests.transport.messages import ADDRESSES, BATCHES, BY_TYPE, HYPOTHESIS_SETTINGS, MESSAGES
@@ -96,7 +96,7 @@ def test_message_round_trip(kind: type, data: st.DataObject) -> None:
 @HYPOTHESIS_SETTINGS
 @given(messages=st.lists(MESSAGES, max_size=8), has_handshake=st.booleans())
 def test_frame_round_trip_matches_protobuf(messages: list[PeerMessage], has_handshake: bool) -> None:
-    handshake = pb.Handshake(node_id=7, log_sequence=9) if has_handshake else None
+    handshake = pb.Handshake(acceptor_id=7, log_sequence=9) if has_handshake else None
 
     raw = encode_frame(map(encode, messages), handshake=handshake)
 
@@ -110,8 +110,8 @@ def test_frame_round_trip_matches_protobuf(messages: list[PeerMessage], has_hand
 
 @pytest.mark.parametrize("size", [0, 1, 127, 128, 16_383, 16_384, 300_000])
 def test_frame_length_prefix_boundaries(size: int) -> None:
-    large = Accept(Ballot(1, NodeId(1)), Slot(0), Payload(b"x" * size), decided_end=Slot(0))
-    small = Heartbeat(Ballot(1, NodeId(1)), decided_end=Slot(0), heartbeat_number=0, sent_at=0.0)
+    large = Accept(Ballot(1, AcceptorId(1)), Slot(0), Payload(b"x" * size), decided_end=Slot(0))
+    small = Heartbeat(Ballot(1, AcceptorId(1)), decided_end=Slot(0), heartbeat_number=0, sent_at=0.0)
 
     assert decode_messages(parse_frame(encode_frame([encode(large), encode(small)]))) == [large, small]
 
@@ -203,7 +203,12 @@ def test_malformed_message_is_rejected(wire: dict[str, object], error: str) -> N
         decode_messages(
             parse_frame(
                 encode_frame(
-                    [encode(Heartbeat(Ballot(1, NodeId(1)), decided_end=Slot(0), heartbeat_number=0, sent_at=0.0)), raw]
+                    [
+                        encode(
+                            Heartbeat(Ballot(1, AcceptorId(1)), decided_end=Slot(0), heartbeat_number=0, sent_at=0.0)
+                        ),
+                        raw,
+                    ]
                 )
             )
         )
@@ -232,9 +237,11 @@ def test_invalid_configuration_is_rejected(configuration: dict[str, object], err
 
 
 def test_addresses_are_decoded_in_node_order() -> None:
-    configuration = Configuration(epoch=1, voters=(NodeId(1), NodeId(2)), addresses={NodeId(2): "b", NodeId(1): "a"})
+    configuration = Configuration(
+        epoch=1, voters=(AcceptorId(1), AcceptorId(2)), addresses={AcceptorId(2): "b", AcceptorId(1): "a"}
+    )
 
-    decoded = decode(encode(Accept(Ballot(1, NodeId(1)), Slot(0), configuration, decided_end=Slot(0))))
+    decoded = decode(encode(Accept(Ballot(1, AcceptorId(1)), Slot(0), configuration, decided_end=Slot(0))))
 
     assert isinstance(decoded, Accept)
     assert isinstance(decoded.value, Configuration)
@@ -245,7 +252,7 @@ def test_addresses_are_decoded_in_node_order() -> None:
 @pytest.mark.parametrize("number", [-1, 2**64])
 def test_encoding_out_of_range_number_raises(number: int) -> None:
     with pytest.raises(ValueError, match="out of range"):
-        encode(Heartbeat(Ballot(1, NodeId(1)), decided_end=Slot(number), heartbeat_number=0, sent_at=0.0))
+        encode(Heartbeat(Ballot(1, AcceptorId(1)), decided_end=Slot(number), heartbeat_number=0, sent_at=0.0))
 
 
 @pytest.mark.parametrize("size", [2**15, 2**15 + 1, 2**21 - 1, 2**21])

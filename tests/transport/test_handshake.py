@@ -3,8 +3,7 @@
 Node 2 dials node 1, and presents its storage id (the id of its data directory), incarnation (number of starts) and log
 sequence (number of its last log record). A configuration is a member list, and its epoch counts membership changes.
 
-Each `Channel` (protocol messages or bulk transfers) has its own connection. Errors name a node by its `node_number`:
-its id without the high bits that count how often the node was replaced.
+Each `Channel` (protocol messages or bulk transfers) has its own connection.
 """
 
 import dataclasses
@@ -14,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kvproto import paxos_pb2 as pb
 
-from kvstore.paxos.types import Configuration, NodeId, node_number
+from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
 from kvstore.transport.handshake import (
     Channel,
     Handshake,
@@ -25,13 +24,13 @@ from kvstore.transport.handshake import (
     verify_handshake,
 )
 from kvstore.transport.wire import NUMBER_MAX, MalformedMessage, encode_frame, parse_frame
-from tests.transport.messages import CONFIGURATIONS, HYPOTHESIS_SETTINGS, NODE_IDS
+from tests.transport.messages import ACCEPTOR_IDS, CONFIGURATIONS, HYPOTHESIS_SETTINGS
 from tests.transport.peers import CLUSTER_ID, DIALER, LISTENER, STORAGE_IDS, make_handshake
 
 MEMBERS = Configuration(epoch=1, voters=(LISTENER, DIALER), storage_ids=STORAGE_IDS)
 HANDSHAKE = make_handshake(configuration=MEMBERS, incarnation=4, log_sequence=1_000)
 CONTEXT = HandshakeContext(
-    node_id=LISTENER,
+    acceptor_id=LISTENER,
     cluster_id=CLUSTER_ID,
     configuration=MEMBERS,
     incarnation_seen=4,
@@ -43,9 +42,9 @@ MISMATCHES = [
     ({"version": 99, "configuration": dataclasses.replace(MEMBERS, epoch=2, version=99)}, "node 1 supports version"),
     ({"cluster_id": b"\xdd" * 8}, f"cluster {'dd' * 8}, this node to cluster {CLUSTER_ID.hex()}"),
     ({"cluster_id": b""}, "belongs to cluster none"),
-    ({"to_node_id": NodeId(3)}, "dialed node 3, but reached node 1"),
-    ({"node_id": LISTENER, "storage_id": STORAGE_IDS[LISTENER]}, "two nodes are running with node id 1"),
-    ({"node_id": NodeId(9)}, "node 9 is not a member"),
+    ({"to_acceptor_id": AcceptorId(3)}, "dialed node 3, but reached node 1"),
+    ({"acceptor_id": LISTENER, "storage_id": STORAGE_IDS[LISTENER]}, "two nodes are running with node id 1"),
+    ({"acceptor_id": AcceptorId(9)}, "node 9 is not a member"),
     ({"storage_id": b"\xee" * 16}, f"storage id {'ee' * 16}, but the cluster expects {'02' * 16}"),
     ({"incarnation": 3}, "incarnation 3, below the last seen, 4"),
     ({"log_sequence": 999}, "log sequence 999, below the last seen, 1000"),
@@ -97,12 +96,12 @@ def test_member_without_known_storage_id_is_rejected() -> None:
     handshake=st.builds(
         Handshake,
         cluster_id=st.binary(max_size=16),
-        node_id=NODE_IDS,
+        acceptor_id=ACCEPTOR_IDS,
         storage_id=st.binary(max_size=20),
         incarnation=st.integers(0, NUMBER_MAX),
         configuration=st.none() | CONFIGURATIONS,
         log_sequence=st.integers(0, NUMBER_MAX),
-        to_node_id=st.just(NodeId(0)) | NODE_IDS,
+        to_acceptor_id=st.just(AcceptorId(0)) | ACCEPTOR_IDS,
         channel=st.sampled_from(Channel),
         version=st.integers(0, 2**32 - 1),
     )
@@ -111,7 +110,7 @@ def test_handshake_round_trip_and_verification_never_raise(handshake: Handshake)
     decoded = handshake_from_wire(parse_frame(encode_frame((), handshake=handshake_to_wire(handshake))))
 
     assert decoded == handshake
-    assert verify_handshake(decoded, CONTEXT) is None or str(node_number(handshake.node_id)) in str(
+    assert verify_handshake(decoded, CONTEXT) is None or str(node_id_of(handshake.acceptor_id)) in str(
         verify_handshake(decoded, CONTEXT)
     )
 
@@ -120,11 +119,17 @@ def test_handshake_round_trip_and_verification_never_raise(handshake: Handshake)
     ("wire", "error"),
     [
         (None, "does not start with a handshake"),
-        (pb.Handshake(node_id=2), "unknown channel 0"),
-        (pb.Handshake(node_id=2, channel=7), "unknown channel 7"),
+        (pb.Handshake(acceptor_id=2), "unknown channel 0"),
+        (pb.Handshake(acceptor_id=2, channel=7), "unknown channel 7"),
         (pb.Handshake(channel=pb.CHANNEL_BULK), "invalid node id 0"),
-        (pb.Handshake(node_id=2, channel=pb.CHANNEL_BULK, incarnation=2**63), f"node 2 has incarnation {2**63}, above"),
-        (pb.Handshake(node_id=2, channel=pb.CHANNEL_BULK, log_sequence=2**64 - 1), f"log_sequence {2**64 - 1}, above"),
+        (
+            pb.Handshake(acceptor_id=2, channel=pb.CHANNEL_BULK, incarnation=2**63),
+            f"node 2 has incarnation {2**63}, above",
+        ),
+        (
+            pb.Handshake(acceptor_id=2, channel=pb.CHANNEL_BULK, log_sequence=2**64 - 1),
+            f"log_sequence {2**64 - 1}, above",
+        ),
     ],
 )
 def test_malformed_handshake_is_rejected(wire: pb.Handshake | None, error: str) -> None:

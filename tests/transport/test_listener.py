@@ -15,7 +15,7 @@ import pytest
 from kvproto import paxos_pb2 as pb
 
 from kvstore.net.listener import ConnectionLimits
-from kvstore.paxos.types import NodeId
+from kvstore.paxos.types import AcceptorId
 from kvstore.transport import listener as listener_module
 from kvstore.transport.codec import encode
 from kvstore.transport.handshake import Channel
@@ -43,14 +43,14 @@ from tests.waiting import until
 
 async def assert_still_serving(receiver: Receiver, address: str) -> None:
     """Check that a well-behaved peer can still connect and deliver a message."""
-    async with dialing(address, node_id=OTHER_PEER, storage_id=bytes([OTHER_PEER]) * 16) as other_peer:
+    async with dialing(address, acceptor_id=OTHER_PEER, storage_id=bytes([OTHER_PEER]) * 16) as other_peer:
         other_peer.send(77)
         await until(lambda: receiver.received_numbers(OTHER_PEER)[-1:] == [77])
 
 
 async def test_messages_are_delivered_in_order_with_sender() -> None:
     async with listening() as (receiver, address), raw_stream(address) as call:
-        assert await send_handshake(call) == pb.HandshakeReply(accepted=True, node_id=LISTENER, incarnation=1)
+        assert await send_handshake(call) == pb.HandshakeReply(accepted=True, acceptor_id=LISTENER, incarnation=1)
         await call.write(encode_frame([encode(numbered(1)), encode(numbered(2))]))
         await call.write(encode_frame([encode(numbered(3))]))
         await call.done_writing()
@@ -90,7 +90,7 @@ async def test_rejected_peer_gets_reason_and_delivers_nothing() -> None:
                 await call.write(encode_frame([encode(numbered(1))]))
         await assert_still_serving(receiver, address)
         assert receiver.received_numbers() == []
-        assert [handshake.node_id for handshake in receiver.handshakes] == [OTHER_PEER]
+        assert [handshake.acceptor_id for handshake in receiver.handshakes] == [OTHER_PEER]
         assert DIALER not in receiver.lost
 
 
@@ -112,7 +112,7 @@ BAD_FIRST_FRAMES = {
     "empty": (b"", "does not start with a handshake"),
     "messages without handshake": (encode_frame([encode(numbered(1))]), "does not start with a handshake"),
     "messages with handshake": (handshake_frame(numbered(1)), "before the handshake was accepted"),
-    "invalid handshake": (handshake_frame(node_id=NodeId(0)), "invalid node id 0"),
+    "invalid handshake": (handshake_frame(acceptor_id=AcceptorId(0)), "invalid node id 0"),
 }
 
 
@@ -132,7 +132,7 @@ BAD_LATER_FRAMES = {
     "not a frame": (b"\xff", "cannot parse a frame"),
     "unknown kind": (encode_frame([b""]), "unknown message kind"),
     "valid then invalid message": (encode_frame([encode(numbered(2)), b""]), "unknown message kind"),
-    "node id": (handshake_frame(node_id=OTHER_PEER), "node_id changed from 2 to 3"),
+    "node id": (handshake_frame(acceptor_id=OTHER_PEER), "acceptor_id changed from 2 to 3"),
     "cluster id": (handshake_frame(cluster_id=b"\xdd" * 8), f"cluster_id changed from {CLUSTER_ID.hex()} to dddd"),
     "incarnation": (handshake_frame(incarnation=2), "incarnation changed from 1 to 2"),
     "log rollback": (handshake_frame(log_sequence=9), "log sequence decreased from 10 to 9"),
@@ -159,7 +159,7 @@ async def test_malformed_later_frame_is_discarded_and_closes_stream(raw: bytes, 
 
 async def test_long_status_text_is_truncated() -> None:
     wire = pb.PeerMessage()
-    wire.accept.ballot.round = wire.accept.ballot.node_id = 1
+    wire.accept.ballot.round = wire.accept.ballot.acceptor_id = 1
     wire.accept.value.configuration.voters.extend(range(50_000, 0, -1))
 
     async with listening() as (receiver, address):
@@ -201,7 +201,7 @@ async def test_connection_limit_protects_established_streams(
     async with listening(handshake_timeout_s=0.5) as (receiver, address):
         async with raw_stream(address) as call:
             assert (await send_handshake(call)).accepted
-            async with dialing(address, node_id=OTHER_PEER, storage_id=STORAGE_IDS[OTHER_PEER]) as other_peer:
+            async with dialing(address, acceptor_id=OTHER_PEER, storage_id=STORAGE_IDS[OTHER_PEER]) as other_peer:
                 await until(lambda: other_peer.link.stats().dials > 1)
                 assert receiver.lost == []
                 await call.write(encode_frame([encode(numbered(1))]))

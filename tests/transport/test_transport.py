@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 import pytest
 from kvproto import paxos_pb2 as pb
 
-from kvstore.paxos.types import Configuration, NodeId
+from kvstore.paxos.types import AcceptorId, Configuration
 from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import PeerHistory
 from kvstore.transport.identity import PeerIdentities
@@ -43,7 +43,7 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
         transport = PeerTransport(
             connector=Connector(None),
             identities=PeerIdentities({}, {}),
-            node_id=DIALER,
+            acceptor_id=DIALER,
             incarnation=1,
             listen="127.0.0.1:0",
             addresses={},
@@ -61,8 +61,8 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
             on_wrong_cluster=lambda _reason: events.append("wrong cluster"),
             open_snapshot=no_snapshot,
         )
-        addresses = {NodeId(n): address if n == LISTENER else "127.0.0.1:1" for n in range(1, nodes + 1)}
-        storage_ids = {node_id: STORAGE_IDS[node_id] for node_id in addresses}
+        addresses = {AcceptorId(n): address if n == LISTENER else "127.0.0.1:1" for n in range(1, nodes + 1)}
+        storage_ids = {acceptor_id: STORAGE_IDS[acceptor_id] for acceptor_id in addresses}
         transport.connect(CLUSTER_ID, Configuration(1, tuple(addresses), addresses=addresses, storage_ids=storage_ids))
         await until(lambda: min(attempts.values()) >= 3)  # a third attempt shows that the second was rejected
         await transport.close(0)

@@ -28,7 +28,7 @@ from kvstore.paxos.messages import (
     PreVoteReply,
     Promise,
 )
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, ReadId, Slot, Value
+from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, ReadId, Slot, Value
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.membership import IdentityChecker
 from kvstore.sim.checkers.read_leases import ReadLeaseChecker
@@ -59,7 +59,7 @@ class _PromisePages:
         return self.is_complete
 
 
-def _is_quorum(configuration: Configuration, nodes: Collection[NodeId]) -> bool:
+def _is_quorum(configuration: Configuration, nodes: Collection[AcceptorId]) -> bool:
     """Deliberately independent of the production quorum code."""
     return 2 * sum(voter in nodes for voter in configuration.voters) > len(configuration.voters)
 
@@ -78,7 +78,7 @@ class _Node:
     learned: dict[tuple[Slot, Ballot], Value] = field(default_factory=dict)
     recovered_ballot: Ballot = ZERO_BALLOT
     decided_end: Slot = Slot(0)
-    acked_rounds: dict[NodeId, tuple[Ballot, int]] = field(default_factory=dict)
+    acked_rounds: dict[AcceptorId, tuple[Ballot, int]] = field(default_factory=dict)
     """This node's latest heartbeat round that each peer has acknowledged."""
     reads: dict[ReadId, tuple[tuple[Ballot, int], Slot]] = field(default_factory=dict)
     """Pending reads: the newest heartbeat round and the cluster-wide decided end when each arrived."""
@@ -101,23 +101,23 @@ class ConsensusChecker:
     def __init__(
         self,
         tracker: InvariantTracker,
-        nodes: Iterable[NodeId],
+        nodes: Iterable[AcceptorId],
         initial: Configuration,
         *,
         reconfig_delay_slots: int,
         inflight_slots_max: int,
-        elapsed_s: Callable[[NodeId], float],
+        elapsed_s: Callable[[AcceptorId], float],
     ) -> None:
         self._fail = tracker.fail
         self._checks = tracker.checks
         self._reconfig_delay_slots = reconfig_delay_slots
         self._inflight_slots_max = inflight_slots_max
-        self._nodes = defaultdict(_Node, {node_id: _Node() for node_id in nodes})
+        self._nodes = defaultdict(_Node, {acceptor_id: _Node() for acceptor_id in nodes})
         self.proposals: dict[tuple[Slot, Ballot], Value] = {}
         self._ballots_of: dict[Slot, list[Ballot]] = {}
-        self._voters: dict[tuple[Slot, Ballot], dict[NodeId, None]] = {}
-        self._promises: dict[Ballot, dict[NodeId, _PromisePages]] = {}
-        self._promised_by: dict[Ballot, list[NodeId]] = {}
+        self._voters: dict[tuple[Slot, Ballot], dict[AcceptorId, None]] = {}
+        self._promises: dict[Ballot, dict[AcceptorId, _PromisePages]] = {}
+        self._promised_by: dict[Ballot, list[AcceptorId]] = {}
         """The senders of complete promises for each ballot, in order of completion."""
         self.configurations = [EffectiveConfiguration(Slot(0), initial)]
         self.chosen: dict[Slot, Value] = {}
@@ -126,19 +126,19 @@ class ConsensusChecker:
         self.decided: dict[Slot, Value] = {}
         self.decided_end = Slot(0)
         """The highest decided end that any node has reached."""
-        self.logs: dict[NodeId, dict[Slot, Value]] = {node_id: {} for node_id in self._nodes}
+        self.logs: dict[AcceptorId, dict[Slot, Value]] = {acceptor_id: {} for acceptor_id in self._nodes}
         """The values that each node has decided, across restarts."""
         self.read_leases = ReadLeaseChecker(tracker, elapsed_s=elapsed_s)
         self.identity = IdentityChecker(tracker)
         """Its `lost` set holds the acceptors whose log was corrupted or destroyed."""
 
-    def decided_end_of(self, node_id: NodeId) -> Slot:
+    def decided_end_of(self, acceptor_id: AcceptorId) -> Slot:
         """Return the first slot that the node has not decided."""
-        return self._nodes[node_id].decided_end
+        return self._nodes[acceptor_id].decided_end
 
-    def durable_promise(self, node_id: NodeId) -> Ballot:
+    def durable_promise(self, acceptor_id: AcceptorId) -> Ballot:
         """Return the highest ballot that the node has promised on disk."""
-        return self._nodes[node_id].promised
+        return self._nodes[acceptor_id].promised
 
     def configuration_at(self, slot: Slot) -> Configuration:
         """Return the configuration in effect for `slot`."""
@@ -149,14 +149,14 @@ class ConsensusChecker:
         """The configuration chosen last, which may not be in effect yet."""
         return self.configurations[-1].configuration
 
-    def on_start(self, node_id: NodeId, *, promised: Ballot, decided_end: Slot) -> None:
+    def on_start(self, acceptor_id: AcceptorId, *, promised: Ballot, decided_end: Slot) -> None:
         """Check that a starting process recovered its durable promise."""
-        node = self._nodes[node_id]
+        node = self._nodes[acceptor_id]
         self._checks["Persist before send"] += 1
-        if promised != node.promised and node_id not in self.identity.acceptors_with_lost_log:
-            self._fail("Persist before send", f"node {node_id} recovered promise {promised}, not {node.promised}")
-        if node_id not in self.logs:
-            self.logs[node_id] = {slot: value for slot, value in self.decided.items() if slot < decided_end}
+        if promised != node.promised and acceptor_id not in self.identity.acceptors_with_lost_log:
+            self._fail("Persist before send", f"node {acceptor_id} recovered promise {promised}, not {node.promised}")
+        if acceptor_id not in self.logs:
+            self.logs[acceptor_id] = {slot: value for slot, value in self.decided.items() if slot < decided_end}
         node.recovered_ballot = promised
         node.decided_end = decided_end
         node.acked_rounds.clear()
@@ -169,27 +169,29 @@ class ConsensusChecker:
             for entry in self.configurations
             if entry.from_slot <= decided_end
         ):
-            self.read_leases.shorten_grants(node_id, lease_s=read_lease_ms / 1000)
+            self.read_leases.shorten_grants(acceptor_id, lease_s=read_lease_ms / 1000)
 
-    def on_durable(self, node_id: NodeId, write: LogWrite) -> None:
+    def on_durable(self, acceptor_id: AcceptorId, write: LogWrite) -> None:
         """Check a durable write. Its votes count from now on, even if they are never reported."""
-        node = self._nodes[node_id]
+        node = self._nodes[acceptor_id]
         for record in write.records:
             self._checks["Promise"] += 1
             match record:
                 case PromiseRecord(ballot):
                     if ballot <= node.promised:
-                        self._fail("Promise", f"node {node_id} promised {ballot} after {node.promised}")
+                        self._fail("Promise", f"node {acceptor_id} promised {ballot} after {node.promised}")
                     node.promised = ballot
                 case AcceptRecord(slot, ballot, value):
                     if ballot < node.promised:
-                        self._fail("Promise", f"node {node_id} accepted at {ballot} below its promise {node.promised}")
+                        self._fail(
+                            "Promise", f"node {acceptor_id} accepted at {ballot} below its promise {node.promised}"
+                        )
                     if node.votes.setdefault((slot, ballot), value) != value:
-                        self._fail("Unique ballots", f"node {node_id} voted twice in slot {slot} at {ballot}")
+                        self._fail("Unique ballots", f"node {acceptor_id} voted twice in slot {slot} at {ballot}")
                     node.promised = ballot
                     node.records[slot] = record
-                    self._count_vote(node_id, record)
-                    self._check_overwrite(node_id, node, slot, value)
+                    self._count_vote(acceptor_id, record)
+                    self._check_overwrite(acceptor_id, node, slot, value)
                 case LearnRecord(slot, ballot, value):
                     node.learned[slot, ballot] = value
                     node.records[slot] = record
@@ -197,34 +199,35 @@ class ConsensusChecker:
                     if chosen != value:
                         self._fail(
                             "Agreement",
-                            f"node {node_id} learned {_describe(value)} in slot {slot}; chosen: {_describe(chosen)}",
+                            f"node {acceptor_id} learned {_describe(value)} in slot {slot}; "
+                            f"chosen: {_describe(chosen)}",
                         )
-                    self._check_overwrite(node_id, node, slot, value)
+                    self._check_overwrite(acceptor_id, node, slot, value)
 
-    def _check_overwrite(self, node_id: NodeId, node: _Node, slot: Slot, value: Value) -> None:
+    def _check_overwrite(self, acceptor_id: AcceptorId, node: _Node, slot: Slot, value: Value) -> None:
         decided = self.decided.get(slot, value)
         if slot < node.decided_end and decided != value:
             self._fail(
                 "Agreement",
-                f"node {node_id} overwrites {_describe(decided)}, decided in slot {slot}, with {_describe(value)}",
+                f"node {acceptor_id} overwrites {_describe(decided)}, decided in slot {slot}, with {_describe(value)}",
             )
 
-    def on_decide(self, node_id: NodeId, decided: DecidedValue) -> None:
+    def on_decide(self, acceptor_id: AcceptorId, decided: DecidedValue) -> None:
         """Check that a node decides the chosen value, in slot order."""
-        node = self._nodes[node_id]
+        node = self._nodes[acceptor_id]
         slot, value = decided.slot, decided.value
         self._checks["Apply order"] += 1
         self._checks["Agreement"] += 1
         if slot != node.decided_end:
-            self._fail("Apply order", f"node {node_id} decides slot {slot} instead of {node.decided_end}")
+            self._fail("Apply order", f"node {acceptor_id} decides slot {slot} instead of {node.decided_end}")
         if slot not in self.chosen:
             self._fail(
-                "Agreement", f"node {node_id} decides slot {slot}, in which nothing is chosen: {_describe(value)}"
+                "Agreement", f"node {acceptor_id} decides slot {slot}, in which nothing is chosen: {_describe(value)}"
             )
         if self.chosen[slot] != value:
             self._fail(
                 "Agreement",
-                f"node {node_id} decides {_describe(value)} in slot {slot}, not {_describe(self.chosen[slot])}",
+                f"node {acceptor_id} decides {_describe(value)} in slot {slot}, not {_describe(self.chosen[slot])}",
             )
         if self.decided.setdefault(slot, value) != value:
             self._fail(
@@ -234,29 +237,30 @@ class ConsensusChecker:
         if record is not None and record.value != value:
             self._fail(
                 "Agreement",
-                f"node {node_id} decides {_describe(value)} in slot {slot}; its log has {_describe(record.value)}",
+                f"node {acceptor_id} decides {_describe(value)} in slot {slot}; its log has {_describe(record.value)}",
             )
-        before = self.logs[node_id].setdefault(slot, value)
+        before = self.logs[acceptor_id].setdefault(slot, value)
         if before != value:
             self._fail(
-                "Agreement", f"node {node_id} decides {_describe(value)} in slot {slot}, earlier {_describe(before)}"
+                "Agreement",
+                f"node {acceptor_id} decides {_describe(value)} in slot {slot}, earlier {_describe(before)}",
             )
         node.decided_end = Slot(slot + 1)
         self.decided_end = max(self.decided_end, node.decided_end)
 
-    def on_snapshot_installed(self, node_id: NodeId, end: Slot) -> None:
+    def on_snapshot_installed(self, acceptor_id: AcceptorId, end: Slot) -> None:
         """Record that a snapshot gave the node all slots below `end`."""
-        node = self._nodes[node_id]
+        node = self._nodes[acceptor_id]
         for slot in map(Slot, range(node.decided_end, end)):
-            self.logs[node_id].setdefault(slot, self.decided[slot])
+            self.logs[acceptor_id].setdefault(slot, self.decided[slot])
         node.decided_end = end
 
-    def on_read_index_requested(self, node_id: NodeId, read_id: ReadId) -> None:
+    def on_read_index_requested(self, acceptor_id: AcceptorId, read_id: ReadId) -> None:
         """Record the arrival of a linearizable read at the leader."""
-        node = self._nodes[node_id]
+        node = self._nodes[acceptor_id]
         node.reads[read_id] = (node.newest_round, self.decided_end)
 
-    def on_read_ready(self, node_id: NodeId, ready: ReadReady, *, previous_decided_end: Slot) -> None:
+    def on_read_ready(self, acceptor_id: AcceptorId, ready: ReadReady, *, previous_decided_end: Slot) -> None:
         """Check a read index, and that a heartbeat round begun after the read or a read lease confirms it.
 
         `previous_decided_end` is the node's decided end before the decisions reported together with this read. A quorum
@@ -264,11 +268,11 @@ class ConsensusChecker:
 
         The leader's own acceptor counts unless it has promised another node's ballot.
         """
-        node = self._nodes[node_id]
+        node = self._nodes[acceptor_id]
         arrival_round, required = node.reads.pop(ready.read_id)
         self._checks["Linearizable reads"] += 1
         if ready.index < required:
-            self._fail("Linearizable reads", f"node {node_id} returns read index {ready.index}, below {required}")
+            self._fail("Linearizable reads", f"node {acceptor_id} returns read index {ready.index}, below {required}")
         intermediate = (
             entry.configuration
             for entry in self.configurations
@@ -276,94 +280,99 @@ class ConsensusChecker:
         )
         configurations = (self.configuration_at(previous_decided_end), *intermediate)
         confirmed_by = dict.fromkeys(n for n, acked_round in node.acked_rounds.items() if acked_round > arrival_round)
-        if node.promised.node_id == node_id:
-            confirmed_by[node_id] = None
+        if node.promised.acceptor_id == acceptor_id:
+            confirmed_by[acceptor_id] = None
 
-        def is_quorum(nodes: Collection[NodeId]) -> bool:
+        def is_quorum(nodes: Collection[AcceptorId]) -> bool:
             return any(_is_quorum(configuration, nodes) for configuration in configurations)
 
         if is_quorum(confirmed_by):
             return
         ballot, _ = node.newest_round
         if not self.read_leases.has_grants(ballot):
-            self._fail("Linearizable reads", f"node {node_id} confirms a read with only {sorted(confirmed_by)}")
-        self.read_leases.on_read_ready(node_id, ballot, is_quorum=is_quorum)
+            self._fail("Linearizable reads", f"node {acceptor_id} confirms a read with only {sorted(confirmed_by)}")
+        self.read_leases.on_read_ready(acceptor_id, ballot, is_quorum=is_quorum)
 
-    def on_receive(self, node_id: NodeId, sender: NodeId, message: AnyMessage) -> None:
+    def on_receive(self, acceptor_id: AcceptorId, sender: AcceptorId, message: AnyMessage) -> None:
         """Record a promise or heartbeat acknowledgement that a node takes from its inbox."""
         if isinstance(message, HeartbeatReply):
-            node = self._nodes[node_id]
+            node = self._nodes[acceptor_id]
             acked_round = (message.ballot, message.heartbeat_number)
             node.acked_rounds[sender] = max(acked_round, node.acked_rounds.get(sender, acked_round))
             self.read_leases.on_receive(sender, message)
             return
-        if not isinstance(message, Promise) or message.ballot.node_id != node_id:
+        if not isinstance(message, Promise) or message.ballot.acceptor_id != acceptor_id:
             return
         promise = self._promises.setdefault(message.ballot, {}).setdefault(sender, _PromisePages(message.page_start))
         if promise.add_page(message):
             self._promised_by.setdefault(message.ballot, []).append(sender)
 
-    def on_send(self, node_id: NodeId, message: AnyMessage) -> None:
+    def on_send(self, acceptor_id: AcceptorId, message: AnyMessage) -> None:
         """Check a message as it leaves a node."""
-        node = self._nodes[node_id]
-        self.read_leases.on_send(node_id, message)
-        self.identity.on_send(node_id, message)
+        node = self._nodes[acceptor_id]
+        self.read_leases.on_send(acceptor_id, message)
+        self.identity.on_send(acceptor_id, message)
         match message:
             case Accept():
-                self._check_accept(node_id, node, message)
+                self._check_accept(acceptor_id, node, message)
             case Accepted(ballot, start, end):
                 self._checks["Persist before send"] += 1
                 for slot in range(start, end):
                     if (Slot(slot), ballot) not in node.votes:
                         self._fail(
-                            "Persist before send", f"node {node_id} sends an unsynced vote: slot {slot}, {ballot}"
+                            "Persist before send", f"node {acceptor_id} sends an unsynced vote: slot {slot}, {ballot}"
                         )
             case Heartbeat(ballot=ballot):
-                self._check_ballot(node_id, node, ballot)
-                self._check_decided_end(node_id, message.decided_end)
+                self._check_ballot(acceptor_id, node, ballot)
+                self._check_decided_end(acceptor_id, message.decided_end)
                 node.newest_round = max(node.newest_round, (ballot, message.heartbeat_number))
             case HeartbeatReply() | PreVoteReply():
-                self._check_decided_end(node_id, message.decided_end)
+                self._check_decided_end(acceptor_id, message.decided_end)
             case Prepare(ballot=ballot):
-                self._check_ballot(node_id, node, ballot)
+                self._check_ballot(acceptor_id, node, ballot)
             case Promise():
-                self._check_promise(node_id, node, message)
+                self._check_promise(acceptor_id, node, message)
             case Decided(entries, decided_end):
-                self._check_decided_end(node_id, decided_end)
+                self._check_decided_end(acceptor_id, decided_end)
                 for entry in entries:
                     self._checks["Agreement"] += 1
                     chosen = self.chosen.get(entry.slot)
                     if chosen != entry.value:
                         self._fail(
                             "Agreement",
-                            f"node {node_id} sends {_describe(entry.value)} as decided in slot {entry.slot}; "
+                            f"node {acceptor_id} sends {_describe(entry.value)} as decided in slot {entry.slot}; "
                             f"chosen is {_describe(chosen)}",
                         )
             case _:
                 pass
 
-    def _check_ballot(self, node_id: NodeId, node: _Node, ballot: Ballot) -> None:
+    def _check_ballot(self, acceptor_id: AcceptorId, node: _Node, ballot: Ballot) -> None:
         self._checks["Unique ballots"] += 1
-        if ballot.node_id != node_id:
-            self._fail("Unique ballots", f"node {node_id} uses another node's ballot {ballot}")
+        if ballot.acceptor_id != acceptor_id:
+            self._fail("Unique ballots", f"node {acceptor_id} uses another node's ballot {ballot}")
         if ballot <= node.recovered_ballot:
-            self._fail("Unique ballots", f"node {node_id} uses ballot {ballot}; it recovered {node.recovered_ballot}")
+            self._fail(
+                "Unique ballots", f"node {acceptor_id} uses ballot {ballot}; it recovered {node.recovered_ballot}"
+            )
         self._checks["Persist before send"] += 1
         if node.promised < ballot:
             self._fail(
-                "Persist before send", f"node {node_id} uses ballot {ballot}; durable promise is {node.promised}"
+                "Persist before send", f"node {acceptor_id} uses ballot {ballot}; durable promise is {node.promised}"
             )
 
-    def _check_decided_end(self, node_id: NodeId, decided_end: Slot) -> None:
+    def _check_decided_end(self, acceptor_id: AcceptorId, decided_end: Slot) -> None:
         self._checks["Agreement"] += 1
         if decided_end > self.chosen_end:
-            self._fail("Agreement", f"node {node_id} claims decided_end {decided_end}; chosen_end is {self.chosen_end}")
+            self._fail(
+                "Agreement", f"node {acceptor_id} claims decided_end {decided_end}; chosen_end is {self.chosen_end}"
+            )
 
-    def _check_promise(self, node_id: NodeId, node: _Node, promise: Promise) -> None:
+    def _check_promise(self, acceptor_id: AcceptorId, node: _Node, promise: Promise) -> None:
         self._checks["Persist before send"] += 1
         if node.promised < promise.ballot:
             self._fail(
-                "Persist before send", f"node {node_id} promises {promise.ballot}; durable promise is {node.promised}"
+                "Persist before send",
+                f"node {acceptor_id} promises {promise.ballot}; durable promise is {node.promised}",
             )
         for entry in promise.accepted:
             if (
@@ -372,15 +381,15 @@ class ConsensusChecker:
             ):
                 self._fail(
                     "Persist before send",
-                    f"node {node_id} reports {_describe(entry.value)} in slot {entry.slot} at {entry.ballot}; "
+                    f"node {acceptor_id} reports {_describe(entry.value)} in slot {entry.slot} at {entry.ballot}; "
                     "it is not durable",
                 )
-        self._check_decided_end(node_id, promise.decided_end)
+        self._check_decided_end(acceptor_id, promise.decided_end)
 
-    def _check_accept(self, node_id: NodeId, node: _Node, accept: Accept) -> None:
+    def _check_accept(self, acceptor_id: AcceptorId, node: _Node, accept: Accept) -> None:
         slot, ballot, value = accept.slot, accept.ballot, accept.value
-        self._check_ballot(node_id, node, ballot)
-        self._check_decided_end(node_id, accept.decided_end)
+        self._check_ballot(acceptor_id, node, ballot)
+        self._check_decided_end(acceptor_id, accept.decided_end)
         proposed = self.proposals.get((slot, ballot))
         if proposed is not None:
             if proposed != value:
@@ -391,12 +400,14 @@ class ConsensusChecker:
             return
         self._checks["Bounded resources"] += 1
         if slot >= node.decided_end + self._inflight_slots_max:
-            self._fail("Bounded resources", f"node {node_id} proposes in slot {slot} at decided_end {node.decided_end}")
-        self._check_value_selection(node_id, node, accept)
+            self._fail(
+                "Bounded resources", f"node {acceptor_id} proposes in slot {slot} at decided_end {node.decided_end}"
+            )
+        self._check_value_selection(acceptor_id, node, accept)
         self.proposals[slot, ballot] = value
         self._check_lower_ballots(accept)
 
-    def _check_value_selection(self, node_id: NodeId, node: _Node, accept: Accept) -> None:
+    def _check_value_selection(self, acceptor_id: AcceptorId, node: _Node, accept: Accept) -> None:
         """Check that a quorum of complete promises permits this slot and value.
 
         Every prefix of the promises is tried, because the leader may have proposed before the later ones arrived.
@@ -416,7 +427,7 @@ class ConsensusChecker:
                 entry = promise.accepted.get(slot)
                 if entry is not None and (highest is None or entry.ballot > highest.ballot):
                     highest = entry
-            if not _is_quorum(self.configuration_at(slot), (node_id, *promised_by[:count])):
+            if not _is_quorum(self.configuration_at(slot), (acceptor_id, *promised_by[:count])):
                 continue
             if slot >= start_slot and (highest is None or highest.value == value):
                 return
@@ -437,10 +448,10 @@ class ConsensusChecker:
             low, high = sorted((other, ballot))
             low_voters = self._voters.get((slot, low), {})
             possible_voters = {
-                node_id: None
-                for node_id, node in self._nodes.items()
-                if node_id in low_voters
-                or (node.promised <= low and node_id not in self.identity.acceptors_with_lost_log)
+                acceptor_id: None
+                for acceptor_id, node in self._nodes.items()
+                if acceptor_id in low_voters
+                or (node.promised <= low and acceptor_id not in self.identity.acceptors_with_lost_log)
             }
             if _is_quorum(self.configuration_at(slot), possible_voters):
                 self._fail(
@@ -450,18 +461,18 @@ class ConsensusChecker:
                 )
         ballots.append(ballot)
 
-    def _count_vote(self, node_id: NodeId, vote: AcceptRecord) -> None:
+    def _count_vote(self, acceptor_id: AcceptorId, vote: AcceptRecord) -> None:
         slot, ballot, value = vote.slot, vote.ballot, vote.value
-        if vote.ballot.node_id != node_id or (slot, ballot) in self.proposals:
+        if vote.ballot.acceptor_id != acceptor_id or (slot, ballot) in self.proposals:
             proposed = self.proposals.get((slot, ballot))
             if proposed is None or proposed != value:
                 self._fail(
                     "Unique ballots",
-                    f"node {node_id} accepted {_describe(value)} in slot {slot} at {ballot}; "
+                    f"node {acceptor_id} accepted {_describe(value)} in slot {slot} at {ballot}; "
                     f"proposed: {_describe(proposed)}",
                 )
         voters = self._voters.setdefault((slot, ballot), {})
-        voters[node_id] = None
+        voters[acceptor_id] = None
         if not _is_quorum(self.configuration_at(slot), voters):
             return
         self._checks["Agreement"] += 1

@@ -4,7 +4,7 @@ A *configuration* is a member list, numbered by its *epoch*. It binds each accep
 that acceptor's log. The simulated disk reports every loss when it is injected, and numbers each log that it creates, so
 the checks rely neither on a node detecting the loss nor on storage ids being unique.
 
-A `node_id` here is an acceptor id, which Paxos never reuses; a `host` is a simulated machine.
+A `host` is a simulated machine.
 """
 
 from collections.abc import Sequence
@@ -13,7 +13,7 @@ from typing import Final
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.membership import ListMembers
 from kvstore.paxos.messages import Accepted, HeartbeatReply, Promise
-from kvstore.paxos.types import Configuration, NodeId, node_number
+from kvstore.paxos.types import AcceptorId, Configuration, NodeId, node_id_of
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.events import AnyMessage, Event, MembershipChangeAnswered, StateCheckpointed
 
@@ -30,44 +30,46 @@ class IdentityChecker:
     def __init__(self, tracker: InvariantTracker) -> None:
         self._fail = tracker.fail
         self._checks = tracker.checks
-        self._logs: dict[NodeId, tuple[NodeId, int]] = {}
-        self._retired: set[NodeId] = set()
-        self.acceptors_with_lost_log: set[NodeId] = set()
+        self._logs: dict[AcceptorId, tuple[NodeId, int]] = {}
+        self._retired: set[AcceptorId] = set()
+        self.acceptors_with_lost_log: set[AcceptorId] = set()
 
-    def host_of(self, node_id: NodeId) -> NodeId:
+    def host_of(self, acceptor_id: AcceptorId) -> NodeId:
         """Return the machine on which an acceptor runs or ran."""
-        return self._logs[node_id][0] if node_id in self._logs else node_id
+        return self._logs[acceptor_id][0] if acceptor_id in self._logs else node_id_of(acceptor_id)
 
-    def on_start(self, node_id: NodeId, *, host: NodeId, log_generation: int) -> None:
+    def on_start(self, acceptor_id: AcceptorId, *, host: NodeId, log_generation: int) -> None:
         """Check that an acceptor runs on the log that it first ran on."""
         self._checks["Stable identity"] += 1
-        if self._logs.setdefault(node_id, (host, log_generation)) != (host, log_generation):
-            self._fail("Stable identity", f"acceptor {node_id} starts with a new log on machine {host}")
+        if self._logs.setdefault(acceptor_id, (host, log_generation)) != (host, log_generation):
+            self._fail("Stable identity", f"acceptor {acceptor_id} starts with a new log on machine {host}")
 
-    def on_log_reset(self, node_id: NodeId | None) -> None:
+    def on_log_reset(self, acceptor_id: AcceptorId | None) -> None:
         """Check that a discarded log was corrupt. Discarding an intact one loses votes that had to stay durable."""
         self._checks["Persist before send"] += 1
-        if node_id not in self.acceptors_with_lost_log:
-            self._fail("Persist before send", f"node {node_id} reset an intact log")
+        if acceptor_id not in self.acceptors_with_lost_log:
+            self._fail("Persist before send", f"node {acceptor_id} reset an intact log")
 
     def on_configuration(self, previous: Configuration, chosen: Configuration) -> None:
         """Check that a chosen configuration neither rebinds an acceptor to another disk nor revives a removed one."""
         self._checks["Stable identity"] += 1
-        for node_id, storage_id in previous.storage_ids.items():
-            if node_id not in chosen.members:
-                self._retired.add(node_id)
-            elif chosen.storage_ids.get(node_id) != storage_id:
-                self._fail("Stable identity", f"configuration {chosen.epoch} binds acceptor {node_id} to another disk")
+        for acceptor_id, storage_id in previous.storage_ids.items():
+            if acceptor_id not in chosen.members:
+                self._retired.add(acceptor_id)
+            elif chosen.storage_ids.get(acceptor_id) != storage_id:
+                self._fail(
+                    "Stable identity", f"configuration {chosen.epoch} binds acceptor {acceptor_id} to another disk"
+                )
         if reused := self._retired.intersection(chosen.members):
             self._fail("Stable identity", f"configuration {chosen.epoch} reuses the acceptor ids {sorted(reused)}")
 
-    def on_send(self, node_id: NodeId, message: AnyMessage) -> None:
+    def on_send(self, acceptor_id: AcceptorId, message: AnyMessage) -> None:
         """Check that an acceptor whose log is lost sends no promise, vote or heartbeat acknowledgement."""
         if not self.acceptors_with_lost_log:
             return
         self._checks["Log integrity"] += 1
-        if node_id in self.acceptors_with_lost_log and isinstance(message, Promise | Accepted | HeartbeatReply):
-            self._fail("Log integrity", f"acceptor {node_id} has lost its log, but sends {message}")
+        if acceptor_id in self.acceptors_with_lost_log and isinstance(message, Promise | Accepted | HeartbeatReply):
+            self._fail("Log integrity", f"acceptor {acceptor_id} has lost its log, but sends {message}")
 
 
 class ReconfigurationChecker:
@@ -86,7 +88,7 @@ class ReconfigurationChecker:
         self._checks = tracker.checks
         self._configurations = configurations
         self._checked = 1  # The initial configuration is not a change.
-        self._durable_ends: dict[NodeId, int] = {}
+        self._durable_ends: dict[AcceptorId, int] = {}
         """By acceptor: the first slot whose effects a power loss could remove from its database."""
         self.completed = dict.fromkeys(MEMBERSHIP_CHANGE_KINDS, 0)
 
@@ -109,8 +111,8 @@ class ReconfigurationChecker:
         ):
             self._check_acknowledgement(event.acceptor, event.outcome.configuration)
 
-    def _is_durable(self, configuration: Configuration, node_id: NodeId) -> bool:
-        return self._durable_ends.get(node_id, 0) >= self._configurations[configuration.epoch - 1].from_slot
+    def _is_durable(self, configuration: Configuration, acceptor_id: AcceptorId) -> bool:
+        return self._durable_ends.get(acceptor_id, 0) >= self._configurations[configuration.epoch - 1].from_slot
 
     def _check_transition(self, previous: Configuration, chosen: Configuration) -> None:
         self._checks["Reconfiguration"] += 1
@@ -125,9 +127,9 @@ class ReconfigurationChecker:
             if voter not in previous.learners or not self._is_durable(previous, voter):
                 self._fail("Reconfiguration", f"{name} makes acceptor {voter} a voter before it has caught up")
         # A removal first demotes a voter to a `leaving` learner. Only a replacement drops a voter at once. It adds a
-        # learner that awaits promotion, with a new acceptor id but the same node number (the id that operators use).
+        # learner that awaits promotion, with a new acceptor id but the same node id (the id that operators use).
         for voter in set(previous.voters) - set(chosen.members):
-            if chosen.find(node_number(voter)) not in chosen.promoting:
+            if chosen.find(node_id_of(voter)) not in chosen.promoting:
                 self._fail("Reconfiguration", f"{name} drops the voter {voter} without a successor")
         has_joined = bool(chosen.storage_ids.keys() - previous.storage_ids.keys())
         if set(previous.members) - set(chosen.members):
@@ -135,8 +137,10 @@ class ReconfigurationChecker:
         elif has_joined:
             self.completed["joins"] += 1
 
-    def _check_acknowledgement(self, node_id: NodeId, configuration: Configuration) -> None:
+    def _check_acknowledgement(self, acceptor_id: AcceptorId, configuration: Configuration) -> None:
         self._checks["Reconfiguration"] += 1
         # A node that is dropped answers at once, because it exits. It was no longer a voter.
-        if node_id in configuration.members and (configuration.leaving or not self.is_durably_in_effect(configuration)):
+        if acceptor_id in configuration.members and (
+            configuration.leaving or not self.is_durably_in_effect(configuration)
+        ):
             self._fail("Reconfiguration", f"a change is acknowledged early, in configuration {configuration.epoch}")

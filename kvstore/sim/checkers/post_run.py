@@ -76,8 +76,8 @@ class PostRunChecker:
         # The first slot that no node has applied.
         applied_end = self._state_checker.highest_applied_end
         logs: dict[Hashable, list[LoggedSlot]] = {}
-        for node_id, decided in consensus.logs.items():
-            logs[node_id] = log = []
+        for acceptor_id, decided in consensus.logs.items():
+            logs[acceptor_id] = log = []
             for slot in sorted(decided):
                 if slot >= applied_end and slot not in self._state_checker.results:
                     continue  # Decided but not yet applied anywhere.

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from kvstore.paxos.messages import HeartbeatReply, Prepare, Promise, Transfer
-from kvstore.paxos.types import Ballot, NodeId
+from kvstore.paxos.types import AcceptorId, Ballot
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.events import AnyMessage
 
@@ -25,54 +25,56 @@ _ROUNDING_S: Final = 1e-9
 class ReadLeaseChecker:
     """Tracks grants. `elapsed_s` returns the seconds that a node's clock has counted since the run began."""
 
-    def __init__(self, tracker: InvariantTracker, *, elapsed_s: Callable[[NodeId], float]) -> None:
+    def __init__(self, tracker: InvariantTracker, *, elapsed_s: Callable[[AcceptorId], float]) -> None:
         self._tracker = tracker
         self._elapsed_s = elapsed_s
-        self._grants: dict[NodeId, dict[Ballot, float]] = {}
+        self._grants: dict[AcceptorId, dict[Ballot, float]] = {}
         """Expiry times by grantor and ballot."""
-        self._replies: dict[tuple[NodeId, Ballot, int], float] = {}
+        self._replies: dict[tuple[AcceptorId, Ballot, int], float] = {}
         """Expiry time of the grant in a node's first reply to each heartbeat."""
-        self._received_grants: dict[Ballot, dict[NodeId, float]] = {}
+        self._received_grants: dict[Ballot, dict[AcceptorId, float]] = {}
         self._transferred: dict[Ballot, None] = {}
         self.reads_served = 0
         """Number of reads confirmed by a lease alone."""
 
-    def on_send(self, node_id: NodeId, message: AnyMessage) -> None:
+    def on_send(self, acceptor_id: AcceptorId, message: AnyMessage) -> None:
         """Record a grant or leadership transfer, or check that no grant forbids a Prepare or Promise."""
         match message:
             case HeartbeatReply(ballot=ballot, heartbeat_number=heartbeat_number, lease_s=lease_s) if lease_s > 0:
-                until = self._elapsed_s(node_id) + lease_s
-                self._replies.setdefault((node_id, ballot, heartbeat_number), until)
-                self._grants.setdefault(node_id, {})[ballot] = until
+                until = self._elapsed_s(acceptor_id) + lease_s
+                self._replies.setdefault((acceptor_id, ballot, heartbeat_number), until)
+                self._grants.setdefault(acceptor_id, {})[ballot] = until
             case Transfer(ballot):
                 self._transferred[ballot] = None
             case Promise(ballot=ballot) | Prepare(ballot=ballot):
-                self._check_no_active_grant(node_id, ballot)
+                self._check_no_active_grant(acceptor_id, ballot)
             case _:
                 pass
 
-    def on_receive(self, sender: NodeId, reply: HeartbeatReply) -> None:
+    def on_receive(self, sender: AcceptorId, reply: HeartbeatReply) -> None:
         """Record that the leader received a heartbeat reply."""
         until = self._replies.get((sender, reply.ballot, reply.heartbeat_number))
         if until is not None:
             grants = self._received_grants.setdefault(reply.ballot, {})
             grants[sender] = max(until, grants.get(sender, until))
 
-    def shorten_grants(self, node_id: NodeId, *, lease_s: float) -> None:
+    def shorten_grants(self, acceptor_id: AcceptorId, *, lease_s: float) -> None:
         """End a restarted node's grants within `lease_s`, because the cluster has switched to that shorter duration."""
-        limit = self._elapsed_s(node_id) + lease_s
-        self._grants[node_id] = {holder: min(until, limit) for holder, until in self._grants.get(node_id, {}).items()}
+        limit = self._elapsed_s(acceptor_id) + lease_s
+        self._grants[acceptor_id] = {
+            holder: min(until, limit) for holder, until in self._grants.get(acceptor_id, {}).items()
+        }
 
-    def _check_no_active_grant(self, node_id: NodeId, ballot: Ballot) -> None:
-        for holder, until in self._grants.get(node_id, {}).items():
+    def _check_no_active_grant(self, acceptor_id: AcceptorId, ballot: Ballot) -> None:
+        for holder, until in self._grants.get(acceptor_id, {}).items():
             if holder >= ballot or holder in self._transferred:
                 continue
             self._tracker.checks["Clock independence"] += 1
-            left_s = until - self._elapsed_s(node_id)
+            left_s = until - self._elapsed_s(acceptor_id)
             if left_s > _ROUNDING_S:
                 self._tracker.fail(
                     "Clock independence",
-                    f"node {node_id} promises {ballot}; its grant to {holder} has {left_s:g} s left",
+                    f"node {acceptor_id} promises {ballot}; its grant to {holder} has {left_s:g} s left",
                 )
 
     def has_grants(self, ballot: Ballot) -> bool:
@@ -80,7 +82,7 @@ class ReadLeaseChecker:
         return ballot in self._received_grants
 
     def on_read_ready(
-        self, node_id: NodeId, ballot: Ballot, *, is_quorum: Callable[[Collection[NodeId]], bool]
+        self, acceptor_id: AcceptorId, ballot: Ballot, *, is_quorum: Callable[[Collection[AcceptorId]], bool]
     ) -> None:
         """Check a read that the leader of `ballot` served without a quorum round trip."""
         self.reads_served += 1
@@ -88,6 +90,10 @@ class ReadLeaseChecker:
         left_s = {grantor: until - self._elapsed_s(grantor) for grantor, until in self._received_grants[ballot].items()}
         unexpired = [grantor for grantor, left in left_s.items() if left > -_ROUNDING_S]
         if ballot in self._transferred:
-            self._tracker.fail("Clock independence", f"node {node_id} serves a lease read during a leadership transfer")
-        if not is_quorum((node_id, *unexpired)):
-            self._tracker.fail("Clock independence", f"node {node_id} lacks a quorum of grants; seconds left: {left_s}")
+            self._tracker.fail(
+                "Clock independence", f"node {acceptor_id} serves a lease read during a leadership transfer"
+            )
+        if not is_quorum((acceptor_id, *unexpired)):
+            self._tracker.fail(
+                "Clock independence", f"node {acceptor_id} lacks a quorum of grants; seconds left: {left_s}"
+            )

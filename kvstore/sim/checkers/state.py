@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 from kvproto.command_pb2 import CommandBatch, Entry
 
-from kvstore.paxos.types import NodeId, Payload, ReadId, Slot, Value
+from kvstore.paxos.types import AcceptorId, NodeId, Payload, ReadId, Slot, Value
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import ClockReadings, LeaseChecker
@@ -248,7 +248,7 @@ class StateChecker:
         batch: CommandBatch | None,
         results: list[Result],
         *,
-        acceptor_id: NodeId | None = None,
+        acceptor_id: AcceptorId | None = None,
     ) -> None:
         """Check that a node applies its next decided slot, with the same results as the other replicas.
 
@@ -259,7 +259,7 @@ class StateChecker:
         if slot != node.applied_end:
             self._fail("Apply order", f"node {node_id} applies slot {slot} instead of {node.applied_end}")
         node.applied_end = slot + 1
-        decided = self._consensus.logs[acceptor_id or node_id].get(slot)
+        decided = self._consensus.logs[acceptor_id or AcceptorId(node_id)].get(slot)
         if not _is_same(decided, batch):
             self._fail("Apply order", f"node {node_id} applies an undecided value in slot {slot}: {batch}")
         if batch is not None:
@@ -279,10 +279,12 @@ class StateChecker:
         for index, (entry, result, response) in enumerate(
             zip(expand_entries(batch.entries), responses, encoded, strict=True)
         ):
-            if isinstance(result, SessionOpened) and entry.open_session.node_id:
+            if isinstance(result, SessionOpened) and entry.open_session.acceptor_id:
                 self._node_sessions[result.session] = None
             if (entry.session, entry.sequence) not in self._responses:
-                self.leases.on_apply(self._consensus.identity.host_of(NodeId(batch.origin.node_id)), entry, result)
+                self.leases.on_apply(
+                    self._consensus.identity.host_of(AcceptorId(batch.origin.acceptor_id)), entry, result
+                )
             error = self._sessions.apply(slot, entry, result)
             if error is not None:
                 self._fail("Exactly once", f"slot {slot}: {error}; node {node_id} returned {response}")

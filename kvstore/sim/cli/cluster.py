@@ -8,7 +8,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Transfer
-from kvstore.paxos.types import Ballot, NodeId
+from kvstore.paxos.types import AcceptorId, Ballot, NodeId
 from kvstore.sim import InvariantViolation, World, WorldConfig
 from kvstore.sim.diagrams.recording import Recording
 from kvstore.sim.diagrams.text import TextTrace
@@ -110,9 +110,9 @@ class ScriptedCluster:
 
     def campaign(self, node: int) -> None:
         """Make `node` start phase 1 immediately, skipping the pre-vote."""
-        transfer = Transfer(Ballot(sys.maxsize, NodeId(node)))  # The ballot only has to exceed the node's promise.
+        transfer = Transfer(Ballot(sys.maxsize, AcceptorId(node)))  # The ballot only has to exceed the node's promise.
         self.world.processes[NodeId(node)].run_on_replica(
-            lambda replica, now: replica.receive(NodeId(node), transfer, now)
+            lambda replica, now: replica.receive(AcceptorId(node), transfer, now)
         )
 
     def partition(self, description: str, links: Iterable[tuple[int, int]]) -> None:

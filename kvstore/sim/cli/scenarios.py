@@ -221,7 +221,7 @@ def _run_reconfiguration(cluster: ScriptedCluster) -> None:
     cluster.recording.add_note("Node 4 is a learner. The leader promotes it once it has caught up.")
     cluster.settle("node 4 to be promoted", lambda: not world.unfinished_membership_changes())
     cluster.recording.add_note("A quorum is now three of four. Node 1, the leader, is asked to remove itself.")
-    world.change_membership(1, RemoveMember(1))
+    world.change_membership(1, RemoveMember(NodeId(1)))
     cluster.settle("node 1 to exit", lambda: cluster.role(1) is None and not world.unfinished_membership_changes())
     cluster.recording.add_note("Nodes 2, 3 and 4 continue without it.")
     cluster.put("alice", 4, "x", "1")
@@ -237,7 +237,9 @@ def _wait_for_record(
         lambda event: (
             isinstance(event, LogWritePersisted)
             and event.node in nodes
-            and any(isinstance(record, kind) and record.ballot.node_id == proposer for record in event.write.records)
+            and any(
+                isinstance(record, kind) and record.ballot.acceptor_id == proposer for record in event.write.records
+            )
         ),
     )
 

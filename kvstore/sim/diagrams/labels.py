@@ -24,7 +24,7 @@ from kvstore.paxos.messages import (
     SnapshotOffer,
     Transfer,
 )
-from kvstore.paxos.types import Configuration, Noop, Payload, Slot, Value, node_number
+from kvstore.paxos.types import Configuration, Noop, Payload, Slot, Value, node_id_of
 from kvstore.replica.messages import (
     ChangeReply,
     ChangeRequest,
@@ -126,7 +126,7 @@ def format_value(value: Value) -> str:
             return "no-op"
         case Configuration():
             return f"voters {format_nodes(value.voters).replace(',', '')}" + "".join(
-                f" +{node_number(learner)}" for learner in value.learners
+                f" +{node_id_of(learner)}" for learner in value.learners
             )
         case Payload(data):
             return _format_batch(CommandBatch.FromString(data))

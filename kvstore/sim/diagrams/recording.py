@@ -15,7 +15,7 @@ from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Accepted, Decided, Heartbeat, Nack, Prepare, PreVoteReply, Promise, Transfer
-from kvstore.paxos.types import Ballot, Configuration, NodeId, Slot
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, NodeId, Slot, make_acceptor_id
 from kvstore.sim.diagrams.acceptors import StateChange, state_changes
 from kvstore.sim.diagrams.labels import (
     MessageKind,
@@ -160,10 +160,10 @@ class Recording:
         self.leader_ballots: list[str] = []
         self._configuration_at = configuration_at
         # The acceptor id under which each node votes. A node that rejoins after losing its log gets a new id.
-        self._acceptors: dict[NodeId, NodeId] = {}
+        self._acceptors: dict[NodeId, AcceptorId] = {}
         self._in_flight: dict[int, Arrow] = {}
         self._deliveries = {node: deque[Arrow](maxlen=_RECENT_DELIVERIES_MAX) for node in self.nodes}
-        self._voters: dict[tuple[Slot, Ballot], set[NodeId]] = {}
+        self._voters: dict[tuple[Slot, Ballot], set[AcceptorId]] = {}
 
     def record(self, event: Event) -> None:
         """Add a simulator event to the recording."""
@@ -313,7 +313,7 @@ class Recording:
 
     def _record_accept(self, node: NodeId, slot: Slot, ballot: Ballot) -> None:
         voters = self._voters.setdefault((slot, ballot), set())
-        voters.add(self._acceptors.get(node, node))
+        voters.add(self._acceptors.get(node, make_acceptor_id(node, generation=0)))
         kind, text = MarkKind.ACCEPTED, f"accepts slot {slot} at {ballot}"
         if slot not in self.chosen_ballots and is_quorum(self._configuration_at(slot), voters):
             self.chosen_ballots[slot] = ballot

@@ -10,7 +10,7 @@ a separate file with the latest sequence and the number of starts (the *incarnat
 Losses beyond the high-water mark are not injected, because the node cannot detect them. The mark is synced a few
 milliseconds late, so a real drive that lost both the latest synced commits and their marks would go unnoticed.
 
-A disk belongs to one simulated machine. The node on it has a *number*, its `--id`, and votes under an *acceptor id*,
+A disk belongs to one simulated machine. The node on it has a *node id*, its `--id`, and votes under an *acceptor id*,
 which changes whenever its log is replaced.
 """
 
@@ -20,7 +20,7 @@ from random import Random
 from typing import Final, NamedTuple
 
 from kvstore.paxos.durability import LogWrite
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.paxos.types import AcceptorId, NodeId, Slot
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.engine.events import LogReset, LogWriteLost, LogWritePersisted, LogWriteStarted, Trace
 from kvstore.sim.engine.scheduler import Scheduler
@@ -100,9 +100,9 @@ class LogFiles:
         """The first slot that the log retains."""
         return self._meta.anchor.first_slot
 
-    def peer_log_sequence(self, node_id: NodeId) -> int:
-        """Return how far the log of peer `node_id` is known to have reached, according to this node's disk."""
-        return 0 if self._disk.meta is None else self._meta.peer_log_sequences.get(node_id, 0)
+    def peer_log_sequence(self, peer: AcceptorId) -> int:
+        """Return how far the log of `peer` is known to have reached, according to this node's disk."""
+        return 0 if self._disk.meta is None else self._meta.peer_log_sequences.get(peer, 0)
 
     def bootstrap(self, cluster: ClusterInfo) -> None:
         """Create the log of a founding member."""
@@ -280,7 +280,7 @@ class SimulatedDisk:
         if node_id in cluster.peers:
             self._files.bootstrap(cluster)
         self._log_generation = 1  # counts the logs that this disk has held
-        self.acceptor_id: NodeId | None = None
+        self.acceptor_id: AcceptorId | None = None
         self.is_rolled_back = False
         self._log: MemoryAcceptorLog | None = None
         self._pending: deque[tuple[LogWrite, Callable[[], None]]] = deque()
@@ -310,16 +310,16 @@ class SimulatedDisk:
         self._log = log
         return log
 
-    def on_acceptor_started(self, acceptor_id: NodeId) -> None:
+    def on_acceptor_started(self, acceptor_id: AcceptorId) -> None:
         """Record the id under which the open log votes."""
         self.acceptor_id = acceptor_id
         self._checker.identity.on_start(acceptor_id, host=self._node_id, log_generation=self._log_generation)
 
-    def erase(self, number: NodeId) -> None:
-        """Replace the closed log with an empty directory for the node `number`."""
+    def erase(self, node_id: NodeId) -> None:
+        """Replace the closed log with an empty directory for the node `node_id`."""
         assert self._log is None, "the log is open"
         self._forget_log()
-        self._files = LogFiles(number, self._scheduler)
+        self._files = LogFiles(node_id, self._scheduler)
 
     def _forget_log(self) -> None:
         self._report_loss()
@@ -397,9 +397,9 @@ class SimulatedDisk:
         """Make the next start reset the log, because a peer has detected a rollback."""
         self._stale_reason = reason
 
-    def peer_log_sequence(self, node_id: NodeId) -> int:
-        """Return how far the log of peer `node_id` is known to have reached, according to this node's disk."""
-        return self._files.peer_log_sequence(node_id)
+    def peer_log_sequence(self, peer: AcceptorId) -> int:
+        """Return how far the log of `peer` is known to have reached, according to this node's disk."""
+        return self._files.peer_log_sequence(peer)
 
     def _finish(self, log: MemoryAcceptorLog | None, write: LogWrite) -> None:
         if log is not self._log or not self._pending:

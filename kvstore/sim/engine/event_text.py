@@ -187,7 +187,7 @@ def describe_value(value: Value) -> str:
                 return repr(data)
             origin = batch.origin
             entries = ", ".join(map(_entry, batch.entries))
-            return f"batch {origin.node_id}.{origin.incarnation}.{origin.number} [{entries}]"
+            return f"batch {origin.acceptor_id}.{origin.incarnation}.{origin.number} [{entries}]"
         case _:
             assert_never(value)
 
@@ -198,13 +198,13 @@ def describe_change(change: membership.Change) -> str:
         case membership.AddMember():
             return f"add {change.address}"
         case membership.Join():
-            return f"{'replace' if change.replace or change.was_member else 'admit'} node {change.number}"
-        case membership.PromoteMember(number):
-            return f"promote node {number}"
-        case membership.RemoveMember(number):
-            return f"remove node {number}"
-        case membership.UpdateMember(number, address):
-            return f"move node {number} to {address}"
+            return f"{'replace' if change.replace or change.was_member else 'admit'} node {change.node_id}"
+        case membership.PromoteMember(node_id):
+            return f"promote node {node_id}"
+        case membership.RemoveMember(node_id):
+            return f"remove node {node_id}"
+        case membership.UpdateMember(node_id, address):
+            return f"move node {node_id} to {address}"
         case membership.ListMembers():
             return "list the members"
         case _:

@@ -29,7 +29,7 @@ from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import Role
 from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.messages import Message
-from kvstore.paxos.types import Ballot, NodeId, Slot, Value
+from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot, Value
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.sim.linearizability.history import Failed, Outcome, Unknown
 from kvstore.sim.linearizability.model import Action
@@ -225,7 +225,7 @@ class ProcessStarted:
 
     at: float
     node: NodeId
-    acceptor: NodeId
+    acceptor: AcceptorId
     incarnation: int
     promised: Ballot
     decided_end: Slot
@@ -256,7 +256,7 @@ class StateCheckpointed:
 
     at: float
     node: NodeId
-    acceptor: NodeId
+    acceptor: AcceptorId
     end: Slot
 
 
@@ -275,7 +275,7 @@ class MembershipChangeAnswered:
 
     at: float
     node: NodeId
-    acceptor: NodeId
+    acceptor: AcceptorId
     change: Change
     outcome: ChangeOutcome
 

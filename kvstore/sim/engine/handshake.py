@@ -4,14 +4,14 @@ A node cannot tell that its whole data directory was restored from an old copy, 
 the random id of the sender's log (*storage id*), its number of starts (*incarnation*) and the number of its last log
 record (*log sequence*). Peers remember the highest numbers that they have seen, and reject lower ones.
 
-A `NodeId` is either the number of a machine (*host*) or an *acceptor id*, which identifies a member in Paxos and in
+A `NodeId` here is the number of a machine (*host*). An *acceptor id* identifies a member in Paxos and in
 handshakes. The two are equal for the initial members; a node that is replaced gets a new acceptor id.
 """
 
 from collections.abc import Mapping
 from random import Random
 
-from kvstore.paxos.types import NodeId
+from kvstore.paxos.types import AcceptorId, NodeId
 from kvstore.storage.interface import STORAGE_ID_BYTES, ClusterInfo
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.handshake import (
@@ -60,7 +60,7 @@ class Handshaker:
         self._log = log
         self._history = PeerHistory(
             load_sequence=log.peer_log_sequence,
-            store_sequence=lambda node_id, sequence: log.record_peer_log_sequence(node_id, log_sequence=sequence),
+            store_sequence=lambda peer, sequence: log.record_peer_log_sequence(peer, log_sequence=sequence),
         )
 
     @property
@@ -69,7 +69,7 @@ class Handshaker:
         assert self._log.cluster_info is not None, "the node has not joined"
         return self._log.cluster_info
 
-    def routes(self) -> dict[NodeId, NodeId]:
+    def routes(self) -> dict[AcceptorId, NodeId]:
         """Return the machine of each acceptor that this node dials: the other members that have ever started."""
         configuration = self.cluster.configuration
         return {
@@ -78,27 +78,27 @@ class Handshaker:
             if member != self._log.acceptor_id and member in configuration.storage_ids
         }
 
-    def create(self, to: NodeId) -> Handshake:
+    def create(self, to: AcceptorId) -> Handshake:
         """Return this node's handshake for the acceptor `to`."""
         return Handshake(
             cluster_id=self.cluster.cluster_id,
-            node_id=self._log.acceptor_id,
+            acceptor_id=self._log.acceptor_id,
             storage_id=self._log.identity.storage_id,
             incarnation=self._log.identity.incarnation,
             configuration=self.cluster.configuration,
             log_sequence=self._log.sequence,
-            to_node_id=to,
+            to_acceptor_id=to,
             channel=Channel.PROTOCOL,
         )
 
     def verify(self, peer: Handshake) -> HandshakeRejection | None:
         """Return the rejection of a peer's handshake, or None if it is accepted."""
         context = HandshakeContext(
-            node_id=self._log.acceptor_id,
+            acceptor_id=self._log.acceptor_id,
             cluster_id=self.cluster.cluster_id,
             configuration=self.cluster.configuration,
-            incarnation_seen=self._history.incarnation(peer.node_id),
-            log_sequence_seen=self._history.log_sequence(peer.node_id),
+            incarnation_seen=self._history.incarnation(peer.acceptor_id),
+            log_sequence_seen=self._history.log_sequence(peer.acceptor_id),
         )
         rejection = verify_handshake(peer, context)
         if rejection is None:

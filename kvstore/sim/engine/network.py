@@ -319,7 +319,7 @@ class Network:
         for connection in self._connections.values():
             self._reconnect_soon(connection)
 
-    def _new_link_state(self, node: NodeId) -> LinkState:
+    def _new_link_state(self, node: NodeId) -> LinkState[NodeId]:
         return LinkState(on_up=partial(self._link_up, node), on_lost=partial(self._link_lost, node))
 
     def _end_stall(self, connection: Connection) -> None:

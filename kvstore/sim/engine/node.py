@@ -13,14 +13,14 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from random import Random
-from typing import Final, assert_never
+from typing import Final, NamedTuple, assert_never
 
 from kvstore.bootstrap import load_configurations, recover_replica
 from kvstore.paxos.durability import LogWrite, RecoveredState
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.membership import exit_reason
 from kvstore.paxos.messages import Envelope
-from kvstore.paxos.types import Configuration, NodeId, PaxosConfig, ReadId, Slot
+from kvstore.paxos.types import AcceptorId, Configuration, NodeId, PaxosConfig, ReadId, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.steps import (
     AppendLog,
@@ -49,7 +49,7 @@ from kvstore.sim.engine.events import (
 )
 from kvstore.sim.engine.handshake import Handshaker
 from kvstore.sim.engine.instrumented import InstrumentedPaxos, InstrumentedStore
-from kvstore.sim.engine.network import Network, Packet
+from kvstore.sim.engine.network import Network
 from kvstore.sim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
 from kvstore.sim.engine.services import LockHandler, RequestHandler
 from kvstore.sim.engine.state_file import StateFile, applied_end_of
@@ -84,6 +84,14 @@ class NodeSettings:
 
 class _Killed(BaseException):
     """Unwinds the iteration after a crash at a failpoint."""
+
+
+class ReceivedMessage(NamedTuple):
+    """A message from a peer that waits in the inbox."""
+
+    message_id: int
+    sender: AcceptorId
+    message: AnyMessage
 
 
 class Incarnation:
@@ -168,12 +176,12 @@ class Incarnation:
         self.locks = LockHandler(node_id, self.store, self.handler, loop, self.post)
         self.handshaker = Handshaker(self.log)
         self.routes = self.handshaker.routes()  # machine ids by acceptor id
-        self.acceptors: dict[NodeId, NodeId] = {}
+        self.acceptors: dict[NodeId, AcceptorId] = {}
         """The acceptor that was last connected on each machine."""
         self.failpoint = Failpoint()
         self._ended = False
         self.is_paused = False
-        self._inbox: deque[Packet | Callable[[float], object]] = deque()
+        self._inbox: deque[ReceivedMessage | Callable[[float], object]] = deque()
         self._steps: Iterator[Step] | None = None
         self._continuation: Callable[[], None] | None = None
         self._blocked = False
@@ -200,9 +208,9 @@ class Incarnation:
         """The number of queued inputs."""
         return len(self._inbox)
 
-    def post(self, item: Packet | Callable[[float], object]) -> None:
-        """Queue a packet, or a callback that takes the node's time, for the next iteration."""
-        if isinstance(item, Packet) and self.replica.is_redundant(item.message):
+    def post(self, item: ReceivedMessage | Callable[[float], object]) -> None:
+        """Queue a message, or a callback that takes the node's time, for the next iteration."""
+        if isinstance(item, ReceivedMessage) and self.replica.is_redundant(item.message):
             return
         self._inbox.append(item)
         self.wake()
@@ -301,7 +309,7 @@ class Incarnation:
         causes: list[int] = []
         while self._inbox:
             item = self._inbox.popleft()
-            if isinstance(item, Packet):
+            if isinstance(item, ReceivedMessage):
                 causes.append(item.message_id)
                 self._consensus.on_receive(self._acceptor_id, item.sender, item.message)
                 if self._thrifty:
@@ -352,7 +360,7 @@ class Incarnation:
                 for response in responses:
                     self.handler.complete(response)
             case ReportLeadership(change):
-                leader = change.leader and self._consensus.identity.host_of(change.leader)
+                leader = None if change.leader is None else self._consensus.identity.host_of(change.leader)
                 self._trace.emit(
                     LeadershipChanged(self._scheduler.now, self._node_id, change.role, leader, change.ballot)
                 )

@@ -1,8 +1,9 @@
 """A simulated machine: its disk, its clock and the node that runs on it, across restarts and replacements.
 
-The network, clients and the trace address a machine by its `node_id`. Operators know a member by its *node number*,
+The network, clients and the trace address a machine by its `node_id`. Operators know a member by its *node id*,
 which a replacement inherits, and Paxos by its *acceptor id*, which is never reused. For an initial member these three
-ids are equal. A node that joins later can have any number, so an old node and its replacement can run at the same time.
+ids are equal. A node that joins later can have any node id, so an old node and its replacement can run at the same
+time.
 
 An *incarnation* is one run of the node, from start to crash. Its *state* is the key-value database, which contains the
 log slots below `applied_end`.
@@ -24,7 +25,7 @@ from kvstore.membership.join import JoinFailed, join_reply, parse_join
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import Status
 from kvstore.paxos.membership import Change, ChangeOutcome, exit_reason
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.paxos.types import AcceptorId, NodeId, Slot
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import Step
 from kvstore.sim.checkers.consensus import ConsensusChecker
@@ -46,7 +47,7 @@ from kvstore.sim.engine.events import (
 )
 from kvstore.sim.engine.instrumented import InstrumentedStore
 from kvstore.sim.engine.network import Network, Packet
-from kvstore.sim.engine.node import Incarnation, NodeSettings
+from kvstore.sim.engine.node import Incarnation, NodeSettings, ReceivedMessage
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.startup import (
     RPC_TIMEOUT_IN_ELECTION_TIMEOUTS,
@@ -144,10 +145,10 @@ class Process:
         self._startup = self._start_up(self.disk.open())
         self._continue_startup(self._startup)
 
-    def provision(self, number: NodeId, options: JoinOptions) -> None:
-        """Destroy the machine's node, and give it an empty directory and the flags to join as node `number`."""
+    def provision(self, node_id: NodeId, options: JoinOptions) -> None:
+        """Destroy the machine's node, and give it an empty directory and the flags to join as node `node_id`."""
         self.kill("disk destroyed", power_lost=True)
-        self.disk.erase(number)
+        self.disk.erase(node_id)
         self._state_file.erase()
         self._state_checker.on_disk_destroyed(self.node_id)
         self._options = options
@@ -342,7 +343,7 @@ class Process:
         return self._incarnation is not None
 
     @property
-    def acceptor_id(self) -> NodeId | None:
+    def acceptor_id(self) -> AcceptorId | None:
         """The acceptor that has run on the machine's current log, if any."""
         return self.disk.acceptor_id
 
@@ -384,7 +385,7 @@ class Process:
         if incarnation.inbox_size >= _INBOX_MAX:
             return False
         sender = incarnation.acceptors[packet.sender]
-        incarnation.post(packet if sender == packet.sender else replace(packet, sender=sender))
+        incarnation.post(ReceivedMessage(packet.message_id, sender, packet.message))
         return True
 
     def shake_hands(self, other: "Process") -> bool:

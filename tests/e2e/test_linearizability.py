@@ -8,7 +8,7 @@ import pytest
 from kvclient import AsyncClient, KeyValue, KvError
 
 from kvstore.devcluster.cluster import LocalCluster
-from kvstore.sim.linearizability import check, write_history
+from kvstore.sim.linearizability import check
 from tests.e2e.clusters import connect, followers_of, leader_of, peers_of, retry
 from tests.e2e.mixed_load import MixedLoad, to_logged_slots
 from tests.e2e.verify import check_disks_agree, kill_and_read_disks
@@ -41,14 +41,13 @@ def test_history_is_linearizable_under_kills_and_pauses(cluster: LocalCluster, t
             cluster.wait_serving()
 
     history = load.recorder.history()
-    with (tmp_path / "history.jsonl").open("w") as file:
-        write_history(history, file)
+    history.save(tmp_path / "history.txt")
     disks = kill_and_read_disks(cluster)
     check_disks_agree(disks)
 
     verdict = check(history, {disk.node_id: to_logged_slots(disk.decided) for disk in disks})
 
-    assert verdict.ok, f"{tmp_path}/history.jsonl:\n{verdict}"
+    assert verdict.ok, f"{tmp_path}/history.txt:\n{verdict}"
     assert len(history.operations) > 1000
 
 

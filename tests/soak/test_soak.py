@@ -18,7 +18,7 @@ from statistics import median
 import pytest
 from kvclient import KvError
 
-from kvstore.sim.linearizability import check, write_history
+from kvstore.sim.linearizability import check
 from tests.deploy.hosts import NEEDS_NAMESPACES, private_network
 from tests.soak.cluster import NODE_IDS, Cluster, eventually
 from tests.soak.load import Load
@@ -76,13 +76,12 @@ async def soak(directory: Path, *, duration_s: float, fault_s: float, operations
                 load.stop()
         finally:
             history = load.recorder.history()
-            with (directory / "history.jsonl").open("w") as file:
-                write_history(history, file)
+            history.save(directory / "history.txt")
         await check_replicas_agree(cluster)
 
     verdict = check(history)
     print(f"{elapsed_s:.0f} s, faults: {dict(faults)}, operations: {dict(load.counts)}")
-    print(f"linearizability of {directory}/history.jsonl: {verdict}")
+    print(f"linearizability of {directory}/history.txt: {verdict}")
     growing = find_growth(samples) if duration_s else []
     assert verdict.ok
     assert not growing

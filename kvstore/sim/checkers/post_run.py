@@ -13,9 +13,9 @@ from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import LockChecker
 from kvstore.sim.checkers.state import StateChecker
+from kvstore.sim.linearizability.checker import check
 from kvstore.sim.linearizability.decided_log import Command, LoggedSlot, Opaque
 from kvstore.sim.linearizability.history import History
-from kvstore.sim.linearizability.linear_checker import check
 from kvstore.sim.linearizability.model import KeyValue, Model, Range, Response
 from kvstore.sim.workloads.actions import commands_of
 from kvstore.sim.workloads.clients import SerializableRead

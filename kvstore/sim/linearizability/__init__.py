@@ -1,13 +1,12 @@
 """Linearizability checking for client histories, recorded in the simulator or against real processes.
 
-Record a `History` with a `Recorder` and pass it to `check`. `search` is an independent exhaustive checker for short
-histories, used to validate `check`. Both compare responses with `Model`, which shares no code with the store.
+Record a `History` with a `Recorder` and pass it to `check`, which compares the responses with those of `Model`, a
+sequential reference model that shares no code with the store.
 """
 
+from kvstore.sim.linearizability.checker import check
 from kvstore.sim.linearizability.decided_log import Command, LoggedSlot, Opaque
 from kvstore.sim.linearizability.history import Anomaly, Failed, History, Operation, Outcome, Recorder, Unknown, Verdict
-from kvstore.sim.linearizability.jsonl import HistoryInvalid, read_history, write_history
-from kvstore.sim.linearizability.linear_checker import check
 from kvstore.sim.linearizability.model import (
     Action,
     CompareAndSwap,
@@ -21,7 +20,6 @@ from kvstore.sim.linearizability.model import (
     Write,
     prefix_end,
 )
-from kvstore.sim.linearizability.search_checker import search
 
 __all__ = [
     "Action",
@@ -32,7 +30,6 @@ __all__ = [
     "EndLease",
     "Failed",
     "History",
-    "HistoryInvalid",
     "KeyValue",
     "LoggedSlot",
     "Model",
@@ -48,7 +45,4 @@ __all__ = [
     "Write",
     "check",
     "prefix_end",
-    "read_history",
-    "search",
-    "write_history",
 ]

@@ -48,7 +48,9 @@ class Command:
 
 
 LoggedSlot = tuple[int, tuple[Command, ...]]
+"""A slot number and the commands that were decided in it."""
 Logs = Mapping[Hashable, Iterable[LoggedSlot]]
+"""The decided log of each replica."""
 
 
 def check_logs(history: History, requests: list[Request], logs: Logs) -> tuple[list[Violation], dict[int, Request]]:
@@ -99,25 +101,25 @@ class _LogChecker:
         self.unknown_writes: dict[int, Request] = {}
         self._requests = requests
         self._model = Model(revision=history.revision, entries=history.entries)
-        self._by_session: dict[tuple[int, int], _Execution] = {}
+        self._by_write_id: dict[tuple[int, int], _Execution] = {}
         self._by_revision: dict[int, _Execution] = {}
         self._matched_revisions: set[int] = set()
         # Keyed by revision. A write without a session that changed nothing is checked like a read.
         self._unchecked_reads: dict[int, list[Request]] = defaultdict(list)
         for request in requests:
-            if request.response is not None and not request.changed_state and not request.session_key:
+            if request.response is not None and not request.changed_state and not request.write_id:
                 self._unchecked_reads[request.revision].append(request)
         self._check_reads()
 
     def replay(self, slot: int, command: Command) -> None:
         """Apply a command, unless it is a retry, and check the reads of the resulting revision."""
-        session_key = (command.session, command.sequence)
-        if command.rejected or isinstance(command.action, Opaque) or session_key in self._by_session:
+        write_id = (command.session, command.sequence)
+        if command.rejected or isinstance(command.action, Opaque) or write_id in self._by_write_id:
             return
         result = self._model.apply(command.action)
         execution = _Execution(slot, command, result.response, bool(result.changes))
         if command.session:
-            self._by_session[session_key] = execution
+            self._by_write_id[write_id] = execution
         if execution.changed_state:
             self._by_revision[self._model.revision] = execution
             self._check_reads()
@@ -125,8 +127,8 @@ class _LogChecker:
     def match_requests(self) -> None:
         """Pair requests with the replayed commands and report the leftovers on both sides."""
         for request in self._requests:
-            if request.session_key is not None:
-                self._match_by_session(request, request.session_key)
+            if request.write_id is not None:
+                self._match_by_write_id(request, request.write_id)
             elif request.response is not None and request.changed_state:
                 self._match_by_revision(request)
         for reads in self._unchecked_reads.values():
@@ -134,11 +136,11 @@ class _LogChecker:
                 self._report(Anomaly.WRONG_RESPONSE, [read], f"at most revision {self._model.revision}", read.response)
         self._match_by_action()
 
-    def _match_by_session(self, request: Request, session_key: tuple[int, int]) -> None:
-        execution = self._by_session.get(session_key)
+    def _match_by_write_id(self, request: Request, write_id: tuple[int, int]) -> None:
+        execution = self._by_write_id.get(write_id)
         if execution is None:
             if request.response is not None:
-                self._report(Anomaly.LOST_WRITE, [request], f"{session_key} in the log", "never applied")
+                self._report(Anomaly.LOST_WRITE, [request], f"{write_id} in the log", "never applied")
             return
         if execution.changed_state:
             self._matched_revisions.add(execution.response.revision)
@@ -165,7 +167,7 @@ class _LogChecker:
         candidates: dict[Action, list[Request]] = defaultdict(list)
         for request in sorted(self._requests, key=lambda request: -request.invoked_at):
             by_action[request.action].append(request)
-            if request.unknown and request.session_key is None:
+            if request.has_unknown_outcome and request.write_id is None:
                 candidates[request.action].append(request)
         for revision, execution in self._by_revision.items():
             command = execution.command

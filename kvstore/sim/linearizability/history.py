@@ -20,6 +20,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from pathlib import Path
 
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, KeyValue, Put, Range, Response
 
@@ -82,12 +83,17 @@ class History:
     revision: int = 1
     entries: tuple[KeyValue, ...] = ()
 
+    def save(self, path: Path) -> None:
+        """Write one operation per line, as Python expressions that can be pasted into a regression test."""
+        with path.open("w", encoding="utf-8") as file:
+            file.writelines(f"{operation!r},\n" for operation in self.operations)
+
 
 class Recorder:
-    """Builds a history as operations start and finish, given the store's initial revision and entries."""
+    """Builds a history as operations start and finish. The store must be empty at the start."""
 
-    def __init__(self, *, revision: int = 1, entries: tuple[KeyValue, ...] = ()) -> None:
-        self._history = History([], revision, entries)
+    def __init__(self) -> None:
+        self._completed: list[Operation] = []
         self._pending: dict[int, Operation] = {}
         self._last_id = 0
 
@@ -99,11 +105,11 @@ class Recorder:
 
     def record_return(self, operation_id: int, outcome: Outcome, *, at: float) -> None:
         """Record the outcome of a pending operation."""
-        self._history.operations.append(replace(self._pending.pop(operation_id), outcome=outcome, returned_at=at))
+        self._completed.append(replace(self._pending.pop(operation_id), outcome=outcome, returned_at=at))
 
     def history(self) -> History:
         """Return the history so far, with pending operations as `Unknown`."""
-        return replace(self._history, operations=[*self._history.operations, *self._pending.values()])
+        return History([*self._completed, *self._pending.values()])
 
 
 class Anomaly(Enum):
@@ -166,7 +172,7 @@ class Request:
     """An operation merged with its retries.
 
     The request takes effect between `invoked_at`, the start of the first attempt that may have reached the store, and
-    `returned_at`, the arrival of the first response (infinite if none arrived). `session_key` is (session, sequence).
+    `returned_at`, the arrival of the first response (infinite if none arrived). `write_id` is (session, sequence).
     """
 
     operations: tuple[Operation, ...]
@@ -175,10 +181,10 @@ class Request:
     returned_at: float
     response: Response | None
     failed: bool
-    session_key: tuple[int, int] | None
+    write_id: tuple[int, int] | None
 
     @property
-    def unknown(self) -> bool:
+    def has_unknown_outcome(self) -> bool:
         """Whether the outcome is unknown."""
         return self.response is None and not self.failed
 
@@ -239,13 +245,13 @@ def merge_retries(operations: Iterable[Operation]) -> tuple[list[Request], list[
             groups.setdefault((operation.session, operation.sequence), []).append(operation)
         elif isinstance(operation.outcome, Response) or not isinstance(operation.action, Range):
             requests.append(_merge_attempts([operation], None))
-    for session_key, attempts in groups.items():
-        requests.append(_merge_attempts(attempts, session_key))
+    for write_id, attempts in groups.items():
+        requests.append(_merge_attempts(attempts, write_id))
         violations.extend(_check_retries(attempts))
     return requests, violations
 
 
-def _merge_attempts(attempts: list[Operation], session_key: tuple[int, int] | None) -> Request:
+def _merge_attempts(attempts: list[Operation], write_id: tuple[int, int] | None) -> Request:
     viable_attempts = [attempt for attempt in attempts if not isinstance(attempt.outcome, Failed)]
     responses = [attempt.outcome for attempt in attempts if isinstance(attempt.outcome, Response)]
     return_times = [attempt.returned_at for attempt in attempts if isinstance(attempt.outcome, Response)]
@@ -256,7 +262,7 @@ def _merge_attempts(attempts: list[Operation], session_key: tuple[int, int] | No
         min((at for at in return_times if at is not None), default=math.inf),
         functools.reduce(_fill_missing_fields, responses) if responses else None,
         failed=not viable_attempts,
-        session_key=session_key,
+        write_id=write_id,
     )
 
 

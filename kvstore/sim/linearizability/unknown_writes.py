@@ -64,7 +64,9 @@ def check_without_logs(history: History, requests: list[Request]) -> Verdict:
     if violations:
         return Verdict(tuple(violations))
     writes = {request.revision: request for request in successes if request.changed_state}
-    unknown_writes = sorted((request for request in requests if request.unknown), key=lambda write: write.invoked_at)
+    unknown_writes = sorted(
+        (request for request in requests if request.has_unknown_outcome), key=lambda write: write.invoked_at
+    )
     last_revision = max((request.revision for request in successes), default=history.revision)
     gap_count = last_revision - history.revision - len(writes)
     if gap_count > len(unknown_writes):
@@ -389,7 +391,9 @@ def _written_pair(action: Action) -> tuple[bytes, bytes] | None:
 
 def _find_deletable_keys(history: History, requests: list[Request]) -> list[bytes]:
     """Return the sorted keys that an unknown write may have deleted. Only their absence is worth indexing."""
-    deletes = [request.action for request in requests if request.unknown and _written_pair(request.action) is None]
+    deletes = [
+        request.action for request in requests if request.has_unknown_outcome and _written_pair(request.action) is None
+    ]
     keys = {entry.key for entry in history.entries}
     keys.update(request.action.key for request in requests if _written_pair(request.action) is not None)
     return sorted(key for key in keys if any(covers(action, key) for action in deletes))

@@ -1,6 +1,6 @@
 """Builders for hand-written operations, and a generator of random linearizable histories.
 
-`start` and `end` are the times of a call and its return. The pair (session, sequence) identifies a write across its
+`during` gives the times at which a call began and returned. The pair (session, sequence) identifies a write across its
 retries, which the store applies once. Session 0 means that the write has no such id.
 """
 
@@ -30,37 +30,41 @@ def stored(value, *, created, modified, version, key=KEY, lease=0):
     return KeyValue(key, value, create_revision=created, mod_revision=modified, version=version, lease=lease)
 
 
-def put(client, start, end, value, revision, *, key=KEY, **fields):
-    return Operation(client, start, end, Put(key, value), Response(revision), **fields)
+def put(value, *, during, revision, key=KEY, lease=0, **write_id):
+    return _operation(during, Put(key, value, lease), Response(revision), **write_id)
 
 
-def get(client, start, end, revision, *, entries=(), key=KEY, range_end=b"", count=None, limit=0):
-    response = Response(revision, tuple(entries), len(entries) if count is None else count)
-    return Operation(client, start, end, Range(key, range_end, limit), response)
+def get(*, during, revision, entries=(), key=KEY, range_end=b"", count=None, limit=0):
+    response = Response(revision, None if entries is None else tuple(entries), len(entries) if count is None else count)
+    return _operation(during, Range(key, range_end, limit), response)
 
 
-def delete(client, start, end, revision, count, *, key=KEY, range_end=b"", entries=None):
-    return Operation(client, start, end, Delete(key, range_end), Response(revision, entries, count))
+def delete(*, during, revision, count, range_end=b"", entries=None):
+    return _operation(during, Delete(KEY, range_end), Response(revision, entries, count))
 
 
-def cas(client, start, end, revision, succeeded, *, compare="version", expected=0, value=OTHER_VALUE, entries=None):
+def cas(*, during, revision, succeeded, compare="version", expected=0, value=OTHER_VALUE, **write_id):
     """Build a compare-and-swap, which by default succeeds only if the key does not exist."""
     action = CompareAndSwap(KEY, compare, expected, value)
-    return Operation(client, start, end, action, Response(revision, entries, succeeded=succeeded))
+    return _operation(during, action, Response(revision, succeeded=succeeded), **write_id)
 
 
-def unknown(client, start, action, *, end=None, **fields):
-    return Operation(client, start, end, action, Unknown(), **fields)
+def unknown_write(action, *, invoked_at, returned_at=None, **write_id):
+    return _operation((invoked_at, returned_at), action, Unknown(), **write_id)
 
 
-def failed(client, start, end, action, **fields):
-    return Operation(client, start, end, action, Failed(), **fields)
+def failed_write(action, *, during, **write_id):
+    return _operation(during, action, Failed(), **write_id)
+
+
+def _operation(during, action, outcome, **write_id):
+    return Operation("client", *during, action, outcome, **write_id)  # The checkers ignore the client's name.
 
 
 @dataclass
 class Execution:
     history: History
-    log: list[tuple[int, tuple[Command, ...]]]  # (log position, its commands)
+    log: list[tuple[int, tuple[Command, ...]]]  # (slot, commands) pairs
 
     @property
     def logs(self):
@@ -87,14 +91,14 @@ def make_history(
     clients: int = 4,
     keys: int = 3,
     values: int | None = None,
-    unknown: float = 0.1,
-    failed: float = 0.05,
+    unknown_chance: float = 0.1,
+    failed_chance: float = 0.05,
     sessions: bool = False,
 ) -> Execution:
     """Generate a linearizable history by running each operation on the model at a random time within its interval.
 
-    `values` is the number of distinct values (None: unique per write). `unknown` and `failed` are the probabilities
-    of those outcomes for a write.
+    `values` is the number of distinct values (None: unique per write). `unknown_chance` and `failed_chance` are the
+    probabilities of those outcomes for a write.
     """
     attempts: list[_Attempt] = []
     free_at = [rng.random() for _ in range(clients)]
@@ -114,7 +118,7 @@ def make_history(
         roll = rng.random()
         if isinstance(action, Range):
             continue
-        if roll < unknown:
+        if roll < unknown_chance:
             attempt.outcome = Unknown("timeout")
             attempt.effect_at = None if rng.random() < 0.4 else invoked_at + rng.random() * 8
             if rng.random() < 0.5:
@@ -126,7 +130,7 @@ def make_history(
                 retry = _Attempt(attempt.client, retry_at, free_at[client], effect_at, action)
                 retry.session, retry.sequence = attempt.session, attempt.sequence
                 attempts.append(retry)
-        elif roll < unknown + failed:
+        elif roll < unknown_chance + failed_chance:
             attempt.outcome, attempt.effect_at = Failed("no leader"), None
     return _execute(rng, attempts)
 
@@ -134,15 +138,15 @@ def make_history(
 def _execute(rng: Random, attempts: list[_Attempt]) -> Execution:
     model, session_responses, log = Model(), {}, []
     for attempt in sorted((op for op in attempts if op.effect_at is not None), key=lambda op: op.effect_at):
-        session_key = (attempt.session, attempt.sequence)
-        if session_key in session_responses:
-            response = session_responses[session_key]
+        write_id = (attempt.session, attempt.sequence)
+        if write_id in session_responses:
+            response = session_responses[write_id]
         else:
             response = model.apply(attempt.action).response
             if attempt.session:
-                session_responses[session_key] = response
+                session_responses[write_id] = response
         if not isinstance(attempt.action, Range):
-            _append_to_log(rng, log, Command(attempt.action, *session_key))
+            _append_to_log(rng, log, Command(attempt.action, *write_id))
         if attempt.outcome is None:
             attempt.outcome = _trim_response(rng, attempt.action, response)
     operations = [

@@ -1,11 +1,8 @@
 """Generated histories: the two independent checkers agree on short ones, and `check` scales to long ones.
 
-`check` orders operations by revision, and `search` tries every order. With `sessions`, clients retry writes under an id
-that lets the store deduplicate them. Given `logs`, the commands that each replica applied, `check` also verifies the
-history against them.
-
-Operations are written as (client, start time, end time, ...). An `unknown` one never returned, so it has no end time.
-`revision` is the one in the response header; an empty store is at revision 1.
+`check` orders operations by revision, and `find_linearization` tries every order. With `sessions`, clients retry writes
+under an id that lets the store deduplicate them. Given the replicas' `logs`, `check` also verifies the history against
+them. An *unknown write* is one whose outcome the client never learned. An empty store is at revision 1.
 """
 
 import time
@@ -16,19 +13,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.sim.linearizability import (
-    Anomaly,
-    Delete,
-    History,
-    KeyValue,
-    Operation,
-    Put,
-    Range,
-    Response,
-    check,
-    search,
-)
-from tests.sim.linearizability.histories import get, make_history, mutate_history, put, unknown
+from kvstore.sim.linearizability import Anomaly, Delete, History, KeyValue, Put, Range, check
+from tests.sim.linearizability.exhaustive_search import find_linearization
+from tests.sim.linearizability.histories import get, make_history, mutate_history, put, unknown_write
 
 PARAMETERS = st.fixed_dictionaries(
     {
@@ -36,8 +23,8 @@ PARAMETERS = st.fixed_dictionaries(
         "clients": st.integers(1, 5),
         "keys": st.integers(1, 3),
         "values": st.sampled_from([None, 1, 2, 4]),
-        "unknown": st.sampled_from([0.0, 0.2, 0.5]),
-        "failed": st.sampled_from([0.0, 0.1]),
+        "unknown_chance": st.sampled_from([0.0, 0.2, 0.5]),
+        "failed_chance": st.sampled_from([0.0, 0.1]),
         "sessions": st.booleans(),
     }
 )
@@ -50,7 +37,7 @@ def test_valid_history_is_accepted(seed, parameters):
 
     assert check(execution.history).ok, check(execution.history)
     assert check(execution.history, execution.logs).ok, check(execution.history, execution.logs)
-    assert search(execution.history) is not None
+    assert find_linearization(execution.history) is not None
 
 
 @pytest.mark.slow
@@ -66,7 +53,7 @@ def test_checkers_agree_on_mutated_history(seed, parameters, mutations):
     verdict = check(history)
 
     assert verdict.inconclusive is None
-    assert verdict.ok == (search(history) is not None), verdict
+    assert verdict.ok == (find_linearization(history) is not None), verdict
     if not verdict.ok:
         assert not check(history, execution.logs).ok
 
@@ -83,15 +70,15 @@ def test_mutations_often_break_linearizability():
 
 
 def test_search_rejects_long_history():
-    execution = make_history(Random(1), 40, unknown=0, failed=0)
+    execution = make_history(Random(1), 40, unknown_chance=0, failed_chance=0)
 
     with pytest.raises(ValueError, match="too many to search"):
-        search(execution.history)
+        find_linearization(execution.history)
 
 
 @pytest.fixture(scope="module")
 def execution():
-    return make_history(Random(1), 100_000, clients=64, keys=50, unknown=0.02)
+    return make_history(Random(1), 100_000, clients=64, keys=50, unknown_chance=0.02)
 
 
 @pytest.mark.slow
@@ -106,7 +93,7 @@ def test_large_history_is_checked_quickly(execution, with_logs):
 
 
 def test_single_stale_read_is_found():
-    execution = make_history(Random(2), 10_000, clients=16, keys=20, unknown=0.02, sessions=True)
+    execution = make_history(Random(2), 10_000, clients=16, keys=20, unknown_chance=0.02, sessions=True)
     operations = list(execution.history.operations)
     index, read = next(
         (index, op)
@@ -128,9 +115,9 @@ def test_overwritten_unknown_writes_are_placed():
         at = 10.0 * number
         key = b"k%d" % (number % 7)
         operations += [
-            unknown("a", at, Put(key, b"overwritten %d" % number)),
-            unknown("b", at, Put(key, b"dropped %d" % number)),
-            put("c", at + 2, at + 3, b"final %d" % number, revision=2 * number + 3, key=key),
+            unknown_write(Put(key, b"overwritten %d" % number), invoked_at=at),
+            unknown_write(Put(key, b"dropped %d" % number), invoked_at=at),
+            put(b"final %d" % number, during=(at + 2, at + 3), revision=2 * number + 3, key=key),
         ]
 
     assert check(History(operations)).ok
@@ -141,18 +128,12 @@ def test_unknown_delete_is_inferred_from_missing_key():
     entries = tuple(
         KeyValue(b"k%d" % number, b"v", create_revision=1, mod_revision=1, version=1) for number in range(8)
     )
-    operations = [unknown("a", 0, Delete(entry.key)) for entry in entries]
+    operations = [unknown_write(Delete(entry.key), invoked_at=0) for entry in entries]
     operations += [
-        put("b", 1, 2, b"1", revision=3, key=b"x"),
-        put("b", 3, 4, b"2", revision=5, key=b"x"),
-        get("c", 5, 6, revision=5, key=b"k3"),
-        Operation(
-            "c",
-            7,
-            8,
-            Range(b"k", b"l"),
-            Response(revision=5, entries=tuple(e for e in entries if e.key not in (b"k3", b"k6")), count=6),
-        ),
+        put(b"1", during=(1, 2), revision=3, key=b"x"),
+        put(b"2", during=(3, 4), revision=5, key=b"x"),
+        get(during=(5, 6), revision=5, key=b"k3"),
+        get(during=(7, 8), revision=5, range_end=b"l", entries=[e for e in entries if e.key not in (b"k3", b"k6")]),
     ]
 
     assert check(History(operations, revision=1, entries=entries)).ok
@@ -162,10 +143,10 @@ def test_unknown_delete_is_inferred_from_missing_key():
 def test_step_limit_gives_inconclusive_verdict():
     """The revisions allow 15 of 30 unknown puts, but a read counts 16 keys. Too many subsets exist to refute all."""
     count = 30
-    operations = [unknown("a", 0, Put(b"k%02d" % number, b"v")) for number in range(count)]
+    operations = [unknown_write(Put(b"k%02d" % number, b"v"), invoked_at=0) for number in range(count)]
     operations += [
-        put("b", 1, 2, b"1", revision=count // 2 + 2, key=b"x"),
-        Operation("c", 3, 4, Range(b"k", b"l"), Response(revision=count // 2 + 2, entries=None, count=count // 2 + 1)),
+        put(b"1", during=(1, 2), revision=count // 2 + 2, key=b"x"),
+        get(during=(3, 4), revision=count // 2 + 2, range_end=b"l", entries=None, count=count // 2 + 1),
     ]
 
     verdict = check(History(operations))

@@ -5,66 +5,21 @@ from random import Random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from kvproto.etcd.rpc_pb2 import (
-    Compare,
-    DeleteRangeRequest,
-    LeaseGrantRequest,
-    LeaseRevokeRequest,
-    PutRequest,
-    RangeRequest,
-    RequestOp,
-    TxnRequest,
-)
+from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
 
-from kvstore.sim.linearizability import (
-    CompareAndSwap,
-    Delete,
-    EndLease,
-    KeyValue,
-    Model,
-    Put,
-    Range,
-    Response,
-    prefix_end,
-)
+from kvstore.sim.linearizability import EndLease, Model, Put, Range, Response, prefix_end
+from kvstore.sim.workloads.actions import entry_of, range_request, range_response, response_of
 from tests.sim.linearizability.histories import make_action
-from tests.state.helpers import new_store, run
+from tests.state.helpers import apply_batches, batch, new_store, run
 
 LEASE_ID, NO_LEASE = 7, 0
-TARGETS = {
-    "value": Compare.VALUE,
-    "version": Compare.VERSION,
-    "create_revision": Compare.CREATE,
-    "mod_revision": Compare.MOD,
-}
 
 
-def execute_on_store(store, action) -> Response:
-    match action:
-        case Put():
-            response = run(store, PutRequest(key=action.key, value=action.value, prev_kv=True))
-            entries = [response.prev_kv] if response.HasField("prev_kv") else []
-            return Response(response.header.revision, to_entries(entries))
-        case Range():
-            response = store.range(RangeRequest(key=action.key, range_end=action.range_end, limit=action.limit))
-            return Response(response.header.revision, to_entries(response.kvs), response.count)
-        case Delete():
-            response = run(store, DeleteRangeRequest(key=action.key, range_end=action.range_end, prev_kv=True))
-            return Response(response.header.revision, to_entries(response.prev_kvs), response.deleted)
-        case CompareAndSwap():
-            before = store.range(RangeRequest(key=action.key))
-            compare = Compare(key=action.key, target=TARGETS[action.compare], result=Compare.EQUAL)
-            setattr(compare, action.compare, action.expected)
-            if action.value is None:
-                write = RequestOp(request_delete_range=DeleteRangeRequest(key=action.key))
-            else:
-                write = RequestOp(request_put=PutRequest(key=action.key, value=action.value))
-            response = run(store, TxnRequest(compare=[compare], success=[write]))
-            return Response(response.header.revision, to_entries(before.kvs), succeeded=response.succeeded)
-
-
-def to_entries(kvs) -> tuple[KeyValue, ...]:
-    return tuple(KeyValue(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version) for kv in kvs)
+def execute_on_store(store, action) -> Response | None:
+    if isinstance(action, Range):
+        return range_response(store.range(range_request(action, serializable=False)))
+    (result,) = apply_batches(store, batch(entry_of(action, session=0, sequence=0)))
+    return response_of(result)
 
 
 @settings(max_examples=40, deadline=None)
@@ -96,7 +51,7 @@ def test_lease_end_deletes_currently_attached_keys():
 
     assert [key for key, _ in result.changes] == [b"a", b"c", b"d"]
     assert result.response.revision == model.revision == store.revision
-    assert model.snapshot() == to_entries(store.range(RangeRequest(key=b"a", range_end=b"z")).kvs)
+    assert model.snapshot() == execute_on_store(store, Range(b"a", range_end=b"z")).entries
 
 
 @settings(max_examples=60, deadline=None)

@@ -1,4 +1,4 @@
-"""Exhaustive linearizability checker for short histories, used to cross-check `linear_checker`.
+"""Exhaustive linearizability checker for short histories, used to cross-check the fast checker.
 
 This is Wing and Gong's backtracking algorithm with memoization (Lowe, "Testing for linearizability", 2017). The search
 state includes the first response for each (session, sequence), so a retry has no effect and returns that response. A
@@ -14,7 +14,7 @@ from kvstore.sim.linearizability.model import Action, Model, Range, Response
 _OPERATIONS_MAX = 25
 
 
-def search(history: History) -> list[Operation] | None:
+def find_linearization(history: History) -> list[Operation] | None:
     """Return a valid linearization of `history`, or None if there is none.
 
     Raises:
@@ -60,15 +60,15 @@ class _Search:
         return None
 
     def _linearize_after(self, operation: Operation, remaining: frozenset[int]) -> list[Operation] | None:
-        session_key = (operation.session, operation.sequence)
-        if session_key in self._session_responses:
-            action, response = self._session_responses[session_key]
+        write_id = (operation.session, operation.sequence)
+        if write_id in self._session_responses:
+            action, response = self._session_responses[write_id]
             return self.linearize(remaining) if operation.action == action and _matches(operation, response) else None
         result = self._model.apply(operation.action)
         if operation.session:
-            self._session_responses[session_key] = (operation.action, result.response)
+            self._session_responses[write_id] = (operation.action, result.response)
         tail = self.linearize(remaining) if _matches(operation, result.response) else None
-        self._session_responses.pop(session_key, None)
+        self._session_responses.pop(write_id, None)
         self._model.undo(result)
         return tail
 

@@ -55,7 +55,7 @@ def _add_suite_command(suite: Suite) -> None:
         with tempfile.TemporaryDirectory(prefix="kv-bench-", dir=scratch) as directory, SharedClusters() as shared:
             for name in names:
                 benchmark, start = suite.benchmarks[name], time.monotonic()
-                if missing := benchmark.find_missing(settings):
+                if missing := benchmark.missing_requirements(settings):
                     console.print(f"skipping {name}: install {', '.join(missing)}", style="yellow")
                     continue
                 try:

@@ -45,13 +45,13 @@ class Cluster(ABC):
 
     Attributes:
         name: The store's name in the results.
-        client: The store's asyncio client, a key of `benchmarks.load.clients.ASYNC_CLIENTS`.
+        async_library: The store's asyncio client, a key of `benchmarks.load.clients.ASYNC_CLIENTS`.
         key_counts: The number of keys already written as test data for workloads, by prefix.
         tls_context: What clients need to connect, if the cluster uses TLS.
     """
 
     name: str
-    client: str
+    async_library: str
     tls_context: ssl.SSLContext | None = None
 
     def __init__(self, directory: Path, *, nodes: int = 3) -> None:
@@ -167,11 +167,11 @@ class Cluster(ABC):
         return max(leaders)[1] if leaders else None
 
 
-class KvStore(Cluster):
+class KvStoreCluster(Cluster):
     """kvstore with default settings. `module` is the server's main module."""
 
     name = "kvstore"
-    client = "kvclient"
+    async_library = "kvclient"
 
     def __init__(
         self, directory: Path, *, nodes: int = 3, module: str = "kvstore.cli.server", flags: tuple[str, ...] = ()
@@ -225,7 +225,7 @@ class KvStore(Cluster):
         self._cluster.wait_joined(node_id, timeout_s=_START_TIMEOUT_S)
 
 
-class SecureKvStore(KvStore):
+class SecureKvStoreCluster(KvStoreCluster):
     """kvstore with mutual TLS on both ports and access control. The load comes from a user who is not root."""
 
     def __init__(self, directory: Path) -> None:
@@ -309,11 +309,11 @@ class _SubprocessCluster(Cluster):
         return self._directory / f"{node_id}.log"
 
 
-class Etcd(_SubprocessCluster):
+class EtcdCluster(_SubprocessCluster):
     """etcd with default settings, except for a quota that fits the uncompacted history."""
 
     name = "etcd"
-    client = "aetcd"
+    async_library = "aetcd"
 
     def __init__(self, directory: Path, *, program: str, flags: tuple[str, ...] = (), round_trip_ms: int = 0) -> None:
         super().__init__(directory, round_trip_ms=round_trip_ms)
@@ -382,7 +382,7 @@ class DelayedKvStore(_SubprocessCluster):
     """kvstore with peer addresses that lead through the proxy, which `LocalCluster` cannot configure."""
 
     name = "kvstore"
-    client = "kvclient"
+    async_library = "kvclient"
 
     def _command(self, node_id: int) -> list[str]:
         return [

@@ -15,10 +15,10 @@ from statistics import median
 from typing import Any, Final
 
 from benchmarks import Json
-from benchmarks.clusters import Cluster, Etcd, KvStore
+from benchmarks.clusters import Cluster, EtcdCluster, KvStoreCluster
 from benchmarks.load import workloads
 from benchmarks.load.generator import LoadGenerator
-from benchmarks.load.loops import Workload
+from benchmarks.load.loops import LibraryWorkload
 from benchmarks.settings import Settings
 
 MB: Final = 1e6
@@ -54,7 +54,7 @@ class Harness(ExitStack):
         self._shared = shared
         self.show_progress = show_progress
 
-    def start_cluster(self, cluster_type: type[Cluster] = KvStore, **options: Any) -> Cluster:
+    def start_cluster(self, cluster_type: type[Cluster] = KvStoreCluster, **options: Any) -> Cluster:
         """Start an empty cluster and wait until it serves requests. `options` go to its constructor."""
         return self._start(self, cluster_type, options)
 
@@ -66,12 +66,12 @@ class Harness(ExitStack):
             self._shared.callback(clusters.pop, cluster_type)
         return clusters[cluster_type]
 
-    def shared_stores(self) -> dict[str, Cluster]:
+    def shared_kvstore_and_etcd(self) -> dict[str, Cluster]:
         """Return the shared kvstore and etcd clusters by name."""
-        return {store.name: self.shared_cluster(store) for store in (KvStore, Etcd)}
+        return {store.name: self.shared_cluster(store) for store in (KvStoreCluster, EtcdCluster)}
 
     def _start(self, owner: ExitStack, cluster_type: type[Cluster], options: Json) -> Cluster:
-        if cluster_type is Etcd:
+        if cluster_type is EtcdCluster:
             options["program"] = self.settings.etcd
         cluster = cluster_type(Path(owner.enter_context(tempfile.TemporaryDirectory(dir=self.scratch))), **options)
         owner.callback(cluster.stop)
@@ -82,17 +82,17 @@ class Harness(ExitStack):
     def start_generator(self, cluster: Cluster, client: str | None = None) -> LoadGenerator:
         """Start a load generator, by default with the asyncio client library of the cluster's store."""
         log_path = Path(tempfile.mkdtemp(dir=self.scratch)) / "generator.log"
-        generator = LoadGenerator(client or cluster.client, cluster.endpoints_leader_first(), log_path=log_path)
+        generator = LoadGenerator(client or cluster.async_library, cluster.endpoints_leader_first(), log_path=log_path)
         self.callback(generator.close)
         return generator
 
-    def fill(self, cluster: Cluster, keys: int, *, value_bytes: int | None = None) -> None:
+    def write_keys(self, cluster: Cluster, keys: int, *, value_bytes: int | None = None) -> None:
         """Write each of `keys` keys once."""
         self.show_progress(f"writing {keys:,} keys")
         data = replace(workloads.plain_keys(self.settings, keys), value_bytes=value_bytes or self.settings.value_bytes)
         workloads.run(lambda runner: runner.write(data), cluster, self.settings)
 
-    def alternate(self, variants: Mapping[str, Callable[[], Json]], *, rounds: int | None = None) -> Rounds:
+    def run_alternating(self, variants: Mapping[str, Callable[[], Json]], *, rounds: int | None = None) -> Rounds:
         """Run each variant once per round. The order rotates, so that no variant always runs first."""
         names, rounds = list(variants), rounds or self.settings.rounds
         results: Rounds = {name: [] for name in names}
@@ -107,16 +107,16 @@ class Harness(ExitStack):
         self, clusters: Mapping[str, Cluster], workload: Callable[[workloads.Runner], Awaitable[Json]]
     ) -> Rounds:
         """Run one of `benchmarks.load.workloads` on each cluster in alternating rounds."""
-        return self.alternate(
+        return self.run_alternating(
             {name: partial(workloads.run, workload, c, self.settings) for name, c in clusters.items()}
         )
 
-    def compare(
-        self, generators: Mapping[str, LoadGenerator], workload: Workload, *, rounds: int | None = None
+    def compare_generators(
+        self, generators: Mapping[str, LoadGenerator], workload: LibraryWorkload, *, rounds: int | None = None
     ) -> Rounds:
         """Run the same workload on each generator in alternating rounds."""
         variants = {name: partial(generator.run, workload) for name, generator in generators.items()}
-        return self.alternate(variants, rounds=rounds)
+        return self.run_alternating(variants, rounds=rounds)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +125,7 @@ class Row:
 
     Attributes:
         cpu: The CPU time that all nodes together spent per operation.
-        advantage: In a comparison, the factor by which the result is better than the baseline.
+        times_better: In a comparison, the factor by which the result is better than the baseline.
     """
 
     label: str
@@ -133,7 +133,7 @@ class Row:
     target: str = ""
     meets_target: bool = True
     cpu: str = ""
-    advantage: float = math.nan
+    times_better: float = math.nan
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +150,7 @@ class Benchmark:
     summarize: Callable[[Json], Iterable[Row]]
     requires: tuple[str, ...] = ()
 
-    def find_missing(self, settings: Settings) -> list[str]:
+    def missing_requirements(self, settings: Settings) -> list[str]:
         """Return the requirements that are not installed."""
         return [name for name in self.requires if find_version(name, settings) is None]
 
@@ -183,8 +183,8 @@ def compare_samples(
     baseline: Sequence[float],
     unit: str,
     *,
-    at_least: float | None = None,
-    at_most: float | None = None,
+    target_ratio_min: float | None = None,
+    target_ratio_max: float | None = None,
 ) -> Row:
     """Return a row with two medians, their ratio, and the range of the ratios in single rounds.
 
@@ -193,8 +193,8 @@ def compare_samples(
         samples: One value per round.
         baseline: The values to compare with, from the same rounds.
         unit: Suffix for the values. Lower is better, except for "/s".
-        at_least: Target for the ratio, if higher is better.
-        at_most: Target for the ratio, if lower is better.
+        target_ratio_min: Target for the ratio, if higher is better.
+        target_ratio_max: Target for the ratio, if lower is better.
     """
     medians = median(samples), median(baseline)
     ratio = medians[0] / medians[1] if medians[1] else math.nan
@@ -202,11 +202,11 @@ def compare_samples(
     ratios = [sample / base for sample, base in zip(samples, baseline, strict=True) if base]
     if len(ratios) > 1:
         text += f" ({min(ratios):.2f}–{max(ratios):.2f})"
-    row = Row(label, text, advantage=ratio if unit == "/s" else 1 / ratio)
-    if at_least is not None:
-        return replace(row, target=f"≥ {at_least:g}×", meets_target=ratio >= at_least)
-    if at_most is not None:
-        return replace(row, target=f"≤ {at_most:g}×", meets_target=ratio <= at_most)
+    row = Row(label, text, times_better=ratio if unit == "/s" else 1 / ratio)
+    if target_ratio_min is not None:
+        return replace(row, target=f"≥ {target_ratio_min:g}×", meets_target=ratio >= target_ratio_min)
+    if target_ratio_max is not None:
+        return replace(row, target=f"≤ {target_ratio_max:g}×", meets_target=ratio <= target_ratio_max)
     return row
 
 
@@ -229,4 +229,4 @@ def compare_rounds(
 def compare_put_p99(activity: str, data: Json) -> Row:
     """Return a row that compares put latency during and before a background activity."""
     label = f"Put p99 during vs before {activity}"
-    return compare_samples(label, [data["during_p99_ms"]], [data["before_p99_ms"]], " ms", at_most=3)
+    return compare_samples(label, [data["during_p99_ms"]], [data["before_p99_ms"]], " ms", target_ratio_max=3)

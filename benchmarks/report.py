@@ -119,16 +119,16 @@ def draw_charts(results: Mapping[str, Json], directory: Path) -> None:
 
 
 def _draw_workloads(axes: Any, results: Mapping[str, Json]) -> None:
-    """Draw each row's `advantage`, the factor by which kvstore is better than etcd."""
+    """Draw each row's `times_better`, the factor by which kvstore is better than etcd."""
     rows: list[Row] = []
     versions = set()
     for suite in (compare.SUITE, keys.SUITE, compare.FAILOVER_SUITE):
         for name, benchmark in suite.benchmarks.items():
             if name in results and "etcd" in benchmark.requires:
-                rows += (row for row in benchmark.summarize(results[name]["data"]) if row.advantage > 0)
+                rows += (row for row in benchmark.summarize(results[name]["data"]) if row.times_better > 0)
                 versions.add(results[name]["versions"]["etcd"])
-    rows.sort(key=lambda row: row.advantage)
-    factors = [row.advantage for row in rows]
+    rows.sort(key=lambda row: row.times_better)
+    factors = [row.times_better for row in rows]
     colors = [_BETTER_COLOR if factor >= 1 else _WORSE_COLOR for factor in factors]
     bars = axes.barh([row.label for row in rows], [factor - 1 for factor in factors], left=1, color=colors)
     axes.bar_label(bars, [f"{factor:.2f}×" for factor in factors], padding=3)
@@ -149,7 +149,7 @@ def _draw_keys(axes: Any, results: Mapping[str, Json]) -> None:
         if name in results and name.startswith("keys-"):
             data = results[name]["data"]
             (row,) = benchmark.summarize(data)
-            points |= {data["small_keys"]: 1.0, data["keys"]: row.advantage}
+            points |= {data["small_keys"]: 1.0, data["keys"]: row.times_better}
     axes.plot(list(points), list(points.values()), marker="o", color=_BETTER_COLOR)
     axes.set(title="Put throughput as the key space grows", xlabel="Keys", xscale="log")
     axes.set_ylim(0, 1.1 * max(points.values(), default=1))

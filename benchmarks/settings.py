@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from benchmarks.load.loops import Workload
+from benchmarks.load.loops import LibraryWorkload
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,11 +40,11 @@ class Settings:
     overload_in_flight: tuple[int, ...] = (64, 128, 256, 512, 1024, 2048)
     overload_factor: int = 10
 
-    def make_workload(
+    def library_workload(
         self, operation: Literal["put", "get"], *, in_flight: int = 256, keys: int | None = None
-    ) -> Workload:
+    ) -> LibraryWorkload:
         """Return one round's workload for a client library, by default over the default key space."""
-        return Workload(
+        return LibraryWorkload(
             operation=operation,
             in_flight=in_flight,
             seconds=self.seconds,

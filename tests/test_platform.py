@@ -10,7 +10,7 @@ import pytest
 
 from kvstore import platform
 from kvstore.storage import schema as log_schema
-from tests.e2e.clusters import connect, leader_of, read_log, run_cluster
+from tests.e2e.clusters import connect, leader_of, read_output, run_cluster
 
 # Runs kv-server, and prints every F_FULLFSYNC and each setting of SQLite's equivalent. A plain fsync fails.
 SERVER_AS_ON_MACOS = """
@@ -50,7 +50,7 @@ def test_cluster_runs_and_flushes_the_drive_without_linux_calls(tmp_path: Path) 
         cluster.restart(leader)
         with connect(cluster, leader) as client:
             assert client.get("key").value == b"after"
-        log = read_log(cluster, leader)
+        log = read_output(cluster, leader)
     assert "Traceback" not in log
     flushed = {Path(line.split(" ", 1)[1]) for line in log.splitlines() if line.startswith("F_FULLFSYNC")}
     assert any(path.is_dir() for path in flushed)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from benchmarks import ROOT, BenchmarkError, Json
-from benchmarks.load.loops import Workload
+from benchmarks.load.loops import LibraryWorkload
 
 _RESPONSE_TIMEOUT_S: Final = 120.0
 _EXIT_TIMEOUT_S: Final = 20.0
@@ -43,7 +43,7 @@ class LoadGenerator:
             self.close()
             raise
 
-    def run(self, workload: Workload) -> Json:
+    def run(self, workload: LibraryWorkload) -> Json:
         """Run a workload and return its throughput, latencies and errors."""
         timeout_s = workload.warmup_s + workload.seconds + _RESPONSE_TIMEOUT_S
         return dict(self.call("run", timeout_s=timeout_s, **asdict(workload)))

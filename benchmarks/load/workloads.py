@@ -120,7 +120,7 @@ class Runner(ExitStack):
         await asyncio.gather(*map(write_batches, self.channels * 2))
         return len(indexes)
 
-    async def prepare(self, data: Dataset) -> Dataset:
+    async def write_missing(self, data: Dataset) -> Dataset:
         """Write those keys of a dataset that no earlier round has written, and return the dataset."""
         if (existing := self.cluster.key_counts[data.prefix]) < data.count:
             await self.write(data, range(existing, data.count))
@@ -149,8 +149,10 @@ class Runner(ExitStack):
             "client_cpu_us": client_s / count * 1e6,
         }
 
-    async def repeat(self, step: Callable[[Channel], Awaitable[object]], *, in_flight: int, weight: int = 1) -> Json:
-        """Measure `in_flight` workers that each repeat `step`, which counts as `weight` operations."""
+    async def repeat(
+        self, step: Callable[[Channel], Awaitable[object]], *, in_flight: int, operations_per_step: int = 1
+    ) -> Json:
+        """Measure `in_flight` workers that each repeat `step`, which counts as `operations_per_step` operations."""
         latencies_s: list[float] = []
 
         async def work(channel: Channel, deadline: float) -> None:
@@ -165,7 +167,7 @@ class Runner(ExitStack):
             latencies_s.clear()
             deadline = time.perf_counter() + seconds
             await asyncio.gather(*(work(self.channels[i % _CONNECTIONS], deadline) for i in range(in_flight)))
-            return len(latencies_s) * weight
+            return len(latencies_s) * operations_per_step
 
         await run_for(self.settings.warmup_s)
         return await self.measure(run_for(self.settings.seconds)) | summarize_latencies(latencies_s)
@@ -218,7 +220,7 @@ async def _prepare_updates(runner: Runner, data: Dataset) -> Callable[[Channel],
 
 async def puts(runner: Runner, *, in_flight: int = 256, keys: int | None = None) -> Json:
     """Overwrite random keys."""
-    data = await runner.prepare(plain_keys(runner.settings, keys))
+    data = await runner.write_missing(plain_keys(runner.settings, keys))
     return await runner.repeat(lambda channel: _put(channel, data), in_flight=in_flight)
 
 
@@ -230,7 +232,7 @@ async def large_puts(runner: Runner) -> Json:
 
 async def transactions(runner: Runner) -> Json:
     """Compare a key's revision, then put it or else get it."""
-    data = await runner.prepare(Dataset(b"txn/", runner.settings.keys, _OBJECT_BYTES))
+    data = await runner.write_missing(Dataset(b"txn/", runner.settings.keys, _OBJECT_BYTES))
     return await runner.repeat(await _prepare_updates(runner, data), in_flight=64)
 
 
@@ -257,7 +259,7 @@ async def bulk_load(runner: Runner) -> Json:
 
 async def range_delete(runner: Runner) -> Json:
     """Delete a prefix with one request."""
-    data = await runner.prepare(await _unused_keys(runner))
+    data = await runner.write_missing(await _unused_keys(runner))
 
     async def delete() -> int:
         request = rpc.DeleteRangeRequest(key=data.key(0), range_end=data.key(data.count))
@@ -299,12 +301,12 @@ async def _page(channel: Channel, data: Dataset, revision: int = 0) -> None:
 
 
 async def _prepare_objects(runner: Runner) -> Dataset:
-    return await runner.prepare(Dataset(b"objects/", runner.settings.listed_keys, _OBJECT_BYTES))
+    return await runner.write_missing(Dataset(b"objects/", runner.settings.listed_keys, _OBJECT_BYTES))
 
 
 async def gets(runner: Runner, *, in_flight: int = 256) -> Json:
     """Read random keys linearizably."""
-    data = await runner.prepare(plain_keys(runner.settings))
+    data = await runner.write_missing(plain_keys(runner.settings))
     return await runner.repeat(lambda channel: _get(channel, data), in_flight=in_flight)
 
 
@@ -319,7 +321,7 @@ async def pages(runner: Runner, *, older: bool = False) -> Json:
 
 async def uncached_pages(runner: Runner) -> Json:
     """Read pages from anywhere in the large key space. Ranges are bounded, since etcd counts their keys one by one."""
-    data = await runner.prepare(plain_keys(runner.settings, runner.settings.large_keys))
+    data = await runner.write_missing(plain_keys(runner.settings, runner.settings.large_keys))
 
     async def read(channel: Channel) -> None:
         length = random.randint(_PAGE_KEYS, runner.settings.listed_keys)
@@ -406,7 +408,7 @@ async def watch_fan_out(runner: Runner) -> Json:
         for stream in streams:
             await stream.wait(count)
 
-    return await runner.repeat(put_and_wait, in_flight=1, weight=watches * _WATCH_STREAMS)
+    return await runner.repeat(put_and_wait, in_flight=1, operations_per_step=watches * _WATCH_STREAMS)
 
 
 async def watch_replay(runner: Runner, *, prev_kv: bool = False) -> Json:
@@ -416,7 +418,9 @@ async def watch_replay(runner: Runner, *, prev_kv: bool = False) -> Json:
         start = await runner.wait_applied() + 1
         await runner.write(data)
     else:
-        data = await runner.prepare(Dataset(b"replay/", 4 * runner.settings.bulk_keys, runner.settings.value_bytes))
+        data = await runner.write_missing(
+            Dataset(b"replay/", 4 * runner.settings.bulk_keys, runner.settings.value_bytes)
+        )
         first = (await _range(runner.channels[0], rpc.RangeRequest(key=data.key(0)))).kvs[0]
         start = max(1, first.create_revision - 100)  # Concurrent batches may have overtaken the first.
 

@@ -99,7 +99,12 @@ def _summarize_leases(data: Json) -> Iterator[Row]:
     renewals = f"{data['renewals_per_second']:,.0f}/s, {data['renewal_cpu_us']:.0f} µs of CPU each"
     yield Row("Keep-alives on one stream", renewals)
     p50_ms, max_ms = data["expiry_delay"]["p50_ms"], data["expiry_delay"]["max_ms"]
-    yield Row("Expiry delay beyond the TTL", f"p50 {p50_ms:,.0f} ms, maximum {max_ms:,.0f} ms", "≤ 5 s", max_ms <= 5000)
+    yield Row(
+        "Expiry delay beyond the TTL",
+        f"p50 {p50_ms:,.0f} ms, maximum {max_ms:,.0f} ms",
+        target="≤ 5 s",
+        meets_target=max_ms <= 5000,
+    )
 
 
 def _measure_compaction(harness: Harness) -> Json:
@@ -108,8 +113,8 @@ def _measure_compaction(harness: Harness) -> Json:
     cluster, keys = harness.start_cluster(), revisions // _REVISIONS_PER_KEY
     generator = harness.start_generator(cluster)
     for _ in range(_REVISIONS_PER_KEY):
-        harness.fill(cluster, keys)
-    workload = harness.settings.make_workload("put", in_flight=4, keys=keys)
+        harness.write_keys(cluster, keys)
+    workload = harness.settings.library_workload("put", in_flight=4, keys=keys)
     client = harness.enter_context(Client(cluster.endpoints_leader_first()))
     before = generator.run(workload)
     client.maintenance.compact(client.status()[0].revision)

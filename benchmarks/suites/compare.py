@@ -1,7 +1,6 @@
 """Benchmarks that run the same workload against kvstore and etcd, in alternating rounds.
 
-`at_least` and `at_most` are targets for the ratio of kvstore's result to etcd's. A *lone* request is the only one in
-flight.
+A *lone* request is the only one in flight.
 """
 
 import signal
@@ -10,7 +9,7 @@ from functools import partial
 from typing import Final, Literal
 
 from benchmarks import BenchmarkError, Json
-from benchmarks.clusters import Cluster, DelayedKvStore, Etcd, KvStore
+from benchmarks.clusters import Cluster, DelayedKvStore, EtcdCluster, KvStoreCluster
 from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_rounds
 from benchmarks.load import workloads
 from benchmarks.load.generator import LoadGenerator
@@ -23,13 +22,13 @@ _NETWORK_WORKLOADS: Final = {
 
 
 def compare_workload(
-    label: str, workload: Callable[[workloads.Runner], Awaitable[Json]], at_least: float | None = None
+    label: str, workload: Callable[[workloads.Runner], Awaitable[Json]], target_ratio_min: float | None = None
 ) -> Benchmark:
-    """Return a benchmark of both stores' throughput, with `at_least` as the target for the ratio."""
+    """Return a benchmark of both stores' throughput, with `target_ratio_min` as the target for the ratio."""
     return Benchmark(
-        lambda harness: harness.compare_clusters(harness.shared_stores(), workload),
-        lambda data: [compare_rounds(label, data["kvstore"], data["etcd"], at_least=at_least)],
-        ("etcd",),
+        lambda harness: harness.compare_clusters(harness.shared_kvstore_and_etcd(), workload),
+        lambda data: [compare_rounds(label, data["kvstore"], data["etcd"], target_ratio_min=target_ratio_min)],
+        requires=("etcd",),
     )
 
 
@@ -40,7 +39,7 @@ def _compare_libraries(
 
     def run(harness: Harness, cluster: Cluster, generator: LoadGenerator) -> Json:
         cpu_s = cluster.total_cpu_seconds()
-        result = generator.run(harness.settings.make_workload(operation, in_flight=in_flight))
+        result = generator.run(harness.settings.library_workload(operation, in_flight=in_flight))
         if result["errors"]:
             raise BenchmarkError(f"{cluster.name}: requests failed: {result['error_examples']}")
         workloads.run(workloads.Runner.wait_applied, cluster, harness.settings)
@@ -48,11 +47,11 @@ def _compare_libraries(
 
     def measure(harness: Harness) -> Json:
         variants = {}
-        for name, cluster in harness.shared_stores().items():
-            harness.fill(cluster, harness.settings.keys)
-            client = {KvStore.name: "kvclient-blocking", Etcd.name: "etcd3"}[name] if blocking else None
+        for name, cluster in harness.shared_kvstore_and_etcd().items():
+            harness.write_keys(cluster, harness.settings.keys)
+            client = {KvStoreCluster.name: "kvclient-blocking", EtcdCluster.name: "etcd3"}[name] if blocking else None
             variants[name] = partial(run, harness, cluster, harness.start_generator(cluster, client))
-        return harness.alternate(variants)
+        return harness.run_alternating(variants)
 
     field = "p50_ms" if in_flight == 1 else "per_second"
     requires = ("etcd", "aetcd", "etcd3")
@@ -61,21 +60,21 @@ def _compare_libraries(
     )
 
 
-def _compare_failover(label: str, fault: signal.Signals, at_most: float | None = None) -> Benchmark:
+def _compare_failover(label: str, fault: signal.Signals, target_ratio_max: float | None = None) -> Benchmark:
     def measure(harness: Harness) -> Json:
-        return harness.compare_clusters(harness.shared_stores(), partial(workloads.failover, fault=fault))
+        return harness.compare_clusters(harness.shared_kvstore_and_etcd(), partial(workloads.failover, fault=fault))
 
     def summarize(data: Json) -> Iterator[Row]:
-        yield compare_rounds(label, data["kvstore"], data["etcd"], "outage_ms", at_most=at_most)
+        yield compare_rounds(label, data["kvstore"], data["etcd"], "outage_ms", target_ratio_max=target_ratio_max)
         kvstore, etcd = (max(result["outage_ms"] for result in data[store]) for store in ("kvstore", "etcd"))
         yield Row(f"Longest of {len(data['etcd'])} outages", f"{kvstore:,.0f} ms vs {etcd:,.0f} ms")
 
-    return Benchmark(measure, summarize, ("etcd",))
+    return Benchmark(measure, summarize, requires=("etcd",))
 
 
 def _compare_with_delay(round_trip_ms: int) -> Benchmark:
     def measure(harness: Harness) -> Json:
-        stores = {s.name: harness.start_cluster(s, round_trip_ms=round_trip_ms) for s in (DelayedKvStore, Etcd)}
+        stores = {s.name: harness.start_cluster(s, round_trip_ms=round_trip_ms) for s in (DelayedKvStore, EtcdCluster)}
         return {label: harness.compare_clusters(stores, load) for label, (load, _) in _NETWORK_WORKLOADS.items()}
 
     def summarize(data: Json) -> Iterator[Row]:
@@ -83,7 +82,7 @@ def _compare_with_delay(round_trip_ms: int) -> Benchmark:
             rounds = data[label]
             yield compare_rounds(f"{label}, {round_trip_ms} ms between nodes", rounds["kvstore"], rounds["etcd"], field)
 
-    return Benchmark(measure, summarize, ("etcd",))
+    return Benchmark(measure, summarize, requires=("etcd",))
 
 
 SUITE: Final = Suite(
@@ -92,42 +91,44 @@ SUITE: Final = Suite(
     # These share their clusters, so those that leave much data behind come last. `get` must precede the
     # Python libraries, which overwrite the values that it checks.
     {
-        "put": compare_workload("Puts, 256 in flight", workloads.puts, at_least=1.5),
-        "get": compare_workload("Gets, 256 in flight", workloads.gets, at_least=1.5),
-        "python-put": _compare_libraries("Puts from Python, 256 in flight", "put", in_flight=256, at_least=3.5),
+        "put": compare_workload("Puts, 256 in flight", workloads.puts, target_ratio_min=1.5),
+        "get": compare_workload("Gets, 256 in flight", workloads.gets, target_ratio_min=1.5),
+        "python-put": _compare_libraries("Puts from Python, 256 in flight", "put", in_flight=256, target_ratio_min=3.5),
         "python-threads": _compare_libraries(
-            "Puts from Python, 32 threads", "put", in_flight=32, blocking=True, at_least=5
+            "Puts from Python, 32 threads", "put", in_flight=32, blocking=True, target_ratio_min=5
         ),
-        "lone-put": _compare_libraries("Latency of a lone put from Python", "put", in_flight=1, at_most=1.5),
-        "lone-get": _compare_libraries("Latency of a lone get from Python", "get", in_flight=1, at_most=1.5),
-        "txn": compare_workload("Compare-and-put transactions", workloads.transactions, at_least=1),
-        "leased-put": compare_workload("Puts with a lease", workloads.leased_puts, at_least=1),
-        "page": compare_workload("Pages of 500 keys", workloads.pages, at_least=1),
-        "old-page": compare_workload("Pages at an older revision", partial(workloads.pages, older=True), at_least=1),
-        "list": compare_workload("Lists of 10,000 keys", workloads.full_lists, at_least=1),
-        "count": compare_workload("Counts of 10,000 keys", workloads.counts, at_least=2),
+        "lone-put": _compare_libraries("Latency of a lone put from Python", "put", in_flight=1, target_ratio_max=1.5),
+        "lone-get": _compare_libraries("Latency of a lone get from Python", "get", in_flight=1, target_ratio_max=1.5),
+        "txn": compare_workload("Compare-and-put transactions", workloads.transactions, target_ratio_min=1),
+        "leased-put": compare_workload("Puts with a lease", workloads.leased_puts, target_ratio_min=1),
+        "page": compare_workload("Pages of 500 keys", workloads.pages, target_ratio_min=1),
+        "old-page": compare_workload(
+            "Pages at an older revision", partial(workloads.pages, older=True), target_ratio_min=1
+        ),
+        "list": compare_workload("Lists of 10,000 keys", workloads.full_lists, target_ratio_min=1),
+        "count": compare_workload("Counts of 10,000 keys", workloads.counts, target_ratio_min=2),
         "mixed": compare_workload("Mixed reads, writes and watches", workloads.mixed),
-        "fan-out": compare_workload("Watch fan-out, events", workloads.watch_fan_out, at_least=0.8),
-        "replay": compare_workload("Watch replay, events", workloads.watch_replay, at_least=0.8),
+        "fan-out": compare_workload("Watch fan-out, events", workloads.watch_fan_out, target_ratio_min=0.8),
+        "replay": compare_workload("Watch replay, events", workloads.watch_replay, target_ratio_min=0.8),
         "replay-prev-kv": compare_workload(
             "Watch replay with prev_kv, events", partial(workloads.watch_replay, prev_kv=True)
         ),
-        "bulk-load": compare_workload("Bulk load, keys", workloads.bulk_load, at_least=0.7),
-        "range-delete": compare_workload("Range delete, keys", workloads.range_delete, at_least=1),
-        "lease-grant": compare_workload("Lease grants", workloads.lease_grants, at_least=1),
-        "large-put": compare_workload("Puts of 100 kB", workloads.large_puts, at_least=0.7),
+        "bulk-load": compare_workload("Bulk load, keys", workloads.bulk_load, target_ratio_min=0.7),
+        "range-delete": compare_workload("Range delete, keys", workloads.range_delete, target_ratio_min=1),
+        "lease-grant": compare_workload("Lease grants", workloads.lease_grants, target_ratio_min=1),
+        "large-put": compare_workload("Puts of 100 kB", workloads.large_puts, target_ratio_min=0.7),
     },
 )
 NETWORK_SUITE: Final = Suite(
     "network",
     "Compare with etcd over a slower network.",
-    {"delay-2ms": _compare_with_delay(2), "delay-20ms": _compare_with_delay(20)},
+    {"delay-2ms": _compare_with_delay(round_trip_ms=2), "delay-20ms": _compare_with_delay(round_trip_ms=20)},
 )
 FAILOVER_SUITE: Final = Suite(
     "failover",
     "Compare the write outage after a leader failure with etcd.",
     {
-        "killed-leader": _compare_failover("Write outage, leader killed", signal.SIGKILL, at_most=0.4),
+        "killed-leader": _compare_failover("Write outage, leader killed", signal.SIGKILL, target_ratio_max=0.4),
         "frozen-leader": _compare_failover("Write outage, leader frozen", signal.SIGSTOP),
     },
 )

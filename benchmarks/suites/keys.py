@@ -1,7 +1,4 @@
-"""Benchmarks of large key spaces: reads, memory and restart time against etcd, and puts as the key space grows.
-
-`at_least` and `at_most` are targets for the ratio of a result to its baseline.
-"""
+"""Benchmarks of large key spaces: reads, memory and restart time against etcd, and puts as the key space grows."""
 
 import time
 from collections.abc import Iterator
@@ -9,23 +6,23 @@ from functools import partial
 from typing import Final
 
 from benchmarks import Json
-from benchmarks.clusters import Cluster, KvStore, wait_until
+from benchmarks.clusters import Cluster, KvStoreCluster, wait_until
 from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_rounds, compare_samples
 from benchmarks.load import workloads
 from benchmarks.suites.compare import compare_workload
 
 
 def _measure_footprint(harness: Harness) -> Json:
-    settings, stores = harness.settings, harness.shared_stores()
+    settings, stores = harness.settings, harness.shared_kvstore_and_etcd()
     data = workloads.plain_keys(settings, settings.large_keys)
     for cluster in stores.values():
-        workloads.run(lambda runner: runner.prepare(data), cluster, settings)
+        workloads.run(lambda runner: runner.write_missing(data), cluster, settings)
     time.sleep(settings.settle_s)
     return {
         "keys": data.count,
         "rss_bytes": {name: max(cluster.rss_bytes().values()) for name, cluster in stores.items()},
         "disk_bytes": {name: max(cluster.disk_bytes().values()) for name, cluster in stores.items()},
-        **harness.alternate({name: partial(_restart_follower, cluster) for name, cluster in stores.items()}),
+        **harness.run_alternating({name: partial(_restart_follower, cluster) for name, cluster in stores.items()}),
     }
 
 
@@ -48,27 +45,27 @@ def _summarize_footprint(data: Json) -> Iterator[Row]:
     size = f"{data['keys']:,} keys"
     for label, field, target in (("Memory", "rss_bytes", 0.4), ("Disk space", "disk_bytes", None)):
         kvstore, etcd = ([data[field][store] / MB] for store in ("kvstore", "etcd"))
-        yield compare_samples(f"{label}, {size}", kvstore, etcd, " MB", at_most=target)
-    yield compare_rounds(f"Restart time, {size}", data["kvstore"], data["etcd"], "restart_ms", at_most=1)
+        yield compare_samples(f"{label}, {size}", kvstore, etcd, " MB", target_ratio_max=target)
+    yield compare_rounds(f"Restart time, {size}", data["kvstore"], data["etcd"], "restart_ms", target_ratio_max=1)
 
 
-def _compare_sizes(factor: float, at_least: float | None = None) -> Benchmark:
+def _compare_sizes(factor: float, target_ratio_min: float | None = None) -> Benchmark:
     """Return a benchmark of kvstore's puts over `factor` times the large key space, against the default key space."""
 
     def measure(harness: Harness) -> Json:
         settings = harness.settings
         keys = round(factor * settings.large_keys)
-        large = harness.shared_cluster(KvStore) if factor >= 1 else harness.start_cluster()
+        large = harness.shared_cluster(KvStoreCluster) if factor >= 1 else harness.start_cluster()
         variants = {
             "large": partial(workloads.run, partial(workloads.puts, keys=keys), large, settings),
             "small": partial(workloads.run, workloads.puts, harness.start_cluster(), settings),
         }
-        rounds = harness.alternate(variants)
+        rounds = harness.run_alternating(variants)
         return {"keys": keys, "small_keys": settings.keys, "rss_bytes": max(large.rss_bytes().values()), **rounds}
 
     def summarize(data: Json) -> Iterator[Row]:
         label = f"Puts, {data['keys']:,} keys ({data['rss_bytes'] / MB:,.0f} MB of memory) vs {data['small_keys']:,}"
-        yield compare_rounds(label, data["large"], data["small"], at_least=at_least)
+        yield compare_rounds(label, data["large"], data["small"], target_ratio_min=target_ratio_min)
 
     return Benchmark(measure, summarize)
 
@@ -77,11 +74,11 @@ SUITE: Final = Suite(
     "keys",
     "Measure key spaces of up to 5,000,000 keys.",
     {
-        "uncached-page": compare_workload("Pages over 1,000,000 keys", workloads.uncached_pages, at_least=0.5),
+        "uncached-page": compare_workload("Pages over 1,000,000 keys", workloads.uncached_pages, target_ratio_min=0.5),
         "footprint": Benchmark(_measure_footprint, _summarize_footprint, requires=("etcd",)),
-        "keys-10k": _compare_sizes(0.01),
-        "keys-100k": _compare_sizes(0.1),
-        "keys-1m": _compare_sizes(1, at_least=0.7),
-        "keys-5m": _compare_sizes(5),
+        "keys-10k": _compare_sizes(factor=0.01),
+        "keys-100k": _compare_sizes(factor=0.1),
+        "keys-1m": _compare_sizes(factor=1, target_ratio_min=0.7),
+        "keys-5m": _compare_sizes(factor=5),
     },
 )

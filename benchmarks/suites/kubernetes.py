@@ -24,13 +24,13 @@ _LABELS: Final = {
 
 def _measure(harness: Harness) -> Json:
     count, variants = 2 * harness.settings.keys, {}
-    for name, cluster in harness.shared_stores().items():
+    for name, cluster in harness.shared_kvstore_and_etcd().items():
         harness.show_progress(f"starting kube-apiserver on {name}")
         plane = ControlPlane(Path(tempfile.mkdtemp(dir=harness.scratch)))
         harness.callback(plane.stop)
         plane.start_apiserver((f"http://{e}" for e in cluster.endpoints_leader_first()), "--request-timeout=5m")
         variants[name] = partial(_run_round, cluster, ConfigMaps(plane, "benchmark"), count)
-    return {"objects": count, **harness.alternate(variants, rounds=min(harness.settings.rounds, _ROUNDS_MAX))}
+    return {"objects": count, **harness.run_alternating(variants, rounds=min(harness.settings.rounds, _ROUNDS_MAX))}
 
 
 def _run_round(cluster: Cluster, objects: ConfigMaps, count: int) -> Json:
@@ -56,7 +56,7 @@ def _run_round(cluster: Cluster, objects: ConfigMaps, count: int) -> Json:
 def _summarize(data: Json) -> Iterator[Row]:
     for step, label in _LABELS.items():
         ours, etcd = ([result[step] for result in data[store]] for store in ("kvstore", "etcd"))
-        yield compare_rounds(label.format(data["objects"]), ours, etcd, "ms", at_most=_TIME_RATIO_MAX)
+        yield compare_rounds(label.format(data["objects"]), ours, etcd, "ms", target_ratio_max=_TIME_RATIO_MAX)
 
 
 SUITE: Final = Suite(

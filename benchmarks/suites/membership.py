@@ -1,7 +1,4 @@
-"""Benchmarks of membership changes in kvstore and etcd: their effect on clients, and the time to replace a node.
-
-`at_most` is a target for the ratio of kvstore's result to etcd's.
-"""
+"""Benchmarks of membership changes in kvstore and etcd: their effect on clients, and the time to replace a node."""
 
 import itertools
 import re
@@ -17,7 +14,7 @@ from typing import Final
 from kvclient import Client
 
 from benchmarks import Json
-from benchmarks.clusters import Etcd, KvStore
+from benchmarks.clusters import EtcdCluster, KvStoreCluster
 from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_samples
 from benchmarks.settings import Settings
 from kvstore.snapshot.create import CACHE_TTL_S
@@ -32,23 +29,23 @@ _JOINER_MB_MAX: Final = 400
 _CHANGES: Final = {"add": "adding a voter", "follower": "removing a follower", "leader": "removing the leader"}
 
 
-def _start_clusters(harness: Harness, *, etcd_flags: tuple[str, ...] = ()) -> tuple[KvStore, Etcd]:
-    kvstore, etcd = harness.start_cluster(), harness.start_cluster(Etcd, flags=etcd_flags)
-    assert isinstance(kvstore, KvStore)
-    assert isinstance(etcd, Etcd)
+def _start_clusters(harness: Harness, *, etcd_flags: tuple[str, ...] = ()) -> tuple[KvStoreCluster, EtcdCluster]:
+    kvstore, etcd = harness.start_cluster(), harness.start_cluster(EtcdCluster, flags=etcd_flags)
+    assert isinstance(kvstore, KvStoreCluster)
+    assert isinstance(etcd, EtcdCluster)
     return kvstore, etcd
 
 
-def _settle(cluster: KvStore | Etcd, settings: Settings) -> None:
-    time.sleep(_ETCD_SETTLE_S if isinstance(cluster, Etcd) else settings.settle_s)
+def _settle(cluster: KvStoreCluster | EtcdCluster, settings: Settings) -> None:
+    time.sleep(_ETCD_SETTLE_S if isinstance(cluster, EtcdCluster) else settings.settle_s)
 
 
 def _measure_changes(harness: Harness) -> Json:
     variants = {c.name: partial(_grow_and_shrink, c, harness.settings) for c in _start_clusters(harness)}
-    return harness.alternate(variants, rounds=min(harness.settings.rounds, _ROUNDS_MAX))
+    return harness.run_alternating(variants, rounds=min(harness.settings.rounds, _ROUNDS_MAX))
 
 
-def _grow_and_shrink(cluster: KvStore | Etcd, settings: Settings) -> Json:
+def _grow_and_shrink(cluster: KvStoreCluster | EtcdCluster, settings: Settings) -> Json:
     """Go from three nodes to five and back."""
     results = {"add": _put_during(cluster.add, cluster, settings)}
     cluster.add()
@@ -57,7 +54,7 @@ def _grow_and_shrink(cluster: KvStore | Etcd, settings: Settings) -> Json:
     return results
 
 
-def _put_during(change: Callable[[], None], cluster: KvStore | Etcd, settings: Settings) -> Json:
+def _put_during(change: Callable[[], None], cluster: KvStoreCluster | EtcdCluster, settings: Settings) -> Json:
     """Send open-loop unary puts through every node in turn, and return their errors and their longest pause."""
     _settle(cluster, settings)
     endpoints, value = cluster.endpoints_leader_first(), b"v" * settings.value_bytes
@@ -91,22 +88,22 @@ def _summarize_changes(data: Json) -> Iterator[Row]:
     stores = data["kvstore"], data["etcd"]
     for change, activity in _CHANGES.items():
         pauses, etcd_pauses = ([result[change]["pause_ms"] for result in rounds] for rounds in stores)
-        yield compare_samples(f"Longest write pause while {activity}", pauses, etcd_pauses, " ms", at_most=1)
+        yield compare_samples(f"Longest write pause while {activity}", pauses, etcd_pauses, " ms", target_ratio_max=1)
     errors, etcd_errors = (sum(sum(r[c]["errors"].values()) for r in rounds for c in _CHANGES) for rounds in stores)
-    yield Row("Failed puts during these changes", f"{errors} vs {etcd_errors}", "0", errors == 0)
+    yield Row("Failed puts during these changes", f"{errors} vs {etcd_errors}", target="0", meets_target=errors == 0)
 
 
 def _measure_replacement(harness: Harness) -> Json:
     settings, clusters = harness.settings, _start_clusters(harness, etcd_flags=_ETCD_SHORT_LOG)
     for cluster in clusters:
-        harness.fill(cluster, settings.large_keys)
+        harness.write_keys(cluster, settings.large_keys)
     variants = {cluster.name: partial(_replace_follower, cluster, settings) for cluster in clusters}
-    return {"keys": settings.large_keys, **harness.alternate(variants, rounds=min(settings.rounds, _ROUNDS_MAX))}
+    return {"keys": settings.large_keys, **harness.run_alternating(variants, rounds=min(settings.rounds, _ROUNDS_MAX))}
 
 
-def _replace_follower(cluster: KvStore | Etcd, settings: Settings) -> Json:
+def _replace_follower(cluster: KvStoreCluster | EtcdCluster, settings: Settings) -> Json:
     """Measure the time from the first command until the replacement of a dead node votes and serves reads."""
-    if isinstance(cluster, KvStore) and settings.rounds > 1:
+    if isinstance(cluster, KvStoreCluster) and settings.rounds > 1:
         time.sleep(CACHE_TTL_S)  # or a peer would reuse the snapshot that it made for the previous round
     node_id = cluster.find_follower()
     cluster.kill(node_id)
@@ -123,11 +120,13 @@ def _summarize_replacement(data: Json) -> Iterator[Row]:
     # A new etcd member sometimes takes 7 s longer, which would flatter kvstore in a median of few rounds.
     times, etcd_times = ([min(result["seconds"] for result in rounds)] for rounds in stores)
     yield compare_samples(
-        f"Replacing a node with {data['keys']:,} keys, best round", times, etcd_times, " s", at_most=2
+        f"Replacing a node with {data['keys']:,} keys, best round", times, etcd_times, " s", target_ratio_max=2
     )
     peak, etcd_peak = (max(result["peak_rss_bytes"] for result in rounds) / MB for rounds in stores)
     value = f"{peak:,.0f} MB vs {etcd_peak:,.0f} MB"
-    yield Row("Peak memory of the new node", value, f"≤ {_JOINER_MB_MAX} MB", peak <= _JOINER_MB_MAX)
+    yield Row(
+        "Peak memory of the new node", value, target=f"≤ {_JOINER_MB_MAX} MB", meets_target=peak <= _JOINER_MB_MAX
+    )
 
 
 SUITE: Final = Suite(

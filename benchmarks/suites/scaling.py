@@ -20,18 +20,18 @@ _COMMITS_METRIC: Final = "kvstore_log_commits_total"
 
 def _measure_nodes(harness: Harness) -> Json:
     generators = {str(nodes): harness.start_generator(harness.start_cluster(nodes=nodes)) for nodes in (3, 5)}
-    return harness.compare(generators, harness.settings.make_workload("put"))
+    return harness.compare_generators(generators, harness.settings.library_workload("put"))
 
 
 def _summarize_nodes(data: Json) -> Iterator[Row]:
-    yield compare_rounds("Puts, 5 vs 3 nodes", data["5"], data["3"], at_least=0.55)
+    yield compare_rounds("Puts, 5 vs 3 nodes", data["5"], data["3"], target_ratio_min=0.55)
 
 
 def _measure_overload(harness: Harness) -> Json:
     """Find the concurrency that saturates the cluster, then measure goodput and peak memory at a multiple of it."""
     settings, cluster = harness.settings, harness.start_cluster()
     generator = harness.start_generator(cluster)
-    workload = settings.make_workload("put", in_flight=_OVERLOAD_IN_FLIGHT_PER_CLIENT)
+    workload = settings.library_workload("put", in_flight=_OVERLOAD_IN_FLIGHT_PER_CLIENT)
 
     def run(in_flight: int) -> Json:
         harness.show_progress(f"{in_flight} puts in flight")
@@ -59,14 +59,14 @@ def find_saturation(ramp: Sequence[Json]) -> int:
 
 def _summarize_overload(data: Json) -> Iterator[Row]:
     levels = f"{data['factor'] * data['in_flight']:,} vs {data['in_flight']:,} in flight"
-    yield compare_rounds(f"Successful puts, {levels}", data["overloaded"], data["saturated"], at_least=0.7)
+    yield compare_rounds(f"Successful puts, {levels}", data["overloaded"], data["saturated"], target_ratio_min=0.7)
     peak, baseline = (max(data[f"peak_rss_bytes_{phase}"].values()) / MB for phase in ("overloaded", "saturated"))
-    yield compare_samples(f"Peak memory, {levels}", [peak], [baseline], " MB", at_most=2)
+    yield compare_samples(f"Peak memory, {levels}", [peak], [baseline], " MB", target_ratio_max=2)
 
 
 def _measure_commits(harness: Harness) -> Json:
     """Count the synced SQLite commits of the Paxos log, including those of start-up, to show the effect of batching."""
-    cluster, workload = harness.start_cluster(), harness.settings.make_workload("put")
+    cluster, workload = harness.start_cluster(), harness.settings.library_workload("put")
     harness.start_generator(cluster).run(workload)
     return {
         "in_flight": workload.in_flight,
@@ -86,7 +86,12 @@ def _read_commit_count(endpoint: str) -> float:
 
 def _summarize_commits(data: Json) -> Iterator[Row]:
     per_put = max(data["commits"].values()) / data["puts"]
-    yield Row(f"Log commits per put, {data['in_flight']} in flight", f"{per_put:.4f}", "< 0.1", per_put < 0.1)
+    yield Row(
+        f"Log commits per put, {data['in_flight']} in flight",
+        f"{per_put:.4f}",
+        target="< 0.1",
+        meets_target=per_put < 0.1,
+    )
 
 
 def sample_idle_cpu(cluster: Cluster, settings: Settings) -> dict[str, float]:
@@ -105,7 +110,9 @@ def _measure_idle(harness: Harness) -> Json:
 
 def _summarize_idle(data: Json) -> Iterator[Row]:
     percent = max(data["percent"].values())
-    yield Row("Idle CPU usage of the busiest node", f"{percent:.1f}% of a core", "≤ 3%", percent <= 3)
+    yield Row(
+        "Idle CPU usage of the busiest node", f"{percent:.1f}% of a core", target="≤ 3%", meets_target=percent <= 3
+    )
 
 
 SUITE: Final = Suite(

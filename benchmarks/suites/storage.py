@@ -30,7 +30,7 @@ def _measure_file_sizes(harness: Harness) -> Json:
     settings, cluster = harness.settings, harness.start_cluster()
     passes = settings.large_keys // settings.keys
     for _ in range(passes):
-        harness.fill(cluster, settings.keys)
+        harness.write_keys(cluster, settings.keys)
     harness.show_progress("compacting and vacuuming")
     # A physical compaction waits only for the node that receives the request.
     for endpoint in cluster.endpoints_leader_first():
@@ -62,13 +62,13 @@ def _summarize_file_sizes(data: Json) -> Iterator[Row]:
     for database, field, limit_mb in (("acceptor.db", "log_bytes", 64), ("state.db", "state_bytes", state_limit_mb)):
         size_mb = max(data[field].values()) / MB
         label = f"`{database}` after {data['puts']:,} puts to {data['keys']:,} keys and compaction"
-        yield Row(label, f"{size_mb:.1f} MB", f"≤ {limit_mb:.0f} MB", size_mb <= limit_mb)
+        yield Row(label, f"{size_mb:.1f} MB", target=f"≤ {limit_mb:.0f} MB", meets_target=size_mb <= limit_mb)
 
 
 @contextmanager
 def _record_put_p99(generator: LoadGenerator, settings: Settings, data: Json) -> Iterator[None]:
     """Run a light put load before and during the block, and add both p99 latencies to `data`."""
-    workload = settings.make_workload("put", in_flight=4, keys=settings.large_keys)
+    workload = settings.library_workload("put", in_flight=4, keys=settings.large_keys)
     data["before_p99_ms"] = generator.run(replace(workload, seconds=4 * settings.seconds))["p99_ms"]
     generator.call("start", **asdict(replace(workload, seconds=math.inf, warmup_s=0.0)))
     yield
@@ -79,7 +79,7 @@ def _measure_snapshot(harness: Harness) -> Json:
     """Save a snapshot from the leader while a client writes."""
     settings, cluster = harness.settings, harness.start_cluster()
     generator = harness.start_generator(cluster)
-    harness.fill(cluster, settings.large_keys)
+    harness.write_keys(cluster, settings.large_keys)
     data = {"keys": settings.large_keys}
     with Client(cluster.endpoint(cluster.find_leader())) as client, _record_put_p99(generator, settings, data):
         data["snapshot_bytes"] = client.maintenance.snapshot(harness.scratch / "snapshot.db")
@@ -96,7 +96,7 @@ def _measure_catch_up(harness: Harness) -> Json:
     generator = harness.start_generator(cluster)
     leader, follower = cluster.find_leader(), cluster.find_follower()
     cluster.kill(follower)
-    harness.fill(cluster, settings.large_keys, value_bytes=_CATCH_UP_VALUE_BYTES)
+    harness.write_keys(cluster, settings.large_keys, value_bytes=_CATCH_UP_VALUE_BYTES)
 
     def has_reached(revision: int) -> bool:
         cluster.check_alive(follower)
@@ -115,7 +115,7 @@ def _measure_catch_up(harness: Harness) -> Json:
 
 def _summarize_catch_up(data: Json) -> Iterator[Row]:
     label = f"Catch-up of a follower that is {data['lag_bytes'] / MB:,.0f} MB behind"
-    yield Row(label, f"{data['catch_up_s']:.1f} s", "≤ 60 s", data["catch_up_s"] <= 60)
+    yield Row(label, f"{data['catch_up_s']:.1f} s", target="≤ 60 s", meets_target=data["catch_up_s"] <= 60)
     yield compare_put_p99("the catch-up", data)
 
 
@@ -124,7 +124,7 @@ def _measure_scrub(harness: Harness) -> Json:
     settings, cluster = harness.settings, harness.start_cluster()
     keys = settings.large_keys // 10  # Enough for the scrub to outlast the sampling period.
     idle_percent = sample_idle_cpu(cluster, settings)
-    harness.fill(cluster, keys)
+    harness.write_keys(cluster, keys)
     for node_id in cluster.node_ids:
         cluster.restart(node_id)  # Every start triggers a scrub.
         cluster.wait_serving()
@@ -133,7 +133,12 @@ def _measure_scrub(harness: Harness) -> Json:
 
 def _summarize_scrub(data: Json) -> Iterator[Row]:
     percent = max(data["scrubbing_percent"][node] - idle for node, idle in data["idle_percent"].items())
-    yield Row(f"CPU usage of scrubbing {data['keys']:,} keys", f"{percent:.1f}% of a core", "≤ 2%", percent <= 2)
+    yield Row(
+        f"CPU usage of scrubbing {data['keys']:,} keys",
+        f"{percent:.1f}% of a core",
+        target="≤ 2%",
+        meets_target=percent <= 2,
+    )
 
 
 def _measure_high_water(harness: Harness) -> Json:
@@ -143,12 +148,14 @@ def _measure_high_water(harness: Harness) -> Json:
         "without": harness.start_generator(harness.start_cluster(module="benchmarks.no_high_water")),
     }
     # The effect is smaller than the noise of a single round.
-    return harness.compare(generators, harness.settings.make_workload("put"), rounds=3 * harness.settings.rounds)
+    return harness.compare_generators(
+        generators, harness.settings.library_workload("put"), rounds=3 * harness.settings.rounds
+    )
 
 
 def _summarize_high_water(data: Json) -> Iterator[Row]:
     label = "Puts with vs without log rollback detection"
-    yield compare_rounds(label, data["with"], data["without"], at_least=0.9)
+    yield compare_rounds(label, data["with"], data["without"], target_ratio_min=0.9)
 
 
 SUITE: Final = Suite(

@@ -15,7 +15,7 @@ from kvstore.state import Store, open_state
 from tests.client.etcd import etcd
 from tests.e2e.clusters import kv_admin
 from tests.e2e.etcdctl import Etcdctl
-from tests.e2e.nodes import machines
+from tests.e2e.nodes import unstarted_nodes
 from tests.state.helpers import get
 from tests.waiting import WAIT_S
 
@@ -50,9 +50,9 @@ def test_restored_node_continues_where_etcd_stopped(source: Client, tmp_path: Pa
     assert summary.pop("not_imported")
     assert summary == {"revision": expected.revision, "keys": expected.count, "leases": 2, "source_changed": False}
     assert backup.stat().st_mode & 0o777 == 0o600
-    with machines(tmp_path, 1) as nodes, Client(nodes[1].client, timeout=WAIT_S) as client:
+    with unstarted_nodes(tmp_path, count=1) as nodes, Client(nodes[1].client_address, timeout=WAIT_S) as client:
         restore(backup, nodes[1].directory, bump_revision=0)
-        nodes[1].start("--listen-peer", nodes[1].peer).wait_voting()
+        nodes[1].start("--listen-peer", nodes[1].peer_address).wait_voting()
         assert client.get_prefix("") == expected
         assert [client.leases.time_to_live(lease).granted_ttl_s for lease in client.leases.all()] == [900, 800]
         with pytest.raises(Compacted):

@@ -16,12 +16,12 @@ def test_targets_apply_to_the_ratio_of_medians() -> None:
     samples, baseline = [20, 30, 90], [10, 10, 20]
     arguments = ("Puts", samples, baseline, "/s")
     assert compare_samples(*arguments).value == "30.0/s vs 10.0/s: 3.00× (2.00–4.50)"
-    assert [compare_samples(*arguments, at_least=target).meets_target for target in (3, 3.1)] == [True, False]
-    assert [compare_samples(*arguments, at_most=target).meets_target for target in (3, 2.9)] == [True, False]
+    assert [compare_samples(*arguments, target_ratio_min=target).meets_target for target in (3, 3.1)] == [True, False]
+    assert [compare_samples(*arguments, target_ratio_max=target).meets_target for target in (3, 2.9)] == [True, False]
 
 
 def test_higher_rates_and_lower_times_are_better() -> None:
-    assert [compare_samples("", [20], [10], unit).advantage for unit in ("/s", " ms", " MB")] == [2, 0.5, 0.5]
+    assert [compare_samples("", [20], [10], unit).times_better for unit in ("/s", " ms", " MB")] == [2, 0.5, 0.5]
 
 
 def test_page_matches_the_saved_results() -> None:

@@ -8,7 +8,7 @@ from kvclient import Client
 from kvproto.etcd.rpc_pb2 import PutRequest
 
 from benchmarks import BenchmarkError
-from benchmarks.clusters import KvStore
+from benchmarks.clusters import KvStoreCluster
 from benchmarks.harness import Harness, SharedClusters
 from benchmarks.load import workloads
 from benchmarks.settings import Settings
@@ -40,7 +40,7 @@ BENCHMARKS = [
 @pytest.mark.e2e
 @pytest.mark.parametrize("benchmark", BENCHMARKS)
 def test_benchmark_produces_rows(benchmark, tmp_path: Path) -> None:
-    if missing := benchmark.find_missing(TINY):
+    if missing := benchmark.missing_requirements(TINY):
         pytest.skip(f"not installed: {', '.join(missing)}")
     with SharedClusters() as shared, Harness(TINY, tmp_path, shared, show_progress=print) as harness:
         data = benchmark.measure(harness)
@@ -53,7 +53,7 @@ def test_benchmark_produces_rows(benchmark, tmp_path: Path) -> None:
 @pytest.mark.e2e
 def test_workloads_accept_right_and_reject_wrong_responses(tmp_path: Path) -> None:
     with SharedClusters() as shared, Harness(TINY, tmp_path, shared, show_progress=print) as harness:
-        cluster = harness.start_cluster(KvStore, nodes=1)
+        cluster = harness.start_cluster(KvStoreCluster, nodes=1)
         for workload in (workloads.gets, workloads.mixed, workloads.watch_replay, workloads.large_puts):
             assert workloads.run(workload, cluster, TINY)["per_second"] > 0
         with Client(cluster.endpoint(1)) as client:

@@ -13,7 +13,9 @@ from kvstore.server.config import ServerConfig
 
 
 @pytest.fixture
-def run_main(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Callable[..., ServerConfig | int]]:
+def config_or_exit_status(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> Iterator[Callable[..., ServerConfig | int]]:
     """Provide a function that runs an entry point. It returns the node's configuration, or else the exit status."""
     configs: list[ServerConfig] = []
 

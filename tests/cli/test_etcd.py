@@ -8,18 +8,18 @@ from kvstore.cli.etcd import command, main
 from kvstore.server.config import Address
 
 
-def test_defaults(run_main):
-    config = run_main(main)
+def test_defaults(config_or_exit_status):
+    config = config_or_exit_status(main)
     assert (config.node_id, config.name, str(config.data_dir)) == (1, "default", "default.etcd")
     assert config.peers == {1: Address("localhost", 2380)}
     assert (str(config.listen_client), config.advertise_client) == ("localhost:2379", "http://localhost:2379")
 
 
-def test_typical_cluster_member_flags(run_main, monkeypatch, tmp_path):
+def test_typical_cluster_member_flags(config_or_exit_status, monkeypatch, tmp_path):
     (tmp_path / "data").mkdir(mode=0o755)
     monkeypatch.setenv("ETCD_INITIAL_CLUSTER_TOKEN", "ours")
     cluster = "b=http://10.0.0.2:2380,a=http://10.0.0.1:2380,c=http://10.0.0.3:2380"
-    config = run_main(
+    config = config_or_exit_status(
         main,
         *("-name", "b", "--data-dir", "data", "--enable-v2=true", "--pre-vote", "--logger", "zap"),
         *("--listen-client-urls", "http://127.0.0.1:2379,http://10.0.0.2:2379"),
@@ -54,22 +54,22 @@ def test_typical_cluster_member_flags(run_main, monkeypatch, tmp_path):
         (["--no-such-flag"], ["--no-such-flag"]),
     ],
 )
-def test_unsupported_flag_is_rejected(run_main, capfd, arguments, fragments):
-    assert run_main(main, *arguments) == 2
+def test_unsupported_flag_is_rejected(config_or_exit_status, capfd, arguments, fragments):
+    assert config_or_exit_status(main, *arguments) == 2
     (line,) = capfd.readouterr().err.splitlines()
     assert line.startswith("kvstore-etcd: ")
     assert all(fragment in line for fragment in fragments), line
 
 
-def test_version_output_matches_etcd(run_main, capsys):
-    assert run_main(main, "--version") == 0
+def test_version_output_matches_etcd(config_or_exit_status, capsys):
+    assert config_or_exit_status(main, "--version") == 0
     assert capsys.readouterr().out.splitlines()[0] == "etcd Version: 3.6.0"
 
 
-def test_both_wildcards_share_one_socket_and_are_not_advertised(run_main):
+def test_both_wildcards_share_one_socket_and_are_not_advertised(config_or_exit_status):
     urls = "http://0.0.0.0:2379,http://[::]:2379"
     flags = (f"--listen-client-urls={urls}", f"--advertise-client-urls={urls}")
-    config = run_main(main, *flags, "--initial-advertise-peer-urls=http://db1:2380")
+    config = config_or_exit_status(main, *flags, "--initial-advertise-peer-urls=http://db1:2380")
     assert (config.extra_listen_client, config.advertise_client) == ((), "http://db1:2379")
 
 
@@ -81,8 +81,8 @@ def test_every_etcd_flag_is_declared_once_and_has_its_variable():
         assert declared.count((f"--{name}", name.replace("-", "_"))) == 1, flag
 
 
-def test_variables_take_effect_or_are_reported(run_main, capfd):
-    config = run_main(
+def test_variables_take_effect_or_are_reported(config_or_exit_status, capfd):
+    config = config_or_exit_status(
         main,
         *("--max-txn-ops=1000", "--proxy=off", "--force-new-cluster=false", "--experimental-initial-corrupt-check"),
         ETCD_MAX_REQUEST_BYTES="9000000",
@@ -95,11 +95,11 @@ def test_variables_take_effect_or_are_reported(run_main, capfd):
     assert (config.auto_compaction.seconds, config.auto_compaction.revisions) == (None, None)
     log = capfd.readouterr().err
     assert all(name in log for name in ("initial-corrupt-check", "snapshot-count", "ETCD_MISSPELT"))
-    assert run_main(main, ETCD_FORCE_NEW_CLUSTER="true") == 2
+    assert config_or_exit_status(main, ETCD_FORCE_NEW_CLUSTER="true") == 2
     assert "kv-admin force-new-cluster" in capfd.readouterr().err
 
 
-def test_config_file_replaces_flags_and_variables(run_main, tmp_path, capfd):
+def test_config_file_replaces_flags_and_variables(config_or_exit_status, tmp_path, capfd):
     (tmp_path / "etcd.yaml").write_text("""
         name: a
         data-dir:
@@ -110,20 +110,20 @@ def test_config_file_replaces_flags_and_variables(run_main, tmp_path, capfd):
         proxy: off
         peer-transport-security: {cert-file: , client-cert-auth: false, auto-tls: false}
     """)
-    config = run_main(main, "--name=b", ETCD_CONFIG_FILE="etcd.yaml", ETCD_DATA_DIR="other")
+    config = config_or_exit_status(main, "--name=b", ETCD_CONFIG_FILE="etcd.yaml", ETCD_DATA_DIR="other")
     assert (config.name, str(config.data_dir), config.txn_operations_max) == ("a", "a.etcd", 500)
     assert (config.auto_compaction.seconds, config.watch_progress_s) == (3600, 5)
     assert "flags=name,data-dir" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("text", ["[", "- a", "max-txn-ops: many", "socket-options: 1", "discovery-srv: example.com"])
-def test_invalid_config_file(run_main, tmp_path, capfd, text):
+def test_invalid_config_file(config_or_exit_status, tmp_path, capfd, text):
     (tmp_path / "etcd.yaml").write_text(text)
-    assert run_main(main, "--config-file=etcd.yaml") == 2
+    assert config_or_exit_status(main, "--config-file=etcd.yaml") == 2
     assert len(capfd.readouterr().err.splitlines()) == 1
 
 
-def test_data_directory_of_etcd_does_not_start_an_empty_cluster(run_main, tmp_path, capfd):
+def test_data_directory_of_etcd_does_not_start_an_empty_cluster(config_or_exit_status, tmp_path, capfd):
     (tmp_path / "default.etcd/member").mkdir(parents=True)
-    assert run_main(main) == 2
+    assert config_or_exit_status(main) == 2
     assert "import-etcd" in capfd.readouterr().err

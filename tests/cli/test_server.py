@@ -1,8 +1,4 @@
-"""The `kv-server` command line: precedence of settings, error messages and log options.
-
-The `run_main` fixture runs the command without starting a node. It returns the parsed settings, or else the exit
-status.
-"""
+"""The `kv-server` command line: precedence of settings, error messages and log options."""
 
 import json
 import logging
@@ -18,11 +14,11 @@ logger = logging.getLogger("kvstore.test")
 
 
 @pytest.fixture
-def run_failing(run_main, capsys) -> Callable[..., str]:
+def startup_error(config_or_exit_status, capsys) -> Callable[..., str]:
     """Provide a function that runs kv-server, expects a start-up error, and returns its single line."""
 
     def run(*arguments: str, **environment: str) -> str:
-        assert run_main(main, *arguments, **environment) == 2
+        assert config_or_exit_status(main, *arguments, **environment) == 2
         output = capsys.readouterr()
         (line,) = output.err.splitlines()
         assert line.startswith("kv-server: ")
@@ -32,19 +28,23 @@ def run_failing(run_main, capsys) -> Callable[..., str]:
     return run
 
 
-def test_defaults(run_main) -> None:
-    assert str(run_main(main).listen_client) == "127.0.0.1:2379"
+def test_defaults(config_or_exit_status) -> None:
+    assert str(config_or_exit_status(main).listen_client) == "127.0.0.1:2379"
 
 
-def test_flag_overrides_environment_which_overrides_file(run_main) -> None:
+def test_flag_overrides_environment_which_overrides_file(config_or_exit_status) -> None:
     Path("node.toml").write_text('heartbeat-ms = 11\nelection-timeout-ms = 1111\ndata-dir = "file"\n')
-    config = run_main(main, "--config=node.toml", "--data-dir=flag", KV_ELECTION_TIMEOUT_MS="2222", KV_DATA_DIR="env")
+    config = config_or_exit_status(
+        main, "--config=node.toml", "--data-dir=flag", KV_ELECTION_TIMEOUT_MS="2222", KV_DATA_DIR="env"
+    )
     assert (config.heartbeat_ms, config.election_timeout_ms, config.data_dir) == (11, 2222, Path("flag"))
 
 
-def test_settings_from_environment(run_main) -> None:
+def test_settings_from_environment(config_or_exit_status) -> None:
     Path("node.toml").write_text("heartbeat_ms = 33\n")
-    config = run_main(main, KV_CONFIG="node.toml", KV_ID="2", KV_PEERS=PEERS, KV_LISTEN_PEER="host:7", KV_INSECURE="1")
+    config = config_or_exit_status(
+        main, KV_CONFIG="node.toml", KV_ID="2", KV_PEERS=PEERS, KV_LISTEN_PEER="host:7", KV_INSECURE="1"
+    )
     assert (config.heartbeat_ms, config.node_id, str(config.listen_peer)) == (33, 2, "host:7")
 
 
@@ -59,13 +59,13 @@ def test_settings_from_environment(run_main) -> None:
         ("--config=missing.toml", "--config missing.toml: No such file"),
     ],
 )
-def test_invalid_flag(run_failing, argument: str, fragment: str) -> None:
-    assert fragment in run_failing(argument)
+def test_invalid_flag(startup_error, argument: str, fragment: str) -> None:
+    assert fragment in startup_error(argument)
 
 
 @pytest.mark.parametrize(("name", "value"), [("KV_ID", "x"), ("KV_LOG_FORMAT", "xml"), ("KV_FAILPOINTS", "commit=1")])
-def test_invalid_environment_variable(run_failing, name: str, value: str) -> None:
-    line = run_failing(**{name: value})
+def test_invalid_environment_variable(startup_error, name: str, value: str) -> None:
+    line = startup_error(**{name: value})
     assert name in line
     assert repr(value) in line
 
@@ -83,19 +83,19 @@ def test_invalid_environment_variable(run_failing, name: str, value: str) -> Non
         (b"heartbeat-ms = 1.5", "heartbeat_ms is 1.5"),
     ],
 )
-def test_invalid_config_file(run_failing, content: bytes, fragment: str) -> None:
+def test_invalid_config_file(startup_error, content: bytes, fragment: str) -> None:
     Path("node.toml").write_bytes(content)
-    assert fragment in run_failing("--config", "node.toml")
+    assert fragment in startup_error("--config", "node.toml")
 
 
 @pytest.mark.parametrize(("flag", "fragment"), [("--help", "kv-server --id 1 --peers"), ("--version", "kv-server 0.")])
-def test_help_and_version(run_main, capsys, flag: str, fragment: str) -> None:
-    assert run_main(main, flag) == 0
+def test_help_and_version(config_or_exit_status, capsys, flag: str, fragment: str) -> None:
+    assert config_or_exit_status(main, flag) == 0
     assert fragment in capsys.readouterr().out
 
 
-def test_json_log_format(run_main, capsys) -> None:
-    run_main(main, "--log-format", "json")
+def test_json_log_format(config_or_exit_status, capsys) -> None:
+    config_or_exit_status(main, "--log-format", "json")
     logger.error("two\nlines and %s", "ümläuts", exc_info=ValueError("injected"))
 
     (record,) = map(json.loads, capsys.readouterr().err.splitlines())
@@ -103,8 +103,8 @@ def test_json_log_format(run_main, capsys) -> None:
     assert record["exception"].endswith("ValueError: injected")
 
 
-def test_log_level_and_node_field(run_main, capsys) -> None:
-    run_main(main, "--id", "2", "--peers", PEERS, "--log-level", "WARNING")
+def test_log_level_and_node_field(config_or_exit_status, capsys) -> None:
+    config_or_exit_status(main, "--id", "2", "--peers", PEERS, "--log-level", "WARNING")
     logger.info("hidden")
     logger.warning("visible")
 

@@ -1,7 +1,4 @@
-"""The TLS flags of `kv-server` and `kvstore-etcd`, and `kv-admin certs`.
-
-`run_main` runs a program without serving, and returns the node's configuration or else the exit status.
-"""
+"""The TLS flags of `kv-server` and `kvstore-etcd`, and `kv-admin certs`."""
 
 import asyncio
 import json
@@ -24,22 +21,22 @@ CERT_AND_KEY = ("--cert-file=a", "--key-file=b")
     "flags",
     [["--listen-client=0.0.0.0:1"], ["--listen-peer=[::]:2", *CERT_AND_KEY], ["--id=1", "--peers=1=10.0.0.1:2"]],
 )
-def test_plaintext_beyond_loopback_needs_insecure(run_main, capfd, flags):
-    assert run_main(server.main, *flags) == 2
+def test_plaintext_beyond_loopback_needs_insecure(config_or_exit_status, capfd, flags):
+    assert config_or_exit_status(server.main, *flags) == 2
     (line,) = capfd.readouterr().err.splitlines()
     assert "--certs-dir" in line
     assert "--insecure" in line
-    assert run_main(server.main, *flags, "--insecure").exposed_plaintext()
-    assert not run_main(server.main, *flags, "--certs-dir=certs").exposed_plaintext()
+    assert config_or_exit_status(server.main, *flags, "--insecure").exposed_plaintext()
+    assert not config_or_exit_status(server.main, *flags, "--certs-dir=certs").exposed_plaintext()
 
 
-def test_certs_dir_requires_client_certificates_by_default(run_main):
-    config = run_main(server.main, "--certs-dir=certs")
+def test_certs_dir_requires_client_certificates_by_default(config_or_exit_status):
+    config = config_or_exit_status(server.main, "--certs-dir=certs")
     assert config.client_tls == config.peer_tls == CertsDirectory(Path("certs")).node_config(1)
     assert config.advertise_client == "https://127.0.0.1:2379"
 
     Path("node.toml").write_text('certs-dir = "certs"\nclient-cert-auth = false\npeer-client-cert-auth = false')
-    config = run_main(server.main, "--config=node.toml")
+    config = config_or_exit_status(server.main, "--config=node.toml")
     assert (config.client_tls.require_certificate, config.peer_tls.require_certificate) == (False, True)
 
 
@@ -54,21 +51,21 @@ def start_tls(config) -> NodeTls:
     return tls
 
 
-def test_expiry_of_an_intermediate_ca_is_a_warning_and_a_metric(run_main, capfd):
+def test_expiry_of_an_intermediate_ca_is_a_warning_and_a_metric(config_or_exit_status, capfd):
     chain = ensure_certificates(Path("certs"), nodes=[1]).node(1).cert
     expiring = Authority.create(Path("other"), days=0.005).directory.ca.cert.read_bytes()
     chain.write_bytes(chain.read_bytes() + expiring)
-    expiry, *_ = start_tls(run_main(server.main, "--certs-dir=certs")).collect()
+    expiry, *_ = start_tls(config_or_exit_status(server.main, "--certs-dir=certs")).collect()
     assert min(sample.value for sample in expiry.samples) == parse_certificates(expiring)[0].not_after.timestamp()
     assert "expires soon" in capfd.readouterr().err
 
 
-def test_etcd_urls_choose_tls_per_address(run_main):
+def test_etcd_urls_choose_tls_per_address(config_or_exit_status):
     flags = (*CERT_AND_KEY, "--trusted-ca-file=c", "--listen-client-urls=https://10.0.0.1:1,http://10.0.0.1:2")
-    config = run_main(etcd.main, *flags)
+    config = config_or_exit_status(etcd.main, *flags)
     assert config.exposed_plaintext() == [Address("10.0.0.1", 2)]
     assert (config.client_tls.require_certificate, config.client_tls.identifies_users) == (True, False)
-    assert run_main(etcd.main, "--client-cert-auth", *flags).client_tls.identifies_users
+    assert config_or_exit_status(etcd.main, "--client-cert-auth", *flags).client_tls.identifies_users
 
 
 @pytest.mark.parametrize(
@@ -81,8 +78,8 @@ def test_etcd_urls_choose_tls_per_address(run_main):
         (["--id=2", "--listen-peer=127.0.0.1:2", "--join=https://a:1"], "needs TLS certificates"),
     ],
 )
-def test_incomplete_settings_are_refused(run_main, capfd, flags, error):
-    assert run_main(server.main, *flags) == 2
+def test_incomplete_settings_are_refused(config_or_exit_status, capfd, flags, error):
+    assert config_or_exit_status(server.main, *flags) == 2
     assert error in capfd.readouterr().err
 
 

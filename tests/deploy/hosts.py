@@ -91,9 +91,9 @@ class Network:
         self._numbers = itertools.count(2)
         self._names = directory / "hosts"
         self._names.touch()
-        self.publish({})
+        self.set_host_names({})
 
-    def publish(self, addresses: Mapping[str, str]) -> None:
+    def set_host_names(self, addresses: Mapping[str, str]) -> None:
         """Make exactly these host names resolve."""
         lines = (f"{address} {name}\n" for name, address in {"localhost": "127.0.0.1", **addresses}.items())
         with self._names.open("r+") as file:  # one write in place: hosts read the file at any time

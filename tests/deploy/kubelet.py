@@ -16,7 +16,7 @@ from pathlib import Path
 from tests.deploy.hosts import Host, Network
 from tests.kubernetes.control_plane import TIMEOUT_S, ControlPlane, KubernetesError
 
-API = "/api/v1/namespaces/default"
+NAMESPACE_PATH = "/api/v1/namespaces/default"
 DOMAIN = "default.svc.cluster.local"
 
 
@@ -60,11 +60,11 @@ class Kubelet:
             time.sleep(0.4)
             self._sync()
 
-    def claim(self, name: str) -> Path:
+    def claim_directory(self, name: str) -> Path:
         """Return the directory of a PersistentVolumeClaim."""
         return self._directory / self._get(f"persistentvolumeclaims/{name}")["metadata"]["uid"]
 
-    def secret(self, name: str) -> Path:
+    def sync_secret(self, name: str) -> Path:
         """Write a Secret's current contents to the directory that pods mount, and return it."""
         directory = self._directory / f"secret-{name}"
         directory.mkdir(exist_ok=True)
@@ -73,7 +73,7 @@ class Kubelet:
         return directory
 
     def _get(self, path: str) -> dict:
-        return self._plane.request("GET", f"{API}/{path}")
+        return self._plane.request("GET", f"{NAMESPACE_PATH}/{path}")
 
     def _sync(self) -> None:
         wanted = {pod["metadata"]["uid"]: pod for pod in self._get("pods")["items"]}
@@ -105,11 +105,13 @@ class Kubelet:
 
     def _volume(self, volume: dict, pod_uid: str, group: int) -> Path:
         if secret := volume.get("secret"):
-            directory = self.secret(secret["secretName"])
+            directory = self.sync_secret(secret["secretName"])
             modes = dict.fromkeys(directory.iterdir(), secret["defaultMode"])
         else:
             claim = volume.get("persistentVolumeClaim")
-            directory = self.claim(claim["claimName"]) if claim else self._directory / f"{pod_uid}-{volume['name']}"
+            directory = (
+                self.claim_directory(claim["claimName"]) if claim else self._directory / f"{pod_uid}-{volume['name']}"
+            )
             (directory / "lost+found").mkdir(mode=0o700, parents=True, exist_ok=True)
             modes = {directory: 0o2775}
         for path, mode in modes.items():
@@ -126,7 +128,7 @@ class Kubelet:
                 case {"configMapKeyRef": {"name": name, "key": key}}:
                     value = self._get(f"configmaps/{name}")["data"][key]
                 case {"secretKeyRef": {"name": name, "key": key}}:
-                    value = (self.secret(name) / key).read_text()
+                    value = (self.sync_secret(name) / key).read_text()
                 case _:
                     value = re.sub(r"\$\((\w+)\)", lambda reference: env[reference[1]], variable["value"])
             env[variable["name"]] = value
@@ -149,7 +151,7 @@ class Kubelet:
             condition = {"type": "Ready", "status": ready, "lastTransitionTime": pod.metadata["creationTimestamp"]}
             patch = {"metadata": {"uid": pod.metadata["uid"]}, "status": {"phase": phase, "conditions": [condition]}}
             with suppress(KubernetesError):  # the pod may just have been deleted
-                self._plane.request("PATCH", f"{API}/pods/{name}/status", patch)
+                self._plane.request("PATCH", f"{NAMESPACE_PATH}/pods/{name}/status", patch)
 
     def _publish_names(self) -> None:
         addresses = {}
@@ -161,4 +163,4 @@ class Kubelet:
                     addresses[f"{name}.{DOMAIN}"] = pod.host.address
                     if pod.spec.get("subdomain") == name:
                         addresses[f"{pod.spec['hostname']}.{name}.{DOMAIN}"] = pod.host.address
-        self._network.publish(addresses)
+        self._network.set_host_names(addresses)

@@ -17,8 +17,8 @@ import pytest
 import yaml
 
 from tests.deploy.hosts import NEEDS_NAMESPACES, ROOT, private_network
-from tests.deploy.kubelet import API, DOMAIN, Kubelet
-from tests.e2e.nodes import machines
+from tests.deploy.kubelet import DOMAIN, NAMESPACE_PATH, Kubelet
+from tests.e2e.nodes import unstarted_nodes
 from tests.kubernetes.control_plane import ControlPlane, KubernetesError, control_plane
 from tests.waiting import WAIT_S
 
@@ -39,12 +39,12 @@ class Release:
         self.cluster_ids: set[str] = set()
         self._tls: ssl.SSLContext | None = None
 
-    def helm(self, *values: str) -> None:
+    def helm_upgrade(self, *values: str) -> None:
         """Install or upgrade. The client keeps the certificates of the first installation."""
         settings = (f"--set={value}" for value in values)
         self.plane.run("helm", "upgrade", "--install", "kv", CHART, "--reuse-values", IMAGE, *settings)
-        self.kubelet.secret("kv-node")
-        root = self.kubelet.secret("kv-client-root")
+        self.kubelet.sync_secret("kv-node")
+        root = self.kubelet.sync_secret("kv-client-root")
         if self._tls is None:
             self._tls = ssl.create_default_context(cafile=root / "ca.crt")
             self._tls.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13
@@ -113,74 +113,74 @@ class Release:
             host.kill()
         for name in names:
             if lose_volumes:
-                self.plane.request("DELETE", f"{API}/persistentvolumeclaims/data-{name}")
-            self.plane.request("DELETE", f"{API}/pods/{name}")
+                self.plane.request("DELETE", f"{NAMESPACE_PATH}/persistentvolumeclaims/data-{name}")
+            self.plane.request("DELETE", f"{NAMESPACE_PATH}/pods/{name}")
 
     def back_up(self) -> list[str]:
         """Run the backup job and return the names of all backups."""
         self.plane.run("kubectl", "create", "job", "now", "--from=cronjob/kv-backup")
         job = "/apis/batch/v1/namespaces/default/jobs/now"
         self.kubelet.run_until(lambda: self.plane.request("GET", job)["status"].get("succeeded"))
-        return sorted(path.name for path in self.kubelet.claim("kv-backups").glob("*.db"))
+        return sorted(path.name for path in self.kubelet.claim_directory("kv-backups").glob("*.db"))
 
     def restore(self, file: str) -> None:
         self.plane.run("helm", "uninstall", "kv")
         selector = "app.kubernetes.io/instance=kv,app.kubernetes.io/component=node"
         self.plane.run("kubectl", "delete", "pods,pvc", "-l", selector)  # no garbage collector runs here
         self.cluster_ids.clear()
-        self.helm("replicas=1", f"restoreFrom={file}")
-        self.wait_rollout(1)
+        self.helm_upgrade("replicas=1", f"restoreFrom={file}")
+        self.wait_rollout(replicas=1)
 
 
 @pytest.fixture
 def release(tmp_path: Path) -> Iterator[Release]:
-    with private_network(tmp_path) as network, machines(tmp_path, 1) as nodes:
-        store = nodes[1].start("--listen-peer", nodes[1].peer).wait_voting()
+    with private_network(tmp_path) as network, unstarted_nodes(tmp_path, count=1) as nodes:
+        store = nodes[1].start("--listen-peer", nodes[1].peer_address).wait_voting()
         no_finalizers = "--disable-admission-plugins=StorageObjectInUseProtection"
-        with control_plane(tmp_path / "plane", [f"http://{store.client}"], no_finalizers) as plane:
+        with control_plane(tmp_path / "plane", [f"http://{store.client_address}"], no_finalizers) as plane:
             plane.start_controllers("statefulset", "job", "serviceaccount")
             labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
-            plane.request("PATCH", API, {"metadata": {"labels": labels}})
+            plane.request("PATCH", NAMESPACE_PATH, {"metadata": {"labels": labels}})
             kubelet = Kubelet(plane, network, tmp_path)
-            kubelet.run_until(lambda: plane.request("GET", f"{API}/serviceaccounts")["items"])
+            kubelet.run_until(lambda: plane.request("GET", f"{NAMESPACE_PATH}/serviceaccounts")["items"])
             yield Release(plane, kubelet)
         assert not [host.log for host in network.hosts if "Traceback" in host.log.read_text()]
 
 
 def test_install_restart_scale_lose_volumes_and_back_up(release: Release) -> None:
-    release.helm("backup.keep=2")
-    release.wait_rollout(3)
+    release.helm_upgrade("backup.keep=2")
+    release.wait_rollout(replicas=3)
     for command in ("user add root --no-password", "user grant-role root root", "auth enable"):
         release.kv_client(command)
 
     first_hosts = {name: release.pods[name].host for name in ("kv-1", "kv-2", "kv-3")}
-    release.helm("replicas=5")
-    release.wait_rollout(5)
+    release.helm_upgrade("replicas=5")
+    release.wait_rollout(replicas=5)
     with pytest.raises(KubernetesError, match="node 5 is still a member"):
-        release.helm("replicas=3")
+        release.helm_upgrade("replicas=3")
     # Node 5 is removed while it runs, and node 4 while it is down.
     release.kv_client("member remove 5")
     release.wait_unready("was removed", "kv-5")
     release.crash("kv-4")
     release.kv_client("member remove 4")
     release.kubelet.unschedulable = {"kv-4"}
-    release.helm("replicas=3")
-    release.wait_rollout(3)
+    release.helm_upgrade("replicas=3")
+    release.wait_rollout(replicas=3)
     assert all(release.pods[name].host is host for name, host in first_hosts.items())
 
-    release.helm("extraArgs={--log-retention-slots=100}")
-    release.wait_rollout(3, ready_min=2)
+    release.helm_upgrade("extraArgs={--log-retention-slots=100}")
+    release.wait_rollout(replicas=3, ready_min=2)
     assert all(host.process.returncode == 0 for host in first_hosts.values())
 
     release.kubelet.unschedulable.clear()
-    release.helm("replicas=5")  # on the volumes that the removed nodes left
-    release.wait_rollout(5)
+    release.helm_upgrade("replicas=5")  # on the volumes that the removed nodes left
+    release.wait_rollout(replicas=5)
     release.crash("kv-1", "kv-2", lose_volumes=True)
-    release.wait_rollout(5)
+    release.wait_rollout(replicas=5)
 
     old = ["kvstore-20200101T000000Z.db", "kvstore-20210101T000000Z.db"]
     for name in old:
-        (release.kubelet.claim("kv-backups") / name).touch()
+        (release.kubelet.claim_directory("kv-backups") / name).touch()
     kept, new = release.back_up()
     assert kept == old[1]
     release.restore(new)
@@ -188,10 +188,10 @@ def test_install_restart_scale_lose_volumes_and_back_up(release: Release) -> Non
 
 @pytest.mark.long
 def test_empty_pods_never_form_a_second_cluster(release: Release) -> None:
-    release.helm("replicas=1")
-    release.wait_rollout(1)
-    release.helm("replicas=3")
-    release.wait_rollout(3)
+    release.helm_upgrade("replicas=1")
+    release.wait_rollout(replicas=1)
+    release.helm_upgrade("replicas=3")
+    release.wait_rollout(replicas=3)
 
     # The only initial member comes back empty, and cannot see the others.
     release.kubelet.unschedulable = {"kv-2", "kv-3"}
@@ -199,7 +199,7 @@ def test_empty_pods_never_form_a_second_cluster(release: Release) -> None:
     release.crash("kv-1", lose_volumes=True)
     release.wait_unready("waiting for initial members 2=", "kv-1")
     release.kubelet.unschedulable.clear()
-    release.wait_rollout(3)
+    release.wait_rollout(replicas=3)
 
     # A majority comes back empty.
     release.kubelet.unschedulable = {"kv-3"}
@@ -211,10 +211,12 @@ def test_empty_pods_never_form_a_second_cluster(release: Release) -> None:
 
     recovered = "/var/lib/kvstore/recovered.db"
     release.pods["kv-3"].host.run("kv-admin", "recover", "/var/lib/kvstore", recovered, "--accept-data-loss")
-    (release.kubelet.claim("data-kv-3") / "recovered.db").rename(release.kubelet.claim("kv-backups") / "recovered.db")
+    (release.kubelet.claim_directory("data-kv-3") / "recovered.db").rename(
+        release.kubelet.claim_directory("kv-backups") / "recovered.db"
+    )
     release.restore("recovered.db")
-    release.helm("replicas=3", "restoreFrom=")
-    release.wait_rollout(3)
+    release.helm_upgrade("replicas=3", "restoreFrom=")
+    release.wait_rollout(replicas=3)
 
 
 @pytest.mark.long
@@ -252,7 +254,7 @@ def test_optional_settings(release: Release) -> None:
     run("kubectl", "create", "secret", "generic", "kv-backup-login", "--from-literal=user=root:secret")
     assert release.back_up()
     with pytest.raises(KubernetesError, match="cannot change in a rolling update"):
-        release.helm("tls.enabled=true")
+        release.helm_upgrade("tls.enabled=true")
 
 
 @pytest.mark.parametrize("tag", ["20260301", "0.2.0"])

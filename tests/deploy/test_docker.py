@@ -56,7 +56,7 @@ def test_compose_cluster_survives_a_lost_volume(tmp_path: Path) -> None:
             host = hosts[name] = network.add_host(user=IMAGE["USER"], mounts=mounts)
             host.env = IMAGE_ENV | service["environment"]
             del host.env["PATH"]
-            network.publish({name: each.address for name, each in hosts.items()})
+            network.set_host_names({name: each.address for name, each in hosts.items()})
             host.start(service["command"])
             return host
 

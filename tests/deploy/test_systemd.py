@@ -52,7 +52,7 @@ def test_commands_form_a_cluster_and_back_it_up(tmp_path: Path) -> None:
             subprocess.run(["chown", "-R", SERVICE_USER, machine], check=True)
             host = hosts[machine.name] = network.add_host(user=SERVICE_USER, mounts=mounts)
             host.start(settings(SERVER, "ExecStart"))
-        network.publish({name: host.address for name, host in hosts.items()})
+        network.set_host_names({name: host.address for name, host in hosts.items()})
         until_blocking(lambda: "ready to serve" in host.log.read_text())
         assert host.run("curl", "-fs", "--retry", "60", "--retry-delay", "1", "127.0.0.1:2381/readyz") == "ok\n"
 

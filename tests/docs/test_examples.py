@@ -17,7 +17,7 @@ from kvclient import Client
 
 from kvstore.net.ports import free_base_port
 from tests.docs.pages import PAGES, ROOT, Page, parse_console
-from tests.e2e.clusters import clean_environment
+from tests.e2e.clusters import environment_without_kv_settings
 from tests.waiting import WAIT_S, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl", "curl")]
@@ -37,7 +37,7 @@ class Shell:
         self._cleanup = cleanup
         self.servers: list[subprocess.Popen] = []
         self._base_port = free_base_port(nodes=9)
-        self._env = clean_environment()
+        self._env = environment_without_kv_settings()
         self._env["PATH"] = f"{Path(sys.executable).parent}:{self._env['PATH']}"
         self._env |= {"KV_ENDPOINTS": f"127.0.0.1:{self._base_port}", "KV_TIMEOUT": str(WAIT_S)}
 

@@ -19,38 +19,48 @@ from kvstore.net.ports import free_base_port
 from tests.waiting import WAIT_S, until_blocking
 
 KV_SERVER = (sys.executable, "-m", "kvstore.cli.server")
-STABLE_LEADER = ("--election-timeout-ms", "5000")  # no spurious elections on a busy machine
-FULL_LOG = ("--log-retention-slots", "1000000000", "--log-retention-mib", "1000000")  # keeps the whole Paxos log
-SHORT_LOG = ("--log-retention-slots", "100", "--log-retention-mib", "1")  # a lagging node soon needs a snapshot
+LONG_ELECTION_TIMEOUT = ("--election-timeout-ms", "5000")  # no spurious elections on a busy machine
+UNLIMITED_LOG_RETENTION = (
+    "--log-retention-slots",
+    "1000000000",
+    "--log-retention-mib",
+    "1000000",
+)  # keeps the whole Paxos log
+SHORT_LOG_RETENTION = (
+    "--log-retention-slots",
+    "100",
+    "--log-retention-mib",
+    "1",
+)  # a lagging node soon needs a snapshot
 PROMOTED_TO_VOTER = "promoted to voter"  # logged by a node that has joined or rejoined, once it votes
-KEY_COUNT = 50
+TEST_KEY_COUNT = 50
 
 T = TypeVar("T")
 
 
-def compile_library(source_name: str, directory: Path) -> Path:
+def compile_preload_library(source_name: str, directory: Path) -> Path:
     """Compile a C file of this package for `LD_PRELOAD`. Mark tests that use it with `needs("cc")`."""
     source, library = Path(__file__).with_name(source_name), directory / "preload.so"
     subprocess.run(["cc", "-Wall", "-Werror", "-shared", "-fPIC", "-O1", "-o", library, source, "-ldl"], check=True)
     return library
 
 
-def installed(name: str) -> str:
+def script_path(name: str) -> str:
     """Return the path of an installed console script, such as `kv-server`."""
     return str(Path(sys.executable).with_name(name))
 
 
-def clean_environment() -> dict[str, str]:
+def environment_without_kv_settings() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith("KV_")}
 
 
 def kv_admin(*arguments: object) -> str:
-    return subprocess.check_output([installed("kv-admin"), *map(str, arguments)], text=True, timeout=WAIT_S)
+    return subprocess.check_output([script_path("kv-admin"), *map(str, arguments)], text=True, timeout=WAIT_S)
 
 
 @contextmanager
 def run_cluster(
-    data_dir: Path, *, nodes: int = 3, flags: tuple[str, ...] = FULL_LOG, **options: Any
+    data_dir: Path, *, nodes: int = 3, flags: tuple[str, ...] = UNLIMITED_LOG_RETENTION, **options: Any
 ) -> Iterator[LocalCluster]:
     """Run a cluster on free ports. On exit, print the end of each node's output for pytest's failure report."""
     cluster = LocalCluster(data_dir, nodes=nodes, base_port=free_base_port(nodes=nodes), server_flags=flags, **options)
@@ -72,7 +82,7 @@ def connect(cluster: LocalCluster, *node_ids: int, pipelined: bool = True) -> Cl
 
 
 @contextmanager
-def clients_of(cluster: LocalCluster) -> Iterator[Mapping[int, Client]]:
+def client_per_node(cluster: LocalCluster) -> Iterator[Mapping[int, Client]]:
     """Yield one single-endpoint client per node, keyed by node id."""
     clients = {i: connect(cluster, i) for i in cluster.node_ids}
     try:
@@ -82,7 +92,7 @@ def clients_of(cluster: LocalCluster) -> Iterator[Mapping[int, Client]]:
             list(pool.map(Client.close, clients.values()))
 
 
-def call(channel: grpc.Channel, method: str, request: Any, *, timeout_s: float = 5 * WAIT_S) -> Any:
+def call_rpc(channel: grpc.Channel, method: str, request: Any, *, timeout_s: float = 5 * WAIT_S) -> Any:
     """Make a unary etcd RPC, such as `KV/Put`, without retries. On an asyncio channel, await the result."""
     response = getattr(rpc, type(request).__name__.replace("Request", "Response"))
     stub = channel.unary_unary(f"/etcdserverpb.{method}", type(request).SerializeToString, response.FromString)
@@ -105,18 +115,18 @@ def get_value(client: Client, key: str, **options: Any) -> bytes | None:
     return None if entry is None else entry.value
 
 
-def read_log(cluster: LocalCluster, node_id: int) -> str:
-    """Return the node's logging output, not its Paxos log."""
+def read_output(cluster: LocalCluster, node_id: int) -> str:
+    """Return everything that a node has printed, across restarts."""
     return cluster.log_path(node_id).read_text()
 
 
-def wait_for_log(cluster: LocalCluster, node_id: int, text: str, *, count: int = 1) -> None:
-    until_blocking(lambda: read_log(cluster, node_id).count(text) >= count)
+def wait_for_output(cluster: LocalCluster, node_id: int, text: str, *, count: int = 1) -> None:
+    until_blocking(lambda: read_output(cluster, node_id).count(text) >= count)
 
 
 def status_of(cluster: LocalCluster, node_id: int, *, timeout_s: float = WAIT_S) -> Any:
     with grpc.insecure_channel(cluster.endpoint(node_id)) as channel:
-        return call(channel, "Maintenance/Status", rpc.StatusRequest(), timeout_s=timeout_s)
+        return call_rpc(channel, "Maintenance/Status", rpc.StatusRequest(), timeout_s=timeout_s)
 
 
 def statuses(cluster: LocalCluster) -> dict[int, rpc.StatusResponse]:
@@ -146,20 +156,20 @@ def followers_of(cluster: LocalCluster) -> list[int]:
     return peers_of(cluster, leader_of(cluster))
 
 
-def write_keys(cluster: LocalCluster, *values: int) -> None:
-    """Set `KEY_COUNT` keys under `key/` to each value in order, using one Paxos log entry per put."""
+def set_test_keys_to(cluster: LocalCluster, *values: int) -> None:
+    """Set `TEST_KEY_COUNT` keys under `key/` to each value in order, using one Paxos log entry per put."""
     with connect(cluster) as client:
         for value in values:
-            for number in range(KEY_COUNT):
+            for number in range(TEST_KEY_COUNT):
                 client.put(f"key/{number}", str(value))
 
 
-def read_local_keys(cluster: LocalCluster, node_id: int) -> dict[bytes, bytes]:
+def read_local_test_keys(cluster: LocalCluster, node_id: int) -> dict[bytes, bytes]:
     """Return the keys under `key/` in a node's own database, or an empty dict if the node is unavailable."""
     request = rpc.RangeRequest(key=b"key/", range_end=b"key0", serializable=True)
     with grpc.insecure_channel(cluster.endpoint(node_id)) as channel:
         try:
-            return {kv.key: kv.value for kv in call(channel, "KV/Range", request, timeout_s=5).kvs}
+            return {kv.key: kv.value for kv in call_rpc(channel, "KV/Range", request, timeout_s=5).kvs}
         except grpc.RpcError:
             return {}
 
@@ -174,15 +184,15 @@ def wait_converged(cluster: LocalCluster) -> None:
     until_blocking(has_converged)
 
 
-def check_converged(cluster: LocalCluster, value: int) -> None:
-    """Check that every node ends up with the data of `write_keys(cluster, value)`."""
+def check_test_keys_on_all_nodes(cluster: LocalCluster, *, value: int) -> None:
+    """Check that every node ends up with the data of `set_test_keys_to(cluster, value)`."""
     wait_converged(cluster)
     for node_id in cluster.node_ids:
         with connect(cluster, node_id) as client:
-            assert [kv.value for kv in client.get_prefix("key/", serializable=True)] == [b"%d" % value] * KEY_COUNT
+            assert [kv.value for kv in client.get_prefix("key/", serializable=True)] == [b"%d" % value] * TEST_KEY_COUNT
 
 
-def drop_queued_messages(cluster: LocalCluster) -> None:
+def restart_to_drop_send_queues(cluster: LocalCluster) -> None:
     """Restart the live nodes, so that a dead node cannot catch up later from their send queues."""
     for node_id in filter(cluster.is_alive, cluster.node_ids):
         cluster.kill(node_id)
@@ -191,20 +201,20 @@ def drop_queued_messages(cluster: LocalCluster) -> None:
         client.put("restarted", "")
 
 
-def make_followers_lag(cluster: LocalCluster, *, last_value: int, count: int = 1) -> list[int]:
-    """Kill followers of a `SHORT_LOG` cluster, write until they need a snapshot, and return their ids."""
-    write_keys(cluster, 0)
+def kill_followers_and_truncate_log(cluster: LocalCluster, *, last_value: int, count: int = 1) -> list[int]:
+    """Kill followers of a `SHORT_LOG_RETENTION` cluster, write until they need a snapshot, and return their ids."""
+    set_test_keys_to(cluster, 0)
     lagging = followers_of(cluster)[:count]
     for node_id in lagging:
         cluster.kill(node_id)
-    write_keys(cluster, *range(1, 6))
-    drop_queued_messages(cluster)
-    write_keys(cluster, last_value)
+    set_test_keys_to(cluster, *range(1, 6))
+    restart_to_drop_send_queues(cluster)
+    set_test_keys_to(cluster, last_value)
     return lagging
 
 
 def count_installed_snapshots(cluster: LocalCluster, node_id: int) -> int:
-    return read_log(cluster, node_id).count("installed snapshot")
+    return read_output(cluster, node_id).count("installed snapshot")
 
 
 def fill_disk(file: Path) -> None:

@@ -8,7 +8,7 @@ import pytest
 from kvclient import Client
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import SHORT_LOG, STABLE_LEADER, clients_of, run_cluster
+from tests.e2e.clusters import LONG_ELECTION_TIMEOUT, SHORT_LOG_RETENTION, client_per_node, run_cluster
 
 
 @pytest.fixture
@@ -18,28 +18,28 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 
 @pytest.fixture
-def short_log_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+def short_retention_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     """A cluster that retains so little log that a lagging node soon needs a snapshot."""
-    with run_cluster(tmp_path / "cluster", flags=SHORT_LOG) as cluster:
+    with run_cluster(tmp_path / "cluster", flags=SHORT_LOG_RETENTION) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
 def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """One cluster for all tests of a module, which must not stop its nodes."""
-    with run_cluster(tmp_path_factory.mktemp("shared") / "cluster", flags=STABLE_LEADER) as cluster:
+    with run_cluster(tmp_path_factory.mktemp("shared") / "cluster", flags=LONG_ELECTION_TIMEOUT) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def clients(cluster: LocalCluster) -> Iterator[Mapping[int, Client]]:
-    with clients_of(cluster) as clients:
+    with client_per_node(cluster) as clients:
         yield clients
 
 
 @pytest.fixture(scope="module")
 def shared_clients(shared_cluster: LocalCluster) -> Iterator[Mapping[int, Client]]:
-    with clients_of(shared_cluster) as clients:
+    with client_per_node(shared_cluster) as clients:
         yield clients
 
 

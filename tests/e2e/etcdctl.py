@@ -13,15 +13,15 @@ class Etcdctl:
     def __init__(self, *endpoints: str) -> None:
         self._command = ["env", "ETCDCTL_API=3", "etcdctl", "--command-timeout=30s", "--endpoints", ",".join(endpoints)]
 
-    def __call__(self, *arguments: str, text: str | None = None, fails: bool = False) -> str:
-        """Run a command with `text` as input. Return its output or, if it is expected to fail, its last error line."""
-        result = self.run(*arguments, text=text)
+    def __call__(self, *arguments: str, stdin: str | None = None, fails: bool = False) -> str:
+        """Run a command. Return its output or, if it is expected to fail, its last error line."""
+        result = self.run(*arguments, stdin=stdin)
         assert (result.returncode != 0) is fails, f"{' '.join(arguments)}: {result.stdout}{result.stderr}"
         return result.stderr.splitlines()[-1] if fails else result.stdout
 
-    def run(self, *arguments: str, text: str | None = None) -> "subprocess.CompletedProcess[str]":
+    def run(self, *arguments: str, stdin: str | None = None) -> "subprocess.CompletedProcess[str]":
         command = [*self._command, *arguments]
-        return subprocess.run(command, input=text, capture_output=True, text=True, timeout=WAIT_S, check=False)
+        return subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=WAIT_S, check=False)
 
     @contextmanager
     def stream(self, *arguments: str) -> Iterator[Callable[[], str]]:

@@ -29,7 +29,7 @@ from kvstore.failpoints import ENV_VAR
 from kvstore.failpoints import POINTS as ALL_POINTS
 from tests.e2e.clusters import leader_of, peers_of, run_cluster
 from tests.e2e.load import WriteLoad
-from tests.e2e.verify import check_cluster
+from tests.e2e.verify import check_writes_and_disks
 from tests.waiting import WAIT_S, until_blocking
 
 # Join, truncation and snapshot failpoints are left out: no node joins, and the logs are never truncated.
@@ -62,7 +62,7 @@ def run_kill_loop(directory: Path, *, kills: int, seed: int) -> Report:
             loop = _KillLoop(cluster, load, seed=seed, log_path=directory / "kill-loop.log")
             for _ in range(kills // KILLS_PER_CYCLE):
                 loop.run_cycle()
-        check_cluster(cluster, load.writes)
+        check_writes_and_disks(cluster, load.writes)
     loop.report.acknowledged, loop.report.errors = load.acknowledged, load.errors
     return loop.report
 

@@ -78,7 +78,7 @@ class Load(abc.ABC):
 
 
 class WriteLoad(Load):
-    """Writers that each keep one write in flight. `verify.check_cluster` checks the recorded `writes`."""
+    """Writers that each keep one write in flight. `verify.check_writes_and_disks` checks the recorded `writes`."""
 
     def __init__(self, cluster: LocalCluster, *, writers_per_node: int = 24, timeout_s: float = 5.0) -> None:
         super().__init__(cluster, timeout_s=timeout_s)

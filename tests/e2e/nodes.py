@@ -13,7 +13,7 @@ import grpc
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
-from tests.e2e.clusters import KV_SERVER, call, clean_environment
+from tests.e2e.clusters import KV_SERVER, call_rpc, environment_without_kv_settings
 from tests.waiting import WAIT_S, until_blocking
 
 
@@ -22,23 +22,27 @@ class Node:
 
     def __init__(self, directory: Path, port: int) -> None:
         self.directory = directory
-        self.client, self.peer = f"{HOST}:{port}", f"{HOST}:{port + 1}"
+        self.client_address, self.peer_address = f"{HOST}:{port}", f"{HOST}:{port + 1}"
         self.process: subprocess.Popen[bytes] | None = None
         self.command: Sequence[str] = ()
-        self._log = directory.with_suffix(".log")
+        self._output_path = directory.with_suffix(".log")
 
     def start(self, *flags: object, **environment: str) -> "Node":
         return self.run((*KV_SERVER, f"--data-dir={self.directory}", *map(str, flags)), **environment)
 
-    def join(self, node_id: int, via: "Node", *flags: str, **environment: str) -> "Node":
-        return self.start("--id", node_id, "--listen-peer", self.peer, "--join", via.client, *flags, **environment)
+    def join(self, *flags: str, node_id: int, via: "Node", **environment: str) -> "Node":
+        return self.start(
+            "--id", node_id, "--listen-peer", self.peer_address, "--join", via.client_address, *flags, **environment
+        )
 
     def run(self, command: Sequence[str], **environment: str) -> "Node":
-        """Kill the current process, and start `command`. Its output replaces the previous `log`."""
+        """Kill the current process, and start `command`. Its output replaces the previous `output`."""
         self.kill()
         self.command = command
-        with self._log.open("wb") as log:
-            self.process = subprocess.Popen(command, stdout=log, stderr=log, env=clean_environment() | environment)
+        with self._output_path.open("wb") as log:
+            self.process = subprocess.Popen(
+                command, stdout=log, stderr=log, env=environment_without_kv_settings() | environment
+            )
         return self
 
     def restart(self, *more_flags: str, **environment: str) -> "Node":
@@ -54,14 +58,14 @@ class Node:
         shutil.rmtree(self.directory)
 
     @property
-    def log(self) -> str:
-        return self._log.read_text()
+    def output(self) -> str:
+        return self._output_path.read_text()
 
-    def wait_exit(self, status: int) -> str:
-        """Check that the process exits with `status`, and return its log."""
+    def wait_exit(self, *, status: int) -> str:
+        """Check that the process exits with `status`, and return its output."""
         assert self.process.wait(WAIT_S) == status
-        assert "Traceback" not in self.log
-        return self.log
+        assert "Traceback" not in self.output
+        return self.output
 
     def wait_probe(self, text: str, path: str = "/readyz") -> None:
         """Wait until the response of a health endpoint contains `text`."""
@@ -80,7 +84,7 @@ class Node:
     def http(self, path: str, body: str | None = None) -> str:
         """Return the status code and the body of an HTTP request, or an empty string if nothing listens."""
         try:
-            response = urllib.request.urlopen(f"http://{self.client}{path}", body and body.encode(), WAIT_S)
+            response = urllib.request.urlopen(f"http://{self.client_address}{path}", body and body.encode(), WAIT_S)
         except urllib.error.HTTPError as error:
             response = error
         except OSError:
@@ -88,27 +92,27 @@ class Node:
         with response:
             return f"{response.status} {response.read().decode()}"
 
-    def call(self, method: str, request: Any) -> Any:
-        with grpc.insecure_channel(self.client, options=[("grpc.use_local_subchannel_pool", 1)]) as channel:
-            return call(channel, method, request, timeout_s=WAIT_S)
+    def call_rpc(self, method: str, request: Any) -> Any:
+        with grpc.insecure_channel(self.client_address, options=[("grpc.use_local_subchannel_pool", 1)]) as channel:
+            return call_rpc(channel, method, request, timeout_s=WAIT_S)
 
     def member_rpc(self, verb: str, **fields: Any) -> Any:
         """Call a method of the Cluster service, such as MemberAdd for the verb `Add`."""
-        return self.call(f"Cluster/Member{verb}", getattr(rpc, f"Member{verb}Request")(**fields))
+        return self.call_rpc(f"Cluster/Member{verb}", getattr(rpc, f"Member{verb}Request")(**fields))
 
-    def peers(self) -> dict[int, str]:
+    def peer_addresses(self) -> dict[int, str]:
         """Return the peer address of every member, by member id."""
         return {m.ID: m.peerURLs[0].removeprefix("http://") for m in self.member_rpc("List").members}
 
-    def put(self, value: str) -> None:
-        self.call("KV/Put", rpc.PutRequest(key=b"key", value=value.encode()))
+    def put_test_key(self, value: str) -> None:
+        self.call_rpc("KV/Put", rpc.PutRequest(key=b"key", value=value.encode()))
 
-    def get(self) -> str:
-        return self.call("KV/Range", rpc.RangeRequest(key=b"key")).kvs[0].value.decode()
+    def get_test_key(self) -> str:
+        return self.call_rpc("KV/Range", rpc.RangeRequest(key=b"key")).kvs[0].value.decode()
 
 
 @contextmanager
-def machines(directory: Path, count: int = 6) -> Iterator[dict[int, Node]]:
+def unstarted_nodes(directory: Path, *, count: int = 6) -> Iterator[dict[int, Node]]:
     """Yield unstarted nodes, numbered from 1. On exit, print the end of their logs for pytest's failure report."""
     port = free_base_port(nodes=count)
     nodes = {n + 1: Node(directory / str(n + 1), port + n * PORTS_PER_NODE) for n in range(count)}
@@ -118,4 +122,4 @@ def machines(directory: Path, count: int = 6) -> Iterator[dict[int, Node]]:
         for number, node in nodes.items():
             node.kill()
             if node.process is not None:
-                print(f"--- machine {number}", *node.log.splitlines()[-20:], sep="\n")
+                print(f"--- machine {number}", *node.output.splitlines()[-20:], sep="\n")

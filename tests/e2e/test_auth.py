@@ -8,7 +8,7 @@ import urllib.request
 import pytest
 from kvclient import Client
 
-from tests.e2e.clusters import kv_admin, leader_of, peers_of, run_cluster, wait_for_log
+from tests.e2e.clusters import kv_admin, leader_of, peers_of, run_cluster, wait_for_output
 from tests.e2e.etcdctl import Etcdctl
 from tests.state.accounts import DENIED, NO_USER
 from tests.waiting import WAIT_S, until_blocking
@@ -51,7 +51,7 @@ def test_auth_survives_failover_password_reset_and_restore(cluster, tmp_path):
     kv_admin("reset-root-password", tmp_path / "cluster" / str(leader), "--password-file", tmp_path / "password")
     (tmp_path / "password").unlink()
     cluster.restart(leader)
-    wait_for_log(cluster, leader, "reset the root password")
+    wait_for_output(cluster, leader, "reset the root password")
     assert etcdctl("--user=root:hunter-new", "user", "list") == "app\nroot\n"
     assert "authentication failed" in etcdctl(ROOT, "user", "list", fails=True)
     for node_id in cluster.node_ids:

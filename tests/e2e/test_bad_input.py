@@ -17,7 +17,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from kvstore.transport.handshake import PROTOCOL_VERSION
-from tests.e2e.clusters import call, get_value, read_log, wait_converged
+from tests.e2e.clusters import call_rpc, get_value, read_output, wait_converged
 from tests.state.helpers import get, put, txn
 from tests.waiting import WAIT_S
 
@@ -39,7 +39,7 @@ def check_cluster_survives(shared_cluster: LocalCluster, shared_clients: Mapping
         client.put("after", "value")
     assert [cluster.process(i) for i in cluster.node_ids] == processes
     assert all(map(cluster.is_alive, cluster.node_ids))
-    assert not any("Traceback" in read_log(cluster, i) for i in cluster.node_ids)
+    assert not any("Traceback" in read_output(cluster, i) for i in cluster.node_ids)
 
 
 @pytest.fixture(params=[1, 2, 3], ids="node {}".format)
@@ -80,13 +80,13 @@ def test_empty_keys(channel: grpc.Channel) -> None:
 
 def test_request_size_limit(channel: grpc.Channel) -> None:
     for size in (REQUEST_BYTES_MAX - 1, REQUEST_BYTES_MAX):
-        call(channel, "KV/Put", put_of_size(size))
-        assert call(channel, "KV/Range", get(b"large")).kvs[0].value == put_of_size(size).value
+        call_rpc(channel, "KV/Put", put_of_size(size))
+        assert call_rpc(channel, "KV/Range", get(b"large")).kvs[0].value == put_of_size(size).value
 
     too_large = (INVALID, "etcdserver: request is too large")
     assert error_of(channel, "KV/Put", put_of_size(REQUEST_BYTES_MAX + 1)) == too_large
     assert error_of(channel, "KV/Txn", txn(success=[put_of_size(REQUEST_BYTES_MAX)])) == too_large
-    assert call(channel, "KV/Range", get(b"large")).kvs[0].value == put_of_size(REQUEST_BYTES_MAX).value
+    assert call_rpc(channel, "KV/Range", get(b"large")).kvs[0].value == put_of_size(REQUEST_BYTES_MAX).value
 
 
 def test_grpc_message_size_limit(channel: grpc.Channel) -> None:
@@ -97,7 +97,7 @@ def test_grpc_message_size_limit(channel: grpc.Channel) -> None:
 
 
 def test_txn_operation_limit(channel: grpc.Channel) -> None:
-    assert len(call(channel, "KV/Txn", txn_of_puts(128)).responses) == 128
+    assert len(call_rpc(channel, "KV/Txn", txn_of_puts(128)).responses) == 128
     assert error_of(channel, "KV/Txn", txn_of_puts(129)) == (INVALID, "etcdserver: too many operations in txn request")
 
 
@@ -110,7 +110,7 @@ def test_invalid_kv_requests(channel: grpc.Channel) -> None:
         ("KV/Put", rpc.PutRequest(key=b"absent", ignore_value=True), INVALID, "key not found"),
     ]:
         assert error_of(channel, method, request) == (code, f"etcdserver: {message}")
-    inverted_range = call(channel, "KV/Range", get(b"z", b"a"))
+    inverted_range = call_rpc(channel, "KV/Range", get(b"z", b"a"))
     assert (len(inverted_range.kvs), inverted_range.count) == (0, 0)
 
 
@@ -130,10 +130,10 @@ def test_unknown_methods(channel: grpc.Channel, method: str) -> None:
 def test_binary_keys_and_values(channel: grpc.Channel) -> None:
     for key in (b"\x00", b"\xff", b"\xff\xfe\x00", bytes(range(256)), "ключ/🔑".encode()):
         value = key[::-1] + b"\x00"
-        call(channel, "KV/Put", put(key, value))
-        (kv,) = call(channel, "KV/Range", get(key)).kvs
+        call_rpc(channel, "KV/Put", put(key, value))
+        (kv,) = call_rpc(channel, "KV/Range", get(key)).kvs
         assert (kv.key, kv.value) == (key, value)
-        call(channel, "KV/DeleteRange", rpc.DeleteRangeRequest(key=key))
+        call_rpc(channel, "KV/DeleteRange", rpc.DeleteRangeRequest(key=key))
 
 
 @pytest.mark.parametrize("port", ["client", "peer"])

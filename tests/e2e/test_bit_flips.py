@@ -7,7 +7,7 @@ import pytest
 from kvstore.admin.check import check_log, check_state
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.devcluster.state import wait_until
-from tests.e2e.clusters import PROMOTED_TO_VOTER, connect, read_local_keys, read_log
+from tests.e2e.clusters import PROMOTED_TO_VOTER, connect, read_local_test_keys, read_output
 from tests.storage.helpers import flip, random_used_offset
 from tests.waiting import WAIT_S
 
@@ -53,20 +53,20 @@ class BitFlipScenario:
 
     def recover(self, node_id: int) -> bool:
         """Restart a node until it is intact, up to date and voting. Return whether it detected corruption."""
-        log_start = len(read_log(self._cluster, node_id))
+        log_start = len(read_output(self._cluster, node_id))
         self._cluster.restart(node_id)
         assert wait_until(lambda: self._has_recovered(node_id), timeout_s=RECOVERY_TIMEOUT_S)
-        return ".damaged" in read_log(self._cluster, node_id)[log_start:]
+        return ".damaged" in read_output(self._cluster, node_id)[log_start:]
 
     def _has_recovered(self, node_id: int) -> bool:
         if not self._cluster.is_alive(node_id):
             self._cluster.restart(node_id)
-        entries = read_local_keys(self._cluster, node_id)
+        entries = read_local_test_keys(self._cluster, node_id)
         for key, value in entries.items():  # they may be stale, but never corrupt
             embedded_key, _, round_ = value.partition(b" in ")
             assert embedded_key == key
             assert int(round_) <= self._round
-        log, directory = read_log(self._cluster, node_id), self._cluster.node_dir(node_id)
+        log, directory = read_output(self._cluster, node_id), self._cluster.node_dir(node_id)
         return (
             entries == self._expected
             # A node that discards its corrupt Paxos log rejoins without a vote, and is promoted later.
@@ -77,8 +77,8 @@ class BitFlipScenario:
 
 @pytest.mark.timeout(6 * 3600)
 @pytest.mark.parametrize("flips", [3, pytest.param(500, marks=pytest.mark.long)])
-def test_bit_flip_is_detected_or_harmless(short_log_cluster: LocalCluster, flips: int) -> None:
-    scenario = BitFlipScenario(short_log_cluster, Random(flips))
+def test_bit_flip_is_detected_or_harmless(short_retention_cluster: LocalCluster, flips: int) -> None:
+    scenario = BitFlipScenario(short_retention_cluster, Random(flips))
     for _ in range(5):
         scenario.write(KEYS)
     for number in range(flips):

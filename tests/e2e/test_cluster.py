@@ -14,25 +14,25 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import Health, LocalCluster
 from tests.e2e.clusters import (
-    FULL_LOG,
-    KEY_COUNT,
-    STABLE_LEADER,
-    call,
-    clients_of,
+    LONG_ELECTION_TIMEOUT,
+    TEST_KEY_COUNT,
+    UNLIMITED_LOG_RETENTION,
+    call_rpc,
+    client_per_node,
     connect,
     followers_of,
     get_value,
     leader_of,
     peers_of,
-    read_log,
+    read_output,
     retry,
     run_cluster,
+    set_test_keys_to,
     status_of,
     statuses,
-    write_keys,
 )
 from tests.e2e.load import WriteLoad
-from tests.e2e.verify import check_cluster
+from tests.e2e.verify import check_writes_and_disks
 from tests.waiting import WAIT_S, until_blocking
 
 pytestmark = pytest.mark.e2e
@@ -44,7 +44,7 @@ Clients = Mapping[int, Client]
 @pytest.fixture
 def stable_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     """Run a cluster that never truncates its log, with an election timeout long enough to avoid spurious elections."""
-    with run_cluster(tmp_path / "cluster", flags=(*FULL_LOG, *STABLE_LEADER)) as cluster:
+    with run_cluster(tmp_path / "cluster", flags=(*UNLIMITED_LOG_RETENTION, *LONG_ELECTION_TIMEOUT)) as cluster:
         yield cluster
 
 
@@ -61,7 +61,7 @@ def test_write_is_immediately_visible_on_every_node(clients: Clients) -> None:
 
 
 def test_five_nodes_tolerate_two_failures(tmp_path: Path) -> None:
-    with run_cluster(tmp_path / "cluster", nodes=5) as cluster, clients_of(cluster) as clients:
+    with run_cluster(tmp_path / "cluster", nodes=5) as cluster, client_per_node(cluster) as clients:
         clients[1].put("before", "all five")
         leader = leader_of(cluster)
         down = [leader, peers_of(cluster, leader)[0]]
@@ -140,7 +140,7 @@ def test_rolling_restart_causes_no_write_errors(stable_cluster: LocalCluster) ->
             cluster.terminate(node_id)
             assert cluster.exit_code(node_id) == 0
             if node_id == leader:
-                assert "transferring leadership" in read_log(cluster, node_id)
+                assert "transferring leadership" in read_output(cluster, node_id)
                 assert leader_of(cluster) != leader
             load.wait_for_progress()
             cluster.restart(node_id)
@@ -149,7 +149,7 @@ def test_rolling_restart_causes_no_write_errors(stable_cluster: LocalCluster) ->
         load.wait_for_progress()
 
     assert not load.errors
-    check_cluster(cluster, load.writes)
+    check_writes_and_disks(cluster, load.writes)
 
 
 def test_leadership_transfer_causes_no_client_errors(stable_cluster: LocalCluster) -> None:
@@ -161,7 +161,7 @@ def test_leadership_transfer_causes_no_client_errors(stable_cluster: LocalCluste
         count = 0
         with grpc.insecure_channel(endpoint) as channel:
             while not stop.is_set():
-                call(channel, "KV/Put", rpc.PutRequest(key=endpoint.encode(), value=b"%d" % count))
+                call_rpc(channel, "KV/Put", rpc.PutRequest(key=endpoint.encode(), value=b"%d" % count))
                 count += 1
         return count
 
@@ -189,7 +189,7 @@ def test_leadership_transfer_causes_no_client_errors(stable_cluster: LocalCluste
 def test_paused_follower_catches_up_without_election(tmp_path: Path) -> None:
     """Pre-vote keeps the resumed follower from deposing the leader, although its election timer has expired."""
     flags = ("--election-timeout-ms", "2000")
-    with run_cluster(tmp_path / "cluster", flags=flags) as cluster, clients_of(cluster) as clients:
+    with run_cluster(tmp_path / "cluster", flags=flags) as cluster, client_per_node(cluster) as clients:
         leader = leader_of(cluster)
         follower = peers_of(cluster, leader)[0]
         before = status_of(cluster, leader)
@@ -209,13 +209,13 @@ def test_paused_follower_catches_up_without_election(tmp_path: Path) -> None:
 def test_killed_leader_rejoins_as_follower(cluster: LocalCluster) -> None:
     leader = leader_of(cluster)
     cluster.kill(leader)
-    write_keys(cluster, 1)
+    set_test_keys_to(cluster, 1)
     cluster.restart(leader)
     cluster.wait_serving(leader)
 
     assert leader_of(cluster) != leader
     with connect(cluster, leader) as client:
-        assert [kv.value for kv in client.get_prefix("key/")] == [b"1"] * KEY_COUNT
+        assert [kv.value for kv in client.get_prefix("key/")] == [b"1"] * TEST_KEY_COUNT
 
 
 def test_client_skips_dead_endpoint(cluster: LocalCluster) -> None:

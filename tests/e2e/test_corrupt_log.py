@@ -3,7 +3,6 @@
 The acceptor log, acceptor.db, holds the node's Paxos promises and votes. A node that cannot trust it discards it and
 rejoins the cluster as its own replacement. In its handshakes with peers, a node reports its *log sequence* (the number
 of its last log record) and its *incarnation* (how often it has started), so that they notice if either decreases.
-`read_log` and `wait_for_log` read the node's logging output, not its acceptor log.
 """
 
 import shutil
@@ -15,15 +14,15 @@ import pytest
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
     PROMOTED_TO_VOTER,
-    clients_of,
+    client_per_node,
     connect,
     followers_of,
     kv_admin,
     leader_of,
     peers_of,
-    read_log,
+    read_output,
     retry,
-    wait_for_log,
+    wait_for_output,
 )
 from tests.storage.helpers import flip
 
@@ -81,17 +80,17 @@ def test_node_votes_again_after_log_corruption(cluster: LocalCluster, tmp_path: 
         put_keys(cluster, victim, value=round_)
         wait_caught_up(cluster, victim)
         cluster.terminate(victim)
-        promotions = read_log(cluster, victim).count(PROMOTED_TO_VOTER)
+        promotions = read_output(cluster, victim).count(PROMOTED_TO_VOTER)
         corrupt(cluster.node_dir(victim), old_copy)
         cluster.restart(victim)
-        wait_for_log(cluster, victim, PROMOTED_TO_VOTER, count=promotions + 1)
+        wait_for_output(cluster, victim, PROMOTED_TO_VOTER, count=promotions + 1)
 
         other = peers_of(cluster, victim)[0]
         cluster.terminate(other)  # every quorum now needs the recovered node
         put_keys(cluster, victim, value=100 + round_)
         cluster.restart(other)
         cluster.wait_ready(other)
-        with clients_of(cluster) as clients:
+        with client_per_node(cluster) as clients:
             for client in clients.values():
                 assert {kv.value for kv in retry(client.get_prefix, "key/")} == {b"%d" % (100 + round_)}
 
@@ -106,8 +105,8 @@ def test_leader_detects_rolled_back_data_directory(cluster: LocalCluster, tmp_pa
         put_keys(cluster, leader_of(cluster), value=1)
     cluster.kill(victim)
     restart_from_copy(cluster, victim, tmp_path / "copy")
-    wait_for_log(cluster, victim, "rolled back to an old copy")
-    wait_for_log(cluster, victim, PROMOTED_TO_VOTER)
+    wait_for_output(cluster, victim, "rolled back to an old copy")
+    wait_for_output(cluster, victim, PROMOTED_TO_VOTER)
     cluster.terminate(next(node_id for node_id in followers_of(cluster) if node_id != victim))
     put_keys(cluster, victim, value=2)
 
@@ -125,12 +124,12 @@ def test_stale_incarnation_recovers_on_next_start(cluster: LocalCluster, tmp_pat
     wait_caught_up(cluster, victim)
     cluster.terminate(victim)
     restart_from_copy(cluster, victim, tmp_path / "copy")
-    wait_for_log(cluster, victim, "handshake rejected by peer")
+    wait_for_output(cluster, victim, "handshake rejected by peer")
     cluster.terminate(victim)
     if rebuild:
         kv_admin("rebuild", "--log", cluster.node_dir(victim))
     cluster.restart(victim)
-    wait_for_log(cluster, victim, PROMOTED_TO_VOTER)
+    wait_for_output(cluster, victim, PROMOTED_TO_VOTER)
     cluster.terminate(other)
     put_keys(cluster, leader, value=2)
 
@@ -145,8 +144,8 @@ def test_replacement_waits_for_a_quorum(cluster: LocalCluster, tmp_path: Path) -
     delete_log(cluster.node_dir(victim), tmp_path)
     cluster.terminate(offline)
     cluster.restart(victim)
-    wait_for_log(cluster, victim, "waiting to join the cluster")
-    assert PROMOTED_TO_VOTER not in read_log(cluster, victim)
+    wait_for_output(cluster, victim, "waiting to join the cluster")
+    assert PROMOTED_TO_VOTER not in read_output(cluster, victim)
     cluster.restart(offline)
-    wait_for_log(cluster, victim, PROMOTED_TO_VOTER)
+    wait_for_output(cluster, victim, PROMOTED_TO_VOTER)
     put_keys(cluster, victim, value=2)

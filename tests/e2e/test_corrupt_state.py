@@ -1,8 +1,7 @@
 """A node with a corrupt state.db stops serving, raises the CORRUPT alarm and rebuilds the database.
 
 state.db is the node's key-value database. Its *state hash* is a running hash of all applied changes, which the nodes
-compare every `CHECK_INTERVAL_SLOTS` Paxos log entries. `write_keys` sets `KEY_COUNT` keys to each given value in turn,
-with one entry per put. `read_log` and `wait_for_log` look at a node's logging output.
+compare every `CHECK_INTERVAL_SLOTS` Paxos log entries.
 """
 
 import json
@@ -18,17 +17,17 @@ from kvstore.devcluster.cluster import LocalCluster
 from kvstore.replica.corruption import CHECK_INTERVAL_SLOTS
 from kvstore.state.database.schema import read_progress, write_progress
 from tests.e2e.clusters import (
-    KEY_COUNT,
+    TEST_KEY_COUNT,
     connect,
     followers_of,
     kv_admin,
     leader_of,
     peers_of,
-    read_local_keys,
-    read_log,
+    read_local_test_keys,
+    read_output,
     run_cluster,
-    wait_for_log,
-    write_keys,
+    set_test_keys_to,
+    wait_for_output,
 )
 from tests.storage.helpers import flip
 from tests.waiting import until_blocking
@@ -39,7 +38,7 @@ DELAYED_VERIFY_SERVER = (sys.executable, str(Path(__file__).with_name("delayed_v
 
 
 def wait_for_value(cluster: LocalCluster, node_id: int, value: int) -> None:
-    until_blocking(lambda: list(read_local_keys(cluster, node_id).values()) == [b"%d" % value] * KEY_COUNT)
+    until_blocking(lambda: list(read_local_test_keys(cluster, node_id).values()) == [b"%d" % value] * TEST_KEY_COUNT)
 
 
 def alarm_actions(cluster: LocalCluster, victim: int) -> list[int]:
@@ -54,13 +53,13 @@ def check_rebuilt(cluster: LocalCluster, victim: int, *, value: int) -> None:
     until_blocking(lambda: alarm_actions(cluster, victim)[-1:] == [AlarmRequest.DEACTIVATE])
     assert alarm_actions(cluster, victim)[0] == AlarmRequest.ACTIVATE
     wait_for_value(cluster, victim, value)
-    assert "state database is corrupt" in read_log(cluster, victim)
+    assert "state database is corrupt" in read_output(cluster, victim)
     assert cluster.is_alive(victim)
 
 
-def test_flipped_value_is_repaired_from_snapshot(short_log_cluster: LocalCluster) -> None:
-    cluster = short_log_cluster
-    write_keys(cluster, *range(6))
+def test_flipped_value_is_repaired_from_snapshot(short_retention_cluster: LocalCluster) -> None:
+    cluster = short_retention_cluster
+    set_test_keys_to(cluster, *range(6))
     victim = followers_of(cluster)[0]
     wait_for_value(cluster, victim, 5)
     cluster.terminate(victim)
@@ -73,7 +72,7 @@ def test_flipped_value_is_repaired_from_snapshot(short_log_cluster: LocalCluster
 
 def test_leader_with_minority_state_hash_is_rebuilt(cluster: LocalCluster) -> None:
     """All checksums stay valid, so only comparing state hashes between nodes reveals the corruption."""
-    write_keys(cluster, 0)
+    set_test_keys_to(cluster, 0)
     victim = leader_of(cluster)
     cluster.terminate(victim)
     with closing(sqlite3.connect(cluster.node_dir(victim) / "state.db")) as connection, connection:
@@ -83,8 +82,8 @@ def test_leader_with_minority_state_hash_is_rebuilt(cluster: LocalCluster) -> No
     cluster.wait_serving(victim)
     with connect(cluster, leader_of(cluster)) as client:
         client.maintenance.move_leader(victim)
-    values = range(1, 1 + CHECK_INTERVAL_SLOTS // KEY_COUNT)
-    write_keys(cluster, *values)
+    values = range(1, 1 + CHECK_INTERVAL_SLOTS // TEST_KEY_COUNT)
+    set_test_keys_to(cluster, *values)
     check_rebuilt(cluster, victim, value=values[-1])
 
 
@@ -96,11 +95,11 @@ def count_rows(state: Path) -> int:
 def test_clients_fail_over_during_verification(tmp_path: Path) -> None:
     """A node has a lease with a wrong checksum. Clients try that node first, and are served by the others."""
     with run_cluster(tmp_path / "cluster", server_command=DELAYED_VERIFY_SERVER) as cluster:
-        write_keys(cluster, 0)
-        expected = [b"0"] * KEY_COUNT
+        set_test_keys_to(cluster, 0)
+        expected = [b"0"] * TEST_KEY_COUNT
         victim = followers_of(cluster)[0]
         state = cluster.node_dir(victim) / "state.db"
-        until_blocking(lambda: count_rows(state) == KEY_COUNT)
+        until_blocking(lambda: count_rows(state) == TEST_KEY_COUNT)
         cluster.kill(victim)
         with closing(sqlite3.connect(state)) as connection:
             connection.execute("INSERT INTO leases VALUES (1, 60, 0, 0)")  # the last column is the checksum
@@ -109,7 +108,7 @@ def test_clients_fail_over_during_verification(tmp_path: Path) -> None:
         hold.touch()  # DELAYED_VERIFY_SERVER does not finish verifying state.db while this file exists
 
         cluster.restart(victim)
-        wait_for_log(cluster, victim, "verifying state.db")
+        wait_for_output(cluster, victim, "verifying state.db")
         for pipelined in (True, False):  # kvstore's stream of batched calls, then etcd's unary RPCs
             with connect(cluster, victim, *peers_of(cluster, victim), pipelined=pipelined) as client:
                 client.put("key/0", "0")

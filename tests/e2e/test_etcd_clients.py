@@ -35,7 +35,7 @@ def check_keys(etcdctl: Etcdctl) -> None:
     revision = revision_of(etcdctl("put", "a1", "1", "-w", "fields"))
     assert etcdctl("put", "a2", "2") == "OK\n"
     assert etcdctl("get", "a", "--prefix") == "a1\n1\na2\n2\n"
-    assert etcdctl("txn", text='value("a1") = "1"\n\nput a1 3\n\n\n') == "SUCCESS\n\nOK\n"
+    assert etcdctl("txn", stdin='value("a1") = "1"\n\nput a1 3\n\n\n') == "SUCCESS\n\nOK\n"
     with etcdctl.stream("watch", "a", "--prefix", f"--rev={revision}") as read_line:
         assert [read_line() for _ in range(3)] == ["PUT\n", "a1\n", "1\n"]
     assert etcdctl("del", "a", "--prefix") == "2\n"

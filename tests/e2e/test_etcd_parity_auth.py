@@ -7,7 +7,7 @@ import pytest
 from kvproto.etcd import rpc_pb2 as rpc
 
 from tests.client.etcd import etcd
-from tests.e2e.clusters import call, run_cluster
+from tests.e2e.clusters import call_rpc, run_cluster
 from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
@@ -73,7 +73,7 @@ def test_administration_matches_etcd(tmp_path):
         grpc.insecure_channel(reference.endpoint) as to_etcd,
         grpc.insecure_channel(cluster.endpoint(1)) as to_kvstore,
     ):
-        if call(to_etcd, "Maintenance/Status", rpc.StatusRequest()).version.startswith("3.4"):
+        if call_rpc(to_etcd, "Maintenance/Status", rpc.StatusRequest()).version.startswith("3.4"):
             pytest.skip("needs etcd 3.5; run make tools")
         ours, theirs = Administrator(to_kvstore), Administrator(to_etcd)
         results = [(step, ours.send(*step), theirs.send(*step)) for step in script]

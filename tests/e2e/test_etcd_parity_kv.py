@@ -17,7 +17,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.state.validation import interval
 from tests.client.etcd import etcd
-from tests.e2e.clusters import call, run_cluster
+from tests.e2e.clusters import call_rpc, run_cluster
 from tests.state.helpers import op
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
@@ -185,7 +185,7 @@ class ServerTimeout(Exception):
 def _send(channel: grpc.Channel, request: Message) -> Message | tuple[str, str]:
     """Return the normalized response, or the error's code and message."""
     try:
-        response = call(channel, METHODS[type(request)], request)
+        response = call_rpc(channel, METHODS[type(request)], request)
     except grpc.RpcError as error:
         if "request timed out" in error.details():
             raise ServerTimeout(error.details()) from error
@@ -244,7 +244,7 @@ def _compare_servers(directory: Path, *, operations: int, seed: int) -> None:
         ThreadPoolExecutor(2) as pool,
     ):
         while operations > 0:
-            revision = call(etcd_channel, "KV/Range", rpc.RangeRequest(key=b"a")).header.revision
+            revision = call_rpc(etcd_channel, "KV/Range", rpc.RangeRequest(key=b"a")).header.revision
             generator = RequestGenerator(rng, revision=revision)
             candidates = (generator.any() for _ in range(BATCH_SIZE))
             batch = [request for request in candidates if not is_known_difference(request)]

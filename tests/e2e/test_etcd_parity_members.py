@@ -12,7 +12,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from tests.e2e.etcdctl import Etcdctl
-from tests.e2e.nodes import Node, machines
+from tests.e2e.nodes import Node, unstarted_nodes
 from tests.waiting import until_blocking
 
 pytestmark = pytest.mark.e2e
@@ -22,14 +22,18 @@ UNKNOWN_ID = 99
 
 
 def start(program: Sequence[str], node: Node, **environment: str) -> Node:
-    flags = (f"--listen-client-urls=http://{node.client}", f"--advertise-client-urls=http://{node.client}")
+    flags = (
+        f"--listen-client-urls=http://{node.client_address}",
+        f"--advertise-client-urls=http://{node.client_address}",
+    )
     return node.run(
-        (*program, f"--data-dir={node.directory}", f"--listen-peer-urls=http://{node.peer}", *flags), **environment
+        (*program, f"--data-dir={node.directory}", f"--listen-peer-urls=http://{node.peer_address}", *flags),
+        **environment,
     )
 
 
 def start_first_member(program: Sequence[str], node: Node) -> None:
-    url = f"http://{node.peer}"
+    url = f"http://{node.peer_address}"
     start(program, node, ETCD_NAME="b", ETCD_INITIAL_CLUSTER=f"b={url}", ETCD_INITIAL_ADVERTISE_PEER_URLS=url)
     wait_started(node, "b")
 
@@ -41,7 +45,7 @@ def wait_started(node: Node, *names: str) -> None:
 
 def add_member(member: Node, name: str, node: Node) -> dict[str, str]:
     """Run `etcdctl member add`, and return the environment that it prints for the new member."""
-    output = Etcdctl(member.client)("member", "add", name, f"--peer-urls=http://{node.peer}")
+    output = Etcdctl(member.client_address)("member", "add", name, f"--peer-urls=http://{node.peer_address}")
     return dict(re.findall(r'(ETCD_\w+)="(.*)"', output))
 
 
@@ -81,7 +85,7 @@ def run_requests(node: Node, protocol: str) -> list[Any]:
         return response
 
     # etcd derives ids from the URL and the current second, so each protocol needs URLs of its own.
-    own, host = f"http://{node.peer}", "127.0.0.2" if protocol == "json" else "127.0.0.3"
+    own, host = f"http://{node.peer_address}", "127.0.0.2" if protocol == "json" else "127.0.0.3"
     taken, free, other = (f"http://{host}:{port}" for port in (1, 2, 3))
     first_member = int(send("List")["members"][0]["ID"])
     for urls in ([], ["no scheme"], ["http://no-port"], [f"{free}/path"], [own]):
@@ -101,7 +105,7 @@ def run_requests(node: Node, protocol: str) -> list[Any]:
 @pytest.mark.needs("etcd")
 def test_responses_and_errors_match_etcd(tmp_path: Path) -> None:
     outcomes = []
-    with machines(tmp_path, 1) as nodes:
+    with unstarted_nodes(tmp_path, count=1) as nodes:
         for program in (("etcd",), KVSTORE_ETCD):
             start_first_member(program, nodes[1])
             outcomes.append(run_requests(nodes[1], "grpc") + run_requests(nodes[1], "json"))
@@ -116,47 +120,50 @@ def test_responses_and_errors_match_etcd(tmp_path: Path) -> None:
 )
 def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> None:
     """In kvstore, initial members get ids in name order. Adding member `a` must not change the id of member `b`."""
-    with machines(tmp_path, 2) as nodes:
+    with unstarted_nodes(tmp_path, count=2) as nodes:
         one, two = nodes.values()
         start_first_member(program, one)
-        one.put("value")
-        (first_member,) = one.peers()
+        one.put_test_key("value")
+        (first_member,) = one.peer_addresses()
 
         environment = add_member(one, "a", two)
         assert environment["ETCD_INITIAL_CLUSTER_STATE"] == "existing"
         # `etcdctl member list` is linearizable, and etcd has no quorum now.
         unstarted = [(m.peerURLs, m.clientURLs, m.isLearner) for m in one.member_rpc("List").members if not m.name]
-        assert unstarted == [([f"http://{two.peer}"], [], False)]
+        assert unstarted == [([f"http://{two.peer_address}"], [], False)]
         wait_started(start(program, two, **environment), "a", "b")
-        assert two.get() == "value"
+        assert two.get_test_key() == "value"
 
-        one.restart(**environment | {"ETCD_NAME": "b", "ETCD_INITIAL_ADVERTISE_PEER_URLS": f"http://{one.peer}"})
+        one.restart(
+            **environment | {"ETCD_NAME": "b", "ETCD_INITIAL_ADVERTISE_PEER_URLS": f"http://{one.peer_address}"}
+        )
         wait_started(one, "a", "b")
         # etcd refuses changes during the first seconds of a connection.
-        until_blocking(lambda: Etcdctl(two.client).run("member", "remove", f"{first_member:x}").returncode == 0)
+        until_blocking(lambda: Etcdctl(two.client_address).run("member", "remove", f"{first_member:x}").returncode == 0)
         one.wait_exit(status=0)
         # A write also makes the removal durable in etcd.
-        until_blocking(lambda: Etcdctl(two.client).run("put", "other", "value").returncode == 0)
+        until_blocking(lambda: Etcdctl(two.client_address).run("put", "other", "value").returncode == 0)
         wait_started(two.restart(**environment), "a")
-        assert two.get() == "value"
+        assert two.get_test_key() == "value"
 
 
 @pytest.mark.needs("etcdctl")
 def test_mistyped_url_and_wiped_member(tmp_path: Path) -> None:
     """Runs on kvstore only: in etcd, adding a second member with a mistyped URL loses the quorum."""
-    with machines(tmp_path, 3) as nodes:
+    with unstarted_nodes(tmp_path, count=3) as nodes:
         one, two, mistyped = nodes.values()
         start_first_member(KVSTORE_ETCD, one)
         environment = {
-            key: text.replace(mistyped.peer, two.peer) for key, text in add_member(one, "a", mistyped).items()
+            key: text.replace(mistyped.peer_address, two.peer_address)
+            for key, text in add_member(one, "a", mistyped).items()
         }
         log = start(KVSTORE_ETCD, two, **environment).wait_exit(status=2)
-        assert f"no member has the peer URL http://{two.peer}" in log
-        one.put("value")
+        assert f"no member has the peer URL http://{two.peer_address}" in log
+        one.put_test_key("value")
 
         added_member_id = "2"
-        Etcdctl(one.client)("member", "update", added_member_id, f"--peer-urls=http://{two.peer}")
-        assert two.restart(**environment).wait_voting().get() == "value"
+        Etcdctl(one.client_address)("member", "update", added_member_id, f"--peer-urls=http://{two.peer_address}")
+        assert two.restart(**environment).wait_voting().get_test_key() == "value"
 
         two.wipe()
         assert "has already been bootstrapped" in two.restart(**environment).wait_exit(status=2)

@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
 
 from tests.client.etcd import etcd
-from tests.e2e.clusters import call, run_cluster
+from tests.e2e.clusters import call_rpc, run_cluster
 from tests.state.helpers import delete, put, txn
 from tests.waiting import until
 
@@ -45,7 +45,7 @@ class Server:
         self.reader = asyncio.create_task(self._read())
 
     async def revision(self) -> int:
-        return (await call(self.channel, "KV/Range", rpc.RangeRequest(key=b"a"))).header.revision
+        return (await call_rpc(self.channel, "KV/Range", rpc.RangeRequest(key=b"a"))).header.revision
 
     async def write(self, request: Message) -> None:
         with contextlib.suppress(grpc.RpcError):  # a compaction's revision may be out of range

@@ -28,7 +28,7 @@ def parse_fields(text: str) -> dict[str, str]:
 def test_put(etcdctl: Etcdctl) -> None:
     assert etcdctl("put", "key", "old") == "OK\n"
     assert etcdctl("put", "key", "new", "--prev-kv") == "OK\nkey\nold\n"
-    assert etcdctl("put", "key", text="from standard input") == "OK\n"
+    assert etcdctl("put", "key", stdin="from standard input") == "OK\n"
     assert etcdctl("get", "key", "--print-value-only") == "from standard input\n"
     assert etcdctl("put", "key", "--ignore-value") == "OK\n"
     assert etcdctl("get", "key", "--print-value-only") == "from standard input\n"
@@ -139,10 +139,10 @@ def test_txn(etcdctl: Etcdctl) -> None:
     etcdctl("put", "key", "value")
     text = 'value("key") = "value"\nversion("key") = "1"\n\nput key swapped\nget key\n\nput key failed\n\n'
 
-    assert etcdctl("txn", text=text) == "SUCCESS\n\nOK\n\nkey\nswapped\n"
-    assert etcdctl("txn", text=text) == "FAILURE\n\nOK\n"
+    assert etcdctl("txn", stdin=text) == "SUCCESS\n\nOK\n\nkey\nswapped\n"
+    assert etcdctl("txn", stdin=text) == "FAILURE\n\nOK\n"
     assert etcdctl("get", "key") == "key\nfailed\n"
-    output = etcdctl("txn", "-i", text='mod("key") > "0"\ncreate("absent") = "0"\n\ndel key\n\n\n')
+    output = etcdctl("txn", "-i", stdin='mod("key") > "0"\ncreate("absent") = "0"\n\ndel key\n\n\n')
     assert output.startswith("compares:\n")
     assert output.endswith("SUCCESS\n\n1\n")
     assert etcdctl("get", "key") == ""
@@ -158,7 +158,7 @@ def test_error_messages_match_etcd(etcdctl: Etcdctl) -> None:
         (("get", "key", "--rev=99999999"), "mvcc: required revision is a future revision"),
     ]:
         assert etcdctl(*arguments, fails=True) == f"Error: etcdserver: {message}"
-    error = etcdctl("txn", text="\nput key 1\nput key 2\n\n\n", fails=True)
+    error = etcdctl("txn", stdin="\nput key 1\nput key 2\n\n\n", fails=True)
     assert error == "Error: etcdserver: duplicate key given in txn request"
     assert etcdctl("get", "", "--prefix") == ""
 

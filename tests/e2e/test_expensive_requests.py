@@ -13,7 +13,7 @@ from kvclient import Client, Get, Put, ResourceExhausted
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import STABLE_LEADER, call, connect, leader_of, run_cluster
+from tests.e2e.clusters import LONG_ELECTION_TIMEOUT, call_rpc, connect, leader_of, run_cluster
 from tests.state.helpers import get, put, txn
 from tests.waiting import WAIT_S
 
@@ -27,7 +27,7 @@ def check_rejected(endpoint: str, prefix: bytes, limit: str) -> None:
     """
     request = txn(success=[put(b"marker"), *[get(prefix, prefix + b"\xff")] * 127])
     with grpc.insecure_channel(endpoint) as channel, pytest.raises(grpc.RpcError, match=limit) as caught:
-        call(channel, "KV/Txn", request)
+        call_rpc(channel, "KV/Txn", request)
     assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     with closing(HTTPConnection(endpoint, timeout=WAIT_S)) as http:
         http.request("POST", "/v3/kv/txn", MessageToJson(request))
@@ -43,20 +43,20 @@ def check_replicas_agree(cluster: LocalCluster) -> None:
     hashes = set()
     for endpoint in cluster.endpoints:
         with grpc.insecure_channel(endpoint) as channel:
-            assert call(channel, "KV/Range", get(b"marker")).count == 0
-            hashes.add(call(channel, "Maintenance/HashKV", rpc.HashKVRequest()).hash)
+            assert call_rpc(channel, "KV/Range", get(b"marker")).count == 0
+            hashes.add(call_rpc(channel, "Maintenance/HashKV", rpc.HashKVRequest()).hash)
     assert len(hashes) == 1
 
 
 def test_cluster_survives_expensive_requests(tmp_path: Path) -> None:
-    with run_cluster(tmp_path / "cluster", flags=STABLE_LEADER) as cluster:
+    with run_cluster(tmp_path / "cluster", flags=LONG_ELECTION_TIMEOUT) as cluster:
         leader = leader_of(cluster)
         follower = leader % 3 + 1
         with grpc.insecure_channel(cluster.endpoint(leader)) as channel:
             for n in range(8):
-                call(channel, "KV/Put", put(b"big/%d" % n, bytes(1_000_000)))
+                call_rpc(channel, "KV/Put", put(b"big/%d" % n, bytes(1_000_000)))
             for n in range(100):
-                call(channel, "KV/Txn", txn(success=[put(b"small/%d.%d" % (n, i), bytes(100)) for i in range(100)]))
+                call_rpc(channel, "KV/Txn", txn(success=[put(b"small/%d.%d" % (n, i), bytes(100)) for i in range(100)]))
             for depth in (98, 99, 100):  # around protobuf's recursion limit; 0x7b and 0x7c open and close a group
                 request = put(b"deep").SerializeToString() + b"\x7b" * depth + b"\x7c" * depth
                 channel.unary_unary("/etcdserverpb.KV/Put")(request, timeout=WAIT_S)

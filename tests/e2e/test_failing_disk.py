@@ -2,7 +2,6 @@
 
 A data directory has acceptor.db (the Paxos log), state.db (the key-value database) and high-water (a separate record of
 where the log ends). The exit status is 2 for an error during start-up, and 1 for a later one.
-`write_keys(cluster, value)` sets a fixed group of keys to that value. A `short_log_cluster` truncates its log early.
 """
 
 import shutil
@@ -14,19 +13,19 @@ import pytest
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (
     PROMOTED_TO_VOTER,
-    check_converged,
-    compile_library,
+    check_test_keys_on_all_nodes,
+    compile_preload_library,
     connect,
     count_installed_snapshots,
     followers_of,
+    kill_followers_and_truncate_log,
     leader_of,
-    make_followers_lag,
-    read_local_keys,
-    read_log,
+    read_local_test_keys,
+    read_output,
     retry,
     run_cluster,
-    wait_for_log,
-    write_keys,
+    set_test_keys_to,
+    wait_for_output,
 )
 from tests.waiting import until_blocking
 
@@ -55,7 +54,7 @@ class FailingDisk:
 
 @pytest.fixture(scope="module")
 def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return compile_library("failing_disk.c", tmp_path_factory.mktemp("library"))
+    return compile_preload_library("failing_disk.c", tmp_path_factory.mktemp("library"))
 
 
 @pytest.fixture
@@ -66,7 +65,7 @@ def disk(library: Path, tmp_path: Path) -> FailingDisk:
 def wait_for_exit(cluster: LocalCluster, node_id: int) -> str:
     """Wait for a node to exit and return its last log line."""
     until_blocking(lambda: not cluster.is_alive(node_id))
-    return read_log(cluster, node_id).splitlines()[-1]
+    return read_output(cluster, node_id).splitlines()[-1]
 
 
 @pytest.mark.parametrize(
@@ -83,8 +82,10 @@ def wait_for_exit(cluster: LocalCluster, node_id: int) -> str:
         pytest.param("truncate state.db", "cannot use the state", marks=pytest.mark.long),
     ],
 )
-def test_io_error_stops_node(short_log_cluster: LocalCluster, disk: FailingDisk, failure: str, message: str) -> None:
-    cluster = short_log_cluster
+def test_io_error_stops_node(
+    short_retention_cluster: LocalCluster, disk: FailingDisk, failure: str, message: str
+) -> None:
+    cluster = short_retention_cluster
     victim = leader_of(cluster)
     cluster.restart(victim, environment=disk.environment)
     cluster.wait_serving()
@@ -98,7 +99,7 @@ def test_io_error_stops_node(short_log_cluster: LocalCluster, disk: FailingDisk,
     assert cluster.exit_code(victim) == 1
     disk.repair()
     cluster.restart(victim)
-    until_blocking(lambda: len(read_local_keys(cluster, victim)) >= acknowledged)
+    until_blocking(lambda: len(read_local_test_keys(cluster, victim)) >= acknowledged)
 
 
 def test_io_error_at_startup_names_the_file(tmp_path: Path, disk: FailingDisk) -> None:
@@ -127,7 +128,7 @@ def test_io_error_at_startup_names_the_file(tmp_path: Path, disk: FailingDisk) -
 
 def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: FailingDisk) -> None:
     """A node replaces its damaged log and state.db. Failing each rename on the way loses neither its id nor data."""
-    write_keys(cluster, 0)
+    set_test_keys_to(cluster, 0)
     victim = followers_of(cluster)[0]
     cluster.kill(victim)
     (cluster.node_dir(victim) / "high-water").unlink()
@@ -141,27 +142,29 @@ def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: Faili
         assert cluster.exit_code(victim) == 2
         disk.repair()
     cluster.restart(victim)
-    wait_for_log(cluster, victim, PROMOTED_TO_VOTER)
-    check_converged(cluster, value=0)
+    wait_for_output(cluster, victim, PROMOTED_TO_VOTER)
+    check_test_keys_on_all_nodes(cluster, value=0)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("failure", ["truncate state.db-wal", "rename state.db"])
-def test_io_error_during_snapshot_install(short_log_cluster: LocalCluster, disk: FailingDisk, failure: str) -> None:
+def test_io_error_during_snapshot_install(
+    short_retention_cluster: LocalCluster, disk: FailingDisk, failure: str
+) -> None:
     """An error in the downloaded file only discards it; an error while replacing state.db stops the node."""
-    cluster = short_log_cluster
-    (lagging,) = make_followers_lag(cluster, last_value=6)
+    cluster = short_retention_cluster
+    (lagging,) = kill_followers_and_truncate_log(cluster, last_value=6)
     disk.fail("truncate state.db.incoming")
     cluster.restart(lagging, environment=disk.environment)
-    wait_for_log(cluster, lagging, "state.db.incoming: disk I/O error")
+    wait_for_output(cluster, lagging, "state.db.incoming: disk I/O error")
     assert count_installed_snapshots(cluster, lagging) == 0
     disk.fail(failure)
-    retry(write_keys, cluster, 7)
+    retry(set_test_keys_to, cluster, 7)
     assert "cannot use " in wait_for_exit(cluster, lagging)
     assert cluster.exit_code(lagging) == 1
     disk.repair()
     cluster.restart(lagging)
-    check_converged(cluster, value=7)
+    check_test_keys_on_all_nodes(cluster, value=7)
     assert count_installed_snapshots(cluster, lagging) == 1
 
 
@@ -175,4 +178,4 @@ def test_short_writes_are_completed(tmp_path: Path, disk: FailingDisk) -> None:
             cluster.kill(node_id)
         for node_id in cluster.node_ids:
             cluster.restart(node_id)
-        until_blocking(lambda: all(len(read_local_keys(cluster, i)) == 100 for i in cluster.node_ids))
+        until_blocking(lambda: all(len(read_local_test_keys(cluster, i)) == 100 for i in cluster.node_ids))

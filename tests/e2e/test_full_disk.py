@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from kvclient import Client, KvError
 
-from tests.e2e.clusters import connect, fill_disk, get_value, run_cluster, wait_for_log
+from tests.e2e.clusters import connect, fill_disk, get_value, run_cluster, wait_for_output
 from tests.waiting import until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("mount")]
@@ -50,7 +50,7 @@ def test_startup_waits_for_free_space(small_disk: Path) -> None:
         fill_disk(filler)
         os.truncate(filler, filler.stat().st_size - (1 << 20))  # leave space for the node's log output
         cluster.restart(1)
-        wait_for_log(cluster, 1, "waiting for free disk space")
+        wait_for_output(cluster, 1, "waiting for free disk space")
         (small_disk / "filler").unlink()
         cluster.wait_serving()
         with connect(cluster, 1) as client:

@@ -10,7 +10,7 @@ import pytest
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
-from tests.e2e.clusters import STABLE_LEADER, connect, leader_of, read_log, run_cluster
+from tests.e2e.clusters import LONG_ELECTION_TIMEOUT, connect, leader_of, read_output, run_cluster
 from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -39,7 +39,7 @@ def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Pa
             assert client.get("key") is not None
 
         for node_id in cluster.node_ids:
-            log = read_log(cluster, node_id)
+            log = read_output(cluster, node_id)
             assert "Too many open files" not in log
             assert "Traceback" not in log
             # The warning is rate-limited. The killed leader may have had no time to log it.
@@ -56,7 +56,9 @@ def test_read_lease_expires_during_suspend(tmp_path: Path) -> None:
         "import os, time; real = time.clock_gettime\n"
         f"time.clock_gettime = lambda c: real(c) + 3600 * (c == time.CLOCK_BOOTTIME and os.path.exists('{resumed}'))"
     )
-    with run_cluster(tmp_path / "data", flags=(*STABLE_LEADER, "--read-mode=lease"), server_command=command) as cluster:
+    with run_cluster(
+        tmp_path / "data", flags=(*LONG_ELECTION_TIMEOUT, "--read-mode=lease"), server_command=command
+    ) as cluster:
         leader = leader_of(cluster)
         with grpc.insecure_channel(cluster.endpoint(leader)) as channel:
             read = channel.unary_unary("/etcdserverpb.KV/Range", RangeRequest.SerializeToString)

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.devcluster.state import wait_until
 from kvstore.net.ports import free_base_port, is_free
-from tests.e2e.clusters import clean_environment, installed
+from tests.e2e.clusters import environment_without_kv_settings, script_path
 from tests.waiting import WAIT_S, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -53,16 +53,18 @@ class RunningCluster:
 
 
 def execute(name: str, *arguments: str) -> "subprocess.CompletedProcess[str]":
-    command, environment = [installed(name), *arguments], clean_environment() | {"COLUMNS": "200"}
+    command, environment = [script_path(name), *arguments], environment_without_kv_settings() | {"COLUMNS": "200"}
     return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S * 2, check=False, env=environment)
 
 
 @contextmanager
 def cluster_up(directory: Path, base_port: int, *flags: str) -> Iterator[RunningCluster]:
     data_dir, output = directory / "data", directory / "output"
-    command = [installed("kv-cluster"), "up", "--base-port", str(base_port), "--data-dir", str(data_dir), *flags]
+    command = [script_path("kv-cluster"), "up", "--base-port", str(base_port), "--data-dir", str(data_dir), *flags]
     with output.open("wb") as file:
-        up = subprocess.Popen(command, stdout=file, stderr=file, env=clean_environment() | {"COLUMNS": "200"})
+        up = subprocess.Popen(
+            command, stdout=file, stderr=file, env=environment_without_kv_settings() | {"COLUMNS": "200"}
+        )
     try:
         cluster = RunningCluster(data_dir, base_port, up, output)
         assert cluster.wait_for_output("Ctrl-C stops them."), output.read_text()

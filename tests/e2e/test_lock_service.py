@@ -11,7 +11,7 @@ from kvproto.etcd import lock_pb2 as lock
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import call, leader_of
+from tests.e2e.clusters import call_rpc, leader_of
 from tests.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.e2e
@@ -46,16 +46,16 @@ class Contender:
     async def _increment(self, channel: grpc.aio.Channel) -> None:
         acquire = channel.unary_unary("/v3lockpb.Lock/Lock", None, lock.LockResponse.FromString)
         release = channel.unary_unary("/v3lockpb.Lock/Unlock")
-        lease = await call(channel, "Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=TTL_S))
+        lease = await call_rpc(channel, "Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=TTL_S))
         owner = await acquire(lock.LockRequest(name=b"l", lease=lease.ID).SerializeToString(), timeout=WAIT_S)
-        counter = await call(channel, "KV/Range", rpc.RangeRequest(key=b"count"))
+        counter = await call_rpc(channel, "KV/Range", rpc.RangeRequest(key=b"count"))
         count = int(counter.kvs[0].value) + 1 if counter.kvs else 1
         put = rpc.TxnRequest(
             compare=[rpc.Compare(result=rpc.Compare.GREATER, target=rpc.Compare.CREATE, key=owner.key)],
             success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"count", value=b"%d" % count))],
         )
         self.unknown += 1
-        result = await call(channel, "KV/Txn", put)
+        result = await call_rpc(channel, "KV/Txn", put)
         self.unknown -= 1
         self.increments += result.succeeded  # false if the lease has expired
         await release(lock.UnlockRequest(key=owner.key).SerializeToString(), timeout=WAIT_S)
@@ -88,5 +88,5 @@ async def test_lock_service_is_exclusive_across_leader_kills(cluster: LocalClust
     await asyncio.gather(*tasks, return_exceptions=True)
     unknown = sum(contender.unknown for contender in contenders)
     async with grpc.aio.insecure_channel(cluster.endpoints[0]) as channel:
-        counter = await call(channel, "KV/Range", rpc.RangeRequest(key=b"count"))
+        counter = await call_rpc(channel, "KV/Range", rpc.RangeRequest(key=b"count"))
     assert acknowledged <= int(counter.kvs[0].value) <= acknowledged + unknown

@@ -11,7 +11,7 @@ import pytest
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import call, clients_of, leader_of, status_of
+from tests.e2e.clusters import call_rpc, client_per_node, leader_of, status_of
 from tests.state.helpers import compact, delete, get, grant, put, revoke, txn
 
 pytestmark = pytest.mark.e2e
@@ -51,20 +51,22 @@ def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: A
             n: stack.enter_context(grpc.insecure_channel(cluster.endpoint(n), options)) for n in cluster.node_ids
         }
         # The keys get a lease only if its revocation is what deletes them.
-        lease = call(channels[1], "Lease/LeaseGrant", grant(LEASE_ID, 3600)).ID if command == revoke(LEASE_ID) else 0
+        lease = (
+            call_rpc(channels[1], "Lease/LeaseGrant", grant(LEASE_ID, 3600)).ID if command == revoke(LEASE_ID) else 0
+        )
         for first in range(0, KEYS, 2000):
             groups = [
                 [put(b"k/%06d" % (n + i), b"v", lease=lease) for i in range(100)]
                 for n in range(first, first + 2000, 100)
             ]
-            call(channels[1], "KV/Txn", txn(success=[txn(success=group) for group in groups]))
+            call_rpc(channels[1], "KV/Txn", txn(success=[txn(success=group) for group in groups]))
         count = get(*KEY_RANGE, count_only=True)
-        assert [call(channel, "KV/Range", count).count for channel in channels.values()] == [KEYS] * 3
+        assert [call_rpc(channel, "KV/Range", count).count for channel in channels.values()] == [KEYS] * 3
 
         leader_id = leader_of(cluster)
         term = status_of(cluster, leader_id).raftTerm
         leader, follower = channels[leader_id], channels[leader_id % 3 + 1]
-        clients = stack.enter_context(clients_of(cluster))
+        clients = stack.enter_context(client_per_node(cluster))
         locks = [stack.enter_context(client.lock(f"lock{n}", ttl=5)) for n, client in clients.items()]
         holder = stack.enter_context(
             subprocess.Popen(
@@ -78,23 +80,23 @@ def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: A
 
         if lease:
             request = rpc.LeaseTimeToLiveRequest(ID=lease, keys=True)
-            assert len(call(leader, "Lease/LeaseTimeToLive", request).keys) == KEYS
+            assert len(call_rpc(leader, "Lease/LeaseTimeToLive", request).keys) == KEYS
         else:
-            assert len(call(leader, "KV/Range", get(*KEY_RANGE, sort_target=rpc.RangeRequest.MOD)).kvs) == KEYS
+            assert len(call_rpc(leader, "KV/Range", get(*KEY_RANGE, sort_target=rpc.RangeRequest.MOD)).kvs) == KEYS
         live_watch = watch(leader) if lease else None
-        deletion = stack.enter_context(ThreadPoolExecutor(1)).submit(call, follower, method, command)
+        deletion = stack.enter_context(ThreadPoolExecutor(1)).submit(call_rpc, follower, method, command)
         count.serializable = True
         while not wait([deletion], timeout=1).done:
             # The deletion takes seconds, but is atomic.
-            assert call(leader, "KV/Range", count).count in (0, KEYS)
+            assert call_rpc(leader, "KV/Range", count).count in (0, KEYS)
         revision = deletion.result().header.revision
         assert len(next(live_watch or watch(leader, start_revision=revision)).events) == KEYS
 
-        call(leader, "KV/Compact", compact(revision))
+        call_rpc(leader, "KV/Compact", compact(revision))
         count.serializable = False
-        assert [call(channel, "KV/Range", count).count for channel in channels.values()] == [0] * 3
-        hashes = {call(channel, "Maintenance/HashKV", rpc.HashKVRequest()).hash for channel in channels.values()}
+        assert [call_rpc(channel, "KV/Range", count).count for channel in channels.values()] == [0] * 3
+        hashes = {call_rpc(channel, "Maintenance/HashKV", rpc.HashKVRequest()).hash for channel in channels.values()}
         assert len(hashes) == 1
-        assert all(call(leader, "KV/Range", get(key)).count for key in lock_keys)
+        assert all(call_rpc(leader, "KV/Range", get(key)).count for key in lock_keys)
         assert all(lock.is_held for lock in locks)
         assert [status_of(cluster, n).raftTerm for n in cluster.node_ids] == [term] * 3

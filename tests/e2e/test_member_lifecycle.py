@@ -1,8 +1,4 @@
-"""Real `kv-server` processes join, leave, move and replace each other, and refuse the operator's mistakes.
-
-`machines` yields unstarted nodes, each with a data directory and the addresses `client` and `peer`.
-`wait_exit` checks the exit status: 0 after a removal or a clean stop, and 2 if the node refuses to start.
-"""
+"""Real `kv-server` processes join, leave, move and replace each other, and refuse the operator's mistakes."""
 
 import shlex
 import shutil
@@ -18,7 +14,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 import kvstore
 from kvstore.paxos.types import LATEST_CLUSTER_VERSION
 from tests.e2e.clusters import KV_SERVER
-from tests.e2e.nodes import Node, machines
+from tests.e2e.nodes import Node, unstarted_nodes
 from tests.waiting import until_blocking
 
 pytestmark = pytest.mark.e2e
@@ -28,25 +24,25 @@ Nodes = dict[int, Node]
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[Nodes]:
-    with machines(tmp_path) as nodes:
+    with unstarted_nodes(tmp_path) as nodes:
         yield nodes
 
 
 def peer_list(*members: Node) -> str:
-    return ",".join(f"{node_id}={node.peer}" for node_id, node in enumerate(members, 1))
+    return ",".join(f"{node_id}={node.peer_address}" for node_id, node in enumerate(members, 1))
 
 
 def bootstrap(*members: Node) -> None:
-    """Start a new cluster, and write "first" to the one key that `Node.put` and `Node.get` use."""
+    """Start a new cluster, and write "first" to the test key."""
     for node_id, node in enumerate(members, 1):
         node.start("--id", node_id, "--peers", peer_list(*members))
     for node in members:
         node.wait_voting()
-    members[0].put("first")
+    members[0].put_test_key("first")
 
 
 def leader_of(node: Node) -> int:
-    return node.wait_voting().call("Maintenance/Status", rpc.StatusRequest()).leader
+    return node.wait_voting().call_rpc("Maintenance/Status", rpc.StatusRequest()).leader
 
 
 def details_of(node: Node, member_id: int) -> rpc.MemberDetails:
@@ -55,10 +51,10 @@ def details_of(node: Node, member_id: int) -> rpc.MemberDetails:
 
 def rejected_change(node: Node, verb: str, **fields: object) -> str:
     """Return the error of a change, which must leave the members as they were."""
-    before = node.peers()
+    before = node.peer_addresses()
     with pytest.raises(grpc.RpcError) as caught:
         node.member_rpc(verb, **fields)
-    assert node.peers() == before
+    assert node.peer_addresses() == before
     return caught.value.details()
 
 
@@ -66,87 +62,94 @@ def rejected_change(node: Node, verb: str, **fields: object) -> str:
 def test_joined_node_outlives_the_initial_member(nodes: Nodes) -> None:
     one, two = nodes[1], nodes[2]
     bootstrap(one)
-    two.join(2, one).wait_voting()
-    assert "receiving snapshot percent=100" in two.log
+    two.join(node_id=2, via=one).wait_voting()
+    assert "receiving snapshot percent=100" in two.output
 
     assert [member.ID for member in one.member_rpc("Remove", ID=1).members] == [2]
-    assert "node 1 was removed" in one.wait_exit(0).splitlines()[-1]
-    assert two.restart().wait_voting().get() == "first"
+    assert "node 1 was removed" in one.wait_exit(status=0).splitlines()[-1]
+    assert two.restart().wait_voting().get_test_key() == "first"
 
 
 @pytest.mark.slow
 def test_join_survives_a_crash_at_every_step(nodes: Nodes) -> None:
     """`KV_FAILPOINTS=NAME=1` makes a node kill itself when it first reaches the named place in the code."""
     one, two = nodes[1], nodes[2]
-    two.join(2, one, KV_FAILPOINTS="join.replied=1").wait_probe(f"--join to answer: {one.client}")
+    two.join(node_id=2, via=one, KV_FAILPOINTS="join.replied=1").wait_probe(f"--join to answer: {one.client_address}")
     bootstrap(one)
-    two.wait_exit(-signal.SIGKILL)
+    two.wait_exit(status=-signal.SIGKILL)
     for point in ("snapshot.fetched", "install.before", "install.after"):
-        two.restart(KV_FAILPOINTS=f"{point}=1").wait_exit(-signal.SIGKILL)
-        one.put(point)  # an unfinished join does not count towards the quorum
+        two.restart(KV_FAILPOINTS=f"{point}=1").wait_exit(status=-signal.SIGKILL)
+        one.put_test_key(point)  # an unfinished join does not count towards the quorum
 
-    assert two.restart().wait_voting().get() == "install.after"
-    assert one.restart().wait_voting().peers() == {1: one.peer, 2: two.peer}
-    assert two.start("--id=2", "--listen-peer", two.peer).wait_voting().get() == "install.after"
+    assert two.restart().wait_voting().get_test_key() == "install.after"
+    assert one.restart().wait_voting().peer_addresses() == {1: one.peer_address, 2: two.peer_address}
+    assert two.start("--id=2", "--listen-peer", two.peer_address).wait_voting().get_test_key() == "install.after"
 
 
 @pytest.mark.slow
 def test_learner_serves_reads_and_votes_only_once_promoted(nodes: Nodes) -> None:
     one, two = nodes[1], nodes[2]
-    one.start("--listen-peer", one.peer, "--listen-client", one.client, "--read-mode=lease").wait_voting().put("first")
-    two.join(2, one, "--learner").wait_probe("200 ok", "/readyz?exclude=non_learner")
+    one.start(
+        "--listen-peer", one.peer_address, "--listen-client", one.client_address, "--read-mode=lease"
+    ).wait_voting().put_test_key("first")
+    two.join("--learner", node_id=2, via=one).wait_probe("200 ok", "/readyz?exclude=non_learner")
     assert "non_learner failed" in two.http("/readyz")
-    assert two.get() == "first"
+    assert two.get_test_key() == "first"
     assert details_of(two, 2).role == rpc.MemberDetails.LEARNER
 
     two.kill()
-    one.put("second")
+    one.put_test_key("second")
     until_blocking(lambda: not details_of(one, 2).is_reachable)
     assert details_of(one, 2).lag_slots > 0
     assert "in sync with leader" in rejected_change(one, "Promote", ID=2)
 
     two.restart().wait_probe("200 ok", "/readyz?exclude=non_learner")
     assert not any(member.isLearner for member in two.member_rpc("Promote", ID=2).members)
-    assert two.wait_voting().get() == "second"
+    assert two.wait_voting().get_test_key() == "second"
 
 
 @pytest.mark.slow
 def test_wiped_node_prints_the_command_that_replaces_it(nodes: Nodes) -> None:
     one, two, three, spare, *_ = nodes.values()
     bootstrap(one, two, three)
-    assert "stop it before you replace it" in spare.join(3, one, "--replace").wait_exit(2)
+    assert "stop it before you replace it" in spare.join("--replace", node_id=3, via=one).wait_exit(status=2)
     spare.wipe()
 
     three.kill()
     shutil.move(three.directory, spare.directory)
-    advice = three.restart().wait_exit(2).rpartition("run: kv-server ")[2]
-    assert three.run((*KV_SERVER, *shlex.split(advice))).wait_voting().get() == "first"
-    assert "node 3 was replaced" in spare.start("--id=3", "--listen-peer", spare.peer).wait_exit(0)
-    assert one.peers() == {1: one.peer, 2: two.peer, 3: three.peer}
+    advice = three.restart().wait_exit(status=2).rpartition("run: kv-server ")[2]
+    assert three.run((*KV_SERVER, *shlex.split(advice))).wait_voting().get_test_key() == "first"
+    assert "node 3 was replaced" in spare.start("--id=3", "--listen-peer", spare.peer_address).wait_exit(status=0)
+    assert one.peer_addresses() == {1: one.peer_address, 2: two.peer_address, 3: three.peer_address}
 
     # Clients see the same id, and --replace does nothing on a restart.
-    assert "joined" not in three.restart().wait_voting().log
-    nodes[leader_of(one)].call("Maintenance/MoveLeader", rpc.MoveLeaderRequest(targetID=3))
+    assert "joined" not in three.restart().wait_voting().output
+    nodes[leader_of(one)].call_rpc("Maintenance/MoveLeader", rpc.MoveLeaderRequest(targetID=3))
     assert leader_of(three) == 3
     one.kill()
-    three.put("second")
+    three.put_test_key("second")
 
 
 @pytest.mark.slow
 def test_initial_member_with_a_corrupt_log_replaces_itself_after_the_cluster_grew(nodes: Nodes) -> None:
     one, two, three, *_ = nodes.values()
     bootstrap(one)
-    for node in (two.join(2, one), three.join(3, one)):  # at the same time, so one has to wait for the other
+    for node in (
+        two.join(node_id=2, via=one),
+        three.join(node_id=3, via=one),
+    ):  # at the same time, so one has to wait for the other
         node.wait_voting()
-    one.member_rpc("Update", ID=1, peerURLs=[f"http://{nodes[4].peer}"])  # so --peers is outdated in every respect
-    one.put("second")
+    one.member_rpc(
+        "Update", ID=1, peerURLs=[f"http://{nodes[4].peer_address}"]
+    )  # so --peers is outdated in every respect
+    one.put_test_key("second")
     one.process.terminate()
-    one.wait_exit(0)
+    one.wait_exit(status=0)
     (one.directory / "acceptor.db").write_bytes(b"garbage" * 1000)
 
-    assert "joined the cluster" in one.restart("--listen-peer", nodes[4].peer).wait_voting().log
+    assert "joined the cluster" in one.restart("--listen-peer", nodes[4].peer_address).wait_voting().output
     two.kill()
-    assert one.wait_voting().get() == "second"
+    assert one.wait_voting().get_test_key() == "second"
 
 
 @pytest.mark.slow
@@ -157,30 +160,32 @@ def test_node_removed_while_offline_exits_when_it_returns(nodes: Nodes) -> None:
     assert rejected_change(one.wait_voting(), "Remove", ID=2) == "etcdserver: unhealthy cluster"
     one.member_rpc("Remove", ID=3)
 
-    assert "node 3 was removed" in three.restart().wait_exit(0)
-    assert "node 3 was removed" in three.restart().wait_exit(2)
+    assert "node 3 was removed" in three.restart().wait_exit(status=0)
+    assert "node 3 was removed" in three.restart().wait_exit(status=2)
 
     one.member_rpc("Remove", ID=2)
     two.kill()  # an acknowledged change is in effect
-    one.put("second")
+    one.put_test_key("second")
 
 
 @pytest.mark.slow
 def test_bad_joins_change_nothing(nodes: Nodes) -> None:
     one, foreign, same_id, same_address, unknown, unstarted = nodes.values()
     bootstrap(one)
-    foreign.start("--id=2", f"--peers=2={foreign.peer}").wait_voting()
-    one.member_rpc("Add", peerURLs=[f"http://{unstarted.peer}"], ID=6)
+    foreign.start("--id=2", f"--peers=2={foreign.peer_address}").wait_voting()
+    one.member_rpc("Add", peerURLs=[f"http://{unstarted.peer_address}"], ID=6)
 
     for node, message in {
-        foreign.join(2, one): "data directory of another cluster",
-        same_id.join(1, one): "node 1 is already a member",
-        same_address.join(4, one, "--advertise-peer", unstarted.peer): "already the peer address of node 6",
-        unknown.join(5, one, "--replace"): "node 5 is not a member",
+        foreign.join(node_id=2, via=one): "data directory of another cluster",
+        same_id.join(node_id=1, via=one): "node 1 is already a member",
+        same_address.join(
+            "--advertise-peer", unstarted.peer_address, node_id=4, via=one
+        ): "already the peer address of node 6",
+        unknown.join("--replace", node_id=5, via=one): "node 5 is not a member",
     }.items():
-        assert message in node.wait_exit(2)
-    assert one.peers() == {1: one.peer, 6: unstarted.peer}
-    one.put("second")
+        assert message in node.wait_exit(status=2)
+    assert one.peer_addresses() == {1: one.peer_address, 6: unstarted.peer_address}
+    one.put_test_key("second")
 
 
 @pytest.mark.slow
@@ -194,7 +199,7 @@ def test_overlapping_change_is_refused(nodes: Nodes) -> None:
         errors = {n: call.exception().details() for n, call in calls.items() if call.exception()}
         assert all("another membership change is in progress" in error for error in errors.values())
         added = calls.keys() - errors.keys()
-        assert one.peers().keys() == {1, *added}
+        assert one.peer_addresses().keys() == {1, *added}
         for node_id in added:
             one.member_rpc("Remove", ID=node_id)
         return bool(errors)
@@ -207,47 +212,49 @@ def test_members_move_one_by_one_and_all_at_once(nodes: Nodes) -> None:
     """Client addresses stay the same. Nodes 3 to 6 never start: they only supply free peer addresses to move to."""
     one, two = nodes[1], nodes[2]
     bootstrap(one)
-    first = (*one.command, "--listen-client", one.client)
-    one.run((*first, "--advertise-peer", nodes[3].peer)).wait_voting()
-    until_blocking(lambda: one.peers() == {1: nodes[3].peer})
+    first = (*one.command, "--listen-client", one.client_address)
+    one.run((*first, "--advertise-peer", nodes[3].peer_address)).wait_voting()
+    until_blocking(lambda: one.peer_addresses() == {1: nodes[3].peer_address})
 
-    second = two.join(2, one, "--listen-client", two.client).wait_voting().command
-    two.run((*second, "--listen-peer", nodes[4].peer)).wait_voting()  # the update needs the moved node's own vote
-    until_blocking(lambda: one.peers() == {1: nodes[3].peer, 2: nodes[4].peer})
+    second = two.join("--listen-client", two.client_address, node_id=2, via=one).wait_voting().command
+    two.run(
+        (*second, "--listen-peer", nodes[4].peer_address)
+    ).wait_voting()  # the update needs the moved node's own vote
+    until_blocking(lambda: one.peer_addresses() == {1: nodes[3].peer_address, 2: nodes[4].peer_address})
 
     one.kill()
     moved = ("--peer-addresses", peer_list(nodes[5], nodes[6]))
-    two.run((*second, "--listen-peer", nodes[6].peer, *moved))
+    two.run((*second, "--listen-peer", nodes[6].peer_address, *moved))
     one.run((*first, *moved)).wait_voting()
-    until_blocking(lambda: all("updated this node's peer address" in node.log for node in (one, two)))
-    until_blocking(lambda: one.peers() == {1: nodes[5].peer, 2: nodes[6].peer})
+    until_blocking(lambda: all("updated this node's peer address" in node.output for node in (one, two)))
+    until_blocking(lambda: one.peer_addresses() == {1: nodes[5].peer_address, 2: nodes[6].peer_address})
 
-    two.wait_voting().member_rpc("Update", ID=1, peerURLs=[f"http://{one.peer}"])  # etcd's procedure
-    two.put("second")
-    assert one.run(first).wait_voting().get() == "second"
+    two.wait_voting().member_rpc("Update", ID=1, peerURLs=[f"http://{one.peer_address}"])  # etcd's procedure
+    two.put_test_key("second")
+    assert one.run(first).wait_voting().get_test_key() == "second"
 
 
 @pytest.mark.slow
 def test_mistyped_address_of_a_needed_voter_does_not_stop_the_cluster(nodes: Nodes) -> None:
     one, two, typo, *_ = nodes.values()
     bootstrap(one, two)
-    one.member_rpc("Update", ID=2, peerURLs=[f"http://{typo.peer}"])
-    one.restart().wait_voting().put("second")
+    one.member_rpc("Update", ID=2, peerURLs=[f"http://{typo.peer_address}"])
+    one.restart().wait_voting().put_test_key("second")
 
     one.kill()
     two.restart()
-    assert one.restart().wait_voting().get() == "second"
-    one.member_rpc("Update", ID=2, peerURLs=[f"http://{two.peer}"])
+    assert one.restart().wait_voting().get_test_key() == "second"
+    one.member_rpc("Update", ID=2, peerURLs=[f"http://{two.peer_address}"])
 
 
 @pytest.mark.slow
 def test_joiner_reports_that_peers_cannot_reach_it(nodes: Nodes) -> None:
     one, two, typo, *_ = nodes.values()
     bootstrap(one)
-    two.join(2, one, "--advertise-peer", typo.peer, "--listen-client", two.client)
-    until_blocking(lambda: "peers cannot reach this node" in two.log)
-    assert "peers cannot reach" not in one.log
-    two.join(2, one).wait_voting()
+    two.join("--advertise-peer", typo.peer_address, "--listen-client", two.client_address, node_id=2, via=one)
+    until_blocking(lambda: "peers cannot reach this node" in two.output)
+    assert "peers cannot reach" not in one.output
+    two.join(node_id=2, via=one).wait_voting()
 
 
 @pytest.mark.slow
@@ -264,29 +271,29 @@ def test_rolling_upgrade_then_old_nodes_are_refused(nodes: Nodes, tmp_path: Path
     one, two, three, *_ = nodes.values()
     bootstrap(one, two)
 
-    one.restart(**upgraded).wait_voting().put("mixed")
-    assert f"cluster_version={LATEST_CLUSTER_VERSION + 1}" not in one.log
-    assert two.restart(**upgraded).wait_voting().get() == "mixed"
-    until_blocking(lambda: f"cluster_version={LATEST_CLUSTER_VERSION + 1}" in two.log)
+    one.restart(**upgraded).wait_voting().put_test_key("mixed")
+    assert f"cluster_version={LATEST_CLUSTER_VERSION + 1}" not in one.output
+    assert two.restart(**upgraded).wait_voting().get_test_key() == "mixed"
+    until_blocking(lambda: f"cluster_version={LATEST_CLUSTER_VERSION + 1}" in two.output)
 
     both_versions = (
         f"supports version {LATEST_CLUSTER_VERSION}, but the cluster is at version {LATEST_CLUSTER_VERSION + 1}"
     )
-    assert both_versions in three.join(3, one).wait_exit(2)
-    assert both_versions in two.restart().wait_exit(2)
+    assert both_versions in three.join(node_id=3, via=one).wait_exit(status=2)
+    assert both_versions in two.restart().wait_exit(status=2)
 
 
 def test_bootstrap_names_exactly_the_missing_members(nodes: Nodes) -> None:
     one, two, three, *_ = nodes.values()
     peers = peer_list(one, two, three)
-    only_three = f"waiting for initial members 3={three.peer}"
+    only_three = f"waiting for initial members 3={three.peer_address}"
     for node in (one.start("--id=1", "--peers", peers), two.start("--id=2", "--peers", peers)):
         node.wait_probe(only_three)
-        assert only_three in node.log
+        assert only_three in node.output
     assert one.http("/livez") == "200 ok\n"
     assert one.http("/v3/kv/put", '{"key": "YQ=="}').startswith("503")
     with pytest.raises(grpc.RpcError, match="not proposed: waiting for initial members"):
-        one.put("early")
+        one.put_test_key("early")
 
     two.kill()
-    one.wait_probe(f"waiting for initial members 2={two.peer},3={three.peer}")
+    one.wait_probe(f"waiting for initial members 2={two.peer_address},3={three.peer_address}")

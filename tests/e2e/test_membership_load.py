@@ -15,7 +15,7 @@ from kvclient import AsyncClient, Client
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.devcluster.state import send_signal, wait_until
 from kvstore.sim.linearizability import Put, Response, check
-from tests.e2e.clusters import connect, leader_of, peers_of, read_log, run_cluster, wait_converged
+from tests.e2e.clusters import connect, leader_of, peers_of, read_output, run_cluster, wait_converged
 from tests.e2e.mixed_load import MixedLoad
 from tests.waiting import WAIT_S, until_blocking
 
@@ -120,13 +120,13 @@ def replace_with_kill(cluster: LocalCluster, node_id: int, victim: str, rng: Ran
         cluster.replace(node_id, environment={"KV_FAILPOINTS": f"{point}={rng.randint(1, FAILPOINTS[point])}"})
         killed = [node_id]
     else:
-        offset = len(read_log(cluster, node_id))
+        offset = len(read_output(cluster, node_id))
         cluster.replace(node_id)
         choices = {"joiner": [node_id], "peer": [rng.choice(peers_of(cluster, node_id))], "all": list(cluster.node_ids)}
         killed = choices.get(victim) or [leader_of(cluster)]
         until_blocking((cluster.node_dir(node_id) / "acceptor.db").exists)  # skip the interpreter's start-up
         milestone = rng.choice(MILESTONES)
-        until_blocking(lambda: milestone in read_log(cluster, node_id)[offset:])
+        until_blocking(lambda: milestone in read_output(cluster, node_id)[offset:])
         time.sleep(rng.uniform(0, 0.15))
         for process in [cluster.process(i) for i in killed]:
             send_signal(process, signal.SIGKILL)

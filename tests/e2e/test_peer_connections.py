@@ -17,7 +17,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import PORTS_PER_NODE, free_base_port
-from tests.e2e.clusters import call, installed, leader_of
+from tests.e2e.clusters import call_rpc, leader_of, script_path
 from tests.tcp_proxy import ProxiedConnection, TcpProxy
 from tests.waiting import WAIT_S, until
 
@@ -77,8 +77,8 @@ class ProxiedCluster:
     async def _put_and_get(self, node: int) -> None:
         key, value = b"%d" % node, b"%d" % time.monotonic_ns()
         async with grpc.aio.insecure_channel(self._cluster.endpoint(node)) as channel:
-            await call(channel, "KV/Put", rpc.PutRequest(key=key, value=value))
-            assert (await call(channel, "KV/Range", rpc.RangeRequest(key=key))).kvs[0].value == value
+            await call_rpc(channel, "KV/Put", rpc.PutRequest(key=key, value=value))
+            assert (await call_rpc(channel, "KV/Range", rpc.RangeRequest(key=key))).kvs[0].value == value
 
 
 @contextlib.asynccontextmanager
@@ -89,7 +89,7 @@ async def proxied_cluster(data_dir: Path) -> AsyncIterator[ProxiedCluster]:
     # The server's arguments begin with "--id N", so $2 is N.
     script = f'exec "$0" "$@" --listen-peer 127.0.0.1:$(({base} + ($2 + 2) * {PORTS_PER_NODE}))'
     cluster = LocalCluster(
-        data_dir, nodes=3, base_port=base, server_command=("sh", "-c", script, installed("kv-server"))
+        data_dir, nodes=3, base_port=base, server_command=("sh", "-c", script, script_path("kv-server"))
     )
     proxies = {node: TcpProxy(f"127.0.0.1:{base + (node + 2) * PORTS_PER_NODE}") for node in cluster.node_ids}
     async with contextlib.AsyncExitStack() as stack:

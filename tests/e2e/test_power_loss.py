@@ -11,9 +11,9 @@ from random import Random
 import pytest
 
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import compile_library, run_cluster
+from tests.e2e.clusters import compile_preload_library, run_cluster
 from tests.e2e.load import WriteLoad
-from tests.e2e.verify import check_cluster
+from tests.e2e.verify import check_writes_and_disks
 from tests.waiting import until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("cc")]
@@ -71,7 +71,7 @@ def test_acknowledged_writes_survive_power_loss(tmp_path: Path, outages: int, se
     for node_id in (1, 2, 3):
         (synced / str(node_id)).mkdir(parents=True)
     environment = {
-        "LD_PRELOAD": str(compile_library("power_loss.c", tmp_path)),
+        "LD_PRELOAD": str(compile_preload_library("power_loss.c", tmp_path)),
         "POWER_LOSS_DATA_DIR": str(tmp_path / "cluster"),
         "POWER_LOSS_SHADOW_DIR": str(synced),
     }
@@ -82,5 +82,5 @@ def test_acknowledged_writes_survive_power_loss(tmp_path: Path, outages: int, se
             for number in range(outages):
                 node_ids = cluster.node_ids if number % 4 == 3 else (rng.choice(cluster.node_ids),)
                 blocks_lost += power_cycle(cluster, node_ids, load, synced, rng)
-        check_cluster(cluster, load.writes)
+        check_writes_and_disks(cluster, load.writes)
     assert blocks_lost >= outages, "too few blocks were lost for the test to be meaningful"

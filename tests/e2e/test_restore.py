@@ -21,7 +21,7 @@ from kvproto.session_pb2 import ClientBatch, Open
 
 from kvstore.admin.restore import restore
 from kvstore.devcluster.cluster import LocalCluster
-from tests.e2e.clusters import connect, get_value, installed, kv_admin, run_cluster
+from tests.e2e.clusters import connect, get_value, kv_admin, run_cluster, script_path
 from tests.waiting import WAIT_S, start_task, until_blocking
 
 pytestmark = pytest.mark.e2e
@@ -154,7 +154,7 @@ def test_restore_ends_leases_locks_and_elections(single_node: LocalCluster, monk
         assert next(leaders).value == b"me"
         observer = pool.submit(next, leaders)
         manual = clients[4].leases.grant(TTL_S).lease_id
-        command = [installed("kv-client"), "--endpoints", single_node.endpoint(1), "--timeout", str(WAIT_S)]
+        command = [script_path("kv-client"), "--endpoints", single_node.endpoint(1), "--timeout", str(WAIT_S)]
         command += ["lock", "lock", "--ttl", str(TTL_S)]
         waiter = stack.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
         stack.callback(waiter.kill)

@@ -21,7 +21,7 @@ import pytest
 
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
-from tests.e2e.clusters import KV_SERVER, clean_environment, connect, run_cluster, write_keys
+from tests.e2e.clusters import KV_SERVER, connect, environment_without_kv_settings, run_cluster, set_test_keys_to
 from tests.waiting import WAIT_S, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -30,7 +30,12 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 def startup_error(*arguments: str, command: tuple[str, ...] = KV_SERVER) -> str:
     """Run a server that must fail to start, and return its error message."""
     result = subprocess.run(
-        [*command, *arguments], capture_output=True, text=True, env=clean_environment(), timeout=WAIT_S, check=False
+        [*command, *arguments],
+        capture_output=True,
+        text=True,
+        env=environment_without_kv_settings(),
+        timeout=WAIT_S,
+        check=False,
     )
     assert result.returncode == 2, f"status {result.returncode}:\n{result.stderr}"
     errors = [line for line in result.stderr.splitlines() if line.startswith("kv-server: ")]
@@ -61,7 +66,7 @@ def data_dir_error(directory: Path, peers: str, *flags: str) -> str:
 @contextmanager
 def start_server(*arguments: str, log: Path) -> Iterator["subprocess.Popen[bytes]"]:
     with log.open("wb") as output:
-        process = subprocess.Popen([*KV_SERVER, *arguments], stderr=output, env=clean_environment())
+        process = subprocess.Popen([*KV_SERVER, *arguments], stderr=output, env=environment_without_kv_settings())
     try:
         yield process
     finally:
@@ -79,7 +84,7 @@ def peers_flag(cluster: LocalCluster) -> str:
 
 def create_stopped_cluster(directory: Path, *, nodes: int) -> LocalCluster:
     with run_cluster(directory / "cluster", nodes=nodes) as cluster:
-        write_keys(cluster, 0)
+        set_test_keys_to(cluster, 0)
     return cluster
 
 

@@ -14,7 +14,7 @@ from kvclient import Client
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
 from kvstore.net.tls.authority import ensure_certificates
-from tests.e2e.clusters import clean_environment, installed
+from tests.e2e.clusters import environment_without_kv_settings, script_path
 from tests.e2e.test_kv_cluster import cluster_up
 from tests.waiting import WAIT_S, until_blocking
 
@@ -45,7 +45,9 @@ def running(tmp_path_factory):
 def run(running, *command: str, **variables: str) -> str:
     """Run a command with the variables that `kv-cluster up` has printed."""
     exports = dict(re.findall(r"export (\w+)=(.*)", running.output.read_text()))
-    return subprocess.check_output(command, env=clean_environment() | exports | variables, text=True, timeout=WAIT_S)
+    return subprocess.check_output(
+        command, env=environment_without_kv_settings() | exports | variables, text=True, timeout=WAIT_S
+    )
 
 
 def test_handshake_flood_causes_no_election_and_spares_connected_clients(running):
@@ -103,7 +105,7 @@ def test_clients_work_through_ca_rotation_and_leader_kill(running, tmp_path):
         client.put("after", "failover")
     use_clients(cluster.endpoint(leader % 3 + 1))
     running.run("replace", str(leader))
-    assert "failover" in run(running, installed("kv-client"), "get", "after")
+    assert "failover" in run(running, script_path("kv-client"), "get", "after")
     metrics = run(running, *curl, f"https://{cluster.endpoint(leader)}/metrics")
     # a certificate and a CA for each port
     assert metrics.count("kvstore_tls_certificate_expiry_timestamp_seconds{") == 4
@@ -125,7 +127,7 @@ def test_member_joins_with_kubeadm_certificates(tmp_path):
             --cert-file=server.crt --key-file=server.key --trusted-ca-file=ca.crt --client-cert-auth=true
             --peer-cert-file=peer.crt --peer-key-file=peer.key --peer-trusted-ca-file=ca.crt
             --peer-client-cert-auth=true --peer-cert-allowed-cn=db"""
-        process = stack.enter_context(subprocess.Popen([installed("kvstore-etcd"), *flags.split()], cwd=pki))
+        process = stack.enter_context(subprocess.Popen([script_path("kvstore-etcd"), *flags.split()], cwd=pki))
         stack.callback(process.kill)
 
     with contextlib.ExitStack() as stack:

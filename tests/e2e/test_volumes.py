@@ -1,8 +1,4 @@
-"""Nodes start and restore on volumes as Kubernetes and Docker provide them, and keep their own files private.
-
-`machines` yields unstarted nodes, each with a data directory and the addresses `client` and `peer`.
-Their `put` and `get` use one fixed key.
-"""
+"""Nodes start and restore on volumes as Kubernetes and Docker provide them, and keep their own files private."""
 
 import os
 import subprocess
@@ -10,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.clusters import KV_SERVER, installed, kv_admin
-from tests.e2e.nodes import machines
+from tests.e2e.clusters import KV_SERVER, kv_admin, script_path
+from tests.e2e.nodes import unstarted_nodes
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
@@ -41,24 +37,24 @@ def files_open_to_others(volume: Path) -> list[str]:
 @pytest.mark.needs("setpriv")
 @pytest.mark.parametrize(("mode", "user"), [(0o755, ()), (0o2775, AS_POD_USER)], ids=["root", "fsGroup"])
 def test_start_and_restore_on_a_volume(tmp_path: Path, mode: int, user: tuple[str, ...]) -> None:
-    with machines(tmp_path, 2) as nodes:
+    with unstarted_nodes(tmp_path, count=2) as nodes:
         one, two = nodes.values()
         for node in (one, two):
             make_volume(node.directory, mode)
-            node.command = (*user, *KV_SERVER, f"--data-dir={node.directory}", f"--listen-peer={node.peer}")
-        one.restart().wait_voting().put("value")
-        kv_admin("backup", one.client, tmp_path / "backup.db")
+            node.command = (*user, *KV_SERVER, f"--data-dir={node.directory}", f"--listen-peer={node.peer_address}")
+        one.restart().wait_voting().put_test_key("value")
+        kv_admin("backup", one.client_address, tmp_path / "backup.db")
         one.kill()
         assert files_open_to_others(one.directory) == []
 
         subprocess.run(["chmod", "g+rw", *one.directory.iterdir()], check=True)  # as the kubelet does at every mount
-        assert one.restart().wait_voting().get() == "value"
+        assert one.restart().wait_voting().get_test_key() == "value"
         one.kill()
         assert files_open_to_others(one.directory) == []
 
         subprocess.run(
-            [*user, installed("kv-admin"), "restore", tmp_path / "backup.db", "--data-dir", two.directory], check=True
+            [*user, script_path("kv-admin"), "restore", tmp_path / "backup.db", "--data-dir", two.directory], check=True
         )
         assert files_open_to_others(two.directory) == []
-        assert two.restart().wait_voting().get() == "value"
+        assert two.restart().wait_voting().get_test_key() == "value"
         assert two.directory.stat().st_mode & 0o7777 == mode

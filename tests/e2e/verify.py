@@ -18,7 +18,7 @@ from kvstore.paxos.types import NodeId, Payload, Slot, Value
 from kvstore.state import Store, open_state
 from kvstore.state.database.schema import read_progress
 from kvstore.storage import SqliteAcceptorLog
-from tests.e2e.clusters import call, connect, retry, status_of, wait_converged
+from tests.e2e.clusters import call_rpc, connect, retry, status_of, wait_converged
 from tests.e2e.load import Outcome, Write
 from tests.waiting import WAIT_S
 
@@ -27,9 +27,9 @@ _HISTORY_PER_TXN = 8_000_000  # reads times revisions; keeps a transaction withi
 _LOG_PAGE_BYTES = 1 << 24
 
 
-def check_cluster(cluster: LocalCluster, writes: Sequence[Write]) -> None:
+def check_writes_and_disks(cluster: LocalCluster, writes: Sequence[Write]) -> None:
     """Run every check in this module. The nodes must be running with untruncated logs; this kills them."""
-    check_order(writes)
+    check_revision_order(writes)
     cluster.wait_serving()
     wait_converged(cluster)
     with ThreadPoolExecutor() as pool:
@@ -46,14 +46,14 @@ class NodeDisk:
     """A stopped node's data.
 
     Attributes:
-        applied_slots: The number of log entries applied to state.db, the key-value database.
+        applied_end: The number of log entries applied to state.db, the key-value database.
         state_hash: A running hash of all applied changes.
         decided: The applied log entries.
         rows: Every put in the history, as (revision, key, value).
     """
 
     node_id: int
-    applied_slots: int
+    applied_end: int
     state_hash: bytes
     decided: list[Value]
     rows: list[tuple[int, bytes, bytes]]
@@ -87,29 +87,29 @@ def read_disk(directory: Path, node_id: int) -> NodeDisk:
     """Read a stopped node's state database and acceptor log. Opening the log also verifies it."""
     with closing(open_state(directory / "state.db")) as connection:
         store = Store(connection)
-        applied_slots, state_hash = store.applied_end, store.state_hash
+        applied_end, state_hash = store.applied_end, store.state_hash
         rows = connection.execute(
             "SELECT revision, CAST(key AS BLOB), CAST(value AS BLOB) FROM history WHERE version > 0"
         ).fetchall()
     with closing(SqliteAcceptorLog.open(directory, node_id=NodeId(node_id))) as log:
         decided: list[Value] = []
-        while len(decided) < applied_slots:
-            page = log.read_decided(Slot(len(decided)), Slot(applied_slots), bytes_max=_LOG_PAGE_BYTES)
+        while len(decided) < applied_end:
+            page = log.read_decided(Slot(len(decided)), Slot(applied_end), bytes_max=_LOG_PAGE_BYTES)
             assert page, f"node {node_id} applied slot {len(decided)} and its log does not have it"
             decided += [entry.value for entry in page]
-    return NodeDisk(node_id=node_id, applied_slots=applied_slots, state_hash=state_hash, decided=decided, rows=rows)
+    return NodeDisk(node_id=node_id, applied_end=applied_end, state_hash=state_hash, decided=decided, rows=rows)
 
 
 def check_disks_agree(disks: Sequence[NodeDisk]) -> None:
     """Check the Agreement and Determinism invariants: the logs match, and each state equals a replay of the log."""
-    reference = max(disks, key=lambda disk: disk.applied_slots)
+    reference = max(disks, key=lambda disk: disk.applied_end)
     for disk in disks:
         for slot, (expected, actual) in enumerate(zip(reference.decided, disk.decided, strict=False)):
             assert actual == expected, f"slot {slot}: node {disk.node_id} decided {actual}, expected {expected}"
-    hashes = {end: _replay_hash(reference.decided[:end]) for end in {disk.applied_slots for disk in disks}}
+    hashes = {end: _replay_hash(reference.decided[:end]) for end in {disk.applied_end for disk in disks}}
     for disk in disks:
-        assert disk.state_hash == hashes[disk.applied_slots], (
-            f"the state of node {disk.node_id} differs from a replay of the first {disk.applied_slots} slots"
+        assert disk.state_hash == hashes[disk.applied_end], (
+            f"the state of node {disk.node_id} differs from a replay of the first {disk.applied_end} slots"
         )
 
 
@@ -123,7 +123,7 @@ def _replay_hash(decided: Sequence[Value]) -> bytes:
         return store.state_hash
 
 
-def check_order(writes: Sequence[Write]) -> None:
+def check_revision_order(writes: Sequence[Write]) -> None:
     """Check that acknowledged writes have distinct revisions that respect real-time order."""
     acknowledged = [write for write in writes if write.outcome is Outcome.ACKNOWLEDGED]
     by_revision: dict[int, Write] = {}
@@ -150,7 +150,7 @@ def check_read_back(endpoint: str, writes: Sequence[Write]) -> None:
             batch = reads[start : start + batch_size]
             ranges = [rpc.RangeRequest(key=key, revision=write.revision, serializable=True) for write, key in batch]
             request = rpc.TxnRequest(success=[rpc.RequestOp(request_range=range_) for range_ in ranges])
-            for (write, key), response in zip(batch, call(channel, "KV/Txn", request).responses, strict=True):
+            for (write, key), response in zip(batch, call_rpc(channel, "KV/Txn", request).responses, strict=True):
                 found = [(kv.value, kv.mod_revision) for kv in response.response_range.kvs]
                 assert found == [(write.value, write.revision)], f"{endpoint} has {found} for {key!r} of {write}"
 

@@ -51,7 +51,7 @@ def kubeadm_container(directory: Path, name: str, address: str, **extra_args: st
     return yaml.safe_load((host / "etc/kubernetes/manifests/etcd.yaml").read_text())["spec"]["containers"][0]
 
 
-class Members:
+class KubeadmMembers:
     """Three hosts, keyed by member name. Both ports require client certificates.
 
     Attributes:

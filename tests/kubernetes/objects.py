@@ -60,6 +60,6 @@ class ConfigMaps:
         self._plane.request("DELETE", self.path)
 
 
-def versions(objects: list[Any]) -> dict[str, str]:
+def resource_versions(objects: list[Any]) -> dict[str, str]:
     """Return the `resourceVersion` of each object by name."""
     return {item["metadata"]["name"]: item["metadata"]["resourceVersion"] for item in objects}

@@ -14,8 +14,8 @@ import pytest
 from kvstore.devcluster.state import wait_until
 from tests.deploy.hosts import NEEDS_NAMESPACES, private_network
 from tests.kubernetes.control_plane import TIMEOUT_S, ControlPlane, KubernetesError, control_plane
-from tests.kubernetes.members import Members
-from tests.kubernetes.objects import PAGE_SIZE, ConfigMaps, versions
+from tests.kubernetes.members import KubeadmMembers
+from tests.kubernetes.objects import PAGE_SIZE, ConfigMaps, resource_versions
 from tests.waiting import until_blocking
 
 pytestmark = [
@@ -29,13 +29,13 @@ PODS = "/api/v1/namespaces/default/pods"
 
 
 @pytest.fixture
-def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Members]:
+def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[KubeadmMembers]:
     monkeypatch.setenv("NO_PROXY", "*")
     with private_network(tmp_path) as network:
-        yield Members(tmp_path / "members", network)
+        yield KubeadmMembers(tmp_path / "members", network)
 
 
-def test_control_plane_survives_leader_kill_replacement_and_compaction(members: Members, tmp_path: Path) -> None:
+def test_control_plane_survives_leader_kill_replacement_and_compaction(members: KubeadmMembers, tmp_path: Path) -> None:
     members.start_kvstore()
     # Without snapshots in its cache, the apiserver reads every page after the first from the store.
     flags = ("--feature-gates=ListFromCacheSnapshot=false", "--etcd-compaction-interval=0")
@@ -50,10 +50,10 @@ def test_control_plane_survives_leader_kill_replacement_and_compaction(members: 
         assert len(first_page["items"]) == PAGE_SIZE
         plane.request("DELETE", f"{objects.path}/c1500")
         objects.create(range(OBJECTS, OBJECTS + 1))
-        assert list(versions(objects.read_all(first_page))) == [f"c{n:04}" for n in range(OBJECTS)]
+        assert list(resource_versions(objects.read_all(first_page))) == [f"c{n:04}" for n in range(OBJECTS)]
 
         with objects.stream() as (existing, events):
-            assert versions(existing) == versions(objects.read_all())
+            assert resource_versions(existing) == resource_versions(objects.read_all())
             with keep_updating(plane, f"{objects.path}/c0000") as acknowledged:
                 leader = members.leader()
                 members.hosts[leader].kill()
@@ -73,7 +73,7 @@ def test_control_plane_survives_leader_kill_replacement_and_compaction(members: 
                 watched.append(int(next(events)["object"]["metadata"]["resourceVersion"]))
             assert watched == sorted({*watched, *acknowledged})
 
-        scale_deployment(plane, 5)
+        scale_deployment(plane, replicas=5)
         until_blocking(lambda: reads_consistently_from_cache(plane, objects))
         before = objects.read_all()
 
@@ -93,7 +93,7 @@ def test_control_plane_survives_leader_kill_replacement_and_compaction(members: 
 
 
 @pytest.mark.long
-def test_control_plane_moves_from_etcd(members: Members, tmp_path: Path) -> None:
+def test_control_plane_moves_from_etcd(members: KubeadmMembers, tmp_path: Path) -> None:
     """Follows the steps of the guide "Migrate from etcd"."""
 
     def import_etcd(file: Path) -> str:
@@ -108,7 +108,7 @@ def test_control_plane_moves_from_etcd(members: Members, tmp_path: Path) -> None
     with control_plane(tmp_path, members.urls.values(), *members.apiserver_flags) as plane:
         plane.start_controllers(*CONTROLLERS)
         plane.run("kubectl", "create", "deployment", "web", "--image=web")
-        scale_deployment(plane, 3)
+        scale_deployment(plane, replicas=3)
         objects = ConfigMaps(plane, "test")
         objects.create(range(PAGE_SIZE + 1))
 
@@ -117,7 +117,7 @@ def test_control_plane_moves_from_etcd(members: Members, tmp_path: Path) -> None
             import_etcd(tmp_path / "members/rehearsal.db")
 
         # 2. Stop the writers and import, once the apiserver's lease has expired.
-        before, versions_before = list_objects(), versions(objects.read_all())
+        before, versions_before = list_objects(), resource_versions(objects.read_all())
         plane.stop()
         until_blocking(lambda: count_keys(members, "/registry/masterleases/")["Count"] == 0)
         backup = tmp_path / "members/etcd.db"
@@ -141,10 +141,10 @@ def test_control_plane_moves_from_etcd(members: Members, tmp_path: Path) -> None
         plane.start_controllers(*CONTROLLERS)
         assert list_objects() == before
         with objects.stream() as (existing, events):
-            assert versions(existing) == versions_before
+            assert resource_versions(existing) == versions_before
             change = {"metadata": {"resourceVersion": versions_before["c0001"], "labels": {"moved": "yes"}}}
             assert plane.request("PATCH", f"{objects.path}/c0001", change) == next(events)["object"]
-        scale_deployment(plane, 5)
+        scale_deployment(plane, replicas=5)
 
     # Roll back to etcd, on its old data directories.
     for name, host in members.hosts.items():
@@ -205,7 +205,7 @@ def reads_consistently_from_cache(plane: ControlPlane, objects: ConfigMaps) -> b
     return count() != before
 
 
-def count_keys(members: Members, prefix: str) -> dict[str, int]:
+def count_keys(members: KubeadmMembers, prefix: str) -> dict[str, int]:
     """Return the `Count` and the `Revision` that etcdctl prints."""
     result = members.etcdctl("get", prefix, "--prefix", "--count-only", "-w", "fields")
     return {name: int(re.search(rf'"{name}" : (\d+)', result.stdout)[1]) for name in ("Revision", "Count")}

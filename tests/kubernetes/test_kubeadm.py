@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.clusters import installed
-from tests.e2e.nodes import machines
+from tests.e2e.clusters import script_path
+from tests.e2e.nodes import unstarted_nodes
 from tests.kubernetes.members import kubeadm_container
 from tests.waiting import WAIT_S, until_blocking
 
@@ -45,7 +45,7 @@ def test_kubeadm_init_then_join_as_a_learner(tmp_path: Path) -> None:
     ca = ("--cacert", pki / "etcd/ca.crt")
     identity = ("--cert", pki / "apiserver-etcd-client.crt", "--key", pki / "apiserver-etcd-client.key")
 
-    with network_namespace("192.0.2.1", "192.0.2.2") as inside, machines(tmp_path, 2) as nodes:
+    with network_namespace("192.0.2.1", "192.0.2.2") as inside, unstarted_nodes(tmp_path, count=2) as nodes:
 
         def run(*command: object) -> str:
             """Return the command's output, or an empty string if it fails."""
@@ -69,7 +69,7 @@ def test_kubeadm_init_then_join_as_a_learner(tmp_path: Path) -> None:
                 *arguments,
             )
 
-        nodes[1].run((*inside, installed("kvstore-etcd"), *first["command"][1:]))
+        nodes[1].run((*inside, script_path("kvstore-etcd"), *first["command"][1:]))
         for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
             url = "http://{host}:{containerPort}{path}".format(**first[probe]["httpGet"], **first["ports"][0])
             until_blocking(lambda url=url: curl(url) == "ok\n")
@@ -86,7 +86,7 @@ def test_kubeadm_init_then_join_as_a_learner(tmp_path: Path) -> None:
             ("cp2", ["https://192.0.2.1:2380"]),
             (None, [url]),
         ]
-        nodes[2].run((*inside, installed("kvstore-etcd"), *second["command"][1:]))
+        nodes[2].run((*inside, script_path("kvstore-etcd"), *second["command"][1:]))
         # The last column of the member list is IS LEARNER.
         until_blocking(
             lambda: f"started, cp1, {url}, https://192.0.2.2:2379, true" in etcdctl("192.0.2.1", "member", "list")

@@ -22,7 +22,7 @@ _METRICS_PORT = 2381
 _UNUSED_MAC = "02:00:00:00:00:ff"
 
 
-async def eventually(condition: Callable[[], Awaitable[object]]) -> None:
+async def retry_until_true(condition: Callable[[], Awaitable[object]]) -> None:
     """Poll until `condition` is true, ignoring client errors, or raise `TimeoutError`."""
     async with asyncio.timeout(5 * WAIT_S):
         while True:
@@ -32,7 +32,7 @@ async def eventually(condition: Callable[[], Awaitable[object]]) -> None:
             await asyncio.sleep(0.5)
 
 
-class Cluster:
+class SoakCluster:
     """Nodes with mutual TLS on both ports and authentication. `flags` go to every node."""
 
     def __init__(self, directory: Path, network: Network, flags: Iterable[str]) -> None:
@@ -76,7 +76,7 @@ class Cluster:
             return (await root.auth.status()).enabled
 
         async with self.connect("root", timeout=WAIT_S) as root:
-            await eventually(enable_auth)
+            await retry_until_true(enable_auth)
 
     def start(self, node_id: int) -> None:
         own = (f"--id={node_id}", f"--data-dir={self._directory / str(node_id)}", *self._member_flags[node_id])
@@ -97,10 +97,10 @@ class Cluster:
 
     def drop_packets(self, sender: int, receiver: int) -> None:
         """Lose all packets in one direction, with no error for the sender. Clients still reach both nodes."""
-        self._neighbor(sender, "replace", self.hosts[receiver].address, "lladdr", _UNUSED_MAC)
+        self._edit_arp_table(sender, "replace", self.hosts[receiver].address, "lladdr", _UNUSED_MAC)
 
     def deliver_packets(self, sender: int, receiver: int) -> None:
-        self._neighbor(sender, "delete", self.hosts[receiver].address)
+        self._edit_arp_table(sender, "delete", self.hosts[receiver].address)
 
     async def wait_voting(self) -> None:
         """Wait until every node has caught up and votes."""
@@ -110,7 +110,7 @@ class Cluster:
             probes = (asyncio.to_thread(host.http, _METRICS_PORT, "/readyz") for host in self.hosts.values())
             return all(response.startswith("200") for response in await asyncio.gather(*probes))
 
-        await eventually(are_ready)
+        await retry_until_true(are_ready)
 
     async def move_leader(self, node_id: int) -> None:
         async def leads() -> bool:
@@ -120,9 +120,9 @@ class Cluster:
             return False
 
         async with self.connect("root") as root:
-            await eventually(leads)
+            await retry_until_true(leads)
 
-    def measure(self) -> dict[int, dict[str, int]]:
+    def resource_usage(self) -> dict[int, dict[str, int]]:
         """Return the resource usage of each running node."""
         self._check_running()
         usage = {}
@@ -145,5 +145,5 @@ class Cluster:
     def _endpoints(self, node_ids: Iterable[int]) -> list[str]:
         return [f"{self.hosts[i].address}:2379" for i in node_ids]
 
-    def _neighbor(self, node_id: int, *arguments: str) -> None:
+    def _edit_arp_table(self, node_id: int, *arguments: str) -> None:
         self.hosts[node_id].run(shutil.which("ip"), "neighbor", *arguments, "dev", "eth0")

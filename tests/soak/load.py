@@ -17,7 +17,7 @@ from kvclient import AsyncClient, DeadlineExceeded, Event, KvError, ResourceExha
 
 from kvstore.sim.linearizability import Action, Delete, KeyValue, Put, Range, Recorder, Response
 from tests.e2e.mixed_load import choose_action, execute
-from tests.soak.cluster import NODE_IDS, PASSWORD, Cluster, eventually
+from tests.soak.cluster import NODE_IDS, PASSWORD, SoakCluster, retry_until_true
 from tests.waiting import WAIT_S
 
 _TICK_S = 0.25  # each client starts one operation per tick, all at the same moment so that they conflict
@@ -25,16 +25,16 @@ _LEASE_TTL_S = 3
 _LEASED_PREFIX = b"mixed/leased/"
 
 
-class Load:
+class SoakLoad:
     """Clients of the user `app`. `counts` has the number of operations by outcome, of events and of leases."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: SoakCluster) -> None:
         self.recorder = Recorder()
         self.counts: Counter[str] = Counter()
         self._cluster = cluster
         self._is_stopping = False
-        self._lease_ends: dict[bytes, float] = {}  # by key: the earliest time at which it may be deleted
-        self._watched: dict[str, int] = {}  # by watcher: the revision of its last event
+        self._earliest_deletes: dict[bytes, float] = {}  # by key: the earliest time at which it may be deleted
+        self._last_revisions: dict[str, int] = {}  # by watcher: the revision of its last event
 
     async def run(self) -> None:
         """Run until `stop`, then wait until all leases have ended and the watchers have seen every change."""
@@ -48,10 +48,10 @@ class Load:
 
             async def is_complete() -> bool:
                 leased = await client.get_prefix(_LEASED_PREFIX)
-                return not leased.count and set(self._watched.values()) == {leased.revision}
+                return not leased.count and set(self._last_revisions.values()) == {leased.revision}
 
             async with self._cluster.connect("app") as client:
-                await eventually(is_complete)
+                await retry_until_true(is_complete)
             for watcher in watchers:
                 watcher.cancel()
 
@@ -96,24 +96,26 @@ class Load:
                     return
                 key = b"%s%d" % (_LEASED_PREFIX, number)
                 with suppress(KvError):
-                    self._lease_ends[key] = time.monotonic() + _LEASE_TTL_S
+                    self._earliest_deletes[key] = time.monotonic() + _LEASE_TTL_S
                     lease_id = (await client.leases.grant(_LEASE_TTL_S)).lease_id
                     await execute(self.recorder, client, "leases", Put(key, b""), lease=lease_id)
                     await asyncio.sleep(1)
                     renewed_at = time.monotonic()
                     if await client.leases.keep_alive(lease_id):
-                        self._lease_ends[key] = renewed_at + _LEASE_TTL_S
+                        self._earliest_deletes[key] = renewed_at + _LEASE_TTL_S
                     if number % 2:
-                        self._lease_ends[key] = min(self._lease_ends[key], time.monotonic())
+                        self._earliest_deletes[key] = min(self._earliest_deletes[key], time.monotonic())
                         await client.leases.revoke(lease_id)
 
     async def _watch(self, name: str, *, events_per_connection: int) -> None:
-        self._watched[name] = 1
+        self._last_revisions[name] = 1
         for node_id in itertools.cycle(NODE_IDS):
             with suppress(Unavailable, DeadlineExceeded, ResourceExhausted):
                 async with (
                     self._connect(node_id, timeout=WAIT_S, pipelined=False) as client,
-                    client.watch("mixed/", prefix=True, start_revision=self._watched[name] + 1, prev_kv=True) as watch,
+                    client.watch(
+                        "mixed/", prefix=True, start_revision=self._last_revisions[name] + 1, prev_kv=True
+                    ) as watch,
                 ):
                     for _ in range(events_per_connection):
                         self._record_event(name, await watch.next())
@@ -121,15 +123,17 @@ class Load:
     def _record_event(self, name: str, event: Event) -> None:
         key, kv, revision = event.key, event.kv, event.revision
         # Every revision of this load changes exactly one key.
-        assert revision == self._watched[name] + 1, f"the {name} got {event} after revision {self._watched[name]}"
+        assert revision == self._last_revisions[name] + 1, (
+            f"the {name} got {event} after revision {self._last_revisions[name]}"
+        )
         # Only the first watcher to see a lease's delete records it.
-        if kv is None and key.startswith(_LEASED_PREFIX) and revision > max(self._watched.values()):
-            assert self._lease_ends[key] <= time.monotonic(), f"the lease of {key!r} ended early"
-            self._record("leases", Delete(key), Response(revision, count=1), invoked_at=self._lease_ends[key])
+        if kv is None and key.startswith(_LEASED_PREFIX) and revision > max(self._last_revisions.values()):
+            assert self._earliest_deletes[key] <= time.monotonic(), f"the lease of {key!r} ended early"
+            self._record("leases", Delete(key), Response(revision, count=1), invoked_at=self._earliest_deletes[key])
             self.counts["leases"] += 1
         entries = () if kv is None else (KeyValue(key, kv.value, kv.create_revision, kv.mod_revision, kv.version),)
         self._record(name, Range(key), Response(revision, entries), invoked_at=0)
-        self._watched[name] = revision
+        self._last_revisions[name] = revision
         self.counts["events"] += 1
 
     def _record(self, name: str, action: Action, response: Response, *, invoked_at: float) -> None:

@@ -20,8 +20,8 @@ from kvclient import KvError
 
 from kvstore.sim.linearizability import check
 from tests.deploy.hosts import NEEDS_NAMESPACES, private_network
-from tests.soak.cluster import NODE_IDS, Cluster, eventually
-from tests.soak.load import Load
+from tests.soak.cluster import NODE_IDS, SoakCluster, retry_until_true
+from tests.soak.load import SoakLoad
 
 pytestmark = NEEDS_NAMESPACES
 
@@ -57,9 +57,9 @@ async def soak(directory: Path, *, duration_s: float, fault_s: float, operations
     """
     rng, faults, samples = Random(0), Counter(), []
     with private_network(directory) as network:
-        cluster = Cluster(directory / "cluster", network, FLAGS)
+        cluster = SoakCluster(directory / "cluster", network, FLAGS)
         await cluster.set_up()
-        load, start = Load(cluster), time.monotonic()
+        load, start = SoakLoad(cluster), time.monotonic()
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(load.run())
@@ -90,16 +90,16 @@ async def soak(directory: Path, *, duration_s: float, fault_s: float, operations
     assert not [host.log for host in cluster.hosts.values() if "Traceback" in host.log.read_text()]
 
 
-async def wait_for_operations(load: Load, count: int) -> None:
+async def wait_for_operations(load: SoakLoad, count: int) -> None:
     target = load.counts["ok"] + count
 
     async def is_reached() -> bool:
         return load.counts["ok"] >= target
 
-    await eventually(is_reached)
+    await retry_until_true(is_reached)
 
 
-async def inject(cluster: Cluster, fault: str, rng: Random, *, duration_s: float) -> None:
+async def inject(cluster: SoakCluster, fault: str, rng: Random, *, duration_s: float) -> None:
     """Inject one of `FAULTS`, more often than not into the leader. Then repair it and wait for all nodes to vote."""
     node_id = rng.choice(NODE_IDS[1:] if fault.startswith(("kill", "replace")) else NODE_IDS)
     leader = rng.choice([node_id, 1])
@@ -134,7 +134,7 @@ async def inject(cluster: Cluster, fault: str, rng: Random, *, duration_s: float
     await cluster.wait_voting()
 
 
-async def check_replicas_agree(cluster: Cluster) -> None:
+async def check_replicas_agree(cluster: SoakCluster) -> None:
     async def compare() -> bool:
         hashes = await root.maintenance.hash_kv()
         if any(h.error for h in hashes) or len({(h.revision, h.compact_revision) for h in hashes}) > 1:
@@ -145,13 +145,13 @@ async def check_replicas_agree(cluster: Cluster) -> None:
         return True
 
     async with cluster.connect("root") as root:
-        await eventually(compare)
+        await retry_until_true(compare)
 
 
-async def take_samples(cluster: Cluster, samples: list[Sample], path: Path) -> None:
+async def take_samples(cluster: SoakCluster, samples: list[Sample], path: Path) -> None:
     with path.open("w") as file:
         while True:
-            samples.append(cluster.measure())
+            samples.append(cluster.resource_usage())
             print(json.dumps({"time": round(time.time()), "nodes": samples[-1]}), file=file, flush=True)
             await asyncio.sleep(SAMPLE_INTERVAL_S)
 

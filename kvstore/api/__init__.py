@@ -6,7 +6,7 @@ transport: `kvstore.frontend` serves the table from `all_methods` over gRPC and 
 The *session stream* is an extra RPC through which kvclient pipelines requests and retries writes safely.
 """
 
-from kvstore.api.backend import Backend, HeaderFields, NodeLimits, NodeStatus, SessionSink, SnapshotData
+from kvstore.api.backend import Backend, HeaderFields, NodeLimits, NodeStatus, SessionResultsCallback, SnapshotData
 from kvstore.api.base import REQUEST_TIMEOUT_S, Caller, Context
 from kvstore.api.batch import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, BatchHandler
 from kvstore.api.errors import ApiError, NoLeader, NotReady, TimedOut, TooManyRequests
@@ -32,7 +32,7 @@ __all__ = [
     "NodeStatus",
     "NotReady",
     "Policy",
-    "SessionSink",
+    "SessionResultsCallback",
     "SnapshotData",
     "StreamHandler",
     "TimedOut",

@@ -21,7 +21,7 @@ from kvstore.paxos.types import Configuration
 from kvstore.state import Result, Store
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
 
-SessionSink = Callable[[Sequence[tuple[int, Result]]], None]
+SessionResultsCallback = Callable[[Sequence[tuple[int, Result]]], None]
 """Receives a session's (sequence, result) pairs, once per replica iteration. Must not raise or block."""
 
 
@@ -97,7 +97,7 @@ class Backend(StateBackend, Protocol):
     async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
         """Write several entries like `write`, but return rejections among the results instead of raising them."""
 
-    async def read_barrier(self) -> None:
+    async def wait_for_read_index(self) -> None:
         """Wait until `store` reflects all writes completed before this call (the Linearizable reads invariant)."""
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
@@ -113,25 +113,25 @@ class Backend(StateBackend, Protocol):
     async def open_session(self, token_hash: bytes) -> int:
         """Open a session and return its id. Resuming it takes the secret whose hash is `token_hash`."""
 
-    def attach(self, session: int, sink: SessionSink) -> None:
-        """Deliver the session's results to `sink`, replacing any previous sink."""
+    def attach_session(self, session: int, callback: SessionResultsCallback) -> None:
+        """Deliver the session's results to `callback`, replacing any previous callback."""
 
-    def detach(self, session: int, sink: SessionSink) -> None:
-        """Stop delivering results to `sink`. Does nothing if another sink has replaced it."""
+    def detach_session(self, session: int, callback: SessionResultsCallback) -> None:
+        """Stop delivering results to `callback`. Does nothing if another callback has replaced it."""
 
-    async def submit(self, session: int, entries: Sequence[Entry]) -> None:
+    async def submit_writes(self, session: int, entries: Sequence[Entry]) -> None:
         """Queue writes of an attached session, waiting while the replica is overloaded."""
 
-    def withdraw(self, session: int, sequence: int) -> bool:
+    def withdraw_write(self, session: int, sequence: int) -> bool:
         """Try to withdraw a submitted write. Return True if this node has not proposed it and never will."""
 
     def leader(self) -> Leader:
         """Return the known leader, with its client URLs if it has published them."""
 
-    def watch_leadership(self, callback: Callable[[], None]) -> Callable[[], None]:
+    def add_leader_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` whenever the leader may have changed. Return a function that unsubscribes."""
 
-    def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
+    def add_apply_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` after each iteration that applied a slot. Return a function that unsubscribes.
 
         The callback runs before responses are sent and before compacted rows are deleted. It must not block.

@@ -63,22 +63,22 @@ class Context:
         timeout_s: The client's timeout.
         metadata: gRPC metadata, with lower-case keys.
         stopping: Completes when the server begins to shut down.
-        has_capacity: Returns False while too many unsent responses are buffered to build another large one.
+        can_buffer_response: Returns False while too many unsent responses are buffered to build another large one.
         caller: The client's address and certificate.
         credential: The number that stands for the authenticated user (see `kvstore.state.auth`).
         user: That user's name, for the audit log.
-        on_denied: Records a denial that does not end its stream in the audit log. Takes the error message.
+        audit_denial: Records a denial that does not end its stream in the audit log. Takes the error message.
         consensus_s: How long the call has waited for replication or for the leader, for the slow-request log.
     """
 
     timeout_s: float = math.inf
     metadata: Iterable[tuple[str, str | bytes]] = ()
     stopping: "asyncio.Future[None] | None" = None
-    has_capacity: Callable[[], bool] = lambda: True
+    can_buffer_response: Callable[[], bool] = lambda: True
     caller: Caller = Caller()  # noqa: RUF009 - immutable
     credential: int = ANONYMOUS
     user: str = ""
-    on_denied: Callable[[str], None] = lambda _message: None
+    audit_denial: Callable[[str], None] = lambda _message: None
     consensus_s: float = 0.0
 
     @property
@@ -185,7 +185,7 @@ class NoLeaderMonitor:
         self._backend = backend
         self._timer: asyncio.TimerHandle | None = None
         self._subscribers: dict[object, Callable[[], object]] = {}
-        backend.watch_leadership(self._on_leadership_change)
+        backend.add_leader_listener(self._on_leadership_change)
         self._on_leadership_change()
 
     def subscribe(self, callback: Callable[[], object]) -> Callable[[], object]:
@@ -267,7 +267,7 @@ class Service:
         self._work_queue = asyncio.Lock()
         self._no_leader: NoLeaderMonitor | None = None
 
-    async def _check_call(self, context: Context) -> None:
+    async def _enforce_metadata(self, context: Context) -> None:
         """Enforce the require-leader and cluster id metadata. Handlers call this before validating the request."""
         if context.requires_leader and self._backend.status().leader is None:
             await self._wait_for_election(context)
@@ -290,7 +290,7 @@ class Service:
             raise NoLeader
         started_at = time.perf_counter()
         changed = asyncio.Event()
-        stop_watching = self._backend.watch_leadership(changed.set)
+        stop_watching = self._backend.add_leader_listener(changed.set)
         try:
             async with asyncio.timeout(wait_s):
                 while self._backend.status().leader is None:
@@ -309,7 +309,7 @@ class Service:
         assert isinstance(response, response_class), f"expected {response_class}, got {type(response)}"
         return self._fill_header(response)
 
-    def txn_limit_for_entry(self) -> int:
+    def replicated_txn_operations_max(self) -> int:
         """Return the value for `Entry.txn_operations_max`: this node's limit, once every member can read that field."""
         limit = self._backend.limits.txn_operations_max
         if (
@@ -326,7 +326,7 @@ class Service:
                 entry.credential = context.credential
         return await self._with_deadline(self._backend.write_all(entries), context)
 
-    async def check_cost(self, entry: Entry, context: Context) -> None:
+    async def reject_if_too_expensive(self, entry: Entry, context: Context) -> None:
         """Dry-run a validated write before proposing it: finding it too expensive during apply delays later writes.
 
         The state machine still enforces the limits, and reports every other kind of rejection.
@@ -345,11 +345,11 @@ class Service:
 
         def dry_run() -> Work[None]:
             # Permissions come first: a dry run evaluates the comparisons, so its duration reveals values.
-            return self.authorized(request, store.dry_run_txn_in_steps(request), context)
+            return self.authorized_read(request, store.dry_run_txn_in_steps(request), context)
 
         if not txn_may_be_expensive(request) or _is_cheap(dry_run()):
             return
-        await self._read_barrier(context)
+        await self.wait_for_read_index(context)
         try:
             await self._read(dry_run)
         except LimitExceeded:
@@ -357,7 +357,7 @@ class Service:
         except RequestRejected:
             pass
 
-    def authorized(self, request: Message, read: Work[T], context: Context) -> Work[T]:
+    def authorized_read(self, request: Message, read: Work[T], context: Context) -> Work[T]:
         """Run `read` if the state at which it starts permits the caller's `request`, or raise `AccessDenied`."""
         self._backend.store.auth.check(context.credential, request)
         return (yield from read)
@@ -376,10 +376,11 @@ class Service:
             except RequestRejected as error:
                 if is_final or self._backend.status().leader is None:
                     raise ApiError.from_rejection(error) from None
-            await self._read_barrier(context)
+            await self.wait_for_read_index(context)
 
-    async def _read_barrier(self, context: Context) -> None:
-        await self._with_deadline(self._backend.read_barrier(), context)
+    async def wait_for_read_index(self, context: Context) -> None:
+        """Wait until a local read is linearizable, or raise `ApiError` at the call's deadline."""
+        await self._with_deadline(self._backend.wait_for_read_index(), context)
 
     async def _with_deadline(self, awaitable: Awaitable[T], context: Context) -> T:
         """Await `awaitable`, raising `TimedOut` at the server's timeout or just before the client's."""

@@ -69,7 +69,7 @@ class BatchService(Service):
         self, to_entries: Callable[[Sequence[Any]], list[Entry]], accepts: Callable[[Any], bool] = lambda _: True
     ) -> BatchHandler:
         async def write(requests: Sequence[Any], context: Context) -> BatchResponses:
-            await self._check_call(context)
+            await self._enforce_metadata(context)
             return self._encode_writes(await self._write_all(to_entries(requests), context))
 
         return BatchHandler(accepts, write)
@@ -92,7 +92,7 @@ class BatchService(Service):
         return entries
 
     def _txn_entries(self, requests: Sequence[TxnRequest]) -> list[Entry]:
-        limit = self.txn_limit_for_entry()
+        limit = self.replicated_txn_operations_max()
         entries = [Entry(txn_operations_max=limit) if limit else Entry() for _ in requests]
         for entry, request in zip(entries, requests, strict=True):
             entry.txn.CopyFrom(request)  # the constructor would encode and decode it
@@ -129,8 +129,8 @@ class BatchService(Service):
 
     async def _get(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
         """Read all keys after waiting once for the local state to reach the leader's read index."""
-        await self._check_call(context)
-        await self._read_barrier(context)
+        await self._enforce_metadata(context)
+        await self.wait_for_read_index(context)
         return self._encode_gets(gets, context)
 
     def _encode_gets(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
@@ -142,7 +142,7 @@ class BatchService(Service):
         keys = [request.key for request in gets]
         may_get_all = store.auth.may_get(context.credential, keys)
         for key in keys:
-            if not context.has_capacity():  # too many responses are waiting to be sent
+            if not context.can_buffer_response():  # too many responses are waiting to be sent
                 yield TooManyRequests()
                 continue
             if not may_get_all:

@@ -76,9 +76,9 @@ class ClusterService(Service):
 
     async def member_list(self, request: MemberListRequest, context: Context) -> MemberListResponse:
         """List members by id. One that has published nothing yet has no name; etcdctl shows it as unstarted."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         if request.linearizable:
-            await self._read_barrier(context)  # etcd's ReadIndex wait
+            await self.wait_for_read_index(context)  # etcd's ReadIndex wait
         if request.with_details:
             members = await self._detailed_members(context)
         else:
@@ -96,7 +96,7 @@ class ClusterService(Service):
         Raises:
             ApiError: If the request is invalid, or the change is refused or times out.
         """
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         address = _parse_peer_urls(request.peerURLs, self._scheme, context)
         if request.ID > NODE_ID_MAX:
             raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: member id {request.ID} is above {NODE_ID_MAX}")
@@ -106,27 +106,27 @@ class ClusterService(Service):
 
     async def member_remove(self, request: MemberRemoveRequest, context: Context) -> MemberRemoveResponse:
         """Remove a member. Its node exits, after transferring leadership if it is the leader."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         members = await self._change(RemoveMember(_parse_member_id(request.ID, context)), context)
         return self._fill_header(MemberRemoveResponse(members=members))
 
     async def member_update(self, request: MemberUpdateRequest, context: Context) -> MemberUpdateResponse:
         """Change a member's peer address. Established connections stay open."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         address = _parse_peer_urls(request.peerURLs, self._scheme, context)
         members = await self._change(UpdateMember(_parse_member_id(request.ID, context), address), context)
         return self._fill_header(MemberUpdateResponse(members=members))
 
     async def member_promote(self, request: MemberPromoteRequest, context: Context) -> MemberPromoteResponse:
         """Make a learner that has caught up a voter."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         members = await self._change(PromoteMember(_parse_member_id(request.ID, context)), context)
         return self._fill_header(MemberPromoteResponse(members=members))
 
     async def _change(self, change: Change, context: Context) -> list[Member]:
         """Carry out a change and return the resulting members, or raise `ApiError`."""
         # Unlike a write, a change is not authorized when applied, so the check here needs up-to-date users and roles.
-        await self._read_barrier(context)
+        await self.wait_for_read_index(context)
         await self._authorize(lambda: self._backend.store.auth.check_root(context.credential), context)
         outcome = await self._with_deadline(self._backend.change_members(change), context)
         if (refusal := outcome.refusal) is None:

@@ -121,7 +121,7 @@ class WaitQueues(Service):
         self._blocked: dict[asyncio.Timeout, tuple[int, bytes]] = {}
         """The credential (user identity) and key of each waiting call, by the timeout that can interrupt it."""
         self._auth_version = (False, 0)  # (is enabled, auth revision) when the waiters were last checked
-        backend.watch_applied(self._interrupt_unauthorized)  # called whenever log entries have been applied
+        backend.add_apply_listener(self._interrupt_unauthorized)  # called whenever log entries have been applied
 
     async def wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
         """Enqueue a key and wait until it is the oldest in its queue.
@@ -141,7 +141,7 @@ class WaitQueues(Service):
             TooManyRequests: If `WAITERS_MAX` calls are already waiting on this node.
             KeyDeleted: If the key is deleted during the wait, for example because its lease expires.
         """
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         await self._require_permission(_queue_range(name), context)
         if self._waiters + len(self._cleanups) >= WAITERS_MAX:
             raise TooManyRequests

@@ -95,14 +95,14 @@ class KvService(Service):
         yield RangeStreamResponse(range_response=self._fill_header(page))
 
     async def _range(self, read: Callable[[RangeRequest], Work[T]], request: RangeRequest, context: Context) -> T:
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         try:
             check_range(request)
             if not request.serializable:
-                await self._read_barrier(context)
+                await self.wait_for_read_index(context)
 
             def start() -> Work[T]:
-                return _with_capacity_check(self.authorized(request, read(request), context), context)
+                return _with_capacity_check(self.authorized_read(request, read(request), context), context)
 
             return await self._read(start) if request.range_end else finish(start())
         except RequestRejected as error:
@@ -110,7 +110,7 @@ class KvService(Service):
 
     async def put(self, request: PutRequest, context: Context) -> PutResponse:
         """Write a key."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         try:
             check_put(request)
             check_size(request, self._backend.limits.request_bytes_max)
@@ -120,41 +120,41 @@ class KvService(Service):
 
     async def delete_range(self, request: DeleteRangeRequest, context: Context) -> DeleteRangeResponse:
         """Delete a key or a range of keys."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         try:
             check_delete_range(request)
             check_size(request, self._backend.limits.request_bytes_max)
             entry = Entry(delete_range=request)
-            await self.check_cost(entry, context)
+            await self.reject_if_too_expensive(entry, context)
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
         return await self._write(entry, DeleteRangeResponse, context)
 
     async def txn(self, request: TxnRequest, context: Context) -> TxnResponse:
         """Execute a transaction. It bypasses the log if no branch can write."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         try:
             operations_max = self._backend.limits.txn_operations_max
             check_txn(request, self._backend.store.limits, operations_max=operations_max)
             if txn_is_readonly(request):
                 if not _is_serializable(request):
-                    await self._read_barrier(context)
+                    await self.wait_for_read_index(context)
 
                 def start() -> Work[TxnResponse]:
                     read = self._backend.store.read_txn_in_steps(request, operations_max)
-                    return _with_capacity_check(self.authorized(request, read, context), context)
+                    return _with_capacity_check(self.authorized_read(request, read, context), context)
 
                 return self._fill_header(await self._read(start))
             check_size(request, self._backend.limits.request_bytes_max)
-            entry = Entry(txn=request, txn_operations_max=self.txn_limit_for_entry())
-            await self.check_cost(entry, context)
+            entry = Entry(txn=request, txn_operations_max=self.replicated_txn_operations_max())
+            await self.reject_if_too_expensive(entry, context)
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
         return await self._write(entry, TxnResponse, context)
 
     async def compact(self, request: CompactionRequest, context: Context) -> CompactionResponse:
         """Compact the history. With `physical`, also wait until this node has deleted the old rows."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         response = await self._write(Entry(compaction=request), CompactionResponse, context)
         if request.physical:
             await self._collect_garbage()
@@ -163,7 +163,7 @@ class KvService(Service):
 
 def _with_capacity_check(work: Work[T], context: Context) -> Work[T]:
     """Reject a read if too many responses are unsent when it starts: small requests can have huge responses."""
-    if not context.has_capacity():
+    if not context.can_buffer_response():
         raise TooManyRequests
     return (yield from work)
 

@@ -50,12 +50,12 @@ class LeaseService(Service):
 
     async def grant(self, request: LeaseGrantRequest, context: Context) -> LeaseGrantResponse:
         """Grant a lease, with a random id if the request has none."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         return await self._write(grant_entry(request), LeaseGrantResponse, context)
 
     async def revoke(self, request: LeaseRevokeRequest, context: Context) -> LeaseRevokeResponse:
         """Revoke a lease and delete its keys."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         return await self._write(Entry(lease_revoke=request), LeaseRevokeResponse, context)
 
     async def keep_alive(
@@ -69,7 +69,7 @@ class LeaseService(Service):
         Yields:
             One response per request, with a TTL of 0 if the lease is gone.
         """
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         batches = _batch_requests(requests)
         pending: dict[asyncio.Task[Mapping[int, int]], list[int]] = {}
 
@@ -118,9 +118,9 @@ class LeaseService(Service):
 
     async def time_to_live(self, request: LeaseTimeToLiveRequest, context: Context) -> LeaseTimeToLiveResponse:
         """Return a lease's remaining time. As in etcd, an unknown lease yields a TTL of -1 and no error."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         remaining_s = await self._with_deadline(self._backend.time_to_live(request.ID), context)
-        await self._read_barrier(context)
+        await self.wait_for_read_index(context)
         try:
             return self._fill_header(await self._read(lambda: self._describe(request, remaining_s, context)))
         except RequestRejected as error:
@@ -145,8 +145,8 @@ class LeaseService(Service):
 
     async def leases(self, _request: LeaseLeasesRequest, context: Context) -> LeaseLeasesResponse:
         """List all leases, ordered by id. As in etcd, the caller needs read permission for all their keys."""
-        await self._check_call(context)
-        await self._read_barrier(context)
+        await self._enforce_metadata(context)
+        await self.wait_for_read_index(context)
         store = self._backend.store
         response = LeaseLeasesResponse(leases=[LeaseStatus(ID=lease.id) for lease in store.leases()])
         response.header.revision = store.revision

@@ -47,7 +47,7 @@ class MaintenanceService(Service):
 
     async def status(self, request: StatusRequest, context: Context) -> StatusResponse:
         """Return the local status, which needs no leader. Paxos log positions (slots) are reported as Raft indexes."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         status = self._backend.status()
         store = self._backend.store
         response = StatusResponse(
@@ -81,7 +81,7 @@ class MaintenanceService(Service):
 
     async def alarm(self, request: AlarmRequest, context: Context) -> AlarmResponse:
         """Activate, deactivate or list alarms."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         if request.action != AlarmRequest.GET:
             # Older releases reject an alarm for member 0 (no member in particular), and all replicas must agree.
             is_upgraded = self._backend.configuration().version >= CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
@@ -89,7 +89,7 @@ class MaintenanceService(Service):
                 Entry(alarm=request, allows_alarm_without_member=is_upgraded), AlarmResponse, context
             )
         # Listing bypasses the log, because `etcdctl endpoint health` does it with every probe.
-        await self._read_barrier(context)
+        await self.wait_for_read_index(context)
         response = AlarmResponse()
         for alarm in self._backend.store.alarms():
             if request.memberID in (0, alarm.memberID) and request.alarm in (AlarmType.NONE, alarm.alarm):
@@ -107,7 +107,7 @@ class MaintenanceService(Service):
         Raises:
             ApiError: Always.
         """
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         if request.action == DowngradeRequest.CANCEL:
             raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: no inflight downgrade job")
         if not re.fullmatch(r"\d+\.\d+(\.\d+)?", request.version):
@@ -116,7 +116,7 @@ class MaintenanceService(Service):
 
     async def hash(self, _request: HashRequest, context: Context) -> HashResponse:
         """Return the state hash, which is equal on all nodes that have applied the same slots."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         await self._wait_for_slot_boundary()
         store = self._backend.store
         response = HashResponse(hash=int.from_bytes(store.state_hash[:4], "big"))
@@ -125,7 +125,7 @@ class MaintenanceService(Service):
 
     async def hash_kv(self, request: HashKVRequest, context: Context) -> HashKVResponse:
         """Hash the key history up to a revision. Hashes are comparable if their compact revisions are equal."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         await self._collect_garbage()
         store = self._backend.store
         try:
@@ -141,7 +141,7 @@ class MaintenanceService(Service):
         self, _requests: AsyncIterator[SnapshotRequest], context: Context
     ) -> AsyncIterator[SnapshotResponse]:
         """Stream a copy of `state.db`, followed by its SHA-256. The copy includes at least the header's revision."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         await self._catch_up(context)
         await self._wait_for_slot_boundary()  # a partly applied slot cannot be committed to `state.db`
         revision = self._backend.store.revision
@@ -163,7 +163,7 @@ class MaintenanceService(Service):
         Raises:
             ApiError: If this node is not the leader, the target is not a voter, or the transfer times out.
         """
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         leader = self._backend.status().leader
         if leader != self._backend.header_fields().member_id:
             raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: not leader")
@@ -178,7 +178,7 @@ class MaintenanceService(Service):
         if self._backend.status().leader is None:
             return
         try:
-            await self._read_barrier(Context(context.timeout_s / 2))
+            await self.wait_for_read_index(Context(context.timeout_s / 2))
         except TimedOut:
             if self._backend.status().leader is not None:
                 raise SnapshotFailed("this node did not catch up with the leader; retry, or use another node") from None

@@ -9,9 +9,9 @@ from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 
 from kvstore.api.auth.audit import AuditLog
-from kvstore.api.auth.interceptor import Interceptor
+from kvstore.api.auth.interceptor import AuthInterceptor
 from kvstore.api.auth.service import AuthService
-from kvstore.api.auth.tokens import TOKEN_TTL_S, Tokens
+from kvstore.api.auth.tokens import TOKEN_TTL_S, TokenProvider
 from kvstore.api.backend import Backend
 from kvstore.api.batch import BatchService
 from kvstore.api.cluster import ClusterService
@@ -52,7 +52,7 @@ def all_methods(
     Returns:
         Their access-controlled methods, by gRPC path.
     """
-    tokens = Tokens(backend, ttl_s=token_ttl_s)
+    tokens = TokenProvider(backend, ttl_s=token_ttl_s)
     auth = AuthService(backend, tokens)
     sessions = SessionService(backend, metrics)
     kv = KvService(backend)
@@ -125,7 +125,7 @@ def all_methods(
         _method("/etcdserverpb.Auth/RoleRevokePermission", Policy.ROOT, auth.change),
         Method(SESSION_PATH, None, ClientBatch, ServerBatch, sessions.stream, policy=Policy.USER),
     )
-    protect = Interceptor(backend, tokens, audit or AuditLog()).protect
+    protect = AuthInterceptor(backend, tokens, audit or AuditLog()).protect
     return {method.path: protect(replace(method, batch_handler=batched.get(method.path))) for method in methods}
 
 

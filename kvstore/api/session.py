@@ -128,7 +128,7 @@ def _field_prefix(number: int, size: int) -> bytes:
 
 def _fill_error(wire: Error, rejection: Rejection, context: Context) -> None:
     if rejection.message in DENIAL_MESSAGES:
-        context.on_denied(rejection.message)
+        context.audit_denial(rejection.message)
     wire.code = rejection.code
     wire.message = rejection.message
     wire.session_expired = rejection.session_expired
@@ -310,7 +310,7 @@ class _StreamReads:
         def start_unless_full() -> Work[T | None]:
             if self._buffer.is_full:
                 return None
-            return (yield from self._service.authorized(request, start(), self._context))
+            return (yield from self._service.authorized_read(request, start(), self._context))
 
         while (response := await self._service.read(start_unless_full)) is None:
             await self._buffer.wait_for_read_capacity()
@@ -347,7 +347,7 @@ class SessionService(Service):
         Raises:
             ApiError: If the client violates the protocol, or the session cannot be opened or resumed.
         """
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         first = await anext(batches, None)
         if first is None:
             return
@@ -362,8 +362,8 @@ class SessionService(Service):
         if session in self._readers:
             self._readers[session].cancel()
         stream = _Stream(self._backend, session, self, context)
-        self._backend.attach(session, stream.on_results)
-        stop_watching = self._backend.watch_leadership(stream.on_leadership_change)
+        self._backend.attach_session(session, stream.on_results)
+        stop_watching = self._backend.add_leader_listener(stream.on_leadership_change)
         unsubscribe = self.leader_monitor.subscribe(stream.reject_unproposed)
         reader = self._readers[session] = asyncio.get_running_loop().create_task(stream.receive(batches))
         reader.add_done_callback(lambda _: stream.buffer.wake())
@@ -377,7 +377,7 @@ class SessionService(Service):
                 del self._readers[session]
             stop_watching()
             unsubscribe()
-            self._backend.detach(session, stream.on_results)
+            self._backend.detach_session(session, stream.on_results)
             stream.abandon_writes()
             await asyncio.gather(reader, stream.reads.close(), return_exceptions=True)
 
@@ -437,7 +437,7 @@ class SessionService(Service):
 
         unsubscribe = self.leader_monitor.subscribe(interrupt)
         try:
-            await self._read_barrier(context or Context())
+            await self.wait_for_read_index(context or Context())
         except asyncio.CancelledError:
             if is_interrupted and not task.uncancel():  # a simultaneous cancellation from outside takes precedence
                 raise NoLeader from None
@@ -521,7 +521,7 @@ class _Stream:
     def reject_unproposed(self) -> None:
         """Fail the writes that were certainly not proposed, so that the client can retry them on another node."""
         self._reject_no_leader(
-            [sequence for sequence in self._pending if self._backend.withdraw(self._session, sequence)]
+            [sequence for sequence in self._pending if self._backend.withdraw_write(self._session, sequence)]
         )
 
     def _reject_no_leader(self, sequences: list[int]) -> None:
@@ -612,7 +612,7 @@ class _Stream:
             return
         if batch.acknowledged_below:  # lets the state machine drop the results that the client has received
             entries[0].acknowledged_below = batch.acknowledged_below
-        await self._backend.submit(self._session, entries)
+        await self._backend.submit_writes(self._session, entries)
 
     async def _reject_if_expensive(self, entry: Entry, measurements: _Measurements) -> bool:
         """Reject a write that would read or return too much. Not for retries, which may already have been applied."""
@@ -627,7 +627,7 @@ class _Stream:
                 check_txn(entry.txn, self._backend.store.limits, operations_max=self._backend.limits.txn_operations_max)
             else:
                 return False
-            await self._service.check_cost(entry, Context(credential=self._context.credential))
+            await self._service.reject_if_too_expensive(entry, Context(credential=self._context.credential))
         except LimitExceeded as error:
             measurement.add(1)
             measurement.end(1, error.code)
@@ -683,7 +683,7 @@ class _Stream:
                     check_size(entry.delete_range, bytes_max)
                 case "txn":
                     # The entry carries this node's --max-txn-ops, which the state machine checks after deduplication.
-                    entry.txn_operations_max = self._service.txn_limit_for_entry()
+                    entry.txn_operations_max = self._service.replicated_txn_operations_max()
                     check_txn(entry.txn, self._backend.store.limits, operations_max=TXN_NESTED_OPERATIONS_MAX)
                     check_size(entry.txn, bytes_max)
                 case other:

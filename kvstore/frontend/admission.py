@@ -1,7 +1,7 @@
 """Admission control, error mapping and metrics for gRPC and JSON calls.
 
-The `Dispatcher` holds a server's methods and quotas. Each connection has an `Admission`, which charges calls to that
-connection's share of the quotas and invokes their handlers.
+The `Dispatcher` holds a server's methods and quotas. Each connection has a `ConnectionAdmission`, which charges calls
+to that connection's share of the quotas and invokes their handlers.
 """
 
 import asyncio
@@ -125,13 +125,13 @@ class Dispatcher:
         self._on_corruption = on_corruption
         self.methods: dict[str, Method] = {}  # by path; `Frontend.suspend` removes entries, so do not cache them
         self.fallback: Method | None = None  # serves all other paths
-        self.receive_budget = BufferQuota()  # bytes of incomplete requests; refuses more at its limit
+        self.request_buffer_quota = BufferQuota()  # bytes of incomplete requests; refuses more at its limit
         self.buffers = BufferTracker()  # also counts unsent responses; closes connections at its limit
-        self.requests = Quota(in_flight_max)  # unary calls only
-        self.request_bytes = Quota(IN_FLIGHT_BYTES_MAX)
-        self.streams = Quota(STREAMS_MAX)
+        self.request_quota = Quota(in_flight_max)  # unary calls only
+        self.request_bytes_quota = Quota(IN_FLIGHT_BYTES_MAX)
+        self.stream_quota = Quota(STREAMS_MAX)
         self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.saw_late_request = False  # set when a request is rejected during shutdown
+        self.saw_request_while_stopping = False
         self.metrics = metrics
         self.bytes_received = self.bytes_sent = 0
 
@@ -170,16 +170,16 @@ def parse_request(method: Method, data: bytes) -> Message:
         raise ApiError(Code.INTERNAL, f"grpc: error unmarshalling request: {error}") from error
 
 
-class Admission:
+class ConnectionAdmission:
     """Runs the calls of one connection within its share of the server's quotas."""
 
     __slots__ = ("_bytes", "_dispatcher", "_requests", "_streams")
 
     def __init__(self, dispatcher: Dispatcher) -> None:
         self._dispatcher = dispatcher
-        self._requests = QuotaShare(dispatcher.requests)
-        self._bytes = QuotaShare(dispatcher.request_bytes)
-        self._streams = QuotaShare(dispatcher.streams)
+        self._requests = QuotaShare(dispatcher.request_quota)
+        self._bytes = QuotaShare(dispatcher.request_bytes_quota)
+        self._streams = QuotaShare(dispatcher.stream_quota)
 
     def try_acquire(self, requests: int, size: int) -> bool:
         """Reserve quota for `requests` calls of `size` bytes in total. Return False if over quota or stopping."""
@@ -208,7 +208,7 @@ class Admission:
         handle = method.handler
         assert handle is not None, f"{method.path} is a stream"
         if self._dispatcher.stopping.done():
-            self._dispatcher.saw_late_request = True
+            self._dispatcher.saw_request_while_stopping = True
             raise Stopping
         if not self.try_acquire(1, size):
             raise TooManyRequests
@@ -254,9 +254,9 @@ class FrontendMetrics(Collector):
         """Yield the current values."""
         dispatcher = self._dispatcher
         yield GaugeMetricFamily("kvstore_client_connections", "Open client connections.", self._connections())
-        yield GaugeMetricFamily("kvstore_requests_in_flight", "Unary RPCs in progress.", dispatcher.requests.used)
+        yield GaugeMetricFamily("kvstore_requests_in_flight", "Unary RPCs in progress.", dispatcher.request_quota.used)
         yield GaugeMetricFamily(
-            "kvstore_client_streams", "Open streaming RPCs, such as watches.", dispatcher.streams.used
+            "kvstore_client_streams", "Open streaming RPCs, such as watches.", dispatcher.stream_quota.used
         )
         yield CounterMetricFamily(
             "etcd_network_client_grpc_received_bytes", "Bytes received from API clients.", dispatcher.bytes_received

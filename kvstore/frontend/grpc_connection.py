@@ -19,7 +19,7 @@ from kvproto.status import Code
 
 from kvstore.api import BATCH_BYTES_MAX, BATCH_REQUESTS_MAX, ApiError, Context, Method, StreamHandler
 from kvstore.api.errors import TooManyLogins
-from kvstore.frontend.admission import Admission, Dispatcher, identify_caller, parse_request
+from kvstore.frontend.admission import ConnectionAdmission, Dispatcher, identify_caller, parse_request
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
     CallReceived,
@@ -33,7 +33,7 @@ from kvstore.net.http2 import (
     RequestHeaders,
 )
 
-UNREAD_BYTES_MAX: Final = 64 << 20
+UNSENT_BYTES_MAX: Final = 64 << 20
 """A connection with more unsent response bytes than this has its key-value reads rejected."""
 STALL_CHECK_S: Final = 30.0
 """A preface, frame, header block or message that is incomplete at two checks in a row ends its connection."""
@@ -157,13 +157,13 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def __init__(self, dispatcher: Dispatcher, on_closed: Callable[[], None]) -> None:
         super().__init__(
-            Connection(message_bytes_max=dispatcher.message_bytes_max, quota=dispatcher.receive_budget), on_closed
+            Connection(message_bytes_max=dispatcher.message_bytes_max, quota=dispatcher.request_buffer_quota), on_closed
         )
         self._dispatcher = dispatcher
         self._buffered_bytes = 0
         self._is_throttled = False  # reading is paused after too many logins
         self._tasks = _CallTasks()
-        self._admission = Admission(dispatcher)  # this connection's quota of concurrent calls and request bytes
+        self._admission = ConnectionAdmission(dispatcher)
         self._groups: dict[int, _CallGroup] = {}  # by id(headers): calls with equal headers share one object
         self._last_request_at = 0.0
         self._stall_timer = self._loop.call_later(STALL_CHECK_S, self._check_stalled, self._connection.incomplete())
@@ -319,7 +319,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._tasks.start(stream_id, self._run_single(stream_id, method, headers, request, size))
 
     def _context(self, headers: RequestHeaders) -> Context:
-        return Context(headers.timeout_s, headers.metadata, self._dispatcher.stopping, self._has_capacity, self._caller)
+        return Context(
+            headers.timeout_s, headers.metadata, self._dispatcher.stopping, self._can_buffer_response, self._caller
+        )
 
     async def _run_single(
         self, stream_id: int, method: Method, headers: RequestHeaders, request: Message, size: int
@@ -349,7 +351,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     else:
                         self._calls.respond(stream_id, response)
                         if len(response) > _LARGE_BYTES:
-                            self._flush()  # so that `_has_capacity` counts it before the next key-value read runs
+                            self._flush()  # so that `_can_buffer_response` counts it before the next one is built
                     completed += 1
                 self._flush()  # now, because the node may be about to block on its disk
             except Exception as error:
@@ -422,13 +424,13 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _send_response(self, stream_id: int, data: bytes | list[bytes]) -> None:
         self._calls.respond(stream_id, data)
         if isinstance(data, list) or len(data) > _LARGE_BYTES:
-            self._flush()  # so that `_has_capacity` counts it before the next key-value read runs
+            self._flush()  # so that `_can_buffer_response` counts it before the next one is built
         else:
             self._flush_soon()
 
-    def _has_capacity(self) -> bool:
+    def _can_buffer_response(self) -> bool:
         assert self._transport is not None
-        return self._connection.queued_bytes + self._transport.get_write_buffer_size() <= UNREAD_BYTES_MAX
+        return self._connection.queued_bytes + self._transport.get_write_buffer_size() <= UNSENT_BYTES_MAX
 
     def _send_error(self, stream_id: int, api_error: ApiError) -> None:
         self._calls.end(stream_id, api_error.code, api_error.message)

@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from kvstore.api import Context, Method, NotReady, Policy
 from kvstore.api.metrics import RequestMetrics
 from kvstore.frontend.admission import IN_FLIGHT_MAX, Dispatcher, FrontendMetrics
-from kvstore.frontend.gateway import Converter, HttpConnection, Probes
+from kvstore.frontend.gateway import HttpConnection, JsonConverter, Probes
 from kvstore.frontend.grpc_connection import GrpcConnection
 from kvstore.frontend.health import HealthService
 from kvstore.frontend.reflection import reflection_method
@@ -159,7 +159,7 @@ class Frontend:
         )
         self.resume(methods)
         metrics = metrics or CollectorRegistry()
-        probes, converter = Probes(dispatcher.find, metrics), Converter()
+        probes, converter = Probes(dispatcher.find, metrics), JsonConverter()
         self._connections = _Connections()
         make_grpc = partial(GrpcConnection, dispatcher)
         make_http = partial(HttpConnection, dispatcher, probes, converter, trusted_hosts=trusted_hosts)
@@ -180,7 +180,7 @@ class Frontend:
     @property
     def in_flight(self) -> int:
         """The number of unary calls in progress."""
-        return self._dispatcher.requests.used
+        return self._dispatcher.request_quota.used
 
     @property
     def connections(self) -> int:
@@ -190,7 +190,7 @@ class Frontend:
     @property
     def streams(self) -> int:
         """The number of open streaming calls."""
-        return self._dispatcher.streams.used
+        return self._dispatcher.stream_quota.used
 
     def listen(self, address: str, *, tls: Credentials | None = None, probes_only: bool = False) -> int:
         """Bind `HOST:PORT` before `start`. Port 0 picks a free one.
@@ -259,9 +259,11 @@ class Frontend:
         while idle_polls < _DRAIN_IDLE_POLLS and loop.time() < deadline:
             for client in self._connections.clients:
                 client.half_close_streams()
-            dispatcher.saw_late_request = False
+            dispatcher.saw_request_while_stopping = False
             await asyncio.sleep(_DRAIN_POLL_S)
-            busy = dispatcher.saw_late_request or dispatcher.requests.used or dispatcher.streams.used
+            busy = (
+                dispatcher.saw_request_while_stopping or dispatcher.request_quota.used or dispatcher.stream_quota.used
+            )
             idle_polls = 0 if busy else idle_polls + 1
         await self._listener.close()
         await self._probe_listener.close()

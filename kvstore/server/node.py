@@ -29,7 +29,7 @@ from google.protobuf.message import Message as Response
 from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import Leader
 
-from kvstore.api.backend import HeaderFields, NodeLimits, NodeStatus, SessionSink
+from kvstore.api.backend import HeaderFields, NodeLimits, NodeStatus, SessionResultsCallback
 from kvstore.api.base import yield_to_requests
 from kvstore.api.errors import (
     LeadershipLost,
@@ -201,7 +201,7 @@ class Node:
         self._leases: _PendingRequests[Mapping[int, int]] = _PendingRequests()
         self._session_opens: _PendingRequests[int] = _PendingRequests()
         self._member_changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
-        self._sinks: dict[int, SessionSink] = {}
+        self._session_callbacks: dict[int, SessionResultsCallback] = {}
         self._request_count = 0
         self._awaits_promotion = self.status().is_learner
         self._timer: asyncio.TimerHandle | None = None
@@ -291,23 +291,23 @@ class Node:
         self._count_requests(1)
         return await self._session_opens.wait(request_id)
 
-    def attach(self, session: int, sink: SessionSink) -> None:
-        """Deliver the session's results to the callback `sink`, replacing any earlier one."""
-        self._sinks[session] = sink
+    def attach_session(self, session: int, callback: SessionResultsCallback) -> None:
+        """Deliver the session's results to `callback`, replacing any earlier one."""
+        self._session_callbacks[session] = callback
         self.replica.writes.attach(session)
 
-    def detach(self, session: int, sink: SessionSink) -> None:
-        """Stop delivering the session's results, unless `sink` was already replaced."""
-        if self._sinks.get(session) == sink:
-            del self._sinks[session]
+    def detach_session(self, session: int, callback: SessionResultsCallback) -> None:
+        """Stop delivering the session's results, unless `callback` was already replaced."""
+        if self._session_callbacks.get(session) == callback:
+            del self._session_callbacks[session]
             self.replica.writes.detach(session)
 
-    def withdraw(self, session: int, sequence: int) -> bool:
+    def withdraw_write(self, session: int, sequence: int) -> bool:
         """Cancel a submitted request. Return True if this node has not proposed it and never will."""
         self.failed_writes += 1
         return self.replica.writes.cancel(session, sequence)
 
-    def watch_leadership(self, callback: Callable[[], None]) -> Callable[[], None]:
+    def add_leader_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` after each leadership change. Return a function that unsubscribes."""
         return self._on_leadership.add(callback)
 
@@ -315,11 +315,11 @@ class Node:
         """Call `callback` after each new configuration. Return a function that unsubscribes."""
         return self._on_membership.add(callback)
 
-    def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
+    def add_apply_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` after each iteration that applies slots. Return a function that unsubscribes."""
         return self._on_applied.add(callback)
 
-    async def submit(self, session: int, entries: Sequence[Entry]) -> None:
+    async def submit_writes(self, session: int, entries: Sequence[Entry]) -> None:
         """Queue the writes of an attached session, waiting while the replica is overloaded."""
         while True:
             try:
@@ -331,7 +331,7 @@ class Node:
                 self._count_requests(len(entries))
                 return
 
-    async def read_barrier(self) -> None:
+    async def wait_for_read_index(self) -> None:
         """Wait until the local store is current enough for a linearizable read.
 
         Raises:
@@ -717,9 +717,9 @@ class Node:
             case SessionReady(request_id, session):
                 self._session_opens.resolve(request_id, session)
             case SessionResults(session, responses):
-                sink = self._sinks.get(session)
-                if sink is not None:
-                    sink(responses)
+                callback = self._session_callbacks.get(session)
+                if callback is not None:
+                    callback(responses)
             case _:
                 assert_never(response)
 

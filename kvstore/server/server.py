@@ -309,7 +309,7 @@ class Server:
         )
         self._metrics.register(NodeMetrics(node, log, transport))
         self._run_until_stop(self._restart_when_quarantined(node, frontend, snapshots), name="quarantine")
-        node.watch_leadership(lambda: self._on_leader_change(has_leader=replica.status().leader is not None))
+        node.add_leader_listener(lambda: self._on_leader_change(has_leader=replica.status().leader is not None))
         node.watch_membership(lambda: self._on_membership_change(node, log.acceptor_id))
         self._cleanup.push_async_callback(self._stop_node)
         self._cleanup.push_async_callback(lambda: frontend.stop(grace_s=self._grace_s(_CLIENT_GRACE_S)))
@@ -628,7 +628,7 @@ async def publish_member(member: PublishMember, node: Node) -> None:
     """Replicate this node's name and URLs, retrying until the member list has them."""
     while True:
         try:
-            await node.read_barrier()
+            await node.wait_for_read_index()
             if member in node.store.members():
                 return
             await node.write_all([Entry(publish_member=member)])

@@ -1,7 +1,6 @@
 """An in-memory `Backend` for API tests: a real state machine without consensus or a log.
 
-`kvstore.api.backend` documents the methods. A *session* deduplicates a client's writes, and its *sink* receives their
-results. A *read barrier* is etcd's ReadIndex wait. `applied_end` counts the applied log positions (slots).
+`kvstore.api.backend` documents the methods. A *session* deduplicates the retried writes of one kvclient.
 """
 
 import asyncio
@@ -14,7 +13,7 @@ from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
 from kvproto.etcd.rpc_pb2 import ResponseHeader
 from kvproto.session_pb2 import Leader
 
-from kvstore.api import ApiError, Context, HeaderFields, NodeLimits, NodeStatus, SessionSink
+from kvstore.api import ApiError, Context, HeaderFields, NodeLimits, NodeStatus, SessionResultsCallback
 from kvstore.paxos.membership import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
 from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Configuration
 from kvstore.state import Rejection, Result, SessionOpened, Store
@@ -53,7 +52,7 @@ class FakeSnapshot:
 
 
 class FakeReplica:
-    """Applies writes immediately. While `quorum` is cleared, writes, read barriers and lease requests block."""
+    """Member 1 in term 7, which applies writes immediately and records what it was asked to do."""
 
     def __init__(self) -> None:
         self._connection = sqlite3.connect(":memory:")
@@ -68,15 +67,22 @@ class FakeReplica:
         self.proposed: list[Entry] = []
         self.renewed: list[int] = []
         self.transferee: int | None = None
-        self.read_barriers = 0
-        self.waiting = 0  # calls that are blocked on `quorum`
-        self.has_waiters = asyncio.Event()
-        self.no_waiters = asyncio.Event()
-        self.sinks: dict[int, SessionSink] = {}
-        self.withdrawn: list[tuple[int, int]] = []  # (session, sequence) of writes taken back after `submit`
+        self.read_index_requests = 0
+        self.blocked_calls = 0
+        self.has_blocked_calls = asyncio.Event()
+        self.has_no_blocked_calls = asyncio.Event()
+        self.session_callbacks: dict[int, SessionResultsCallback] = {}
+        self.withdrawn: list[tuple[int, int]] = []  # (session, sequence) of writes taken back after `submit_writes`
         self.leader_urls = ["http://127.0.0.1:2379"]
-        self.watchers: list[Callable[[], None]] = []  # called when the leader changes
-        self.applied_watchers: list[Callable[[], None]] = []
+        self.leader_listeners: list[Callable[[], None]] = []
+        self.apply_listeners: list[Callable[[], None]] = []
+
+    def lose_quorum(self) -> None:
+        """Block writes, linearizable reads, lease requests and membership changes until `regain_quorum`."""
+        self.quorum.clear()
+
+    def regain_quorum(self) -> None:
+        self.quorum.set()
 
     async def write(self, entry: Entry) -> Message:
         (result,) = await self.write_all([entry])
@@ -87,62 +93,62 @@ class FakeReplica:
 
     async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
         self.proposed += entries
-        await self._wait()
+        await self._wait_for_quorum()
         return self.apply_all(entries)
 
     async def open_session(self, token_hash: bytes) -> int:
-        await self._wait()
+        await self._wait_for_quorum()
         opened = self.apply(Entry(open_session=OpenSession(token_hash=token_hash)))
         assert isinstance(opened, SessionOpened)
         return opened.session
 
-    def attach(self, session: int, sink: SessionSink) -> None:
-        self.sinks[session] = sink
+    def attach_session(self, session: int, callback: SessionResultsCallback) -> None:
+        self.session_callbacks[session] = callback
 
-    def detach(self, session: int, sink: SessionSink) -> None:
-        if self.sinks.get(session) == sink:
-            del self.sinks[session]
+    def detach_session(self, session: int, callback: SessionResultsCallback) -> None:
+        if self.session_callbacks.get(session) == callback:
+            del self.session_callbacks[session]
 
-    async def submit(self, session: int, entries: Sequence[Entry]) -> None:
+    async def submit_writes(self, session: int, entries: Sequence[Entry]) -> None:
         self.proposed += entries
-        await self._wait()
+        await self._wait_for_quorum()
         results = self.apply_all(entries)
-        if session in self.sinks:
-            self.sinks[session]([(e.sequence, result) for e, result in zip(entries, results, strict=True)])
+        if session in self.session_callbacks:
+            self.session_callbacks[session]([(e.sequence, result) for e, result in zip(entries, results, strict=True)])
 
-    def withdraw(self, session: int, sequence: int) -> bool:
+    def withdraw_write(self, session: int, sequence: int) -> bool:
         self.withdrawn.append((session, sequence))
         return True
 
     def leader(self) -> Leader:
         return Leader(node_id=1, is_this_node=True, client_urls=self.leader_urls) if self.has_leader else Leader()
 
-    def watch_leadership(self, callback: Callable[[], None]) -> Callable[[], None]:
-        self.watchers.append(callback)
-        return lambda: self.watchers.remove(callback)
+    def add_leader_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
+        self.leader_listeners.append(callback)
+        return lambda: self.leader_listeners.remove(callback)
 
-    def watch_applied(self, callback: Callable[[], None]) -> Callable[[], None]:
-        self.applied_watchers.append(callback)
-        return lambda: self.applied_watchers.remove(callback)
+    def add_apply_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
+        self.apply_listeners.append(callback)
+        return lambda: self.apply_listeners.remove(callback)
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> dict[int, int]:
-        await self._wait()
+        await self._wait_for_quorum()
         self.renewed += lease_ids
         ttls = {lease.id: lease.ttl_s for lease in self.store.leases()}
         return {lease_id: ttls.get(lease_id, -1) for lease_id in lease_ids}
 
     async def time_to_live(self, lease_id: int) -> int:
         """Pretend that every lease is one second old."""
-        await self._wait()
+        await self._wait_for_quorum()
         lease = self.store.lease(lease_id)
         return -1 if lease is None else lease.ttl_s - 1
 
-    async def read_barrier(self) -> None:
-        self.read_barriers += 1
-        await self._wait()
+    async def wait_for_read_index(self) -> None:
+        self.read_index_requests += 1
+        await self._wait_for_quorum()
 
     def notify_leadership(self) -> None:
-        for callback in list(self.watchers):
+        for callback in list(self.leader_listeners):
             callback()
 
     async def move_leader(self, target: int) -> None:
@@ -186,18 +192,18 @@ class FakeReplica:
         self.store.begin_applying()
         results = self.store.apply(self.store.applied_end, batch)
         self.store.commit_to_sqlite()
-        for callback in list(self.applied_watchers):
+        for callback in list(self.apply_listeners):
             callback()
         return results
 
-    async def _wait(self) -> None:
-        self.waiting += 1
-        self.has_waiters.set()
-        self.no_waiters.clear()
+    async def _wait_for_quorum(self) -> None:
+        self.blocked_calls += 1
+        self.has_blocked_calls.set()
+        self.has_no_blocked_calls.clear()
         try:
             await self.quorum.wait()
         finally:
-            self.waiting -= 1
-            if not self.waiting:
-                self.has_waiters.clear()
-                self.no_waiters.set()
+            self.blocked_calls -= 1
+            if not self.blocked_calls:
+                self.has_blocked_calls.clear()
+                self.has_no_blocked_calls.set()

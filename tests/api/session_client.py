@@ -25,21 +25,21 @@ class SessionClient:
         self._in.put_nowait(ClientBatch(open=resume or Open()))
         self._out = stream(self._incoming(), Context())
         self.session = 0
-        self.credentials = Open()  # the request that resumes this session
+        self.resume_request = Open()
 
     async def open(self) -> ServerBatch:
         batch = await self.receive()
         self.session = batch.opened.session
-        self.credentials = Open(session=self.session, token=batch.opened.token, cluster_id=batch.header.cluster_id)
+        self.resume_request = Open(session=self.session, token=batch.opened.token, cluster_id=batch.header.cluster_id)
         return batch
 
     def send(self, *entries: Entry, reads: tuple[Read, ...] = (), **fields: int) -> None:
         self._in.put_nowait(ClientBatch(entries=entries, reads=reads, **fields))
 
-    def get(self, numbers: Sequence[int], keys: Sequence[bytes]) -> None:
+    def send_gets(self, numbers: Sequence[int], keys: Sequence[bytes]) -> None:
         self._in.put_nowait(ClientBatch(gets=Gets(numbers=numbers, keys=keys)))
 
-    def write(self, sequence: int, **command) -> Entry:
+    def entry(self, sequence: int, **command) -> Entry:
         """Build a write for `send`."""
         return Entry(session=self.session, sequence=sequence, **command)
 

@@ -117,7 +117,7 @@ def test_wait_for_a_leader_is_bounded(grace_s, context):
     replica.has_leader, replica.election_grace_s = False, grace_s
     with pytest.raises(NoLeader):
         asyncio.run(asyncio.wait_for(KvService(replica).put(put(b"a"), context), 60))
-    assert (replica.proposed, replica.watchers) == ([], [])
+    assert (replica.proposed, replica.leader_listeners) == ([], [])
 
 
 async def test_concurrent_reads_share_one_budget_per_iteration():

@@ -68,6 +68,6 @@ async def test_joining_member_is_an_unstarted_voter_to_etcd_clients():
 
 async def test_details_have_only_roles_if_the_leader_does_not_answer():
     replica = FakeReplica()
-    replica.quorum.clear()  # requests to the leader now block
+    replica.lose_quorum()
     (member,) = (await ClusterService(replica).member_list(DETAILED, Context(timeout_s=0.02))).members
     assert member.details == rpc.MemberDetails(role="LEADER")

@@ -1,7 +1,7 @@
 """The Lock and Election services.
 
 Contenders for "x" own the keys `x/<lease id in hex>`. While `node.quorum` is cleared, writes and linearizable reads
-block. `node.read_barriers` counts the waits that precede linearizable reads (etcd's ReadIndex).
+block. `node.read_index_requests` counts the waits that precede linearizable reads (etcd's ReadIndex).
 """
 
 import asyncio
@@ -48,9 +48,11 @@ class Node(FakeReplica):
 
     async def enqueue(self, call: Coroutine) -> asyncio.Task:
         """Start a Lock or Campaign call, and wait until it has proposed its key and, if possible, read the queue."""
-        proposed, barriers = len(self.proposed), self.read_barriers
+        proposed, barriers = len(self.proposed), self.read_index_requests
         task = asyncio.create_task(call)
-        await until(lambda: self.read_barriers > barriers if self.quorum.is_set() else len(self.proposed) > proposed)
+        await until(
+            lambda: self.read_index_requests > barriers if self.quorum.is_set() else len(self.proposed) > proposed
+        )
         return task
 
     async def election(self, method: str, request: Message) -> Message:
@@ -224,7 +226,7 @@ class CommittingNode(Node):
 @pytest.mark.parametrize("kind", ["lock", "campaign", "deadline"])
 async def test_call_abandoned_while_enqueuing_leaves_no_key(kind, attempts):
     node = CommittingNode()
-    node.quorum.clear()
+    node.lose_quorum()
     for _ in range(attempts):
         if kind == "deadline":
             call = node.methods["/v3lockpb.Lock/Lock"].handler(
@@ -234,7 +236,7 @@ async def test_call_abandoned_while_enqueuing_leaves_no_key(kind, attempts):
             call = await node.enqueue(node.lock(0xA) if kind == "lock" else node.campaign(0xA, b"value"))
             call.cancel()
         await asyncio.gather(call, return_exceptions=True)
-    node.quorum.set()
+    node.regain_quorum()
 
     await until(lambda: len(asyncio.all_tasks()) == 1)  # the background cleanup has finished
     assert node.store.revision > attempts
@@ -243,10 +245,10 @@ async def test_call_abandoned_while_enqueuing_leaves_no_key(kind, attempts):
 
 async def test_late_put_of_an_abandoned_call_does_not_release_the_lock_of_its_retry():
     node = CommittingNode()
-    node.quorum.clear()
+    node.lose_quorum()
     (await node.enqueue(node.lock(0xA))).cancel()
     node.apply(Entry(put=put(b"x/a", lease=0xA)))  # the retry, through another node
-    node.quorum.set()
+    node.regain_quorum()
 
     await until(lambda: len(asyncio.all_tasks()) == 1)
     assert node.queue == [b"x/a"]

@@ -37,8 +37,8 @@ async def test_put_then_range():
     range_response = await kv.range(get(b"a"), Context())
 
     assert replica.proposed == [Entry(put=put(b"a", b"1"))]
-    assert put_response.header == header(2)
-    assert range_response.header == header(2)
+    assert put_response.header == header(revision=2)
+    assert range_response.header == header(revision=2)
     assert range_response.count == 1
     assert list(range_response.kvs) == [KeyValue(key=b"a", value=b"1", create_revision=2, mod_revision=2, version=1)]
 
@@ -52,7 +52,7 @@ async def test_delete_range_returns_count():
     deleted = await kv.delete_range(delete(b"a", b"\0"), Context())
 
     assert replica.proposed[-1] == Entry(delete_range=delete(b"a", b"\0"))
-    assert (deleted.header, deleted.deleted) == (header(4), 2)
+    assert (deleted.header, deleted.deleted) == (header(revision=4), 2)
 
 
 async def test_physical_compaction_deletes_old_rows():
@@ -62,10 +62,10 @@ async def test_physical_compaction_deletes_old_rows():
     for value in range(5):
         await kv.put(put(b"a", b"%d" % value), Context())
 
-    assert (await kv.compact(compact(3), Context())).header == header(6)
+    assert (await kv.compact(compact(3), Context())).header == header(revision=6)
     assert replica.store.collect_garbage(rows_max=1), "nothing was deleted yet"
     physical = CompactionRequest(revision=6, physical=True)
-    assert (await kv.compact(physical, Context())).header == header(6)
+    assert (await kv.compact(physical, Context())).header == header(revision=6)
     assert not replica.store.collect_garbage(rows_max=1)
     assert replica.proposed[-1] == Entry(compaction=physical)
 
@@ -79,7 +79,7 @@ async def test_nested_txn_headers_carry_only_a_revision():
 
     response = await kv.txn(txn(success=[put(b"a", b"1"), get(b"a")]), Context())
 
-    assert response.header == header(2)
+    assert response.header == header(revision=2)
     assert response.succeeded
     nested_put, nested_range = response.responses
     assert nested_put.response_put.header == ResponseHeader(revision=2)
@@ -89,27 +89,27 @@ async def test_nested_txn_headers_carry_only_a_revision():
 
 async def test_linearizable_read_sees_writes_applied_during_barrier():
     replica = FakeReplica()
-    replica.quorum.clear()
+    replica.lose_quorum()
     task = asyncio.create_task(KvService(replica).range(get(b"a"), Context()))
-    await replica.has_waiters.wait()
+    await replica.has_blocked_calls.wait()
     replica.apply(Entry(put=put(b"a", b"new")))
-    replica.quorum.set()
+    replica.regain_quorum()
 
     response = await task
 
     assert response.kvs[0].value == b"new"
-    assert (replica.read_barriers, replica.proposed) == (1, [])
+    assert (replica.read_index_requests, replica.proposed) == (1, [])
 
 
 async def test_serializable_read_needs_no_leader():
     replica = FakeReplica()
     replica.has_leader = False
-    replica.quorum.clear()
+    replica.lose_quorum()
 
     response = await KvService(replica).range(get(b"a", serializable=True), Context())
 
-    assert response.header == header(1)
-    assert replica.read_barriers == 0
+    assert response.header == header(revision=1)
+    assert replica.read_index_requests == 0
 
 
 @pytest.mark.parametrize(
@@ -129,9 +129,9 @@ async def test_read_only_txn_is_not_proposed(request_, barriers):
 
     response = await KvService(replica).txn(request_, Context())
 
-    assert response.header == header(1)
+    assert response.header == header(revision=1)
     assert replica.proposed == []
-    assert replica.read_barriers == barriers
+    assert replica.read_index_requests == barriers
 
 
 async def test_txn_with_unused_write_branch_is_proposed():
@@ -140,9 +140,9 @@ async def test_txn_with_unused_write_branch_is_proposed():
 
     response = await KvService(replica).txn(request, Context())
 
-    assert (response.header, response.succeeded) == (header(1), False)
+    assert (response.header, response.succeeded) == (header(revision=1), False)
     assert replica.proposed == [Entry(txn=request)]
-    assert replica.read_barriers == 0
+    assert replica.read_index_requests == 0
 
 
 @pytest.mark.parametrize(
@@ -165,7 +165,7 @@ def test_invalid_request_is_rejected_before_proposing(method, request_, text):
     assert api_error(getattr(KvService(replica), method)(request_, Context())) == (Code.INVALID_ARGUMENT, text)
 
     assert replica.proposed == []
-    assert replica.read_barriers == 0
+    assert replica.read_index_requests == 0
 
 
 def test_request_at_size_limit_is_accepted():
@@ -175,7 +175,7 @@ def test_request_at_size_limit_is_accepted():
 
     response = asyncio.run(KvService(FakeReplica()).put(request, Context()))
 
-    assert response.header == header(2)
+    assert response.header == header(revision=2)
 
 
 @pytest.mark.parametrize(
@@ -205,7 +205,7 @@ def test_require_leader_fails_without_leader(method, request_):
     )
 
     assert replica.proposed == []
-    assert replica.read_barriers == 0
+    assert replica.read_index_requests == 0
 
 
 @pytest.mark.parametrize(("method", "request_"), ONE_OF_EACH)
@@ -222,11 +222,11 @@ def test_only_the_first_value_of_hasleader_counts(metadata):
 @pytest.mark.parametrize(("server_s", "client_s"), [(0.01, 3600), (3600, 0.01)])
 def test_request_ends_at_shorter_timeout(method, request_, server_s, client_s):
     replica = FakeReplica()
-    replica.quorum.clear()
+    replica.lose_quorum()
     call = getattr(KvService(replica, request_timeout_s=server_s), method)(request_, Context(client_s))
 
     assert api_error(call) == (Code.UNAVAILABLE, "etcdserver: request timed out")
-    assert replica.waiting == 0
+    assert replica.blocked_calls == 0
 
 
 def test_raised_transaction_limit_waits_for_all_members_to_be_upgraded():

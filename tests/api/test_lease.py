@@ -1,7 +1,7 @@
 """The Lease service, including its keep-alive stream.
 
 `grant(id, ttl_s)` builds a request, by default for 60 s. The fake replica reports every lease as one second old, counts
-ReadIndex waits in `read_barriers`, and blocks requests while its `quorum` is cleared.
+ReadIndex waits in `read_index_requests`, and blocks requests while its `quorum` is cleared.
 """
 
 import asyncio
@@ -97,13 +97,13 @@ async def test_keep_alive_responses_keep_request_order():
 async def test_keep_alive_batches_are_bounded(monkeypatch):
     monkeypatch.setattr(lease_service, "RENEWALS_MAX", 3)
     replica = FakeReplica()
-    replica.quorum.clear()
+    replica.lose_quorum()
     responses = LeaseService(replica).keep_alive(renewals(*range(1, 9)), Context())
     first = asyncio.ensure_future(anext(responses))
-    await until(lambda: replica.waiting)
-    in_flight = replica.waiting
+    await until(lambda: replica.blocked_calls)
+    in_flight = replica.blocked_calls
 
-    replica.quorum.set()
+    replica.regain_quorum()
     lease_ids = [(await first).ID] + [item.ID async for item in responses]
 
     assert in_flight <= 3
@@ -139,7 +139,7 @@ async def test_require_leader_stream_is_rejected_without_leader():
 
 async def test_renewal_timeout_ends_stream():
     replica = FakeReplica()
-    replica.quorum.clear()
+    replica.lose_quorum()
     with pytest.raises(ApiError, match="etcdserver: request timed out"):
         await anext(LeaseService(replica, request_timeout_s=0.01).keep_alive(renewals(7), Context()))
 
@@ -151,7 +151,7 @@ async def test_time_to_live():
     leases = LeaseService(replica)
 
     def expected(**fields: object) -> LeaseTimeToLiveResponse:
-        return LeaseTimeToLiveResponse(header=header(3), **fields)
+        return LeaseTimeToLiveResponse(header=header(revision=3), **fields)
 
     without_keys = await leases.time_to_live(LeaseTimeToLiveRequest(ID=7), Context())
     with_keys = await leases.time_to_live(LeaseTimeToLiveRequest(ID=7, keys=True), Context())
@@ -170,7 +170,7 @@ async def test_listing_leases_is_linearizable():
 
     assert [item.ID for item in response.leases] == [7, 9]
     assert response.header == header()
-    assert replica.read_barriers == 1
+    assert replica.read_index_requests == 1
 
 
 async def test_stalled_renewal_does_not_block_other_leases_on_its_stream():

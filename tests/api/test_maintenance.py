@@ -43,7 +43,7 @@ def test_status():
     response = asyncio.run(MaintenanceService(replica).status(StatusRequest(), Context()))
 
     assert response == StatusResponse(
-        header=header(2),
+        header=header(revision=2),
         version="3.6.0",
         storageVersion="3.6.0",
         dbSizeQuota=-1,
@@ -61,7 +61,7 @@ def test_status():
 def test_status_reports_missing_leader():
     replica = FakeReplica()
     replica.has_leader = False
-    replica.quorum.clear()
+    replica.lose_quorum()
     replica.is_learner = True
 
     response = asyncio.run(MaintenanceService(replica).status(StatusRequest(), Context()))
@@ -78,26 +78,26 @@ def test_member_list_follows_configuration():
 
     response = asyncio.run(ClusterService(replica).member_list(MemberListRequest(), Context()))
 
-    assert response.header == header(1)
+    assert response.header == header(revision=1)
     assert list(response.members) == [
         Member(ID=1, name="one", clientURLs=["http://c:1"], peerURLs=["http://127.0.0.1:2380"]),
         Member(ID=2, peerURLs=["http://127.0.0.1:2390"], isLearner=True),
     ]
-    assert replica.read_barriers == 0
+    assert replica.read_index_requests == 0
 
 
 async def test_linearizable_member_list_waits_for_barrier():
     replica = FakeReplica()
-    replica.quorum.clear()
+    replica.lose_quorum()
     task = asyncio.create_task(ClusterService(replica).member_list(MemberListRequest(linearizable=True), Context()))
-    await replica.has_waiters.wait()
+    await replica.has_blocked_calls.wait()
     replica.apply(Entry(publish_member=PUBLISH))
-    replica.quorum.set()
+    replica.regain_quorum()
 
     response = await task
 
     assert response.members[0].name == "one"
-    assert replica.read_barriers == 1
+    assert replica.read_index_requests == 1
 
 
 @pytest.mark.parametrize("path", ["/etcdserverpb.Maintenance/Status", "/etcdserverpb.Cluster/MemberList"])
@@ -119,7 +119,7 @@ def test_alarm_lifecycle():
 
     def alarm(action):
         response = asyncio.run(maintenance.alarm(AlarmRequest(action=action, memberID=1, alarm="NOSPACE"), Context()))
-        assert response.header == header(1)
+        assert response.header == header(revision=1)
         return list(response.alarms)
 
     def status_errors():
@@ -139,7 +139,7 @@ def test_hash_depends_on_applied_entries():
         hashes.append(asyncio.run(MaintenanceService(replica).hash(HashRequest(), Context())))
 
     assert hashes[0].hash == hashes[1].hash != hashes[2].hash
-    assert hashes[2].header == header(3)
+    assert hashes[2].header == header(revision=3)
 
 
 def test_hash_kv_after_compaction():
@@ -175,7 +175,7 @@ async def test_snapshot_is_database_followed_by_sha256(tmp_path):
 @pytest.mark.parametrize("case", ["catches up", "no leader", "loses leader", "stays behind"])
 async def test_snapshot_waits_for_acknowledged_writes_if_there_is_a_leader(case):
     class Lagging(FakeReplica):
-        async def read_barrier(self) -> None:
+        async def wait_for_read_index(self) -> None:
             self.has_leader = case != "loses leader"
             if case != "catches up":
                 await asyncio.Event().wait()

@@ -1,6 +1,6 @@
 """The session stream: writes, reads, leader changes, protocol violations and flow control.
 
-This is kvclient's RPC for pipelined requests. `client.write(n, ...)` builds the write with sequence number n, by which
+This is kvclient's RPC for pipelined requests. `client.entry(n, ...)` builds the write with sequence number n, by which
 a retry is deduplicated. A *read barrier* is etcd's ReadIndex wait. It blocks, as writes do, while `replica.quorum` is
 cleared. Results of plain puts are run-length encoded: `put_counts[i]` consecutive sequence numbers from
 `put_sequences[i]` got consecutive revisions from `put_revisions[i]`.
@@ -35,7 +35,7 @@ async def test_open_reports_limits_and_leader():
 async def test_plain_puts_use_compact_responses():
     async with session_client(FakeReplica()) as client:
         await client.open()
-        client.send(*(client.write(n, put=put(b"k%d" % n)) for n in (1, 2, 3)))
+        client.send(*(client.entry(n, put=put(b"k%d" % n)) for n in (1, 2, 3)))
         responses = await client.receive()
         assert (list(responses.put_sequences), list(responses.put_revisions)) == ([1, 2, 3], [2, 3, 4])
         assert not responses.writes
@@ -43,7 +43,7 @@ async def test_plain_puts_use_compact_responses():
 
 
 def put_batch(client: SessionClient, sequence: int, *keys: bytes, values: int | None = None) -> Entry:
-    return client.write(
+    return client.entry(
         sequence, put_batch=PutBatch(keys=keys, values=[b"v"] * (len(keys) if values is None else values))
     )
 
@@ -74,7 +74,7 @@ async def test_malformed_put_batch_ends_stream(keys, values):
 async def test_put_batch_with_leases_ends_stream():
     async with session_client(FakeReplica()) as client:
         await client.open()
-        client.send(client.write(1, put_batch=PutBatch(keys=[b"k"], values=[b"v"], leases=[7, 8])))
+        client.send(client.entry(1, put_batch=PutBatch(keys=[b"k"], values=[b"v"], leases=[7, 8])))
         with pytest.raises(ApiError, match="cannot have leases"):
             await client.receive()
 
@@ -83,7 +83,7 @@ async def test_oversized_put_batch_rejects_every_put():
     async with session_client(FakeReplica()) as client:
         await client.open()
         large = PutBatch(keys=[b"a", b"b"], values=[b"v", bytes(REQUEST_BYTES_MAX)])
-        client.send(client.write(7, put_batch=large))
+        client.send(client.entry(7, put_batch=large))
         responses = await client.receive()
         assert [(one.sequence, one.error.message) for one in responses.writes] == [
             (7, "etcdserver: request is too large"),
@@ -95,10 +95,10 @@ async def test_other_writes_get_full_responses():
     async with session_client(FakeReplica()) as client:
         await client.open()
         client.send(
-            client.write(1, put=put(b"a", b"1", prev_kv=True)),
-            client.write(2, put=put(b"a", b"2", prev_kv=True)),
-            client.write(3, txn=txn(success=[put(b"b"), get(b"a")])),
-            client.write(4, delete_range=delete(b"a", b"\0")),
+            client.entry(1, put=put(b"a", b"1", prev_kv=True)),
+            client.entry(2, put=put(b"a", b"2", prev_kv=True)),
+            client.entry(3, txn=txn(success=[put(b"b"), get(b"a")])),
+            client.entry(4, delete_range=delete(b"a", b"\0")),
         )
         responses = await client.receive()
         assert list(responses.put_sequences) == [1]
@@ -112,11 +112,11 @@ async def test_retry_on_resumed_session_is_applied_once():
     replica = FakeReplica()
     async with session_client(replica) as client:
         session = (await client.open()).opened.session
-        client.send(client.write(1, put=put(b"a")))
+        client.send(client.entry(1, put=put(b"a")))
         first = await client.receive()
-    async with session_client(replica, resume=client.credentials) as client:
+    async with session_client(replica, resume=client.resume_request) as client:
         assert (await client.open()).opened.session == session
-        client.send(client.write(1, put=put(b"a")), client.write(2, put=put(b"a")))
+        client.send(client.entry(1, put=put(b"a")), client.entry(2, put=put(b"a")))
         retry = await client.receive()
     assert list(first.put_revisions) == [2]
     assert list(retry.put_revisions) == [2, 3]
@@ -126,7 +126,7 @@ async def test_invalid_write_is_not_proposed():
     replica = FakeReplica()
     async with session_client(replica) as client:
         await client.open()
-        client.send(client.write(1, put=put(b"")), client.write(2, put=put(b"a")))
+        client.send(client.entry(1, put=put(b"")), client.entry(2, put=put(b"a")))
         responses = await client.receive()
         if not responses.put_sequences:
             responses.MergeFrom(await client.receive())
@@ -142,7 +142,7 @@ async def test_write_reports_expired_session():
     async with session_client(replica) as client:
         await client.open()
         replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
-        client.send(client.write(1, put=put(b"a")))
+        client.send(client.entry(1, put=put(b"a")))
         (response,) = (await client.receive()).writes
         assert (response.sequence, response.error.session_expired) == (1, True)
         assert response.error.code == Code.FAILED_PRECONDITION
@@ -155,17 +155,17 @@ async def test_leader_change_is_pushed_to_client():
         replica.leader_urls = ["http://127.0.0.1:2389"]
         replica.notify_leadership()
         assert list((await client.receive()).leader.client_urls) == ["http://127.0.0.1:2389"]
-    assert not replica.sinks
+    assert not replica.session_callbacks
 
 
 async def test_leader_loss_rejects_unproposed_write():
     replica = FakeReplica()
     async with session_client(replica) as client:
         await client.open()
-        replica.quorum.clear()
+        replica.lose_quorum()
         replica.has_leader = False
-        client.send(client.write(1, put=put(b"a")))
-        await replica.has_waiters.wait()
+        client.send(client.entry(1, put=put(b"a")))
+        await replica.has_blocked_calls.wait()
         replica.notify_leadership()
         response = await client.receive_write()
         assert (response.sequence, response.error.code) == (1, Code.UNAVAILABLE)
@@ -178,10 +178,10 @@ async def test_leader_loss_rejects_waiting_read():
     replica = FakeReplica()
     async with session_client(replica) as client:
         await client.open()
-        replica.quorum.clear()
+        replica.lose_quorum()
         replica.has_leader = False
         client.send(reads=(Read(number=1, range=get(b"a")),))
-        await replica.has_waiters.wait()
+        await replica.has_blocked_calls.wait()
         replica.notify_leadership()
         while not (batch := await client.receive()).reads:
             pass
@@ -198,16 +198,16 @@ async def test_new_stream_on_leaderless_node_rejects_writes_immediately():
     await until(lambda: sessions.leader_monitor.is_leaderless)
     await first.close()
 
-    second = SessionClient(sessions.stream, resume=first.credentials)
+    second = SessionClient(sessions.stream, resume=first.resume_request)
     await second.open()
-    second.send(second.write(1, put=put(b"a")), reads=(Read(number=1, range=get(b"a")),))
+    second.send(second.entry(1, put=put(b"a")), reads=(Read(number=1, range=get(b"a")),))
     response = await second.receive_write()
     assert response.error.message == "etcdserver: no leader"
     assert not replica.proposed
 
     replica.has_leader = True
     replica.notify_leadership()
-    second.send(second.write(1, put=put(b"a")))
+    second.send(second.entry(1, put=put(b"a")))
     while not (batch := await second.receive()).put_sequences:
         pass
     assert list(batch.put_sequences) == [1]
@@ -216,7 +216,7 @@ async def test_new_stream_on_leaderless_node_rejects_writes_immediately():
 
 async def test_open_fails_without_leader():
     replica = FakeReplica()
-    replica.quorum.clear()
+    replica.lose_quorum()
     replica.has_leader = False
     async with session_client(replica) as client:
         with pytest.raises(ApiError, match="etcdserver: no leader"):
@@ -227,11 +227,11 @@ async def test_pending_responses_are_sent_after_half_close():
     replica = FakeReplica()
     async with session_client(replica) as client:
         await client.open()
-        replica.quorum.clear()
-        client.send(client.write(1, put=put(b"a")))
+        replica.lose_quorum()
+        client.send(client.entry(1, put=put(b"a")))
         client.half_close()
-        await replica.has_waiters.wait()
-        replica.quorum.set()
+        await replica.has_blocked_calls.wait()
+        replica.regain_quorum()
         assert list((await client.receive()).put_sequences) == [1]
         assert await client.at_eof()
 
@@ -271,16 +271,16 @@ async def test_in_flight_request_limit(excess):
     replica = FakeReplica()
     async with session_client(replica) as client:
         await client.open()
-        replica.quorum.clear()
-        client.send(*(client.write(n, put=put(b"a")) for n in range(1, REQUESTS_MAX + 1 + excess)))
+        replica.lose_quorum()
+        client.send(*(client.entry(n, put=put(b"a")) for n in range(1, REQUESTS_MAX + 1 + excess)))
         if excess:
             with pytest.raises(ApiError) as caught:
                 await client.receive()
             assert caught.value.code is Code.RESOURCE_EXHAUSTED
             assert not replica.proposed
         else:
-            await replica.has_waiters.wait()
-            replica.quorum.set()
+            await replica.has_blocked_calls.wait()
+            replica.regain_quorum()
             assert len((await client.receive()).put_sequences) == REQUESTS_MAX
 
 
@@ -291,9 +291,9 @@ async def test_large_write_responses_are_dropped_when_buffer_is_full(monkeypatch
     request = txn(success=[put(b"a"), get(b"large")])
     async with session_client(replica) as client:
         await client.open()
-        client.send(*(client.write(n, txn=request) for n in range(1, 5)))
+        client.send(*(client.entry(n, txn=request) for n in range(1, 5)))
         assert [write.error.outcome_unknown for write in (await client.receive()).writes] == [False, False, True, True]
-        client.send(client.write(5, txn=request))
+        client.send(client.entry(5, txn=request))
         assert (await client.receive_write()).txn.succeeded
 
 
@@ -303,7 +303,7 @@ async def test_writes_wait_while_responses_are_unread(monkeypatch):
     async with session_client(replica) as client:
         await client.open()
         for sequence in (1, 2):
-            client.send(client.write(sequence, put=put(b"a")))
+            client.send(client.entry(sequence, put=put(b"a")))
         await until(lambda: replica.proposed)
         assert len(replica.proposed) == 1
         assert [(await client.receive()).put_sequences for _ in range(2)] == [[1], [2]]
@@ -313,13 +313,13 @@ async def test_reads_of_a_batch_share_one_barrier():
     replica = FakeReplica()
     async with session_client(replica) as client:
         await client.open()
-        client.send(client.write(1, put=put(b"a", b"1")))
+        client.send(client.entry(1, put=put(b"a", b"1")))
         await client.receive()
-        before = replica.read_barriers
+        before = replica.read_index_requests
         reads = tuple(Read(number=n, range=get(b"a")) for n in range(1, 51))
         client.send(reads=(*reads, Read(number=51, txn=txn(success=[get(b"a")]))))
         responses = await client.receive()
-        assert replica.read_barriers == before + 1
+        assert replica.read_index_requests == before + 1
         assert [response.number for response in responses.reads] == list(range(1, 52))
         assert {response.range.kvs[0].value for response in responses.reads[:50]} == {b"1"}
         assert responses.reads[50].txn.responses[0].response_range.kvs[0].value == b"1"
@@ -332,10 +332,10 @@ async def test_gets_of_existing_deleted_invalid_and_missing_keys():
         for key, value in ((b"a", b"1"), (b"b", b"2"), (b"a", b"3")):
             replica.apply(Entry(put=put(key, value)))
         replica.apply(Entry(delete_range=delete(b"b")))
-        before = replica.read_barriers
-        client.get([1, 2, 3, 4], [b"a", b"b", b"", b"c"])
+        before = replica.read_index_requests
+        client.send_gets([1, 2, 3, 4], [b"a", b"b", b"", b"c"])
         responses = await client.receive()
-        assert replica.read_barriers == before + 1
+        assert replica.read_index_requests == before + 1
         results = responses.get_results
         columns = (results.values, results.create_revisions, results.mod_revisions, results.versions, results.leases)
         assert list(zip(results.numbers, *columns, strict=True)) == [
@@ -352,7 +352,7 @@ async def test_get_results_are_bounded_per_batch():
     async with session_client(replica) as client:
         await client.open()
         replica.apply(Entry(put=put(b"a", b"v" * (1 << 20))))
-        client.get(range(1, 11), [b"a"] * 10)
+        client.send_gets(range(1, 11), [b"a"] * 10)
         numbers = []
         while len(numbers) < 10:
             results = (await client.receive()).get_results
@@ -365,7 +365,7 @@ async def test_get_results_are_bounded_per_batch():
 async def test_malformed_gets_end_stream():
     async with session_client(FakeReplica()) as client:
         await client.open()
-        client.get([1, 2], [b"a"])
+        client.send_gets([1, 2], [b"a"])
         with pytest.raises(ApiError, match="1 keys but 2 request numbers"):
             await client.receive()
 
@@ -374,11 +374,11 @@ async def test_serializable_read_overtakes_linearizable_read():
     replica = FakeReplica()
     async with session_client(replica) as client:
         await client.open()
-        replica.quorum.clear()
+        replica.lose_quorum()
         client.send(reads=(Read(number=1, range=get(b"a")), Read(number=2, range=get(b"a", serializable=True))))
         (response,) = (await client.receive()).reads
         assert response.number == 2
-        replica.quorum.set()
+        replica.regain_quorum()
         (response,) = (await client.receive()).reads
         assert response.number == 1
 
@@ -403,9 +403,9 @@ async def test_result_that_arrives_during_a_send_is_delivered_after_half_close()
     replica = FakeReplica()
     async with session_client(replica) as client:
         await client.open()
-        client.send(client.write(1, put=put(b"a")))
+        client.send(client.entry(1, put=put(b"a")))
         await client.receive()  # the handler stays suspended in this send until the next `receive`
-        client.send(client.write(2, put=put(b"b")))
+        client.send(client.entry(2, put=put(b"b")))
         client.half_close()
         await until(lambda: len(replica.proposed) == 2)
         assert (await client.receive()).put_sequences == [2]

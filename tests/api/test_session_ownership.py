@@ -40,14 +40,14 @@ async def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, co
     owners = [SessionClient(sessions.stream), SessionClient(sessions.stream)]
     for owner in owners:
         await owner.open()
-    request = owners[1].credentials
+    request = owners[1].resume_request
     for field, value in forged.items():
         setattr(request, field, value)
     with pytest.raises(ApiError) as caught:
         await SessionClient(sessions.stream, resume=request).open()
     assert caught.value.code is code
     for owner in owners:
-        owner.send(owner.write(1, put=put(b"key")))
+        owner.send(owner.entry(1, put=put(b"key")))
         assert (await owner.receive()).put_sequences == [1]
         await owner.close()
 
@@ -61,7 +61,7 @@ async def test_token_is_absent_from_backups_and_expires_with_its_session():
     assert token not in backup
     assert token.hex().encode() not in backup
     replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
-    async with session_client(replica, resume=owner.credentials) as late:
+    async with session_client(replica, resume=owner.resume_request) as late:
         with pytest.raises(ApiError, match="cannot resume session"):
             await late.open()
 
@@ -70,12 +70,12 @@ async def test_lagging_node_catches_up_before_it_rejects_a_resume():
     leader, follower = FakeReplica(), FakeReplica()
     async with session_client(leader) as owner:
         await owner.open()
-    follower.quorum.clear()  # catching up now blocks
-    async with session_client(follower, resume=owner.credentials) as resumed:
+    follower.lose_quorum()
+    async with session_client(follower, resume=owner.resume_request) as resumed:
         opening = asyncio.create_task(resumed.open())
-        await until(lambda: follower.waiting or opening.done())
+        await until(lambda: follower.blocked_calls or opening.done())
         follower.apply(Entry(open_session=OpenSession(token_hash=leader.store.session_token_hash(owner.session))))
-        follower.quorum.set()
+        follower.regain_quorum()
         assert (await opening).opened.session == owner.session
 
 
@@ -83,11 +83,11 @@ async def test_resume_ends_the_previous_stream():
     sessions = SessionService(FakeReplica())
     old = SessionClient(sessions.stream)
     await old.open()
-    new = SessionClient(sessions.stream, resume=old.credentials)
+    new = SessionClient(sessions.stream, resume=old.resume_request)
     await new.open()
     with pytest.raises(ApiError, match="resumed on another stream"):
         await old.receive()
-    new.send(new.write(1, put=put(b"key")))
+    new.send(new.entry(1, put=put(b"key")))
     assert (await new.receive()).put_sequences == [1]
     await new.close()
 

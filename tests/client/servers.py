@@ -110,14 +110,14 @@ class ApiServer:
 
     def pause(self) -> None:
         """Block all requests that need a quorum until `resume`."""
-        self.loop.call(self.replica.quorum.clear)
+        self.loop.call(self.replica.lose_quorum)
 
     def resume(self) -> None:
-        self.loop.call(self.replica.quorum.set)
+        self.loop.call(self.replica.regain_quorum)
 
     def wait_for_request(self) -> None:
         """Wait until a request is blocked by `pause`."""
-        self.loop.run(self.replica.has_waiters.wait())
+        self.loop.run(self.replica.has_blocked_calls.wait())
 
     @property
     def writes(self) -> int:

@@ -1,7 +1,4 @@
-"""Unary RPCs against faulty servers: reads fail over, and writes are retried only if definitely not applied.
-
-`read_barriers` counts the linearizable reads that a server has received.
-"""
+"""Unary RPCs against faulty servers: reads fail over, and writes are retried only if definitely not applied."""
 
 import time
 from functools import partial
@@ -132,7 +129,7 @@ def test_read_fails_over_after_transport_fault(connect, server):
     for count, (name, fault) in enumerate(FAULTS.items(), start=1):
         with raw_server(fault) as broken:
             assert connect([broken.endpoint, server.endpoint]).get("a") is None, name
-            assert (broken.requests, server.replica.read_barriers) == (1, count), name
+            assert (broken.requests, server.replica.read_index_requests) == (1, count), name
 
 
 def test_server_error_is_tried_once_per_endpoint(connect):
@@ -330,4 +327,4 @@ def test_closed_client_sends_nothing(connect, server):
     for operation in (lambda: client.put("a", "2"), lambda: client.get("a"), client.status, client.members):
         with pytest.raises(ClientClosed):
             operation()
-    assert (server.writes, server.replica.read_barriers) == (1, 0)
+    assert (server.writes, server.replica.read_index_requests) == (1, 0)

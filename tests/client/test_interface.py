@@ -1,7 +1,6 @@
 """The public interface of both clients: the requests that they send, argument checks, and sync/async parity.
 
 `server` is the real etcd API on top of a fake replica: node 1, the leader in ballot round 7 (etcd's term).
-`read_barriers` counts the linearizable reads that a server has received.
 """
 
 import inspect
@@ -91,11 +90,11 @@ def test_linearizable_unless_serializable(client, server):
     client.get("a")
     client.get_prefix("a")
     client.range("a", None)
-    assert server.replica.read_barriers == 3
+    assert server.replica.read_index_requests == 3
     client.get("a", serializable=True)
     client.get_prefix("a", serializable=True)
     client.range("a", None, serializable=True)
-    assert server.replica.read_barriers == 3
+    assert server.replica.read_index_requests == 3
 
 
 def test_serializable_read_needs_no_quorum(client, server):
@@ -199,4 +198,4 @@ def test_rejections_preserve_the_server_message(client, server):
 def test_invalid_arguments_raise_before_sending(client, server, operation, kind):
     with pytest.raises(kind):
         operation(client)
-    assert (server.writes, server.replica.read_barriers) == (0, 0)
+    assert (server.writes, server.replica.read_index_requests) == (0, 0)

@@ -224,10 +224,10 @@ async def test_slow_renewal_still_counts_after_the_next_endpoint_is_tried():
         async with AsyncClient(endpoints) as client, client.lease(6) as lease:
             if not slow.replica.store.leases():  # the renewal goes first to the server that granted the lease
                 slow, silent = silent, slow  # noqa: PLW2901
-            slow.replica.quorum.clear()  # the fake replica blocks renewals until this event is set
-            silent.replica.quorum.clear()
-            await silent.replica.has_waiters.wait()
-            slow.replica.quorum.set()
-            await until(lambda: slow.replica.renewed and not silent.replica.waiting)
+            slow.replica.lose_quorum()
+            silent.replica.lose_quorum()
+            await silent.replica.has_blocked_calls.wait()
+            slow.replica.regain_quorum()
+            await until(lambda: slow.replica.renewed and not silent.replica.blocked_calls)
             assert lease.is_held
-            silent.replica.quorum.set()
+            silent.replica.regain_quorum()

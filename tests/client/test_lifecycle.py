@@ -1,6 +1,6 @@
 """Sharing a client between threads and tasks, and its behaviour on close, cancellation, signals and exit.
 
-`server.pause()` blocks requests as if there were no quorum, and `server.replica.waiting` counts the blocked ones.
+`server.pause()` blocks requests as if there were no quorum.
 """
 
 import asyncio
@@ -56,7 +56,7 @@ def test_close_fails_calls_in_other_threads(server):
     with ThreadPoolExecutor() as pool:
         operations = (lambda: client.get("a"), lambda: client.put("a", "1"), client.members)
         get, put, members = (pool.submit(operation) for operation in operations)
-        while server.replica.waiting < 3:
+        while server.replica.blocked_calls < 3:
             server.wait_for_request()
         client.close()
         assert type(get.exception(WAIT_S)) is ClientClosed
@@ -112,13 +112,13 @@ def test_cancellation_reaches_the_server_and_client_stays_usable(server, loop):
         async with AsyncClient(server.endpoint, timeout=WAIT_S * 10) as client:
             for operation in (client.get("a"), client.put("a", "1")):
                 task = asyncio.create_task(operation)
-                await server.replica.has_waiters.wait()
+                await server.replica.has_blocked_calls.wait()
                 task.cancel()
                 with pytest.raises(asyncio.CancelledError):
                     await task
                 assert task.cancelled()
-                await server.replica.no_waiters.wait()
-            server.replica.quorum.set()
+                await server.replica.has_no_blocked_calls.wait()
+            server.replica.regain_quorum()
             assert (await client.put("b", "2")).revision > 1
 
     server.pause()
@@ -142,7 +142,7 @@ def test_async_close_fails_calls_without_cancelling_their_tasks(server, loop):
         client = AsyncClient(server.endpoint, timeout=WAIT_S * 10)
         get, put, status = map(asyncio.create_task, (client.get("a"), client.put("a", "1"), client.status()))
         await status
-        await until(lambda: server.replica.waiting == 2)
+        await until(lambda: server.replica.blocked_calls == 2)
         await client.close()
         outcomes = await asyncio.gather(get, put, return_exceptions=True)
         assert [type(outcome) for outcome in outcomes] == [ClientClosed, UnknownOutcome]
@@ -155,7 +155,7 @@ def test_cancellation_takes_precedence_over_close(server, loop):
     async def scenario() -> None:
         client = AsyncClient(server.endpoint, timeout=WAIT_S * 10)
         task = asyncio.create_task(client.get("a"))
-        await server.replica.has_waiters.wait()
+        await server.replica.has_blocked_calls.wait()
         task.cancel()
         await client.close()
         with pytest.raises(asyncio.CancelledError):

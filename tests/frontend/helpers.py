@@ -44,9 +44,9 @@ class Server:
 
 
 @asynccontextmanager
-async def serve(*, more_methods: tuple[Method, ...] = (), tls=None, **options) -> AsyncIterator[Server]:
+async def serve(*, extra_methods: tuple[Method, ...] = (), tls=None, **options) -> AsyncIterator[Server]:
     replica = FakeReplica()
-    methods = etcd_methods(replica) | {method.path: method for method in more_methods}
+    methods = etcd_methods(replica) | {method.path: method for method in extra_methods}
     frontend = Frontend(methods, **options)
     port = frontend.listen("127.0.0.1:0", tls=tls)
     await frontend.start()

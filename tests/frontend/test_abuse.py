@@ -79,13 +79,13 @@ def test_disconnect_during_call_logs_no_error(caplog):
 
     async def scenario() -> None:
         async with serve() as server:
-            server.replica.quorum.clear()
+            server.replica.lose_quorum()
             async with connect(server) as (_, writer):
                 writer.write(HTTP2_HANDSHAKE + range_call(b"a"))
-                await server.replica.has_waiters.wait()
+                await server.replica.has_blocked_calls.wait()
                 writer.transport.abort()
-            await server.replica.no_waiters.wait()
-            server.replica.quorum.set()
+            await server.replica.has_no_blocked_calls.wait()
+            server.replica.regain_quorum()
             await assert_serving(server)
 
     uvloop.run(scenario())
@@ -100,7 +100,7 @@ def range_call_in_pieces(key: bytes, stream_id: int) -> bytes:
 @pytest.mark.parametrize("frame_bytes_max", [16 << 10, 1 << 20])
 @pytest.mark.parametrize("call", [range_call, range_call_in_pieces])
 async def test_reads_are_rejected_while_responses_are_unread(monkeypatch, call, frame_bytes_max):
-    monkeypatch.setattr(grpc_connection, "UNREAD_BYTES_MAX", 5 << 20)
+    monkeypatch.setattr(grpc_connection, "UNSENT_BYTES_MAX", 5 << 20)
     requests = b"".join(call(b"large", stream_id) for stream_id in range(1, 400, 2))
     frame_size = frame(SETTINGS, 0, 0, b"\0\5" + frame_bytes_max.to_bytes(4))
     # Raise the streams' (setting 4) and the connection's flow-control windows to 2^31 - 1.
@@ -189,10 +189,10 @@ async def test_calls_beyond_http2_stream_limit_complete(monkeypatch):
     monkeypatch.setattr("kvstore.net.http2.calls.STREAMS_MAX", 2)
     monkeypatch.setattr("kvstore.net.http2.connection.STREAMS_MAX", 2)
     async with serve() as server:
-        server.replica.quorum.clear()
+        server.replica.lose_quorum()
         calls = [server.call("KV/Range", get(b"a")) for _ in range(10)]
-        await server.replica.has_waiters.wait()
-        server.replica.quorum.set()
+        await server.replica.has_blocked_calls.wait()
+        server.replica.regain_quorum()
         await asyncio.gather(*calls)
         assert await rpc_error(server.call_raw("/nothing", b"")) == (
             grpc.StatusCode.UNIMPLEMENTED,

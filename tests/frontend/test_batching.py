@@ -67,7 +67,7 @@ async def test_batch_shares_one_entry_or_read_barrier():
 
         gets = [client.call(get(b"k%d" % n, limit=n % 2).SerializeToString(), headers=RANGE_HEADERS) for n in range(6)]
         assert await client.statuses(*gets) == [Code.OK] * 6
-        assert server.replica.read_barriers == 1
+        assert server.replica.read_index_requests == 1
         ranges = [RangeResponse.FromString(client.messages(call)[0]) for call in gets]
         assert [response.count for response in ranges] == [1, 1, 1, 1, 1, 0]
         assert ranges[4].kvs[0].mod_revision == 6
@@ -145,40 +145,40 @@ async def test_rejection_reaches_every_put_of_batch():
 
 async def test_cancelling_one_call_does_not_cancel_batch():
     async with serve() as server, http2_client(server) as client:
-        server.replica.quorum.clear()
+        server.replica.lose_quorum()
         first, second, third = (client.call(put(b"k%d" % number).SerializeToString()) for number in range(3))
         client.send()
-        await server.replica.has_waiters.wait()
+        await server.replica.has_blocked_calls.wait()
         client.client.reset_stream(second)
         client.send()
-        server.replica.quorum.set()
+        server.replica.regain_quorum()
         assert await client.statuses(first, third) == [Code.OK, Code.OK]
         await until(lambda: server.frontend.in_flight == 0)
 
 
 async def test_disconnect_releases_batch_quota(caplog):
     async with serve() as server:
-        server.replica.quorum.clear()
+        server.replica.lose_quorum()
         async with http2_client(server) as client:
             for number in range(3):
                 client.call(put(b"k%d" % number).SerializeToString())
             client.send()
             await until(lambda: server.frontend.in_flight == 3)
         await until(lambda: server.frontend.in_flight == 0)
-        assert server.replica.waiting == 0
+        assert server.replica.blocked_calls == 0
     assert caplog.records == []
 
 
 async def test_one_connection_gets_half_of_quota():
     async with serve(in_flight_max=8) as server, http2_client(server) as greedy, http2_client(server) as modest:
-        server.replica.quorum.clear()
+        server.replica.lose_quorum()
         calls = [greedy.call(put(b"g").SerializeToString()) for _ in range(10)]
         assert await greedy.statuses(*calls[4:]) == [Code.RESOURCE_EXHAUSTED] * 6
         assert server.frontend.in_flight == 4
         others = [modest.call(put(b"m").SerializeToString()) for _ in range(2)]
         modest.send()
         await until(lambda: server.frontend.in_flight == 6)
-        server.replica.quorum.set()
+        server.replica.regain_quorum()
         assert await greedy.statuses(*calls[:4]) == [Code.OK] * 4
         assert await modest.statuses(*others) == [Code.OK] * 2
 

@@ -40,13 +40,13 @@ async def test_new_client_replaces_an_idle_connection(sent):
 
 async def test_connection_in_use_is_never_evicted():
     async with serve(connections_max=1) as server:
-        server.replica.quorum.clear()  # the put stays in progress
+        server.replica.lose_quorum()
         call = server.call("KV/Put", put(b"a"))
-        await server.replica.has_waiters.wait()
+        await server.replica.has_blocked_calls.wait()
         await asyncio.sleep(0.15)  # long enough to count as idle otherwise
         async with connect(server) as (reader, _):
             await until_closed(reader)
-        server.replica.quorum.set()
+        server.replica.regain_quorum()
         assert (await call).header.revision == 2
 
 

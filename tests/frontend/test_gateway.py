@@ -1,7 +1,7 @@
 """The JSON gateway: encoding, streams, HTTP/1.1 framing and memory limits.
 
-The dispatcher's `receive_budget` counts the bytes of unfinished requests, and refuses more at its limit. Its `buffers`
-also counts unsent responses, and closes connections at its limit.
+The server has two memory limits. At the limit of `request_buffer_quota`, it refuses further request bytes. At the limit
+of `buffers`, which also counts unsent responses, it closes the largest connections.
 """
 
 import asyncio
@@ -148,7 +148,7 @@ async def test_stream_error_is_last_object():
     method = Method(
         "/etcdserverpb.Watch/Watch", None, RangeRequest, RangeResponse, stream_handler=fail, policy=Policy.PUBLIC
     )
-    async with serve(more_methods=(method,)) as server:
+    async with serve(extra_methods=(method,)) as server:
         status, text = await asyncio.to_thread(read_watch_lines, server.port)
         assert status == 200
         assert text == [
@@ -179,12 +179,12 @@ async def test_large_request_does_not_block_event_loop():
     async with serve() as server:
         body = '{"success": [' + "{}," * 100_000 + "{}]}"
         large = asyncio.ensure_future(http_request(server, "POST", "/v3/kv/txn", body))
-        await until(lambda: server.frontend._dispatcher.receive_budget.bytes > 200_000)
+        await until(lambda: server.frontend._dispatcher.request_buffer_quota.bytes > 200_000)
         for _ in range(3):
             assert (await http_request(server, "GET", "/version"))[0] == 200
         assert not large.done()
         assert (await large)[0] == 400
-        await until(lambda: server.frontend._dispatcher.receive_budget.bytes == 0)
+        await until(lambda: server.frontend._dispatcher.request_buffer_quota.bytes == 0)
 
 
 async def test_unread_response_blocks_pipelined_requests():
@@ -209,11 +209,11 @@ async def test_incomplete_bodies_share_a_memory_limit(monkeypatch):
         incomplete = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 9999\r\n\r\n" + bytes(2000)
         _, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(incomplete)
-        await until(lambda: server.frontend._dispatcher.receive_budget.bytes == len(incomplete))
+        await until(lambda: server.frontend._dispatcher.request_buffer_quota.bytes == len(incomplete))
         assert await exchange(server, incomplete) == b""
         assert (await http_request(server, "GET", "/version"))[0] == 200
         writer.close()
-        await until(lambda: server.frontend._dispatcher.receive_budget.bytes == 0)
+        await until(lambda: server.frontend._dispatcher.request_buffer_quota.bytes == 0)
 
 
 async def test_incomplete_requests_evict_largest_connection(monkeypatch):
@@ -277,14 +277,14 @@ async def test_unterminated_head_is_rejected_at_limit():
 @pytest.mark.slow
 async def test_disconnect_releases_quota():
     async with serve(in_flight_max=1) as server:
-        server.replica.quorum.clear()  # the put stays in progress
+        server.replica.lose_quorum()
         _, writer = await asyncio.open_connection("127.0.0.1", server.port)
         body = json.dumps({"key": b64(b"a")}).encode()
         writer.write(b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
-        await server.replica.has_waiters.wait()
+        await server.replica.has_blocked_calls.wait()
         writer.transport.abort()
-        await server.replica.no_waiters.wait()
-        server.replica.quorum.set()
+        await server.replica.has_no_blocked_calls.wait()
+        server.replica.regain_quorum()
         assert (await http_request(server, "POST", "/v3/kv/put", {"key": b64(b"b")}))[0] == 200
 
 

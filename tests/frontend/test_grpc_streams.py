@@ -53,7 +53,7 @@ def start_echo(server: Server, **options):
 
 async def test_stream_ends_after_half_close():
     echo = Echo()
-    async with serve(more_methods=(echo.method,)) as server:
+    async with serve(extra_methods=(echo.method,)) as server:
         call = start_echo(server)
         for key in (b"a", bytes(LARGE_BYTES), b"", b"b"):
             await call.write(RangeRequest(key=key))
@@ -73,7 +73,7 @@ async def test_tuple_of_responses_arrives_as_separate_messages(sizes):
             yield tuple(response.SerializeToString() for response in expected)
             yield RangeResponse(count=1)
 
-    async with serve(more_methods=(Burst().method,)) as server:
+    async with serve(extra_methods=(Burst().method,)) as server:
         call = start_echo(server)
         await call.write(RangeRequest())
         assert [response async for response in call] == [*expected, RangeResponse(count=1)]
@@ -81,7 +81,7 @@ async def test_tuple_of_responses_arrives_as_separate_messages(sizes):
 
 async def test_responses_larger_than_flow_control_window():
     echo = Echo()
-    async with serve(more_methods=(echo.method,)) as server:
+    async with serve(extra_methods=(echo.method,)) as server:
         call = start_echo(server)
         await call.write(RangeRequest(key=bytes(LARGE_BYTES), limit=30))
         await call.done_writing()
@@ -93,7 +93,7 @@ async def test_responses_larger_than_flow_control_window():
 async def test_cancellation_reaches_handler(limit):
     """With limit 1 the handler is waiting for a request; otherwise it is blocked on sending."""
     echo = Echo()
-    async with serve(more_methods=(echo.method,)) as server:
+    async with serve(extra_methods=(echo.method,)) as server:
         call = start_echo(server)
         await call.write(RangeRequest(key=bytes(1000), limit=limit))
         await call.read()
@@ -104,7 +104,7 @@ async def test_cancellation_reaches_handler(limit):
 
 async def test_stream_ends_at_deadline():
     echo = Echo()
-    async with serve(more_methods=(echo.method,)) as server:
+    async with serve(extra_methods=(echo.method,)) as server:
         call = start_echo(server, timeout=2.0)
         await call.write(RangeRequest(key=b"a"))
         await call.read()
@@ -117,7 +117,7 @@ async def test_window_update_after_deadline_keeps_connection():
     """The update drains responses that were queued by a handler that has since ended."""
     request = RangeRequest(key=bytes(100), limit=5000).SerializeToString()
     message = b"\0" + len(request).to_bytes(4, "big") + request
-    async with serve(more_methods=(Echo().method,)) as server:
+    async with serve(extra_methods=(Echo().method,)) as server:
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port, limit=1 << 22)
         writer.write(HTTP2_HANDSHAKE + headers_frame("Test/Echo", ("grpc-timeout", "100m")))
         writer.write(frame(DATA, 0, 1, message))

@@ -36,10 +36,12 @@ async def assert_idle_and_serving(server: Server) -> None:
 async def test_unary_round_trips():
     async with serve() as server:
         key = b"\0\xff"
-        assert await server.call("KV/Put", put(key, b"1")) == PutResponse(header=header(2))
+        assert await server.call("KV/Put", put(key, b"1")) == PutResponse(header=header(revision=2))
         assert (await server.call("KV/Range", get(key))).kvs[0].value == b"1"
         assert (await server.call("KV/Txn", txn(success=[get(key)]))).succeeded
-        assert await server.call("KV/DeleteRange", delete(key)) == DeleteRangeResponse(header=header(3), deleted=1)
+        assert await server.call("KV/DeleteRange", delete(key)) == DeleteRangeResponse(
+            header=header(revision=3), deleted=1
+        )
         assert (await server.call("Maintenance/Status", StatusRequest())).version == "3.6.0"
         assert (await server.call("Cluster/MemberList", MemberListRequest())).members[0].ID == 1
 
@@ -57,7 +59,7 @@ async def test_api_error_becomes_grpc_status(code):
         raise ApiError(code, "text: byte for byte ü")
 
     method = Method("/etcdserverpb.Test/Reject", reject, RangeRequest, RangeResponse, policy=Policy.PUBLIC)
-    async with serve(more_methods=(method,)) as server:
+    async with serve(extra_methods=(method,)) as server:
         assert await rpc_error(server.call("Test/Reject", get(b"a"))) == (
             grpc.StatusCode[code.name],
             "text: byte for byte ü",
@@ -76,7 +78,7 @@ async def test_handler_bug_is_logged_but_not_disclosed(caplog):
         Method("/etcdserverpb.Test/Fail", fail, RangeRequest, RangeResponse, policy=Policy.PUBLIC),
         Method("/etcdserverpb.Test/ReturnNone", return_none, RangeRequest, RangeResponse, policy=Policy.PUBLIC),
     )
-    async with serve(more_methods=methods) as server:
+    async with serve(extra_methods=methods) as server:
         for name in ("Test/Fail", "Test/ReturnNone"):
             assert await rpc_error(server.call(name, get(b"a"))) == (
                 grpc.StatusCode.INTERNAL,
@@ -96,7 +98,7 @@ async def test_metadata_and_timeout_reach_handler():
         return RangeResponse()
 
     method = Method("/etcdserverpb.Test/Watch", record_context, RangeRequest, RangeResponse, policy=Policy.PUBLIC)
-    async with serve(more_methods=(method,)) as server:
+    async with serve(extra_methods=(method,)) as server:
         await server.call("Test/Watch", get(b"a"), metadata=(("hasleader", "true"),), timeout=60)
         await server.call("Test/Watch", get(b"a"))
 
@@ -175,7 +177,7 @@ async def test_largest_request_is_accepted():
 async def test_requests_over_quota_are_rejected():
     """One connection may use half of the quota, rounded up."""
     async with serve(in_flight_max=5) as server:
-        server.replica.quorum.clear()
+        server.replica.lose_quorum()
         calls = [server.call("KV/Put", put(b"%d" % i)) for i in range(3)]
         await until(lambda: server.frontend.in_flight == 3)
 
@@ -185,7 +187,7 @@ async def test_requests_over_quota_are_rejected():
         )
         assert server.frontend.in_flight == 3
 
-        server.replica.quorum.set()
+        server.replica.regain_quorum()
         await asyncio.gather(*calls)
         await assert_idle_and_serving(server)
         assert sum(1 for _ in expand_entries(server.replica.proposed)) == 3
@@ -194,12 +196,12 @@ async def test_requests_over_quota_are_rejected():
 @pytest.mark.parametrize("name", ["KV/Put", "KV/Range"])
 async def test_cancellation_releases_quota(name, caplog):
     async with serve(in_flight_max=1) as server:
-        server.replica.quorum.clear()
+        server.replica.lose_quorum()
         call = server.call(name, put(b"a") if name == "KV/Put" else get(b"a"))
-        await server.replica.has_waiters.wait()
+        await server.replica.has_blocked_calls.wait()
         call.cancel()
-        await server.replica.no_waiters.wait()
-        server.replica.quorum.set()
+        await server.replica.has_no_blocked_calls.wait()
+        server.replica.regain_quorum()
         await assert_idle_and_serving(server)
 
     assert caplog.records == []
@@ -207,13 +209,13 @@ async def test_cancellation_releases_quota(name, caplog):
 
 async def test_timeout_releases_quota(caplog):
     async with serve(in_flight_max=1) as server:
-        server.replica.quorum.clear()
+        server.replica.lose_quorum()
         code, _ = await rpc_error(server.call("KV/Put", put(b"a"), timeout=0.2))
         # The code depends on whether the client or the server times out first.
         assert code in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE)
         if server.replica.proposed:
-            await server.replica.no_waiters.wait()
-        server.replica.quorum.set()
+            await server.replica.has_no_blocked_calls.wait()
+        server.replica.regain_quorum()
         await assert_idle_and_serving(server)
 
     assert caplog.records == []
@@ -231,7 +233,7 @@ async def test_error_raised_on_cancellation_is_ignored(caplog):
             raise ApiError(Code.UNAVAILABLE, "gave up") from None
 
     method = Method("/etcdserverpb.Test/Block", handler, RangeRequest, RangeResponse, policy=Policy.PUBLIC)
-    async with serve(more_methods=(method,), in_flight_max=1) as server:
+    async with serve(extra_methods=(method,), in_flight_max=1) as server:
         call = server.call("Test/Block", get(b"a"))
         await entered.wait()
         call.cancel()
@@ -264,12 +266,12 @@ async def test_listen_error_names_address():
 
 async def test_shutdown_finishes_running_requests_and_rejects_new_ones():
     async with serve() as server:
-        server.replica.quorum.clear()
+        server.replica.lose_quorum()
         call = server.call("KV/Put", put(b"last"))
-        await server.replica.has_waiters.wait()
+        await server.replica.has_blocked_calls.wait()
         stopping = await start_task(server.frontend.stop(grace_s=30))
         late = await rpc_error(server.call("KV/Put", put(b"too late")))
         assert late == (grpc.StatusCode.UNAVAILABLE, "etcdserver: not proposed: this node is stopping")
-        server.replica.quorum.set()
+        server.replica.regain_quorum()
         assert (await call).header.revision == 2
         await stopping

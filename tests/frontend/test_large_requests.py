@@ -88,12 +88,12 @@ async def test_expensive_writes_are_not_proposed():
 async def test_cheap_transaction_needs_no_read_barrier():
     replica = FakeReplica()
     await KvService(replica).txn(txn(success=[put(b"k"), get(b"k", b"l")]), Context())
-    assert replica.read_barriers == 0
+    assert replica.read_index_requests == 0
 
 
 async def test_write_is_not_rejected_because_of_stale_state():
     class Lagging(FakeReplica):
-        async def read_barrier(self) -> None:
+        async def wait_for_read_index(self) -> None:
             self.apply(entry(delete(b"k", b"l")))
 
     assert (await KvService(fill(Lagging())).txn(EXPENSIVE, Context())).succeeded
@@ -103,17 +103,17 @@ async def test_retry_of_an_applied_write_is_not_rejected():
     replica = FakeReplica()
     async with session_client(replica) as client:
         await client.open()
-        client.send(client.write(1, txn=EXPENSIVE), new_from=1)
+        client.send(client.entry(1, txn=EXPENSIVE), new_from=1)
         applied = await client.receive_write()
         fill(replica)
-        client.send(client.write(1, txn=EXPENSIVE), new_from=2)
+        client.send(client.entry(1, txn=EXPENSIVE), new_from=2)
         assert await client.receive_write() == applied
 
 
 async def test_expensive_write_of_a_session_is_not_proposed():
     replica = fill(FakeReplica())
     methods = tuple(all_methods(replica, watch_progress_s=600).values())
-    async with serve(more_methods=methods) as server, AsyncClient(f"127.0.0.1:{server.port}", timeout=60) as client:
+    async with serve(extra_methods=methods) as server, AsyncClient(f"127.0.0.1:{server.port}", timeout=60) as client:
         await client.put("a", "1")
         with pytest.raises(ResourceExhausted, match="too expensive"):
             await client.txn().then(Put("x", ""), *[Get("k00")] * 40).commit()

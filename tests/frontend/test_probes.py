@@ -21,7 +21,7 @@ def raise_alarm(server: Server, alarm: str, *member_ids: int) -> None:
 
 def lose_quorum(server: Server) -> None:
     server.replica.has_leader = False
-    server.replica.quorum.clear()  # writes and linearizable reads wait for this event
+    server.replica.lose_quorum()
 
 
 # How to cause each condition on member 1, and the paths that must then fail.
@@ -68,7 +68,7 @@ async def test_listing_alarms_is_a_linearizable_read():
         raise_alarm(server, "NOSPACE", 1, 2)
         response = await server.call("Maintenance/Alarm", AlarmRequest(memberID=2))
         assert [alarm.memberID for alarm in response.alarms] == [2]
-        assert (server.replica.proposed, server.replica.read_barriers) == ([], 1)
+        assert (server.replica.proposed, server.replica.read_index_requests) == ([], 1)
 
 
 @pytest.mark.parametrize("path", [b"/livez", b"/readyz", b"/health", b"/version", b"/metrics", b"/x", b"/v3/kv/put"])

@@ -60,7 +60,7 @@ async def test_stream_ignores_later_writes_until_they_are_compacted() -> None:
     pages += [page async for page in fast]
     assert [kv.key for page in pages for kv in page.range_response.kvs] == KEYS
     assert pages[-1].range_response.header.revision == 1 + len(KEYS)
-    assert replica.read_barriers == 2, "one ReadIndex wait per stream, not per page"
+    assert replica.read_index_requests == 2, "one ReadIndex wait per stream, not per page"
     replica.apply(entry(compact(9)))
     with pytest.raises(ApiError, match="compacted"):
         await anext(slow)

@@ -10,7 +10,7 @@ from typing import Final
 
 from kvstore.api.cluster import ClusterService
 from kvstore.api.session import SessionService, _Stream
-from kvstore.api.watch.hub import Stream
+from kvstore.api.watch.hub import WatchStream
 from kvstore.state.apply import Executor
 from kvstore.state.auth import Auth
 from kvstore.state.permissions import KeySet, Permissions, flatten
@@ -69,7 +69,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "keeps a watch whose permission was revoked",
-        Edit(Stream.cancel_outside, "list(self._watches.values())", "()"),
+        Edit(WatchStream.cancel_forbidden, "list(self._watches.values())", "()"),
         test=f"{_API}::test_revocation_ends_only_that_users_watch[permission]",
     ),
     Mutant(
@@ -84,7 +84,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "authorizes a membership change on stale roles",
-        Edit(ClusterService._change, "await self._read_barrier(context)", "pass"),
+        Edit(ClusterService._change, "await self.wait_for_read_index(context)", "pass"),
         test=f"{_API}::test_lagging_node_honours_grants_and_revocations_of_root",
     ),
 )

@@ -2,13 +2,13 @@
 
 Each `Edit(function, old, new)` patches source text. A random simulation must then fail.
 
-A node's `Hub` reads new events from the store and distributes them. A `Feed` caches the events for identical watches,
-and a `Stream` serves one client's gRPC stream.
+A node's `WatchHub` reads new events from the store and distributes them. A `Feed` caches the events for identical
+watches, and a `WatchStream` serves one client's gRPC stream.
 """
 
 from typing import Final
 
-from kvstore.api.watch.hub import Feed, Hub, Stream
+from kvstore.api.watch.hub import Feed, WatchHub, WatchStream
 from tests.mutants.mutant import Edit, Mutant
 
 MUTANTS: Final = (
@@ -19,14 +19,14 @@ MUTANTS: Final = (
     Mutant(
         "reports the store's revision instead of the watcher's",
         Edit(
-            Stream._next_responses,
+            WatchStream._next_responses,
             "self._hub.encode_header(next_revision - 1)",
             "self._hub.encode_header(self._hub.store.revision)",
         ),
     ),
     Mutant(
         "sends a progress notification ahead of pending events",
-        Edit(Stream._is_synced, "watch in watch.feed.waiting and ", ""),
+        Edit(WatchStream._is_synced, "watch in watch.feed.waiting and ", ""),
     ),
     Mutant(
         "evicts cached events without advancing the start revision",
@@ -34,6 +34,6 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reads only the first page of new events",
-        Edit(Hub._ingest_page, "self.store.position_after(changes[-1])", "self.store.revision + 1, 0"),
+        Edit(WatchHub._ingest_page, "self.store.position_after(changes[-1])", "self.store.revision + 1, 0"),
     ),
 )

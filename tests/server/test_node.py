@@ -90,7 +90,7 @@ def test_linearizable_read_on_any_node_sees_acknowledged_writes(cluster: InProce
         for number, writer in enumerate(nodes_of(cluster) * 5):
             await writer.write(put(b"key", b"%d" % number))
             for reader in nodes_of(cluster):
-                await reader.read_barrier()
+                await reader.wait_for_read_index()
                 assert reader.store.range(RangeRequest(key=b"key")).kvs[0].value == b"%d" % number
 
     run(cluster, check())
@@ -120,7 +120,7 @@ def test_partly_proposed_batch_has_an_unknown_outcome(cluster: InProcessCluster,
     async def check(node: Node) -> None:
         monkeypatch.setattr(node.replica._node_session, "_window", 1)  # one write in flight at a time
         task = await start_task(node.write_all([put(b"key") for _ in range(50)]))
-        node.watch_applied(task.cancel)
+        node.add_apply_listener(task.cancel)
         await asyncio.wait([task])
         assert task.cancelled(), "the client must not be told that nothing was proposed"
         assert 2 < (await node.write(put(b"later"))).header.revision < 50
@@ -180,7 +180,7 @@ def test_listeners_are_notified_of_leader_changes(cluster: InProcessCluster) -> 
     leaders: dict[Node, int | None] = {}
 
     async def listen(node: Node) -> None:
-        node.watch_leadership(lambda: leaders.update({node: node.status().leader}))
+        node.add_leader_listener(lambda: leaders.update({node: node.status().leader}))
 
     for node in nodes_of(cluster):
         run(cluster, listen(node))
@@ -229,7 +229,7 @@ def test_publishing_can_be_cancelled_without_a_leader(cluster: InProcessCluster,
     """A cancelled write raises a retryable error instead of CancelledError, and publish_member must not retry it."""
 
     async def check(node: Node) -> None:
-        monkeypatch.setattr(node, "read_barrier", AsyncMock())  # as if the leader was lost just after the read
+        monkeypatch.setattr(node, "wait_for_read_index", AsyncMock())  # as if the leader was lost just after the read
         task = await start_task(publish_member(PublishMember(node_id=1, name="renamed"), node))
         assert node.has_pending_requests
         task.cancel()

@@ -167,7 +167,7 @@ def test_quarantine_fails_waiting_reads_and_withdraws_the_cached_snapshot(config
     async def diverge(server: Server, _: object) -> None:
         node = server._required_node()
         async with server._supply_snapshot(ANY_SNAPSHOT_ID) as snapshot:
-            reads = asyncio.gather(node.read_barrier(), node.time_to_live(LEASE), return_exceptions=True)
+            reads = asyncio.gather(node.wait_for_read_index(), node.time_to_live(LEASE), return_exceptions=True)
             await asyncio.sleep(0)
             node.quarantine(StateCorrupt("its hash differs from the majority's"))
         for source in (server._supply_snapshot(snapshot.header.snapshot_id), node.snapshot()):

@@ -15,7 +15,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.status import Code
 
 from kvstore.api.auth.audit import AuditLog, Event
-from kvstore.api.auth.tokens import Tokens, find_token
+from kvstore.api.auth.tokens import TokenProvider, find_token
 from kvstore.api.backend import Backend
 from kvstore.api.base import Context, Service
 from kvstore.api.batch import BatchResponses
@@ -24,10 +24,10 @@ from kvstore.api.method import Method, Policy
 from kvstore.state.auth import ANONYMOUS, DENIAL_MESSAGES, INTERNAL, AccessDenied, InvalidToken, PermissionDenied
 
 
-class Interceptor(Service):
+class AuthInterceptor(Service):
     """Wraps the handlers of methods, whichever protocol they are served over."""
 
-    def __init__(self, backend: Backend, tokens: Tokens, audit: AuditLog) -> None:
+    def __init__(self, backend: Backend, tokens: TokenProvider, audit: AuditLog) -> None:
         super().__init__(backend)
         self._tokens = tokens
         self._audit = audit
@@ -79,7 +79,7 @@ class Interceptor(Service):
 
     async def _stream(self, method: Method, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
         assert method.stream_handler is not None
-        context = replace(context, on_denied=lambda reason: self._record(method, context, reason))
+        context = replace(context, audit_denial=lambda reason: self._record(method, context, reason))
         needs_root = method.policy is Policy.ROOT
         try:
             await self._admit(method.policy, context)
@@ -93,7 +93,7 @@ class Interceptor(Service):
                     yield response
         except (ApiError, AccessDenied) as error:
             if _is_denial(error):
-                context.on_denied(error.message)
+                context.audit_denial(error.message)
             if isinstance(error, AccessDenied):
                 raise ApiError.from_rejection(error) from None
             raise
@@ -104,7 +104,7 @@ class Interceptor(Service):
         async for request in requests:
             if (auth := self._backend.store.auth).is_enabled:
                 auth.permissions(context.credential)  # raises if the login was revoked
-                if token and self._tokens.use(token) is None:
+                if token and self._tokens.validate_and_renew(token) is None:
                     if type(request) is not rpc.WatchRequest:
                         raise InvalidToken
                     if request.HasField("create_request"):
@@ -128,15 +128,15 @@ class Interceptor(Service):
             pass
         # This node may be lagging. It catches up before it rejects a caller.
         if self._tokens.is_newer_than_local_state(token):
-            await self._check_call(context)
-            await self._read_barrier(context)
+            await self._enforce_metadata(context)
+            await self.wait_for_read_index(context)
         await self._authorize(lambda: self._identify(policy, token, context), context)
 
     def _identify(self, policy: Policy, token: str, context: Context) -> None:
         """Set the credential from the local state, or raise `AccessDenied`. A token overrides a certificate."""
         auth = self._backend.store.auth
         if token:
-            user = auth.owner(credential := self._tokens.use(token) or ANONYMOUS)
+            user = auth.owner(credential := self._tokens.validate_and_renew(token) or ANONYMOUS)
         else:
             user = auth.users.get(context.caller.common_name)
             credential = ANONYMOUS if user is None else user.id

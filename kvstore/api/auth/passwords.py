@@ -33,7 +33,7 @@ def hash_password(password: str) -> str:
     return _HASHER.hash(password)
 
 
-class Passwords:
+class PasswordChecker:
     """Hashes and verifies passwords off the event loop."""
 
     def __init__(self) -> None:
@@ -45,7 +45,7 @@ class Passwords:
         self._verified: set[tuple[str | None, bytes]] = set()
 
     @asynccontextmanager
-    async def turn(self, address: str, user: str) -> AsyncIterator[None]:
+    async def wait_in_queue(self, address: str, user: str) -> AsyncIterator[None]:
         """Wait until the client at `address`, a `host:port`, may call `hash` or `verify` for `user`.
 
         Raises:

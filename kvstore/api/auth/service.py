@@ -16,8 +16,8 @@ from kvproto.command_pb2 import AuthCommand, Entry
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.status import Code
 
-from kvstore.api.auth.passwords import Passwords
-from kvstore.api.auth.tokens import Tokens
+from kvstore.api.auth.passwords import PasswordChecker
+from kvstore.api.auth.tokens import TokenProvider
 from kvstore.api.backend import Backend
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError
@@ -35,15 +35,15 @@ _LOGIN_FAILED: Final = Code.INVALID_ARGUMENT, "etcdserver: authentication failed
 class AuthService(Service):
     """Handlers of `etcdserverpb.Auth`."""
 
-    def __init__(self, backend: Backend, tokens: Tokens) -> None:
+    def __init__(self, backend: Backend, tokens: TokenProvider) -> None:
         super().__init__(backend)
         self._tokens = tokens
-        self._passwords = Passwords()
+        self._passwords = PasswordChecker()
 
     async def authenticate(self, request: rpc.AuthenticateRequest, context: Context) -> rpc.AuthenticateResponse:
         """Exchange a user name and password for a token."""
         _check_size(request)
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         user = await self._with_deadline(self._verify_login(request, context), context)
         try:
             # Each password has its own credential, so changing the password invalidates its tokens.
@@ -57,8 +57,8 @@ class AuthService(Service):
     async def _verify_login(self, request: rpc.AuthenticateRequest, context: Context) -> User:
         # Wait in the bounded queue for password hashing first, so that a flood of logins causes no flood of read
         # barriers and cannot exhaust the node's limit on concurrent calls.
-        async with self._passwords.turn(context.caller.address, request.name):
-            await self._backend.read_barrier()
+        async with self._passwords.wait_in_queue(context.caller.address, request.name):
+            await self._backend.wait_for_read_index()
             auth = self._backend.store.auth
             if not auth.is_enabled:
                 raise ApiError.from_rejection(AuthRejected("authentication is not enabled"))
@@ -70,7 +70,7 @@ class AuthService(Service):
 
     async def change(self, request: Any, context: Context) -> Message:
         """Serve any method that changes users or roles, or that enables or disables authentication."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         _check_size(request)
         if (version := self._backend.configuration().version) < CLUSTER_VERSION_WITH_AUTH:
             text = (
@@ -96,30 +96,30 @@ class AuthService(Service):
         is_unusable = request.options.no_password if isinstance(request, rpc.AuthUserAddRequest) else not password
         if not is_unusable:
             # Queue under an empty user name, so that attempts to guess this user's password cannot delay the change.
-            async with self._passwords.turn(context.caller.address, ""):
+            async with self._passwords.wait_in_queue(context.caller.address, ""):
                 request.hashedPassword = await self._passwords.hash(password)
 
     async def status(self, _request: rpc.AuthStatusRequest, context: Context) -> rpc.AuthStatusResponse:
         """Report whether authentication is enabled."""
-        async with self._current(context) as auth:
+        async with self._current_auth_state(context) as auth:
             return rpc.AuthStatusResponse(header=self._header(), enabled=auth.is_enabled, authRevision=auth.revision)
 
     async def user_get(self, request: rpc.AuthUserGetRequest, context: Context) -> rpc.AuthUserGetResponse:
         """Return a user's roles, to root or to that user."""
-        async with self._current(context) as auth:
+        async with self._current_auth_state(context) as auth:
             if (caller := auth.owner(context.credential)) is None or caller.name != request.name:
                 auth.check_root(context.credential)
             return rpc.AuthUserGetResponse(header=self._header(), roles=auth.user(request.name).roles)
 
     async def user_list(self, _request: rpc.AuthUserListRequest, context: Context) -> rpc.AuthUserListResponse:
         """List the users by name."""
-        async with self._current(context) as auth:
+        async with self._current_auth_state(context) as auth:
             auth.check_root(context.credential)
             return rpc.AuthUserListResponse(header=self._header(), users=sorted(auth.users))
 
     async def role_get(self, request: rpc.AuthRoleGetRequest, context: Context) -> rpc.AuthRoleGetResponse:
         """Return a role's permissions, to root or to a user that has the role."""
-        async with self._current(context) as auth:
+        async with self._current_auth_state(context) as auth:
             if (caller := auth.owner(context.credential)) is None or request.role not in caller.roles:
                 auth.check_root(context.credential)
             grants = auth.role(request.role)
@@ -130,15 +130,15 @@ class AuthService(Service):
 
     async def role_list(self, _request: rpc.AuthRoleListRequest, context: Context) -> rpc.AuthRoleListResponse:
         """List the roles by name."""
-        async with self._current(context) as auth:
+        async with self._current_auth_state(context) as auth:
             auth.check_root(context.credential)
             return rpc.AuthRoleListResponse(header=self._header(), roles=sorted(auth.roles))
 
     @asynccontextmanager
-    async def _current(self, context: Context) -> AsyncIterator[Auth]:
+    async def _current_auth_state(self, context: Context) -> AsyncIterator[Auth]:
         """Yield the up-to-date auth state, and convert its errors to `ApiError`."""
-        await self._check_call(context)
-        await self._read_barrier(context)
+        await self._enforce_metadata(context)
+        await self.wait_for_read_index(context)
         try:
             yield self._backend.store.auth
         except RequestRejected as error:

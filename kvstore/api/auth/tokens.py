@@ -28,7 +28,7 @@ TOKEN_TTL_S: Final = 300
 _FORMAT: Final = re.compile(r"[0-9a-f]{32}\.([0-9]{1,20})")
 
 
-class Tokens(Service):
+class TokenProvider(Service):
     """Issues and validates tokens. A token expires between `ttl_s` and twice that long after its last use."""
 
     def __init__(self, backend: Backend, *, ttl_s: int) -> None:
@@ -42,7 +42,7 @@ class Tokens(Service):
         await self._store(_digest(secret), context)
         return f"{secret}.{self._backend.store.applied_end}"  # the number of applied log positions
 
-    def use(self, token: str) -> int | None:
+    def validate_and_renew(self, token: str) -> int | None:
         """Return the token's credential and keep the token alive, or return None if it is not valid on this node."""
         digest = _digest(token.partition(".")[0])
         found = self._backend.store.auth.tokens.get(digest)

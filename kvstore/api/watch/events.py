@@ -28,7 +28,7 @@ class WatchLimits:
     """Limits on a node's watches. They are not replicated and may differ between nodes."""
 
     watches_max: int = 100_000
-    unread_max: int = 1024
+    control_responses_max: int = 1024
     """Unsent control responses (created, canceled, progress) at which a stream stops reading requests."""
     response_bytes_max: int = 512 << 10
     """Soft limit on a response: it ends with the revision that reaches this size."""
@@ -43,7 +43,7 @@ class WatchLimits:
     page_rows_max: int = 1000
     """Soft limit on a *page*: the history that is read at once for watches that are catching up."""
     page_bytes_max: int = 1 << 20
-    pages_max: int = 8
+    cached_pages_max: int = 8
     """Number of cached history pages."""
     step_matches_max: int = 1000
     """Soft limit on the events matched, and on the watches queued for delivery, in one step of the hub."""
@@ -106,7 +106,7 @@ class HistoryCache:
     def __init__(self, backend: StateBackend, limits: WatchLimits) -> None:
         self._backend = backend
         self._limits = limits
-        self._pages: deque[Page] = deque(maxlen=limits.pages_max)
+        self._pages: deque[Page] = deque(maxlen=limits.cached_pages_max)
 
     def page(self, revision: int, row: int) -> Page:
         """Return a page that starts at the given position, which must have been applied.

@@ -2,11 +2,11 @@
 
 A *selection* is a watch's key range, event filters and `prev_kv` option. Its *feed* buffers the recent matching events.
 
-**Synced watches.** `Hub.ingest` queues applied changes in an *inbox*, and `Hub.step` appends them to feeds. A change
-is one row of the MVCC history, and has version 0 if it is a deletion. All watches with the same
-selection share one feed, so the cost of matching does not depend on their number. A watch receives its pending events
-in one response, so an overloaded hub sends larger responses instead of falling behind. A large revision is matched
-over several steps, and becomes visible only when it is complete.
+**Synced watches.** `WatchHub.ingest` queues applied changes in an *inbox*, and `WatchHub.step` appends them to feeds. A
+change is one row of the MVCC history, and has version 0 if it is a deletion. All watches with the same selection share
+one feed, so the cost of matching does not depend on their number. A watch receives its pending events in one response,
+so an overloaded hub sends larger responses instead of falling behind. A large revision is matched over several steps,
+and becomes visible only when it is complete.
 
 **Unsynced watches.** Feeds keep only recent events. A watch that starts earlier or reads too slowly catches up from
 the store's history, one page at a time. It delays no other watch, and only one response is buffered for its client.
@@ -129,7 +129,7 @@ class Feed:
 class Watch:
     """The state of one watch."""
 
-    stream: "Stream"
+    stream: "WatchStream"
     id: int
     encoded_id: bytes
     feed: Feed
@@ -141,17 +141,17 @@ class Watch:
     progress_due: bool = False
 
 
-class Stream:
-    """The watches of one Watch RPC. `deliver` receives encoded responses, once for each call of `mark_ready`."""
+class WatchStream:
+    """The watches of one Watch RPC. `deliver` receives encoded responses, once for each call of `request_delivery`."""
 
-    def __init__(self, hub: "Hub", deliver: Callable[[list[bytes]], None]) -> None:
+    def __init__(self, hub: "WatchHub", deliver: Callable[[list[bytes]], None]) -> None:
         self._hub = hub
         self._limits = hub.limits
         self._deliver = deliver
         self._watches: dict[int, Watch] = {}
         self._next_id = 0
         self._control_responses: list[bytes] = []
-        self._due: deque[Watch] = deque()  # watches that may have something to send
+        self._scheduled_watches: deque[Watch] = deque()  # watches that may have something to send
         self._is_ready = False
         self._is_queued = False
         self._unsynced: Watch | None = None  # the watch that last held up a progress response
@@ -162,14 +162,14 @@ class Stream:
         return len(self._watches)
 
     @property
-    def has_unread(self) -> bool:
+    def has_control_responses(self) -> bool:
         """Whether control responses are waiting for delivery."""
         return bool(self._control_responses)
 
     @property
     def is_full(self) -> bool:
         """Whether so many control responses are waiting that the caller should stop reading requests."""
-        return len(self._control_responses) >= self._limits.unread_max
+        return len(self._control_responses) >= self._limits.control_responses_max
 
     def create(self, request: WatchCreateRequest) -> None:
         """Create a watch, and queue its confirmation or rejection."""
@@ -218,7 +218,7 @@ class Stream:
             self._remove(watch)
             self._send_control(WatchResponse(watch_id=watch_id, canceled=True))
 
-    def cancel_outside(self, permitted: KeySet, reason: str) -> int:
+    def cancel_forbidden(self, permitted: KeySet, reason: str) -> int:
         """Cancel the watches whose range is not within `permitted`, and return their number."""
         before = len(self._watches)
         for watch in list(self._watches.values()):
@@ -232,7 +232,7 @@ class Stream:
         """Send a progress response once all watches of this stream have reached the store's current revision."""
         self._hub.request_progress(self)
 
-    def mark_ready(self) -> None:
+    def request_delivery(self) -> None:
         """Signal that the client can accept another delivery."""
         self._is_ready = True
         self._enqueue_if_ready()
@@ -247,7 +247,7 @@ class Stream:
 
     def schedule(self, watch: Watch) -> None:
         """Queue a watch that may have events or a progress notification to send."""
-        self._due.append(watch)
+        self._scheduled_watches.append(watch)
         if not self._is_queued:
             self._enqueue_if_ready()
 
@@ -255,9 +255,9 @@ class Stream:
         """Deliver the next responses, or queue the stream again if this step's budget produced none."""
         self._is_queued = False
         responses, self._control_responses = self._control_responses, []
-        hub, due, size = self._hub, self._due, 0
-        while due and size < self._limits.response_bytes_max and hub.budget > 0:
-            watch = due.popleft()
+        hub, scheduled, size = self._hub, self._scheduled_watches, 0
+        while scheduled and size < self._limits.response_bytes_max and hub.budget > 0:
+            watch = scheduled.popleft()
             if watch.is_closed:
                 continue
             shared = hub.shared_responses.get((watch.feed, watch.next_revision))
@@ -306,17 +306,17 @@ class Stream:
                     watch_id=watch.id, canceled=True, compact_revision=compacted.first_revision
                 )
                 return [self._encode(cancellation, self._hub.store.revision)]
-            self._due.append(watch)
+            self._scheduled_watches.append(watch)
         else:
-            encoded, more_from = feed.read(
+            encoded, continue_from = feed.read(
                 watch.next_revision, until=self._hub.revision, bytes_max=self._limits.response_bytes_max
             )
-            if more_from is None:
+            if continue_from is None:
                 next_revision = max(watch.next_revision, self._hub.revision + 1)
                 feed.waiting[watch] = None
             else:
-                next_revision = more_from
-                self._due.append(watch)
+                next_revision = continue_from
+                self._scheduled_watches.append(watch)
         watch.next_revision = next_revision
         if encoded:
             watch.is_idle = watch.progress_due = False
@@ -372,7 +372,7 @@ class Stream:
         return self._hub.encode_header(revision) + response.SerializeToString()
 
     def _enqueue_if_ready(self) -> None:
-        if self._is_ready and not self._is_queued and (self._control_responses or self._due):
+        if self._is_ready and not self._is_queued and (self._control_responses or self._scheduled_watches):
             self._is_queued = True
             self._hub.enqueue(self)
 
@@ -393,7 +393,7 @@ def _fragments(prefix: bytes, encoded: Sequence[bytes], *, bytes_max: int) -> li
     return responses
 
 
-class Hub:
+class WatchHub:
     """All watches of a node. The owner calls `ingest` after applying changes, and `step` while `has_work`."""
 
     def __init__(self, backend: StateBackend, limits: WatchLimits = WatchLimits()) -> None:  # noqa: B008 - frozen
@@ -403,7 +403,7 @@ class Hub:
         self._ingest_revision = self.revision + 1  # the first revision that is not fully ingested
         self._ingest_row = 0  # where to continue inside revision `_ingest_revision`; 0: at its start
         self._matched_revision = self.revision  # the newest revision of which the feeds may have some events
-        self._touched: dict[Feed, int] = {}  # feeds that are yet to be woken, with their first new revision
+        self._feeds_to_wake: dict[Feed, int] = {}  # feeds that are yet to be woken, with their first new revision
         self._pin: Pin | None = None  # while referenced, keeps compaction from deleting unread history
         self._pinned_until = 0  # the revision at which the pin is dropped
         self._inbox: deque[Change] = deque()
@@ -411,9 +411,9 @@ class Hub:
         self._feeds: IntervalTree[dict[Selection, Feed]] = IntervalTree()
         self._watch_count = 0
         self._progress_watches: dict[Watch, None] = {}
-        self._woken: deque[Watch] = deque()
-        self._queue: deque[Stream] = deque()
-        self._progress_requests: dict[Stream, int] = {}
+        self._watches_to_schedule: deque[Watch] = deque()
+        self._ready_streams: deque[WatchStream] = deque()
+        self._progress_requests: dict[WatchStream, int] = {}
         self._history = HistoryCache(backend, limits)
         self.budget = 0  # how many more responses the current step may build
         # Responses that other watches can reuse in this step, encoded without a watch id, by (feed, first revision).
@@ -426,9 +426,9 @@ class Hub:
         self._recent_start = self.revision + 1
         self._recent_bytes = 0
 
-    def open(self, deliver: Callable[[list[bytes]], None]) -> Stream:
+    def open(self, deliver: Callable[[list[bytes]], None]) -> WatchStream:
         """Open a stream that passes its encoded responses to `deliver`."""
-        return Stream(self, deliver)
+        return WatchStream(self, deliver)
 
     def ingest(self) -> None:
         """Copy newly applied changes to the inbox, up to its limit.
@@ -440,7 +440,7 @@ class Hub:
             self._restart_at(store.revision + 1)
             return
         rows_max = len(self._inbox) + _INGEST_ROWS_MAX
-        while self._is_behind and self._inbox_bytes < self.limits.inbox_bytes_max:
+        while self._has_changes_to_ingest and self._inbox_bytes < self.limits.inbox_bytes_max:
             if len(self._inbox) >= rows_max:
                 # Later steps read the rest. Until they have, a compaction must not remove it.
                 self._pin, self._pinned_until = store.pin(self.revision), store.revision
@@ -451,17 +451,17 @@ class Hub:
         """Do a bounded amount of matching and delivery. Return whether work remains."""
         self.budget = self.limits.step_responses_max
         self._cached_header = (0, b"")
-        if self._is_behind and self._inbox_bytes < self.limits.inbox_bytes_max:
+        if self._has_changes_to_ingest and self._inbox_bytes < self.limits.inbox_bytes_max:
             self._ingest_page()
-        self._distribute()
+        self._match_inbox()
         if self.revision >= self._pinned_until:
             self._pin = None
-        for _ in range(min(len(self._woken), self.limits.step_matches_max)):
-            watch = self._woken.popleft()
+        for _ in range(min(len(self._watches_to_schedule), self.limits.step_matches_max)):
+            watch = self._watches_to_schedule.popleft()
             if not watch.is_closed:
                 watch.stream.schedule(watch)
-        while self._queue and self.budget > 0:
-            self._queue.popleft().serve()
+        while self._ready_streams and self.budget > 0:
+            self._ready_streams.popleft().serve()
         self.shared_responses.clear()
         if self._progress_requests:
             self._send_requested_progress()
@@ -470,14 +470,14 @@ class Hub:
     @property
     def has_work(self) -> bool:
         """Whether `step` should be called."""
-        return bool(self._inbox or self._woken or self._queue) or self._is_behind
+        return bool(self._inbox or self._watches_to_schedule or self._ready_streams) or self._has_changes_to_ingest
 
     def notify_progress(self) -> None:
         """Schedule a notification for each `progress_notify` watch that has been idle since the previous call."""
         for watch in self._progress_watches:
             if watch.is_idle and not watch.progress_due:
                 watch.progress_due = True
-                self._woken.append(watch)
+                self._watches_to_schedule.append(watch)
             watch.is_idle = True
 
     # Called by streams
@@ -496,9 +496,9 @@ class Hub:
         """Count the assembly of large responses against this step."""
         self.budget -= size_bytes // _BYTES_PER_RESPONSE
 
-    def enqueue(self, stream: Stream) -> None:
+    def enqueue(self, stream: WatchStream) -> None:
         """Queue a stream to be served by `step`."""
-        self._queue.append(stream)
+        self._ready_streams.append(stream)
 
     def enable_progress(self, watch: Watch) -> None:
         """Include a watch in periodic progress notifications."""
@@ -535,12 +535,12 @@ class Hub:
             if not feeds:
                 self._feeds.remove(feed.selection.keys)
 
-    def request_progress(self, stream: Stream) -> None:
+    def request_progress(self, stream: WatchStream) -> None:
         """Try to send the stream a progress response, now and after each step until that succeeds."""
         self._progress_requests[stream] = self.store.revision
         self._send_requested_progress()
 
-    def remove_stream(self, stream: Stream) -> None:
+    def remove_stream(self, stream: WatchStream) -> None:
         """Drop the pending progress request of a closed stream."""
         self._progress_requests.pop(stream, None)
 
@@ -588,7 +588,7 @@ class Hub:
         return self._cached_header[1]
 
     @property
-    def _is_behind(self) -> bool:
+    def _has_changes_to_ingest(self) -> bool:
         """Whether there are changes that did not fit into the inbox."""
         return self._ingest_revision <= self.store.revision
 
@@ -612,10 +612,10 @@ class Hub:
             if stream.try_send_progress():
                 del self._progress_requests[stream]
 
-    def _distribute(self) -> None:
+    def _match_inbox(self) -> None:
         """Add events to the matching feeds, and wake their watches if the step ends between two revisions."""
         inbox, containing, store = self._inbox, self._feeds.containing, self.store
-        touched, matches_max = self._touched, self.limits.step_matches_max
+        feeds_to_wake, matches_max = self._feeds_to_wake, self.limits.step_matches_max
         matches, revision = 0, self._matched_revision
         is_mid_revision = revision != self.revision
         while inbox and matches < 2 * matches_max:  # a step may overrun its limit to finish a revision
@@ -634,7 +634,7 @@ class Hub:
                             previous = store.encoded_prev_kv(change) if selection.prev_kv else b""
                             encoded = encodings[selection.prev_kv] = encode_event(change, previous)
                         feed.add(revision, encoded, self.limits.revision_bytes_max)
-                        touched.setdefault(feed, revision)
+                        feeds_to_wake.setdefault(feed, revision)
                         matches += 1 + len(encoded) // BYTES_PER_WORK_UNIT
                         self._recent_bytes += len(encoded) + _EVENT_OVERHEAD_BYTES
         self._matched_revision = revision
@@ -642,10 +642,10 @@ class Hub:
             self._inbox_bytes = 0
         if revision == (inbox[0].revision if inbox else self._ingest_revision):
             return  # more events of this revision follow
-        self.revision, self._touched = revision, {}
-        for feed, first in touched.items():
-            self._woken += feed.wake(revision=first)
-        self._recent_feeds.update(dict.fromkeys(touched))
+        self.revision, self._feeds_to_wake = revision, {}
+        for feed, first in feeds_to_wake.items():
+            self._watches_to_schedule += feed.wake(revision=first)
+        self._recent_feeds.update(dict.fromkeys(feeds_to_wake))
         # Drop compacted events sooner, but not at once: a watch that is only just behind must survive a compaction.
         is_old_compacted = self._recent_start <= store.compacted_revision
         if self._recent_bytes > self.limits.feed_bytes_max // (32 if is_old_compacted else 2):
@@ -662,14 +662,14 @@ class Hub:
         """Skip changes that were compacted before ingestion. Each watch detects the gap when it reads the history."""
         for feeds in self._feeds:
             for feed in feeds.values():
-                self._woken += feed.wake(revision=self.revision + 1)
+                self._watches_to_schedule += feed.wake(revision=self.revision + 1)
                 feed.trim(before=revision)
         self._restart_at(revision)
 
     def _restart_at(self, revision: int) -> None:
         """Discard the ingested changes and continue with `revision`."""
         self._inbox.clear()
-        self._touched.clear()
+        self._feeds_to_wake.clear()
         self._inbox_bytes = self._ingest_row = 0
         self._ingest_revision = revision
         self.revision = self._matched_revision = revision - 1

@@ -30,26 +30,26 @@ class IntervalTree(Generic[T]):
     def __iter__(self) -> Iterator[T]:
         return iter(self._items.values())
 
-    def get(self, span: Interval) -> T | None:
+    def get(self, interval: Interval) -> T | None:
         """Return the item of exactly this interval, if any."""
-        return self._items.get(span)
+        return self._items.get(interval)
 
-    def add(self, span: Interval, item: T) -> None:
+    def add(self, interval: Interval, item: T) -> None:
         """Add an interval that is not in the tree yet."""
-        assert span not in self._items, f"duplicate interval {span}"
-        self._items[span] = item
-        if _is_one_key(span):
-            self._keys[span.start] = item
+        assert interval not in self._items, f"duplicate interval {interval}"
+        self._items[interval] = item
+        if _is_one_key(interval):
+            self._keys[interval.start] = item
         else:
-            self._ranges = _insert(self._ranges, _Node(span, item))
+            self._ranges = _insert(self._ranges, _Node(interval, item))
 
-    def remove(self, span: Interval) -> None:
+    def remove(self, interval: Interval) -> None:
         """Remove an interval that is in the tree."""
-        del self._items[span]
-        if _is_one_key(span):
-            del self._keys[span.start]
+        del self._items[interval]
+        if _is_one_key(interval):
+            del self._keys[interval.start]
         else:
-            self._ranges = _remove(self._ranges, _order(span))
+            self._ranges = _remove(self._ranges, _order(interval))
 
     def containing(self, key: bytes) -> list[T]:
         """Return the items of all intervals that contain `key`."""
@@ -72,21 +72,21 @@ class IntervalTree(Generic[T]):
         return found
 
 
-def _is_one_key(span: Interval) -> bool:
-    return span.end == span.start + b"\0"
+def _is_one_key(interval: Interval) -> bool:
+    return interval.end == interval.start + b"\0"
 
 
-def _order(span: Interval) -> tuple[bytes, _End]:
-    return span.start, (span.end is None, span.end or b"")
+def _order(interval: Interval) -> tuple[bytes, _End]:
+    return interval.start, (interval.end is None, interval.end or b"")
 
 
 class _Node(Generic[T]):
     __slots__ = ("item", "left", "max_end", "order", "priority", "right")
 
-    def __init__(self, span: Interval, item: T) -> None:
-        self.order = _order(span)
+    def __init__(self, interval: Interval, item: T) -> None:
+        self.order = _order(interval)
         self.item = item
-        self.priority = hash(span)  # hashes of bytes are salted, so clients cannot unbalance the tree
+        self.priority = hash(interval)  # hashes of bytes are salted, so clients cannot unbalance the tree
         self.max_end = self.order[1]
         self.left: _Node[T] | None = None
         self.right: _Node[T] | None = None

@@ -15,13 +15,13 @@ from kvproto.status import Code
 from kvstore.api.backend import Backend
 from kvstore.api.base import Context, Service
 from kvstore.api.errors import ApiError, NoLeader
-from kvstore.api.watch.hub import Hub
+from kvstore.api.watch.hub import WatchHub
 from kvstore.state.auth import AccessDenied, PermissionDenied
 
 PROGRESS_INTERVAL_S: Final = 600.0
 _CONTENTION_S: Final = 0.1  # how long steps are followed by pauses after a write that found the hub busy
 _DELAY_MIN_S: Final = 0.0005  # the loop's timers are no finer than a millisecond
-_DENIED: Final = f"rpc error: code = PermissionDenied desc = {PermissionDenied.message}"  # etcd's cancel reason
+_DENIED_REASON: Final = f"rpc error: code = PermissionDenied desc = {PermissionDenied.message}"  # etcd's cancel reason
 _REQUESTS_PER_YIELD: Final = 4
 
 
@@ -42,7 +42,7 @@ class WatchService(Service):
         cpu_clock: Callable[[], float] = time.thread_time,
     ) -> None:
         super().__init__(backend)
-        self._hub = Hub(backend)
+        self._hub = WatchHub(backend)
         self._calls: dict[_WatchCall, None] = {}
         self._progress_interval_s = progress_interval_s
         self._progress_timer: asyncio.TimerHandle | None = None
@@ -50,11 +50,11 @@ class WatchService(Service):
         self._contended_until = 0.0
         self._cpu_clock = cpu_clock
         self._auth_version = (False, 0)  # (is enabled, auth revision) when all watches were last checked
-        backend.watch_applied(self._on_applied)
+        backend.add_apply_listener(self._on_applied)
 
     async def watch(self, requests: AsyncIterator[WatchRequest], context: Context) -> AsyncGenerator[tuple[bytes, ...]]:
         """Yield tuples of encoded `WatchResponse` messages. A half-closed stream continues while it has watches."""
-        await self._check_call(context)
+        await self._enforce_metadata(context)
         if self._progress_timer is None:
             self._progress_timer = asyncio.get_running_loop().call_later(
                 self._progress_interval_s, self._notify_progress
@@ -87,7 +87,7 @@ class WatchService(Service):
         except ApiError as error:
             if error.code is not Code.PERMISSION_DENIED:
                 raise
-            context.on_denied(error.message)
+            context.audit_denial(error.message)
             return False
         return True
 
@@ -99,8 +99,8 @@ class WatchService(Service):
         self._auth_version = version
         for call in self._calls:
             try:
-                if call.stream.cancel_outside(auth.permissions(call.context.credential).readable, _DENIED):
-                    call.context.on_denied(PermissionDenied.message)
+                if call.stream.cancel_forbidden(auth.permissions(call.context.credential).readable, _DENIED_REASON):
+                    call.context.audit_denial(PermissionDenied.message)
             except AccessDenied as error:
                 call.fail(ApiError.from_rejection(error))
 
@@ -117,7 +117,7 @@ class WatchService(Service):
             self._enforce_revocations()  # a step can run while a log entry is only partly applied
             self._hub.step()
         except Exception as error:  # corruption or a bug: end all streams, so that clients resume elsewhere
-            self._hub = Hub(self._backend)
+            self._hub = WatchHub(self._backend)
             for call in list(self._calls):
                 call.fail(error)
         # Measure in a later callback, so that the CPU time includes sending the step's responses.
@@ -145,9 +145,9 @@ class WatchService(Service):
 
 
 class _WatchCall:
-    """Adapts the callbacks of a hub `Stream` to the async iterators of one Watch RPC."""
+    """Adapts the callbacks of a hub `WatchStream` to the async iterators of one Watch RPC."""
 
-    def __init__(self, service: WatchService, hub: Hub, context: Context) -> None:
+    def __init__(self, service: WatchService, hub: WatchHub, context: Context) -> None:
         self.context = context
         self._service = service
         self.stream = hub.open(self._deliver)
@@ -165,7 +165,7 @@ class _WatchCall:
                     if await self._service.may_watch(request.create_request, self.context):
                         stream.create(request.create_request)
                     else:
-                        stream.reject_create(_DENIED)
+                        stream.reject_create(_DENIED_REASON)
                 case "cancel_request":
                     stream.cancel(request.cancel_request.watch_id)
                 case "progress_request":
@@ -200,7 +200,7 @@ class _WatchCall:
         if self._is_finished:
             return None
         self._waiter = asyncio.get_running_loop().create_future()
-        self.stream.mark_ready()
+        self.stream.request_delivery()
         self._service.wake()
         return await self._waiter
 
@@ -211,7 +211,7 @@ class _WatchCall:
 
     @property
     def _is_finished(self) -> bool:
-        return self._is_half_closed and not self.stream.watch_count and not self.stream.has_unread
+        return self._is_half_closed and not self.stream.watch_count and not self.stream.has_control_responses
 
     def _deliver(self, responses: list[bytes]) -> None:
         self._drained.set()

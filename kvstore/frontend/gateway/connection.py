@@ -21,9 +21,9 @@ from kvproto.status import Code
 
 from kvstore.api import ApiError, Caller, Context, Method
 from kvstore.api.errors import TooManyLogins
-from kvstore.frontend.admission import Admission, Dispatcher, identify_caller
+from kvstore.frontend.admission import ConnectionAdmission, Dispatcher, identify_caller
 from kvstore.frontend.gateway.console import console_responses
-from kvstore.frontend.gateway.json_codec import Converter, encode_error, encode_stream_error, http_status
+from kvstore.frontend.gateway.json_codec import JsonConverter, encode_error, encode_stream_error, http_status
 from kvstore.frontend.gateway.probes import HttpResponse, Probes
 from kvstore.net.http2 import BufferQuota
 
@@ -115,7 +115,7 @@ class HttpConnection(asyncio.Protocol):
         self,
         dispatcher: Dispatcher,
         probes: Probes,
-        converter: Converter,
+        converter: JsonConverter,
         on_closed: Callable[[], None],
         *,
         trusted_hosts: Collection[str] = (),
@@ -126,7 +126,7 @@ class HttpConnection(asyncio.Protocol):
         self._console = {} if probes_only else console_responses()  # the web UI's files, by URL path
         self._body_bytes_max = 2 * dispatcher.message_bytes_max  # allows for base64 and field names
         self._dispatcher = dispatcher
-        self._admission = Admission(dispatcher)
+        self._admission = ConnectionAdmission(dispatcher)
         self._probes = probes
         self._converter = converter
         self._on_closed = on_closed
@@ -135,7 +135,7 @@ class HttpConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._request: h11.Request | None = None
         self._body = bytearray()
-        self._receive_budget = BufferQuota(dispatcher.receive_budget)
+        self._request_buffer_quota = BufferQuota(dispatcher.request_buffer_quota)
         self._handler_task: asyncio.Task[None] | None = None
         self._is_streaming = False
         self._timer = self._loop.call_later(REQUEST_TIMEOUT_S, self.abort)
@@ -179,7 +179,7 @@ class HttpConnection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Parse received bytes, or abort the connection if they exceed its buffer limit."""
-        if not self._receive_budget.add(len(data)) or self._receive_budget.bytes > 2 * self._body_bytes_max:
+        if not self._request_buffer_quota.add(len(data)) or self._request_buffer_quota.bytes > 2 * self._body_bytes_max:
             self.abort()
             return
         self._report_buffered()
@@ -212,7 +212,7 @@ class HttpConnection(asyncio.Protocol):
     def connection_lost(self, _error: Exception | None) -> None:
         """Release the buffers and cancel the running handler."""
         self._timer.cancel()
-        self._receive_budget.add(-self._receive_budget.bytes)
+        self._request_buffer_quota.add(-self._request_buffer_quota.bytes)
         self._dispatcher.buffers.update(self, 0)
         if self._handler_task is not None:
             self._handler_task.cancel()
@@ -222,8 +222,8 @@ class HttpConnection(asyncio.Protocol):
     def _report_buffered(self) -> None:
         """Update the server-wide count of buffered bytes. Above its limit, the largest connections are aborted."""
         assert self._transport is not None
-        unread_bytes = 0 if self._can_write.is_set() else self._transport.get_write_buffer_size()
-        self._dispatcher.buffers.update(self, self._receive_budget.bytes + unread_bytes)
+        unsent_bytes = 0 if self._can_write.is_set() else self._transport.get_write_buffer_size()
+        self._dispatcher.buffers.update(self, self._request_buffer_quota.bytes + unsent_bytes)
 
     def _set_timeout(self, seconds: float) -> None:
         self._timer.cancel()
@@ -317,11 +317,11 @@ class HttpConnection(asyncio.Protocol):
             self._close_transport()
             return
         self._http.start_next_cycle()
-        self._receive_budget.add(len(self._http.trailing_data[0]) - self._receive_budget.bytes)
+        self._request_buffer_quota.add(len(self._http.trailing_data[0]) - self._request_buffer_quota.bytes)
         self._report_buffered()
         self._request = None
         self._last_request_at = self._loop.time()
-        self._is_between_requests = not self._receive_budget.bytes
+        self._is_between_requests = not self._request_buffer_quota.bytes
         self._set_timeout(IDLE_TIMEOUT_S if self._is_between_requests else REQUEST_TIMEOUT_S)
         self._read()
 
@@ -441,11 +441,16 @@ async def _async_iter(requests: Iterable[Message]) -> AsyncIterator[Message]:
         yield request
 
 
-def _context(request: h11.Request, dispatcher: Dispatcher, converter: Converter, caller: Caller) -> Context:
+def _context(request: h11.Request, dispatcher: Dispatcher, converter: JsonConverter, caller: Caller) -> Context:
     """Build a call context. As in etcd's gateway, `Grpc-Metadata-*` and `Authorization` headers become metadata."""
     metadata = []
     for name, value in request.headers:
         key = name.decode("ascii").removeprefix("grpc-metadata-")
         if key == "authorization" or key != name.decode("ascii"):
             metadata.append((key, value.decode("latin-1")))
-    return Context(metadata=metadata, stopping=dispatcher.stopping, has_capacity=converter.has_capacity, caller=caller)
+    return Context(
+        metadata=metadata,
+        stopping=dispatcher.stopping,
+        can_buffer_response=converter.can_buffer_response,
+        caller=caller,
+    )

@@ -150,7 +150,7 @@ def _dump(value: object) -> bytes:
     return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode(errors="replace")
 
 
-class Converter:
+class JsonConverter:
     """Converts large messages in one worker thread that all connections share.
 
     Protobuf's JSON mapping is pure Python and can take seconds. On the event loop it would delay heartbeats.
@@ -160,7 +160,7 @@ class Converter:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="json")
         self._queued_bytes = 0
 
-    def has_capacity(self) -> bool:
+    def can_buffer_response(self) -> bool:
         """Return whether another response, which may be large, can wait for conversion."""
         return self._queued_bytes <= _QUEUED_BYTES_MAX
 

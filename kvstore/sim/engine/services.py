@@ -288,7 +288,7 @@ class _Backend:
         (entry,) = entries  # The lock service sends no batches.
         return [await self.write(entry)]
 
-    async def read_barrier(self) -> None:
+    async def wait_for_read_index(self) -> None:
         await self._request(RangeRequest(key=b"\0", count_only=True))
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
@@ -298,7 +298,7 @@ class _Backend:
     def header_fields(self) -> HeaderFields:
         return HeaderFields(cluster_id=1, member_id=self._node_id, raft_term=1)
 
-    def watch_applied(self, listener: Callable[[], None]) -> Callable[[], None]:
+    def add_apply_listener(self, listener: Callable[[], None]) -> Callable[[], None]:
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)
 

@@ -12,7 +12,7 @@ from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchResponse
 
 from kvstore.api.backend import HeaderFields
 from kvstore.api.watch.events import WatchLimits
-from kvstore.api.watch.hub import Hub, Stream
+from kvstore.api.watch.hub import WatchHub, WatchStream
 from kvstore.paxos.types import NodeId
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.scheduler import Scheduler
@@ -31,7 +31,7 @@ class WatchEvent(NamedTuple):
 
 
 class WatchServer:
-    """Runs one process's `Hub`, which sends the store's events to all watch streams."""
+    """Runs one process's `WatchHub`, which sends the store's events to all watch streams."""
 
     def __init__(self, node_id: NodeId, store: Store, rng: Random) -> None:
         self.store = store
@@ -43,11 +43,11 @@ class WatchServer:
             inbox_bytes_max=rng.choice((1, 32 << 20)),
             feed_bytes_max=rng.choice((1, 5000, 32 << 20)),
             page_rows_max=rng.choice((1, 5, 1000)),
-            pages_max=rng.choice((0, 1, 8)),
+            cached_pages_max=rng.choice((0, 1, 8)),
             step_matches_max=rng.choice((1, 1000)),
             step_responses_max=rng.choice((1, 64)),
         )
-        self.hub = Hub(self, limits)
+        self.hub = WatchHub(self, limits)
 
     def header_fields(self) -> HeaderFields:
         """Return constant response header fields."""
@@ -110,7 +110,7 @@ class Watcher:
         self._history_is_compacted = history_is_compacted
         self._connection = 0  # counts reconnects, so that responses to an earlier stream are ignored
         self._node = NodeId(0)
-        self._stream: Stream | None = None
+        self._stream: WatchStream | None = None
         self._fragments: list[WatchEvent] = []
         self._canceled = False
 
@@ -155,7 +155,7 @@ class Watcher:
         self._request.start_revision = self.revision + 1
         stream.create(self._request)
         stream.request_progress()
-        stream.mark_ready()  # allows the server one more delivery
+        stream.request_delivery()  # allows the server one more delivery
 
     def _receive(self, connection: int, responses: Sequence[bytes]) -> None:
         stream = self._stream
@@ -166,7 +166,7 @@ class Watcher:
         pause_s = (
             self._rng.random() * self.reconnect_interval_max_s / 2 if self._rng.random() < _SLOW_READ_CHANCE else 0.0
         )
-        self._scheduler.after(pause_s, lambda: self._send(lambda _server: stream.mark_ready()))
+        self._scheduler.after(pause_s, lambda: self._send(lambda _server: stream.request_delivery()))
 
     def _on_response(self, response: WatchResponse) -> None:
         if response.created or self._canceled:

@@ -10,7 +10,7 @@ import grpc.aio
 
 from kvstore.api import Context, all_methods
 from kvstore.api.auth.audit import AuditLog
-from kvstore.api.auth.tokens import Tokens
+from kvstore.api.auth.tokens import TokenProvider
 from kvstore.frontend import Frontend
 from tests.api.fake_replica import FakeReplica
 from tests.state.accounts import enable_auth
@@ -32,17 +32,17 @@ class Node(FakeReplica):
         self.port = self.frontend.listen("127.0.0.1:0")
         self.channel = grpc.aio.insecure_channel(f"127.0.0.1:{self.port}")
         self.tokens = {"": ""}
-        self.unapplied = []  # committed entries that this node applies only when it has to catch up
+        self.unapplied_entries = []  # committed entries that this node applies only when it has to catch up
 
-    async def read_barrier(self) -> None:
-        if self.unapplied:
-            self.apply_all(self.unapplied)
-            self.unapplied = []
-        await super().read_barrier()
+    async def wait_for_read_index(self) -> None:
+        if self.unapplied_entries:
+            self.apply_all(self.unapplied_entries)
+            self.unapplied_entries = []
+        await super().wait_for_read_index()
 
     async def log_in(self, user: str) -> None:
         credential = self.store.auth.users[user].password_id
-        self.tokens[user] = await Tokens(self, ttl_s=300).issue(Context(credential=credential))
+        self.tokens[user] = await TokenProvider(self, ttl_s=300).issue(Context(credential=credential))
 
     def context(self, user: str) -> Context:
         return Context(metadata=[("token", self.tokens[user])])

@@ -44,7 +44,7 @@ async def test_reads_are_checked_after_catching_up():
         async with secured_node() as node:
             assert await node.outcome("alice", name, **fields) == "ok"
             revocation, _error = REVOCATIONS["role"]
-            node.unapplied.append(revocation)
+            node.unapplied_entries.append(revocation)
             assert await node.outcome("alice", name, **fields) == DENIED
             assert await node.outcome("alice", "Range", key=b"a/1", serializable=True) == DENIED
 
@@ -52,9 +52,9 @@ async def test_reads_are_checked_after_catching_up():
 async def test_lagging_node_honours_grants_and_revocations_of_root():
     async with secured_node() as node:
         for name, fields in (("MemberAdd", {"peerURLs": ["http://host:1"]}), ("Snapshot", {}), ("UserList", {})):
-            node.unapplied.append(admin(user_grant_role={"user": "bob", "role": "root"}))
+            node.unapplied_entries.append(admin(user_grant_role={"user": "bob", "role": "root"}))
             assert await node.outcome("bob", "Hash") == "ok"
-            node.unapplied.append(admin(user_revoke_role={"name": "bob", "role": "root"}))
+            node.unapplied_entries.append(admin(user_revoke_role={"name": "bob", "role": "root"}))
             assert await node.outcome("bob", name, **fields) == DENIED
 
 
@@ -126,7 +126,7 @@ async def test_write_is_applied_once_across_a_new_login(change):
 
 async def test_watch_cannot_reach_beyond_its_permission():
     async with secured_node() as node:
-        node.unapplied.append(permit("bob", "READ", b"k"))
+        node.unapplied_entries.append(permit("bob", "READ", b"k"))
         assert await node.outcome("bob", "Watch", create_request={"key": b"k"}) == "ok"
         for key, end in ((b"k", b"\0"), (b"k", b"l"), (b"", b"\0"), (b"b/", b"k\0")):
             assert await node.outcome("bob", "Watch", create_request={"key": key, "range_end": end}) == DENIED
@@ -192,7 +192,7 @@ async def test_lock_waiter_fails_as_soon_as_it_may_only_read():
     async with secured_node() as node:
         await node.call("root", "Lock", name=b"a/lock")
         # Find the watch service through its on-apply callback. Its `_calls` are the open watch streams.
-        watches = next(watcher.__self__ for watcher in node.applied_watchers if hasattr(watcher.__self__, "_calls"))
+        watches = next(watcher.__self__ for watcher in node.apply_listeners if hasattr(watcher.__self__, "_calls"))
         waiter = asyncio.create_task(node.outcome("alice", "Lock", name=b"a/lock"))
         await until(lambda: watches._calls)  # the waiter has begun to watch the holder's key
         node.apply(permit("alice", "READ", b"a/", b"a0"))
@@ -215,9 +215,12 @@ async def test_denied_transaction_does_not_reveal_a_comparison_by_its_delay():
         node.apply_all([Entry(put=put(b"b/%d" % i, b"m" * 4000), credential=INTERNAL) for i in range(500)])
 
         async def consults_leader(user: str, guess: bytes) -> bool:
-            before, compare = node.read_barriers, {"key": b"b/1", "target": "VALUE", "result": "LESS", "value": guess}
+            before, compare = (
+                node.read_index_requests,
+                {"key": b"b/1", "target": "VALUE", "result": "LESS", "value": guess},
+            )
             await node.outcome(user, "Txn", compare=[compare], success=[op(get(b"b/", b"b0")), op(put(b"b/x"))])
-            return node.read_barriers > before
+            return node.read_index_requests > before
 
         assert [await consults_leader("bob", guess) for guess in (b"a", b"z")] == [False, True]
         assert [await consults_leader("alice", guess) for guess in (b"a", b"z")] == [False, False]

@@ -84,10 +84,10 @@ async def other_routes(client: DirectClient, request: Request, rng: RandomReques
     session = SessionClient(lambda batches, _: client.methods["Stream"].stream_handler(batches, context))
     try:
         await session.open()
-        session.get([1, 2, 3], keys)
+        session.send_gets([1, 2, 3], keys)
         yield await session.receive()
         if request.method in SESSION_WRITES:
-            session.send(session.write(1, **{SESSION_WRITES[request.method]: request.fields}))
+            session.send(session.entry(1, **{SESSION_WRITES[request.method]: request.fields}))
             yield await session.receive()
         if request.method in {"Range", "Txn"}:
             session.send(reads=[{request.method.lower(): request.fields}])

@@ -56,14 +56,14 @@ async def test_password_change_overtakes_a_login(monkeypatch):
             node.apply(admin(user_change_password={"name": "alice"}))
             return True
 
-        monkeypatch.setattr(passwords.Passwords, "verify", verify_while_changed)
+        monkeypatch.setattr(passwords.PasswordChecker, "verify", verify_while_changed)
         assert await node.outcome("", "Authenticate", name="alice") == LOGIN_FAILED
 
 
 async def test_token_works_on_a_node_that_has_not_applied_it():
     async with secured_node() as issuer, secured_node() as lagging:
         await issuer.log_in("alice")
-        lagging.tokens, lagging.unapplied = issuer.tokens, issuer.proposed[-1:]
+        lagging.tokens, lagging.unapplied_entries = issuer.tokens, issuer.proposed[-1:]
         lagging.has_leader = False  # it must wait for the election instead of rejecting the token
         assert await lagging.outcome("alice", "Status") == "ok"
 
@@ -101,10 +101,10 @@ async def test_auth_waits_for_the_cluster_version():
 
 
 async def test_flood_of_guesses_is_bounded_and_lets_others_log_in():
-    checker, stored = passwords.Passwords(), passwords.hash_password("right")
+    checker, stored = passwords.PasswordChecker(), passwords.hash_password("right")
 
     async def log_in(password: str, address: str, user: str = "root") -> bool:
-        async with checker.turn(address, user):  # wait in the queue for password checks
+        async with checker.wait_in_queue(address, user):  # wait in the queue for password checks
             return await checker.verify(stored, password)
 
     guesses = [asyncio.create_task(log_in("wrong", "attacker:1")) for _ in range(100)]

@@ -7,7 +7,7 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchResponse
 
 from kvstore.api.watch.events import WatchLimits
-from kvstore.api.watch.hub import Hub
+from kvstore.api.watch.hub import WatchHub
 from tests.api.fake_replica import FakeReplica
 from tests.state.helpers import entry
 
@@ -15,42 +15,42 @@ from tests.state.helpers import entry
 class Client:
     """Collects a stream's responses. Set `is_reading` to False to simulate a slow client."""
 
-    def __init__(self, hub: Hub) -> None:
+    def __init__(self, hub: WatchHub) -> None:
         self.stream = hub.open(self._receive)
         self.responses: list[WatchResponse] = []
         self.is_reading = True
-        self.stream.mark_ready()
+        self.stream.request_delivery()
 
     def resume(self) -> None:
         self.is_reading = True
-        self.stream.mark_ready()
+        self.stream.request_delivery()
 
     def watch(self, key: bytes, range_end: bytes = b"", **options) -> None:
         self.stream.create(WatchCreateRequest(key=key, range_end=range_end, **options))
 
-    def take(self) -> list[WatchResponse]:
+    def take_responses(self) -> list[WatchResponse]:
         """Return and clear the responses received so far."""
         responses, self.responses = self.responses, []
         return responses
 
     def events(self, watch_id: int = 0) -> list[str]:
         """Take all responses, and return the formatted events of one watch."""
-        responses = [response for response in self.take() if response.watch_id == watch_id]
+        responses = [response for response in self.take_responses() if response.watch_id == watch_id]
         return [format_event(event) for response in responses for event in response.events]
 
     def _receive(self, responses: list[bytes]) -> None:
         self.responses += map(WatchResponse.FromString, responses)
         if self.is_reading:
-            self.stream.mark_ready()
+            self.stream.request_delivery()
 
 
 class HubHarness:
-    """A hub over a fake replica. The hub runs only when a test calls `hub.step` or `settle`."""
+    """A hub over a fake replica. The hub runs only when a test calls `hub.step` or `run_until_idle`."""
 
     def __init__(self, **limits: int) -> None:
         self.replica = FakeReplica()
-        self.hub = Hub(self.replica, WatchLimits(**limits))
-        self.replica.watch_applied(self.hub.ingest)
+        self.hub = WatchHub(self.replica, WatchLimits(**limits))
+        self.replica.add_apply_listener(self.hub.ingest)
 
     @property
     def revision(self) -> int:
@@ -63,15 +63,15 @@ class HubHarness:
         """Apply `commands` as one slot, without running the hub."""
         self.replica.apply_all([command if isinstance(command, Entry) else entry(command) for command in commands])
 
-    def settle(self) -> None:
+    def run_until_idle(self) -> None:
         while self.hub.step():
             pass
 
-    def write_and_settle(self, *commands) -> None:
+    def write_and_deliver(self, *commands) -> None:
         """Apply each command as its own slot, and run the hub until it is idle after each."""
         for command in commands:
             self.write(command)
-            self.settle()
+            self.run_until_idle()
 
 
 def format_event(event: Event) -> str:

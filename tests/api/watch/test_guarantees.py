@@ -31,7 +31,7 @@ class EventLog:
         self._next_revision = 2
         self._kvs: dict[bytes, KeyValue] = {}
         self.events: list[Event] = []
-        harness.replica.watch_applied(self._on_applied)
+        harness.replica.add_apply_listener(self._on_applied)
 
     def _on_applied(self) -> None:
         if self._next_revision > self._store.revision:
@@ -71,7 +71,7 @@ class Watcher:
 
     def poll(self) -> None:
         """Consume and check the responses received so far."""
-        for response in self.client.take():
+        for response in self.client.take_responses():
             if response.created or (response.watch_id == -1 and self.compacted):  # -1: stream-wide progress
                 continue
             assert not self.compacted, "response after cancellation"
@@ -141,7 +141,7 @@ def run_scenario(seed: int, *, compacts: bool) -> list[Watcher]:
         inbox_bytes_max=32 << 20 if compacts else rng.choice([1, 5000, 32 << 20]),
         feed_bytes_max=rng.choice([1, 5000, 32 << 20]),
         page_rows_max=rng.choice([1, 10, 1000]),
-        pages_max=rng.choice([0, 1, 8]),
+        cached_pages_max=rng.choice([0, 1, 8]),
         step_matches_max=rng.choice([1, 10]),
         step_responses_max=rng.choice([1, 10]),
     )
@@ -174,7 +174,7 @@ def run_scenario(seed: int, *, compacts: bool) -> list[Watcher]:
     for watcher in watchers:
         watcher.client.resume()
         watcher.client.stream.request_progress()
-    harness.settle()
+    harness.run_until_idle()
     for watcher in watchers:
         watcher.poll()
         expected = watcher.expected(log.events)
@@ -206,9 +206,9 @@ def test_concatenated_response_is_canonical_protobuf() -> None:
     stream = harness.hub.open(raw.extend)
     stream.create(WatchCreateRequest(key=b"a", range_end=b"c", watch_id=1000, prev_kv=True))
     for _ in range(2):
-        harness.write_and_settle(put(b"a", b"1"))
-        stream.mark_ready()  # the client can take the next response
-        harness.settle()
+        harness.write_and_deliver(put(b"a", b"1"))
+        stream.request_delivery()  # the client can take_responses the next response
+        harness.run_until_idle()
 
     assert len(raw) == 3
     for encoded in raw:

@@ -1,8 +1,8 @@
-"""The watch hub: event selection, watch lifecycle, progress notifications and compaction.
+"""Event selection, watch lifecycle, progress notifications and compaction.
 
-The *hub* queues applied changes in an *inbox* and matches them to watches, keeping recent events in *feeds*. `write`
-applies commands at one log position (slot), and `settle` runs the hub until it is idle. "5 b=4 (2)" is a put of b=4 at
-revision 5 with the previous value 2, and "6 -b" is a deletion. As in etcd, watch id -1 addresses the whole stream.
+The watch hub queues applied changes in an *inbox*, matches them to watches, and caches the recent events in *feeds*.
+The event "5 b=4 (2)" is a put of b=4 at revision 5 with the previous value 2, and "6 -b" is a deletion. As in etcd,
+watch id -1 addresses the whole stream.
 """
 
 import pytest
@@ -17,20 +17,22 @@ NOPUT, NODELETE = WatchCreateRequest.NOPUT, WatchCreateRequest.NODELETE
 
 def test_watch_receives_puts_and_deletes():
     harness = HubHarness()
-    harness.write_and_settle(put(b"a", b"0"))
+    harness.write_and_deliver(put(b"a", b"0"))
     client = harness.client()
 
     client.watch(b"a")
-    harness.settle()
-    harness.write_and_settle(put(b"b", b"not this"), put(b"a", b"1"), delete(b"a"))
+    harness.run_until_idle()
+    harness.write_and_deliver(put(b"b", b"not this"), put(b"a", b"1"), delete(b"a"))
 
-    assert client.take() == [
-        WatchResponse(header=header(2), created=True),
+    assert client.take_responses() == [
+        WatchResponse(header=header(revision=2), created=True),
         WatchResponse(
-            header=header(4),
+            header=header(revision=4),
             events=[Event(kv=KeyValue(key=b"a", value=b"1", create_revision=2, mod_revision=4, version=2))],
         ),
-        WatchResponse(header=header(5), events=[Event(type=Event.DELETE, kv=KeyValue(key=b"a", mod_revision=5))]),
+        WatchResponse(
+            header=header(revision=5), events=[Event(type=Event.DELETE, kv=KeyValue(key=b"a", mod_revision=5))]
+        ),
     ]
 
 
@@ -54,10 +56,10 @@ def test_live_and_replayed_events_match_selection(start, key, range_end, options
     client = harness.client()
     if start == "before":
         client.watch(key, range_end, **options)
-    harness.write_and_settle(put(b"a", b"1"), put(b"b", b"2"), put(b"c", b"3"), put(b"b", b"4"), delete(b"\0", b"\0"))
+    harness.write_and_deliver(put(b"a", b"1"), put(b"b", b"2"), put(b"c", b"3"), put(b"b", b"4"), delete(b"\0", b"\0"))
     if start == "after":
         client.watch(key, range_end, start_revision=1, **options)
-        harness.settle()
+        harness.run_until_idle()
 
     assert client.events() == expected
 
@@ -68,29 +70,31 @@ def test_watches_of_one_stream_are_independent():
     client.watch(b"a", watch_id=1)
     for key in (b"a", b"b", b"b"):
         client.watch(key)
-    harness.settle()
-    assert [(r.watch_id, r.created, r.canceled) for r in client.take()] == [(i, True, False) for i in (1, 0, 2, 3)]
+    harness.run_until_idle()
+    assert [(r.watch_id, r.created, r.canceled) for r in client.take_responses()] == [
+        (i, True, False) for i in (1, 0, 2, 3)
+    ]
 
-    harness.write_and_settle(put(b"a"))
-    assert [r.watch_id for r in client.take()] == [1, 0]
+    harness.write_and_deliver(put(b"a"))
+    assert [r.watch_id for r in client.take_responses()] == [1, 0]
     client.stream.cancel(2)
     client.stream.cancel(4711)  # an unknown id is ignored
-    harness.write_and_settle(put(b"b"))
+    harness.write_and_deliver(put(b"b"))
 
-    assert [(r.watch_id, r.canceled) for r in client.take()] == [(2, True), (3, False)]
+    assert [(r.watch_id, r.canceled) for r in client.take_responses()] == [(2, True), (3, False)]
 
 
 def test_canceled_watch_id_can_be_reused():
     harness = HubHarness()
     client = harness.client()
     client.watch(b"a", watch_id=5)
-    harness.settle()
+    harness.run_until_idle()
     harness.write(put(b"a", b"1"))
     client.stream.cancel(5)
     client.watch(b"b", watch_id=5)
-    harness.write_and_settle(put(b"a", b"2"), put(b"b", b"3"))
+    harness.write_and_deliver(put(b"a", b"2"), put(b"b", b"3"))
 
-    created, canceled, recreated, event = client.take()
+    created, canceled, recreated, event = client.take_responses()
 
     assert (created.created, canceled.canceled, recreated.created) == (True, True, True)
     assert list(map(format_event, event.events)) == ["4 b=3"]
@@ -109,14 +113,16 @@ def test_invalid_create_does_not_affect_other_watches(request_, reason):
     harness = HubHarness()
     client = harness.client()
     client.watch(b"a", watch_id=3)
-    harness.settle()
-    client.take()
+    harness.run_until_idle()
+    client.take_responses()
 
     client.watch(**request_)
-    harness.write_and_settle(put(b"a", b"1"), put(b"b", b"2"))
+    harness.write_and_deliver(put(b"a", b"1"), put(b"b", b"2"))
 
-    rejection, event = client.take()
-    assert rejection == WatchResponse(header=header(1), watch_id=-1, created=True, canceled=True, cancel_reason=reason)
+    rejection, event = client.take_responses()
+    assert rejection == WatchResponse(
+        header=header(revision=1), watch_id=-1, created=True, canceled=True, cancel_reason=reason
+    )
     assert (event.watch_id, format_event(event.events[0])) == (3, "2 a=1")
 
 
@@ -125,12 +131,12 @@ def test_revision_is_delivered_in_one_response():
     client = harness.client()
     client.watch(b"", b"\0")
     client.watch(b"", b"\0", start_revision=1)
-    harness.settle()
-    client.take()
+    harness.run_until_idle()
+    client.take_responses()
 
-    harness.write_and_settle(txn(success=[put(b"a"), put(b"b"), put(b"c")]), delete(b"\0", b"\0"))
+    harness.write_and_deliver(txn(success=[put(b"a"), put(b"b"), put(b"c")]), delete(b"\0", b"\0"))
 
-    assert [(r.watch_id, [e.kv.mod_revision for e in r.events]) for r in client.take()] == [
+    assert [(r.watch_id, [e.kv.mod_revision for e in r.events]) for r in client.take_responses()] == [
         (0, [2, 2, 2]),
         (1, [2, 2, 2]),
         (0, [3, 3, 3]),
@@ -142,13 +148,13 @@ def test_events_of_one_slot_share_a_response():
     harness = HubHarness()
     client = harness.client()
     client.watch(b"a")
-    harness.settle()
-    client.take()
+    harness.run_until_idle()
+    client.take_responses()
 
     harness.write(put(b"a", b"1"), put(b"b"), put(b"a", b"2"), put(b"c"))
-    harness.settle()
+    harness.run_until_idle()
 
-    (response,) = client.take()
+    (response,) = client.take_responses()
     assert (list(map(format_event, response.events)), response.header.revision) == (["2 a=1", "4 a=2"], 5)
 
 
@@ -158,10 +164,10 @@ def test_equal_watches_keep_their_own_ids_and_positions():
     for start_revision in (2, 2, 3, 3, 2):
         client.watch(b"a", start_revision=start_revision)
     harness.write(put(b"a"), put(b"a"))
-    harness.settle()
-    harness.write_and_settle(put(b"a"))
+    harness.run_until_idle()
+    harness.write_and_deliver(put(b"a"))
 
-    responses = client.take()
+    responses = client.take_responses()
     revisions = [[e.kv.mod_revision for r in responses if r.watch_id == i for e in r.events] for i in range(5)]
     assert revisions == [[2, 3, 4], [2, 3, 4], [3, 4], [3, 4], [2, 3, 4]]
 
@@ -170,14 +176,14 @@ def test_new_watch_skips_earlier_events_still_in_the_inbox():
     harness = HubHarness()
     first = harness.client()
     first.watch(b"a")
-    harness.settle()
+    harness.run_until_idle()
     harness.write(put(b"a", b"before"))
     client = harness.client()
 
     client.watch(b"a")
-    harness.write_and_settle(put(b"a", b"after"))
+    harness.write_and_deliver(put(b"a", b"after"))
 
-    created, event = client.take()
+    created, event = client.take_responses()
     assert (created.header.revision, list(map(format_event, event.events))) == (2, ["3 a=after"])
     assert first.events() == ["2 a=before", "3 a=after"]
 
@@ -187,18 +193,18 @@ def test_future_watch_gets_no_earlier_events_or_progress():
     harness = HubHarness()
     client = harness.client()
     client.watch(b"a", start_revision=4, progress_notify=True)
-    harness.settle()
-    client.take()
+    harness.run_until_idle()
+    client.take_responses()
 
-    harness.write_and_settle(put(b"a", b"2"))
+    harness.write_and_deliver(put(b"a", b"2"))
     harness.hub.notify_progress()
     client.stream.request_progress()
-    harness.settle()
-    assert client.take() == []
+    harness.run_until_idle()
+    assert client.take_responses() == []
 
-    harness.write_and_settle(put(b"b", b"3"))
-    assert client.take() == [WatchResponse(header=header(3), watch_id=-1)]
-    harness.write_and_settle(put(b"a", b"4"))
+    harness.write_and_deliver(put(b"b", b"3"))
+    assert client.take_responses() == [WatchResponse(header=header(revision=3), watch_id=-1)]
+    harness.write_and_deliver(put(b"a", b"4"))
     assert client.events() == ["4 a=4"]
 
 
@@ -210,29 +216,29 @@ def test_progress_notification_is_opt_in():
     client = harness.client()
     client.watch(b"a", progress_notify=True)
     client.watch(b"a")
-    harness.write_and_settle(put(b"b"), put(b"c"))
-    client.take()
+    harness.write_and_deliver(put(b"b"), put(b"c"))
+    client.take_responses()
 
     harness.hub.notify_progress()
-    harness.settle()
+    harness.run_until_idle()
 
-    assert client.take() == [WatchResponse(header=header(3))]
+    assert client.take_responses() == [WatchResponse(header=header(revision=3))]
 
 
 def test_event_suppresses_next_progress_notification():
     harness = HubHarness()
     client = harness.client()
     client.watch(b"a", progress_notify=True)
-    harness.write_and_settle(put(b"a"))
-    client.take()
+    harness.write_and_deliver(put(b"a"))
+    client.take_responses()
 
     harness.hub.notify_progress()
-    harness.settle()
-    assert client.take() == []
+    harness.run_until_idle()
+    assert client.take_responses() == []
 
     harness.hub.notify_progress()
-    harness.settle()
-    assert client.take() == [WatchResponse(header=header(2))]
+    harness.run_until_idle()
+    assert client.take_responses() == [WatchResponse(header=header(revision=2))]
 
 
 def test_progress_request_covers_all_watches():
@@ -240,53 +246,53 @@ def test_progress_request_covers_all_watches():
     client = harness.client()
     client.watch(b"a")
     client.watch(b"b")
-    harness.write_and_settle(put(b"c"))
-    client.take()
+    harness.write_and_deliver(put(b"c"))
+    client.take_responses()
 
     client.stream.request_progress()
-    harness.settle()
+    harness.run_until_idle()
 
-    assert client.take() == [WatchResponse(header=header(2), watch_id=-1)]
+    assert client.take_responses() == [WatchResponse(header=header(revision=2), watch_id=-1)]
 
 
 def test_progress_response_waits_for_unsynced_watch():
     harness = HubHarness(response_bytes_max=64_000)
-    harness.write_and_settle(*(put(b"a", b"%d" % i * 30_000) for i in range(10)))
+    harness.write_and_deliver(*(put(b"a", b"%d" % i * 30_000) for i in range(10)))
     client = harness.client()
     client.is_reading = False
     client.watch(b"a", start_revision=1)
     client.watch(b"b")
     client.stream.request_progress()
-    harness.settle()
+    harness.run_until_idle()
     harness.write(put(b"a", b"last"))
 
     client.resume()
-    harness.settle()
+    harness.run_until_idle()
 
-    *events, progress = client.take()[2:]
+    *events, progress = client.take_responses()[2:]
     assert [e.kv.mod_revision for r in events for e in r.events] == list(range(2, 13))
-    assert progress == WatchResponse(header=header(12), watch_id=-1)
+    assert progress == WatchResponse(header=header(revision=12), watch_id=-1)
 
 
 def test_progress_request_without_watches():
     harness = HubHarness()
     client = harness.client()
-    harness.write_and_settle(put(b"a"))
+    harness.write_and_deliver(put(b"a"))
 
     client.stream.request_progress()
-    harness.settle()
+    harness.run_until_idle()
 
-    assert client.take() == [WatchResponse(header=header(2), watch_id=-1)]
+    assert client.take_responses() == [WatchResponse(header=header(revision=2), watch_id=-1)]
 
 
 def test_replayed_response_has_revision_of_its_last_event():
     harness = HubHarness(response_bytes_max=64_000)
-    harness.write_and_settle(*(put(b"a", b"%d" % i * 40_000) for i in range(6)))
+    harness.write_and_deliver(*(put(b"a", b"%d" % i * 40_000) for i in range(6)))
     client = harness.client()
     client.watch(b"a", start_revision=2)
-    harness.settle()
+    harness.run_until_idle()
 
-    _created, *pages = client.take()
+    _created, *pages = client.take_responses()
 
     assert len(pages) > 1
     for page in pages:
@@ -298,28 +304,28 @@ def test_replayed_response_has_revision_of_its_last_event():
 
 def test_watch_from_compacted_revision_is_canceled():
     harness = HubHarness()
-    harness.write_and_settle(put(b"a"), put(b"a"), put(b"a"), compact(4))
+    harness.write_and_deliver(put(b"a"), put(b"a"), put(b"a"), compact(4))
     client = harness.client()
 
     client.watch(b"a", start_revision=3, watch_id=9)
     client.watch(b"a", start_revision=4)
-    harness.settle()
+    harness.run_until_idle()
 
-    created, cancellation, also_created, event = client.take()
+    created, cancellation, also_created, event = client.take_responses()
     assert (created.created, also_created.created) == (True, True)
-    assert cancellation == WatchResponse(header=header(4), watch_id=9, canceled=True, compact_revision=4)
+    assert cancellation == WatchResponse(header=header(revision=4), watch_id=9, canceled=True, compact_revision=4)
     assert (event.watch_id, event.events[0].kv.mod_revision) == (0, 4)
 
 
 def test_deletion_at_compact_revision_is_delivered():
     """Older etcd releases lost this event."""
     harness = HubHarness()
-    harness.write_and_settle(put(b"a"), put(b"b"), delete(b"a"), compact(4))
+    harness.write_and_deliver(put(b"a"), put(b"b"), delete(b"a"), compact(4))
     collect_garbage(harness.replica.store)
     client = harness.client()
 
     client.watch(b"", b"\0", start_revision=4)
-    harness.settle()
+    harness.run_until_idle()
 
     assert client.events() == ["4 -a"]
 
@@ -328,11 +334,11 @@ def test_compaction_in_same_slot_does_not_affect_synced_watch():
     harness = HubHarness()
     client = harness.client()
     client.watch(b"a")
-    harness.settle()
+    harness.run_until_idle()
 
     harness.write(put(b"a", b"1"), put(b"a", b"2"), compact(3))
     collect_garbage(harness.replica.store)
-    harness.settle()
+    harness.run_until_idle()
 
     assert client.events() == ["2 a=1", "3 a=2"]
 
@@ -342,11 +348,11 @@ def test_idle_watch_survives_compaction_and_feed_trimming():
     client = harness.client()
     client.watch(b"a")
     client.watch(b"b")
-    harness.write_and_settle(put(b"a", b"1"), *(put(b"b") for _ in range(10)), compact(12))
+    harness.write_and_deliver(put(b"a", b"1"), *(put(b"b") for _ in range(10)), compact(12))
     collect_garbage(harness.replica.store)
-    client.take()
+    client.take_responses()
 
-    harness.write_and_settle(put(b"a", b"2"))
+    harness.write_and_deliver(put(b"a", b"2"))
 
     assert client.events() == ["13 a=2"]
 
@@ -356,20 +362,20 @@ def test_compaction_cancels_lagging_watch():
     client, other = harness.client(), harness.client()
     client.watch(b"a")
     other.watch(b"a")
-    harness.settle()
-    client.take()
+    harness.run_until_idle()
+    client.take_responses()
     client.is_reading = False
-    harness.write_and_settle(put(b"a", b"1"), put(b"a", b"2"), put(b"a", b"3"), put(b"a", b"4"), compact(5))
+    harness.write_and_deliver(put(b"a", b"1"), put(b"a", b"2"), put(b"a", b"3"), put(b"a", b"4"), compact(5))
     collect_garbage(harness.replica.store)
 
     client.resume()
-    harness.settle()
+    harness.run_until_idle()
 
-    first, cancellation = client.take()
+    first, cancellation = client.take_responses()
     assert (first.events[0].kv.mod_revision, cancellation.canceled, cancellation.compact_revision) == (2, True, 5)
     assert len(other.events()) == 4
-    harness.write_and_settle(put(b"a", b"5"))
-    assert client.take() == []
+    harness.write_and_deliver(put(b"a", b"5"))
+    assert client.take_responses() == []
     assert other.events() == ["6 a=5"]
 
 
@@ -378,18 +384,18 @@ def test_compaction_after_inbox_overflow_cancels_affected_watches():
     client = harness.client()
     client.watch(b"a")
     client.watch(b"b", start_revision=100)
-    harness.settle()
-    client.take()
+    harness.run_until_idle()
+    client.take_responses()
 
     harness.write(put(b"a", b"1"))
     harness.write(put(b"a", b"2"))
     harness.write(put(b"a", b"3"))
     harness.write(compact(4))
     collect_garbage(harness.replica.store)
-    harness.settle()
+    harness.run_until_idle()
 
-    event, cancellation = client.take()
+    event, cancellation = client.take_responses()
     assert (event.events[0].kv.value, cancellation.watch_id, cancellation.compact_revision) == (b"1", 0, 4)
     client.watch(b"a")
-    harness.write_and_settle(put(b"a", b"4"))
+    harness.write_and_deliver(put(b"a", b"4"))
     assert client.events(watch_id=2) == ["5 a=4"]

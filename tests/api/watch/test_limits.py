@@ -1,8 +1,7 @@
 """Bounds on the memory and per-step work that many or slow watchers can cause.
 
-The *hub* matches changes to watches, a bounded amount per *step*; `settle` runs it until it is idle. A *feed* is the
-buffer of recent events that watches with the same range and options share. The hub *ingests* changes by reading them
-from the store. A client's `take` returns and clears the responses that it has received.
+The watch hub reads (*ingests*) changes from the store and matches them to watches, a bounded amount per step. A *feed*
+is the cache of recent events that watches with the same range and options share.
 """
 
 import tracemalloc
@@ -24,40 +23,40 @@ def test_slow_client_uses_bounded_memory_and_misses_nothing():
     slow, fast = harness.client(), harness.client()
     for client in (slow, fast):
         client.watch(b"a")
-    harness.settle()
+    harness.run_until_idle()
     slow.is_reading = False
 
     values = [b"%d" % i * 1000 for i in range(300)]
     for value in values:
-        harness.write_and_settle(put(b"a", value))
-        assert [len(r.events) for r in fast.take() if r.events] == [1]
+        harness.write_and_deliver(put(b"a", value))
+        assert [len(r.events) for r in fast.take_responses() if r.events] == [1]
         feed_bytes = sum(
             len(event) for feeds in harness.hub._feeds for feed in feeds.values() for event in feed._encoded
         )
         assert feed_bytes < 110_000
 
-    assert sum(len(r.events) for r in slow.take()) <= 1
+    assert sum(len(r.events) for r in slow.take_responses()) <= 1
     slow.resume()
-    harness.settle()
-    assert [e.kv.value for r in slow.take() for e in r.events] == values[1:]
+    harness.run_until_idle()
+    assert [e.kv.value for r in slow.take_responses() for e in r.events] == values[1:]
 
 
 def test_progress_notifications_do_not_accumulate():
     harness = HubHarness()
     client = harness.client()
     client.watch(b"a", progress_notify=True)
-    harness.settle()
-    client.take()
+    harness.run_until_idle()
+    client.take_responses()
     client.is_reading = False
 
     for _ in range(100):
         harness.hub.notify_progress()
-        harness.settle()
+        harness.run_until_idle()
 
-    assert len(client.stream._due) <= 1  # the queue of watches that may have something to send
+    assert len(client.stream._scheduled_watches) <= 1  # the queue of watches that may have something to send
     client.resume()
-    harness.settle()
-    assert len(client.take()) <= 2
+    harness.run_until_idle()
+    assert len(client.take_responses()) <= 2
 
 
 def test_large_fan_out_is_split_into_steps():
@@ -66,15 +65,15 @@ def test_large_fan_out_is_split_into_steps():
     for client in clients:
         for _ in range(100):
             client.watch(b"a")
-    harness.settle()
+    harness.run_until_idle()
     for client in clients:
-        client.take()
+        client.take_responses()
 
     harness.write(put(b"a"))
     steps, total = 0, 0
     while total < 10_000:
         harness.hub.step()
-        count = sum(len(client.take()) for client in clients)
+        count = sum(len(client.take_responses()) for client in clients)
         assert count <= harness.hub.limits.step_responses_max
         total, steps = total + count, steps + 1
 
@@ -86,16 +85,16 @@ def test_busy_hub_coalesces_events():
     clients = [harness.client() for _ in range(10)]
     for client in clients:
         client.watch(b"a")
-    harness.settle()
+    harness.run_until_idle()
     for client in clients:
-        client.take()
+        client.take_responses()
 
     for _ in range(10):
         harness.write(put(b"a"))
         harness.hub.step()
-    harness.settle()
+    harness.run_until_idle()
 
-    responses = [len(client.take()) for client in clients]
+    responses = [len(client.take_responses()) for client in clients]
     assert sum(responses) < 30  # one response per event would make 100
 
 
@@ -105,16 +104,16 @@ def test_watch_limit():
     first.watch(b"a")
     second.watch(b"a")
     second.watch(b"a")
-    harness.settle()
+    harness.run_until_idle()
 
-    rejection = second.take()[-1]
+    rejection = second.take_responses()[-1]
     assert (rejection.watch_id, rejection.created, rejection.canceled) == (-1, True, True)
     assert rejection.cancel_reason == "etcdserver: too many requests"
 
     first.stream.close()
     second.watch(b"a")
-    harness.settle()
-    assert not second.take()[-1].canceled
+    harness.run_until_idle()
+    assert not second.take_responses()[-1].canceled
 
 
 def test_large_revision_is_fragmented_on_request():
@@ -122,12 +121,12 @@ def test_large_revision_is_fragmented_on_request():
     client = harness.client()
     client.watch(b"\0", b"\0", fragment=True)
     client.watch(b"\0", b"\0")
-    harness.settle()
-    client.take()
+    harness.run_until_idle()
+    client.take_responses()
 
-    harness.write_and_settle(txn(success=[put(b"%d" % i, b"v" * 400) for i in range(5)]))
+    harness.write_and_deliver(txn(success=[put(b"%d" % i, b"v" * 400) for i in range(5)]))
 
-    actual = [(r.watch_id, r.fragment, len(r.events)) for r in client.take()]
+    actual = [(r.watch_id, r.fragment, len(r.events)) for r in client.take_responses()]
     assert actual == [(0, True, 2), (0, True, 2), (0, False, 1), (1, False, 5)]
 
 
@@ -167,11 +166,13 @@ def test_large_revision_is_delivered_whole(joins_after_steps):
     assert (harness.hub.revision < revision) == (joins_after_steps < 100)
     same_feed.watch(b"k", b"l", prev_kv=True, start_revision=revision)
     own_feed.watch(b"k", b"m", prev_kv=True, start_revision=revision)
-    harness.settle()
+    harness.run_until_idle()
     deletions = [f"{revision} -{key.decode()} (v)" for key in KEYS]  # "(v)" is the previous value
     last = [f"{revision + 1} k=next"]
     for client in (live, same_feed, own_feed):
-        responses = [list(map(format_event, response.events)) for response in client.take() if response.events]
+        responses = [
+            list(map(format_event, response.events)) for response in client.take_responses() if response.events
+        ]
         assert responses in ([deletions, last], [deletions + last])
 
 
@@ -199,12 +200,12 @@ def test_oversized_revision_cancels_only_the_watches_that_it_overflows(replays):
     large.watch(b"k", b"l", start_revision=2, prev_kv=True)
     plain.watch(b"k", b"l", start_revision=2)
     narrow.watch(b"k00", start_revision=2, prev_kv=True)
-    harness.settle()
+    harness.run_until_idle()
     if not replays:
         harness.write(*writes)
-        harness.settle()
+        harness.run_until_idle()
 
-    *responses, last = large.take()
+    *responses, last = large.take_responses()
     assert [event.kv.mod_revision for response in responses for event in response.events] == list(range(2, 42))
     assert last.canceled
     assert "revision 42 exceed the limit" in last.cancel_reason
@@ -218,10 +219,10 @@ def test_compaction_frees_events_and_cached_values():
     tracemalloc.start()
     try:
         for _ in range(100):
-            harness.write_and_settle(put(b"a", bytes(100_000)), compact(store.revision + 1))
+            harness.write_and_deliver(put(b"a", bytes(100_000)), compact(store.revision + 1))
             collect_garbage(store)
             store.get(b"a")
-            assert client.take()[-1].events
+            assert client.take_responses()[-1].events
         snapshot = tracemalloc.take_snapshot()
     finally:
         tracemalloc.stop()

@@ -123,7 +123,7 @@ async def test_fan_out_pauses_during_writes():
 
 
 async def test_fan_out_does_not_pause_without_further_writes():
-    node = Node(cpu_clock=itertools.count(step=3600).__next__)  # a pause would take an hour
+    node = Node(cpu_clock=itertools.count(step=3600).__next__)  # a pause would take_responses an hour
     node.put(b"a")
     call, watches = node.call(), 2 * WatchLimits().step_responses_max
     for _ in range(watches):
@@ -202,11 +202,11 @@ async def test_unread_responses_block_further_requests():
         call.create(b"a")
     assert (await call.receive()).created  # the first read starts the handler
 
-    unread_max = WatchLimits().unread_max  # unsent responses at which the handler stops reading
-    await until(lambda: call.unread_requests <= 5000 - unread_max)
+    control_responses_max = WatchLimits().control_responses_max  # unsent responses at which the handler stops reading
+    await until(lambda: call.unread_requests <= 5000 - control_responses_max)
     for _ in range(1000):
         await asyncio.sleep(0)
-    assert call.unread_requests > 5000 - 3 * unread_max
+    assert call.unread_requests > 5000 - 3 * control_responses_max
 
     for _ in range(4999):
         assert (await call.receive()).created

@@ -1,7 +1,4 @@
-"""Error messages and exit codes of `kv-client`.
-
-`read_barriers` counts the linearizable reads that a server has received.
-"""
+"""Error messages and exit codes of `kv-client`."""
 
 import os
 import signal
@@ -64,7 +61,7 @@ def test_usage_error_exits_with_2_and_sends_nothing(kv, server, arguments, messa
     assert (result.code, result.out) == (2, b"")
     assert message in error_line(result.err)
     assert "--help)" in result.err
-    assert (server.writes, server.replica.read_barriers) == (0, 0)
+    assert (server.writes, server.replica.read_index_requests) == (0, 0)
 
 
 @pytest.mark.parametrize(

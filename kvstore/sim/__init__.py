@@ -27,7 +27,8 @@ from kvstore.sim.checkers.invariants import INVARIANTS, InvariantViolation
 from kvstore.sim.engine.event_text import format_event
 from kvstore.sim.engine.events import Event
 from kvstore.sim.faults import Fault, FaultKind
-from kvstore.sim.simulation import Report, Simulation, SimulationConfig
+from kvstore.sim.simulation import Report, Simulation
+from kvstore.sim.simulation_config import SimulationConfig
 from kvstore.sim.world import World, WorldConfig
 
 __all__ = [

@@ -14,7 +14,7 @@ from random import Random
 from kvstore.paxos.membership import AddMember, Change, ChangeOutcome, PromoteMember, RemoveMember
 from kvstore.paxos.types import AcceptorId, NodeId, node_id_of
 from kvstore.sim.engine.handshake import address_of
-from kvstore.sim.engine.process import Process
+from kvstore.sim.engine.machine import Process
 from kvstore.sim.world import World
 
 

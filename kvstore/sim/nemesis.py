@@ -14,10 +14,10 @@ from typing import Final, assert_never
 
 from kvstore.paxos.types import NodeId, node_id_of
 from kvstore.sim.administrator import Administrator
-from kvstore.sim.engine.disk import LogFiles
 from kvstore.sim.engine.events import FaultBegan, FaultEnded
+from kvstore.sim.engine.log_files import LogFiles
+from kvstore.sim.engine.machine import Process, ProcessState
 from kvstore.sim.engine.network import LinkFault
-from kvstore.sim.engine.process import Process, ProcessState
 from kvstore.sim.engine.startup import JoinOptions
 from kvstore.sim.faults import Fault, FaultKind, Links
 from kvstore.sim.world import World

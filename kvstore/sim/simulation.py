@@ -1,23 +1,14 @@
 """One randomized run, drawn from a seed: a safety phase with faults, then a liveness phase without.
 
-In the safety phase, clients run while the fault injector executes a fault plan. Invariants are checked at every step.
+In the safety phase, clients run while the nemesis injects the planned faults. Invariants are checked at every step.
 
 The liveness phase heals either all nodes or only a random majority, leaving the rest crashed, paused or partitioned.
-Within `WorldConfig.recovery_timeout_s`, each healed member must apply all chosen slots, complete a new write and
-resolve all earlier requests. Half of the runs then wait for etcd leases to expire. Finally the client histories are
-checked. A slot is *chosen* once a quorum has accepted its value, and *decided* once a node has learned that.
-
-Runs that change the membership or corrupt logs heal all nodes. Every join, replacement and removal that has begun must
-then finish without further commands from an operator.
-
-A quarter of the runs use read leases, which let the leader read without asking a quorum. Their safety depends on
-clocks, so in these runs clocks never jump, and drift as far as the configured bound allows.
+Within `WorldConfig.recovery_timeout_s`, each healed member must apply every slot that a quorum has accepted, complete a
+new write and resolve all earlier requests. Every join, replacement and removal that has begun must finish without an
+operator. Some runs then wait for the clients' leases to expire. Finally the client histories are checked.
 """
 
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, replace
-from functools import partial
-from random import Random
+from dataclasses import dataclass, field
 from typing import Final
 
 from kvstore.paxos.effects import Role
@@ -25,130 +16,18 @@ from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId
 from kvstore.sim.engine.events import Event, LeadershipChanged, PhaseBegan
 from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.engine.startup import RPC_TIMEOUT_IN_ELECTION_TIMEOUTS
-from kvstore.sim.faults import CORRUPTION_FAULTS, MEMBERSHIP_FAULTS, Fault, FaultKind, draw_fixed_count, draw_plan
+from kvstore.sim.faults import CORRUPTION_FAULTS, MEMBERSHIP_FAULTS, FaultKind
 from kvstore.sim.linearizability.model import prefix_end
 from kvstore.sim.nemesis import Nemesis
+from kvstore.sim.simulation_config import (
+    SimulationConfig,
+)
 from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Worker, write_until_success
 from kvstore.sim.workloads.locks import LEASE_TTL_S, LeaseHolder
-from kvstore.sim.world import World, WorldConfig
-from kvstore.state.limits import StateLimits
-
-_READ_LEASE_CHANCE: Final = 0.25
-_SHORT_LOG_CHANCE: Final = 0.5  # that nodes truncate their logs to a few dozen slots
-_THRIFTY_LEADER_CHANCE: Final = 0.5  # that a busy leader delays messages to its slower followers
-_COMPACTIONS_CHANCE: Final = 0.5
-_LEASE_EXPIRY_CHANCE: Final = 0.5
-_MEMBERSHIP_CHANGES_CHANCE: Final = 0.3
-_CORRUPTION_CHANCE: Final = 0.4
-_CLOCK_DRIFT: Final = 0.1
-"""Relative drift between two clocks in runs with read leases: the most that the nodes tolerate."""
-
-_LEASE_HOLDERS: Final = 2
-"""The number of clients that use leases and locks."""
+from kvstore.sim.world import World
 
 _MINORITY_FAULT: Final = -1
 """Identifies the link cuts around the unhealed minority. The faults of the plan have positive numbers."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SimulationConfig:
-    """The cluster, faults and workload of a run.
-
-    `safety_phase_s` is the length of the safety phase, and `think_time_s` a client's mean pause between operations.
-    """
-
-    world: WorldConfig
-    plan: tuple[Fault, ...]
-    safety_phase_s: float
-    clients: int
-    keys: int
-    think_time_s: float
-    lease_holders: int = _LEASE_HOLDERS
-    heal_majority_only: bool = False
-    await_lease_expiry: bool = True
-
-    @classmethod
-    def draw(
-        cls,
-        seed: int,
-        *,
-        nodes: Sequence[int] = (3, 5, 5, 7),
-        kinds: Iterable[FaultKind] = FaultKind,
-        membership_profile: bool = False,
-    ) -> "SimulationConfig":
-        """Draw a configuration at random.
-
-        Args:
-            seed: Determines every choice.
-            nodes: The cluster sizes to choose from.
-            kinds: The faults that may occur.
-            membership_profile: Whether to draw a short run with few client operations and many membership changes.
-
-        Returns:
-            The cluster's settings, its workload and its fault plan.
-        """
-        rng = Random(f"{seed} configuration")  # noqa: S311
-        allowed = tuple(kinds)
-        kinds = tuple(kind for kind in FaultKind if kind in allowed)  # The caller's order must not matter.
-        changes = tuple(kind for kind in kinds if kind in MEMBERSHIP_FAULTS)
-        corruptions = tuple(kind for kind in kinds if kind in CORRUPTION_FAULTS)
-        kinds = tuple(kind for kind in kinds if kind not in MEMBERSHIP_FAULTS + CORRUPTION_FAULTS)
-        changes_members = bool(changes) and (
-            membership_profile or not kinds or rng.random() < _MEMBERSHIP_CHANGES_CHANCE
-        )
-        world = _draw_world(
-            rng, rng.choice(list(nodes)), changes_members=changes_members, membership_profile=membership_profile
-        )
-        # Read leases rule out clock jumps, which would leave a run of only clock jumps without faults.
-        if kinds != (FaultKind.CLOCK_JUMP,) and Random(f"{seed} leases").random() < _READ_LEASE_CHANCE:  # noqa: S311
-            kinds = tuple(kind for kind in kinds if kind is not FaultKind.CLOCK_JUMP)
-            world = replace(world, read_lease_ms=_read_lease_ms(world), clock_drift=_CLOCK_DRIFT)
-        option_rng = Random(f"{seed} retention")  # noqa: S311
-        if world.blocks_on_log_writes and option_rng.random() < _SHORT_LOG_CHANCE:
-            world = replace(world, log_slots_max=option_rng.choice((32, 48, 96)))
-        if Random(f"{seed} history").random() < _COMPACTIONS_CHANCE:  # noqa: S311
-            world = replace(world, compaction_retention_s=2 * world.election_timeout_s)
-        if Random(f"{seed} thrifty").random() < _THRIFTY_LEADER_CHANCE:  # noqa: S311
-            world = replace(world, thrifty_leader=True)
-        safety_phase_s = world.election_timeout_s * rng.uniform(16.0, 24.0) * (0.6 if membership_profile else 1.0)
-        clients = rng.randint(4, 10)
-        node_ids = tuple(NodeId(n) for n in range(1, world.nodes + 1))
-        plan = draw_plan(
-            rng,
-            nodes=node_ids,
-            kinds=kinds,
-            end_s=safety_phase_s,
-            election_timeout_s=world.election_timeout_s,
-            clock_drift=world.clock_drift,
-            mean_fault_counts=(5, 8, 14) if membership_profile else (12, 20, 30, 45),
-        )
-        config = cls(
-            world=world,
-            plan=plan,
-            safety_phase_s=safety_phase_s,
-            clients=clients,
-            keys=rng.choice((2, 5, 12)),
-            # The divisor is roughly the number of operations in the run.
-            think_time_s=(clients - _LEASE_HOLDERS) * safety_phase_s / rng.choice((350.0, 500.0, 750.0)),
-            heal_majority_only=world.blocks_on_log_writes and not changes_members and rng.random() < 0.3,
-            await_lease_expiry=Random(f"{seed} end").random() < _LEASE_EXPIRY_CHANCE,  # noqa: S311
-        )
-        if membership_profile:
-            config = replace(config, clients=2, lease_holders=0, think_time_s=safety_phase_s / 20)
-        option_rng = Random(f"{seed} changes")  # noqa: S311
-        draw = partial(
-            draw_fixed_count,
-            option_rng,
-            nodes=node_ids,
-            end_s=safety_phase_s,
-            election_timeout_s=world.election_timeout_s,
-        )
-        if changes_members:
-            plan += draw(kinds=changes, count=option_rng.randint(5, 10), first_id=len(plan) + 1)
-        if corruptions and (membership_profile or not kinds or option_rng.random() < _CORRUPTION_CHANCE):
-            count = option_rng.randint(1, 4) if membership_profile else option_rng.randint(3, 9)
-            plan += draw(kinds=corruptions, count=count, first_id=len(plan) + 1)
-        return config if plan == config.plan else replace(config, plan=plan, heal_majority_only=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -433,43 +312,3 @@ class Simulation:
     def _next_at(self) -> float:
         next_at = self.world.scheduler.next_at
         return float("inf") if next_at is None else next_at
-
-
-def _read_lease_ms(world: WorldConfig) -> int:
-    """Return the read lease duration that the server would choose."""
-    return round(world.election_timeout_s * 1000) // 2
-
-
-def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_profile: bool) -> WorldConfig:
-    election_timeout_s = rng.choice((0.3, 0.5, 1.0))
-    # The number of slots after which a decided membership change takes effect.
-    reconfig_delay_slots = rng.choice((2, 2, 3, 4) if membership_profile else (2, 4, 16, 64))
-    world = WorldConfig(
-        nodes=nodes,
-        initial_members=rng.randint((nodes + 1) // 2, max(1, nodes - 1)) if changes_members else None,
-        heartbeat_s=election_timeout_s / rng.choice((4, 5) if membership_profile else (4, 6, 10)),
-        election_timeout_s=election_timeout_s,
-        reconfig_delay_slots=reconfig_delay_slots,
-        inflight_slots_max=rng.randint(1, reconfig_delay_slots),
-        page_entries_max=rng.choice((1, 2, 256)),
-        cached_slots_max=rng.choice((1, 4, 16, 64)),
-        pending_requests_max=rng.choice((2, 8, 16384)),
-        batch_requests_max=rng.choice((1, 4, 512)),
-        latency_s=rng.choice((0.0003, 0.001, 0.003)),
-        log_write_s=rng.choice((0.0005, 0.002, 0.005)),
-        blocks_on_log_writes=rng.random() < 0.6,
-        state_checkpoint_chance=rng.choice((0.01, 0.1)),
-        # Either far longer than a run, or short enough for idle clients' deduplication sessions to expire.
-        session_ttl_s=rng.choice((600.0, 600.0, 4 * election_timeout_s)),
-        limits=StateLimits(
-            # The smallest limit may not cover all nodes and clients, which forces evictions.
-            sessions_max=rng.choice((nodes + 4, nodes + 11, 10_000)),
-            responses_per_session_max=rng.choice((2, 8, 4096)),
-            response_bytes_per_session_max=rng.choice((100, 4 * 1024 * 1024)),
-        ),
-    )
-    if 1 in (world.page_entries_max, world.inflight_slots_max):
-        # If all nodes lose their databases, some 200 slots are recovered and proposed again at two round trips each.
-        # On a slower network that cannot finish within the liveness bound.
-        return replace(world, latency_s=min(world.latency_s, election_timeout_s / 300))
-    return world

@@ -28,9 +28,9 @@ from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import Trace
 from kvstore.sim.engine.handshake import bootstrapped_cluster, host_of
+from kvstore.sim.engine.incarnation import NodeSettings
+from kvstore.sim.engine.machine import Process, ProcessState
 from kvstore.sim.engine.network import LinkFault, Network
-from kvstore.sim.engine.node import NodeSettings
-from kvstore.sim.engine.process import Process, ProcessState
 from kvstore.sim.engine.scheduler import Scheduler, vary_clock_rate
 from kvstore.sim.engine.startup import JoinOptions
 from kvstore.sim.engine.state_file import StateFile

@@ -44,9 +44,9 @@ from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import Trace
 from kvstore.sim.engine.handshake import bootstrapped_cluster
+from kvstore.sim.engine.incarnation import NodeSettings
+from kvstore.sim.engine.machine import Process
 from kvstore.sim.engine.network import Network
-from kvstore.sim.engine.node import NodeSettings
-from kvstore.sim.engine.process import Process
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.workloads.actions import expand_entries

@@ -12,8 +12,8 @@ import pytest
 
 from kvstore.paxos.types import NodeId
 from kvstore.sim import World
-from kvstore.sim.engine.disk import LogFiles
 from kvstore.sim.engine.events import LogReset, LogWriteLost, LogWritePersisted
+from kvstore.sim.engine.log_files import LogFiles
 from kvstore.sim.linearizability.model import Put
 from tests.sim.helpers import (
     any_follower,

@@ -1,43 +1,22 @@
-"""Read leases: cluster scenarios, and unit tests of `ReadLeaseChecker`.
+"""Read leases in a simulated cluster (`World`).
 
 In each heartbeat reply, an acceptor *grants* the leader a period in which it will not help elect another one. With
-grants from a quorum, the leader reads without a round trip. The checker reports violations as "Clock independence".
-`LOW_BALLOT` is node 1's and `HIGH_BALLOT` node 2's; `decided_end` is the first undecided slot, and `heartbeat_number`
-numbers a leader's heartbeat rounds. `consensus.read_leases` is the checker, and its `reads` counts reads served under a
-lease.
+grants from a quorum, the leader holds the read lease and reads without a round trip.
 """
 
 from random import Random
 
-import pytest
 from kvproto.etcd.rpc_pb2 import RangeResponse
 
-from kvstore.paxos.durability import PromiseRecord
-from kvstore.paxos.effects import ReadReady
-from kvstore.paxos.messages import Heartbeat, HeartbeatReply, Prepare, Transfer
-from kvstore.paxos.types import Ballot, NodeId, ReadId
-from kvstore.sim.checkers.invariants import CheckFailed
+from kvstore.paxos.types import NodeId
 from kvstore.sim.engine.scheduler import Clock, Scheduler, vary_clock_rate
 from kvstore.sim.linearizability.model import Range
 from kvstore.sim.world import World
 from tests.sim.helpers import any_follower, read, send, start_world, wait, wait_for_election, write
-from tests.sim.test_checkers import (
-    HIGH_BALLOT,
-    LOW_BALLOT,
-    NODE_1,
-    NODE_2,
-    NODE_3,
-    SLOT_0,
-    CheckerHarness,
-    make_promise,
-)
 
 LEASE_S = 0.5
 CLOCK_DRIFT = 0.1
 FASTEST_CLOCK_RATE = 1 + CLOCK_DRIFT / 2
-
-
-# Cluster scenarios
 
 
 def start_with_read_lease() -> tuple[World, NodeId]:
@@ -124,104 +103,3 @@ def test_clock_rate_varies_within_drift_bound() -> None:
     assert len(set(rates)) > 10
     assert {0.95, 1.05} < set(rates)
     assert 0.95 * scheduler.now < clock.elapsed_s < 1.05 * scheduler.now
-
-
-# Checker
-
-
-@pytest.fixture
-def harness() -> CheckerHarness:
-    """Node 1 is the leader and holds a one-second grant from node 2."""
-    harness = CheckerHarness()
-    harness.elect(LOW_BALLOT)
-    grant(harness, NODE_2)
-    return harness
-
-
-def grant(harness: CheckerHarness, grantor: NodeId, *, ballot: Ballot = LOW_BALLOT, heartbeat_number: int = 1) -> None:
-    """Exchange a heartbeat and a one-second grant with no delay."""
-    leader = ballot.acceptor_id
-    harness.consensus.on_send(
-        leader, Heartbeat(ballot, decided_end=SLOT_0, heartbeat_number=heartbeat_number, sent_at=0.0)
-    )
-    reply = HeartbeatReply(ballot, heartbeat_number=heartbeat_number, sent_at=0.0, decided_end=SLOT_0, lease_s=1.0)
-    harness.consensus.on_send(grantor, reply)
-    harness.consensus.on_receive(leader, grantor, reply)
-
-
-def serve_read(harness: CheckerHarness, leader: NodeId = NODE_1) -> None:
-    """Serve a read immediately, without a heartbeat round."""
-    harness.consensus.on_read_index_requested(leader, ReadId(1))
-    harness.consensus.on_read_ready(leader, ReadReady(ReadId(1), index=SLOT_0), previous_decided_end=SLOT_0)
-
-
-def promise(harness: CheckerHarness, node_id: NodeId, ballot: Ballot) -> None:
-    harness.persist(node_id, PromiseRecord(ballot))
-    harness.consensus.on_send(node_id, make_promise(ballot))
-
-
-def test_checker_detects_read_after_lease_expiry(harness: CheckerHarness) -> None:
-    harness.elapsed_s = 0.9
-    serve_read(harness)
-    assert harness.consensus.read_leases.reads_served == 1
-    harness.elapsed_s = 1.1
-    with pytest.raises(CheckFailed, match="Clock independence"):
-        serve_read(harness)
-
-
-def test_checker_ignores_delayed_and_lost_grants(harness: CheckerHarness) -> None:
-    harness.elapsed_s = 1.1
-    late = HeartbeatReply(LOW_BALLOT, heartbeat_number=1, sent_at=0.0, decided_end=SLOT_0, lease_s=1.0)
-    harness.consensus.on_receive(NODE_1, NODE_2, late)
-    with pytest.raises(CheckFailed, match="Clock independence"):
-        serve_read(harness)
-    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, heartbeat_number=2, sent_at=0.0))
-    harness.consensus.on_send(
-        NODE_2, HeartbeatReply(LOW_BALLOT, heartbeat_number=2, sent_at=0.0, decided_end=SLOT_0, lease_s=1.0)
-    )  # Never delivered.
-    with pytest.raises(CheckFailed, match="Clock independence"):
-        serve_read(harness)
-
-
-def test_checker_detects_lease_read_during_transfer(harness: CheckerHarness) -> None:
-    harness.consensus.on_send(NODE_1, Transfer(LOW_BALLOT))
-    with pytest.raises(CheckFailed, match="Clock independence"):
-        serve_read(harness)
-
-
-def test_checker_detects_promise_or_campaign_during_grant(harness: CheckerHarness) -> None:
-    higher = Ballot(round=2, acceptor_id=NODE_3)
-    harness.consensus.on_start(NODE_2, promised=LOW_BALLOT, decided_end=SLOT_0)
-    harness.elapsed_s = 0.9
-    with pytest.raises(CheckFailed, match="Clock independence"):
-        promise(harness, NODE_2, higher)
-    harness.persist(NODE_2, PromiseRecord(Ballot(round=3, acceptor_id=NODE_2)))
-    with pytest.raises(CheckFailed, match="Clock independence"):
-        harness.consensus.on_send(NODE_2, Prepare(Ballot(round=3, acceptor_id=NODE_2), SLOT_0))
-    harness.elapsed_s = 1.0
-    promise(harness, NODE_2, Ballot(round=4, acceptor_id=NODE_3))
-
-
-def test_checker_allows_promise_after_transfer(harness: CheckerHarness) -> None:
-    harness.consensus.on_send(NODE_1, Transfer(LOW_BALLOT))
-    promise(harness, NODE_2, HIGH_BALLOT)
-
-
-def test_checker_enforces_older_grant_after_newer_one(harness: CheckerHarness) -> None:
-    """The newer leader may have been elected by a configuration in which node 2 has no vote."""
-    newer = Ballot(round=2, acceptor_id=NODE_3)
-    harness.persist(NODE_3, PromiseRecord(newer))
-    harness.elapsed_s = 0.5
-    grant(harness, NODE_2, ballot=newer)
-    with pytest.raises(CheckFailed, match="Clock independence"):
-        promise(harness, NODE_2, newer)
-    harness.elapsed_s = 1.0
-    harness.consensus.on_send(NODE_2, make_promise(newer))
-
-
-def test_checker_detects_unconfirmed_read_without_grants() -> None:
-    harness = CheckerHarness()
-    harness.elect(LOW_BALLOT)
-    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, heartbeat_number=1, sent_at=0.0))
-    with pytest.raises(CheckFailed, match="Linearizable reads"):
-        serve_read(harness)

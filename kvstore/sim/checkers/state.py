@@ -10,7 +10,6 @@ their responses, so that a retry is not applied twice. A *leadership confirmatio
 index.
 """
 
-import enum
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
@@ -20,120 +19,13 @@ from kvstore.paxos.types import AcceptorId, NodeId, Payload, ReadId, Slot, Value
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import ClockReadings, LeaseChecker
+from kvstore.sim.checkers.sessions import SessionModel
 from kvstore.sim.workloads.actions import expand_entries, expand_results
 from kvstore.state.limits import StateLimits
-from kvstore.state.response_cache import encode_result, logical_size
-from kvstore.state.results import CommandResult, Rejection, Result, SessionOpened, SessionsExpired
+from kvstore.state.response_cache import encode_result
+from kvstore.state.results import CommandResult, Rejection, Result, SessionOpened
 
 _EncodedResponse = tuple[str, int, bytes]
-
-
-class _Outcome(enum.Enum):
-    COMPLETED = "completed"
-    EVICTED = "rejected because its response was evicted"
-    EXPIRED = "rejected because its session expired"
-
-
-@dataclass(slots=True)
-class _Session:
-    last_slot: int
-    highest_sequence: int = 0
-    evicted_through: int = 0
-    """Responses at or below this sequence may be evicted."""
-    evicted_for_size_through: int = 0
-    """The highest sequence evicted because of the size limit."""
-    sizes: dict[int, int] = field(default_factory=dict)
-    """Sizes of the responses above the floor, by sequence."""
-
-
-class SessionModel:
-    """A reference model of the session table, for the Exactly once invariant.
-
-    A new request must be executed and a retry must get the cached response, unless the limits allowed its eviction. The
-    model shares only the response size function with `kvstore.state.sessions`.
-    """
-
-    def __init__(self, limits: StateLimits) -> None:
-        self._limits = limits
-        self._sessions: dict[int, _Session] = {}
-        self._newest_id = 0
-
-    def apply(self, slot: int, entry: Entry, result: CommandResult) -> str | None:
-        """Apply the next decided request. Return an error message if the replica's `result` is wrong."""
-        if entry.session:
-            return self._request(slot, entry, result)
-        if entry.HasField("open_session"):
-            return self._open(slot, result)
-        if entry.HasField("expire_sessions"):
-            return self._expire(entry.expire_sessions.unused_since_slot, result)
-        return None
-
-    def must_know_outcome(self, session: int, sequence: int) -> bool:
-        """Return whether a node that still waits for this request must be able to learn its outcome.
-
-        Only the size limit can evict such a response: a node never has more requests pending than a session caches,
-        and never acknowledges a request that is still pending.
-        """
-        known = self._sessions.get(session)
-        return known is not None and sequence > known.evicted_for_size_through
-
-    def _open(self, slot: int, result: CommandResult) -> str | None:
-        if len(self._sessions) >= self._limits.sessions_max:
-            del self._sessions[min(self._sessions, key=lambda id_: (self._sessions[id_].last_slot, id_))]
-        if not isinstance(result, SessionOpened) or result.session <= self._newest_id:
-            return f"expected a new session id above {self._newest_id}"
-        self._newest_id = result.session
-        self._sessions[result.session] = _Session(slot)
-        return None
-
-    def _expire(self, unused_since: int, result: CommandResult) -> str | None:
-        before = len(self._sessions)
-        self._sessions = {id_: s for id_, s in self._sessions.items() if s.last_slot >= unused_since}
-        dropped = before - len(self._sessions)
-        if result == SessionsExpired(dropped):
-            return None
-        return f"{dropped} sessions were unused since slot {unused_since}"
-
-    def _request(self, slot: int, entry: Entry, result: CommandResult) -> str | None:
-        expected = self._expected_outcome(slot, entry, result)
-        if expected is _actual_outcome(result):
-            return None
-        return f"request {entry.session, entry.sequence} must be {expected.value}: {self._sessions.get(entry.session)}"
-
-    def _expected_outcome(self, slot: int, entry: Entry, result: CommandResult) -> _Outcome:
-        session = self._sessions.get(entry.session)
-        if session is None:
-            return _Outcome.EXPIRED
-        sequence = entry.sequence
-        session.last_slot = slot
-        # The entry also acknowledges the responses that the client has received, which may then be evicted.
-        session.evicted_through = max(session.evicted_through, min(entry.acknowledged_below, sequence) - 1)
-        if sequence <= session.evicted_through:
-            return _Outcome.EVICTED
-        if sequence not in session.sizes:
-            session.sizes[sequence] = logical_size(result)
-            session.highest_sequence = max(session.highest_sequence, sequence)
-            session.evicted_through = max(
-                session.evicted_through, session.highest_sequence - self._limits.responses_per_session_max
-            )
-            self._evict_by_size(session)
-        return _Outcome.COMPLETED
-
-    def _evict_by_size(self, session: _Session) -> None:
-        """Evict nonempty responses, lowest sequence first, but never the newest."""
-        for sequence in sorted(session.sizes):
-            total_bytes = sum(size for s, size in session.sizes.items() if s > session.evicted_through)
-            if total_bytes <= self._limits.response_bytes_per_session_max or sequence == session.highest_sequence:
-                break
-            if sequence > session.evicted_through and session.sizes[sequence]:
-                session.evicted_through = session.evicted_for_size_through = sequence
-        session.sizes = {s: size for s, size in session.sizes.items() if s > session.evicted_through}
-
-
-def _actual_outcome(result: CommandResult) -> _Outcome:
-    if isinstance(result, Rejection) and result.session_expired:
-        return _Outcome.EXPIRED
-    return _Outcome.EVICTED if isinstance(result, Rejection) and result.outcome_unknown else _Outcome.COMPLETED
 
 
 @dataclass(slots=True)

@@ -13,7 +13,7 @@ from kvstore.sim import InvariantViolation, World, WorldConfig
 from kvstore.sim.diagrams.recording import Recording
 from kvstore.sim.diagrams.text import TextTrace
 from kvstore.sim.engine.events import Event, FaultBegan, FaultEnded
-from kvstore.sim.engine.process import ProcessState
+from kvstore.sim.engine.machine import ProcessState
 from kvstore.sim.linearizability import Failed, Put, Response, Unknown
 from kvstore.sim.workloads.actions import response_of
 from kvstore.sim.workloads.clients import Attempt, Client, Script, Sleep

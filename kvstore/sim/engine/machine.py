@@ -45,9 +45,9 @@ from kvstore.sim.engine.events import (
     SnapshotInstalled,
     Trace,
 )
+from kvstore.sim.engine.incarnation import Incarnation, NodeSettings, ReceivedMessage
 from kvstore.sim.engine.instrumented import InstrumentedStore
 from kvstore.sim.engine.network import Network, Packet
-from kvstore.sim.engine.node import Incarnation, NodeSettings, ReceivedMessage
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.startup import (
     RPC_TIMEOUT_IN_ELECTION_TIMEOUTS,

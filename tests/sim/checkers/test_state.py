@@ -18,7 +18,8 @@ from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutRequest, PutResponse
 from kvstore.paxos.types import Configuration, NodeId, ReadId, Slot
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker
-from kvstore.sim.checkers.state import SessionModel, StateChecker
+from kvstore.sim.checkers.sessions import SessionModel
+from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.model import Put, Range
 from kvstore.state.database.tables import RESPONSES, SESSIONS

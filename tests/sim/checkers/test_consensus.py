@@ -1,77 +1,32 @@
-"""The consensus and state checkers detect violations, both in scripted events and from bugs injected into a run.
+"""The simulator's checkers detect violations in scripted Paxos events.
 
-`decided_end` and `applied_end` are the first slots that a node has not decided and not applied. `heartbeat_number`
-numbers a leader's heartbeats. A failure message starts with the name of the violated invariant.
-
-A value is *chosen* once a quorum has accepted it, and *decided* at a node that knows this. *Commit* refers to SQLite. A
-*reset* discards an acceptor's log, which is allowed only if it is corrupt, as recorded in
-`identity.acceptors_with_lost_log`.
+A failure message starts with the name of the violated invariant. `LOW_BALLOT` is node 1's and `HIGH_BALLOT` is node
+2's. A value is *chosen* once a quorum has accepted it, even if no node knows that yet.
 """
 
-from collections.abc import Callable
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from kvproto.command_pb2 import CommandBatch
 
-from kvstore.paxos.durability import AcceptRecord, LearnRecord, LogWrite, PromiseRecord, Record
+from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord
 from kvstore.paxos.effects import DecidedValue, ReadReady
-from kvstore.paxos.follower import Follower
-from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Heartbeat, HeartbeatReply, Prepare, Promise
-from kvstore.paxos.types import Ballot, Configuration, NodeId, Noop, Payload, ReadId, Slot, Value, WriteId
-from kvstore.sim import InvariantViolation, Simulation
-from kvstore.sim.checkers.consensus import ConsensusChecker
-from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker
-from kvstore.sim.checkers.state import StateChecker
-from kvstore.state import apply as commands
-from kvstore.state.state_hash import StateHash
-from kvstore.state.store import Store
-
-NODE_1, NODE_2, NODE_3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
-LOW_BALLOT, HIGH_BALLOT = Ballot(round=1, acceptor_id=NODE_1), Ballot(round=2, acceptor_id=NODE_2)
-SLOT_0, SLOT_1 = Slot(0), Slot(1)
-VALUE = Payload(CommandBatch().SerializeToString())
-OTHER_VALUE = Payload(CommandBatch(origin={"acceptor_id": 1}).SerializeToString())
-
-
-def make_promise(ballot: Ballot, *accepted: AcceptedEntry, continues_at: Slot | None = None) -> Promise:
-    """Return the promise of an acceptor that has decided nothing. With `continues_at`, it is only the first part."""
-    return Promise(ballot, SLOT_0, accepted, next_page_start=continues_at, decided_end=SLOT_0, first_slot=SLOT_0)
-
-
-class CheckerHarness:
-    """Feeds scripted events to the checkers of a three-node cluster whose leader may have two undecided slots."""
-
-    def __init__(self) -> None:
-        self.tracker = InvariantTracker()
-        self.elapsed_s = 0.0
-        first = Configuration(epoch=1, voters=NODES)
-        self.consensus = ConsensusChecker(
-            self.tracker, NODES, first, reconfig_delay_slots=4, inflight_slots_max=2, elapsed_s=lambda _: self.elapsed_s
-        )
-        self.state_checker = StateChecker(self.tracker, NODES, self.consensus)
-        self._writes = 0
-
-    def persist(self, node: NodeId, *records: Record) -> None:
-        self._writes += 1
-        self.consensus.on_durable(node, LogWrite(WriteId(self._writes), records))
-
-    def elect(self, ballot: Ballot, *promises: Promise) -> None:
-        """Run phase 1 of `ballot` with one other acceptor, which sends `promises` or an empty promise."""
-        self.persist(ballot.acceptor_id, PromiseRecord(ballot))
-        self.consensus.on_send(ballot.acceptor_id, Prepare(ballot, SLOT_0))
-        other = next(n for n in NODES if n != ballot.acceptor_id)
-        self.persist(other, PromiseRecord(ballot))
-        for promise in promises or (make_promise(ballot),):
-            self.consensus.on_send(other, promise)
-            self.consensus.on_receive(ballot.acceptor_id, other, promise)
-
-    def choose(self, slot: Slot, ballot: Ballot, value: Value) -> None:
-        """Run phase 2 with the votes of nodes 1 and 2."""
-        self.consensus.on_send(ballot.acceptor_id, Accept(ballot, slot, value, decided_end=SLOT_0))
-        for node in (NODE_1, NODE_2):
-            self.persist(node, AcceptRecord(slot, ballot, value))
+from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Heartbeat, HeartbeatReply, Prepare
+from kvstore.paxos.types import Noop, ReadId, Slot
+from kvstore.sim.checkers.invariants import CheckFailed
+from tests.sim.checkers.harness import (
+    HIGH_BALLOT,
+    LOW_BALLOT,
+    NODE_1,
+    NODE_2,
+    NODE_3,
+    OTHER_VALUE,
+    SLOT_0,
+    SLOT_1,
+    VALUE,
+    CheckerHarness,
+    make_promise,
+)
 
 
 @pytest.fixture
@@ -285,71 +240,3 @@ def test_detects_read_index_below_decided_end(harness: CheckerHarness) -> None:
     harness.consensus.on_read_index_requested(NODE_1, ReadId(1))
     with pytest.raises(CheckFailed, match="read index 0"):
         harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), previous_decided_end=SLOT_0)
-
-
-# Bugs injected into production code
-
-
-def _nondeterministic_hash(patch: pytest.MonkeyPatch) -> None:
-    original = StateHash.end_slot
-
-    def end_slot(self: StateHash, *args: Any) -> Any:
-        self.add_event("noise", id(self))
-        return original(self, *args)
-
-    patch.setattr(StateHash, "end_slot", end_slot)
-
-
-def _commit_without_applied_end(patch: pytest.MonkeyPatch) -> None:
-    """Commit the responses cached for client retries, but not the matching `applied_end`.
-
-    Committing keys instead would not test the checker, because the store detects that by itself.
-    """
-    original = Store.apply_in_steps
-
-    def apply(self: Store, slot: int, batch: CommandBatch | None, **options: Any) -> Any:
-        results = yield from original(self, slot, batch, **options)
-        self._sessions.flush()
-        self._connection.execute("COMMIT")
-        self._connection.execute("BEGIN IMMEDIATE")
-        return results
-
-    patch.setattr(Store, "apply_in_steps", apply)
-
-
-def _drop_prev_kv(patch: pytest.MonkeyPatch) -> None:
-    original = commands.execute_put
-
-    def execute_put(revisions: Any, request: Any, response: Any, budget: Any) -> int:
-        cost = original(revisions, request, response, budget)
-        response.ClearField("prev_kv")
-        return cost
-
-    patch.setattr(commands, "execute_put", execute_put)
-
-
-def _never_campaign(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Follower, "_campaign", lambda _self, _now: None)
-
-
-def _raise_in_apply(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Store, "apply_in_steps", Mock(side_effect=ValueError("injected failure")))
-
-
-@pytest.mark.parametrize(
-    ("inject_bug", "invariant"),
-    [
-        (_nondeterministic_hash, "Determinism"),
-        (_commit_without_applied_end, "Atomic apply"),
-        (_drop_prev_kv, "Linearizability"),
-        (_never_campaign, "Liveness"),
-        (_raise_in_apply, "Assertions"),
-    ],
-)
-def test_injected_bug_violates_expected_invariant(
-    inject_bug: Callable[[pytest.MonkeyPatch], None], invariant: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    inject_bug(monkeypatch)
-    with pytest.raises(InvariantViolation) as caught:
-        all(Simulation(seed).run() for seed in range(1, 60))
-    assert caught.value.invariant == invariant

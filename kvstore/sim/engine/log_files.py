@@ -1,0 +1,241 @@
+"""The files of a simulated acceptor log, and the ways in which they can be corrupted.
+
+The model follows SQLite. Recent transactions stay in the WAL until a checkpoint. Corruption in the WAL silently loses
+all later transactions, while corruption in the database affects only the record itself. Detecting corruption is left to
+the production code that opens the log.
+
+Records are numbered by a *sequence* and linked by a hash chain, which starts at the *anchor*. The *high-water mark* is
+a separate file with the latest sequence and the node's incarnation. It reveals a lost end of the log.
+
+Losses beyond the high-water mark are not injected, because the node cannot detect them. The mark is synced a few
+milliseconds late, so a real drive that lost both the latest synced transactions and their marks would go unnoticed.
+"""
+
+from collections import deque
+from random import Random
+from typing import Final, NamedTuple
+
+from kvstore.paxos.durability import LogWrite
+from kvstore.paxos.types import AcceptorId, NodeId, Slot
+from kvstore.sim.engine.scheduler import Scheduler
+from kvstore.storage.high_water import HighWaterMark
+from kvstore.storage.interface import ClusterInfo, Identity
+from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk, MemoryHighWater
+from kvstore.storage.meta import Meta
+from kvstore.storage.records import Row, build_rows, initial_anchor
+
+_CHECKPOINT_COMMITS: Final = 64
+_BACKUPS_MAX: Final = 4
+_MARKS_SYNCED_WITHIN_S: Final = 0.01
+
+
+class _HighWaterFile(MemoryHighWater):
+    """A high-water mark that becomes durable after a delay. Until then a power loss may restore an older mark."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        super().__init__()
+        self._scheduler = scheduler
+        self._marks: deque[tuple[float, HighWaterMark]] = deque()
+        """The latest durable mark and all later ones, with their write times."""
+
+    @property
+    def durable_sequence(self) -> int:
+        self._sync()
+        return self._marks[0][1].sequence
+
+    def write_durably(self, mark: HighWaterMark) -> None:
+        self._marks.clear()
+        self.write(mark)
+
+    def write(self, mark: HighWaterMark) -> None:
+        self.mark = mark
+        self._marks.append((self._scheduler.now, mark))
+        self._sync()
+
+    def lose_power(self, rng: Random) -> None:
+        self._sync()
+        self.mark = rng.choice(self._marks)[1]
+
+    def _sync(self) -> None:
+        until = self._scheduler.now - _MARKS_SYNCED_WITHIN_S
+        while len(self._marks) > 1 and self._marks[1][0] <= until:
+            self._marks.popleft()
+
+
+class _Backup(NamedTuple):
+    meta: Meta
+    records: dict[int, Row]
+    mark: HighWaterMark
+
+    @property
+    def version(self) -> tuple[int, int]:
+        return self.mark.incarnation, self.mark.sequence
+
+
+class LogFiles:
+    """The files of one acceptor log.
+
+    The corruption methods require the log to be closed, and return False if there is nothing to corrupt.
+    """
+
+    def __init__(self, node_id: NodeId, scheduler: Scheduler) -> None:
+        self._node_id = node_id
+        self._scheduler = scheduler
+        self._high_water = _HighWaterFile(scheduler)
+        self._disk = MemoryDisk(high_water=self._high_water)
+        self._wal: list[int] = []
+        """The first sequence of each commit since the last checkpoint."""
+        self._backups: deque[_Backup] = deque(maxlen=_BACKUPS_MAX)
+        """Copies that a rollback fault can restore. One is taken whenever a member opens the log."""
+
+    @property
+    def first_slot(self) -> Slot:
+        """The first slot that the log retains."""
+        return self._meta.anchor.first_slot
+
+    def peer_log_sequence(self, peer: AcceptorId) -> int:
+        """Return how far the log of `peer` is known to have reached, according to this node's disk."""
+        return 0 if self._disk.meta is None else self._meta.peer_log_sequences.get(peer, 0)
+
+    def bootstrap(self, cluster: ClusterInfo) -> None:
+        """Create the log of a founding member."""
+        node_id, storage_id = self._node_id, cluster.storage_ids[self._node_id]
+        self._disk.meta = Meta(
+            identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0, cluster_id=cluster.cluster_id),
+            anchor=initial_anchor(node_id=node_id, storage_id=storage_id),
+            cluster_info=cluster,
+            peer_log_sequences={},
+        )
+
+    def open(self, rng: Random) -> MemoryAcceptorLog:
+        """Open the log. Raises `StorageError` if verification fails."""
+        log = MemoryAcceptorLog.open(self._disk, node_id=self._node_id, rng=rng)
+        self._wal.clear()
+        if log.cluster_info is not None:
+            self._backups.append(self._back_up())
+        return log
+
+    def reset(self, rng: Random) -> None:
+        """Replace the log with an empty one that has a new storage id (the random id by which peers know a log)."""
+        self._disk.reset_log(self._node_id, rng=rng)
+        self._backups.clear()
+
+    def append(self, log: MemoryAcceptorLog, write: LogWrite) -> None:
+        """Commit a write to the WAL, and checkpoint if it is full."""
+        self._wal.append(log.sequence + 1)
+        log.append(write)
+        if len(self._wal) >= _CHECKPOINT_COMMITS:
+            self._wal.clear()
+
+    def truncate(self, log: MemoryAcceptorLog, first_slot: Slot) -> None:
+        """Durably discard the slots below `first_slot`."""
+        log.truncate(first_slot=first_slot)
+        self._wal.clear()
+
+    def append_without_mark(self, write: LogWrite) -> None:
+        """Commit a write whose process crashed before it could advance the high-water mark."""
+        end = next(reversed(self._disk.records.values()), self._meta.anchor)
+        self._wal.append(end.sequence + 1)
+        rows = build_rows(write.records, sequence=end.sequence, chain=end.chain)
+        self._disk.records.update({row.sequence: row for row in rows})
+
+    def lose_power(self, rng: Random) -> None:
+        """Possibly lose the high-water marks that are not synced yet."""
+        self._high_water.lose_power(rng)
+
+    # Corruption
+
+    def lose_file(self, rng: Random) -> bool:
+        """Delete the database or the high-water mark file."""
+        if rng.random() < 0.5:
+            self._high_water.mark = None
+        else:
+            self._disk.meta = None
+            self._disk.records = {}
+        return True
+
+    def flip_bit(self, rng: Random) -> bool:
+        """Flip one bit of a record."""
+        if not (sequences := self._marked_sequences()):
+            return False
+        sequence = rng.choice(sequences)
+        if self._is_in_wal(sequence):
+            self._lose_from(sequence)
+        else:
+            self._disk.records[sequence] = _flip_bit(self._disk.records[sequence], rng)
+        return True
+
+    def lose_tail(self, rng: Random) -> bool:
+        """Drop the end of the log."""
+        if not (sequences := self._marked_sequences()):
+            return False
+        self._lose_from(rng.choice(sequences))
+        return True
+
+    def lose_synced_records(self, rng: Random) -> bool:
+        """Drop records that the drive reported as synced, possibly keeping later ones."""
+        if not (sequences := self._marked_sequences()):
+            return False
+        start = rng.randrange(len(sequences))
+        if self._is_in_wal(sequences[start]):
+            self._lose_from(sequences[start])
+        else:
+            for sequence in sequences[start : start + rng.randint(1, 8)]:
+                del self._disk.records[sequence]
+        return True
+
+    def roll_back_log(self, rng: Random) -> bool:
+        """Restore the database from an older backup, keeping the current high-water mark."""
+        now = self._back_up().version
+        if not (older := [backup for backup in self._backups if backup.version < now]):
+            return False
+        self._restore(rng.choice(older))
+        return True
+
+    def roll_back_directory(self, rng: Random, *, peer_log_sequence: int) -> bool:
+        """Restore both files from a backup that ends below `peer_log_sequence`, a sequence that all peers have seen."""
+        if not (older := [backup for backup in self._backups if backup.mark.sequence < peer_log_sequence]):
+            return False
+        backup = rng.choice(older)
+        self._restore(backup)
+        self._high_water.write_durably(backup.mark)
+        return True
+
+    def _restore(self, backup: _Backup) -> None:
+        self._disk.meta, self._disk.records = backup.meta, dict(backup.records)
+
+    def _back_up(self) -> _Backup:
+        assert self._high_water.mark is not None, f"node {self._node_id} has no high-water mark"
+        return _Backup(self._meta, dict(self._disk.records), self._high_water.mark)
+
+    def _is_in_wal(self, sequence: int) -> bool:
+        return bool(self._wal) and sequence >= self._wal[0]
+
+    def _lose_from(self, sequence: int) -> None:
+        """Drop the commit that contains `sequence` and all later ones."""
+        first = max((begin for begin in self._wal if begin <= sequence), default=sequence)
+        for lost in [known for known in self._disk.records if known >= first]:
+            del self._disk.records[lost]
+
+    def _marked_sequences(self) -> list[int]:
+        mark = self._high_water.mark
+        return [] if mark is None else [sequence for sequence in self._disk.records if sequence <= mark.sequence]
+
+    @property
+    def _meta(self) -> Meta:
+        assert self._disk.meta is not None, f"node {self._node_id} has no log"
+        return self._disk.meta
+
+
+def _flip_bit(row: Row, rng: Random) -> Row:
+    """Flip a bit in any column except the sequence, which is the row's key."""
+    columns = [number for number, value in enumerate(row) if value is not None][1:]
+    column = rng.choice(columns[-1:] if rng.random() < 0.5 else columns[:-1])
+    value = row[column]
+    assert value is not None
+    if isinstance(value, bytes):
+        offset = rng.randrange(len(value))
+        changed: object = value[:offset] + bytes([value[offset] ^ 1 << rng.randrange(8)]) + value[offset + 1 :]
+    else:
+        changed = value ^ 1 << rng.randrange(max(1, value.bit_length()))
+    return Row._make([*row[:column], changed, *row[column + 1 :]])

@@ -1,0 +1,55 @@
+"""The simulator's invariant checkers without a simulation, so that a test can report events to them by hand."""
+
+from kvproto.command_pb2 import CommandBatch
+
+from kvstore.paxos.durability import AcceptRecord, LogWrite, PromiseRecord, Record
+from kvstore.paxos.messages import Accept, AcceptedEntry, Prepare, Promise
+from kvstore.paxos.types import Ballot, Configuration, NodeId, Payload, Slot, Value, WriteId
+from kvstore.sim.checkers.consensus import ConsensusChecker
+from kvstore.sim.checkers.invariants import InvariantTracker
+from kvstore.sim.checkers.state import StateChecker
+
+NODE_1, NODE_2, NODE_3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
+LOW_BALLOT, HIGH_BALLOT = Ballot(round=1, acceptor_id=NODE_1), Ballot(round=2, acceptor_id=NODE_2)
+SLOT_0, SLOT_1 = Slot(0), Slot(1)
+VALUE = Payload(CommandBatch().SerializeToString())
+OTHER_VALUE = Payload(CommandBatch(origin={"acceptor_id": 1}).SerializeToString())
+
+
+def make_promise(ballot: Ballot, *accepted: AcceptedEntry, continues_at: Slot | None = None) -> Promise:
+    """Return the promise of an acceptor that has decided nothing. With `continues_at`, it is only the first part."""
+    return Promise(ballot, SLOT_0, accepted, next_page_start=continues_at, decided_end=SLOT_0, first_slot=SLOT_0)
+
+
+class CheckerHarness:
+    """Feeds scripted events to the checkers of a three-node cluster whose leader may have two undecided slots."""
+
+    def __init__(self) -> None:
+        self.tracker = InvariantTracker()
+        self.elapsed_s = 0.0
+        first = Configuration(epoch=1, voters=NODES)
+        self.consensus = ConsensusChecker(
+            self.tracker, NODES, first, reconfig_delay_slots=4, inflight_slots_max=2, elapsed_s=lambda _: self.elapsed_s
+        )
+        self.state_checker = StateChecker(self.tracker, NODES, self.consensus)
+        self._writes = 0
+
+    def persist(self, node: NodeId, *records: Record) -> None:
+        self._writes += 1
+        self.consensus.on_durable(node, LogWrite(WriteId(self._writes), records))
+
+    def elect(self, ballot: Ballot, *promises: Promise) -> None:
+        """Run phase 1 of `ballot` with one other acceptor, which sends `promises` or an empty promise."""
+        self.persist(ballot.acceptor_id, PromiseRecord(ballot))
+        self.consensus.on_send(ballot.acceptor_id, Prepare(ballot, SLOT_0))
+        other = next(n for n in NODES if n != ballot.acceptor_id)
+        self.persist(other, PromiseRecord(ballot))
+        for promise in promises or (make_promise(ballot),):
+            self.consensus.on_send(other, promise)
+            self.consensus.on_receive(ballot.acceptor_id, other, promise)
+
+    def choose(self, slot: Slot, ballot: Ballot, value: Value) -> None:
+        """Run phase 2 with the votes of nodes 1 and 2."""
+        self.consensus.on_send(ballot.acceptor_id, Accept(ballot, slot, value, decided_end=SLOT_0))
+        for node in (NODE_1, NODE_2):
+            self.persist(node, AcceptRecord(slot, ballot, value))

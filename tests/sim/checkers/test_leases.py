@@ -1,0 +1,141 @@
+"""The lease and lock checkers detect violations in scripted events. Times are in seconds."""
+
+import pytest
+from kvproto.command_pb2 import Entry, ExpireLeases
+from kvproto.etcd.lock_pb2 import LockResponse
+from kvproto.etcd.rpc_pb2 import (
+    LeaseGrantResponse,
+    LeaseRevokeRequest,
+    LeaseRevokeResponse,
+)
+
+from kvstore.paxos.types import NodeId
+from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker
+from kvstore.sim.checkers.leases import LeaseChecker, LockChecker
+from kvstore.sim.linearizability.model import Model, Put
+from kvstore.state.results import LeasesExpired
+
+LEASE_ID, LEASE_TTL_S = 7, 2
+NODE_1, NODE_2 = 1, 2
+
+
+class LeaseHarness:
+    """Drives a `LeaseChecker`. Node 1's clock reads `now`; node 2's runs twice as fast."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.checker = LeaseChecker(InvariantTracker(), lambda: {NODE_1: self.now, NODE_2: 2 * self.now})
+        self._calls = 0
+
+    def grant(self, lease_id: int = LEASE_ID) -> None:
+        self.request(lease_id)
+        self.checker.on_apply(NODE_1, Entry(), LeaseGrantResponse(ID=lease_id, TTL=LEASE_TTL_S))
+        self.checker.on_success(self._calls)
+
+    def request(self, lease_id: int = LEASE_ID) -> int:
+        """Report the arrival of a grant or renewal request, and return its call number."""
+        self._calls += 1
+        self.checker.on_request(self._calls, lease_id)
+        return self._calls
+
+    def expire(self, lease_id: int = LEASE_ID, *, by: NodeId = NODE_1) -> None:
+        self.checker.on_apply(by, Entry(expire_leases=ExpireLeases()), LeasesExpired((lease_id,)))
+
+
+@pytest.fixture
+def harness() -> LeaseHarness:
+    harness = LeaseHarness()
+    harness.grant()
+    return harness
+
+
+def test_checker_detects_early_expiry(harness: LeaseHarness) -> None:
+    harness.now = 1.9
+    with pytest.raises(CheckFailed, match=r"1\.9\d* s after"):
+        harness.expire()
+
+
+def test_checker_uses_clock_of_expiring_leader(harness: LeaseHarness) -> None:
+    harness.now = 1.0
+    harness.expire(by=NODE_2)
+    assert not harness.checker.active
+
+
+def test_checker_measures_ttl_from_renewal_request(harness: LeaseHarness) -> None:
+    harness.now = 1.5
+    harness.request()  # never answered, so it guarantees nothing
+    renewal = harness.request()
+    harness.now = 1.9
+    harness.checker.on_success(renewal)
+    harness.now = 3.4
+    with pytest.raises(CheckFailed, match=r"1\.9\d* s after"):
+        harness.expire()
+
+
+def test_checker_detects_renewal_after_expiry(harness: LeaseHarness) -> None:
+    harness.now = 1.0
+    late = harness.request()
+    harness.now = 2.0
+    harness.expire()
+    with pytest.raises(CheckFailed, match=r"1\.0\d* s after"):
+        harness.checker.on_success(late)
+
+
+def test_checker_detects_active_lease_reported_missing(harness: LeaseHarness) -> None:
+    with pytest.raises(CheckFailed, match="reported as not found"):
+        harness.checker.on_not_found(harness.request())
+
+
+def test_checker_treats_regranted_id_as_new_lease(harness: LeaseHarness) -> None:
+    renewal = harness.request()
+    harness.checker.on_apply(NODE_1, Entry(lease_revoke=LeaseRevokeRequest(ID=LEASE_ID)), LeaseRevokeResponse())
+    harness.grant()
+    harness.checker.on_not_found(renewal)
+    harness.now = 2.0
+    harness.expire()
+
+
+@pytest.fixture
+def checker() -> LockChecker:
+    """Alice holds the lock until time 2, with fencing token 5."""
+    checker = LockChecker(InvariantTracker(), bounded_drift=True)
+    checker.on_acquire("alice", lock_response(b"lock/1", revision=5), now=0.1, until=2.0)
+    return checker
+
+
+def lock_response(key: bytes, revision: int) -> LockResponse:
+    return LockResponse(key=key, header={"revision": revision})
+
+
+def test_checker_detects_two_lock_holders(checker: LockChecker) -> None:
+    with pytest.raises(CheckFailed, match="alice and bob"):
+        checker.on_acquire("bob", lock_response(b"lock/2", revision=6), now=1.9, until=4.0)
+
+
+def test_checker_tracks_lock_renewal_and_release(checker: LockChecker) -> None:
+    checker.on_renew("alice", now=1.0, until=3.0)
+    checker.on_release("alice")
+    checker.on_acquire("bob", lock_response(b"lock/2", revision=6), now=2.0, until=4.0)
+    with pytest.raises(CheckFailed, match="alice"):
+        checker.on_acquire("alice", lock_response(b"lock/1", revision=7), now=2.5, until=4.5)
+
+
+def test_checker_detects_repeated_fencing_token(checker: LockChecker) -> None:
+    with pytest.raises(CheckFailed, match="fencing token 5, after 5"):
+        checker.on_acquire("bob", lock_response(b"lock/2", revision=5), now=2.0, until=4.0)
+
+
+def test_checker_detects_lock_granted_out_of_order(checker: LockChecker) -> None:
+    model = Model(revision=3)
+    model.apply(Put(b"lock/2", b"", lease=2))
+    model.apply(Put(b"lock/1", b"", lease=1))
+    with pytest.raises(CheckFailed, match="owner: b'lock/2'"):
+        checker.check(model)
+
+
+def test_checker_detects_leftover_lock_key(checker: LockChecker) -> None:
+    model = Model()
+    checker.check_no_waiters(model)
+    model.apply(Put(b"lock/1", b"", lease=1))
+    with pytest.raises(CheckFailed, match="outlived their leases"):
+        checker.check_no_waiters(model)

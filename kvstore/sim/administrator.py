@@ -3,9 +3,6 @@
 The administrator is careless: requests overlap, go to any node and ignore the cluster's health, so the production code
 has to refuse those that would lose the quorum. A removed node's disk may be destroyed as soon as the removal is
 acknowledged. Only the loss of members' disks is limited, because no protocol survives the loss of a majority.
-
-A *host* is a simulated machine. Operators know a member by its *node id*, which a replacement inherits. Paxos knows
-it by its *acceptor id*, which is never reused.
 """
 
 from itertools import count
@@ -13,8 +10,9 @@ from random import Random
 
 from kvstore.paxos.membership import AddMember, Change, ChangeOutcome, PromoteMember, RemoveMember
 from kvstore.paxos.types import AcceptorId, NodeId, node_id_of
+from kvstore.sim.engine.events import MachineId
 from kvstore.sim.engine.handshake import address_of
-from kvstore.sim.engine.machine import Process
+from kvstore.sim.engine.machine import Machine
 from kvstore.sim.world import World
 
 
@@ -28,7 +26,7 @@ class Administrator:
         self._replacing: set[AcceptorId] = set()
         """Acceptors being replaced. They count as lost, because peers reject them before the change takes effect."""
 
-    def change_membership(self, target: Process, rng: Random) -> bool:
+    def change_membership(self, target: Machine, rng: Random) -> bool:
         """Start a random change, and return False if none is possible. A removal prefers `target`."""
         world, configuration = self._world, self._world.consensus_checker.newest_configuration
         if not world.up_nodes or self._has_undetected_rollback():
@@ -36,7 +34,7 @@ class Administrator:
         member = target.acceptor_id
         if member is None or member not in configuration.members or rng.random() < 0.2:
             member = rng.choice(configuration.members)
-        spares = self._spare_hosts()
+        spares = self._spare_machines()
         # Permanent learners, as opposed to those that the leader promotes once they have caught up.
         read_replicas = [learner for learner in configuration.learners if learner not in configuration.promoting]
         # "join" starts a node; "add" only registers its address. Removals get likelier above three members.
@@ -48,8 +46,8 @@ class Administrator:
         }
         match rng.choices(list(weights), list(weights.values()))[0]:
             case "join":
-                host = rng.choice(spares)
-                world.join(host, node_id=self._node_id_for(host), is_learner=rng.random() < 0.2)
+                machine_id = rng.choice(spares)
+                world.join(machine_id, node_id=self._node_id_for(machine_id), is_learner=rng.random() < 0.2)
             case "add":
                 self._request(AddMember(address_of(rng.choice(spares)), is_learner=rng.random() < 0.3), rng)
             case "promote":
@@ -59,21 +57,21 @@ class Administrator:
                 self._request(RemoveMember(node_id_of(member)), rng)
         return True
 
-    def replace_elsewhere(self, process: Process, rng: Random) -> bool:
+    def replace_elsewhere(self, machine: Machine, rng: Random) -> bool:
         """Start a replacement for a node on a spare machine, and return False if there is none."""
-        spares = self._spare_hosts()
-        if process.acceptor_id is None or not spares or self._has_undetected_rollback():
+        spares = self._spare_machines()
+        if machine.acceptor_id is None or not spares or self._has_undetected_rollback():
             return False
-        self._replacing.add(process.acceptor_id)
-        self._world.join(rng.choice(spares), node_id=node_id_of(process.acceptor_id), replace=True)
+        self._replacing.add(machine.acceptor_id)
+        self._world.join(rng.choice(spares), node_id=node_id_of(machine.acceptor_id), replace=True)
         return True
 
-    def can_lose_log(self, process: Process) -> bool:
+    def can_lose_log(self, machine: Machine) -> bool:
         """Return whether a quorum survives the loss of a running node's log, whichever pending changes are made."""
         consensus = self._world.consensus_checker
-        if not process.is_up or self._has_undetected_rollback():
+        if not machine.is_up or self._has_undetected_rollback():
             return False
-        lost = consensus.identity.acceptors_with_lost_log | self._replacing | {process.acceptor_id}
+        lost = consensus.identity.acceptors_with_lost_log | self._replacing | {machine.acceptor_id}
         # Until the newest configuration is durably in effect, the previous one needs a quorum too.
         is_settled = self._world.reconfiguration_checker.is_durably_in_effect(consensus.newest_configuration)
         for entry in consensus.configurations[-1 if is_settled else -2 :]:
@@ -88,30 +86,30 @@ class Administrator:
 
         No node may join meanwhile: it has never seen the newer log, so it would accept the old copy.
         """
-        return any(process.disk.is_rolled_back for process in self._world.processes.values() if process.is_in_service)
+        return any(machine.disk.is_rolled_back for machine in self._world.machines.values() if machine.is_in_service)
 
-    def _spare_hosts(self) -> list[NodeId]:
-        return [host for host, process in self._world.processes.items() if not process.is_in_service]
+    def _spare_machines(self) -> list[MachineId]:
+        return [machine_id for machine_id, machine in self._world.machines.items() if not machine.is_in_service]
 
-    def _node_id_for(self, host: NodeId) -> int:
-        """Return the node id that `AddMember` reserved for `host`, or else the lowest free one >= `host`."""
+    def _node_id_for(self, machine_id: MachineId) -> int:
+        """Return the node id that `AddMember` reserved for the machine, or else the lowest free one >= `machine_id`."""
         configuration = self._world.consensus_checker.newest_configuration
-        if (reserved := configuration.find_address(address_of(host))) is not None:
+        if (reserved := configuration.find_address(address_of(machine_id))) is not None:
             return node_id_of(reserved)
-        return next(node_id for node_id in count(host) if configuration.find(NodeId(node_id)) is None)
+        return next(node_id for node_id in count(machine_id) if configuration.find(NodeId(node_id)) is None)
 
     def _request(self, change: Change, rng: Random) -> None:
         world = self._world
-        before = {host: process.acceptor_id for host, process in world.processes.items()}
+        before = {machine_id: machine.acceptor_id for machine_id, machine in world.machines.items()}
 
         def destroy_removed(outcome: ChangeOutcome) -> None:
-            for host, acceptor in before.items():
-                if acceptor in outcome.configuration.removed and world.processes[host].acceptor_id == acceptor:
-                    world.processes[host].destroy()
+            for machine_id, acceptor in before.items():
+                if acceptor in outcome.configuration.removed and world.machines[machine_id].acceptor_id == acceptor:
+                    world.machines[machine_id].destroy()
 
         def on_outcome(outcome: ChangeOutcome | None) -> None:
             if outcome and not outcome.refusal and isinstance(change, RemoveMember) and rng.random() < 0.5:
                 # The reply has to cross the client network before the administrator can act on it.
                 world.client_link.send(lambda: destroy_removed(outcome))
 
-        world.processes[rng.choice(world.up_nodes)].change_membership(change, on_outcome)
+        world.machines[rng.choice(world.up_nodes)].change_membership(change, on_outcome)

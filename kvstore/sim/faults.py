@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
-from kvstore.paxos.types import NodeId
+from kvstore.sim.engine.events import MachineId
 
 FAILPOINTS: Final = (
     "commit.before",
@@ -26,7 +26,7 @@ FAILPOINTS: Final = (
 """Where a node can be made to crash: as it writes its log to disk, sends messages, applies or truncates the log."""
 
 
-Links = tuple[tuple[NodeId, NodeId], ...]
+Links = tuple[tuple[MachineId, MachineId], ...]
 
 
 class FaultKind(enum.Enum):
@@ -135,7 +135,7 @@ class Fault:
     kind: FaultKind
     at: float
     until: float
-    node: NodeId
+    node: MachineId
     targets_leader: bool = False
     links: Links = ()
     amount: float = 0.0
@@ -184,7 +184,7 @@ class Failpoint:
 def draw_plan(
     rng: Random,
     *,
-    nodes: tuple[NodeId, ...],
+    nodes: tuple[MachineId, ...],
     kinds: tuple[FaultKind, ...],
     end_s: float,
     election_timeout_s: float,
@@ -226,7 +226,7 @@ def draw_plan(
 def draw_fixed_count(
     rng: Random,
     *,
-    nodes: tuple[NodeId, ...],
+    nodes: tuple[MachineId, ...],
     kinds: tuple[FaultKind, ...],
     count: int,
     first_id: int,
@@ -259,7 +259,7 @@ def draw_fixed_count(
 def _draw(
     rng: Random,
     kind: FaultKind,
-    nodes: tuple[NodeId, ...],
+    nodes: tuple[MachineId, ...],
     *,
     fault_id: int,
     at: float,
@@ -304,7 +304,7 @@ def _draw_amount(rng: Random, kind: FaultKind, election_timeout_s: float) -> flo
             return 0.0
 
 
-def _draw_links(rng: Random, kind: FaultKind, nodes: tuple[NodeId, ...]) -> Links:
+def _draw_links(rng: Random, kind: FaultKind, nodes: tuple[MachineId, ...]) -> Links:
     pairs = [(a, b) for a in nodes for b in nodes if a != b]
     links = [(a, b) for a, b in pairs if a < b]
     if not links:
@@ -334,5 +334,5 @@ def _draw_links(rng: Random, kind: FaultKind, nodes: tuple[NodeId, ...]) -> Link
             return ()
 
 
-def _both_ways(links: list[tuple[NodeId, NodeId]]) -> Links:
+def _both_ways(links: list[tuple[MachineId, MachineId]]) -> Links:
     return tuple(link for a, b in sorted(links) for link in ((a, b), (b, a)))

@@ -1,9 +1,7 @@
 """The nemesis, which injects the faults of a plan into a simulated cluster (`World`) and reverts them when they end.
 
-A `Process` is a simulated machine, addressed by its `node_id`. It is *in service* if it has a node that should be
-running, even if that is down now. Paxos knows the node by its *acceptor id*, which is never reused, and operators by
-its *node id*, which a replacement inherits. A fault's `amount` is a probability, factor, duration or failpoint hit
-count, depending on its kind.
+A machine is *in service* if it has a node that should be running, even if that node is down now. A fault's `amount` is
+a probability, factor, duration or failpoint hit count, depending on its kind.
 """
 
 from collections.abc import Callable, Mapping
@@ -12,11 +10,11 @@ from functools import partial
 from random import Random
 from typing import Final, assert_never
 
-from kvstore.paxos.types import NodeId, node_id_of
+from kvstore.paxos.types import node_id_of
 from kvstore.sim.administrator import Administrator
-from kvstore.sim.engine.events import FaultBegan, FaultEnded
+from kvstore.sim.engine.events import FaultBegan, FaultEnded, MachineId
 from kvstore.sim.engine.log_files import LogFiles
-from kvstore.sim.engine.machine import Process, ProcessState
+from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.engine.startup import JoinOptions
 from kvstore.sim.faults import Fault, FaultKind, Links
@@ -56,14 +54,14 @@ class Nemesis:
         for fault_id in list(self._active):
             self._end(fault_id)
         self._world.network.clear_all_faults()
-        for process in self._world.processes.values():
-            _repair(process)
+        for machine in self._world.machines.values():
+            _repair(machine)
 
     def _fire(self, fault: Fault) -> None:
         if self._stopped:
             return
         node = self._world.leader() if fault.targets_leader else None
-        in_service = [host for host, process in self._world.processes.items() if process.is_in_service]
+        in_service = [machine_id for machine_id, machine in self._world.machines.items() if machine.is_in_service]
         undo = self._inject(fault, node or in_service[(fault.node - 1) % len(in_service)])
         if undo is None:
             return
@@ -79,9 +77,9 @@ class Nemesis:
         undo()
         self._world.trace.emit(FaultEnded(self._world.scheduler.now, fault_id, fault.kind.value))
 
-    def _inject(self, fault: Fault, node: NodeId) -> _Undo | None:
+    def _inject(self, fault: Fault, node: MachineId) -> _Undo | None:
         """Inject a fault and return the function that reverts it, or None if the fault does not apply."""
-        process = self._world.processes[node]
+        machine = self._world.machines[node]
         amount = fault.amount
         match fault.kind:
             case FaultKind.LOSS:
@@ -113,31 +111,31 @@ class Nemesis:
                 self._world.client_link.loss[fault.id] = amount
                 return lambda: self._world.client_link.loss.pop(fault.id, None)
             case FaultKind.CRASH:
-                return self._kill(process, "SIGKILL")
+                return self._kill(machine, "SIGKILL")
             case FaultKind.POWER_LOSS:
-                return self._kill(process, "power loss", power_lost=True)
+                return self._kill(machine, "power loss", power_lost=True)
             case FaultKind.RESTART_LOOP:
-                return self._restart_loop(fault, process)
+                return self._restart_loop(fault, machine)
             case FaultKind.FAILPOINT:
-                return self._arm_failpoint(fault, process)
+                return self._arm_failpoint(fault, machine)
             case FaultKind.CLUSTER_POWER_LOSS:
                 return self._cut_all_power(fault)
             case FaultKind.PAUSE:
-                if process.state is not ProcessState.RUNNING:
+                if machine.state is not ProcessState.RUNNING:
                     return None
-                process.pause()
-                return process.resume
+                machine.pause()
+                return machine.resume
             case FaultKind.LEADERSHIP_TRANSFER:
-                if process.state is not ProcessState.RUNNING:
+                if machine.state is not ProcessState.RUNNING:
                     return None
-                process.transfer_leadership()
+                machine.transfer_leadership()
                 return _no_undo
             case FaultKind.MEMBERSHIP:
-                return _no_undo if self._administrator.change_membership(process, self._rng(fault)) else None
+                return _no_undo if self._administrator.change_membership(machine, self._rng(fault)) else None
             case FaultKind.REPLACEMENT:
-                return self._replace(fault, process)
+                return self._replace(fault, machine)
             case FaultKind.LOST_DISK:
-                return self._lose_disk(process)
+                return self._lose_disk(machine)
             case (
                 FaultKind.LOST_FILE
                 | FaultKind.BIT_FLIP
@@ -146,35 +144,35 @@ class Nemesis:
                 | FaultKind.LOG_ROLLBACK
                 | FaultKind.DIRECTORY_ROLLBACK
             ):
-                return self._corrupt(fault, process)
+                return self._corrupt(fault, machine)
             case FaultKind.SLOW_DISK:
-                process.disk.slowdowns[fault.id] = amount
-                return lambda: process.disk.slowdowns.pop(fault.id, None)
+                machine.disk.slowdowns[fault.id] = amount
+                return lambda: machine.disk.slowdowns.pop(fault.id, None)
             case FaultKind.DISK_STALL:
-                process.disk.next_write_stalls_s = amount
+                machine.disk.next_write_stalls_s = amount
                 return _no_undo
             case FaultKind.DISK_ERROR:
-                if not process.is_up:
+                if not machine.is_up:
                     return None
-                process.disk.next_write_fails = True
-                return lambda: _ensure_started(process)
+                machine.disk.next_write_fails = True
+                return lambda: _ensure_started(machine)
             case FaultKind.CLOCK_DRIFT:
-                process.set_clock_rate(amount)
-                return lambda: process.set_clock_rate(1.0)
+                machine.set_clock_rate(amount)
+                return lambda: machine.set_clock_rate(1.0)
             case FaultKind.CLOCK_JUMP:
-                process.jump_clock(amount)
+                machine.jump_clock(amount)
                 return _no_undo
             case _:
                 assert_never(fault.kind)
 
     # The network
 
-    def _links(self, fault: Fault, node: NodeId) -> Links:
+    def _links(self, fault: Fault, node: MachineId) -> Links:
         if fault.links:
             return fault.links
         return tuple(link for link in self._world.network.links if node in link)
 
-    def _degrade(self, fault: Fault, node: NodeId, link_fault: LinkFault) -> _Undo | None:
+    def _degrade(self, fault: Fault, node: MachineId, link_fault: LinkFault) -> _Undo | None:
         links = self._links(fault, node)
         if not links:
             return None
@@ -182,7 +180,7 @@ class Nemesis:
             self._world.network.add_fault(fault.id, sender, to, link_fault)
         return lambda: self._world.network.clear_fault(fault.id)
 
-    def _cut(self, fault: Fault, node: NodeId) -> _Undo | None:
+    def _cut(self, fault: Fault, node: MachineId) -> _Undo | None:
         """Drop all messages on the links. Unless `fault.detected_after_s` is set, their connections seem open."""
         undo = self._degrade(fault, node, LinkFault(cut=True))
         if undo is not None and fault.detected_after_s is not None:
@@ -190,7 +188,7 @@ class Nemesis:
                 self._world.network.break_connection(one, other, detected_after_s=fault.detected_after_s)
         return undo
 
-    def _flap(self, fault: Fault, node: NodeId) -> _Undo | None:
+    def _flap(self, fault: Fault, node: MachineId) -> _Undo | None:
         if not self._links(fault, node):
             return None
 
@@ -206,14 +204,14 @@ class Nemesis:
         flap(cut=True)
         return lambda: self._world.network.clear_fault(fault.id)
 
-    def _reset(self, fault: Fault, node: NodeId) -> _Undo | None:
+    def _reset(self, fault: Fault, node: MachineId) -> _Undo | None:
         pairs = dict.fromkeys((min(link), max(link)) for link in self._links(fault, node))
         connected = [(a, b) for a, b in pairs if self._world.network.is_connected(a, b)]
         for one, other in connected:
             self._world.network.break_connection(one, other, detected_after_s=fault.detected_after_s)
         return _no_undo if connected else None
 
-    def _fail_connections(self, fault: Fault, node: NodeId) -> _Undo | None:
+    def _fail_connections(self, fault: Fault, node: MachineId) -> _Undo | None:
         """Fail some of the connections (two each way) between `node` and one peer. The nodes must recover unaided."""
         network, rng, links = self._world.network, self._rng(fault), self._links(fault, node)
         if not links:
@@ -232,90 +230,90 @@ class Nemesis:
 
     # Processes
 
-    def _kill(self, process: Process, reason: str, *, power_lost: bool = False) -> _Undo | None:
-        if process.state is ProcessState.DOWN:
+    def _kill(self, machine: Machine, reason: str, *, power_lost: bool = False) -> _Undo | None:
+        if machine.state is ProcessState.DOWN:
             return None
-        process.kill(reason, power_lost=power_lost)
-        return lambda: _ensure_started(process)
+        machine.kill(reason, power_lost=power_lost)
+        return lambda: _ensure_started(machine)
 
-    def _corrupt(self, fault: Fault, process: Process) -> _Undo | None:
+    def _corrupt(self, fault: Fault, machine: Machine) -> _Undo | None:
         """Corrupt a log, unless the remaining nodes could not form the quorum needed to replace the node."""
-        if process.acceptor_id is None or not self._administrator.can_lose_log(process):
+        if machine.acceptor_id is None or not self._administrator.can_lose_log(machine):
             return None
-        others = [other for other in self._world.processes.values() if other is not process and other.is_in_service]
+        others = [other for other in self._world.machines.values() if other is not machine and other.is_in_service]
         lost = (
             self._world.consensus_checker.identity.acceptors_with_lost_log
         )  # the acceptors whose log was corrupted or destroyed
         # How far every peer knows this node's log to have reached. Only a rollback below that is detectable.
         peer_log_sequence = min(
-            0 if o.acceptor_id in lost else o.disk.peer_log_sequence(process.acceptor_id) for o in others
+            0 if o.acceptor_id in lost else o.disk.peer_log_sequence(machine.acceptor_id) for o in others
         )
         corruptor = _CORRUPTORS.get(fault.kind) or partial(
             LogFiles.roll_back_directory, peer_log_sequence=peer_log_sequence
         )
-        process.kill(fault.kind.value, power_lost=fault.kind is FaultKind.LOST_WRITE)
-        if process.disk.corrupt(corruptor, self._rng(fault)):
-            process.disk.is_rolled_back = fault.kind is FaultKind.DIRECTORY_ROLLBACK
-            return lambda: _ensure_started(process)
-        process.start()  # There was nothing to corrupt, so this was an ordinary crash.
+        machine.kill(fault.kind.value, power_lost=fault.kind is FaultKind.LOST_WRITE)
+        if machine.disk.corrupt(corruptor, self._rng(fault)):
+            machine.disk.is_rolled_back = fault.kind is FaultKind.DIRECTORY_ROLLBACK
+            return lambda: _ensure_started(machine)
+        machine.start()  # There was nothing to corrupt, so this was an ordinary crash.
         return None
 
-    def _restart_loop(self, fault: Fault, process: Process) -> _Undo | None:
-        if process.state is ProcessState.DOWN:
+    def _restart_loop(self, fault: Fault, machine: Machine) -> _Undo | None:
+        if machine.state is ProcessState.DOWN:
             return None
         rng = self._rng(fault)
         scale_s = self._world.config.election_timeout_s
 
         def kill() -> None:
             if fault.id in self._active or self._world.scheduler.now <= fault.at:
-                process.kill("restart loop")
+                machine.kill("restart loop")
                 self._world.scheduler.after(scale_s * rng.uniform(0.01, 0.2), start)
 
         def start() -> None:
             if fault.id in self._active:
-                _ensure_started(process)
+                _ensure_started(machine)
                 self._world.scheduler.after(scale_s * rng.uniform(0.001, 0.5), kill)
 
         kill()
-        return lambda: _ensure_started(process)
+        return lambda: _ensure_started(machine)
 
-    def _arm_failpoint(self, fault: Fault, process: Process) -> _Undo | None:
-        if not process.is_up:
+    def _arm_failpoint(self, fault: Fault, machine: Machine) -> _Undo | None:
+        if not machine.is_up:
             return None
         pause_s = self._world.config.election_timeout_s * self._rng(fault).uniform(0.01, 1.0)
 
         def start_later() -> None:
-            self._world.scheduler.after(pause_s, lambda: None if self._stopped else _ensure_started(process))
+            self._world.scheduler.after(pause_s, lambda: None if self._stopped else _ensure_started(machine))
 
-        process.crash_at_failpoint(fault.failpoint, int(fault.amount), then=start_later)
-        return process.disarm_failpoint
+        machine.crash_at_failpoint(fault.failpoint, int(fault.amount), then=start_later)
+        return machine.disarm_failpoint
 
     def _cut_all_power(self, fault: Fault) -> _Undo | None:
         rng = self._rng(fault)
-        for process in self._world.processes.values():
-            process.kill("cluster power loss", power_lost=True)
+        for machine in self._world.machines.values():
+            machine.kill("cluster power loss", power_lost=True)
 
         def restart_all() -> None:
-            for process in self._world.processes.values():
+            for machine in self._world.machines.values():
                 wait_s = self._world.config.election_timeout_s * rng.uniform(0.0, 0.3)
-                self._world.scheduler.after(wait_s, partial(_ensure_started, process))
+                self._world.scheduler.after(wait_s, partial(_ensure_started, machine))
 
         return restart_all
 
-    def _lose_disk(self, process: Process) -> _Undo | None:
+    def _lose_disk(self, machine: Machine) -> _Undo | None:
         """Erase a node's disk, and later start it with `--replace`."""
-        if process.acceptor_id is None or not self._administrator.can_lose_log(process):
+        if machine.acceptor_id is None or not self._administrator.can_lose_log(machine):
             return None
-        process.provision(node_id_of(process.acceptor_id), JoinOptions(replace=True))
-        return lambda: _ensure_started(process)
+        machine.provision(node_id_of(machine.acceptor_id), JoinOptions(replace=True))
+        return lambda: _ensure_started(machine)
 
-    def _replace(self, fault: Fault, process: Process) -> _Undo | None:
+    def _replace(self, fault: Fault, machine: Machine) -> _Undo | None:
         """Replace a node that only seems dead, and that returns with its old disk when the fault ends."""
         rng = self._rng(fault)
-        if not self._administrator.replace_elsewhere(process, rng):
-            return self._lose_disk(process)  # Without a spare machine, replace it in place.
+        if not self._administrator.replace_elsewhere(machine, rng):
+            return self._lose_disk(machine)  # Without a spare machine, replace it in place.
         kind = rng.choice((FaultKind.CRASH, FaultKind.PAUSE, FaultKind.ISOLATION))
-        return self._inject(replace(fault, kind=kind), process.node_id) or _no_undo
+        return self._inject(replace(fault, kind=kind), machine.id) or _no_undo
 
     def _rng(self, fault: Fault) -> Random:
         return self._world.rng(f"fault {fault.id}")
@@ -325,17 +323,17 @@ def _no_undo() -> None:
     """Do nothing, for faults that need no reverting."""
 
 
-def _ensure_started(process: Process) -> None:
-    if process.is_in_service and process.state is ProcessState.DOWN:
-        process.start()
+def _ensure_started(machine: Machine) -> None:
+    if machine.is_in_service and machine.state is ProcessState.DOWN:
+        machine.start()
 
 
-def _repair(process: Process) -> None:
-    process.disarm_failpoint()
-    process.disk.slowdowns.clear()
-    process.disk.next_write_fails = False
-    process.disk.next_write_stalls_s = 0.0
-    process.set_clock_rate(1.0)
-    if process.state is ProcessState.PAUSED:
-        process.resume()
-    _ensure_started(process)
+def _repair(machine: Machine) -> None:
+    machine.disarm_failpoint()
+    machine.disk.slowdowns.clear()
+    machine.disk.next_write_fails = False
+    machine.disk.next_write_stalls_s = 0.0
+    machine.set_clock_rate(1.0)
+    if machine.state is ProcessState.PAUSED:
+        machine.resume()
+    _ensure_started(machine)

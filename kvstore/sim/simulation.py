@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvstore.paxos.effects import Role
-from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId
-from kvstore.sim.engine.events import Event, LeadershipChanged, PhaseBegan
+from kvstore.paxos.types import ZERO_BALLOT, Ballot
+from kvstore.sim.engine.events import Event, LeadershipChanged, MachineId, PhaseBegan
 from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.engine.startup import RPC_TIMEOUT_IN_ELECTION_TIMEOUTS
 from kvstore.sim.faults import CORRUPTION_FAULTS, MEMBERSHIP_FAULTS, FaultKind
@@ -48,7 +48,7 @@ class Report:
 
     seed: int
     nodes: int
-    healed_nodes: tuple[NodeId, ...]
+    healed_nodes: tuple[MachineId, ...]
     events: int
     event_counts: dict[str, int]
     operations: int
@@ -90,7 +90,7 @@ class Simulation:
         self.world = World(seed, self.config.world)
         self.trace = self.world.trace
         self.nemesis = Nemesis(self.world, self.config.plan)
-        self.healed_nodes: tuple[NodeId, ...] = ()
+        self.healed_nodes: tuple[MachineId, ...] = ()
         """Empty during the safety phase."""
         self._rng = self.world.rng("simulation")
         self._workers: list[Client] = []
@@ -229,76 +229,76 @@ class Simulation:
                 self._healed_members,
                 self.config.world.election_timeout_s / 4,
             )
-        nodes = self.world.node_ids
+        nodes = self.world.machine_ids
         if self.config.heal_majority_only:
             exclude_leader = self._rng.random() < 0.5 and len(nodes) > 2
             leader = self.world.leader() if exclude_leader else None  # Peers may still have requests pending there.
-            candidates = [node_id for node_id in nodes if node_id != leader]
+            candidates = [machine_id for machine_id in nodes if machine_id != leader]
             size = self._rng.randint(len(nodes) // 2 + 1, len(candidates))
             self.healed_nodes = tuple(sorted(self._rng.sample(candidates, size)))
         else:
             self.healed_nodes = nodes
-        minority = tuple(node_id for node_id in nodes if node_id not in self.healed_nodes)
+        minority = tuple(machine_id for machine_id in nodes if machine_id not in self.healed_nodes)
         with self.world.reporting_violations():
             self.nemesis.stop()
             self._isolate_minority(minority)
-            for node_id in self.healed_nodes:
-                client = self.world.add_client(f"probe{node_id}")
+            for machine_id in self.healed_nodes:
+                client = self.world.add_client(f"probe{machine_id}")
                 self._probes.append(client)
-                client.run(write_until_success(client, node_id, timeout_s=self.config.world.election_timeout_s))
+                client.run(write_until_success(client, machine_id, timeout_s=self.config.world.election_timeout_s))
 
-    def _isolate_minority(self, minority: tuple[NodeId, ...]) -> None:
-        for node_id in minority:
-            process = self.world.processes[node_id]
+    def _isolate_minority(self, minority: tuple[MachineId, ...]) -> None:
+        for machine_id in minority:
+            machine = self.world.machines[machine_id]
             mode = self._rng.choice(("down", "paused", "send only", "receive only", "isolated"))
             if mode == "down":
-                process.kill("left unhealed", power_lost=self._rng.random() < 0.5)
+                machine.kill("left unhealed", power_lost=self._rng.random() < 0.5)
             elif mode == "paused":
-                process.pause()
+                machine.pause()
             for member in self.healed_nodes:
                 if mode != "receive only":
-                    self.world.network.add_fault(_MINORITY_FAULT, member, node_id, LinkFault(cut=True))
+                    self.world.network.add_fault(_MINORITY_FAULT, member, machine_id, LinkFault(cut=True))
                 if mode != "send only":
-                    self.world.network.add_fault(_MINORITY_FAULT, node_id, member, LinkFault(cut=True))
+                    self.world.network.add_fault(_MINORITY_FAULT, machine_id, member, LinkFault(cut=True))
 
     def _has_recovered(self) -> bool:
         members = self._healed_members()
         return (
             all(
                 client.done
-                for client, node_id in zip(self._probes, self.healed_nodes, strict=True)
-                if node_id in members
+                for client, machine_id in zip(self._probes, self.healed_nodes, strict=True)
+                if machine_id in members
             )
             and self.world.caught_up(members)
-            and all(self.world.processes[node_id].pending_requests == 0 for node_id in members)
+            and all(self.world.machines[machine_id].pending_requests == 0 for machine_id in members)
             and not self._watchers_behind()
             and not self.world.unfinished_membership_changes()
         )
 
     def _watchers_behind(self) -> list[str]:
-        processes = [self.world.processes[node_id] for node_id in self._healed_members()]
-        revision = max((process.store.revision for process in processes if process.is_up), default=0)
+        machines = [self.world.machines[machine_id] for machine_id in self._healed_members()]
+        revision = max((machine.store.revision for machine in machines if machine.is_up), default=0)
         return [watcher.name for watcher in self.world.watchers if watcher.revision < revision]
 
-    def _healed_members(self) -> tuple[NodeId, ...]:
+    def _healed_members(self) -> tuple[MachineId, ...]:
         members = self.world.members()
-        return tuple(node_id for node_id in self.healed_nodes if node_id in members)
+        return tuple(machine_id for machine_id in self.healed_nodes if machine_id in members)
 
     def _describe_stall(self) -> str:
         states = ", ".join(
-            f"node {node_id} {process.state.value}"
+            f"node {machine_id} {machine.state.value}"
             + (
-                f" {process.status()} applied_end={self.world.state_checker.applied_end(node_id)}"
-                if process.is_up
+                f" {machine.status()} applied_end={self.world.state_checker.applied_end(machine_id)}"
+                if machine.is_up
                 else ""
             )
-            for node_id, process in self.world.processes.items()
+            for machine_id, machine in self.world.machines.items()
         )
         waiting = [client.name for client in self._probes if not client.done]
         pending = {
-            node_id: process.pending_requests
-            for node_id, process in self.world.processes.items()
-            if process.pending_requests
+            machine_id: machine.pending_requests
+            for machine_id, machine in self.world.machines.items()
+            if machine.pending_requests
         }
         consensus = self.world.consensus_checker
         return (

@@ -12,7 +12,6 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from kvstore.paxos.types import NodeId
 from kvstore.sim.faults import CORRUPTION_FAULTS, MEMBERSHIP_FAULTS, Fault, FaultKind, draw_fixed_count, draw_plan
 from kvstore.sim.world import WorldConfig
 from kvstore.state.limits import StateLimits
@@ -93,10 +92,10 @@ class SimulationConfig:
             world = replace(world, thrifty_leader=True)
         safety_phase_s = world.election_timeout_s * rng.uniform(16.0, 24.0) * (0.6 if membership_profile else 1.0)
         clients = rng.randint(4, 10)
-        node_ids = tuple(NodeId(n) for n in range(1, world.nodes + 1))
+        machine_ids = tuple(range(1, world.nodes + 1))
         plan = draw_plan(
             rng,
-            nodes=node_ids,
+            nodes=machine_ids,
             kinds=kinds,
             end_s=safety_phase_s,
             election_timeout_s=world.election_timeout_s,
@@ -120,7 +119,7 @@ class SimulationConfig:
         draw = partial(
             draw_fixed_count,
             option_rng,
-            nodes=node_ids,
+            nodes=machine_ids,
             end_s=safety_phase_s,
             election_timeout_s=world.election_timeout_s,
         )

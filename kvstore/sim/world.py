@@ -2,9 +2,6 @@
 
 A world injects no faults by itself. Scenarios call methods such as `crash` and `partition`, and `simulation` applies a
 random fault plan.
-
-A `node_id` or `host` here numbers a machine. The node on it has a node id, its `--id`, and votes under an *acceptor
-id*, which changes when its log is replaced. Configurations list their members by acceptor id.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -16,7 +13,7 @@ from typing import Final
 
 from kvstore.paxos.effects import Role
 from kvstore.paxos.membership import Change, ChangeOutcome
-from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig, make_acceptor_id
+from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig
 from kvstore.replica.config import APPLY_WORK_MAX, ReplicaConfig
 from kvstore.replica.maintenance import HistoryRetention
 from kvstore.sim.checkers.consensus import ConsensusChecker
@@ -26,10 +23,10 @@ from kvstore.sim.checkers.membership import ReconfigurationChecker
 from kvstore.sim.checkers.post_run import PostRunChecker
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.disk import SimulatedDisk
-from kvstore.sim.engine.events import Trace
-from kvstore.sim.engine.handshake import bootstrapped_cluster, host_of
+from kvstore.sim.engine.events import MachineId, Trace
+from kvstore.sim.engine.handshake import bootstrapped_cluster, machine_of
 from kvstore.sim.engine.incarnation import NodeSettings
-from kvstore.sim.engine.machine import Process, ProcessState
+from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.engine.network import LinkFault, Network
 from kvstore.sim.engine.scheduler import Scheduler, vary_clock_rate
 from kvstore.sim.engine.startup import JoinOptions
@@ -123,70 +120,70 @@ class World:
         self.trace = Trace()
         self.tracker = InvariantTracker()
         self.recorder = Recorder()
-        self.node_ids = tuple(NodeId(n) for n in range(1, config.nodes + 1))
-        self.initial_members = self.node_ids[: config.initial_members]
-        disk_rngs = {node_id: self.rng(f"disk {node_id}") for node_id in self.node_ids}
+        self.machine_ids = tuple(range(1, config.nodes + 1))
+        self.initial_members = self.machine_ids[: config.initial_members]
+        disk_rngs = {machine_id: self.rng(f"disk {machine_id}") for machine_id in self.machine_ids}
         cluster = bootstrapped_cluster(
-            {node_id: disk_rngs[node_id] for node_id in self.initial_members},
+            {machine_id: disk_rngs[machine_id] for machine_id in self.initial_members},
             reconfig_delay_slots=config.reconfig_delay_slots,
             read_lease_ms=config.read_lease_ms,
         )
         self.consensus_checker: ConsensusChecker = ConsensusChecker(
             self.tracker,
-            [make_acceptor_id(node_id, generation=0) for node_id in self.initial_members],
+            cluster.initial_configuration.members,
             cluster.initial_configuration,
             reconfig_delay_slots=config.reconfig_delay_slots,
             inflight_slots_max=config.inflight_slots_max,
             elapsed_s=lambda acceptor: (
-                self.processes[self.consensus_checker.identity.host_of(acceptor)].clock.elapsed_s
+                self.machines[self.consensus_checker.identity.machine_of(acceptor)].clock.elapsed_s
             ),
         )
         self.reconfiguration_checker = ReconfigurationChecker(self.tracker, self.consensus_checker.configurations)
         self.trace.subscribe(self.reconfiguration_checker.on_event)
         self.state_checker = StateChecker(
-            self.tracker, self.node_ids, self.consensus_checker, config.limits, read_clocks=self._read_clocks
+            self.tracker, self.machine_ids, self.consensus_checker, config.limits, read_clocks=self._read_clocks
         )
         self.network = Network(
-            self.node_ids,
+            self.machine_ids,
             scheduler=self.scheduler,
             rng=self.rng("network"),
             trace=self.trace,
             latency_s=config.latency_s,
-            is_up=lambda node_id: self.processes[node_id].is_up,
-            deliver=lambda packet: self.processes[packet.to].deliver(packet),
-            shake_hands=lambda one, other: self.processes[one].shake_hands(self.processes[other]),
-            link_up=lambda node_id, peer: self.processes[node_id].link_up(peer),
-            link_lost=lambda node_id, peer: self.processes[node_id].link_lost(peer),
+            is_up=lambda machine_id: self.machines[machine_id].is_up,
+            deliver=lambda packet: self.machines[packet.to].deliver(packet),
+            shake_hands=lambda one, other: self.machines[one].shake_hands(self.machines[other]),
+            link_up=lambda machine_id, peer: self.machines[machine_id].link_up(peer),
+            link_lost=lambda machine_id, peer: self.machines[machine_id].link_lost(peer),
         )
         settings = _settings(config)
-        self.processes: dict[NodeId, Process] = {}
-        self.processes |= {
-            node_id: Process(
-                node_id,
+        self.machines: dict[MachineId, Machine] = {}
+        self.machines |= {
+            machine_id: Machine(
+                machine_id,
                 settings=settings,
-                hosts=self.processes,
+                machines=self.machines,
                 scheduler=self.scheduler,
                 network=self.network,
                 disk=SimulatedDisk(
-                    node_id,
+                    machine_id,
                     cluster=cluster,
                     scheduler=self.scheduler,
-                    rng=disk_rngs[node_id],
+                    rng=disk_rngs[machine_id],
                     trace=self.trace,
                     checker=self.consensus_checker,
                     log_write_s=config.log_write_s,
                 ),
                 state_file=StateFile(
-                    self.rng(f"state file {node_id}"), checkpoint_chance=config.state_checkpoint_chance
+                    self.rng(f"state file {machine_id}"), checkpoint_chance=config.state_checkpoint_chance
                 ),
                 consensus=self.consensus_checker,
                 state_checker=self.state_checker,
                 trace=self.trace,
-                rng=self.rng(f"process {node_id}"),
-                watch_rng=self.rng(f"watch desk {node_id}"),  # An arbitrary label, which saved seeds depend on.
+                rng=self.rng(f"process {machine_id}"),
+                watch_rng=self.rng(f"watch desk {machine_id}"),  # An arbitrary label, which saved seeds depend on.
                 fetch_snapshot=self._fetch_snapshot,
             )
-            for node_id in self.node_ids
+            for machine_id in self.machine_ids
         }
         self.client_link = ClientLink(self.scheduler, self.rng("client link"), latency_s=config.latency_s)
         self.clients: list[Client] = []
@@ -206,12 +203,12 @@ class World:
         """Start the founding members."""
         drift, period_s = self.config.clock_drift / 2, self.config.election_timeout_s
         with self.reporting_violations():
-            for node_id, process in self.processes.items():
-                if node_id in self.initial_members:
-                    process.start()
+            for machine_id, machine in self.machines.items():
+                if machine_id in self.initial_members:
+                    machine.start()
                 if drift:
-                    rng = self.rng(f"clock {node_id}")
-                    vary_clock_rate(self.scheduler, rng, process.set_clock_rate, drift=drift, period_s=period_s)
+                    rng = self.rng(f"clock {machine_id}")
+                    vary_clock_rate(self.scheduler, rng, machine.set_clock_rate, drift=drift, period_s=period_s)
 
     def step(self) -> bool:
         """Run the next scheduled callback. Return False if there is none."""
@@ -234,53 +231,55 @@ class World:
                 self.scheduler.step()
         return True
 
-    def crash(self, node_id: int, *, power_lost: bool = False) -> None:
+    def crash(self, machine_id: int, *, power_lost: bool = False) -> None:
         """Kill a node. With `power_lost`, unsynced data may be lost too."""
         with self.reporting_violations():
-            self.processes[NodeId(node_id)].kill("manual", power_lost=power_lost)
+            self.machines[machine_id].kill("manual", power_lost=power_lost)
 
-    def restart(self, node_id: int) -> None:
+    def restart(self, machine_id: int) -> None:
         """Start a crashed node."""
         with self.reporting_violations():
-            self.processes[NodeId(node_id)].start()
+            self.machines[machine_id].start()
 
-    def join(self, host: int, *, node_id: int | None = None, is_learner: bool = False, replace: bool = False) -> None:
-        """Erase a machine and start a node on it with `--join`. By default the node has the machine's number."""
-        process = self.processes[NodeId(host)]
+    def join(
+        self, machine_id: int, *, node_id: int | None = None, is_learner: bool = False, replace: bool = False
+    ) -> None:
+        """Erase a machine and start a node on it with `--join`. By default the node id is the machine's id."""
+        machine = self.machines[machine_id]
         with self.reporting_violations():
             options = JoinOptions(seeds=tuple(self.up_nodes), is_learner=is_learner, replace=replace)
-            process.provision(NodeId(node_id or host), options)
-            process.start()
+            machine.provision(NodeId(node_id or machine_id), options)
+            machine.start()
 
-    def change_membership(self, node_id: int, change: Change) -> list[ChangeOutcome | None]:
+    def change_membership(self, machine_id: int, change: Change) -> list[ChangeOutcome | None]:
         """Request a change through a running node. Return a list that will get the outcome, or None on a timeout."""
         outcomes: list[ChangeOutcome | None] = []
-        self.processes[NodeId(node_id)].change_membership(change, outcomes.append)
+        self.machines[machine_id].change_membership(change, outcomes.append)
         return outcomes
 
-    def pause(self, node_id: int) -> None:
+    def pause(self, machine_id: int) -> None:
         """Suspend a node's process."""
-        self.processes[NodeId(node_id)].pause()
+        self.machines[machine_id].pause()
 
-    def resume(self, node_id: int) -> None:
+    def resume(self, machine_id: int) -> None:
         """Continue a suspended process."""
         with self.reporting_violations():
-            self.processes[NodeId(node_id)].resume()
+            self.machines[machine_id].resume()
 
     def cut(self, sender: int, to: int) -> None:
         """Drop messages from `sender` to `to`, in that direction only."""
-        self.network.add_fault(_SCRIPTED_FAULT_ID, NodeId(sender), NodeId(to), LinkFault(cut=True))
+        self.network.add_fault(_SCRIPTED_FAULT_ID, sender, to, LinkFault(cut=True))
 
     def cut_both(self, one: int, other: int) -> None:
         """Drop messages between two nodes in both directions."""
         self.cut(one, other)
         self.cut(other, one)
 
-    def isolate(self, node_id: int) -> None:
+    def isolate(self, machine_id: int) -> None:
         """Cut all links of a node."""
-        for other in self.node_ids:
-            if other != node_id:
-                self.cut_both(node_id, other)
+        for other in self.machine_ids:
+            if other != machine_id:
+                self.cut_both(machine_id, other)
 
     def partition(self, *groups: Iterable[int]) -> None:
         """Cut all links between different groups."""
@@ -307,15 +306,15 @@ class World:
         """Add a client, which is idle until `Client.run`."""
         client = Client(
             name=name,
-            nodes=self.node_ids,
+            nodes=self.machine_ids,
             rng=self.rng(f"client {name}"),
             scheduler=self.scheduler,
             trace=self.trace,
             recorder=self.recorder,
             link=self.client_link,
             next_call_id=lambda: next(self._call_ids),
-            deliver=lambda call: self.processes[call.node].call(call),
-            cancel=lambda call: self.processes[call.node].cancel(call),
+            deliver=lambda call: self.machines[call.node].call(call),
+            cancel=lambda call: self.machines[call.node].cancel(call),
             serializable_reads=self.serializable_reads,
         )
         self.clients.append(client)
@@ -327,8 +326,8 @@ class World:
             name,
             key=key,
             range_end=range_end,
-            nodes=lambda: self.node_ids,
-            call_server=lambda node_id, action: self.processes[node_id].call_watch_server(action),
+            nodes=lambda: self.machine_ids,
+            call_server=lambda machine_id, action: self.machines[machine_id].call_watch_server(action),
             scheduler=self.scheduler,
             tracker=self.tracker,
             rng=self.rng(f"watcher {name}"),
@@ -339,37 +338,39 @@ class World:
         self.watchers.append(watcher)
         return watcher
 
-    def _fetch_snapshot(self, to: NodeId, source: NodeId) -> None:
+    def _fetch_snapshot(self, to: MachineId, source: MachineId) -> None:
         """Deliver a snapshot after a delay, if the nodes are connected both now and on arrival."""
 
         def arrive() -> None:
             if self.network.is_connected(source, to):
-                self.processes[to].receive_snapshot(source, content)
+                self.machines[to].receive_snapshot(source, content)
 
         if self.network.is_connected(source, to):
-            if self.processes[source].is_up and self.processes[source].store.is_slot_partly_applied:
+            if self.machines[source].is_up and self.machines[source].store.is_slot_partly_applied:
                 return  # an in-memory database cannot be copied mid-transaction; the snapshot will be offered again
-            content = self.processes[source].take_snapshot()
+            content = self.machines[source].take_snapshot()
             self.scheduler.after(self._snapshot_rng.uniform(1, 50) * self.config.latency_s, arrive)
 
-    def _read_clocks(self) -> dict[NodeId, float]:
+    def _read_clocks(self) -> dict[MachineId, float]:
         """Return the clocks on which lease TTLs are guaranteed: true time if drift is bounded, else each node's own."""
         if self.config.clock_drift:
-            return dict.fromkeys(self.node_ids, self.scheduler.now)
-        return {node_id: process.clock.elapsed_with_jumps_s for node_id, process in self.processes.items()}
+            return dict.fromkeys(self.machine_ids, self.scheduler.now)
+        return {machine_id: machine.clock.elapsed_with_jumps_s for machine_id, machine in self.machines.items()}
 
     # Inspection
 
     @property
-    def up_nodes(self) -> list[NodeId]:
+    def up_nodes(self) -> list[MachineId]:
         """The nodes that are running or paused."""
-        return [node_id for node_id, process in self.processes.items() if process.is_up]
+        return [machine_id for machine_id, machine in self.machines.items() if machine.is_up]
 
-    def members(self) -> dict[NodeId, AcceptorId]:
+    def members(self) -> dict[MachineId, AcceptorId]:
         """Return the acceptor on each machine according to the newest configuration, except unstarted members."""
         newest = self.consensus_checker.newest_configuration
         # A member is listed in `storage_ids`, with the id of its disk, once it has started.
-        return {host_of(newest.addresses[member]): member for member in newest.members if member in newest.storage_ids}
+        return {
+            machine_of(newest.addresses[member]): member for member in newest.members if member in newest.storage_ids
+        }
 
     def unfinished_membership_changes(self) -> list[str]:
         """Describe what remains until all joins, replacements and removals are complete."""
@@ -379,39 +380,40 @@ class World:
             if self.reconfiguration_checker.is_durably_in_effect(newest)
             else [f"configuration {newest.epoch} is not durably in effect"]
         )
-        for host, process in self.processes.items():
-            member = members.get(host)
-            if process.state is ProcessState.STARTING:
-                remaining.append(f"node {host} is starting")
+        for machine_id, machine in self.machines.items():
+            member = members.get(machine_id)
+            if machine.state is ProcessState.STARTING:
+                remaining.append(f"node {machine_id} is starting")
             elif member is None:
                 # A removed node can find out only if it still knows the address of a member.
-                if process.is_up and any(peer in members for peer in process.current.routes.values()):
-                    remaining.append(f"node {host} has not exited")
-            elif member != process.acceptor_id or member in self.consensus_checker.identity.acceptors_with_lost_log:
-                remaining.append(f"node {host} is not replaced")
+                if machine.is_up and any(peer in members for peer in machine.incarnation.routes.values()):
+                    remaining.append(f"node {machine_id} has not exited")
+            elif member != machine.acceptor_id or member in self.consensus_checker.identity.acceptors_with_lost_log:
+                remaining.append(f"node {machine_id} is not replaced")
             elif member in newest.promoting + newest.leaving:
-                remaining.append(f"node {host} is still a learner")
+                remaining.append(f"node {machine_id} is still a learner")
         return remaining
 
-    def leaders(self) -> list[NodeId]:
+    def leaders(self) -> list[MachineId]:
         """Return the running nodes that consider themselves leader."""
         return [
-            node_id
-            for node_id, process in self.processes.items()
-            if process.state is ProcessState.RUNNING and process.status().role is Role.LEADER
+            machine_id
+            for machine_id, machine in self.machines.items()
+            if machine.state is ProcessState.RUNNING and machine.status().role is Role.LEADER
         ]
 
-    def leader(self) -> NodeId | None:
+    def leader(self) -> MachineId | None:
         """Return the leader with the highest ballot, if any."""
-        return max(self.leaders(), key=lambda n: self.processes[n].status().ballot, default=None)
+        return max(self.leaders(), key=lambda n: self.machines[n].status().ballot, default=None)
 
-    def caught_up(self, nodes: Iterable[NodeId]) -> bool:
+    def caught_up(self, nodes: Iterable[MachineId]) -> bool:
         """Return whether all `nodes` are running and have applied every chosen slot."""
         # A slot is chosen once a quorum has accepted it, and decided once a node knows that. Both ends are exclusive.
         end = self.consensus_checker.chosen_end
         return end == self.consensus_checker.decided_end and all(
-            self.processes[node_id].state is ProcessState.RUNNING and self.state_checker.applied_end(node_id) == end
-            for node_id in nodes
+            self.machines[machine_id].state is ProcessState.RUNNING
+            and self.state_checker.applied_end(machine_id) == end
+            for machine_id in nodes
         )
 
     # Checks
@@ -428,9 +430,9 @@ class World:
             checker.check_serializable(self.serializable_reads)
             checker.check_watchers(self.watchers)
             checker.check_lock(self.lock_checker)
-            for process in self.processes.values():
-                if process.is_up:
-                    process.store.verify_key_index()
+            for machine in self.machines.values():
+                if machine.is_up:
+                    machine.store.verify_key_index()
 
     @contextmanager
     def reporting_violations(self) -> Iterator[None]:
@@ -446,8 +448,8 @@ class World:
 
     def end(self) -> None:
         """Cancel background tasks, which would otherwise emit warnings when garbage collected."""
-        for process in self.processes.values():
-            process.cancel_tasks()
+        for machine in self.machines.values():
+            machine.cancel_tasks()
 
     def _violation(self, invariant: str, detail: str) -> InvariantViolation:
         with suppress(Exception):  # Do not mask the original failure.

@@ -45,7 +45,7 @@ from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import Trace
 from kvstore.sim.engine.handshake import bootstrapped_cluster
 from kvstore.sim.engine.incarnation import NodeSettings
-from kvstore.sim.engine.machine import Process
+from kvstore.sim.engine.machine import Machine
 from kvstore.sim.engine.network import Network
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.state_file import StateFile
@@ -79,7 +79,7 @@ class _SharedClock(Clock):
         return self._scheduler.now
 
 
-class Member(Process):
+class Member(Machine):
     """A simulated node that records its steps, and the responses since its last start."""
 
     def __init__(self, node_id: NodeId, cluster: "Cluster") -> None:
@@ -89,7 +89,7 @@ class Member(Process):
         super().__init__(
             node_id,
             settings=cluster.settings,
-            hosts={},
+            machines={},
             scheduler=cluster.scheduler,
             network=cast("Network", cluster),
             disk=SimulatedDisk(
@@ -109,6 +109,7 @@ class Member(Process):
             watch_rng=rng,
             fetch_snapshot=lambda _to, source: self.receive_snapshot(source, cluster[source].take_snapshot()),
         )
+        self.node_id = node_id
         self.clock = _SharedClock(cluster.scheduler)
         self.leadership_changes: list[LeadershipChanged] = []
         self.iterations: list[list[Step]] = []
@@ -134,7 +135,7 @@ class Member(Process):
         self.iterations.append([])
         while not stalled and self._disk_events.step():
             pass
-        self.current.run_iteration(blocks_on_log_writes=not stalled)
+        self.incarnation.run_iteration(blocks_on_log_writes=not stalled)
         while not stalled and self._disk_events.step():
             pass
         return self.iterations[-1] or self.iterations.pop()
@@ -183,7 +184,7 @@ class Member(Process):
 
     @property
     def log(self) -> MemoryAcceptorLog:
-        return self.current.log
+        return self.incarnation.log
 
     @property
     def connection(self) -> sqlite3.Connection:

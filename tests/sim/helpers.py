@@ -5,7 +5,6 @@ from dataclasses import dataclass, field
 
 from kvproto.etcd.rpc_pb2 import RangeResponse
 
-from kvstore.paxos.types import NodeId
 from kvstore.sim import World, WorldConfig
 from kvstore.sim.engine.events import Consistency, Event, LeaseOrLockRequest, Reply
 from kvstore.sim.linearizability.model import Action, Put, Range
@@ -38,7 +37,7 @@ def wait_until_caught_up(world: World) -> None:
     wait(world, lambda: world.caught_up(world.members()))
 
 
-def any_follower(world: World) -> NodeId:
+def any_follower(world: World) -> int:
     return next(n for n in world.members() if n != world.leader())
 
 
@@ -49,7 +48,7 @@ def collect_events(world: World, *kinds: type[Event]) -> list[Event]:
     return events
 
 
-def wait_for_election(world: World) -> NodeId:
+def wait_for_election(world: World) -> int:
     """Wait for a leader that all live members follow.
 
     Nodes name their leader by its acceptor id, which unlike its node id changes when its disk is replaced.
@@ -59,7 +58,7 @@ def wait_for_election(world: World) -> NodeId:
         leader = world.leader()
         members = [n for n in world.up_nodes if n in world.members()]
         return leader is not None and all(
-            world.processes[n].status().leader == world.processes[leader].acceptor_id for n in members
+            world.machines[n].status().leader == world.machines[leader].acceptor_id for n in members
         )
 
     wait(world, has_leader)
@@ -70,7 +69,7 @@ def wait_for_election(world: World) -> NodeId:
 
 def send(
     world: World,
-    node_id: NodeId,
+    node_id: int,
     action: Action | LeaseOrLockRequest,
     *,
     timeout_s: float = 1000.0,
@@ -93,17 +92,17 @@ def send(
     return request
 
 
-def call(world: World, node_id: NodeId, action: Action | LeaseOrLockRequest, *, serializable: bool = False) -> Reply:
+def call(world: World, node_id: int, action: Action | LeaseOrLockRequest, *, serializable: bool = False) -> Reply:
     request = send(world, node_id, action, serializable=serializable)
     wait(world, lambda: bool(request.replies))
     return request.reply
 
 
-def write(world: World, node_id: NodeId, key: bytes, value: bytes) -> Reply:
+def write(world: World, node_id: int, key: bytes, value: bytes) -> Reply:
     return call(world, node_id, Put(key, value))
 
 
-def read(world: World, node_id: NodeId, key: bytes, *, serializable: bool = False) -> bytes | None:
+def read(world: World, node_id: int, key: bytes, *, serializable: bool = False) -> bytes | None:
     reply = call(world, node_id, Range(key), serializable=serializable)
     assert isinstance(reply, RangeResponse), reply
     return reply.kvs[0].value if reply.kvs else None

@@ -20,14 +20,14 @@ from tests.state.helpers import grant, put
 def submit(world: World, node_id: int, *entries: Entry) -> None:
     for entry in entries:
         copy = Entry.FromString(entry.SerializeToString())
-        world.processes[node_id].run_on_replica(lambda replica, _now, copy=copy: replica.write(copy))
+        world.machines[node_id].run_on_replica(lambda replica, _now, copy=copy: replica.write(copy))
 
 
 def start_secured(**settings: object) -> tuple[World, int]:
     world = start_world(**settings)
     leader = wait_for_election(world)
     submit(world, leader, *enable_auth())
-    wait(world, lambda: all(process.store.auth.is_enabled for process in world.processes.values()))
+    wait(world, lambda: all(machine.store.auth.is_enabled for machine in world.machines.values()))
     return world, leader
 
 
@@ -35,17 +35,17 @@ def start_secured(**settings: object) -> tuple[World, int]:
 def test_partitioned_node_cannot_write_for_a_revoked_user(kind: str) -> None:
     world, leader = start_secured(log_slots_max=32, cached_slots_max=2)
     stale = any_follower(world)
-    store = world.processes[leader].store
+    store = world.machines[leader].store
     alice, bob = (store.auth.users[name].password_id for name in ("alice", "bob"))
     submit(world, stale, Entry(put=put(b"a/1", b"before"), credential=alice))
-    wait(world, lambda: world.processes[stale].store.revision == 2)
+    wait(world, lambda: world.machines[stale].store.revision == 2)
     world.isolate(stale)
     revocation, _error = REVOCATIONS[kind]
     submit(world, leader, revocation)
     for _ in range(100):  # the log moves on, so the node learns of the revocation from a snapshot
         submit(world, leader, Entry(put=put(b"b/1"), credential=bob))
         world.run_for(0.1)
-    assert world.processes[stale].store.auth.revision < store.auth.revision
+    assert world.machines[stale].store.auth.revision < store.auth.revision
     submit(
         world,
         stale,
@@ -54,20 +54,20 @@ def test_partitioned_node_cannot_write_for_a_revoked_user(kind: str) -> None:
     )
 
     world.heal()
-    wait(world, lambda: world.processes[stale].store.get(b"b/2")[0] == b"done")
-    assert world.processes[stale].store.installed_snapshot_end, "expected a snapshot install"
+    wait(world, lambda: world.machines[stale].store.get(b"b/2")[0] == b"done")
+    assert world.machines[stale].store.installed_snapshot_end, "expected a snapshot install"
     world.crash(leader, power_lost=True)
     world.restart(leader)
     wait_for_election(world)
     wait_until_caught_up(world)
 
-    assert [process.store.get(b"a/1")[0] for process in world.processes.values()] == [b"before"] * 3
+    assert [machine.store.get(b"a/1")[0] for machine in world.machines.values()] == [b"before"] * 3
 
 
 def test_leader_still_expires_leases_and_compacts() -> None:
     """The leader's own commands need no user. The put creates revision 2, and the lease's expiry revision 3."""
     world, leader = start_secured(compaction_retention_s=1.0)
-    store = world.processes[leader].store
+    store = world.machines[leader].store
     alice = store.auth.users["alice"].id
     submit(
         world,
@@ -82,7 +82,7 @@ def submit_write(world: World, node_id: int, request: Request) -> None:
     """Submit a request if it is a write, under the identity that the node's possibly stale state gives its user."""
     # The RPC AuthUserAdd, for example, is the field user_add.
     name = "_".join(re.findall("[A-Z][a-z]+", request.method.removeprefix("Auth"))).lower()
-    user = world.processes[node_id].store.auth.users.get(request.user)
+    user = world.machines[node_id].store.auth.users.get(request.user)
     credential = ANONYMOUS if user is None else user.password_id
     if name in AuthCommand.DESCRIPTOR.fields_by_name:
         submit(world, node_id, Entry(auth={name: request.fields}, credential=credential))
@@ -98,7 +98,7 @@ def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int
     leader = wait_for_election(world)
     for request in setup_requests():
         submit_write(world, leader, request)
-    wait(world, lambda: all(process.store.auth.is_enabled for process in world.processes.values()))
+    wait(world, lambda: all(machine.store.auth.is_enabled for machine in world.machines.values()))
     for _ in range(8):
         world.isolate(rng.choice(world.up_nodes))
         for _ in range(200):
@@ -110,6 +110,6 @@ def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int
         wait_for_election(world)
     world.run_for(5)
     wait_until_caught_up(world)
-    stores = [process.store for process in world.processes.values()]
+    stores = [machine.store for machine in world.machines.values()]
     assert len({store.state_hash for store in stores}) == 1
     assert min(stores[0].revision, stores[0].auth.revision) > 30, "too few requests were permitted"

@@ -10,7 +10,6 @@ from random import Random
 
 import pytest
 
-from kvstore.paxos.types import NodeId
 from kvstore.sim import World
 from kvstore.sim.engine.events import LogReset, LogWriteLost, LogWritePersisted
 from kvstore.sim.engine.log_files import LogFiles
@@ -39,7 +38,7 @@ CORRUPTIONS: dict[str, tuple[Corruptor, str]] = {
 }
 
 
-def follower_with_history(world: World) -> NodeId:
+def follower_with_history(world: World) -> int:
     """Return a follower that has voted between restarts. The simulated disk backs up its log at each start."""
     leader = wait_for_election(world)
     follower = any_follower(world)
@@ -53,10 +52,10 @@ def follower_with_history(world: World) -> NodeId:
     return follower
 
 
-def assert_recovers(world: World, node_id: NodeId) -> None:
+def assert_recovers(world: World, node_id: int) -> None:
     """Wait until the node has replaced itself, then crash another node so that this node's vote is needed."""
     wait(world, lambda: not world.unfinished_membership_changes())  # no membership change is in progress
-    world.crash(next(n for n in world.node_ids if n not in (node_id, world.leader())))
+    world.crash(next(n for n in world.machine_ids if n not in (node_id, world.leader())))
     write(world, node_id, b"k", b"after")
     assert read(world, node_id, b"k") == b"after"
 
@@ -70,7 +69,7 @@ def test_corrupt_log_is_reset_and_node_recovers(name: str, seed: int) -> None:
     follower = follower_with_history(world)
     resets = collect_events(world, LogReset)
     world.crash(follower)
-    assert world.processes[follower].disk.corrupt(corruptor, Random(seed))
+    assert world.machines[follower].disk.corrupt(corruptor, Random(seed))
     assert world.consensus_checker.identity.acceptors_with_lost_log == {
         follower
     }  # the checker's set of acceptors with a damaged log
@@ -105,12 +104,12 @@ def test_writes_after_a_torn_write_are_lost() -> None:
         world = start_world(seed=seed, blocks_on_log_writes=False)
         leader = wait_for_election(world)
         follower = any_follower(world)
-        world.processes[follower].disk.slowdowns[1] = 1e6  # a latency factor that keeps writes pending; any key works
+        world.machines[follower].disk.slowdowns[1] = 1e6  # a latency factor that keeps writes pending; any key works
         for number in range(8):
             write(world, leader, b"k", b"%d" % number)
         events = collect_events(world, LogWriteLost, LogWritePersisted)
         world.crash(follower, power_lost=True)
-        world.processes[follower].disk.slowdowns.clear()
+        world.machines[follower].disk.slowdowns.clear()
         outcomes = [isinstance(event, LogWritePersisted) for event in events]
         assert len(outcomes) >= 8
         assert outcomes == sorted(outcomes, reverse=True), "a write after a gap survived"
@@ -125,9 +124,9 @@ def test_peers_detect_directory_rollback() -> None:
     world = start_world()
     follower = follower_with_history(world)
     resets = collect_events(world, LogReset)
-    sequence = min(world.processes[n].disk.peer_log_sequence(follower) for n in world.node_ids if n != follower)
+    sequence = min(world.machines[n].disk.peer_log_sequence(follower) for n in world.machine_ids if n != follower)
     world.crash(follower)
-    assert world.processes[follower].disk.corrupt(
+    assert world.machines[follower].disk.corrupt(
         partial(LogFiles.roll_back_directory, peer_log_sequence=sequence), Random(1)
     )
     world.restart(follower)

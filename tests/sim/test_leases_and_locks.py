@@ -8,7 +8,6 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseKeepAliveResponse,
 )
 
-from kvstore.paxos.types import NodeId
 from kvstore.sim import World
 from kvstore.sim.engine.events import LOCK_NAME
 from kvstore.sim.linearizability.history import Unknown
@@ -19,7 +18,7 @@ LEASE_TTL_S = 2
 SHORT_LEASE, LONG_LEASE = 7, 8  # lease ids; the short one has `LEASE_TTL_S`
 
 
-def start_with_lease(**settings: object) -> tuple[World, NodeId]:
+def start_with_lease(**settings: object) -> tuple[World, int]:
     """Return a world and its leader, with two keys attached to the newly granted `SHORT_LEASE`."""
     world = start_world(**settings)
     leader = wait_for_election(world)
@@ -38,17 +37,17 @@ def wait_for_expiry(world: World) -> float:
 
 def test_expiry_deletes_all_keys_in_one_revision() -> None:
     world, leader = start_with_lease()
-    revision = world.processes[leader].store.revision
+    revision = world.machines[leader].store.revision
     wait_for_expiry(world)
-    assert world.run_until(lambda: world.caught_up(world.node_ids), within_s=1.0)
-    assert all(process.store.revision == revision + 1 for process in world.processes.values())
+    assert world.run_until(lambda: world.caught_up(world.machine_ids), within_s=1.0)
+    assert all(machine.store.revision == revision + 1 for machine in world.machines.values())
     assert read(world, leader, b"a") is read(world, leader, b"b") is None
     world.check_histories()
 
 
 def test_fast_leader_clock_does_not_expire_lease_early() -> None:
     world, leader = start_with_lease(clock_drift=0.1)
-    world.processes[leader].set_clock_rate(1.05)
+    world.machines[leader].set_clock_rate(1.05)
     assert call(world, leader, LeaseKeepAliveRequest(ID=SHORT_LEASE)) == LeaseKeepAliveResponse(
         ID=SHORT_LEASE, TTL=LEASE_TTL_S
     )

@@ -12,7 +12,7 @@ import pytest
 from kvproto.etcd.rpc_pb2 import RangeResponse
 
 from kvstore.paxos.membership import RemoveMember
-from kvstore.paxos.types import NodeId, make_acceptor_id
+from kvstore.paxos.types import make_acceptor_id
 from kvstore.sim import Simulation, SimulationConfig, World
 from kvstore.sim.checkers.membership import MEMBERSHIP_CHANGE_KINDS
 from kvstore.sim.engine.events import ProcessExited
@@ -44,12 +44,12 @@ def test_data_outlives_all_initial_members_with_a_power_loss_after_each_removal(
         world.join(member + 3)
         finish_changes(world)
         remove(world, member, via=4)
-        world.processes[member].destroy()
+        world.machines[member].destroy()
         for node_id in world.up_nodes:
             world.crash(node_id, power_lost=True)
             world.restart(node_id)
     assert world.consensus_checker.newest_configuration.voters == (4, 5, 6)
-    assert read(world, NodeId(6), b"k") == b"before"
+    assert read(world, 6, b"k") == b"before"
     world.check_histories()
 
 
@@ -59,7 +59,7 @@ def test_paused_leader_with_a_read_lease_serves_no_read_after_it_is_replaced() -
     world.pause(old)
     world.join(4, node_id=old, replace=True)
     wait(world, lambda: make_acceptor_id(old, generation=1) in world.consensus_checker.newest_configuration.voters)
-    write(world, NodeId(4), b"k", b"after")
+    write(world, 4, b"k", b"after")
     exits, request = collect_events(world, ProcessExited), send(world, old, Range(b"k"))
     world.run_for(0.1)
     world.resume(old)
@@ -75,7 +75,7 @@ def test_replacement_needs_a_quorum_of_the_old_voters_until_it_is_in_effect() ->
     replaced, failed, _ = (node_id for node_id in world.initial_members if node_id != leader)
     world.crash(replaced)
     world.join(5, node_id=replaced, replace=True)
-    wait(world, lambda: world.processes[leader].replica.membership.configuration.epoch == 2)
+    wait(world, lambda: world.machines[leader].replica.membership.configuration.epoch == 2)
     world.crash(failed)
     world.restart(replaced)
     world.run_for(3 * world.config.election_timeout_s)

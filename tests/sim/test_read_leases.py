@@ -8,7 +8,6 @@ from random import Random
 
 from kvproto.etcd.rpc_pb2 import RangeResponse
 
-from kvstore.paxos.types import NodeId
 from kvstore.sim.engine.scheduler import Clock, Scheduler, vary_clock_rate
 from kvstore.sim.linearizability.model import Range
 from kvstore.sim.world import World
@@ -19,7 +18,7 @@ CLOCK_DRIFT = 0.1
 FASTEST_CLOCK_RATE = 1 + CLOCK_DRIFT / 2
 
 
-def start_with_read_lease() -> tuple[World, NodeId]:
+def start_with_read_lease() -> tuple[World, int]:
     """Return a world and its leader, which holds a read lease."""
     world = start_world(read_lease_ms=round(LEASE_S * 1000), clock_drift=CLOCK_DRIFT)
     leader = wait_for_election(world)
@@ -48,7 +47,7 @@ def test_read_leases_are_off_by_default() -> None:
 
 def test_lease_delays_election_and_old_leader_serves_no_stale_read() -> None:
     world, leader = start_with_read_lease()
-    others = [n for n in world.node_ids if n != leader]
+    others = [n for n in world.machine_ids if n != leader]
     cut_at = world.scheduler.now
     world.isolate(leader)
     for other in others:
@@ -70,9 +69,9 @@ def test_lease_delays_election_and_old_leader_serves_no_stale_read() -> None:
 
 def test_restart_delays_election_by_one_lease() -> None:
     world, _ = start_with_read_lease()
-    for node_id in world.node_ids:
+    for node_id in world.machine_ids:
         world.crash(node_id, power_lost=True)
-    for node_id in world.node_ids:
+    for node_id in world.machine_ids:
         world.restart(node_id)
     start = world.scheduler.now
     wait(world, lambda: world.leader() is not None)
@@ -82,7 +81,7 @@ def test_restart_delays_election_by_one_lease() -> None:
 def test_leadership_transfer_does_not_wait_for_lease() -> None:
     world, leader = start_with_read_lease()
     start = world.scheduler.now
-    world.processes[leader].transfer_leadership()
+    world.machines[leader].transfer_leadership()
     assert world.run_until(lambda: any(n != leader for n in world.leaders()), within_s=1.0)
     assert world.scheduler.now - start < 0.1
 

@@ -11,7 +11,7 @@ import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import AlarmMember, PutResponse, RangeResponse
 
-from kvstore.paxos.types import NodeId, Slot
+from kvstore.paxos.types import Slot
 from kvstore.sim import World
 from kvstore.sim.engine.events import Call
 from kvstore.sim.linearizability.model import Put, Range
@@ -48,7 +48,7 @@ def test_follower_with_small_cache_needs_no_retransmission() -> None:
 
 
 def _assert_every_node_serves(world: World, *, within_s: float) -> None:
-    requests = [send(world, node, action) for node in world.node_ids for action in (Put(b"k", b"v"), Range(b"k"))]
+    requests = [send(world, node, action) for node in world.machine_ids for action in (Put(b"k", b"v"), Range(b"k"))]
     assert world.run_until(lambda: all(request.replies for request in requests), within_s=within_s)
     assert all(isinstance(request.reply, PutResponse | RangeResponse) for request in requests)
 
@@ -87,7 +87,7 @@ def test_every_node_serves_after_any_subset_of_a_pairs_connections_fails(fault: 
     world.check_histories()
 
 
-def wait_for_leader(world: World, *, within_s: float) -> NodeId:
+def wait_for_leader(world: World, *, within_s: float) -> int:
     assert world.run_until(lambda: world.leader() is not None, within_s=within_s)
     leader = world.leader()
     assert leader is not None
@@ -105,10 +105,10 @@ def test_leader_is_stable_at_high_latency(nodes: int, round_trip_s: float) -> No
     wait_for_leader(world, within_s=4 * _ELECTION_TIMEOUT_S + 4 * round_trip_s)
     world.run_for(_ELECTION_TIMEOUT_S + 4 * round_trip_s)  # Let competing campaigns finish.
     leader = wait_for_leader(world, within_s=0.0)
-    ballot = world.processes[leader].status().ballot
+    ballot = world.machines[leader].status().ballot
     world.run_for(10 * _ELECTION_TIMEOUT_S + 5 * round_trip_s)
     assert world.leaders() == [leader]
-    assert {process.status().promised for process in world.processes.values()} == {ballot}, "unexpected campaign"
+    assert {machine.status().promised for machine in world.machines.values()} == {ballot}, "unexpected campaign"
 
 
 def test_requests_and_failover_complete_at_high_latency() -> None:
@@ -116,7 +116,7 @@ def test_requests_and_failover_complete_at_high_latency() -> None:
     world = start_world(latency_s=round_trip_s / 2, heartbeat_s=0.05, election_timeout_s=_ELECTION_TIMEOUT_S)
     leader = wait_for_leader(world, within_s=10 * round_trip_s)
     world.run_for(4 * round_trip_s)
-    for node_id in world.node_ids:
+    for node_id in world.machine_ids:
         for action, response_type in ((Put(b"k", b"%d" % node_id), PutResponse), (Range(b"k"), RangeResponse)):
             request = send(world, node_id, action)
             assert world.run_until(lambda: bool(request.replies), within_s=20 * round_trip_s)  # noqa: B023
@@ -131,23 +131,23 @@ def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
     world = start_world(blocks_on_log_writes=False)
     old = wait_for_election(world)
     write(world, old, b"k", b"before")
-    assert world.run_until(lambda: world.caught_up(world.node_ids), within_s=1.0)
-    world.processes[old].disk.slowdowns[1] = 1e6  # all disk writes stay pending; 1 is an arbitrary fault id
+    assert world.run_until(lambda: world.caught_up(world.machine_ids), within_s=1.0)
+    world.machines[old].disk.slowdowns[1] = 1e6  # all disk writes stay pending; 1 is an arbitrary fault id
     for number in range(10):
         assert isinstance(write(world, old, b"k", b"%d" % number), PutResponse)
-    world.processes[old].commit_state()  # to SQLite, so that the applied slots survive the crash
+    world.machines[old].commit_state()  # to SQLite, so that the applied slots survive the crash
     world.crash(old)
-    world.processes[old].disk.slowdowns.clear()
-    other, lagging = (n for n in world.node_ids if n != old)
+    world.machines[old].disk.slowdowns.clear()
+    other, lagging = (n for n in world.machine_ids if n != old)
     end = Slot(world.state_checker.applied_end(old))
     assert max(world.state_checker.applied_end(n) for n in (other, lagging)) < end
     world.partition((old, other), (lagging,))
     world.restart(old)
     world.run_for(world.config.recovery_timeout_s)
     world.heal()
-    assert world.processes[old].disk.first_slot == end
+    assert world.machines[old].disk.first_slot == end
     wait_until_caught_up(world)
-    assert [read(world, node_id, b"k") for node_id in world.node_ids] == [b"9"] * 3
+    assert [read(world, node_id, b"k") for node_id in world.machine_ids] == [b"9"] * 3
 
 
 def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
@@ -157,18 +157,18 @@ def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
     world.isolate(lagging)
     for number in range(200):
         write(world, leader, b"k", b"%d" % number)
-    assert world.processes[leader].disk.first_slot > world.state_checker.applied_end(lagging)
+    assert world.machines[leader].disk.first_slot > world.state_checker.applied_end(lagging)
     world.heal()
-    process = world.processes[lagging]
-    process.crash_at_failpoint(
+    machine = world.machines[lagging]
+    machine.crash_at_failpoint(
         "truncate.before", hits=1, then=lambda: None
     )  # crash just before the next log truncation
-    wait(world, lambda: not process.is_up)
+    wait(world, lambda: not machine.is_up)
     assert world.trace.counts["SnapshotInstalled"] == 1
     end = world.state_checker.applied_end(lagging)
-    assert process.disk.first_slot < end
+    assert machine.disk.first_slot < end
     world.restart(lagging)
-    assert process.disk.first_slot == end
+    assert machine.disk.first_slot == end
     wait_until_caught_up(world)
     world.check_histories()
 
@@ -179,14 +179,14 @@ def test_batched_puts_expire_with_their_lease_after_a_failover() -> None:
     node, replies = any_follower(world), []
     puts = {"keys": [b"leased", b"permanent"], "values": [b"1", b"2"], "leases": [7, 0]}
     for number, entry in enumerate((Entry(lease_grant={"ID": 7, "TTL": 2}), Entry(put_batch=puts)), start=1):
-        world.processes[node].call(Call(number, "client", node, entry, replies.append))
+        world.machines[node].call(Call(number, "client", node, entry, replies.append))
     wait(world, lambda: len(replies) == 2)
-    assert world.processes[node].store.key_index.key_count == 2
+    assert world.machines[node].store.key_index.key_count == 2
     world.crash(leader)
     world.restart(leader)
     world.run_for(6.0)
     wait_until_caught_up(world)
-    assert [process.store.key_index.key_count for process in world.processes.values()] == [1, 1, 1]
+    assert [machine.store.key_index.key_count for machine in world.machines.values()] == [1, 1, 1]
 
 
 def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
@@ -206,8 +206,8 @@ def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
     )
     for number, (entry, revision, alarms) in enumerate(steps, start=1):
         replies.clear()
-        world.processes[node].call(Call(number, "client", node, entry, replies.append))
+        world.machines[node].call(Call(number, "client", node, entry, replies.append))
         wait(world, lambda: bool(replies))
         wait_until_caught_up(world)
-        for process in world.processes.values():
-            assert (process.store.revision, process.store.alarms()) == (revision, alarms)
+        for machine in world.machines.values():
+            assert (machine.store.revision, machine.store.alarms()) == (revision, alarms)

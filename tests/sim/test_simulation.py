@@ -11,7 +11,7 @@ from itertools import cycle
 
 import pytest
 
-from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig
+from kvstore.paxos.types import AcceptorId, PaxosConfig
 from kvstore.sim import FaultKind, Report, Simulation, SimulationConfig
 from kvstore.state.resumable import finish
 from kvstore.state.store import Store
@@ -58,9 +58,9 @@ def test_read_lease_runs_keep_clock_drift_bounded() -> None:
     simulation = Simulation(seed)
     world, drift_max = simulation.world, PaxosConfig(acceptor_id=AcceptorId(1)).clock_drift_max
     assert not any(fault.kind is FaultKind.CLOCK_JUMP for fault in simulation.config.plan)
-    observed: dict[NodeId, set[float]] = {node_id: set() for node_id in world.node_ids}
+    observed: dict[int, set[float]] = {node_id: set() for node_id in world.machine_ids}
     while simulation.step():
-        rates = {node_id: process.clock.rate for node_id, process in world.processes.items()}
+        rates = {node_id: machine.clock.rate for node_id, machine in world.machines.items()}
         assert min(rates.values()) > max(rates.values()) * (1 - drift_max)
         for node_id, rate in rates.items():
             observed[node_id].add(rate)
@@ -157,7 +157,7 @@ def test_replicas_agree_after_compaction_under_faults(seed: int) -> None:
     simulation = Simulation(seed, replace(config, world=replace(config.world, compaction_retention_s=2 * timeout_s)))
     simulation.run()
     stores = [
-        simulation.world.processes[node_id].store
+        simulation.world.machines[node_id].store
         for node_id in simulation.healed_nodes
         if node_id in simulation.world.up_nodes
     ]

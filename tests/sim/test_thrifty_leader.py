@@ -7,7 +7,6 @@ write.
 from kvproto.etcd.rpc_pb2 import RangeResponse
 
 from kvstore.paxos.messages import Accept, Heartbeat
-from kvstore.paxos.types import NodeId
 from kvstore.sim import World
 from kvstore.sim.engine.events import MessageSent
 from kvstore.sim.linearizability.model import Range
@@ -15,7 +14,7 @@ from kvstore.transport.thrifty import DELAY_MAX_S
 from tests.sim.helpers import collect_events, read, send, start_world, wait, wait_for_election, write
 
 
-def start_busy_leader() -> tuple[World, NodeId, NodeId]:
+def start_busy_leader() -> tuple[World, int, int]:
     """Return a three-node cluster, its leader, and the only follower that got the latest read's heartbeat."""
     world = start_world(thrifty_leader=True, latency_s=DELAY_MAX_S / 100, log_write_s=DELAY_MAX_S / 100)
     leader = wait_for_election(world)
@@ -27,7 +26,7 @@ def start_busy_leader() -> tuple[World, NodeId, NodeId]:
     return world, leader, fast_follower
 
 
-def time_read(world: World, node_id: NodeId) -> float:
+def time_read(world: World, node_id: int) -> float:
     started_at = world.scheduler.now
     assert read(world, node_id, b"k") == b"old"
     return world.scheduler.now - started_at

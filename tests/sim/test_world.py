@@ -41,9 +41,9 @@ from tests.sim.helpers import (
 def test_write_through_any_node_is_visible_everywhere() -> None:
     world = start_world(nodes=5)
     wait_for_election(world)
-    for node_id in world.node_ids:
+    for node_id in world.machine_ids:
         assert isinstance(write(world, node_id, b"k", b"by %d" % node_id), PutResponse)
-        for reader in world.node_ids:
+        for reader in world.machine_ids:
             assert read(world, reader, b"k") == b"by %d" % node_id
 
 
@@ -58,7 +58,7 @@ def test_crashed_leader_is_replaced_and_catches_up() -> None:
     world.restart(first)
     wait_until_caught_up(world)
     assert read(world, first, b"k", serializable=True) == b"2"
-    assert world.processes[first].status().role is Role.FOLLOWER
+    assert world.machines[first].status().role is Role.FOLLOWER
 
 
 def test_crash_fails_new_calls_and_leaves_pending_ones_unknown() -> None:
@@ -80,7 +80,7 @@ def test_paused_leader_serves_no_stale_read() -> None:
     write(world, leader, b"k", b"old")
     reading = send(world, leader, Range(b"k"))
     world.pause(leader)
-    others = [n for n in world.node_ids if n != leader]
+    others = [n for n in world.machine_ids if n != leader]
     wait(world, lambda: any(n in others for n in world.leaders()))
     write(world, others[0], b"k", b"new")
     world.resume(leader)
@@ -94,7 +94,7 @@ def test_only_majority_side_of_partition_completes_writes() -> None:
     world = start_world(nodes=5)
     leader = wait_for_election(world)
     small = (leader, leader % 5 + 1)
-    large = tuple(n for n in world.node_ids if n not in small)
+    large = tuple(n for n in world.machine_ids if n not in small)
     world.partition(small, large)
     stuck = send(world, leader, Put(b"k", b"small side"))
     wait(world, lambda: any(n in large for n in world.leaders()))
@@ -115,7 +115,7 @@ def test_state_reverted_by_power_loss_is_replayed_from_log() -> None:
         for number in range(20):
             write(world, leader, b"k", b"%d" % number)
         follower = any_follower(world)
-        assert world.run_until(lambda: world.caught_up(world.node_ids), within_s=1.0)  # noqa: B023  called at once
+        assert world.run_until(lambda: world.caught_up(world.machine_ids), within_s=1.0)  # noqa: B023  called at once
         before = world.state_checker.applied_end(follower)
         world.crash(follower, power_lost=True)
         world.restart(follower)
@@ -164,7 +164,7 @@ def test_recovery_from_crash_at_failpoint(point: str) -> None:
     world = start_world()
     leader = wait_for_election(world)
     crashes: list[bool] = []
-    world.processes[leader].crash_at_failpoint(point, hits=2, then=lambda: crashes.append(True))
+    world.machines[leader].crash_at_failpoint(point, hits=2, then=lambda: crashes.append(True))
     for number in range(5):
         send(world, leader, Put(b"k", b"%d" % number), timeout_s=1.0)
         world.run_for(0.05)
@@ -180,7 +180,7 @@ def test_recovery_from_crash_at_failpoint(point: str) -> None:
 def test_link_faults_apply_in_one_direction_until_cleared() -> None:
     world = start_world(nodes=5, election_timeout_s=100.0, heartbeat_s=0.05)
     leader = wait_for_election(world)
-    others = [n for n in world.node_ids if n != leader]
+    others = [n for n in world.machine_ids if n != leader]
     link_faults = [LinkFault(loss=1.0), LinkFault(duplicate=1.0), LinkFault(delay_s=2.0), LinkFault(stalled=True)]
     for fault_id, (node_id, link_fault) in enumerate(zip(others, link_faults, strict=True), 1):
         world.network.add_fault(fault_id, leader, node_id, link_fault)
@@ -208,7 +208,7 @@ def test_duplicated_forward_is_applied_once() -> None:
     """A `Forward` message carries a follower's writes to the leader."""
     world = start_world()
     leader = wait_for_election(world)
-    follower, other = (n for n in world.node_ids if n != leader)
+    follower, other = (n for n in world.machine_ids if n != leader)
     fault_id = 1
     for sender, to in world.network.links:
         world.network.add_fault(fault_id, sender, to, LinkFault(duplicate=1.0))
@@ -239,16 +239,16 @@ def test_both_ends_detect_reset_and_reconnect() -> None:
 def test_clock_drift_and_jumps_do_not_affect_safety() -> None:
     world = start_world(nodes=5)
     wait_for_election(world)
-    for number, process in enumerate(world.processes.values()):
-        process.set_clock_rate((0.5, 2.0, 1.0, 1.5, 0.7)[number])
+    for number, machine in enumerate(world.machines.values()):
+        machine.set_clock_rate((0.5, 2.0, 1.0, 1.5, 0.7)[number])
     for number in range(30):
-        process = world.processes[world.node_ids[number % 5]]
-        process.jump_clock(0.3)
-        send(world, process.node_id, Put(b"k", b"%d" % number), timeout_s=2.0)
-        send(world, process.node_id, Range(b"k"), timeout_s=2.0)
+        machine = world.machines[world.machine_ids[number % 5]]
+        machine.jump_clock(0.3)
+        send(world, machine.id, Put(b"k", b"%d" % number), timeout_s=2.0)
+        send(world, machine.id, Range(b"k"), timeout_s=2.0)
         world.run_for(0.1)
-    for process in world.processes.values():
-        process.set_clock_rate(1.0)
+    for machine in world.machines.values():
+        machine.set_clock_rate(1.0)
     wait_for_election(world)
     wait_until_caught_up(world)
     world.check_histories()
@@ -258,7 +258,7 @@ def test_disk_error_crashes_process() -> None:
     world = start_world()
     leader = wait_for_election(world)
     events = collect_events(world)
-    world.processes[leader].disk.next_write_fails = True
+    world.machines[leader].disk.next_write_fails = True
     request = send(world, leader, Put(b"k", b"1"), timeout_s=5.0)
     assert world.run_until(lambda: leader not in world.up_nodes, within_s=1.0)
     assert [e.reason for e in events if isinstance(e, ProcessCrashed)] == ["disk error"]

@@ -8,15 +8,14 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.lock_pb2 import LockResponse
 from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseRevokeResponse
 
-from kvstore.paxos.types import NodeId
 from kvstore.sim.checkers.invariants import InvariantTracker
-from kvstore.sim.engine.events import LOCK_NAME
+from kvstore.sim.engine.events import LOCK_NAME, MachineId
 from kvstore.sim.linearizability.model import KeyValue, Model, prefix_end
 from kvstore.state.results import CommandResult, LeasesExpired
 
 _ROUNDING_S = 1e-6
 
-ClockReadings = Mapping[NodeId, float]
+ClockReadings = Mapping[MachineId, float]
 """One instant, in seconds on each node's clock."""
 
 
@@ -31,7 +30,7 @@ class _Lease:
 
     ttl_s: int
     renewals: list[ClockReadings] = field(default_factory=list)
-    expiry: tuple[NodeId, ClockReadings] | None = None
+    expiry: tuple[MachineId, ClockReadings] | None = None
 
 
 class LeaseChecker:
@@ -55,8 +54,8 @@ class LeaseChecker:
         self._requests: dict[int, tuple[int, ClockReadings, _Lease | None]] = {}
         """By call number: the lease id, the arrival time, and the lease if it was active then."""
 
-    def on_apply(self, node_id: NodeId, entry: Entry, result: CommandResult) -> None:
-        """Record the first application of an entry proposed by `node_id`."""
+    def on_apply(self, machine_id: MachineId, entry: Entry, result: CommandResult) -> None:
+        """Record the first application of an entry proposed by `machine_id`."""
         match result:
             case LeaseGrantResponse():
                 self._leases[result.ID] = _Lease(result.TTL)
@@ -68,7 +67,7 @@ class LeaseChecker:
                 for lease_id in lease_ids:
                     del self.active[lease_id]
                     lease = self._leases[lease_id]
-                    lease.expiry = node_id, now
+                    lease.expiry = machine_id, now
                     for requested_at in lease.renewals:
                         self._check(lease_id, lease, requested_at)
 

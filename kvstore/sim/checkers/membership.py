@@ -3,8 +3,6 @@
 A *configuration* is a member list, numbered by its *epoch*. It binds each acceptor to a *storage id*, the random id of
 that acceptor's log. The simulated disk reports every loss when it is injected, and numbers each log that it creates, so
 the checks rely neither on a node detecting the loss nor on storage ids being unique.
-
-A `host` is a simulated machine.
 """
 
 from collections.abc import Sequence
@@ -13,9 +11,9 @@ from typing import Final
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.membership import ListMembers
 from kvstore.paxos.messages import Accepted, HeartbeatReply, Promise
-from kvstore.paxos.types import AcceptorId, Configuration, NodeId, node_id_of
+from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
 from kvstore.sim.checkers.invariants import InvariantTracker
-from kvstore.sim.engine.events import AnyMessage, Event, MembershipChangeAnswered, StateCheckpointed
+from kvstore.sim.engine.events import AnyMessage, Event, MachineId, MembershipChangeAnswered, StateCheckpointed
 
 MEMBERSHIP_CHANGE_KINDS: Final = ("joins", "promotions", "removals", "replacements")
 
@@ -30,19 +28,19 @@ class IdentityChecker:
     def __init__(self, tracker: InvariantTracker) -> None:
         self._fail = tracker.fail
         self._checks = tracker.checks
-        self._logs: dict[AcceptorId, tuple[NodeId, int]] = {}
+        self._logs: dict[AcceptorId, tuple[MachineId, int]] = {}
         self._retired: set[AcceptorId] = set()
         self.acceptors_with_lost_log: set[AcceptorId] = set()
 
-    def host_of(self, acceptor_id: AcceptorId) -> NodeId:
+    def machine_of(self, acceptor_id: AcceptorId) -> MachineId:
         """Return the machine on which an acceptor runs or ran."""
         return self._logs[acceptor_id][0] if acceptor_id in self._logs else node_id_of(acceptor_id)
 
-    def on_start(self, acceptor_id: AcceptorId, *, host: NodeId, log_generation: int) -> None:
+    def on_start(self, acceptor_id: AcceptorId, *, machine_id: MachineId, log_generation: int) -> None:
         """Check that an acceptor runs on the log that it first ran on."""
         self._checks["Stable identity"] += 1
-        if self._logs.setdefault(acceptor_id, (host, log_generation)) != (host, log_generation):
-            self._fail("Stable identity", f"acceptor {acceptor_id} starts with a new log on machine {host}")
+        if self._logs.setdefault(acceptor_id, (machine_id, log_generation)) != (machine_id, log_generation):
+            self._fail("Stable identity", f"acceptor {acceptor_id} starts with a new log on machine {machine_id}")
 
     def on_log_reset(self, acceptor_id: AcceptorId | None) -> None:
         """Check that a discarded log was corrupt. Discarding an intact one loses votes that had to stay durable."""
@@ -127,7 +125,7 @@ class ReconfigurationChecker:
             if voter not in previous.learners or not self._is_durable(previous, voter):
                 self._fail("Reconfiguration", f"{name} makes acceptor {voter} a voter before it has caught up")
         # A removal first demotes a voter to a `leaving` learner. Only a replacement drops a voter at once. It adds a
-        # learner that awaits promotion, with a new acceptor id but the same node id (the id that operators use).
+        # learner that awaits promotion, with a new acceptor id but the same node id.
         for voter in set(previous.voters) - set(chosen.members):
             if chosen.find(node_id_of(voter)) not in chosen.promoting:
                 self._fail("Reconfiguration", f"{name} drops the voter {voter} without a successor")

@@ -15,11 +15,12 @@ from dataclasses import dataclass, field
 
 from kvproto.command_pb2 import CommandBatch, Entry
 
-from kvstore.paxos.types import AcceptorId, NodeId, Payload, ReadId, Slot, Value
+from kvstore.paxos.types import AcceptorId, Payload, ReadId, Slot, Value
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import ClockReadings, LeaseChecker
 from kvstore.sim.checkers.sessions import SessionModel
+from kvstore.sim.engine.events import MachineId
 from kvstore.sim.workloads.actions import expand_entries, expand_results
 from kvstore.state.limits import StateLimits
 from kvstore.state.response_cache import encode_result
@@ -49,7 +50,7 @@ class StateChecker:
     def __init__(
         self,
         tracker: InvariantTracker,
-        nodes: Iterable[NodeId],
+        nodes: Iterable[MachineId],
         consensus: ConsensusChecker,
         limits: StateLimits = StateLimits(),  # noqa: B008 - frozen
         *,
@@ -58,10 +59,10 @@ class StateChecker:
         self._fail = tracker.fail
         self._checks = tracker.checks
         self._consensus = consensus
-        self._nodes = {node_id: _Node() for node_id in nodes}
-        self._hashes: dict[int, tuple[bytes, NodeId]] = {}
+        self._nodes = {machine_id: _Node() for machine_id in nodes}
+        self._hashes: dict[int, tuple[bytes, MachineId]] = {}
         self._responses: dict[tuple[int, int], tuple[Slot, _EncodedResponse]] = {}
-        self._cancelled: dict[tuple[int, int], NodeId] = {}
+        self._cancelled: dict[tuple[int, int], MachineId] = {}
         """Requests that a node reported as never proposed."""
         self._sessions = SessionModel(limits)
         self.leases = LeaseChecker(tracker, read_clocks)
@@ -81,7 +82,7 @@ class StateChecker:
 
     def on_start(
         self,
-        node_id: NodeId,
+        machine_id: MachineId,
         *,
         applied_end: int,
         state_hash: bytes,
@@ -94,77 +95,76 @@ class StateChecker:
         `uncommitted_rows` describes database rows that are newer than the last recorded commit, and `exceeded_limits`
         the session limits that the database exceeds. Both must be empty.
         """
-        node = self._nodes[node_id]
+        node = self._nodes[machine_id]
         self._checks["Atomic apply"] += 1
         if applied_end != 0 and applied_end not in node.committed:
-            self._fail("Atomic apply", f"node {node_id} found a state at {applied_end} that it never committed")
+            self._fail("Atomic apply", f"node {machine_id} found a state at {applied_end} that it never committed")
         if applied_end in node.committed and node.committed[applied_end] != state_hash:
-            self._fail("Atomic apply", f"node {node_id} found an altered state at {applied_end}")
+            self._fail("Atomic apply", f"node {machine_id} found an altered state at {applied_end}")
         if not power_lost and applied_end != node.state_committed_end:
             self._fail(
                 "Atomic apply",
-                f"node {node_id} committed up to {node.state_committed_end} but restarted at {applied_end}",
+                f"node {machine_id} committed up to {node.state_committed_end} but restarted at {applied_end}",
             )
         if uncommitted_rows:
-            self._fail("Atomic apply", f"node {node_id} has rows beyond applied_end {applied_end}: {uncommitted_rows}")
+            self._fail(
+                "Atomic apply", f"node {machine_id} has rows beyond applied_end {applied_end}: {uncommitted_rows}"
+            )
         self._checks["Bounded resources"] += 1
         if exceeded_limits:
-            self._fail("Bounded resources", f"node {node_id} exceeds limits at {applied_end}: {exceeded_limits}")
+            self._fail("Bounded resources", f"node {machine_id} exceeds limits at {applied_end}: {exceeded_limits}")
         node.applied_end = node.state_committed_end = applied_end
         node.reads.clear()
         node.confirming.clear()
 
-    def on_disk_destroyed(self, node_id: NodeId) -> None:
+    def on_disk_destroyed(self, machine_id: MachineId) -> None:
         """Record that the machine's next process starts without a state."""
-        self._nodes[node_id] = _Node()
+        self._nodes[machine_id] = _Node()
 
-    def check_log_start(self, node_id: NodeId, slot: Slot, *, applied_end: int) -> None:
+    def check_log_start(self, machine_id: MachineId, slot: Slot, *, applied_end: int) -> None:
         """Check that a recovered log starting at `slot` leaves no gap after the state."""
         self._checks["Safe truncation"] += 1
         if slot > applied_end:
             self._fail(
-                "Safe truncation", f"the log of node {node_id} begins at {slot}, its state ends at {applied_end}"
+                "Safe truncation", f"the log of node {machine_id} begins at {slot}, its state ends at {applied_end}"
             )
 
-    def on_snapshot_installed(self, node_id: NodeId, *, applied_end: int, state_hash: bytes) -> None:
+    def on_snapshot_installed(self, machine_id: MachineId, *, applied_end: int, state_hash: bytes) -> None:
         """Record that a snapshot replaced the node's state."""
-        self._nodes[node_id].applied_end = applied_end
-        self.on_state_commit(node_id, applied_end=applied_end, state_hash=state_hash)
+        self._nodes[machine_id].applied_end = applied_end
+        self.on_state_commit(machine_id, applied_end=applied_end, state_hash=state_hash)
 
     # Applying
 
     def on_apply(
         self,
-        node_id: NodeId,
+        machine_id: MachineId,
         slot: Slot,
         batch: CommandBatch | None,
         results: list[Result],
         *,
         acceptor_id: AcceptorId | None = None,
     ) -> None:
-        """Check that a node applies its next decided slot, with the same results as the other replicas.
-
-        `node_id` names the machine. `acceptor_id` is its identity in Paxos, which changes when it loses its log.
-        """
-        node = self._nodes[node_id]
+        """Check that a node applies its next decided slot, with the same results as the other replicas."""
+        node = self._nodes[machine_id]
         self._checks["Apply order"] += 1
         if slot != node.applied_end:
-            self._fail("Apply order", f"node {node_id} applies slot {slot} instead of {node.applied_end}")
+            self._fail("Apply order", f"node {machine_id} applies slot {slot} instead of {node.applied_end}")
         node.applied_end = slot + 1
-        decided = self._consensus.logs[acceptor_id or AcceptorId(node_id)].get(slot)
+        decided = self._consensus.logs[acceptor_id or AcceptorId(machine_id)].get(slot)
         if not _is_same(decided, batch):
-            self._fail("Apply order", f"node {node_id} applies an undecided value in slot {slot}: {batch}")
+            self._fail("Apply order", f"node {machine_id} applies an undecided value in slot {slot}: {batch}")
         if batch is not None:
-            self._check_responses(node_id, slot, batch, results)
+            self._check_responses(machine_id, slot, batch, results)
 
-    def _check_responses(self, node_id: NodeId, slot: Slot, batch: CommandBatch, results: list[Result]) -> None:
+    def _check_responses(self, machine_id: MachineId, slot: Slot, batch: CommandBatch, results: list[Result]) -> None:
         responses = list(expand_results(results))
         encoded = [encode_result(response) for response in responses]
         known = self._encoded.get(slot)
         self._checks["Determinism"] += 1
         if known is not None:
             if known != encoded:
-                self._fail("Determinism", f"node {node_id} returns {encoded} for slot {slot}; others return {known}")
+                self._fail("Determinism", f"node {machine_id} returns {encoded} for slot {slot}; others return {known}")
             return
         self._encoded[slot] = encoded
         self.results[slot] = responses
@@ -175,11 +175,11 @@ class StateChecker:
                 self._node_sessions[result.session] = None
             if (entry.session, entry.sequence) not in self._responses:
                 self.leases.on_apply(
-                    self._consensus.identity.host_of(AcceptorId(batch.origin.acceptor_id)), entry, result
+                    self._consensus.identity.machine_of(AcceptorId(batch.origin.acceptor_id)), entry, result
                 )
             error = self._sessions.apply(slot, entry, result)
             if error is not None:
-                self._fail("Exactly once", f"slot {slot}: {error}; node {node_id} returned {response}")
+                self._fail("Exactly once", f"slot {slot}: {error}; node {machine_id} returned {response}")
             if not entry.session:
                 continue
             identity = (entry.session, entry.sequence)
@@ -212,89 +212,89 @@ class StateChecker:
                 f"request {identity} returned {first} in slot {first_slot} and {response} in slot {slot}",
             )
 
-    def on_iteration_end(self, node_id: NodeId, *, applied_end: int, state_hash: bytes) -> None:
+    def on_iteration_end(self, machine_id: MachineId, *, applied_end: int, state_hash: bytes) -> None:
         """After an iteration of a node's main loop, compare its state hash with other replicas' at the same slot."""
         self._checks["Determinism"] += 1
-        known, other = self._hashes.setdefault(applied_end, (state_hash, node_id))
+        known, other = self._hashes.setdefault(applied_end, (state_hash, machine_id))
         if known != state_hash:
             self._fail(
                 "Determinism",
-                f"the states of nodes {other} and {node_id} differ at {applied_end}: {known.hex()}, {state_hash.hex()}",
+                f"nodes {other} and {machine_id} differ at slot {applied_end}: {known.hex()}, {state_hash.hex()}",
             )
 
-    def on_state_commit(self, node_id: NodeId, *, applied_end: int, state_hash: bytes) -> None:
+    def on_state_commit(self, machine_id: MachineId, *, applied_end: int, state_hash: bytes) -> None:
         """Check that a commit covers exactly the applied slots."""
-        node = self._nodes[node_id]
+        node = self._nodes[machine_id]
         self._checks["Atomic apply"] += 1
         if applied_end != node.applied_end:
-            self._fail("Atomic apply", f"node {node_id} applied up to {node.applied_end}, committed {applied_end}")
+            self._fail("Atomic apply", f"node {machine_id} applied up to {node.applied_end}, committed {applied_end}")
         node.committed[applied_end] = state_hash
         node.state_committed_end = applied_end
 
-    def applied_end(self, node_id: NodeId) -> int:
-        """Return the first slot that the node has not applied."""
-        return self._nodes[node_id].applied_end
+    def applied_end(self, machine_id: MachineId) -> int:
+        """Return the node's `applied_end`, even if it is down."""
+        return self._nodes[machine_id].applied_end
 
     @property
     def highest_applied_end(self) -> int:
         """The first slot that no node has applied."""
         return max(node.applied_end for node in self._nodes.values())
 
-    def state_committed_end(self, node_id: NodeId) -> int:
+    def state_committed_end(self, machine_id: MachineId) -> int:
         """Return the applied end of the node's last commit."""
-        return self._nodes[node_id].state_committed_end
+        return self._nodes[machine_id].state_committed_end
 
     # Clients
 
-    def on_read_request(self, node_id: NodeId, request_id: int) -> None:
+    def on_read_request(self, machine_id: MachineId, request_id: int) -> None:
         """Record the arrival of a linearizable read, which must see every slot decided so far."""
-        self._nodes[node_id].reads[request_id] = (self._consensus.decided_end, self._confirmations)
+        self._nodes[machine_id].reads[request_id] = (self._consensus.decided_end, self._confirmations)
 
-    def on_read_index_requested(self, node_id: NodeId, read_id: ReadId) -> None:
+    def on_read_index_requested(self, machine_id: MachineId, read_id: ReadId) -> None:
         """Record the start of a leadership confirmation."""
         self._confirmations += 1
-        self._nodes[node_id].confirming[read_id] = self._confirmations
+        self._nodes[machine_id].confirming[read_id] = self._confirmations
 
-    def on_read_index_confirmed(self, node_id: NodeId, read_id: ReadId) -> None:
+    def on_read_index_confirmed(self, machine_id: MachineId, read_id: ReadId) -> None:
         """Record a successful leadership confirmation, which `ConsensusChecker` validates."""
-        self._confirmed = max(self._confirmed, self._nodes[node_id].confirming.pop(read_id))
+        self._confirmed = max(self._confirmed, self._nodes[machine_id].confirming.pop(read_id))
 
-    def on_read_allowed(self, node_id: NodeId, request_id: int, *, applied_end: int) -> None:
+    def on_read_allowed(self, machine_id: MachineId, request_id: int, *, applied_end: int) -> None:
         """Check that a read sees a recent enough state, and that leadership was confirmed after it arrived."""
-        read = self._nodes[node_id].reads.pop(request_id, None)
+        read = self._nodes[machine_id].reads.pop(request_id, None)
         self._checks["Linearizable reads"] += 1
         if read is None:
-            self._fail("Linearizable reads", f"node {node_id} allows unknown read {request_id}")
+            self._fail("Linearizable reads", f"node {machine_id} allows unknown read {request_id}")
         decided_end, confirmations = read
         if applied_end < decided_end:
-            self._fail("Linearizable reads", f"node {node_id} allows a read at {applied_end}, below {decided_end}")
+            self._fail("Linearizable reads", f"node {machine_id} allows a read at {applied_end}, below {decided_end}")
         if self._confirmed <= confirmations:
-            self._fail("Linearizable reads", f"node {node_id} allows a read without confirming leadership")
+            self._fail("Linearizable reads", f"node {machine_id} allows a read without confirming leadership")
 
     def on_renewal_request(self, call: int, lease_id: int) -> None:
         """Record the arrival of a lease renewal. The number `call` pairs it with its response."""
         self._renewals[call] = self._confirmations
         self.leases.on_request(call, lease_id)
 
-    def on_renewal_response(self, node_id: NodeId, call: int, *, found: bool) -> None:
+    def on_renewal_response(self, machine_id: MachineId, call: int, *, found: bool) -> None:
         """Check a renewal's response, and that leadership was confirmed after the request arrived."""
         if self._confirmed <= self._renewals.pop(call):
-            self._fail("Lease lifetime", f"node {node_id} responds to a renewal without confirming leadership")
+            self._fail("Lease lifetime", f"node {machine_id} responds to a renewal without confirming leadership")
         if found:
             self.leases.on_success(call)
         else:
             self.leases.on_not_found(call)
 
-    def on_unknown_outcome(self, node_id: NodeId, entry: Entry) -> None:
+    def on_unknown_outcome(self, machine_id: MachineId, entry: Entry) -> None:
         """Check that a node reports an unknown outcome only if the write's session or cached response is gone."""
         self._checks["Exactly once"] += 1
         if self._sessions.must_know_outcome(entry.session, entry.sequence):
-            self._fail("Exactly once", f"node {node_id} lost the outcome of request {entry.session, entry.sequence}")
+            self._fail("Exactly once", f"node {machine_id} lost the outcome of request {entry.session, entry.sequence}")
 
-    def on_write_cancelled(self, node_id: NodeId, entry: Entry) -> None:
+    def on_write_cancelled(self, machine_id: MachineId, entry: Entry) -> None:
         """Record a node's guarantee that a write was not and will not be proposed."""
         if entry.session:
-            self._cancelled[entry.session, entry.sequence] = node_id
+            self._cancelled[entry.session, entry.sequence] = machine_id
 
 
 def _is_same(decided: Value | None, batch: CommandBatch | None) -> bool:

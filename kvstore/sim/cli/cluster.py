@@ -8,11 +8,11 @@ from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Transfer
-from kvstore.paxos.types import AcceptorId, Ballot, NodeId
+from kvstore.paxos.types import AcceptorId, Ballot
 from kvstore.sim import InvariantViolation, World, WorldConfig
 from kvstore.sim.diagrams.recording import Recording
 from kvstore.sim.diagrams.text import TextTrace
-from kvstore.sim.engine.events import Event, FaultBegan, FaultEnded
+from kvstore.sim.engine.events import Event, FaultBegan, FaultEnded, MachineId
 from kvstore.sim.engine.machine import ProcessState
 from kvstore.sim.linearizability import Failed, Put, Response, Unknown
 from kvstore.sim.workloads.actions import response_of
@@ -41,7 +41,7 @@ class ScriptedCluster:
     def __init__(self, seed: int, config: WorldConfig, *, echo: bool = False, heartbeats: bool = False) -> None:
         self.seed = seed
         self.world = World(seed, config)
-        self.recording = Recording(self.world.node_ids, self.world.consensus_checker.configuration_at)
+        self.recording = Recording(self.world.machine_ids, self.world.consensus_checker.configuration_at)
         self.trace = TextTrace(self.recording, echo=echo, heartbeats=heartbeats)
         self._in_setup = False
         self._setup_slots = 0
@@ -65,8 +65,8 @@ class ScriptedCluster:
 
     def start_trace(self, note: str) -> None:
         """End the setup: persist every node's state, clear the recording and open the trace with `note`."""
-        for process in self.world.processes.values():
-            process.commit_state()
+        for machine in self.world.machines.values():
+            machine.commit_state()
         self._setup_slots = self.world.consensus_checker.decided_end
         self._in_setup = False
         self.recording.reset_timeline()
@@ -97,8 +97,8 @@ class ScriptedCluster:
 
     def role(self, node: int) -> Role | None:
         """Return the role of `node`, or None if it is not running."""
-        process = self.world.processes[NodeId(node)]
-        return process.status().role if process.state is ProcessState.RUNNING else None
+        machine = self.world.machines[node]
+        return machine.status().role if machine.state is ProcessState.RUNNING else None
 
     def clients_done(self) -> bool:
         """Return whether no client has a request in progress."""
@@ -111,9 +111,7 @@ class ScriptedCluster:
     def campaign(self, node: int) -> None:
         """Make `node` start phase 1 immediately, skipping the pre-vote."""
         transfer = Transfer(Ballot(sys.maxsize, AcceptorId(node)))  # The ballot only has to exceed the node's promise.
-        self.world.processes[NodeId(node)].run_on_replica(
-            lambda replica, now: replica.receive(AcceptorId(node), transfer, now)
-        )
+        self.world.machines[node].run_on_replica(lambda replica, now: replica.receive(AcceptorId(node), transfer, now))
 
     def partition(self, description: str, links: Iterable[tuple[int, int]]) -> None:
         """Drop all messages on the given (sender, receiver) links, and show this as a fault in the trace."""
@@ -143,28 +141,28 @@ class ScriptedCluster:
 
     def _is_settled(self) -> bool:
         leader = self.world.leader()
-        processes = [p for p in self.world.processes.values() if p.state is ProcessState.RUNNING]
+        machines = [p for p in self.world.machines.values() if p.state is ProcessState.RUNNING]
         return (
             leader is not None
-            and all(p.status().leader == self.world.processes[leader].acceptor_id for p in processes)
-            and self.world.caught_up(p.node_id for p in processes)
+            and all(p.status().leader == self.world.machines[leader].acceptor_id for p in machines)
+            and self.world.caught_up(p.id for p in machines)
         )
 
-    def _open_session(self, node: NodeId) -> None:
+    def _open_session(self, node: MachineId) -> None:
         """Submit and cancel a write, because a node opens its deduplication session before its first write."""
-        process, slot = self.world.processes[node], self.world.consensus_checker.decided_end
+        machine, slot = self.world.machines[node], self.world.consensus_checker.decided_end
         request_ids: list[int] = []
         entry = Entry(put=PutRequest(key=b"never written"))
-        process.run_on_replica(lambda replica, _now: request_ids.append(replica.write(entry)))
+        machine.run_on_replica(lambda replica, _now: request_ids.append(replica.write(entry)))
         self.wait_for("the write to be queued", lambda: bool(request_ids))
-        process.run_on_replica(lambda replica, _now: replica.cancel_write(request_ids[0]))
+        machine.run_on_replica(lambda replica, _now: replica.cancel_write(request_ids[0]))
         self.settle(f"node {node} to open a session", lambda: self.world.consensus_checker.decided_end > slot)
 
 
 def _put_with_failover(client: Client, nodes: Sequence[int], put: Put, timeout_s: float) -> Script:
     operation = client.record_invocation(put)
     for node in nodes:
-        reply = yield Attempt(NodeId(node), put, timeout_s)
+        reply = yield Attempt(node, put, timeout_s)
         if isinstance(reply, Failed):
             yield Sleep(timeout_s / 20)
             continue

@@ -17,7 +17,6 @@ from typing import Final
 import click
 from rich.table import Table
 
-from kvstore.paxos.types import NodeId
 from kvstore.sim import InvariantViolation, World, WorldConfig
 from kvstore.sim.cli import common
 from kvstore.sim.cli.cluster import ScriptedCluster
@@ -128,7 +127,7 @@ def check_graph(graph: Graph, seed: int) -> GraphResult:
         world.heal()
         world.connect_only(graph.links)
         partitioned_at = world.scheduler.now
-        if _try_write(world, "client", quorum_nodes or world.node_ids):
+        if _try_write(world, "client", quorum_nodes or world.machine_ids):
             first_write_s = world.scheduler.now - partitioned_at
             if not quorum_nodes:
                 error = "a write succeeded although no node is quorum-connected"
@@ -158,7 +157,7 @@ def _try_write(world: World, client_prefix: str, nodes: Iterable[int]) -> bool:
     for node in nodes:
         client = world.add_client(f"{client_prefix}{node}")
         # The probe retries on timeout, because a write forwarded over a blocked link is lost silently.
-        client.run(write_until_success(client, NodeId(node), timeout_s=world.config.election_timeout_s))
+        client.run(write_until_success(client, node, timeout_s=world.config.election_timeout_s))
         clients.append(client)
     return world.run_until(lambda: any(client.done for client in clients), within_s=world.config.recovery_timeout_s)
 

@@ -92,7 +92,7 @@ def run_script(cluster: ScriptedCluster, script: Callable[[ScriptedCluster], Non
         nodes = tuple(
             sorted(
                 {
-                    world.consensus_checker.identity.host_of(n)
+                    world.consensus_checker.identity.machine_of(n)
                     for n, log in world.consensus_checker.logs.items()
                     if slot in log
                 }

@@ -81,10 +81,10 @@ class WriteRounds:
         for proposer, name in enumerate(_CLIENT_NAMES[: self.proposers], 1):
             node = proposer
             if self.proposers == 1:
-                node = world.leader() or rng.choice(world.node_ids)
-            elif world.processes[NodeId(node)].is_up and cluster.role(node) is not Role.LEADER:
+                node = world.leader() or rng.choice(world.machine_ids)
+            elif world.machines[node].is_up and cluster.role(node) is not Role.LEADER:
                 cluster.campaign(node)
-            peers = [peer for peer in world.node_ids if peer != node]
+            peers = [peer for peer in world.machine_ids if peer != node]
             cluster.put(name, node, f"round{number}", name, timeout_s=4 * election_s, fallbacks=peers)
             if proposer < self.proposers:
                 world.run_for(world.config.latency_s * rng.uniform(0.0, 2.0))
@@ -95,7 +95,7 @@ class WriteRounds:
         timeout_s = cluster.world.config.election_timeout_s
         end_s = self.rounds * timeout_s if self.faults else 0.0
         plan = draw_plan(
-            rng, nodes=tuple(cluster.world.node_ids), kinds=self.faults, end_s=end_s, election_timeout_s=timeout_s
+            rng, nodes=tuple(cluster.world.machine_ids), kinds=self.faults, end_s=end_s, election_timeout_s=timeout_s
         )
         count = min(max(1, self.rounds * 2 // 3), len(plan))
         indexes = sorted(rng.sample(range(len(plan)), count))
@@ -170,7 +170,7 @@ def _run_adoption(cluster: ScriptedCluster) -> None:
     cluster.recording.add_note("Nodes 1 and 2 restart. Node 1 campaigns, and phase 1 finds both values.")
     world.restart(1)
     world.restart(2)
-    cluster.wait_for("nodes 1 and 2 to connect", lambda: world.network.is_connected(*world.node_ids[:2]))
+    cluster.wait_for("nodes 1 and 2 to connect", lambda: world.network.is_connected(*world.machine_ids[:2]))
     cluster.campaign(1)
     cluster.settle("the slot to be decided", lambda: cluster.has_decided(slots=1))
     _restart_and_catch_up(cluster, 3)

@@ -15,7 +15,7 @@ from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Accepted, Decided, Heartbeat, Nack, Prepare, PreVoteReply, Promise, Transfer
-from kvstore.paxos.types import AcceptorId, Ballot, Configuration, NodeId, Slot, make_acceptor_id
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Slot
 from kvstore.sim.diagrams.acceptors import StateChange, state_changes
 from kvstore.sim.diagrams.labels import (
     MessageKind,
@@ -28,7 +28,7 @@ from kvstore.sim.diagrams.labels import (
 )
 from kvstore.sim.engine import events
 from kvstore.sim.engine.event_text import describe_change, describe_change_outcome, describe_message
-from kvstore.sim.engine.events import AnyMessage, Event
+from kvstore.sim.engine.events import AnyMessage, Event, MachineId
 
 # A state change is attributed to a message only if it follows the delivery within this time.
 CAUSE_WINDOW_S: Final = 0.03
@@ -141,7 +141,7 @@ class Recording:
         leader_ballots: The ballots that won an election, in order.
     """
 
-    def __init__(self, nodes: Sequence[NodeId], configuration_at: Callable[[Slot], Configuration]) -> None:
+    def __init__(self, nodes: Sequence[MachineId], configuration_at: Callable[[Slot], Configuration]) -> None:
         self.nodes: tuple[Participant, ...] = tuple(map(str, nodes))
         self.clients: list[Participant] = []
         self.arrows: list[Arrow] = []
@@ -160,7 +160,7 @@ class Recording:
         self.leader_ballots: list[str] = []
         self._configuration_at = configuration_at
         # The acceptor id under which each node votes. A node that rejoins after losing its log gets a new id.
-        self._acceptors: dict[NodeId, AcceptorId] = {}
+        self._acceptors: dict[MachineId, AcceptorId] = {}
         self._in_flight: dict[int, Arrow] = {}
         self._deliveries = {node: deque[Arrow](maxlen=_RECENT_DELIVERIES_MAX) for node in self.nodes}
         self._voters: dict[tuple[Slot, Ballot], set[AcceptorId]] = {}
@@ -300,7 +300,7 @@ class Recording:
         self.arrows.append(arrow)
         self.timeline.append(arrow)
 
-    def _record_durable(self, node: NodeId, record: Record) -> None:
+    def _record_durable(self, node: MachineId, record: Record) -> None:
         match record:
             case PromiseRecord(ballot):
                 cause = self._find_cause(node, lambda m: isinstance(m, Prepare) and m.ballot == ballot)
@@ -311,9 +311,9 @@ class Recording:
                 cause = self._find_cause(node, lambda m: isinstance(m, Decided) and slot in (e.slot for e in m.entries))
                 self._add_mark(node, MarkKind.LEARNED, f"learns slot {slot}", cause)
 
-    def _record_accept(self, node: NodeId, slot: Slot, ballot: Ballot) -> None:
+    def _record_accept(self, node: MachineId, slot: Slot, ballot: Ballot) -> None:
         voters = self._voters.setdefault((slot, ballot), set())
-        voters.add(self._acceptors.get(node, make_acceptor_id(node, generation=0)))
+        voters.add(self._acceptors[node])
         kind, text = MarkKind.ACCEPTED, f"accepts slot {slot} at {ballot}"
         if slot not in self.chosen_ballots and is_quorum(self._configuration_at(slot), voters):
             self.chosen_ballots[slot] = ballot
@@ -321,7 +321,7 @@ class Recording:
         cause = self._find_cause(node, lambda m: isinstance(m, Accept) and (m.slot, m.ballot) == (slot, ballot))
         self._add_mark(node, kind, text, cause)
 
-    def _record_apply(self, node: NodeId, start: Slot, end: Slot) -> None:
+    def _record_apply(self, node: MachineId, start: Slot, end: Slot) -> None:
         last = Slot(end - 1)
 
         def reveals_decision(message: AnyMessage) -> bool:
@@ -359,7 +359,7 @@ class Recording:
                 break
             self.points[index : index + 2] = role, sent._replace(changes=role.changes)
 
-    def _find_cause(self, node: NodeId, predicate: Callable[[AnyMessage], bool]) -> Arrow | None:
+    def _find_cause(self, node: MachineId, predicate: Callable[[AnyMessage], bool]) -> Arrow | None:
         """Return the latest matching message delivered to `node` within `CAUSE_WINDOW_S`."""
         for arrow in reversed(self._deliveries[str(node)]):
             assert arrow.ended_at is not None
@@ -370,7 +370,7 @@ class Recording:
         return None
 
     def _add_mark(
-        self, node: NodeId, kind: MarkKind, text: str, cause: Arrow | None = None, ballot: Ballot | None = None
+        self, node: MachineId, kind: MarkKind, text: str, cause: Arrow | None = None, ballot: Ballot | None = None
     ) -> None:
         mark = Mark(self.now, str(node), kind, text, ballot)
         self._add_point(mark)

@@ -7,7 +7,7 @@ from random import Random
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.types import AcceptorId, NodeId, Slot
 from kvstore.sim.checkers.consensus import ConsensusChecker
-from kvstore.sim.engine.events import LogReset, LogWriteLost, LogWritePersisted, LogWriteStarted, Trace
+from kvstore.sim.engine.events import LogReset, LogWriteLost, LogWritePersisted, LogWriteStarted, MachineId, Trace
 from kvstore.sim.engine.log_files import (
     LogFiles,
 )
@@ -21,7 +21,7 @@ class SimulatedDisk:
     """Makes log writes durable in order, each after `log_write_s` seconds on average.
 
     `checker` is notified of every durable write, even if the process crashes before the write returns. The disk is
-    empty unless the machine `node_id` is an initial member of `cluster`.
+    empty unless the machine `machine_id` is an initial member of `cluster`.
 
     Attributes:
         acceptor_id: The acceptor that has run on the current log, if any.
@@ -30,7 +30,7 @@ class SimulatedDisk:
 
     def __init__(
         self,
-        node_id: NodeId,
+        machine_id: MachineId,
         *,
         cluster: ClusterInfo,
         scheduler: Scheduler,
@@ -39,14 +39,14 @@ class SimulatedDisk:
         checker: ConsensusChecker,
         log_write_s: float,
     ) -> None:
-        self._node_id = node_id
+        self._machine_id = machine_id
         self._scheduler = scheduler
         self._rng = rng
         self._trace = trace
         self._checker = checker
         self._log_write_s = log_write_s
-        self._files = LogFiles(node_id, scheduler)
-        if node_id in cluster.peers:
+        self._files = LogFiles(NodeId(machine_id), scheduler)
+        if machine_id in cluster.peers:
             self._files.bootstrap(cluster)
         self._log_generation = 1  # counts the logs that this disk has held
         self.acceptor_id: AcceptorId | None = None
@@ -71,7 +71,7 @@ class SimulatedDisk:
         except StorageError as error:
             if not error.is_corruption:
                 raise
-            self._trace.emit(LogReset(self._scheduler.now, self._node_id, str(error)))
+            self._trace.emit(LogReset(self._scheduler.now, self._machine_id, str(error)))
             self._checker.identity.on_log_reset(self.acceptor_id)
             self._forget_log()
             self._files.reset(self._rng)
@@ -82,7 +82,7 @@ class SimulatedDisk:
     def on_acceptor_started(self, acceptor_id: AcceptorId) -> None:
         """Record the id under which the open log votes."""
         self.acceptor_id = acceptor_id
-        self._checker.identity.on_start(acceptor_id, host=self._node_id, log_generation=self._log_generation)
+        self._checker.identity.on_start(acceptor_id, machine_id=self._machine_id, log_generation=self._log_generation)
 
     def erase(self, node_id: NodeId) -> None:
         """Replace the closed log with an empty directory for the node `node_id`."""
@@ -103,7 +103,7 @@ class SimulatedDisk:
     def start_write(self, write: LogWrite, *, then: Callable[[], None]) -> bool:
         """Start a write and call `then` once it is durable. Return False on an I/O error, which is fatal."""
         now = self._scheduler.now
-        self._trace.emit(LogWriteStarted(now, self._node_id, write))
+        self._trace.emit(LogWriteStarted(now, self._machine_id, write))
         self._pending.append((write, then))
         if self.next_write_fails:
             self.next_write_fails = False
@@ -142,10 +142,10 @@ class SimulatedDisk:
             reached_disk = self._rng.random() < 0.5
             has_gap = has_gap or not reached_disk
             if has_gap:
-                self._trace.emit(LogWriteLost(now, self._node_id, write, reached_disk))
+                self._trace.emit(LogWriteLost(now, self._machine_id, write, reached_disk))
                 continue
             self._files.append_without_mark(write)
-            self._trace.emit(LogWritePersisted(now, self._node_id, write, during_crash=True))
+            self._trace.emit(LogWritePersisted(now, self._machine_id, write, during_crash=True))
             assert self.acceptor_id is not None
             self._checker.on_durable(self.acceptor_id, write)
         if power_lost:
@@ -177,6 +177,6 @@ class SimulatedDisk:
         durable, then = self._pending.popleft()
         assert durable is write, "writes must complete in order"
         self._files.append(log, write)
-        self._trace.emit(LogWritePersisted(self._scheduler.now, self._node_id, write, during_crash=False))
+        self._trace.emit(LogWritePersisted(self._scheduler.now, self._machine_id, write, during_crash=False))
         self._checker.on_durable(log.acceptor_id, write)
         then()

@@ -1,11 +1,7 @@
 """Trace events, the `Trace` that publishes them, and the client calls that they describe.
 
-In every event, `at` is the simulated time in seconds. A message keeps its `number` from sending to delivery. Events are
-formatted only on demand, by `event_text`. Nodes are named by the number of their machine.
-
-An *iteration* is one pass of a node's main loop, which handles everything in its inbox. `acceptor` is a node's id in
-Paxos, which changes when the node is replaced. A *commit* is a write to the acceptor log on disk, not a consensus
-decision.
+Events name a node by the id of its machine. They are formatted only on demand, by `event_text`. An *iteration* is one
+pass of a node's main loop, which handles everything in its inbox.
 """
 
 import enum
@@ -29,7 +25,7 @@ from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import Role
 from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.messages import Message
-from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot, Value
+from kvstore.paxos.types import AcceptorId, Ballot, Slot, Value
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.sim.linearizability.history import Failed, Outcome, Unknown
 from kvstore.sim.linearizability.model import Action
@@ -39,6 +35,13 @@ LOCK_NAME: Final = b"lock"
 """The one lock that simulated clients compete for."""
 
 _RECENT_EVENTS_MAX: Final = 60
+
+MachineId = int
+"""Numbers the simulated machines, starting at 1.
+
+An initial member's node id and acceptor id equal the id of its machine. A node that joins later can have any node id,
+so that an old node and its replacement can run at the same time.
+"""
 
 AnyMessage = Message | ReplicaMessage
 LeaseOrLockRequest = LeaseGrantRequest | LeaseKeepAliveRequest | LeaseRevokeRequest | LockRequest | UnlockRequest
@@ -53,7 +56,7 @@ class Call:
 
     id: int
     client: str
-    node: NodeId
+    node: MachineId
     request: Entry | RangeRequest | LeaseKeepAliveRequest | LockRequest | UnlockRequest
     respond: Callable[[Reply], None]
 
@@ -82,8 +85,8 @@ class MessageSent:
 
     at: float
     message_id: int
-    sender: NodeId
-    to: NodeId
+    sender: MachineId
+    to: MachineId
     message: AnyMessage
     causes: tuple[int, ...]
 
@@ -94,8 +97,8 @@ class MessageDelivered:
 
     at: float
     message_id: int
-    sender: NodeId
-    to: NodeId
+    sender: MachineId
+    to: MachineId
     message: AnyMessage
     sent_at: float
 
@@ -106,8 +109,8 @@ class MessageDropped:
 
     at: float
     message_id: int
-    sender: NodeId
-    to: NodeId
+    sender: MachineId
+    to: MachineId
     message: AnyMessage
     sent_at: float
     cause: DropCause
@@ -120,8 +123,8 @@ class MessageDuplicated:
     at: float
     message_id: int
     copy_id: int
-    sender: NodeId
-    to: NodeId
+    sender: MachineId
+    to: MachineId
     message: AnyMessage
 
 
@@ -130,7 +133,7 @@ class LogWriteStarted:
     """A node began a write to its acceptor log."""
 
     at: float
-    node: NodeId
+    node: MachineId
     write: LogWrite
 
 
@@ -139,7 +142,7 @@ class LogWritePersisted:
     """A write became durable. With `during_crash`, the process crashed before it could find that out."""
 
     at: float
-    node: NodeId
+    node: MachineId
     write: LogWrite
     during_crash: bool
 
@@ -149,7 +152,7 @@ class LogWriteLost:
     """A crash lost a write. With `reached_disk`, the write was complete but an earlier one was not."""
 
     at: float
-    node: NodeId
+    node: MachineId
     write: LogWrite
     reached_disk: bool
 
@@ -159,7 +162,7 @@ class LogReset:
     """A node discarded a corrupt or stale acceptor log."""
 
     at: float
-    node: NodeId
+    node: MachineId
     reason: str
 
 
@@ -168,7 +171,7 @@ class TimerFired:
     """A node ran an iteration with an empty inbox."""
 
     at: float
-    node: NodeId
+    node: MachineId
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,7 +179,7 @@ class Decided:
     """A node learned that `value` is chosen in `slot`."""
 
     at: float
-    node: NodeId
+    node: MachineId
     slot: Slot
     value: Value
 
@@ -186,7 +189,7 @@ class SlotsApplied:
     """A node applied the slots [start, end), resulting in `state_hash`."""
 
     at: float
-    node: NodeId
+    node: MachineId
     start: Slot
     end: Slot
     state_hash: bytes
@@ -197,8 +200,8 @@ class SnapshotInstalled:
     """A node installed a snapshot from `source` that contains all slots below `end`."""
 
     at: float
-    node: NodeId
-    source: NodeId
+    node: MachineId
+    source: MachineId
     end: Slot
 
 
@@ -207,9 +210,9 @@ class LeadershipChanged:
     """A node's role or its view of the leader changed."""
 
     at: float
-    node: NodeId
+    node: MachineId
     role: Role
-    leader: NodeId | None
+    leader: MachineId | None
     ballot: Ballot
 
 
@@ -224,7 +227,7 @@ class ProcessStarted:
     """
 
     at: float
-    node: NodeId
+    node: MachineId
     acceptor: AcceptorId
     incarnation: int
     promised: Ballot
@@ -236,7 +239,7 @@ class ProcessCrashed:
     """A process crashed. The database that survived on disk contains the slots below `applied_end`."""
 
     at: float
-    node: NodeId
+    node: MachineId
     reason: str
     applied_end: Slot
 
@@ -246,7 +249,7 @@ class ProcessExited:
     """A process stopped for good, because it was removed or replaced, or the cluster refused to admit it."""
 
     at: float
-    node: NodeId
+    node: MachineId
     reason: str
 
 
@@ -255,7 +258,7 @@ class StateCheckpointed:
     """A node's state below the slot `end` will survive a power loss."""
 
     at: float
-    node: NodeId
+    node: MachineId
     acceptor: AcceptorId
     end: Slot
 
@@ -265,7 +268,7 @@ class MembershipChangeRequested:
     """A node received a membership request from the administrator or from a joining node."""
 
     at: float
-    node: NodeId
+    node: MachineId
     change: Change
 
 
@@ -274,7 +277,7 @@ class MembershipChangeAnswered:
     """A node acknowledged or refused a membership request."""
 
     at: float
-    node: NodeId
+    node: MachineId
     acceptor: AcceptorId
     change: Change
     outcome: ChangeOutcome
@@ -285,7 +288,7 @@ class ProcessPaused:
     """A process was suspended."""
 
     at: float
-    node: NodeId
+    node: MachineId
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,7 +296,7 @@ class ProcessResumed:
     """A suspended process continued."""
 
     at: float
-    node: NodeId
+    node: MachineId
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,8 +304,8 @@ class LinkUp:
     """A node was notified that it is connected to `peer`."""
 
     at: float
-    node: NodeId
-    peer: NodeId
+    node: MachineId
+    peer: MachineId
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,8 +313,8 @@ class LinkLost:
     """A node was notified that its connection to `peer` broke."""
 
     at: float
-    node: NodeId
-    peer: NodeId
+    node: MachineId
+    peer: MachineId
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,7 +347,7 @@ class ClientCalled:
     at: float
     client: str
     call_id: int
-    node: NodeId
+    node: MachineId
     action: Action | LeaseOrLockRequest | None
     consistency: Consistency
     session: int
@@ -358,7 +361,7 @@ class ClientReturned:
     at: float
     client: str
     call_id: int
-    node: NodeId
+    node: MachineId
     outcome: Outcome | Reply
 
 

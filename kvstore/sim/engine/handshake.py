@@ -3,15 +3,13 @@
 A node cannot tell that its whole data directory was restored from an old copy, but its peers can. A handshake carries
 the random id of the sender's log (*storage id*), its number of starts (*incarnation*) and the number of its last log
 record (*log sequence*). Peers remember the highest numbers that they have seen, and reject lower ones.
-
-A `NodeId` here is the number of a machine (*host*). An *acceptor id* identifies a member in Paxos and in
-handshakes. The two are equal for the initial members; a node that is replaced gets a new acceptor id.
 """
 
 from collections.abc import Mapping
 from random import Random
 
 from kvstore.paxos.types import AcceptorId, NodeId
+from kvstore.sim.engine.events import MachineId
 from kvstore.storage.interface import STORAGE_ID_BYTES, ClusterInfo
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.handshake import (
@@ -24,18 +22,18 @@ from kvstore.transport.handshake import (
 )
 
 
-def address_of(host: int) -> str:
+def address_of(machine_id: int) -> str:
     """Return the peer address of a machine."""
-    return f"node{host}:2380"
+    return f"node{machine_id}:2380"
 
 
-def host_of(address: str) -> NodeId:
+def machine_of(address: str) -> MachineId:
     """Return the machine that has a peer address."""
-    return NodeId(int(address.removeprefix("node").partition(":")[0]))
+    return int(address.removeprefix("node").partition(":")[0])
 
 
 def bootstrapped_cluster(
-    initial_members: Mapping[NodeId, Random], *, reconfig_delay_slots: int, read_lease_ms: int = 0
+    initial_members: Mapping[MachineId, Random], *, reconfig_delay_slots: int, read_lease_ms: int = 0
 ) -> ClusterInfo:
     """Return what the initial members agree on when they form a cluster.
 
@@ -46,8 +44,8 @@ def bootstrapped_cluster(
     """
     return ClusterInfo(
         cluster_id=b"simulate",
-        storage_ids={node_id: rng.randbytes(STORAGE_ID_BYTES) for node_id, rng in initial_members.items()},
-        peers={node_id: address_of(node_id) for node_id in initial_members},
+        storage_ids={NodeId(node_id): rng.randbytes(STORAGE_ID_BYTES) for node_id, rng in initial_members.items()},
+        peers={NodeId(node_id): address_of(node_id) for node_id in initial_members},
         reconfig_delay_slots=reconfig_delay_slots,
         read_lease_ms=read_lease_ms,
     )
@@ -69,11 +67,11 @@ class Handshaker:
         assert self._log.cluster_info is not None, "the node has not joined"
         return self._log.cluster_info
 
-    def routes(self) -> dict[AcceptorId, NodeId]:
+    def routes(self) -> dict[AcceptorId, MachineId]:
         """Return the machine of each acceptor that this node dials: the other members that have ever started."""
         configuration = self.cluster.configuration
         return {
-            member: host_of(configuration.addresses[member])
+            member: machine_of(configuration.addresses[member])
             for member in configuration.members
             if member != self._log.acceptor_id and member in configuration.storage_ids
         }

@@ -4,9 +4,7 @@ The replica (Paxos plus the state machine) does no network or log I/O. It yields
 for the loop to perform. An iteration of the loop drains the inbox and performs the steps in order. It starts shortly
 after an input arrives, or at the replica's next deadline on the node's clock.
 
-State that survives a crash belongs to `process.Process`. Names in `_end` are exclusive bounds: `applied_end` is the
-first slot that has not been applied. To *commit* is to write to disk: to the acceptor log or, in `on_state_commit`, to
-the state database. To *confirm* a read is to obtain its read index.
+Everything that survives a crash belongs to the `Machine`.
 """
 
 from collections import deque
@@ -20,7 +18,7 @@ from kvstore.paxos.durability import LogWrite, RecoveredState
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.membership import exit_reason
 from kvstore.paxos.messages import Envelope
-from kvstore.paxos.types import AcceptorId, Configuration, NodeId, PaxosConfig, ReadId, Slot
+from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, ReadId, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.steps import (
     AppendLog,
@@ -41,6 +39,7 @@ from kvstore.sim.engine.events import (
     AnyMessage,
     Decided,
     LeadershipChanged,
+    MachineId,
     SlotsApplied,
     SnapshotInstalled,
     StateCheckpointed,
@@ -98,8 +97,6 @@ class Incarnation:
     """A node's process from start to crash. It recovers from disk on construction and is idle until `wake`.
 
     Args:
-        node_id: The id of the simulated machine (host). Paxos and its checker know the node by `log.acceptor_id`,
-            which is new each time the member's disk is replaced.
         kill: Crashes this process, given a reason.
         shut_down: Stops this node for good, given a reason.
         fetch_snapshot: Requests a snapshot from the given machine.
@@ -111,7 +108,7 @@ class Incarnation:
 
     def __init__(
         self,
-        node_id: NodeId,
+        machine_id: MachineId,
         *,
         settings: NodeSettings,
         log: MemoryAcceptorLog,
@@ -127,10 +124,10 @@ class Incarnation:
         watch_rng: Random,
         kill: Callable[[str], None],
         shut_down: Callable[[str], None],
-        fetch_snapshot: Callable[[NodeId], None],
+        fetch_snapshot: Callable[[MachineId], None],
         intercept: Callable[[Step], bool],
     ) -> None:
-        self._node_id = node_id
+        self._machine_id = machine_id
         self._blocks_on_log_writes = settings.blocks_on_log_writes
         self._thrifty = ThriftySender() if settings.thrifty_leader else None
         self._scheduler = scheduler
@@ -153,11 +150,11 @@ class Incarnation:
             settings.limits,
             after_slot=lambda: self._hit_failpoint("apply.middle"),
             on_apply=lambda slot, batch, results: state_checker.on_apply(
-                node_id, Slot(slot), batch, results, acceptor_id=self._acceptor_id
+                machine_id, Slot(slot), batch, results, acceptor_id=self._acceptor_id
             ),
             on_iteration_end=self._on_applied,
             on_state_commit=lambda end, digest: state_checker.on_state_commit(
-                node_id, applied_end=end, state_hash=digest
+                machine_id, applied_end=end, state_hash=digest
             ),
         )
         self._applied_from = Slot(self.store.applied_end)
@@ -170,13 +167,13 @@ class Incarnation:
             now=clock.now(),
             make_paxos=self._make_paxos,
         )
-        self.handler = RequestHandler(node_id, self.replica, self.store, state_checker)
-        self.watch_server = WatchServer(node_id, self.store, watch_rng)
+        self.handler = RequestHandler(machine_id, self.replica, self.store, state_checker)
+        self.watch_server = WatchServer(machine_id, self.store, watch_rng)
         loop = SimulatedEventLoop(scheduler, clock, self.post)
-        self.locks = LockHandler(node_id, self.store, self.handler, loop, self.post)
+        self.locks = LockHandler(machine_id, self.store, self.handler, loop, self.post)
         self.handshaker = Handshaker(self.log)
         self.routes = self.handshaker.routes()  # machine ids by acceptor id
-        self.acceptors: dict[NodeId, AcceptorId] = {}
+        self.acceptors: dict[MachineId, AcceptorId] = {}
         """The acceptor that was last connected on each machine."""
         self.failpoint = Failpoint()
         self._ended = False
@@ -229,7 +226,7 @@ class Incarnation:
         self._ended = True
         self.locks.end()
 
-    def install(self, source: NodeId, content: bytes, now: float) -> None:
+    def install(self, source: MachineId, content: bytes, now: float) -> None:
         """Install a snapshot, unless it is outdated or decided slots are waiting to be applied."""
         store = self.store
         if self.replica.has_unapplied_slots or applied_end_of(content) <= store.applied_end:
@@ -237,8 +234,8 @@ class Incarnation:
         store.install(content)
         end = self._applied_from = Slot(store.applied_end)
         self._consensus.on_snapshot_installed(self._acceptor_id, end)
-        self._state_checker.on_snapshot_installed(self._node_id, applied_end=end, state_hash=store.state_hash)
-        self._trace.emit(SnapshotInstalled(self._scheduler.now, self._node_id, source, end))
+        self._state_checker.on_snapshot_installed(self._machine_id, applied_end=end, state_hash=store.state_hash)
+        self._trace.emit(SnapshotInstalled(self._scheduler.now, self._machine_id, source, end))
         self.replica.on_snapshot_installed(load_configurations(store), now)
 
     # Membership
@@ -262,9 +259,9 @@ class Incarnation:
             self._shut_down(reason)
             return
         previous, self.routes = self.routes, self.handshaker.routes()
-        for member, host in previous.items():
+        for member, machine_id in previous.items():
             if member not in self.routes:
-                self._network.break_connection(self._node_id, host, detected_after_s=0.0)
+                self._network.break_connection(self._machine_id, machine_id, detected_after_s=0.0)
         self._network.reconnect()
 
     # The loop
@@ -303,9 +300,9 @@ class Incarnation:
         now = self._clock.now()
         if self._durable_end != self._state_file.durable_end:
             end = self._durable_end = Slot(self._state_file.durable_end)
-            self._trace.emit(StateCheckpointed(self._scheduler.now, self._node_id, self._acceptor_id, end))
+            self._trace.emit(StateCheckpointed(self._scheduler.now, self._machine_id, self._acceptor_id, end))
         if not self._inbox:
-            self._trace.emit(TimerFired(self._scheduler.now, self._node_id))
+            self._trace.emit(TimerFired(self._scheduler.now, self._machine_id))
         causes: list[int] = []
         while self._inbox:
             item = self._inbox.popleft()
@@ -360,9 +357,9 @@ class Incarnation:
                 for response in responses:
                     self.handler.complete(response)
             case ReportLeadership(change):
-                leader = None if change.leader is None else self._consensus.identity.host_of(change.leader)
+                leader = None if change.leader is None else self._consensus.identity.machine_of(change.leader)
                 self._trace.emit(
-                    LeadershipChanged(self._scheduler.now, self._node_id, change.role, leader, change.ballot)
+                    LeadershipChanged(self._scheduler.now, self._machine_id, change.role, leader, change.ballot)
                 )
             case TruncateLog(first_slot):
                 self._hit_failpoint("truncate.before")
@@ -385,7 +382,7 @@ class Incarnation:
             messages = self._thrifty.select(messages, self._clock.now())
         for envelope in messages:
             if envelope.to in self.routes:
-                self._network.send(self._node_id, self.routes[envelope.to], envelope.message, causes=self._causes)
+                self._network.send(self._machine_id, self.routes[envelope.to], envelope.message, causes=self._causes)
             self._hit_failpoint("send.middle")
         self._hit_failpoint("send.after")
 
@@ -423,17 +420,17 @@ class Incarnation:
         previous_decided_end = self._consensus.decided_end_of(self._acceptor_id)
         for decided in effects.decided:
             self._consensus.on_decide(self._acceptor_id, decided)
-            self._trace.emit(Decided(self._scheduler.now, self._node_id, decided.slot, decided.value))
+            self._trace.emit(Decided(self._scheduler.now, self._machine_id, decided.slot, decided.value))
         for ready in effects.reads_ready:
             self._consensus.on_read_ready(self._acceptor_id, ready, previous_decided_end=previous_decided_end)
-            self._state_checker.on_read_index_confirmed(self._node_id, ready.read_id)
+            self._state_checker.on_read_index_confirmed(self._machine_id, ready.read_id)
 
     def _on_read_index_requested(self, read_id: ReadId) -> None:
         self._consensus.on_read_index_requested(self._acceptor_id, read_id)
-        self._state_checker.on_read_index_requested(self._node_id, read_id)
+        self._state_checker.on_read_index_requested(self._machine_id, read_id)
 
     def _on_applied(self, applied_end: int, state_hash: bytes) -> None:
-        self._state_checker.on_iteration_end(self._node_id, applied_end=applied_end, state_hash=state_hash)
+        self._state_checker.on_iteration_end(self._machine_id, applied_end=applied_end, state_hash=state_hash)
         start, self._applied_from = self._applied_from, Slot(applied_end)
         if start < applied_end:
-            self._trace.emit(SlotsApplied(self._scheduler.now, self._node_id, start, Slot(applied_end), state_hash))
+            self._trace.emit(SlotsApplied(self._scheduler.now, self._machine_id, start, Slot(applied_end), state_hash))

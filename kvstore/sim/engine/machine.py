@@ -1,12 +1,6 @@
 """A simulated machine: its disk, its clock and the node that runs on it, across restarts and replacements.
 
-The network, clients and the trace address a machine by its `node_id`. Operators know a member by its *node id*,
-which a replacement inherits, and Paxos by its *acceptor id*, which is never reused. For an initial member these three
-ids are equal. A node that joins later can have any node id, so an old node and its replacement can run at the same
-time.
-
-An *incarnation* is one run of the node, from start to crash. Its *state* is the key-value database, which contains the
-log slots below `applied_end`.
+An *incarnation* is one run of the node's process, from start to crash. Its *state* is the key-value database.
 """
 
 import contextlib
@@ -35,6 +29,7 @@ from kvstore.sim.engine.events import (
     Call,
     LinkLost,
     LinkUp,
+    MachineId,
     MembershipChangeAnswered,
     MembershipChangeRequested,
     ProcessCrashed,
@@ -76,11 +71,11 @@ class ProcessState(enum.Enum):
     DOWN = "down"
 
 
-class Process:
-    """A node that can be started, killed and paused. Inputs to a stopped node are dropped.
+class Machine:
+    """Runs a node that can be started, killed and paused. Inputs to a stopped node are dropped.
 
-    `fetch_snapshot(to, source)` requests a snapshot, which arrives through `receive_snapshot`. `hosts` are all
-    machines, for the calls that a node makes while it starts.
+    `fetch_snapshot(to, source)` requests a snapshot, which arrives through `receive_snapshot`. A starting node
+    sends its RPCs to the other `machines`.
 
     Attributes:
         is_in_service: Whether the machine has a node that should be running, even if it is down now.
@@ -88,10 +83,10 @@ class Process:
 
     def __init__(
         self,
-        node_id: NodeId,
+        machine_id: MachineId,
         *,
         settings: NodeSettings,
-        hosts: Mapping[NodeId, "Process"],
+        machines: Mapping[MachineId, "Machine"],
         scheduler: Scheduler,
         network: Network,
         disk: SimulatedDisk,
@@ -101,13 +96,13 @@ class Process:
         trace: Trace,
         rng: Random,
         watch_rng: Random,
-        fetch_snapshot: Callable[[NodeId, NodeId], None],
+        fetch_snapshot: Callable[[MachineId, MachineId], None],
     ) -> None:
-        self.node_id = node_id
+        self.id = machine_id
         self.disk = disk
         self.clock = Clock(scheduler)
         self._settings = settings
-        self._hosts = hosts
+        self._machines = machines
         self._options = JoinOptions()
         self._startup: StartupSteps | None = (
             None  # a generator that yields calls to peers, or None to wait before a retry
@@ -129,11 +124,11 @@ class Process:
 
     def start(self) -> None:
         """Start the node from the contents of the disk. It first joins the cluster if it is not a member."""
-        assert self.state is ProcessState.DOWN, f"node {self.node_id} is {self.state.value}"
+        assert self.state is ProcessState.DOWN, f"node {self.id} is {self.state.value}"
         self.clock.reset(self._rng.uniform(0.0, 1000.0))
         applied_end, state_hash = self._state_file.read_progress(self._settings.limits)
         self._state_checker.on_start(
-            self.node_id,
+            self.id,
             applied_end=applied_end,
             state_hash=state_hash,
             power_lost=self._power_lost,
@@ -150,24 +145,24 @@ class Process:
         self.kill("disk destroyed", power_lost=True)
         self.disk.erase(node_id)
         self._state_file.erase()
-        self._state_checker.on_disk_destroyed(self.node_id)
+        self._state_checker.on_disk_destroyed(self.id)
         self._options = options
         self.is_in_service = True
 
     def destroy(self) -> None:
         """Switch the machine off and erase its disk."""
-        self.provision(self.node_id, JoinOptions())
+        self.provision(NodeId(self.id), JoinOptions())
         self.is_in_service = False
 
     def _start_up(self, log: MemoryAcceptorLog) -> StartupSteps:
         if log.cluster_info is None:
-            options = replace(self._options, seeds=(*self._options.seeds, *self._hosts))
-            yield from join(log, Store(self._state_file.connection, self._settings.limits), self.node_id, options)
+            options = replace(self._options, seeds=(*self._options.seeds, *self._machines))
+            yield from join(log, Store(self._state_file.connection, self._settings.limits), self.id, options)
         assert log.cluster_info is not None
         while not (reason := exit_reason(log.cluster_info.configuration, log.acceptor_id)):
             # No fault destroys only the state, so a snapshot must never be needed to fill a gap before the log.
-            applied_end = self._state_checker.applied_end(self.node_id)
-            self._state_checker.check_log_start(self.node_id, self.disk.first_slot, applied_end=applied_end)
+            applied_end = self._state_checker.applied_end(self.id)
+            self._state_checker.check_log_start(self.id, self.disk.first_slot, applied_end=applied_end)
             with contextlib.suppress(SnapshotNeeded):
                 self._run(log)
                 return
@@ -197,28 +192,28 @@ class Process:
                 waiting.pop()(reply)
 
         def respond(reply: object) -> None:
-            self._network.send_rpc_message(call.host, self.node_id, deliver=partial(finish, reply), fail=finish)
+            self._network.send_rpc_message(call.machine_id, self.id, deliver=partial(finish, reply), fail=finish)
 
-        serve = partial(self._hosts[call.host].serve_peer, call.request, respond)
-        self._network.send_rpc_message(self.node_id, call.host, deliver=serve, fail=finish)
+        serve = partial(self._machines[call.machine_id].serve_peer, call.request, respond)
+        self._network.send_rpc_message(self.id, call.machine_id, deliver=serve, fail=finish)
         self._scheduler.after(self._rpc_timeout_s, finish)
 
     @property
     def _rpc_timeout_s(self) -> float:
         return RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self._settings.paxos.election_timeout_s
 
-    def _install_first_snapshot(self, source: NodeId, content: bytes) -> bool:
+    def _install_first_snapshot(self, source: MachineId, content: bytes) -> bool:
         if not applied_end_of(content):
             return False
         self._state_file.replace(content)
         end, state_hash = self._state_file.read_progress(self._settings.limits)
-        self._state_checker.on_snapshot_installed(self.node_id, applied_end=end, state_hash=state_hash)
-        self._trace.emit(SnapshotInstalled(self._scheduler.now, self.node_id, source, Slot(end)))
+        self._state_checker.on_snapshot_installed(self.id, applied_end=end, state_hash=state_hash)
+        self._trace.emit(SnapshotInstalled(self._scheduler.now, self.id, source, Slot(end)))
         return True
 
     def _run(self, log: MemoryAcceptorLog) -> None:
         self._incarnation = incarnation = Incarnation(
-            self.node_id,
+            self.id,
             settings=self._settings,
             log=log,
             scheduler=self._scheduler,
@@ -233,17 +228,17 @@ class Process:
             watch_rng=self._watch_rng,
             kill=self.kill,
             shut_down=self._shut_down,
-            fetch_snapshot=lambda source: self._fetch_snapshot(self.node_id, source),
+            fetch_snapshot=lambda source: self._fetch_snapshot(self.id, source),
             intercept=self.intercept,
         )
         recovered = incarnation.recovered
-        self._state_checker.check_log_start(self.node_id, recovered.first_slot, applied_end=recovered.decided_end)
+        self._state_checker.check_log_start(self.id, recovered.first_slot, applied_end=recovered.decided_end)
         self.disk.on_acceptor_started(log.acceptor_id)
         self._consensus.on_start(log.acceptor_id, promised=recovered.promised, decided_end=recovered.decided_end)
         self._trace.emit(
             ProcessStarted(
                 self._scheduler.now,
-                self.node_id,
+                self.id,
                 log.acceptor_id,
                 log.identity.incarnation,
                 recovered.promised,
@@ -258,12 +253,12 @@ class Process:
         if self.state is not ProcessState.DOWN:
             self._stop(power_lost=power_lost)
             applied_end, _ = self._state_file.read_progress(self._settings.limits)
-            self._trace.emit(ProcessCrashed(self._scheduler.now, self.node_id, reason, Slot(applied_end)))
+            self._trace.emit(ProcessCrashed(self._scheduler.now, self.id, reason, Slot(applied_end)))
 
     def _shut_down(self, reason: str) -> None:
         self._stop(power_lost=False)
         self.is_in_service = False
-        self._trace.emit(ProcessExited(self._scheduler.now, self.node_id, reason))
+        self._trace.emit(ProcessExited(self._scheduler.now, self.id, reason))
 
     def _stop(self, *, power_lost: bool) -> None:
         incarnation, self._incarnation, self._startup = self._incarnation, None, None
@@ -278,7 +273,7 @@ class Process:
         self._power_lost = power_lost
         if incarnation is None:
             return
-        self._network.process_ended(self.node_id, detected_after_s=None if power_lost else self._rng.uniform(0.0, 0.01))
+        self._network.process_ended(self.id, detected_after_s=None if power_lost else self._rng.uniform(0.0, 0.01))
         if not power_lost:  # After a power loss, clients see no connection reset.
             incarnation.handler.process_ended()
             for call in lock_calls:
@@ -295,7 +290,7 @@ class Process:
 
     def crash_at_failpoint(self, point: str, hits: int, *, then: Callable[[], None]) -> None:
         """Crash when the failpoint `point` has been reached `hits` times, and then call `then`."""
-        self.current.failpoint.arm(point, hits, then)
+        self.incarnation.failpoint.arm(point, hits, then)
 
     def disarm_failpoint(self) -> None:
         """Cancel `crash_at_failpoint`."""
@@ -306,12 +301,12 @@ class Process:
         """Suspend the process, like SIGSTOP. Time passes and its inbox fills."""
         if self._incarnation is not None and not self._incarnation.is_paused:
             self._incarnation.is_paused = True
-            self._trace.emit(ProcessPaused(self._scheduler.now, self.node_id))
+            self._trace.emit(ProcessPaused(self._scheduler.now, self.id))
 
     def resume(self) -> None:
         """Continue the process, like SIGCONT."""
         if self._incarnation is not None and self._incarnation.is_paused:
-            self._trace.emit(ProcessResumed(self._scheduler.now, self.node_id))
+            self._trace.emit(ProcessResumed(self._scheduler.now, self.id))
             self._incarnation.resume()
 
     def set_clock_rate(self, rate: float) -> None:
@@ -350,22 +345,22 @@ class Process:
     @property
     def replica(self) -> Replica:
         """The current incarnation's replica."""
-        return self.current.replica
+        return self.incarnation.replica
 
     @property
     def paxos(self) -> Paxos:
         """The current incarnation's Paxos instance."""
-        return self.current.paxos
+        return self.incarnation.paxos
 
     @property
     def store(self) -> InstrumentedStore:
         """The current incarnation's state machine."""
-        return self.current.store
+        return self.incarnation.store
 
     @property
-    def current(self) -> Incarnation:
+    def incarnation(self) -> Incarnation:
         """The current incarnation."""
-        assert self._incarnation is not None, f"node {self.node_id} is down"
+        assert self._incarnation is not None, f"node {self.id} is down"
         return self._incarnation
 
     def status(self) -> Status:
@@ -381,35 +376,37 @@ class Process:
 
     def deliver(self, packet: Packet) -> bool:
         """Put a packet in the inbox. Return False if the inbox is full."""
-        incarnation = self.current
+        incarnation = self.incarnation
         if incarnation.inbox_size >= _INBOX_MAX:
             return False
         sender = incarnation.acceptors[packet.sender]
         incarnation.post(ReceivedMessage(packet.message_id, sender, packet.message))
         return True
 
-    def shake_hands(self, other: "Process") -> bool:
+    def shake_hands(self, other: "Machine") -> bool:
         """Let two nodes dial each other, and return whether both were accepted."""
         accepted = [self.dial(other), other.dial(self)]
         if all(accepted):
-            self.current.acceptors[other.node_id] = other.current.log.acceptor_id
-            other.current.acceptors[self.node_id] = self.current.log.acceptor_id
+            self.incarnation.acceptors[other.id] = other.incarnation.log.acceptor_id
+            other.incarnation.acceptors[self.id] = self.incarnation.log.acceptor_id
         return all(accepted)
 
-    def dial(self, listener: "Process") -> bool:
+    def dial(self, listener: "Machine") -> bool:
         """Send a handshake if a member is expected on `listener`. Restart if the reply shows that our log is stale."""
         if not (self.is_up and listener.is_up):
             return False
-        member = next((member for member, host in self.current.routes.items() if host == listener.node_id), None)
+        member = next(
+            (member for member, machine_id in self.incarnation.routes.items() if machine_id == listener.id), None
+        )
         if member is None:
             return False
-        rejection = listener.current.admit(self.current.handshaker.create(member))
+        rejection = listener.incarnation.admit(self.incarnation.handshaker.create(member))
         if rejection is None:
             return True
-        self.current.learn(rejection.configuration)
+        self.incarnation.learn(rejection.configuration)
         # The peer has seen a longer log or a later start of this node, so its disk was restored from an old copy.
         if rejection.log_sequence_seen or rejection.incarnation_seen:
-            self.kill(f"handshake rejected by node {listener.node_id}")
+            self.kill(f"handshake rejected by node {listener.id}")
             self.disk.mark_stale(rejection.reason)
             self.start()
         return False
@@ -419,28 +416,28 @@ class Process:
         if self.state is not ProcessState.RUNNING:
             respond(None)
         elif isinstance(request, Handshake):
-            is_available = self.current.admit(request) is None and not self.store.is_slot_partly_applied
+            is_available = self.incarnation.admit(request) is None and not self.store.is_slot_partly_applied
             respond(self.take_snapshot() if is_available else None)
         else:
-            cluster = self.current.handshaker.cluster
+            cluster = self.incarnation.handshaker.cluster
             parsed = parse_join(request, cluster)
             if isinstance(parsed, pb.JoinReply):
                 respond(parsed)
             else:
                 self.change_membership(parsed, lambda outcome: respond(outcome and join_reply(cluster, outcome)))
 
-    def link_up(self, peer: NodeId) -> None:
+    def link_up(self, peer: MachineId) -> None:
         """Notify the replica that `peer` is connected."""
         if self.is_up:
-            self._trace.emit(LinkUp(self._scheduler.now, self.node_id, peer))
-            acceptor = self.current.acceptors[peer]
+            self._trace.emit(LinkUp(self._scheduler.now, self.id, peer))
+            acceptor = self.incarnation.acceptors[peer]
             self.run_on_replica(lambda replica, _now: replica.link_up(acceptor))
 
-    def link_lost(self, peer: NodeId) -> None:
+    def link_lost(self, peer: MachineId) -> None:
         """Notify the replica that `peer` is disconnected."""
         if self.is_up:
-            self._trace.emit(LinkLost(self._scheduler.now, self.node_id, peer))
-            acceptor = self.current.acceptors[peer]
+            self._trace.emit(LinkLost(self._scheduler.now, self.id, peer))
+            acceptor = self.incarnation.acceptors[peer]
             self.run_on_replica(lambda replica, now: replica.link_lost(acceptor, now))
 
     def commit_state(self) -> None:
@@ -453,7 +450,7 @@ class Process:
         self.commit_state()
         return self._state_file.connection.serialize()
 
-    def receive_snapshot(self, source: NodeId, content: bytes) -> None:
+    def receive_snapshot(self, source: MachineId, content: bytes) -> None:
         """Queue a snapshot from `source` for installation."""
         incarnation = self._incarnation
         if incarnation is not None:
@@ -465,17 +462,15 @@ class Process:
 
     def change_membership(self, change: Change, respond: Callable[[ChangeOutcome | None], None]) -> None:
         """Request a change through this node, which must be up. `respond` gets None if the outcome is unknown."""
-        incarnation = self.current
+        incarnation = self.incarnation
         handler, acceptor_id = incarnation.handler, incarnation.log.acceptor_id
 
         def answer(outcome: ChangeOutcome | None) -> None:
             if outcome is not None:
-                self._trace.emit(
-                    MembershipChangeAnswered(self._scheduler.now, self.node_id, acceptor_id, change, outcome)
-                )
+                self._trace.emit(MembershipChangeAnswered(self._scheduler.now, self.id, acceptor_id, change, outcome))
             respond(outcome)
 
-        self._trace.emit(MembershipChangeRequested(self._scheduler.now, self.node_id, change))
+        self._trace.emit(MembershipChangeRequested(self._scheduler.now, self.id, change))
         request_id = handler.request_change(change, answer)
         self._scheduler.after(self._rpc_timeout_s, partial(handler.cancel_change, request_id))
         incarnation.wake()

@@ -17,10 +17,10 @@ from math import inf
 from random import Random
 from typing import Final
 
-from kvstore.paxos.types import NodeId
 from kvstore.sim.engine.events import (
     AnyMessage,
     DropCause,
+    MachineId,
     MessageDelivered,
     MessageDropped,
     MessageDuplicated,
@@ -55,8 +55,8 @@ class Packet:
     """A message in flight. It is lost if its connection breaks, after which `connection_resets` no longer matches."""
 
     message_id: int
-    sender: NodeId
-    to: NodeId
+    sender: MachineId
+    to: MachineId
     message: AnyMessage
     sent_at: float
     connection_resets: int
@@ -90,8 +90,8 @@ class Link:
 class Connection:
     """One of the four connections between two nodes. It is reused for redials; `resets` counts how often it broke."""
 
-    sender: NodeId
-    to: NodeId
+    sender: MachineId
+    to: MachineId
     channel: handshake.Channel
     up: bool = False
     resets: int = 0
@@ -113,17 +113,17 @@ class Network:
 
     def __init__(
         self,
-        nodes: tuple[NodeId, ...],
+        nodes: tuple[MachineId, ...],
         *,
         scheduler: Scheduler,
         rng: Random,
         trace: Trace,
         latency_s: float,
-        is_up: Callable[[NodeId], bool],
+        is_up: Callable[[MachineId], bool],
         deliver: Callable[[Packet], bool],
-        shake_hands: Callable[[NodeId, NodeId], bool],
-        link_up: Callable[[NodeId, NodeId], None],
-        link_lost: Callable[[NodeId, NodeId], None],
+        shake_hands: Callable[[MachineId, MachineId], bool],
+        link_up: Callable[[MachineId, MachineId], None],
+        link_lost: Callable[[MachineId, MachineId], None],
     ) -> None:
         self._nodes = nodes
         self._scheduler = scheduler
@@ -136,7 +136,7 @@ class Network:
         self._link_up = link_up
         self._link_lost = link_lost
         self._link_states = {node: self._new_link_state(node) for node in nodes}
-        self._redialing: set[tuple[NodeId, NodeId]] = set()
+        self._redialing: set[tuple[MachineId, MachineId]] = set()
         self._message_ids = count(1)
         self.links = {(a, b): Link() for a in nodes for b in nodes if a != b}
         self._connections = {
@@ -147,7 +147,7 @@ class Network:
 
     # Messages
 
-    def send(self, sender: NodeId, to: NodeId, message: AnyMessage, *, causes: tuple[int, ...]) -> None:
+    def send(self, sender: MachineId, to: MachineId, message: AnyMessage, *, causes: tuple[int, ...]) -> None:
         """Send a message. `causes`, used only in the trace, has the numbers of the messages `sender` just received."""
         now = self._scheduler.now
         message_id = next(self._message_ids)
@@ -169,7 +169,7 @@ class Network:
                 self._scheduler.after(self._latency() * 10 * self._rng.random(), lambda: self._arrive(link, copy))
 
     def send_rpc_message(
-        self, sender: NodeId, to: NodeId, *, deliver: Callable[[], None], fail: Callable[[], None]
+        self, sender: MachineId, to: MachineId, *, deliver: Callable[[], None], fail: Callable[[], None]
     ) -> None:
         """Carry the request or reply of a join or snapshot RPC. Call `fail` instead of `deliver` if it is lost."""
         effect = self.links[sender, to].effect
@@ -221,7 +221,7 @@ class Network:
 
     # Link faults
 
-    def add_fault(self, fault_id: int, sender: NodeId, to: NodeId, link_fault: LinkFault) -> None:
+    def add_fault(self, fault_id: int, sender: MachineId, to: MachineId, link_fault: LinkFault) -> None:
         """Apply `link_fault` to a link until `clear_fault` is called with `fault_id`."""
         link = self.links[sender, to]
         link.faults[fault_id] = link_fault
@@ -246,19 +246,19 @@ class Network:
 
     # Connections
 
-    def connection(self, sender: NodeId, to: NodeId, *, bulk: bool) -> Connection:
+    def connection(self, sender: MachineId, to: MachineId, *, bulk: bool) -> Connection:
         """Return the bulk or protocol connection that carries messages from `sender` to `to`."""
         return self._connections[sender, to, bulk]
 
-    def connections(self, one: NodeId, other: NodeId) -> list[Connection]:
+    def connections(self, one: MachineId, other: MachineId) -> list[Connection]:
         """Return the four connections of a pair."""
         return [self._connections[a, b, bulk] for a, b in ((one, other), (other, one)) for bulk in (False, True)]
 
-    def is_connected(self, one: NodeId, other: NodeId) -> bool:
+    def is_connected(self, one: MachineId, other: MachineId) -> bool:
         """Return whether all four connections of a pair are up."""
         return all(connection.up for connection in self.connections(one, other))
 
-    def break_connection(self, one: NodeId, other: NodeId, *, detected_after_s: float | None) -> None:
+    def break_connection(self, one: MachineId, other: MachineId, *, detected_after_s: float | None) -> None:
         """Reset all four connections of a pair; see `reset`."""
         self.reset(self.connections(one, other), detected_after_s=detected_after_s)
 
@@ -307,7 +307,7 @@ class Network:
         self._close_at_receiver(connection)
         self.stall(connection, detected_after_s=detected_after_s)
 
-    def process_ended(self, node: NodeId, *, detected_after_s: float | None) -> None:
+    def process_ended(self, node: MachineId, *, detected_after_s: float | None) -> None:
         """Reset all connections of a crashed node."""
         for peer in self._nodes:
             if peer != node:
@@ -319,7 +319,7 @@ class Network:
         for connection in self._connections.values():
             self._reconnect_soon(connection)
 
-    def _new_link_state(self, node: NodeId) -> LinkState[NodeId]:
+    def _new_link_state(self, node: MachineId) -> LinkState[MachineId]:
         return LinkState(on_up=partial(self._link_up, node), on_lost=partial(self._link_lost, node))
 
     def _end_stall(self, connection: Connection) -> None:
@@ -348,7 +348,7 @@ class Network:
             self._redialing.add(pair)
             self._scheduler.after(self._rng.uniform(0.005, 0.1), lambda: self._try_to_connect(*pair))
 
-    def _try_to_connect(self, one: NodeId, other: NodeId) -> None:
+    def _try_to_connect(self, one: MachineId, other: MachineId) -> None:
         """Redial the pair's broken connections, except those whose handshake is stalled."""
         self._redialing.remove((one, other))
         dialed = [c for c in self.connections(one, other) if not (c.up or c.stalled)]

@@ -26,7 +26,6 @@ from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.watch import WatchService
 from kvstore.paxos.membership import Change, ChangeOutcome
-from kvstore.paxos.types import NodeId
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
     ClientResponse,
@@ -41,7 +40,7 @@ from kvstore.replica.steps import (
 )
 from kvstore.replica.writes import Overloaded
 from kvstore.sim.checkers.state import StateChecker
-from kvstore.sim.engine.events import Call, Reply
+from kvstore.sim.engine.events import Call, MachineId, Reply
 from kvstore.sim.engine.scheduler import PostCallback, SimulatedEventLoop
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.state.errors import RequestRejected
@@ -56,8 +55,8 @@ class RequestHandler:
     locally, and lease renewals when the leader responds.
     """
 
-    def __init__(self, node_id: NodeId, replica: Replica, store: Store, checker: StateChecker) -> None:
-        self._node_id = node_id
+    def __init__(self, machine_id: MachineId, replica: Replica, store: Store, checker: StateChecker) -> None:
+        self._machine_id = machine_id
         self._replica = replica
         self._store = store
         self._checker = checker
@@ -109,7 +108,7 @@ class RequestHandler:
                 self._respond_to_range(call, call.request)
             else:
                 request_id = self._replica.read()
-                self._checker.on_read_request(self._node_id, request_id)
+                self._checker.on_read_request(self._machine_id, request_id)
                 self._reads[request_id] = call
         except Overloaded:
             self._respond(call, Failed("overloaded"))
@@ -121,7 +120,7 @@ class RequestHandler:
         request_id = self._waiting[call]
         if request_id is not None and self._replica.cancel_write(request_id):
             assert isinstance(call.request, Entry), "expected a write"
-            self._checker.on_write_cancelled(self._node_id, call.request)
+            self._checker.on_write_cancelled(self._machine_id, call.request)
             self._respond(call, Failed(WriteOutcome.NOT_PROPOSED.value))
         else:
             self._respond(call, Unknown("cancelled"))
@@ -135,7 +134,7 @@ class RequestHandler:
                 if reason is WriteOutcome.UNKNOWN and request_id in self._writes:
                     entry = self._writes[request_id].request
                     assert isinstance(entry, Entry), "expected a write"
-                    self._checker.on_unknown_outcome(self._node_id, entry)
+                    self._checker.on_unknown_outcome(self._machine_id, entry)
                 self._respond_to_write(
                     request_id, Unknown(reason.value) if reason is WriteOutcome.UNKNOWN else Failed(reason.value)
                 )
@@ -153,14 +152,14 @@ class RequestHandler:
                 call = self._renewals.pop(request_id)
                 ((lease_id, ttl_s),) = left_s.items()
                 # As in etcd, a TTL of -1 means that the lease does not exist.
-                self._checker.on_renewal_response(self._node_id, call.id, found=ttl_s >= 0)
+                self._checker.on_renewal_response(self._machine_id, call.id, found=ttl_s >= 0)
                 if call in self._waiting:
                     self._respond(call, LeaseKeepAliveResponse(ID=lease_id, TTL=max(ttl_s, 0)))
             case MembershipResult(request_id, outcome):
                 if request_id in self._changes:
                     self._changes.pop(request_id)(outcome)
             case ReadAllowed(request_id):
-                self._checker.on_read_allowed(self._node_id, request_id, applied_end=self._store.applied_end)
+                self._checker.on_read_allowed(self._machine_id, request_id, applied_end=self._store.applied_end)
                 call = self._reads.pop(request_id)
                 if call in self._waiting:
                     assert isinstance(call.request, RangeRequest), "expected a read"
@@ -214,10 +213,10 @@ class LockHandler:
     """
 
     def __init__(
-        self, node_id: NodeId, store: Store, handler: RequestHandler, loop: SimulatedEventLoop, post: PostCallback
+        self, machine_id: MachineId, store: Store, handler: RequestHandler, loop: SimulatedEventLoop, post: PostCallback
     ) -> None:
         self._loop = loop
-        self._backend = _Backend(node_id, store, handler, loop, post)
+        self._backend = _Backend(machine_id, store, handler, loop, post)
         backend = cast("Backend", self._backend)
         kv = KvService(backend)
         queues = WaitQueues(backend, kv, LeaseService(backend), WatchService(backend, cpu_clock=lambda: 0.0))
@@ -268,12 +267,12 @@ class _Backend:
     """The part of the API backend that the lock service uses."""
 
     def __init__(
-        self, node_id: NodeId, store: Store, handler: RequestHandler, loop: SimulatedEventLoop, post: PostCallback
+        self, machine_id: MachineId, store: Store, handler: RequestHandler, loop: SimulatedEventLoop, post: PostCallback
     ) -> None:
         self.store = store
         self.limits = NodeLimits()
         self.ended = False
-        self._node_id = node_id
+        self._machine_id = machine_id
         self._handler = handler
         self._loop = loop
         self._post = post
@@ -296,7 +295,7 @@ class _Backend:
         return {lease_id: (await self._request(LeaseKeepAliveRequest(ID=lease_id))).TTL or -1}
 
     def header_fields(self) -> HeaderFields:
-        return HeaderFields(cluster_id=1, member_id=self._node_id, raft_term=1)
+        return HeaderFields(cluster_id=1, member_id=self._machine_id, raft_term=1)
 
     def add_apply_listener(self, listener: Callable[[], None]) -> Callable[[], None]:
         self._listeners.append(listener)
@@ -313,7 +312,7 @@ class _Backend:
         call = Call(
             id=next(self._call_ids),
             client="",
-            node=self._node_id,
+            node=self._machine_id,
             request=request,
             respond=lambda reply: None if future.done() else future.set_result(reply),
         )

@@ -1,8 +1,7 @@
 """The start-up steps that wait for other nodes, mirroring `kvstore.server.startup`: joining and the first snapshot.
 
 Each step is a generator that yields calls to other machines and is sent their replies. A crash drops the generator, so
-start-up can be interrupted at every call. A *host* is the id of a simulated machine, which can differ from the id of
-the member that runs on it.
+start-up can be interrupted at every call.
 """
 
 from collections.abc import Callable, Generator
@@ -13,8 +12,8 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.bootstrap import load_configurations
 from kvstore.membership.join import Joiner, refresh_membership
-from kvstore.paxos.types import NodeId
-from kvstore.sim.engine.handshake import Handshaker, address_of, host_of
+from kvstore.sim.engine.events import MachineId
+from kvstore.sim.engine.handshake import Handshaker, address_of, machine_of
 from kvstore.state.store import Store
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.handshake import Handshake
@@ -27,7 +26,7 @@ RPC_TIMEOUT_IN_ELECTION_TIMEOUTS: Final = 5
 class JoinOptions:
     """A node's `--join`, `--learner` and `--replace` flags, which it keeps across restarts."""
 
-    seeds: tuple[NodeId, ...] = ()  # the machines named by --join
+    seeds: tuple[MachineId, ...] = ()  # the machines named by --join
     is_learner: bool = False
     replace: bool = False
 
@@ -36,39 +35,39 @@ class JoinOptions:
 class PeerRpc:
     """A call to a machine's peer port. A handshake requests a snapshot. The reply is None if the call fails."""
 
-    host: NodeId
+    machine_id: MachineId
     request: pb.JoinRequest | Handshake
 
 
 StartupSteps = Generator[PeerRpc | None, Any, None]
-"""Yields None to pause before a retry."""
+"""A generator that yields an RPC to send, or None to wait before a retry."""
 
 
-def join(log: MemoryAcceptorLog, store: Store, host: NodeId, options: JoinOptions) -> StartupSteps:
+def join(log: MemoryAcceptorLog, store: Store, machine_id: MachineId, options: JoinOptions) -> StartupSteps:
     """Ask members to admit the node until one does. Raises `JoinFailed` if the cluster refuses it for good."""
     joiner = Joiner(
         log,
-        address=address_of(host),
+        address=address_of(machine_id),
         seeds=[address_of(seed) for seed in options.seeds],
         state=load_configurations(store),
         has_data=store.applied_end > 0,
         is_learner=options.is_learner,
         replace=options.replace,
     )
-    while not joiner.on_reply((yield PeerRpc(host_of(joiner.next_address()), joiner.request))):
+    while not joiner.on_reply((yield PeerRpc(machine_of(joiner.next_address()), joiner.request))):
         yield None
 
 
-def fetch_state(log: MemoryAcceptorLog, install: Callable[[NodeId, bytes], bool]) -> StartupSteps:
+def fetch_state(log: MemoryAcceptorLog, install: Callable[[MachineId, bytes], bool]) -> StartupSteps:
     """Ask each member for a snapshot until `install` takes one. If none has any, refresh the member list."""
     handshaker = Handshaker(log)
     routes = handshaker.routes()
-    for member, host in routes.items():
-        content = yield PeerRpc(host, handshaker.create(member))
-        if content is not None and install(host, content):
+    for member, machine_id in routes.items():
+        content = yield PeerRpc(machine_id, handshaker.create(member))
+        if content is not None and install(machine_id, content):
             return
-    for host in routes.values():
+    for machine_id in routes.values():
         # An empty join request only asks for the member list.
-        if (reply := (yield PeerRpc(host, pb.JoinRequest()))) is not None:
+        if (reply := (yield PeerRpc(machine_id, pb.JoinRequest()))) is not None:
             refresh_membership(log, reply)
     yield None

@@ -29,8 +29,16 @@ from kvproto.etcd.rpc_pb2 import (
     RangeResponse,
 )
 
-from kvstore.paxos.types import NodeId
-from kvstore.sim.engine.events import Call, ClientCalled, ClientReturned, Consistency, LeaseOrLockRequest, Reply, Trace
+from kvstore.sim.engine.events import (
+    Call,
+    ClientCalled,
+    ClientReturned,
+    Consistency,
+    LeaseOrLockRequest,
+    MachineId,
+    Reply,
+    Trace,
+)
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.sim.linearizability.history import Failed, Outcome, Recorder, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response, Write, prefix_end
@@ -62,7 +70,7 @@ class Sleep:
 class Attempt:
     """A script step that sends one request to one node. An `action` of None opens a session."""
 
-    node: NodeId
+    node: MachineId
     action: Action | LeaseOrLockRequest | None
     timeout_s: float
     session: int = 0
@@ -78,7 +86,7 @@ Script = Generator[Sleep | Attempt, Reply | None, None]
 class SerializableRead:
     """A completed local read. It may be stale, but must be correct for its revision."""
 
-    node: NodeId
+    node: MachineId
     action: Range
     response: Response
 
@@ -105,7 +113,7 @@ class Client:
     """Runs one script. Setting `stopping` asks the script to finish, and `done` is set when it has."""
 
     name: str
-    nodes: Sequence[NodeId]
+    nodes: Sequence[MachineId]
     rng: Random
     scheduler: Scheduler
     trace: Trace
@@ -190,7 +198,7 @@ class Client:
         self._on_reply(call, attempt, Unknown("timed out"))
 
 
-def write_until_success(client: Client, node: NodeId, *, timeout_s: float) -> Script:
+def write_until_success(client: Client, node: MachineId, *, timeout_s: float) -> Script:
     """Write through `node` until one write succeeds."""
     number = 0
     while True:

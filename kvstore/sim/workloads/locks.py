@@ -21,9 +21,8 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseRevokeRequest,
 )
 
-from kvstore.paxos.types import NodeId
 from kvstore.sim.checkers.leases import LockChecker
-from kvstore.sim.engine.events import LOCK_NAME
+from kvstore.sim.engine.events import LOCK_NAME, MachineId
 from kvstore.sim.linearizability.history import Unknown
 from kvstore.sim.linearizability.model import Put
 from kvstore.sim.workloads.clients import KEY_PREFIX, Attempt, Client, Script, Sleep, outcome_of
@@ -158,5 +157,5 @@ class LeaseHolder:
             return last_moment - now
         return rng.uniform(0.1, 0.6) * LEASE_TTL_S
 
-    def _any_node(self, client: Client) -> NodeId:
+    def _any_node(self, client: Client) -> MachineId:
         return client.rng.choice(client.nodes)

@@ -13,8 +13,8 @@ from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchResponse
 from kvstore.api.backend import HeaderFields
 from kvstore.api.watch.events import WatchLimits
 from kvstore.api.watch.hub import WatchHub, WatchStream
-from kvstore.paxos.types import NodeId
 from kvstore.sim.checkers.invariants import InvariantTracker
+from kvstore.sim.engine.events import MachineId
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.state.store import Store
 
@@ -33,9 +33,9 @@ class WatchEvent(NamedTuple):
 class WatchServer:
     """Runs one process's `WatchHub`, which sends the store's events to all watch streams."""
 
-    def __init__(self, node_id: NodeId, store: Store, rng: Random) -> None:
+    def __init__(self, machine_id: MachineId, store: Store, rng: Random) -> None:
         self.store = store
-        self._node_id = node_id
+        self._machine_id = machine_id
         # Buffer sizes and work per call are often tiny, so that short runs reach these limits.
         limits = WatchLimits(
             response_bytes_max=rng.choice((1, 100, 64 << 10)),
@@ -51,7 +51,7 @@ class WatchServer:
 
     def header_fields(self) -> HeaderFields:
         """Return constant response header fields."""
-        return HeaderFields(cluster_id=1, member_id=self._node_id, raft_term=1)
+        return HeaderFields(cluster_id=1, member_id=self._machine_id, raft_term=1)
 
     def on_iteration_end(self) -> None:
         """Dispatch the events of the log entries that this pass of the node's loop applied."""
@@ -64,7 +64,7 @@ class WatchServer:
             self.hub.step()
 
 
-CallServer = Callable[[NodeId, Callable[[WatchServer], None]], None]
+CallServer = Callable[[MachineId, Callable[[WatchServer], None]], None]
 """Runs an operation on a node's watch server, if the node is running."""
 
 
@@ -83,7 +83,7 @@ class Watcher:
         *,
         key: bytes,
         range_end: bytes,
-        nodes: Callable[[], Sequence[NodeId]],
+        nodes: Callable[[], Sequence[MachineId]],
         call_server: CallServer,
         scheduler: Scheduler,
         tracker: InvariantTracker,
@@ -109,7 +109,7 @@ class Watcher:
         self._latency_s = latency_s
         self._history_is_compacted = history_is_compacted
         self._connection = 0  # counts reconnects, so that responses to an earlier stream are ignored
-        self._node = NodeId(0)
+        self._node = 0
         self._stream: WatchStream | None = None
         self._fragments: list[WatchEvent] = []
         self._canceled = False

@@ -79,10 +79,10 @@ def test_detects_needless_reset_and_votes_with_corrupt_log(harness: CheckerHarne
 def test_detects_a_second_disk_for_one_acceptor(harness: CheckerHarness) -> None:
     """`log_generation` tells apart the logs that one machine has had."""
     identity = harness.consensus.identity
-    identity.on_start(NODE_3, host=NODE_3, log_generation=1)
-    identity.on_start(NODE_3, host=NODE_3, log_generation=1)
+    identity.on_start(NODE_3, machine_id=NODE_3, log_generation=1)
+    identity.on_start(NODE_3, machine_id=NODE_3, log_generation=1)
     with pytest.raises(CheckFailed, match="Stable identity"):
-        identity.on_start(NODE_3, host=NODE_3, log_generation=2)
+        identity.on_start(NODE_3, machine_id=NODE_3, log_generation=2)
 
 
 def test_detects_reused_or_foreign_ballot(harness: CheckerHarness) -> None:

@@ -9,7 +9,6 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseRevokeResponse,
 )
 
-from kvstore.paxos.types import NodeId
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker
 from kvstore.sim.checkers.leases import LeaseChecker, LockChecker
 from kvstore.sim.linearizability.model import Model, Put
@@ -38,7 +37,7 @@ class LeaseHarness:
         self.checker.on_request(self._calls, lease_id)
         return self._calls
 
-    def expire(self, lease_id: int = LEASE_ID, *, by: NodeId = NODE_1) -> None:
+    def expire(self, lease_id: int = LEASE_ID, *, by: int = NODE_1) -> None:
         self.checker.on_apply(by, Entry(expire_leases=ExpireLeases()), LeasesExpired((lease_id,)))
 
 

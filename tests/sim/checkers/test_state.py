@@ -176,13 +176,13 @@ def test_checker_detects_session_tables_over_limit(checker: StateChecker) -> Non
 def test_abandoned_requests_stay_pending_until_resolved() -> None:
     world = start_world()
     leader = wait_for_election(world)
-    for other in world.node_ids:
+    for other in world.machine_ids:
         if other != leader:
             world.crash(other)
     calls = [send(world, leader, Put(b"k", b"1"), timeout_s=0.01), send(world, leader, Range(b"k"), timeout_s=0.01)]
     assert world.run_until(lambda: all(request.replies for request in calls), within_s=1.0)
-    assert world.processes[leader].pending_requests
-    for other in world.node_ids:
+    assert world.machines[leader].pending_requests
+    for other in world.machine_ids:
         if other != leader:
             world.restart(other)
-    wait(world, lambda: not world.processes[leader].pending_requests)
+    wait(world, lambda: not world.machines[leader].pending_requests)

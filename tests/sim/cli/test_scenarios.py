@@ -18,7 +18,7 @@ def run_scenario(name: str, seed: int) -> RunResult:
     """Run a scenario and check that all nodes end with the same log and state."""
     result, cluster = simulate(SCENARIOS[name].script, seed)
     assert {row.decided_by for row in result.log} == {(1, 2, 3)}
-    assert len({process.store.state_hash for process in cluster.world.processes.values()}) == 1
+    assert len({machine.store.state_hash for machine in cluster.world.machines.values()}) == 1
     return result
 
 

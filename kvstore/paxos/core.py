@@ -15,11 +15,12 @@ from random import Random
 from typing import assert_never
 
 from kvstore.paxos.acceptor import Acceptor
+from kvstore.paxos.catch_up import CatchUpScheduler
 from kvstore.paxos.durability import DurabilityBarrier, EffectiveConfiguration, Outbox, RecoveredState
 from kvstore.paxos.effects import ClusterProgress, Effects, LeadershipChanged, LogRead, Role, Status
 from kvstore.paxos.election import Election
 from kvstore.paxos.follower import Follower
-from kvstore.paxos.learner import CatchUpScheduler, Learner
+from kvstore.paxos.learner import Learner
 from kvstore.paxos.messages import (
     Accept,
     Accepted,

@@ -11,10 +11,11 @@ accepted values in *pages* of limited size, with one Prepare for each.
 """
 
 from kvstore.paxos.acceptor import Acceptor
+from kvstore.paxos.catch_up import CatchUpScheduler
 from kvstore.paxos.durability import Outbox
 from kvstore.paxos.effects import Role
 from kvstore.paxos.election import Election
-from kvstore.paxos.learner import CatchUpScheduler, Learner
+from kvstore.paxos.learner import Learner
 from kvstore.paxos.messages import (
     Accept,
     Accepted,

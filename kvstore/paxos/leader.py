@@ -16,73 +16,8 @@ from math import inf
 
 from kvstore.paxos.configurations import ConfigurationSchedule, is_quorum
 from kvstore.paxos.effects import MemberReport, ReadReady
-from kvstore.paxos.messages import AcceptedEntry, Promise
-from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Noop, ReadId, Slot, Value
-
-
-@dataclass(slots=True)
-class _PartialPromise:
-    next_page_start: Slot
-    entries: list[AcceptedEntry] = field(default_factory=list)
-
-
-class PhaseOne:
-    """Collects promises for all slots ≥ `from_slot` at once ("Paxos Made Simple", §3).
-
-    Attributes:
-        transferred_from: Ballot of the leader that requested this campaign, if any.
-        resend_at: When to retransmit Prepare to the voters that have not promised.
-        promised_by: Nodes whose promise has arrived in full. A promise can span several pages.
-        reported_decided_end: The highest `decided_end` in any promise. Its sender no longer reports votes for earlier
-            slots, so the leader must learn those slots and never propose in them.
-        recovered_end: One past the highest slot reported as accepted or decided.
-        adopted: The highest-ballot vote reported for each slot. The leader must propose its value (§2.2, P2c).
-    """
-
-    def __init__(self, ballot: Ballot, from_slot: Slot, *, transferred_from: Ballot | None = None) -> None:
-        self.ballot = ballot
-        self.from_slot = from_slot
-        self.transferred_from = transferred_from
-        self.resend_at = inf
-        self.promised_by: dict[AcceptorId, None] = {}
-        self.reported_decided_end = from_slot
-        self.recovered_end = from_slot
-        self.adopted: dict[Slot, AcceptedEntry] = {}
-        self._partial: dict[AcceptorId, _PartialPromise] = {}
-
-    def next_page_start(self, acceptor_id: AcceptorId) -> Slot | None:
-        """Return the first slot of the next page to request from `acceptor_id`, or None if its promise is complete."""
-        if acceptor_id in self.promised_by:
-            return None
-        partial = self._partial.get(acceptor_id)
-        return partial.next_page_start if partial else self.from_slot
-
-    def receive(self, sender: AcceptorId, promise: Promise) -> bool:
-        """Add one page of a promise. Return False, changing nothing, for a duplicate or unrequested page."""
-        assert promise.ballot == self.ballot
-        if promise.page_start != self.next_page_start(sender):
-            return False
-        partial = self._partial.setdefault(sender, _PartialPromise(self.from_slot))
-        partial.entries.extend(promise.accepted)
-        self.reported_decided_end = max(self.reported_decided_end, promise.decided_end, promise.first_slot)
-        self.recovered_end = max(self.recovered_end, self.reported_decided_end)
-        if promise.next_page_start is not None:
-            assert promise.next_page_start > partial.next_page_start, "promise pages must advance"
-            partial.next_page_start = promise.next_page_start
-            return True
-        del self._partial[sender]
-        self.promised_by[sender] = None
-        for entry in partial.entries:
-            self._adopt(entry)
-        return True
-
-    def _adopt(self, entry: AcceptedEntry) -> None:
-        self.recovered_end = max(self.recovered_end, Slot(entry.slot + 1))
-        best = self.adopted.get(entry.slot)
-        if best is None or entry.ballot > best.ballot:
-            self.adopted[entry.slot] = entry
-        elif entry.ballot == best.ballot:
-            assert entry.value == best.value, f"two values in slot {entry.slot} at ballot {entry.ballot}"
+from kvstore.paxos.phase_one import PhaseOne
+from kvstore.paxos.types import AcceptorId, Configuration, Noop, ReadId, Slot, Value
 
 
 @dataclass(slots=True)

@@ -17,9 +17,10 @@ from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.durability import DurabilityBarrier, Outbox
 from kvstore.paxos.effects import ClusterProgress, MemberReport, ReadFailed, ReadReady, Role
 from kvstore.paxos.election import Election
-from kvstore.paxos.leader import LeaderState, PendingTransfer, PhaseOne
+from kvstore.paxos.leader import LeaderState, PendingTransfer
 from kvstore.paxos.learner import Learner
 from kvstore.paxos.messages import Accept, Accepted, Heartbeat, HeartbeatReply, Nack, Prepare, Promise, Transfer
+from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import (
     AcceptorId,

@@ -7,11 +7,28 @@ from dataclasses import dataclass
 
 from kvstore.paxos.types import AcceptorId
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
-from kvstore.replica.maintenance import RETAIN_ALL, HistoryRetention
 from kvstore.state.resumable import WORK_PER_ITERATION
 
 APPLY_WORK_MAX = 4 * WORK_PER_ITERATION
 """Large enough that a full batch of ordinary writes is applied in one loop iteration."""
+
+
+class Overloaded(Exception):
+    """A request was rejected because too many are pending on this node."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HistoryRetention:
+    """Minimum MVCC history to retain, in seconds or revisions. With neither, auto-compaction is off."""
+
+    seconds: float | None = None
+    revisions: int | None = None
+
+    def __post_init__(self) -> None:
+        assert self.seconds is None or self.revisions is None, "set seconds or revisions, not both"
+
+
+RETAIN_ALL = HistoryRetention()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

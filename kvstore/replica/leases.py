@@ -20,12 +20,11 @@ from kvproto.command_pb2 import ExpireLeases
 from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.types import AcceptorId, Ballot
 from kvstore.replica.applier import Applier
-from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.lease_expiry import LeaseTimers
 from kvstore.replica.linearizable_reads import LinearizableReads
 from kvstore.replica.messages import LeaseTtl, LeaseTtlReply
 from kvstore.replica.steps import LeaseTtlResult
-from kvstore.replica.writes import Overloaded
 from kvstore.state import Store
 
 _NO_LEASE = -1  # the remaining time reported for a lease that does not exist

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from math import inf
 
 from kvstore.paxos.types import AcceptorId, ReadId, Slot
-from kvstore.replica.writes import Overloaded
+from kvstore.replica.config import Overloaded
 
 
 @dataclass(frozen=True, slots=True)

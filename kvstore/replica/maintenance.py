@@ -10,7 +10,6 @@ A *session* numbers a client's writes so that retries are applied once. A *slot*
 
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass
 from math import inf
 from typing import Final
 
@@ -18,6 +17,7 @@ from kvproto.command_pb2 import Entry, ExpireSessions
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest, CompactionRequest
 
 from kvstore.paxos.types import NodeId, Slot
+from kvstore.replica.config import HistoryRetention
 from kvstore.replica.log_truncation import LogRetention
 from kvstore.state.auth import INTERNAL
 from kvstore.state.store import Store
@@ -59,20 +59,6 @@ class CounterSampler:
             _, old_value = self._samples.popleft()
         self.next_deadline = min(self._samples[-1][0] + interval_s, self._samples[0][0] + self._age_s)
         return old_value
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HistoryRetention:
-    """Minimum MVCC history to retain, in seconds or revisions. With neither, auto-compaction is off."""
-
-    seconds: float | None = None
-    revisions: int | None = None
-
-    def __post_init__(self) -> None:
-        assert self.seconds is None or self.revisions is None, "set seconds or revisions, not both"
-
-
-RETAIN_ALL = HistoryRetention()
 
 
 class AutoCompactor:

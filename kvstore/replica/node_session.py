@@ -10,8 +10,10 @@ from dataclasses import dataclass
 
 from kvproto.command_pb2 import Entry
 
+from kvstore.replica.config import Overloaded
 from kvstore.replica.steps import WriteApplied, WriteFailed, WriteOutcome
-from kvstore.replica.writes import Overloaded, WritePipeline, count_requests
+from kvstore.replica.write_queue import count_requests
+from kvstore.replica.writes import WritePipeline
 from kvstore.state.results import PutBatchResult, Rejection, Result
 
 _CANCELLED_MAX = 1024  # cancelled writes tolerated in the queue before it is purged

@@ -38,10 +38,9 @@ from kvstore.paxos.membership import (
     next_epoch,
 )
 from kvstore.paxos.types import AcceptorId, Configuration, node_id_of
-from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.steps import MembershipResult
-from kvstore.replica.writes import Overloaded
 
 PROMOTION_LAG_SLOTS_MAX: Final = 128
 _REQUESTS_MAX: Final = 1024

@@ -35,7 +35,7 @@ from kvstore.paxos.messages import (
 )
 from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Payload, ProposalId, Slot, WriteId, node_id_of
 from kvstore.replica.applier import Applier
-from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.corruption import CorruptionCheck, corrupt_alarm_entry
 from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads
@@ -72,7 +72,7 @@ from kvstore.replica.steps import (
     Step,
     TruncateLog,
 )
-from kvstore.replica.writes import Overloaded, Proposals, WritePipeline
+from kvstore.replica.writes import Proposals, WritePipeline
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store

@@ -16,8 +16,8 @@ from kvstore.api.watch import PROGRESS_INTERVAL_S
 from kvstore.net import is_wildcard
 from kvstore.net.tls import TlsConfig
 from kvstore.paxos.types import NODE_ID_MAX, NodeId
+from kvstore.replica.config import RETAIN_ALL, HistoryRetention
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
-from kvstore.replica.maintenance import RETAIN_ALL, HistoryRetention
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
 from kvstore.storage.recovery import read_node_id
 

@@ -49,6 +49,7 @@ from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.messages import Envelope, Message
 from kvstore.paxos.types import AcceptorId, Ballot, Configuration, NodeId, node_id_of
 from kvstore.platform import monotonic_clock
+from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
@@ -71,7 +72,6 @@ from kvstore.replica.steps import (
     WriteApplied,
     WriteFailed,
 )
-from kvstore.replica.writes import Overloaded
 from kvstore.snapshot.create import BackupStream, Snapshotter
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.results import Rejection, Result

@@ -14,8 +14,7 @@ from typing import Final
 from kvstore.paxos.effects import Role
 from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig
-from kvstore.replica.config import APPLY_WORK_MAX, ReplicaConfig
-from kvstore.replica.maintenance import HistoryRetention
+from kvstore.replica.config import APPLY_WORK_MAX, HistoryRetention, ReplicaConfig
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker, InvariantViolation
 from kvstore.sim.checkers.leases import LockChecker

@@ -11,10 +11,12 @@ decided. The *window* limits a leader's undecided proposals. A large promise is 
 from typing import Final
 
 from kvstore.paxos.acceptor import Acceptor
+from kvstore.paxos.catch_up import CatchUpScheduler
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.follower import Follower
-from kvstore.paxos.leader import LeaderState, PhaseOne
-from kvstore.paxos.learner import CatchUpScheduler, Learner
+from kvstore.paxos.leader import LeaderState
+from kvstore.paxos.learner import Learner
+from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.proposer import Proposer
 from kvstore.paxos.types import Configuration
 from kvstore.transport.thrifty import ThriftySender, _FastestMajority

@@ -15,7 +15,8 @@ from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads
 from kvstore.replica.node_session import NodeSession
 from kvstore.replica.router import Router
-from kvstore.replica.writes import Proposals, RequestQueue, WritePipeline, coalesce_puts
+from kvstore.replica.write_queue import RequestQueue, coalesce_puts
+from kvstore.replica.writes import Proposals, WritePipeline
 from kvstore.state import txn
 from kvstore.state.apply import Executor
 from kvstore.state.cost_budget import CostBudget

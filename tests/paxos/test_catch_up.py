@@ -4,9 +4,9 @@
 ballot is (round, acceptor id). `decided_end` is the first undecided slot (log position).
 """
 
+from kvstore.paxos.catch_up import CatchUpScheduler
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import DecidedValue, LogRead, Role
-from kvstore.paxos.learner import CatchUpScheduler
 from kvstore.paxos.messages import (
     Accept,
     Accepted,

@@ -14,8 +14,9 @@ import pytest
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import MemberReport, ReadReady
-from kvstore.paxos.leader import LeaderState, PhaseOne
+from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.messages import AcceptedEntry, Promise
+from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.types import Noop, ReadId, Slot
 from tests.paxos.harness import ballot, config_of, node, payload, slot
 

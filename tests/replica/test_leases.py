@@ -14,8 +14,8 @@ from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseGrantResponse, LeaseRev
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, HeartbeatReply, PreVote
 from kvstore.paxos.types import Payload
+from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import LeaseTtl, LeaseTtlReply
-from kvstore.replica.writes import Overloaded
 from tests.replica.cluster import RETRY_S, Cluster, Member, Packet, put
 
 TTL_S = 10

@@ -13,9 +13,9 @@ import pytest
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Decided, Heartbeat, HeartbeatReply
 from kvstore.paxos.types import NodeId, Slot
+from kvstore.replica.config import Overloaded
 from kvstore.replica.linearizable_reads import LinearizableReads, RemoteReader
 from kvstore.replica.messages import ReadIndex, ReadIndexReply
-from kvstore.replica.writes import Overloaded
 from tests.replica.cluster import RETRY_S, Cluster, put
 
 

@@ -17,7 +17,8 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest, CompactionR
 from kvproto.status import Code
 
 from kvstore.replica import maintenance
-from kvstore.replica.maintenance import RETAIN_ALL, AutoCompactor, GarbageCollector, HistoryRetention
+from kvstore.replica.config import RETAIN_ALL, HistoryRetention
+from kvstore.replica.maintenance import AutoCompactor, GarbageCollector
 from kvstore.state import Store, open_state
 from kvstore.state.errors import Compacted
 from kvstore.state.results import Rejection

@@ -13,9 +13,9 @@ import pytest
 from kvproto.command_pb2 import Entry, ExpireSessions, PutBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
 
+from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import Forward, ForwardRejected
 from kvstore.replica.steps import WriteOutcome
-from kvstore.replica.writes import Overloaded
 from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.results import PutBatchResult
 from tests.replica.cluster import Cluster, Member, forwards_of, lose_forwards, proposed_batches, put

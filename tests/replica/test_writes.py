@@ -14,8 +14,10 @@ from kvproto.command_pb2 import CommandBatch, Entry, PutBatch
 from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, PutRequest
 
 from kvstore.paxos.types import NodeId
+from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import Forward, ForwardRejected
-from kvstore.replica.writes import Overloaded, ProposedBatch, ReceivedForward, Submission, WritePipeline, coalesce_puts
+from kvstore.replica.write_queue import Submission, coalesce_puts
+from kvstore.replica.writes import ProposedBatch, ReceivedForward, WritePipeline
 from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.results import PutBatchResult, SessionOpened
 from tests.replica.cluster import RETRY_S, Cluster, put, session_put

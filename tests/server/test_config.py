@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.replica.maintenance import HistoryRetention
+from kvstore.replica.config import HistoryRetention
 from kvstore.server.config import Address, ConfigError, ServerConfig, load_toml, parse_peers
 
 PEERS = "1=127.0.0.1:2380,2=127.0.0.1:2390,3=127.0.0.1:2400"

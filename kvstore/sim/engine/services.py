@@ -26,6 +26,7 @@ from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.watch import WatchService
 from kvstore.paxos.membership import Change, ChangeOutcome
+from kvstore.replica.config import Overloaded
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
     ClientResponse,
@@ -38,7 +39,6 @@ from kvstore.replica.steps import (
     WriteFailed,
     WriteOutcome,
 )
-from kvstore.replica.writes import Overloaded
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.engine.events import Call, MachineId, Reply
 from kvstore.sim.engine.scheduler import PostCallback, SimulatedEventLoop

@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 from click.testing import CliRunner
 
-from kvstore.paxos.leader import PhaseOne
 from kvstore.paxos.messages import AcceptedEntry
+from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.types import Slot
 from kvstore.sim.cli.cluster import ScriptedCluster, make_trace_config
 from kvstore.sim.cli.main import cli

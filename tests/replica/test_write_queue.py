@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 import pytest
 
-from kvstore.replica.writes import RequestQueue
+from kvstore.replica.write_queue import RequestQueue
 
 
 class Item(NamedTuple):

@@ -1,0 +1,78 @@
+"""Catch-up: how a lagging node chooses when, and from which peer, to fetch the decided slots that it has missed.
+
+Most messages carry their sender's `decided_end`. A node that sees a higher one than its own sends `CatchUp`, which the
+peer answers in `Learner.serve_catch_up`.
+"""
+
+from kvstore.paxos.timeouts import AdaptiveTimeouts
+from kvstore.paxos.types import AcceptorId, Slot
+
+
+class CatchUpScheduler:
+    """Chooses when and from which peer to fetch missing slots, one request at a time."""
+
+    def __init__(self, timeouts: AdaptiveTimeouts) -> None:
+        self._timeouts = timeouts
+        self.known_end = Slot(0)  # highest decided_end reported by any peer
+        self._source: AcceptorId | None = None
+        self.retry_at: float | None = None  # earliest time of the next request; None means immediately
+        self._in_flight = False
+        self._empty_responses = 0
+        self._probes = 0
+
+    def observe(self, source: AcceptorId, decided_end: Slot) -> None:
+        """Record that `source` has decided every slot below `decided_end`."""
+        if decided_end > self.known_end:
+            self.known_end = decided_end
+            if self.retry_at is None:
+                self._source = source
+
+    def is_idle(self, decided_end: Slot) -> bool:
+        """Return whether no slots are missing and no retry timer is running."""
+        return decided_end >= self.known_end and self.retry_at is None
+
+    def start_request(self, *, decided_end: Slot, peers: tuple[AcceptorId, ...], now: float) -> AcceptorId | None:
+        """Return the peer to send CatchUp to, or None if no request is due. A timeout moves on to the next peer."""
+        if decided_end >= self.known_end or not peers:
+            self.retry_at = None
+            self._in_flight = False
+            return None
+        if self.retry_at is not None:
+            if now < self.retry_at:
+                return None
+            if self._in_flight:
+                self._rotate_source(peers)
+        if self._source not in peers:
+            self._source = peers[0]
+        self.retry_at = now + self._timeouts.election_timeout_s / 2
+        self._in_flight = True
+        return self._source
+
+    def on_response(self, *, made_progress: bool, peers: tuple[AcceptorId, ...]) -> None:
+        """Allow the next request immediately, to another peer if this one had nothing new.
+
+        After every peer has failed to help, wait until `retry_at` to avoid a busy loop over the network.
+        """
+        was_in_flight, self._in_flight = self._in_flight, False
+        if made_progress:
+            self._empty_responses = 0
+            self.retry_at = None
+        if made_progress or not was_in_flight:
+            return
+        self._rotate_source(peers)
+        self._empty_responses += 1
+        if self._empty_responses < len(peers):
+            self.retry_at = None
+        else:
+            self._empty_responses = 0
+
+    def next_probe_target(self, peers: tuple[AcceptorId, ...]) -> AcceptorId | None:
+        """Return the next peer, round-robin, to query when no slots are known to be missing."""
+        self._probes += 1
+        return peers[self._probes % len(peers)] if peers else None
+
+    def _rotate_source(self, peers: tuple[AcceptorId, ...]) -> None:
+        if self._source in peers:
+            self._source = peers[(peers.index(self._source) + 1) % len(peers)]
+        else:
+            self._source = peers[0] if peers else None

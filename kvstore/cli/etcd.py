@@ -38,7 +38,7 @@ from kvstore.cli.server import (
 )
 from kvstore.cli.tls_flags import TlsFlags, tls_options
 from kvstore.net import is_wildcard
-from kvstore.net.tls import Credentials, TlsConfig
+from kvstore.net.tls import TlsConfig, TlsCredentials
 from kvstore.server.config import (
     QUOTA_BYTES,
     WATCH_PROGRESS_INTERVAL,
@@ -142,7 +142,7 @@ def build_config(
             f"--initial-cluster-state existing: {directory} has no data, and --initial-cluster lists no other member"
         )
     if node_id is None:
-        connector = Connector(None if peer_tls is None else Credentials(peer_tls))
+        connector = Connector(None if peer_tls is None else TlsCredentials(peer_tls))
         node_id = 1 + position if is_new else asyncio.run(find_own_node_id(connector, members[name], addresses))
     # The other members' ids matter only for bootstrap.
     peers = dict(zip((n for n in itertools.count(1) if n != node_id), addresses, strict=False))

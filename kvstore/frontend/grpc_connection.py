@@ -22,15 +22,15 @@ from kvstore.api.errors import TooManyLogins
 from kvstore.frontend.admission import ConnectionAdmission, Dispatcher, identify_caller, parse_request
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
-    CallReceived,
     Calls,
     CallStarted,
     Cancelled,
-    Connection,
     Drained,
     HalfClosed,
     MessageReceived,
     RequestHeaders,
+    ServerConnection,
+    UnaryCallReceived,
 )
 
 UNSENT_BYTES_MAX: Final = 64 << 20
@@ -157,7 +157,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def __init__(self, dispatcher: Dispatcher, on_closed: Callable[[], None]) -> None:
         super().__init__(
-            Connection(message_bytes_max=dispatcher.message_bytes_max, quota=dispatcher.request_buffer_quota), on_closed
+            ServerConnection(message_bytes_max=dispatcher.message_bytes_max, quota=dispatcher.request_buffer_quota),
+            on_closed,
         )
         self._dispatcher = dispatcher
         self._buffered_bytes = 0
@@ -166,12 +167,14 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._admission = ConnectionAdmission(dispatcher)
         self._groups: dict[int, _CallGroup] = {}  # by id(headers): calls with equal headers share one object
         self._last_request_at = 0.0
-        self._stall_timer = self._loop.call_later(STALL_CHECK_S, self._check_stalled, self._connection.incomplete())
+        self._stall_timer = self._loop.call_later(
+            STALL_CHECK_S, self._check_stalled, self._connection.partly_received()
+        )
 
     def idle_since(self) -> float | None:
         """Return the loop time of the last request, or None while a call is running or a response is unsent."""
         assert self._transport is not None
-        is_busy = self._tasks or self._connection.queued_bytes or self._transport.get_write_buffer_size()
+        is_busy = self._tasks or self._connection.unsent_response_bytes or self._transport.get_write_buffer_size()
         return None if is_busy else self._last_request_at
 
     def half_close_streams(self) -> None:
@@ -197,7 +200,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._last_request_at = now
         for event in events:
             match event:
-                case CallReceived():  # the usual event; capturing its fields in the pattern is slower
+                case UnaryCallReceived():  # the usual event; capturing its fields in the pattern is slower
                     self._on_complete_call(event.stream_id, event.headers, event.message)
                 case CallStarted(stream_id, headers):
                     self._on_call_started(stream_id, headers)
@@ -241,7 +244,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         super().connection_lost(error)
 
     def _check_stalled(self, before: set[Hashable]) -> None:
-        incomplete = set() if self._paused else self._connection.incomplete()  # backpressure also stops reading
+        incomplete = set() if self._paused else self._connection.partly_received()  # backpressure also stops reading
         if incomplete & before:
             self.close()
         else:
@@ -256,7 +259,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _report_buffered(self) -> None:
         """Report incomplete requests and unsent responses. The socket's buffer counts only while it is full."""
         assert self._transport is not None
-        buffered_bytes = self._connection.queued_bytes + self._connection.buffered_bytes
+        buffered_bytes = self._connection.unsent_response_bytes + self._connection.buffered_request_bytes
         if self._paused and not self._transport.is_closing():
             buffered_bytes += self._transport.get_write_buffer_size()
         if buffered_bytes != self._buffered_bytes:
@@ -277,7 +280,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._on_half_close(stream_id)
 
     def _start_group(self, method: Method, headers: RequestHeaders, calls: list[tuple[int, bytes]]) -> None:
-        open_calls = self._calls.open
+        open_calls = self._calls.streams
         batch_handler = method.batch_handler
         batch = _Batch(method, headers)
         for stream_id, message in calls:
@@ -430,7 +433,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def _can_buffer_response(self) -> bool:
         assert self._transport is not None
-        return self._connection.queued_bytes + self._transport.get_write_buffer_size() <= UNSENT_BYTES_MAX
+        return self._connection.unsent_response_bytes + self._transport.get_write_buffer_size() <= UNSENT_BYTES_MAX
 
     def _send_error(self, stream_id: int, api_error: ApiError) -> None:
         self._calls.end(stream_id, api_error.code, api_error.message)

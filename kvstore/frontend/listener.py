@@ -20,7 +20,7 @@ from kvstore.frontend.health import HealthService
 from kvstore.frontend.reflection import reflection_method
 from kvstore.net import Listener, Spawn, connection_limits
 from kvstore.net.http2 import PREFACE
-from kvstore.net.tls import Credentials, warn_if_tls
+from kvstore.net.tls import TlsCredentials, warn_if_tls
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.limits import REQUEST_BYTES_MAX
 
@@ -192,7 +192,7 @@ class Frontend:
         """The number of open streaming calls."""
         return self._dispatcher.stream_quota.used
 
-    def listen(self, address: str, *, tls: Credentials | None = None, probes_only: bool = False) -> int:
+    def listen(self, address: str, *, tls: TlsCredentials | None = None, probes_only: bool = False) -> int:
         """Bind `HOST:PORT` before `start`. Port 0 picks a free one.
 
         With `probes_only`, the port serves health checks and metrics over HTTP/1.1, and no data. With `tls`, all its

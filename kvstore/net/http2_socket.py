@@ -10,7 +10,8 @@ import contextlib
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar, cast
 
-from kvstore.net.http2 import Calls, Connection
+from kvstore.net.http2 import Calls, ServerConnection
+from kvstore.net.http2.stream import ResponseData
 
 _LINGER_S: Final = 1.0
 """Time that the client gets to read the remaining output and disconnect, after GOAWAY."""
@@ -36,11 +37,8 @@ class StreamWriter:
         if self._drain_waiter is not None and not self._drain_waiter.done():
             self._drain_waiter.set_result(None)
 
-    async def send(self, message: bytes | list[bytes] | tuple[bytes, ...]) -> None:
-        """Queue `message`, then wait until the stream is writable.
-
-        A list holds the consecutive pieces of one message, whereas a tuple holds several whole messages.
-        """
+    async def send(self, message: ResponseData) -> None:
+        """Queue `message`, then wait until the stream is writable."""
         self._writable &= self._calls.send(self._stream_id, message)
         self._flush_soon()
         if not self._writable:
@@ -62,7 +60,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         on_closed: Called once the socket is closed.
     """
 
-    def __init__(self, connection: Connection, on_closed: Callable[[], None]) -> None:
+    def __init__(self, connection: ServerConnection, on_closed: Callable[[], None]) -> None:
         self._connection = connection
         self._calls = connection.calls
         self._on_closed = on_closed
@@ -150,7 +148,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             for stream in self._streams.values():
                 stream.pause()
             return
-        output = self._connection.take_output(partial=is_open)  # `partial` takes only the start of large responses
+        output = self._connection.take_output(limit_size=is_open)
         if output and not self._transport.is_closing():  # uvloop raises on writes to a closed transport
             self._bytes_sent += len(output)
             self._transport.write(output)

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 from weakref import WeakValueDictionary
 
 from kvstore import platform
-from kvstore.net.tls import CertificateCheck, Credentials, TlsError, TlsTransport
+from kvstore.net.tls import CertificateCheck, TlsCredentials, TlsError, TlsTransport
 
 logger = logging.getLogger(__name__)
 
@@ -199,7 +199,7 @@ class Listener:
         self._tcp_timeout_s = tcp_timeout_s
         self._check_certificate = check_certificate
         self._pacer = _HandshakePacer()
-        self._sockets: dict[socket.socket, Credentials | None] = {}
+        self._sockets: dict[socket.socket, TlsCredentials | None] = {}
         self._tls_handshakes: dict[_Connection, None] = {}  # oldest first
         self._accept_loops: list[asyncio.Task[None]] = []
         self._establishing: dict[_Connection, asyncio.Task[None]] = {}
@@ -211,7 +211,7 @@ class Listener:
         """Number of open connections."""
         return len(self._connections)
 
-    def listen(self, address: str, *, tls: Credentials | None = None) -> int:
+    def listen(self, address: str, *, tls: TlsCredentials | None = None) -> int:
         """Listen on `HOST:PORT`, for TLS only if `tls` is given. Connections wait in the kernel until `start`.
 
         Returns:
@@ -323,7 +323,7 @@ class Listener:
         self._evict(victim)
         return True
 
-    async def _establish(self, connection: _Connection, tls: Credentials | None) -> None:
+    async def _establish(self, connection: _Connection, tls: TlsCredentials | None) -> None:
         def make_protocol() -> asyncio.Protocol:
             return self._make_protocol(lambda: self._release(connection))
 
@@ -347,7 +347,7 @@ class Listener:
             if connection.transport is None:
                 self._release(connection)
 
-    async def _handshake(self, connection: _Connection, secured: TlsTransport, tls: Credentials) -> None:
+    async def _handshake(self, connection: _Connection, secured: TlsTransport, tls: TlsCredentials) -> None:
         connection.handshake = asyncio.current_task()
         try:
             async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):

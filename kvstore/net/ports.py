@@ -13,29 +13,29 @@ PORTS_PER_NODE: Final = 10
 _CLIENT_AND_PEER_OFFSETS: Final = (0, 1)  # from a node's first port
 
 
-class BasePort(int):
+class ReservedBasePort(int):
     """The first port of a block, reserved against other callers of `free_base_port` while this object lives.
 
     The TCP ports of a stopped node look free, so the reservation binds the base port for UDP, which works across
     processes. Pass `int(port)` to `getaddrinfo`, which rejects subclasses of int.
     """
 
-    _claim: int
+    _reservation_fd: int
     """The UDP socket's descriptor. A socket object would emit a ResourceWarning when collected."""
 
-    def __new__(cls, port: int) -> "BasePort":
+    def __new__(cls, port: int) -> "ReservedBasePort":
         """Reserve `port`, or raise `OSError` if it is already reserved."""
-        with socket.socket(type=socket.SOCK_DGRAM) as claim:
-            claim.bind((HOST, port))
-            claimed = super().__new__(cls, port)
-            claimed._claim = claim.detach()
-        return claimed
+        with socket.socket(type=socket.SOCK_DGRAM) as reservation:
+            reservation.bind((HOST, port))
+            reserved = super().__new__(cls, port)
+            reserved._reservation_fd = reservation.detach()
+        return reserved
 
     def __del__(self) -> None:
-        os.close(self._claim)
+        os.close(self._reservation_fd)
 
 
-def free_base_port(*, nodes: int = 3) -> BasePort:
+def free_base_port(*, nodes: int = 3) -> ReservedBasePort:
     """Reserve a block of ports in which the client and peer ports of `nodes` nodes are free.
 
     The block lies below the ephemeral range, so outgoing connections cannot take its ports.
@@ -49,12 +49,12 @@ def free_base_port(*, nodes: int = 3) -> BasePort:
     rng = random.SystemRandom()  # two test runs with the same seed must not try the same ports in the same order
     for base in rng.sample(range(10_000, 32_000, PORTS_PER_NODE * 10), k=200):
         try:
-            claimed = BasePort(base)
+            reserved = ReservedBasePort(base)
         except OSError:
             continue
         ports = (base + PORTS_PER_NODE * i + offset for i in range(nodes) for offset in _CLIENT_AND_PEER_OFFSETS)
         if all(is_free(f"{HOST}:{port}") for port in ports):
-            return claimed
+            return reserved
     raise OSError("found no free ports between 10000 and 32000")
 
 

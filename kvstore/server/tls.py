@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.net.tls import Certificate, Credentials, TlsConfigError
+from kvstore.net.tls import Certificate, TlsConfigError, TlsCredentials
 from kvstore.server.config import Address, ServerConfig
 
 
@@ -25,15 +25,19 @@ class NodeTls(Collector):
 
     def __init__(self, config: ServerConfig) -> None:
         self._config = config
-        self.client = Credentials(config.client_tls, check_own=self._check_client_port) if config.client_tls else None
+        self.client = (
+            TlsCredentials(config.client_tls, check_own_certificate=self._check_client_port)
+            if config.client_tls
+            else None
+        )
         check_peer = partial(Certificate.check_node, node_id=config.node_id, addresses=[str(config.advertise_peer)])
-        self.peer = Credentials(config.peer_tls, check_own=check_peer) if config.peer_tls else None
-        # A certificate for another node id is an error. One for another host only gets a warning, from `check_own`.
+        self.peer = TlsCredentials(config.peer_tls, check_own_certificate=check_peer) if config.peer_tls else None
+        # A certificate for another node id is an error. One for another host only gets a warning.
         if self.peer and (problem := self.peer.current.certificate.check_node(config.node_id, ())):
             raise TlsConfigError(f"{self.peer.config.cert_file}: {problem}")
         self._by_port = {port: tls for port, tls in (("client", self.client), ("peer", self.peer)) if tls}
 
-    def for_clients_at(self, address: Address) -> Credentials | None:
+    def for_clients_at(self, address: Address) -> TlsCredentials | None:
         """Return the credentials for a client or metrics address, or None if it is to use plaintext."""
         return None if address in self._config.http_addresses else self.client
 

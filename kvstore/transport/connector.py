@@ -24,7 +24,7 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.net.http2.client import goaway_text
 from kvstore.net.listener import wait_readable
-from kvstore.net.tls import Certificate, CertificateCheck, Credentials, TlsError, TlsTransport
+from kvstore.net.tls import Certificate, CertificateCheck, TlsCredentials, TlsError, TlsTransport
 from kvstore.transport.wire import GRPC_OPTIONS, HELLO_METHOD, HELLO_TIMEOUT_S
 
 logger = logging.getLogger(__name__)
@@ -46,7 +46,7 @@ class Connector:
         refusals: By address, the TLS or permission error of the latest unary call, if it had one.
     """
 
-    tls: Credentials | None
+    tls: TlsCredentials | None
     check: CertificateCheck | None = None
     is_for_peer_port: bool = True
     refusals: dict[str, str] = field(default_factory=dict)

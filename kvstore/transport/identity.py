@@ -4,7 +4,7 @@ A certificate from `kv-admin certs` names its node id. Any other must be valid f
 address. That address comes from this node's own member list or flags, never from the message being checked.
 
 A matching host does not prove that the holder is a node, since a CA may also sign for clients and for other servers;
-`Certificate.is_for_nodes` says only that the holder is a server. Proof is a node id in the certificate, or a name that
+`Certificate.names_a_server` is true for any such server. Proof is a node id in the certificate, or a name that
 `--peer-cert-allowed-cn` or `--peer-cert-allowed-hostname` lists. Only with such proof may a caller claim an id that is
 not in the member list, or replace a member from another host. Without it, an administrator must add the member first.
 A node that has missed the addition refuses the new member until it gets the new member list from an existing one.
@@ -57,7 +57,7 @@ class PeerIdentities:
     def check_member(self, certificate: Certificate, node_id: int, *, claimed_address: str = "") -> str | None:
         """Check that `certificate` belongs to the node `node_id`."""
         known = [addresses[node_id] for addresses in (self._listed, self._overrides) if node_id in addresses]
-        if certificate.is_for_nodes and not self._proves_node(certificate):
+        if certificate.names_a_server and not self._proves_node(certificate):
             if self._is_unprivileged_user(certificate.common_name):  # a client may run on a member's host
                 return f"{certificate} belongs to a user; if it is a node's, list all nodes in --peer-cert-allowed-cn"
             if not known:
@@ -66,7 +66,7 @@ class PeerIdentities:
                     "refuses it has missed its addition and cannot catch up, give it the address in --peer-addresses"
                 )
         problem = certificate.check_node(node_id, known or [claimed_address])
-        if problem and known and certificate.is_for_nodes and not certificate.node_ids:
+        if problem and known and certificate.names_a_server and not certificate.node_ids:
             return f"{problem}, the host of node {node_id}; if that node has moved, run 'kv-client member update'"
         return problem
 

@@ -14,14 +14,14 @@ from kvproto.status import Code
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
     BufferQuota,
-    CallReceived,
     CallRejected,
     CallStarted,
     Cancelled,
-    Connection,
     Drained,
     HalfClosed,
     MessageReceived,
+    ServerConnection,
+    UnaryCallReceived,
 )
 from kvstore.net.tls import Certificate, warn_if_tls
 from kvstore.transport.wire import FRAME_BYTES_MAX, KEEPALIVE_S
@@ -88,7 +88,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         handshake_timeout_s: float,
         on_closed: Callable[["InboundConnection"], None],
     ) -> None:
-        super().__init__(Connection(message_bytes_max=FRAME_BYTES_MAX, quota=buffers), lambda: on_closed(self))
+        super().__init__(ServerConnection(message_bytes_max=FRAME_BYTES_MAX, quota=buffers), lambda: on_closed(self))
         self.certificate: Certificate | None = None
         self.calls = self._calls
         self.flush_soon = self._flush_soon
@@ -133,7 +133,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
 
     def data_received(self, data: bytes) -> None:
         """Acknowledge incoming bytes if due, and dispatch the events that they complete."""
-        if not self._calls.last_id and self._transport is not None:  # no call has been opened yet
+        if not self._calls.last_stream_id and self._transport is not None:  # no call has been opened yet
             warn_if_tls(data, self._transport)
         now = self._loop.time()
         if now >= self._next_ack_at and self._ack_stream_id in self._handlers:
@@ -145,7 +145,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
                     self._deliver(stream_id, message)
                 case CallStarted(stream_id, headers):
                     self._start_call(stream_id, headers.path)
-                case CallReceived(stream_id, headers, message):
+                case UnaryCallReceived(stream_id, headers, message):
                     self._start_call(stream_id, headers.path)
                     self._deliver(stream_id, message)
                     self._half_close(stream_id)
@@ -200,11 +200,11 @@ class InboundConnection(Http2Socket[ReplyStream]):
 
     def _check_idle(self) -> None:
         """Close the connection if unused since the last check, and end calls that have still sent no message."""
-        if not self._calls.open and self._calls.last_id == self._last_checked_stream_id:
+        if not self._calls.streams and self._calls.last_stream_id == self._last_checked_stream_id:
             self.close()
             return
-        self._last_checked_stream_id = self._calls.last_id
-        unstarted = set(self._calls.unstarted())
+        self._last_checked_stream_id = self._calls.last_stream_id
+        unstarted = set(self._calls.awaiting_first_message())
         for stream_id in sorted(unstarted & self._unstarted):
             self.end(stream_id, Code.DEADLINE_EXCEEDED, "timed out waiting for the handshake")
         self._unstarted = unstarted

@@ -26,7 +26,7 @@ from kvproto.status import Code
 
 from kvstore.net import Listener, Spawn, connection_limits
 from kvstore.net.http2 import BufferQuota, CallRejected
-from kvstore.net.tls import Certificate, Credentials
+from kvstore.net.tls import Certificate, TlsCredentials
 from kvstore.paxos.types import AcceptorId
 from kvstore.transport import wire
 from kvstore.transport.codec import PeerMessage, decode_messages
@@ -67,7 +67,7 @@ class PeerListener:
         acceptor_id: AcceptorId,
         incarnation: int,
         address: str,
-        tls: Credentials | None,
+        tls: TlsCredentials | None,
         identities: PeerIdentities,
         verify: Callable[[Handshake], HandshakeRejection | None],
         handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],

@@ -9,7 +9,7 @@ from kvclient import _grpc
 from kvclient._grpc import STREAM_WINDOW_BYTES, Connection, Stream
 
 from kvstore.net.http2.frames import DATA, END_HEADERS, END_STREAM, HEADERS, PADDED, SETTINGS, WINDOW_UPDATE, frame
-from tests.net.http2.peer import header_block, message
+from tests.net.http2.helpers import grpc_message, header_block
 
 OK_TRAILERS = frame(HEADERS, END_HEADERS | END_STREAM, 1, header_block(("grpc-status", "0")))
 
@@ -52,7 +52,7 @@ async def receive(frames: bytes) -> tuple[list[bytes], str | None, bytes]:
 
 async def test_padding_and_data_of_other_streams_are_skipped_but_acknowledged(monkeypatch):
     monkeypatch.setattr(_grpc, "CONNECTION_WINDOW_BYTES", 16 * 100)  # a WINDOW_UPDATE is due at 1/16 of the window
-    padded = frame(DATA, PADDED, 1, b"\3" + message(b"a") + bytes(3))
+    padded = frame(DATA, PADDED, 1, b"\3" + grpc_message(b"a") + bytes(3))
     messages, error, sent = await receive(frame(DATA, 0, 3, bytes(90)) + padded + OK_TRAILERS)
     assert (messages, error) == ([b"a"], None)
     assert frame(WINDOW_UPDATE, 0, 0, (100).to_bytes(4)) in sent
@@ -61,7 +61,7 @@ async def test_padding_and_data_of_other_streams_are_skipped_but_acknowledged(mo
 @pytest.mark.parametrize(
     ("data", "expected"),
     [
-        (frame(DATA, END_STREAM, 1, message(b"a")), "no gRPC status"),
+        (frame(DATA, END_STREAM, 1, grpc_message(b"a")), "no gRPC status"),
         (frame(DATA, PADDED, 1), "padding"),
         (frame(DATA, PADDED, 1, b"\2a"), "padding"),
         (frame(DATA, 0, 0, b"a"), "without a stream"),
@@ -73,8 +73,8 @@ async def test_invalid_data_fails_the_call(data, expected):
 
 
 async def test_server_may_fill_the_window_but_not_exceed_it():
-    full = frame(DATA, 0, 1, message(bytes(8192 - 5))) * (STREAM_WINDOW_BYTES // 8192)
+    full = frame(DATA, 0, 1, grpc_message(bytes(8192 - 5))) * (STREAM_WINDOW_BYTES // 8192)
     _, error, _ = await receive(full + OK_TRAILERS)
     assert error is None
-    _, error, _ = await receive(full + frame(DATA, 0, 1, message(b"")) + OK_TRAILERS)
+    _, error, _ = await receive(full + frame(DATA, 0, 1, grpc_message(b"")) + OK_TRAILERS)
     assert "flow control" in error

@@ -15,7 +15,7 @@ from kvstore.api import Method, etcd_methods
 from kvstore.frontend import Frontend
 from kvstore.net.http2.frames import END_HEADERS, HEADERS, PREFACE, SETTINGS, frame
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica
-from tests.net.http2.peer import header_block
+from tests.net.http2.helpers import header_block
 from tests.state.helpers import get
 
 HTTP2_HANDSHAKE = PREFACE + frame(SETTINGS, 0, 0)

@@ -28,13 +28,13 @@ from tests.frontend.helpers import (
     serve,
     until_closed,
 )
-from tests.net.http2.peer import message
+from tests.net.http2.helpers import grpc_message
 from tests.state.helpers import get, put
 from tests.waiting import until
 
 
 def range_call(key: bytes, stream_id: int = 1) -> bytes:
-    request = message(get(key).SerializeToString())
+    request = grpc_message(get(key).SerializeToString())
     return headers_frame("KV/Range", stream_id=stream_id) + frame(DATA, END_STREAM, stream_id, request)
 
 
@@ -93,7 +93,7 @@ def test_disconnect_during_call_logs_no_error(caplog):
 
 
 def range_call_in_pieces(key: bytes, stream_id: int) -> bytes:
-    request = frame(DATA, 0, stream_id, message(get(key).SerializeToString()))
+    request = frame(DATA, 0, stream_id, grpc_message(get(key).SerializeToString()))
     return headers_frame("KV/Range", stream_id=stream_id) + request + frame(DATA, END_STREAM, stream_id)
 
 

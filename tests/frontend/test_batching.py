@@ -20,14 +20,14 @@ from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
 from kvstore.sim.workloads.actions import expand_entries
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica
 from tests.frontend.helpers import Server, connect, serve
-from tests.net.http2.peer import HEADERS, Peer
+from tests.net.http2.helpers import REQUEST_HEADERS, ClientServerPair
 from tests.state.helpers import delete, entry, get, grant, put, revoke, txn
 from tests.waiting import until
 
-RANGE_HEADERS = tuple((name, value.replace("Put", "Range")) for name, value in HEADERS)
+RANGE_HEADERS = tuple((name, value.replace("Put", "Range")) for name, value in REQUEST_HEADERS)
 
 
-class Client(Peer):
+class Client(ClientServerPair):
     """An HTTP/2 client that sends all queued calls in one write."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -107,7 +107,7 @@ WRITES = {
 @pytest.mark.parametrize("method", WRITES)
 async def test_writes_share_a_log_position_and_respond_like_separate_calls(method):
     path, reference = f"/etcdserverpb.{method}", FakeReplica()
-    headers = [(name, path if name == ":path" else value) for name, value in HEADERS]
+    headers = [(name, path if name == ":path" else value) for name, value in REQUEST_HEADERS]
     async with serve() as server, http2_client(server) as client:
         for replica in (reference, server.replica):
             replica.apply_all([entry(grant(1)), entry(put(b"a", b"old"))])
@@ -197,7 +197,7 @@ def test_each_new_share_gets_half_of_remainder():
 
 
 async def test_call_cancelled_in_the_same_socket_read_never_starts():
-    lock = [(name, "/v3lockpb.Lock/Lock" if name == ":path" else value) for name, value in HEADERS]
+    lock = [(name, "/v3lockpb.Lock/Lock" if name == ":path" else value) for name, value in REQUEST_HEADERS]
     async with serve() as server, http2_client(server) as client:
         server.replica.apply(entry(grant(1)))
         cancelled, kept = (

@@ -11,7 +11,7 @@ from kvstore.frontend import Frontend, grpc_connection
 from kvstore.frontend.gateway import connection
 from kvstore.net import Listener
 from kvstore.net.http2.frames import CONTINUATION, DATA, HEADERS, PING, PREFACE, frame
-from kvstore.net.tls import Credentials
+from kvstore.net.tls import TlsCredentials
 from kvstore.net.tls.authority import ensure_certificates
 from tests.frontend.helpers import HTTP2_HANDSHAKE, assert_serving, connect, headers_frame, serve, until_closed
 from tests.state.helpers import put
@@ -112,7 +112,7 @@ def test_wildcard_accepts_both_address_families(wildcard):
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_host_at_its_limit_loses_its_own_unfinished_tls_handshake(run, tmp_path):
     async def scenario() -> None:
-        tls = Credentials(ensure_certificates(tmp_path, nodes=[1]).node_config(1))
+        tls = TlsCredentials(ensure_certificates(tmp_path, nodes=[1]).node_config(1))
         listener = Listener(lambda _: asyncio.Protocol(), limit=10, limit_per_host=1, tcp_timeout_s=60)
         port = listener.listen("127.0.0.1:0", tls=tls)
         listener.start()

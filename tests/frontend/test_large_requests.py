@@ -20,7 +20,7 @@ from kvstore.net import Http2Socket
 from tests.api.fake_replica import FakeReplica, header
 from tests.api.session_client import session_client
 from tests.frontend.helpers import http_request, serve
-from tests.net.http2.peer import Peer
+from tests.net.http2.helpers import ClientServerPair
 from tests.state.helpers import delete, entry, get, put, txn
 
 EXPENSIVE = txn(success=[put(b"x"), *[get(b"k", b"l")] * 10])  # after `fill`, its response would have at least 40 MB
@@ -51,24 +51,24 @@ async def test_range_in_parts_equals_the_whole_response_in_every_protocol(option
 
 
 async def test_large_response_is_written_as_fast_as_the_socket_takes_it():
-    """A `Peer` holds both ends of an in-memory HTTP/2 connection. This test moves them onto a real socket pair."""
-    peer, response = Peer(), bytes(range(256)) * (32 << 10)
-    call = peer.call(b"")
+    """Both ends of an in-memory HTTP/2 connection are moved onto a real socket pair."""
+    pair, response = ClientServerPair(), bytes(range(256)) * (32 << 10)
+    call = pair.call(b"")
     for stream_id in (None, call):
-        peer.client.increment_flow_control_window(1 << 30, stream_id)
-    peer.exchange()
-    peer.server.calls.respond(call, response)
+        pair.client.increment_flow_control_window(1 << 30, stream_id)
+    pair.exchange()
+    pair.server.calls.respond(call, response)
     loop, (ours, theirs) = asyncio.get_running_loop(), socket.socketpair()
-    transport, protocol = await loop.connect_accepted_socket(lambda: Http2Socket(peer.server, lambda: None), ours)
+    transport, protocol = await loop.connect_accepted_socket(lambda: Http2Socket(pair.server, lambda: None), ours)
     with theirs:
         theirs.setblocking(False)
-        while call not in peer.ended:
+        while call not in pair.ended:
             assert transport.get_write_buffer_size() < 3 << 20
-            for event in peer.client.receive_data(await loop.sock_recv(theirs, 1 << 16)):
-                peer._record(event, acknowledge_data=False)
+            for event in pair.client.receive_data(await loop.sock_recv(theirs, 1 << 16)):
+                pair._record(event, acknowledge_data=False)
     await protocol.wait_closed(timeout_s=0)
-    assert peer.messages(call) == [response]
-    assert peer.server.queued_bytes == 0
+    assert pair.messages(call) == [response]
+    assert pair.server.unsent_response_bytes == 0
 
 
 async def test_expensive_writes_are_not_proposed():

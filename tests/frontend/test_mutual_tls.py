@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from kvclient import AsyncClient, TlsError
 
 from kvstore.net import listener
-from kvstore.net.tls import Credentials
+from kvstore.net.tls import TlsCredentials
 from kvstore.net.tls.authority import Authority, ensure_certificates
 from tests.frontend.helpers import serve, until_closed
 from tests.net.tls.certificates import logged_reasons, write_crl
@@ -22,8 +22,8 @@ def certs(tmp_path):
     return ensure_certificates(tmp_path, nodes=[1], users=["root", "other"])
 
 
-def credentials(certs, **settings) -> Credentials:
-    return Credentials(replace(certs.node_config(1), **settings))
+def credentials(certs, **settings) -> TlsCredentials:
+    return TlsCredentials(replace(certs.node_config(1), **settings))
 
 
 def client_context(certs, files) -> ssl.SSLContext:

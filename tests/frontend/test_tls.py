@@ -12,10 +12,10 @@ import pytest
 import trustme
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
-from kvstore.net.tls import Credentials, TlsConfig
+from kvstore.net.tls import TlsConfig, TlsCredentials
 from tests.api.fake_replica import CLUSTER_ID
 from tests.frontend.helpers import serve
-from tests.net.http2.peer import message
+from tests.net.http2.helpers import grpc_message
 
 
 @pytest.fixture(scope="module")
@@ -24,10 +24,10 @@ def authority() -> trustme.CA:
 
 
 @pytest.fixture
-def tls(authority, tmp_path) -> Credentials:
+def tls(authority, tmp_path) -> TlsCredentials:
     path = tmp_path / "server.pem"
     authority.issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(path)
-    return Credentials(TlsConfig(cert_file=path, key_file=path))
+    return TlsCredentials(TlsConfig(cert_file=path, key_file=path))
 
 
 def client_context(authority: trustme.CA) -> ssl.SSLContext:
@@ -74,7 +74,7 @@ async def test_alpn_prefers_http1(authority, tls, offered, chosen):
 async def test_curl_gets_json_by_default_and_grpc_over_http2(authority, tls, tmp_path):
     ca_file, body = tmp_path / "authority.pem", tmp_path / "body"
     authority.cert_pem.write_to_path(str(ca_file))
-    body.write_bytes(message(RangeRequest(key=b"a").SerializeToString()))
+    body.write_bytes(grpc_message(RangeRequest(key=b"a").SerializeToString()))
 
     def curl(*arguments: str) -> str:
         command = ["curl", "--silent", "--show-error", "--include", "--max-time", "60", "--cacert", str(ca_file)]

@@ -1,13 +1,10 @@
-"""Port reservation and availability checks.
-
-A `BasePort` is the first port of a block for a local cluster: an int that reserves the block while it is referenced.
-"""
+"""Port reservation and availability checks."""
 
 import socket
 
 import pytest
 
-from kvstore.net.ports import BasePort, free_base_port, is_free
+from kvstore.net.ports import ReservedBasePort, free_base_port, is_free
 
 
 def test_listening_port_is_not_free() -> None:
@@ -22,10 +19,10 @@ def test_listening_port_is_not_free() -> None:
 def test_base_port_is_reserved_until_released() -> None:
     base = free_base_port()
     with pytest.raises(OSError, match="in use"):
-        BasePort(base)
+        ReservedBasePort(base)
     port = int(base)
     del base
-    assert BasePort(port) == port
+    assert ReservedBasePort(port) == port
 
 
 def test_port_in_time_wait_is_free() -> None:

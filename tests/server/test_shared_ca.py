@@ -17,7 +17,7 @@ from kvstore.transport.codec import configuration_from_wire, join_to_wire
 from kvstore.transport.connector import Connector
 from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
 from kvstore.transport.wire import JOIN_METHOD
-from tests.net.tls.certificates import issue_for_host, logged_reasons, presenting
+from tests.net.tls.certificates import issue_for_host, logged_reasons, tls_credentials
 from tests.transport.peers import dialing, make_handshake
 from tests.transport.test_snapshots import MemoryDestination
 from tests.waiting import WAIT_S, until
@@ -72,7 +72,7 @@ def victim():
 async def test_client_cannot_join_copy_data_or_forge_members(
     victim, caplog, *, name, host, member_id, join_refusal, stream_refusal
 ):
-    connector = Connector(presenting(victim.certs, issue_for_host(victim.certs, host, name)))
+    connector = Connector(tls_credentials(victim.certs, issue_for_host(victim.certs, host, name)))
     address = peer_address(victim, 1)
 
     async def call_join(**fields):

@@ -19,7 +19,7 @@ from kvstore.transport.connector import Connector
 from kvstore.transport.identity import PeerIdentities
 from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
 from kvstore.transport.wire import HELLO_METHOD, JOIN_METHOD
-from tests.net.tls.certificates import issue_for_host, presenting, write_crl
+from tests.net.tls.certificates import issue_for_host, tls_credentials, write_crl
 from tests.transport.peers import CONFIGURATION, STORAGE_IDS, dialing, listening, make_handshake
 from tests.transport.test_snapshots import CONTENT, FakeSource, MemoryDestination
 from tests.waiting import WAIT_S, until
@@ -82,7 +82,7 @@ async def try_every_call(listener_tls, dialer_tls, caplog, *, claimed=MEMBERS) -
 @pytest.mark.parametrize("host", [None, "db{}.db.example", "*.db.example"])
 async def test_own_certificates_are_accepted(certs, host, caplog):
     files = [issue_for_host(certs, host.format(n)) if host else certs.node(n) for n in (1, 2)]
-    assert await try_every_call(*(presenting(certs, pair) for pair in files), caplog) == [None] * 4
+    assert await try_every_call(*(tls_credentials(certs, pair) for pair in files), caplog) == [None] * 4
 
 
 # By expected error text: a function that returns the certificate to present in place of a node's own.
@@ -99,7 +99,7 @@ IMPOSTORS = {
 @pytest.mark.parametrize("impostor", [1, 2], ids=["listener", "dialer"])
 @pytest.mark.parametrize("cause", IMPOSTORS)
 async def test_impostor_is_refused_whatever_it_claims(certs, cause, impostor, caplog):
-    ends = [presenting(certs, IMPOSTORS[cause](certs, n) if n == impostor else certs.node(n)) for n in (1, 2)]
+    ends = [tls_credentials(certs, IMPOSTORS[cause](certs, n) if n == impostor else certs.node(n)) for n in (1, 2)]
     for error in await try_every_call(*ends, caplog, claimed=MOVED):
         assert cause.lower() in error.lower()
 
@@ -112,14 +112,14 @@ async def test_restrictions_apply_at_both_ends(certs, cause, enforcer, caplog):
         "allowed common name": {"allowed_cns": ("other",)},
         "wrong host name": {"allowed_hostnames": ("other",)},
     }[cause]
-    ends = [presenting(certs, certs.node(n), **(settings if n == enforcer else {})) for n in (1, 2)]
+    ends = [tls_credentials(certs, certs.node(n), **(settings if n == enforcer else {})) for n in (1, 2)]
     for error in await try_every_call(*ends, caplog):
         assert cause in error
 
 
 @pytest.mark.parametrize("plaintext", [1, 2], ids=["listener", "dialer"])
 async def test_both_ends_report_plaintext_against_tls(certs, plaintext, caplog):
-    ends = [None if n == plaintext else presenting(certs, certs.node(n)) for n in (1, 2)]
+    ends = [None if n == plaintext else tls_credentials(certs, certs.node(n)) for n in (1, 2)]
     for error in await try_every_call(*ends, caplog):
         assert "plaintext" in error
     assert ("on a plaintext port" if plaintext == 1 else "TLS handshake failed") in caplog.text

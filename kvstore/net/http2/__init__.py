@@ -1,12 +1,11 @@
-"""A sans-I/O implementation of gRPC over HTTP/2. `Connection` is the server, and `client.ClientCall` the client."""
+"""gRPC over HTTP/2, without I/O. `ServerConnection` is the server side, and `client.ClientCall` the client side."""
 
 from kvstore.net.http2.calls import Calls
-from kvstore.net.http2.connection import Connection
+from kvstore.net.http2.connection import ServerConnection
 from kvstore.net.http2.frames import PREFACE
 from kvstore.net.http2.headers import RequestHeaders
 from kvstore.net.http2.limits import BufferQuota
 from kvstore.net.http2.stream import (
-    CallReceived,
     CallRejected,
     CallStarted,
     Cancelled,
@@ -14,20 +13,21 @@ from kvstore.net.http2.stream import (
     Event,
     HalfClosed,
     MessageReceived,
+    UnaryCallReceived,
 )
 
 __all__ = [
     "PREFACE",
     "BufferQuota",
-    "CallReceived",
     "CallRejected",
     "CallStarted",
     "Calls",
     "Cancelled",
-    "Connection",
     "Drained",
     "Event",
     "HalfClosed",
     "MessageReceived",
     "RequestHeaders",
+    "ServerConnection",
+    "UnaryCallReceived",
 ]

@@ -1,9 +1,9 @@
 """The life cycle of the gRPC calls on one connection, each of which is an HTTP/2 stream.
 
 The application responds through `Calls`. A call that is aborted produces one `Cancelled` event, and later responses to
-it are discarded. A stream `is_new` until the application gets its first event: `CallReceived` for a complete unary
-request, otherwise `CallStarted`. The *quota* limits the memory of buffered requests, and the *flood limit* the rate of
-frames that are cheap to send but costly to handle.
+it are discarded. The first event of a call is `UnaryCallReceived` for a complete unary request, and otherwise
+`CallStarted`. `BufferQuota` limits the memory of buffered requests, and `FloodLimiter` limits the rate of frames that
+are cheap to send but costly to handle.
 """
 
 from typing import Final
@@ -24,7 +24,6 @@ from kvstore.net.http2.headers import RequestHeaders
 from kvstore.net.http2.limits import BufferQuota, FloodLimiter
 from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import (
-    CallReceived,
     CallRejected,
     CallStarted,
     Cancelled,
@@ -33,16 +32,18 @@ from kvstore.net.http2.stream import (
     HalfClosed,
     MessageReader,
     MessageReceived,
+    ResponseData,
     Stream,
+    UnaryCallReceived,
 )
 
 STREAMS_MAX: Final = 2048
 """SETTINGS_MAX_CONCURRENT_STREAMS. Clients queue any further calls."""
 
 _WINDOW_HEADROOM_BYTES: Final = 64 << 10
-_CLOSED_LOCALLY_MAX: Final = 1024  # ids remembered of streams that the server closed first
+_CLOSED_LOCALLY_MAX: Final = 1024  # number of stream ids that `Calls._closed_locally` remembers
 _SMALL_FRAME_BYTES: Final = 1024  # shorter DATA frames count toward the flood limit
-_RESET_COST: Final = 10  # in `FloodLimiter` tokens
+_RESET_FLOOD_TOKENS: Final = 10
 _QUOTA_GRANULARITY_BYTES: Final = 1024
 """Smaller changes in a call's buffers are not charged to the quota. This is about the overhead of a call."""
 
@@ -51,19 +52,19 @@ class Calls:
     """The open calls of one connection.
 
     Attributes:
-        open: The streams, by id.
-        last_id: The highest stream id that the client has used.
-        events: Events that `Connection.receive` has yet to return.
-        window: Initial receive window of a stream, large enough for any permitted message.
+        streams: The streams, by id.
+        last_stream_id: The highest stream id that the client has used.
+        events: Events that `ServerConnection.receive` has yet to return.
+        initial_receive_window: A new stream's receive window in bytes, large enough for any permitted message.
     """
 
     def __init__(
         self, sender: Sender, flood_limiter: FloodLimiter, quota: BufferQuota, *, message_bytes_max: int
     ) -> None:
-        self.open: dict[int, Stream] = {}
-        self.last_id = 0
+        self.streams: dict[int, Stream] = {}
+        self.last_stream_id = 0
         self.events: list[Event] = []
-        self.window = message_bytes_max + _WINDOW_HEADROOM_BYTES
+        self.initial_receive_window = message_bytes_max + _WINDOW_HEADROOM_BYTES
         self._sender = sender
         self._flood_limiter = flood_limiter
         self._quota = quota
@@ -75,7 +76,7 @@ class Calls:
 
     def respond(self, stream_id: int, message: bytes | list[bytes]) -> None:
         """Send a unary response, whole or as a list of its parts, with status OK."""
-        stream = self.open.get(stream_id)
+        stream = self.streams.get(stream_id)
         if stream is None:
             return
         if (
@@ -88,14 +89,14 @@ class Calls:
             self._sender.send(stream_id, stream, message)
             self.end(stream_id)
 
-    def send(self, stream_id: int, message: bytes | list[bytes] | tuple[bytes, ...]) -> bool:
-        """Send a message or a tuple of them. Return False if flow control blocks it; then wait for `Drained`."""
-        stream = self.open.get(stream_id)
+    def send(self, stream_id: int, message: ResponseData) -> bool:
+        """Send on a response stream. Return False if flow control blocks it; the caller then waits for `Drained`."""
+        stream = self.streams.get(stream_id)
         return stream is None or self._sender.send(stream_id, stream, message)
 
     def end(self, stream_id: int, status: Code = Code.OK, text: str = "") -> None:
         """End the call with a status, once its queued messages have been sent."""
-        stream = self.open.get(stream_id)
+        stream = self.streams.get(stream_id)
         if stream is None or stream.trailers is not None:
             return
         if self._sender.end(stream_id, stream, status, text):
@@ -103,23 +104,23 @@ class Calls:
 
     def consume(self, stream_id: int, size: int) -> None:
         """Acknowledge `size` bytes of messages as processed, which lets the client send more."""
-        stream = self.open.get(stream_id)
+        stream = self.streams.get(stream_id)
         if stream is not None:
             stream.unconsumed_bytes -= size
             self._update_quota(stream)
             self._replenish_window(stream_id, stream)
 
-    def unstarted(self) -> list[int]:
+    def awaiting_first_message(self) -> list[int]:
         """Return the ids of the open calls that have not received a message yet."""
-        return [stream_id for stream_id, stream in self.open.items() if stream.is_new]
+        return [stream_id for stream_id, stream in self.streams.items() if stream.awaits_first_message]
 
-    # Called by `Connection`, which handles `Http2StreamError`, `Http2ConnectionError` and `CallRejected`
+    # Called by `ServerConnection`, which handles `Http2StreamError`, `Http2ConnectionError` and `CallRejected`
 
     def on_headers(self, flags: int, stream_id: int, headers: RequestHeaders) -> None:
         """Open a stream."""
-        if len(self.open) >= STREAMS_MAX:
+        if len(self.streams) >= STREAMS_MAX:
             raise Http2StreamError(ErrorCode.REFUSED_STREAM, f"more than {STREAMS_MAX} concurrent streams")
-        stream = self.open[stream_id] = Stream(headers, self._sender.peer.stream_window)
+        stream = self.streams[stream_id] = Stream(headers, self._sender.peer_settings.stream_window)
         stream.half_closed = bool(flags & END_STREAM)
         if headers.http_status != 200:
             self._sender.send_http_error(stream_id, stream, headers.http_status)
@@ -146,16 +147,21 @@ class Calls:
             return
         if stream.reader is None:
             stream.reader = MessageReader(stream.headers.encoding, bytes_max=self._message_bytes_max)
-            stream.receive_window = self.window
+            stream.receive_window = self.initial_receive_window
         stream.receive_window -= len(payload)
         if stream.receive_window < 0:
             raise Http2StreamError(ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the stream window")
         if not flags & END_STREAM and len(payload) < _SMALL_FRAME_BYTES:
             self._flood_limiter.spend(1)
         messages = stream.reader.feed(strip_padding(flags, payload))
-        if flags & END_STREAM and stream.is_new and len(messages) == 1 and not stream.reader.incomplete_bytes:
-            stream.is_new, stream.half_closed = False, True
-            self.events.append(CallReceived(stream_id, stream.headers, messages[0]))
+        if (
+            flags & END_STREAM
+            and stream.awaits_first_message
+            and len(messages) == 1
+            and not stream.reader.incomplete_bytes
+        ):
+            stream.awaits_first_message, stream.half_closed = False, True
+            self.events.append(UnaryCallReceived(stream_id, stream.headers, messages[0]))
             return
         stream.messages_received += len(messages)
         for message in messages:
@@ -177,20 +183,20 @@ class Calls:
         # Clients use odd ids, so an even one is still an error.
         if not stream_id & 1:
             self._check_not_idle(stream_id)
-        self._flood_limiter.spend(_RESET_COST)
-        if stream_id in self.open:
+        self._flood_limiter.spend(_RESET_FLOOD_TOKENS)
+        if stream_id in self.streams:
             self.cancel(stream_id)
 
     def on_window_update(self, stream_id: int, increment: int) -> None:
         """Handle a stream's WINDOW_UPDATE."""
         self._check_not_idle(stream_id)
-        stream = self.open.get(stream_id)
+        stream = self.streams.get(stream_id)
         if stream is not None and self._sender.update_stream_window(stream_id, stream, increment):
             self.on_drained(stream_id)
 
-    def change_windows(self, change: int) -> None:
+    def adjust_send_windows(self, change: int) -> None:
         """Adjust all send windows after a change of SETTINGS_INITIAL_WINDOW_SIZE (RFC 9113, section 6.9.2)."""
-        for stream_id, stream in list(self.open.items()):
+        for stream_id, stream in list(self.streams.items()):
             try:
                 drained = self._sender.update_stream_window(stream_id, stream, change)
             except Http2StreamError as error:
@@ -200,29 +206,29 @@ class Calls:
 
     def reject(self, stream_id: int, status: Code, text: str) -> None:
         """End a call with an error status, and emit `Cancelled` if the application has seen the call."""
-        if not self.open[stream_id].is_new:
-            self._flood_limiter.spend(_RESET_COST)
+        if not self.streams[stream_id].awaits_first_message:
+            self._flood_limiter.spend(_RESET_FLOOD_TOKENS)
             self.events.append(Cancelled(stream_id))
         self.end(stream_id, status, text)
 
     def cancel(self, stream_id: int) -> None:
         """Drop a call, and emit `Cancelled` if the application has seen it."""
-        stream = self.open[stream_id]
+        stream = self.streams[stream_id]
         self._remove(stream_id, stream)
-        if not stream.is_new:
+        if not stream.awaits_first_message:
             self.events.append(Cancelled(stream_id))
 
     def reset(self, stream_id: int, code: ErrorCode) -> None:
         """Send RST_STREAM for a stream error. It counts toward the flood limit like a reset by the client."""
-        self._sender.put(frame(RST_STREAM, 0, stream_id, code.to_bytes(4, "big")))
-        if stream_id in self.open:
+        self._sender.write_frame(frame(RST_STREAM, 0, stream_id, code.to_bytes(4, "big")))
+        if stream_id in self.streams:
             self.cancel(stream_id)
         self._mark_closed_locally(stream_id)
-        self._flood_limiter.spend(_RESET_COST)
+        self._flood_limiter.spend(_RESET_FLOOD_TOKENS)
 
     def on_drained(self, stream_id: int) -> None:
         """Emit `Drained` for a stream whose send queue is now empty, or remove the stream if it has ended."""
-        stream = self.open[stream_id]
+        stream = self.streams[stream_id]
         if stream.trailers is None:
             self.events.append(Drained(stream_id))
         else:
@@ -230,7 +236,7 @@ class Calls:
 
     def _receiving_stream(self, stream_id: int) -> Stream | None:
         """Return the stream for an incoming frame, or None if the server closed it and the frame is to be ignored."""
-        stream = self.open.get(stream_id)
+        stream = self.streams.get(stream_id)
         if stream is not None and not stream.half_closed:
             return stream
         self._check_not_idle(stream_id)
@@ -240,7 +246,7 @@ class Calls:
         raise Http2StreamError(ErrorCode.STREAM_CLOSED, "frame received after END_STREAM")
 
     def _check_not_idle(self, stream_id: int) -> None:
-        if stream_id > self.last_id or not stream_id & 1:
+        if stream_id > self.last_stream_id or not stream_id & 1:
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"stream {stream_id} is idle")
 
     def _half_close(self, stream_id: int, stream: Stream) -> None:
@@ -251,21 +257,21 @@ class Calls:
         self.events.append(HalfClosed(stream_id))
 
     def _emit_started(self, stream_id: int, stream: Stream) -> None:
-        if stream.is_new:
-            stream.is_new = False
+        if stream.awaits_first_message:
+            stream.awaits_first_message = False
             self.events.append(CallStarted(stream_id, stream.headers))
 
     def _replenish_window(self, stream_id: int, stream: Stream) -> None:
         """Send WINDOW_UPDATE in large increments, but early enough that a partial message can always complete."""
         if stream.half_closed or stream.reader is None:
             return
-        used = self.window - stream.receive_window
-        if used <= self.window // 4:
+        used = self.initial_receive_window - stream.receive_window
+        if used <= self.initial_receive_window // 4:
             return
         consumed = used - stream.unconsumed_bytes - stream.reader.incomplete_bytes
-        if consumed > self.window // 4 or (consumed > 0 and used > self.window // 2):
+        if consumed > self.initial_receive_window // 4 or (consumed > 0 and used > self.initial_receive_window // 2):
             stream.receive_window += consumed
-            self._sender.put(window_update(stream_id, consumed))
+            self._sender.write_frame(window_update(stream_id, consumed))
 
     def _check_quota(self, stream: Stream) -> None:
         if not self._update_quota(stream):
@@ -274,17 +280,17 @@ class Calls:
     def _update_quota(self, stream: Stream) -> bool:
         """Charge the stream's buffers to the quota, and return whether they fit."""
         size = stream.header_bytes + stream.unconsumed_bytes + (stream.reader.incomplete_bytes if stream.reader else 0)
-        delta = size - stream.buffered_bytes
+        delta = size - stream.charged_bytes
         if -_QUOTA_GRANULARITY_BYTES <= delta <= _QUOTA_GRANULARITY_BYTES:
             return True
-        stream.buffered_bytes = size
+        stream.charged_bytes = size
         return self._quota.add(delta)
 
     def _remove(self, stream_id: int, stream: Stream) -> None:
-        del self.open[stream_id]
-        if stream.buffered_bytes:
-            self._quota.add(-stream.buffered_bytes)
-        if stream.queue:
+        del self.streams[stream_id]
+        if stream.charged_bytes:
+            self._quota.add(-stream.charged_bytes)
+        if stream.send_queue:
             self._sender.drop(stream_id, stream)
         if not stream.half_closed:
             self._mark_closed_locally(stream_id)

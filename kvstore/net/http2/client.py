@@ -13,7 +13,7 @@ from kvproto.status import Code
 
 from kvstore.net.http2 import frames
 from kvstore.net.http2.frames import ErrorCode, Http2ConnectionError, PeerSettings, frame
-from kvstore.net.http2.headers import HEADER_LIST_BYTES_MAX, encode_block
+from kvstore.net.http2.headers import HEADER_LIST_BYTES_MAX, encode_header_block
 from kvstore.net.http2.stream import CallRejected, MessageReader
 
 _STREAM_ID: Final = 1
@@ -55,7 +55,7 @@ class ClientCall:
         self._decoder = Decoder(HEADER_LIST_BYTES_MAX)
         self._reader = MessageReader("identity", bytes_max=_RESPONSE_BYTES_MAX)
         target = ((":method", "POST"), (":scheme", scheme), (":path", path), (":authority", authority))
-        block = encode_block(*target, ("content-type", "application/grpc"), ("te", "trailers"))
+        block = encode_header_block(*target, ("content-type", "application/grpc"), ("te", "trailers"))
         self._output: list[bytes | memoryview] = [
             frames.PREFACE,
             frame(frames.SETTINGS, 0, 0),

@@ -4,7 +4,7 @@ The caller passes incoming bytes to `receive`, handles the returned events, resp
 writes the result of `take_output` to the socket.
 
 Most calls consist of a cached header block and one DATA frame with a single message. The frame loop has a fast path for
-each, and emits one `CallReceived` for the whole call. All other frames take the general path.
+each, and emits one `UnaryCallReceived` for the whole call. All other frames take the general path.
 
 A stream's receive window fits the largest message and is replenished as messages are consumed. The connection's window
 is replenished unconditionally, because partial messages that exhausted it would deadlock. Memory is bounded by
@@ -12,7 +12,7 @@ is replenished unconditionally, because partial messages that exhausted it would
 """
 
 from collections.abc import Callable, Hashable
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.net.http2.calls import STREAMS_MAX, Calls
 from kvstore.net.http2.frames import (
@@ -43,13 +43,21 @@ from kvstore.net.http2.frames import (
 from kvstore.net.http2.headers import HEADER_LIST_BYTES_MAX, HeaderReader
 from kvstore.net.http2.limits import BufferQuota, FloodLimiter
 from kvstore.net.http2.sender import Sender
-from kvstore.net.http2.stream import PREFIX_BYTES, CallReceived, CallRejected, Event, Stream
+from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, CallRejected, Event, Stream, UnaryCallReceived
 
 _RECEIVE_WINDOW_BYTES: Final = 16 << 20
-_SETTINGS_COST: Final = 10  # in `FloodLimiter` tokens
+_SETTINGS_FLOOD_TOKENS: Final = 10
 
 
-class Connection:
+class _PartialHeaders(NamedTuple):
+    """A header block that awaits CONTINUATION frames."""
+
+    stream_id: int
+    flags: int
+    data: bytearray
+
+
+class ServerConnection:
     """The protocol state of one client connection.
 
     Args:
@@ -65,17 +73,20 @@ class Connection:
         self._header_reader = HeaderReader(self._flood_limiter)
         self._quota = BufferQuota(quota)
         self.calls = Calls(self._sender, self._flood_limiter, self._quota, message_bytes_max=message_bytes_max)
-        self._window = _RECEIVE_WINDOW_BYTES
+        self._receive_window = _RECEIVE_WINDOW_BYTES
         self._unparsed = b""
         self._received_bytes = 0
         self._has_preface = False
         self._has_settings = False
-        self._block: tuple[int, int, bytearray] | None = None
-        """Stream id, flags and bytes of a header block that awaits CONTINUATION frames."""
+        self._partial_headers: _PartialHeaders | None = None
         settings = encode_settings(
-            streams_max=STREAMS_MAX, stream_window=self.calls.window, header_list_bytes_max=HEADER_LIST_BYTES_MAX
+            streams_max=STREAMS_MAX,
+            stream_window=self.calls.initial_receive_window,
+            header_list_bytes_max=HEADER_LIST_BYTES_MAX,
         )
-        self._sender.put(frame(SETTINGS, 0, 0, settings) + window_update(0, _RECEIVE_WINDOW_BYTES - WINDOW_DEFAULT))
+        self._sender.write_frame(
+            frame(SETTINGS, 0, 0, settings) + window_update(0, _RECEIVE_WINDOW_BYTES - WINDOW_DEFAULT)
+        )
 
     def receive(self, data: bytes, now: float) -> list[Event]:
         """Process incoming bytes.
@@ -100,28 +111,28 @@ class Connection:
             self._unparsed = data[self._read_frames(data, offset) if self._has_preface else offset :]
         except Http2ConnectionError as error:
             self.close(error.code, error.text)
-        if self._window < _RECEIVE_WINDOW_BYTES // 2:
-            self._sender.put(window_update(0, _RECEIVE_WINDOW_BYTES - self._window))
-            self._window = _RECEIVE_WINDOW_BYTES
+        if self._receive_window < _RECEIVE_WINDOW_BYTES // 2:
+            self._sender.write_frame(window_update(0, _RECEIVE_WINDOW_BYTES - self._receive_window))
+            self._receive_window = _RECEIVE_WINDOW_BYTES
         events, self.calls.events = self.calls.events, []
         return events
 
-    def take_output(self, *, partial: bool = False) -> bytes:
-        """Remove and return the bytes for the socket; with `partial`, only the start of large responses."""
-        return self._sender.take(partial=partial)
+    def take_output(self, *, limit_size: bool = False) -> bytes:
+        """Remove and return the bytes for the socket. With `limit_size`, a large output is returned in pieces."""
+        return self._sender.take_output(limit_size=limit_size)
 
     def close(self, code: ErrorCode = ErrorCode.NO_ERROR, text: str = "") -> None:
         """Cancel the open calls, queue GOAWAY, and ignore all further input."""
         if self.closed:
             return
         self.closed = True
-        self._end_block()
-        for stream_id in list(self.calls.open):
+        self._take_partial_headers()
+        for stream_id in list(self.calls.streams):
             self.calls.cancel(stream_id)
-        last = self.calls.last_id.to_bytes(4, "big")
-        self._sender.put(frame(GOAWAY, 0, 0, last + code.to_bytes(4, "big") + text.encode("utf-8")))
+        last = self.calls.last_stream_id.to_bytes(4, "big")
+        self._sender.write_frame(frame(GOAWAY, 0, 0, last + code.to_bytes(4, "big") + text.encode("utf-8")))
 
-    def incomplete(self) -> set[Hashable]:
+    def partly_received(self) -> set[Hashable]:
         """Identify everything that the client has begun to send and is free to finish.
 
         Returns:
@@ -129,7 +140,7 @@ class Connection:
         """
         parts: set[Hashable] = {
             ("message", stream_id, stream.messages_received)
-            for stream_id, stream in self.calls.open.items()
+            for stream_id, stream in self.calls.streams.items()
             # While the server has not consumed a stream's earlier messages, flow control may be blocking the client.
             if stream.reader is not None and stream.reader.incomplete_bytes and not stream.unconsumed_bytes
         }
@@ -137,8 +148,8 @@ class Connection:
             parts.add("preface")
         if self._unparsed:
             parts.add(("frame", self._received_bytes - len(self._unparsed)))
-        if self._block is not None:
-            parts.add(("headers", self._block[0]))
+        if self._partial_headers is not None:
+            parts.add(("headers", self._partial_headers.stream_id))
         return parts
 
     def disable_flood_limit(self) -> None:
@@ -151,12 +162,12 @@ class Connection:
         return self._sender.has_output
 
     @property
-    def queued_bytes(self) -> int:
-        """The size of the responses that are blocked by flow control or, if large, wait for `take_output`."""
-        return 0 if self.closed else self._sender.queued_bytes + self._sender.framed_bytes
+    def unsent_response_bytes(self) -> int:
+        """The size of the response data that is blocked by flow control or waits for `take_output`."""
+        return 0 if self.closed else self._sender.blocked_bytes + self._sender.output_data_bytes
 
     @property
-    def buffered_bytes(self) -> int:
+    def buffered_request_bytes(self) -> int:
         """The size of the received data that is incomplete or not yet consumed."""
         return self._quota.bytes
 
@@ -180,32 +191,35 @@ class Connection:
                 raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"frame too large: {size} bytes")
             if offset > end:
                 return begin - FRAME_HEADER_BYTES
-            if self._block is not None:
+            if self._partial_headers is not None:
                 pass  # only CONTINUATION may follow, so no fast path applies
             elif kind == DATA and flags == END_STREAM:
-                stream = calls.open.get(stream_id)
+                stream = calls.streams.get(stream_id)
                 if (
                     stream is not None
-                    and stream.is_new
+                    and stream.awaits_first_message
                     and stream.reader is None
-                    and size >= PREFIX_BYTES
+                    and size >= MESSAGE_PREFIX_BYTES
                     and not data[begin]  # the message is not compressed
-                    and int.from_bytes(data[begin + 1 : begin + PREFIX_BYTES], "big") == size - PREFIX_BYTES
+                    and int.from_bytes(data[begin + 1 : begin + MESSAGE_PREFIX_BYTES], "big")
+                    == size - MESSAGE_PREFIX_BYTES
                 ):
-                    stream.is_new, stream.half_closed = False, True
-                    calls.events.append(CallReceived(stream_id, stream.headers, data[begin + PREFIX_BYTES : offset]))
-                    self._window -= size
+                    stream.awaits_first_message, stream.half_closed = False, True
+                    calls.events.append(
+                        UnaryCallReceived(stream_id, stream.headers, data[begin + MESSAGE_PREFIX_BYTES : offset])
+                    )
+                    self._receive_window -= size
                     continue
             elif kind == HEADERS and flags == END_HEADERS:
                 headers = header_cache.get(data[begin:offset])
                 if (
                     headers is not None
-                    and stream_id > calls.last_id
+                    and stream_id > calls.last_stream_id
                     and stream_id & 0x80000001 == 1  # odd, and without the reserved bit
-                    and len(calls.open) < STREAMS_MAX
+                    and len(calls.streams) < STREAMS_MAX
                 ):
-                    calls.last_id = stream_id
-                    calls.open[stream_id] = Stream(headers, self._sender.peer.stream_window)
+                    calls.last_stream_id = stream_id
+                    calls.streams[stream_id] = Stream(headers, self._sender.peer_settings.stream_window)
                     continue
             self._on_frame(kind, flags, stream_id & 0x7FFFFFFF, data[begin:offset])
         return offset
@@ -213,7 +227,7 @@ class Connection:
     def _on_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         if not self._has_settings and (kind != SETTINGS or flags & ACK):
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "the first frame must be SETTINGS")
-        if (self._block is None) == (kind == CONTINUATION):
+        if (self._partial_headers is None) == (kind == CONTINUATION):
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "missing or unexpected CONTINUATION")
         if kind >= len(_HANDLERS):
             self._flood_limiter.spend(1)  # unknown frame types are ignored (RFC 9113, section 4.1)
@@ -226,8 +240,8 @@ class Connection:
             self.calls.reject(stream_id, error.status, error.text)
 
     def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
-        self._window -= len(payload)
-        if self._window < 0:
+        self._receive_window -= len(payload)
+        if self._receive_window < 0:
             raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the connection window")
         self.calls.on_data(flags, stream_id, payload)
 
@@ -240,22 +254,22 @@ class Connection:
         if flags & END_HEADERS:
             self._on_header_block(flags, stream_id, block)
         else:
-            self._block = (stream_id, flags, bytearray())
-            self._add_to_block(block)
+            self._partial_headers = _PartialHeaders(stream_id, flags, bytearray())
+            self._buffer_header_fragment(block)
 
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
-        assert self._block is not None
-        block_id, block_flags, _ = self._block
+        assert self._partial_headers is not None
+        block_id, block_flags, _ = self._partial_headers
         if stream_id != block_id:
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"CONTINUATION on stream {stream_id}, not {block_id}")
         self._flood_limiter.spend(1)
-        self._add_to_block(payload)
+        self._buffer_header_fragment(payload)
         if flags & END_HEADERS:
-            self._on_header_block(block_flags, stream_id, self._end_block())
+            self._on_header_block(block_flags, stream_id, self._take_partial_headers())
 
-    def _add_to_block(self, part: bytes) -> None:
-        assert self._block is not None
-        block = self._block[2]
+    def _buffer_header_fragment(self, part: bytes) -> None:
+        assert self._partial_headers is not None
+        block = self._partial_headers.data
         block += part
         within_quota = self._quota.add(len(part))
         if len(block) > HEADER_LIST_BYTES_MAX:
@@ -263,23 +277,23 @@ class Connection:
         if not within_quota:
             raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "the server's receive buffers are full")
 
-    def _end_block(self) -> bytes:
+    def _take_partial_headers(self) -> bytes:
         """Return the buffered header block, if any, and release its quota."""
-        if self._block is None:
+        if self._partial_headers is None:
             return b""
-        block, self._block = bytes(self._block[2]), None
+        block, self._partial_headers = bytes(self._partial_headers.data), None
         self._quota.add(-len(block))
         return block
 
     def _on_header_block(self, flags: int, stream_id: int, block: bytes) -> None:
         """Handle headers or trailers. Every block must be decoded to keep the HPACK table in sync."""
-        if stream_id <= self.calls.last_id:
+        if stream_id <= self.calls.last_stream_id:
             self._header_reader.decode(block)
             self.calls.on_trailers(flags, stream_id)
             return
         if not stream_id & 1:
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"client used even stream id {stream_id}")
-        self.calls.last_id = stream_id
+        self.calls.last_stream_id = stream_id
         self.calls.on_headers(flags, stream_id, self._header_reader.read(block))
 
     def _on_priority(self, _flags: int, stream_id: int, payload: bytes) -> None:
@@ -299,12 +313,12 @@ class Connection:
             _check_size(payload, 0, "SETTINGS ACK")
             return
         self._has_settings = True
-        self._flood_limiter.spend(_SETTINGS_COST + len(self.calls.open))
-        before = self._sender.peer.stream_window
-        self._sender.peer.update(payload)
-        self._sender.put(frame(SETTINGS, ACK, 0))
-        if change := self._sender.peer.stream_window - before:
-            self.calls.change_windows(change)
+        self._flood_limiter.spend(_SETTINGS_FLOOD_TOKENS + len(self.calls.streams))
+        before = self._sender.peer_settings.stream_window
+        self._sender.peer_settings.update(payload)
+        self._sender.write_frame(frame(SETTINGS, ACK, 0))
+        if change := self._sender.peer_settings.stream_window - before:
+            self.calls.adjust_send_windows(change)
 
     def _on_push_promise(self, _flags: int, _stream_id: int, _payload: bytes) -> None:
         raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "a client cannot push")
@@ -314,7 +328,7 @@ class Connection:
         _check_size(payload, 8, "PING")
         self._flood_limiter.spend(1)
         if not flags & ACK:
-            self._sender.put(frame(PING, ACK, 0, payload))
+            self._sender.write_frame(frame(PING, ACK, 0, payload))
 
     def _on_goaway(self, _flags: int, stream_id: int, _payload: bytes) -> None:
         """Let the open calls continue. The client will not start new ones."""
@@ -328,7 +342,7 @@ class Connection:
         if stream_id:
             self.calls.on_window_update(stream_id, increment)
         else:
-            for drained_id in self._sender.update_window(increment):
+            for drained_id in self._sender.update_connection_window(increment):
                 self.calls.on_drained(drained_id)
 
 
@@ -343,15 +357,15 @@ def _check_stream_zero(stream_id: int, frame_name: str) -> None:
 
 
 # Indexed by frame type.
-_HANDLERS: Final[tuple[Callable[[Connection, int, int, bytes], None], ...]] = (
-    Connection._on_data,  # noqa: SLF001
-    Connection._on_headers,  # noqa: SLF001
-    Connection._on_priority,  # noqa: SLF001
-    Connection._on_reset,  # noqa: SLF001
-    Connection._on_settings,  # noqa: SLF001
-    Connection._on_push_promise,  # noqa: SLF001
-    Connection._on_ping,  # noqa: SLF001
-    Connection._on_goaway,  # noqa: SLF001
-    Connection._on_window_update,  # noqa: SLF001
-    Connection._on_continuation,  # noqa: SLF001
+_HANDLERS: Final[tuple[Callable[[ServerConnection, int, int, bytes], None], ...]] = (
+    ServerConnection._on_data,  # noqa: SLF001
+    ServerConnection._on_headers,  # noqa: SLF001
+    ServerConnection._on_priority,  # noqa: SLF001
+    ServerConnection._on_reset,  # noqa: SLF001
+    ServerConnection._on_settings,  # noqa: SLF001
+    ServerConnection._on_push_promise,  # noqa: SLF001
+    ServerConnection._on_ping,  # noqa: SLF001
+    ServerConnection._on_goaway,  # noqa: SLF001
+    ServerConnection._on_window_update,  # noqa: SLF001
+    ServerConnection._on_continuation,  # noqa: SLF001
 )

@@ -20,9 +20,9 @@ from hpack.table import HeaderTable
 from kvstore.net.http2.frames import ErrorCode, Http2ConnectionError, Http2StreamError
 from kvstore.net.http2.limits import FloodLimiter
 
-_UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
-_NAME: Final = re.compile(rb"[!#$%&'*+.^_`|~0-9a-z-]+")
-_PSEUDO: Final = frozenset((b":method", b":scheme", b":path", b":authority"))
+_SECONDS_PER_TIMEOUT_UNIT: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+_VALID_NAME: Final = re.compile(rb"[!#$%&'*+.^_`|~0-9a-z-]+")
+_PSEUDO_HEADERS: Final = frozenset((b":method", b":scheme", b":path", b":authority"))
 _CONNECTION_SPECIFIC: Final = frozenset(
     (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
 )
@@ -45,7 +45,7 @@ _FIELDS_PER_TOKEN: Final = 16
 _MANY_RESIZES: Final = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){3}")
 """Matches three dynamic table size updates. An encoder needs at most two (RFC 7541, section 4.2)."""
 
-NO_TABLE: Final = b"\x20"
+DISABLE_DYNAMIC_TABLE: Final = b"\x20"
 """A dynamic table size update to zero."""
 
 _encoder: Final = Encoder()
@@ -73,11 +73,15 @@ def parse_headers(fields: Iterable[tuple[bytes, bytes]]) -> RequestHeaders:
     regular: list[tuple[str, str]] = []
     for name, value in fields:
         if name.startswith(b":"):
-            if regular or name in pseudo or name not in _PSEUDO:
+            if regular or name in pseudo or name not in _PSEUDO_HEADERS:
                 raise _malformed(name)
             pseudo[name] = value
         else:
-            if not _NAME.fullmatch(name) or name in _CONNECTION_SPECIFIC or (name == b"te" and value != b"trailers"):
+            if (
+                not _VALID_NAME.fullmatch(name)
+                or name in _CONNECTION_SPECIFIC
+                or (name == b"te" and value != b"trailers")
+            ):
                 raise _malformed(name)
             if b"\0" in value or b"\r" in value or b"\n" in value:
                 raise _malformed(name)
@@ -121,7 +125,7 @@ def _timeout_s(text: str | None) -> float:
     if not re.fullmatch(r"[0-9]{1,8}[HMSmun]", text):
         raise _malformed(b"grpc-timeout")
     digits = str(int(text[:-1]))
-    return int(digits[:2].ljust(len(digits), "0")) * _UNITS_S[text[-1]]
+    return int(digits[:2].ljust(len(digits), "0")) * _SECONDS_PER_TIMEOUT_UNIT[text[-1]]
 
 
 def _metadata(fields: Iterable[tuple[str, str]]) -> Iterable[tuple[str, str | bytes]]:
@@ -186,7 +190,7 @@ class HeaderReader:
             if len(self._interned) >= _INTERNED_MAX:
                 self._interned.clear()
             headers = self._interned.setdefault(headers, headers)
-            if headers.http_status == 200 and self._table.insertions == insertions and not _resizes(block):
+            if headers.http_status == 200 and self._table.insertions == insertions and not _resizes_table(block):
                 if self._cache_bytes + size > _CACHE_BYTES_MAX:
                     self._clear_cache()
                 self.cache[block] = headers
@@ -209,7 +213,7 @@ class HeaderReader:
         except (HPACKError, IndexError, ValueError) as error:
             raise Http2ConnectionError(ErrorCode.COMPRESSION_ERROR, f"invalid header block: {error}") from None
         finally:
-            if self._table.insertions != insertions or _resizes(block):
+            if self._table.insertions != insertions or _resizes_table(block):
                 self._clear_cache()
 
     def _clear_cache(self) -> None:
@@ -217,17 +221,17 @@ class HeaderReader:
         self._cache_bytes = 0
 
 
-def _resizes(block: bytes) -> bool:
+def _resizes_table(block: bytes) -> bool:
     """Return whether the block has a table size update, which is only allowed at its start."""
     return bool(block) and block[0] & 0xE0 == 0x20
 
 
-def encode_block(*fields: tuple[str, str]) -> bytes:
+def encode_header_block(*fields: tuple[str, str]) -> bytes:
     """Encode header fields without using the dynamic table."""
     return _encoder.encode([NeverIndexedHeaderTuple(name, value) for name, value in fields], huffman=False)
 
 
-RESPONSE_HEADERS: Final = encode_block((":status", "200"), ("content-type", "application/grpc"))
+RESPONSE_HEADERS: Final = encode_header_block((":status", "200"), ("content-type", "application/grpc"))
 
 
 @lru_cache(maxsize=256)
@@ -236,12 +240,12 @@ def trailers_block(status: int, text: str) -> bytes:
     fields = [("grpc-status", str(status))]
     if text:
         fields.append(("grpc-message", _percent_encode(text)))
-    return encode_block(*fields)
+    return encode_header_block(*fields)
 
 
 def status_block(http_status: int) -> bytes:
     """Encode a plain HTTP response status."""
-    return encode_block((":status", str(http_status)))
+    return encode_header_block((":status", str(http_status)))
 
 
 @lru_cache(maxsize=256)

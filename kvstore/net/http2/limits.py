@@ -6,11 +6,11 @@ from typing import Final
 from kvstore.net.http2.frames import ErrorCode, Http2ConnectionError
 
 BUFFERED_BYTES_MAX: Final = 640 << 20
-"""For all connections of a port. A last resort: `kvstore.frontend.admission` disconnects clients at a lower total."""
+"""The limit for all connections of a port. `kvstore.frontend.admission` disconnects clients before it is reached."""
 
 CONNECTION_BUFFERED_BYTES_MAX: Final = 128 << 20
 
-TOKENS_MAX: Final = 50_000
+FLOOD_TOKENS_MAX: Final = 50_000
 _TOKENS_PER_SECOND: Final = 1_000
 _TOKENS_PER_DATA_FRAME: Final = 6
 
@@ -49,7 +49,7 @@ class FloodLimiter:
     def __init__(self) -> None:
         self.now = 0.0
         self.data_frames_sent = 0
-        self._tokens: float = TOKENS_MAX
+        self._tokens: float = FLOOD_TOKENS_MAX
         self._refilled_at: float | None = None
         self._frames_at_refill = 0
 
@@ -61,12 +61,12 @@ class FloodLimiter:
         """Take `cost` tokens, or raise `Http2ConnectionError` if the bucket is empty."""
         self._tokens -= cost
         # Refill lazily, to keep the common case cheap.
-        if self._tokens >= TOKENS_MAX / 2:
+        if self._tokens >= FLOOD_TOKENS_MAX / 2:
             return
         refill: float = (self.data_frames_sent - self._frames_at_refill) * _TOKENS_PER_DATA_FRAME
         if self._refilled_at is not None:
             refill += (self.now - self._refilled_at) * _TOKENS_PER_SECOND
-        self._tokens = min(TOKENS_MAX, self._tokens + refill)
+        self._tokens = min(FLOOD_TOKENS_MAX, self._tokens + refill)
         self._refilled_at, self._frames_at_refill = self.now, self.data_frames_sent
         if self._tokens < 0:
             raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "too many control frames")

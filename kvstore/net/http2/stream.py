@@ -1,4 +1,4 @@
-"""Per-stream state, gRPC message framing, and the events that `Connection.receive` returns.
+"""Per-stream state, gRPC message framing, and the events that `ServerConnection.receive` returns.
 
 A gRPC message is prefixed by a one-byte compression flag and a four-byte length. Message boundaries are independent of
 DATA frame boundaries. Each gRPC call is one HTTP/2 stream; the class `Calls` holds those of one connection.
@@ -12,12 +12,15 @@ from kvproto.status import Code
 
 from kvstore.net.http2.headers import RequestHeaders
 
-PREFIX_BYTES: Final = 5
+MESSAGE_PREFIX_BYTES: Final = 5
 
 _PIECES_MAX: Final = 1024
 """Fragments of an incomplete message are joined at this count, to bound their per-object overhead."""
 
 _WINDOW_BITS: Final = {"gzip": zlib.MAX_WBITS | 16, "deflate": zlib.MAX_WBITS}
+
+ResponseData: TypeAlias = bytes | list[bytes] | tuple[bytes, ...]
+"""One message, a list of the consecutive pieces of one message, or a tuple of several whole messages."""
 
 
 class CallRejected(Exception):
@@ -45,7 +48,7 @@ class MessageReader:
     @property
     def incomplete_bytes(self) -> int:
         """The bytes received so far of an incomplete message."""
-        return PREFIX_BYTES + self._size - self._missing if self._pieces else len(self._prefix)
+        return MESSAGE_PREFIX_BYTES + self._size - self._missing if self._pieces else len(self._prefix)
 
     def feed(self, data: bytes) -> list[bytes]:
         """Consume a DATA payload.
@@ -71,8 +74,8 @@ class MessageReader:
             offset = len(piece)
         elif self._prefix:
             data, self._prefix = self._prefix + data, b""
-        while len(data) - offset >= PREFIX_BYTES:
-            begin = offset + PREFIX_BYTES
+        while len(data) - offset >= MESSAGE_PREFIX_BYTES:
+            begin = offset + MESSAGE_PREFIX_BYTES
             is_compressed, size = bool(data[offset]), int.from_bytes(data[offset + 1 : begin], "big")
             if size > self._bytes_max:
                 raise CallRejected(
@@ -111,7 +114,7 @@ class Stream:
     """The state of one call. Defaults are class attributes, which keeps creating a stream cheap."""
 
     # Receiving
-    is_new = True
+    awaits_first_message = True
     """No event has been emitted for this call yet."""
     half_closed = False
     """The client has sent END_STREAM."""
@@ -123,19 +126,19 @@ class Stream:
     """Size of the messages that the application has not yet passed to `Calls.consume`."""
     header_bytes = 0
     """Memory used by the headers, unless they are shared through the connection's cache of decoded headers."""
-    buffered_bytes = 0
+    charged_bytes = 0
     """Bytes currently charged to the connection's `BufferQuota`, which accounts for buffered request data."""
 
     # Sending
     headers_sent = False
-    queue: deque[memoryview] | None = None
+    send_queue: deque[memoryview] | None = None
     """Data that is blocked by flow control."""
     trailers: bytes | None = None
-    """The header block to send once the queue is empty."""
+    """The header block to send once `send_queue` is empty."""
 
-    def __init__(self, headers: RequestHeaders, window: int) -> None:
+    def __init__(self, headers: RequestHeaders, send_window: int) -> None:
         self.headers = headers
-        self.window = window
+        self.send_window = send_window
         """Bytes that the server may still send."""
 
 
@@ -159,7 +162,7 @@ class HalfClosed(NamedTuple):
     stream_id: int
 
 
-class CallReceived(NamedTuple):
+class UnaryCallReceived(NamedTuple):
     """A complete unary request: `CallStarted`, `MessageReceived` and `HalfClosed` in one event."""
 
     stream_id: int
@@ -179,4 +182,4 @@ class Drained(NamedTuple):
     stream_id: int
 
 
-Event: TypeAlias = CallStarted | MessageReceived | HalfClosed | CallReceived | Cancelled | Drained
+Event: TypeAlias = CallStarted | MessageReceived | HalfClosed | UnaryCallReceived | Cancelled | Drained

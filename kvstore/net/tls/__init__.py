@@ -3,15 +3,15 @@
 from kvstore.net.tls.certificate import Certificate, CertificateCheck
 from kvstore.net.tls.config import CertsDirectory, TlsConfig, TlsConfigError
 from kvstore.net.tls.connection import TlsError, TlsTransport, client_common_name, warn_if_tls
-from kvstore.net.tls.credentials import Credentials
+from kvstore.net.tls.credentials import TlsCredentials
 
 __all__ = [
     "Certificate",
     "CertificateCheck",
     "CertsDirectory",
-    "Credentials",
     "TlsConfig",
     "TlsConfigError",
+    "TlsCredentials",
     "TlsError",
     "TlsTransport",
     "client_common_name",

@@ -26,7 +26,7 @@ class Certificate:
         dns_names: DNS subject alternative names (SANs), in lower case.
         ip_addresses: IP address SANs, in canonical form.
         node_ids: The ids in SANs of the form `urn:kvstore:node:ID`.
-        is_for_servers: The extended key usage permits server authentication, or is unrestricted.
+        allows_server_auth: The extended key usage permits server authentication, or is unrestricted.
     """
 
     serial: Serial
@@ -34,7 +34,7 @@ class Certificate:
     dns_names: tuple[str, ...]
     ip_addresses: tuple[str, ...]
     node_ids: tuple[str, ...]
-    is_for_servers: bool
+    allows_server_auth: bool
     not_before: datetime
     not_after: datetime
 
@@ -58,7 +58,7 @@ class Certificate:
             dns_names=tuple(name.value.lower().rstrip(".") for name in names if isinstance(name, x509.DNSName)),
             ip_addresses=tuple(str(name.value) for name in names if isinstance(name, x509.IPAddress)),
             node_ids=tuple(uri.removeprefix(NODE_URI_PREFIX) for uri in uris if uri.startswith(NODE_URI_PREFIX)),
-            is_for_servers=usages is None or x509.OID_SERVER_AUTH in usages,
+            allows_server_auth=usages is None or x509.OID_SERVER_AUTH in usages,
             not_before=parsed.not_valid_before_utc,
             not_after=parsed.not_valid_after_utc,
         )
@@ -67,9 +67,9 @@ class Certificate:
         return f"certificate {self.common_name!r}"
 
     @property
-    def is_for_nodes(self) -> bool:
-        """Whether the holder is a server. One CA often signs for nodes and for clients, so the issuer does not tell."""
-        return self.is_for_servers and bool(self.node_ids or self.dns_names or self.ip_addresses)
+    def names_a_server(self) -> bool:
+        """Whether the certificate is valid for a server, and names a host or node id. A node's certificate must be."""
+        return self.allows_server_auth and bool(self.node_ids or self.dns_names or self.ip_addresses)
 
     def check_hosts(self, hosts: Collection[str]) -> str | None:
         """Return why the certificate is valid for none of `hosts`, or None if it is valid for one."""
@@ -88,7 +88,7 @@ class Certificate:
             node_id: The node's `--id`, or None for any node.
             addresses: The node's possible addresses as `HOST:PORT`. Empty if any will do.
         """
-        if not self.is_for_nodes:
+        if not self.names_a_server:
             return f"{self} is a client certificate; a node needs one with serverAuth usage and its host as a SAN"
         if self.node_ids:
             is_match = node_id is None or str(node_id) in self.node_ids

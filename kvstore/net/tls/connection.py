@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 
 from kvstore.net.http2.frames import GOAWAY, ErrorCode, frame
 from kvstore.net.tls.certificate import Certificate, CertificateCheck, parse_certificates
-from kvstore.net.tls.credentials import Credentials, describe_ssl_error
+from kvstore.net.tls.credentials import TlsCredentials, describe_ssl_error
 
 logger = logging.getLogger(__name__)
 
@@ -52,7 +52,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     _socket: asyncio.Transport
     _ssl: ssl.SSLObject
 
-    def __init__(self, credentials: Credentials) -> None:
+    def __init__(self, credentials: TlsCredentials) -> None:
         self._credentials = credentials
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._protocol: asyncio.Protocol | None = None
@@ -93,7 +93,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             await self._wait_for_records(is_server=is_server)
         if problem is not None:
             if is_server:  # `ssl` cannot send an alert after the handshake
-                self.write(_refusal(problem, is_http2=self._ssl.selected_alpn_protocol() == "h2"))
+                self.write(_encode_refusal(problem, is_http2=self._ssl.selected_alpn_protocol() == "h2"))
             raise TlsError(problem)
 
     def start(self, protocol: asyncio.Protocol) -> None:
@@ -138,7 +138,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
                     chain += parse_certificates(issuer.public_bytes().encode())
         except ValueError as error:
             return f"malformed certificate: {error}"
-        self._info = {"certificate": certificate, "is_peer": certificate.is_for_nodes}
+        self._info = {"certificate": certificate, "is_peer": certificate.names_a_server}
         if config.identifies_users and certificate.common_name:
             self._info["common_name"] = certificate.common_name
         return self._credentials.check_revocation(chain, self) or check(certificate)
@@ -152,7 +152,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             raise TlsError("the other side answered in plaintext; its port does not use TLS")
         problem = "plaintext was sent to a port that requires TLS"
         if not self.is_closing():
-            self._socket.write(_refusal(problem, is_http2=self._first_bytes == _HTTP2_PREFACE_START))
+            self._socket.write(_encode_refusal(problem, is_http2=self._first_bytes == _HTTP2_PREFACE_START))
         raise TlsError(problem)
 
     async def _wait_for_input(self) -> None:
@@ -283,7 +283,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._protocol = cast("asyncio.Protocol", protocol)
 
 
-def _refusal(reason: str, *, is_http2: bool) -> bytes:
+def _encode_refusal(reason: str, *, is_http2: bool) -> bytes:
     """Encode the reason for refusing a connection. With no SETTINGS before the GOAWAY, gRPC clients back off."""
     text = reason.encode()[:1000]
     if is_http2:

@@ -61,13 +61,13 @@ class LoadedFiles:
     client_context: ssl.SSLContext
 
 
-class Credentials:
+class TlsCredentials:
     """The current TLS state of one port.
 
     Args:
         config: The files and settings.
-        check_own: Checks the names in this node's own certificate. A failure is only a warning, because the node may be
-            reached under other names. But a certificate that passes is never replaced by one that fails.
+        check_own_certificate: Checks the names in this node's certificate. A failure is only a warning, because the
+            node may have other names too. But a certificate that passes is never replaced by one that fails.
 
     Attributes:
         current: The files in use.
@@ -78,9 +78,11 @@ class Credentials:
         TlsConfigError: If the files or settings are unusable.
     """
 
-    def __init__(self, config: TlsConfig, *, check_own: CertificateCheck = lambda _certificate: None) -> None:
+    def __init__(
+        self, config: TlsConfig, *, check_own_certificate: CertificateCheck = lambda _certificate: None
+    ) -> None:
         self.config = config
-        self._check_own = check_own
+        self._check_own_certificate = check_own_certificate
         self.current = _load(config, _read_files(config))
         self.reload_error: str | None = None
         self.handshake_failures = 0
@@ -147,7 +149,7 @@ class Credentials:
     def _check_replacement(self, loaded: LoadedFiles) -> str | None:
         """Return a reason why clients or other nodes would reject the new certificate but not the current one."""
         checks: list[Callable[[LoadedFiles], str | None]] = [
-            lambda files: self._check_own(files.certificate),
+            lambda files: self._check_own_certificate(files.certificate),
             lambda files: self._check_not_revoked([files.certificate, *files.intermediates]),
             _check_intermediates,
         ]
@@ -163,7 +165,7 @@ class Credentials:
 
     def _warn(self) -> None:
         config, own = self.config, self.current.certificate
-        if problem := self._check_own(own):
+        if problem := self._check_own_certificate(own):
             logger.warning("others may reject this certificate", extra={"file": config.cert_file, "reason": problem})
         for certificate in (own, *self.current.intermediates, *self.current.authorities):
             remaining = certificate.not_after - datetime.now(UTC)
@@ -218,7 +220,7 @@ def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
         raise TlsConfigError(f"{path} expired on {certificate.not_after}; renew it")
     if certificate.not_before > datetime.now(UTC):
         raise TlsConfigError(f"{path} is not valid before {certificate.not_before}; check the clock")
-    if not certificate.is_for_servers:
+    if not certificate.allows_server_auth:
         raise TlsConfigError(f"{path} is a client certificate; a node needs one with serverAuth usage")
     server, client = _context(config, is_server=True), _context(config, is_server=False)
     trust_problem = None

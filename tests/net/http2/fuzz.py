@@ -2,7 +2,7 @@
 
 from kvproto.status import Code
 
-from kvstore.net.http2 import BufferQuota, CallReceived, CallStarted, Connection, MessageReceived
+from kvstore.net.http2 import BufferQuota, CallStarted, MessageReceived, ServerConnection, UnaryCallReceived
 from kvstore.net.http2.frames import (
     CONTINUATION,
     DATA,
@@ -17,16 +17,16 @@ from kvstore.net.http2.frames import (
     WINDOW_UPDATE,
     frame,
 )
-from tests.net.http2.peer import MESSAGE_BYTES_MAX, header_block, message
+from tests.net.http2.helpers import MESSAGE_BYTES_MAX, grpc_message, header_block
 
 # Valid inputs for the fuzzer to mutate. The arguments of `frame` are type, flags, stream id and payload.
 SEEDS = (
-    frame(HEADERS, END_HEADERS, 1, header_block()) + frame(DATA, END_STREAM, 1, message(b"a")),
+    frame(HEADERS, END_HEADERS, 1, header_block()) + frame(DATA, END_STREAM, 1, grpc_message(b"a")),
     frame(HEADERS, 0, 1, header_block()[:9])
     + frame(CONTINUATION, END_HEADERS, 1, header_block()[9:])
     + frame(DATA, 0, 1, b"\0\0"),
     frame(HEADERS, END_HEADERS, 1, header_block())
-    + frame(DATA, 0, 1, message(b"a") * 2)
+    + frame(DATA, 0, 1, grpc_message(b"a") * 2)
     + frame(RST_STREAM, 0, 1, bytes(4)),
     # Sets INITIAL_WINDOW_SIZE to 1.
     frame(SETTINGS, 0, 0, b"\0\4\0\0\0\1") + frame(HEADERS, END_HEADERS | END_STREAM, 1, header_block()),
@@ -37,7 +37,7 @@ SEEDS = (
 def fuzz_connection(data: bytes) -> None:
     """Feed `data` to a connection. Its first byte selects the chunk size and how calls are responded to."""
     quota = BufferQuota()
-    connection = Connection(message_bytes_max=MESSAGE_BYTES_MAX, quota=quota)
+    connection = ServerConnection(message_bytes_max=MESSAGE_BYTES_MAX, quota=quota)
     chunk_size = (data[0] if data else 0) + 1
     sent = PREFACE + frame(SETTINGS, 0, 0) + data[1:]
     output = b""
@@ -45,7 +45,7 @@ def fuzz_connection(data: bytes) -> None:
     for start in range(0, len(sent), chunk_size):
         for event in connection.receive(sent[start : start + chunk_size], now=start / 1000):
             match event:  # the arbitrary moduli vary the response sizes and whether a call fails
-                case CallReceived(stream_id, _, body):
+                case UnaryCallReceived(stream_id, _, body):
                     connection.calls.respond(stream_id, body * (chunk_size % 5))
                 case CallStarted(stream_id):
                     assert stream_id not in started
@@ -59,7 +59,7 @@ def fuzz_connection(data: bytes) -> None:
     connection.close()
     output += connection.take_output()
     assert quota.bytes == 0, f"leaked {quota.bytes} bytes of quota"
-    assert connection.queued_bytes == 0
+    assert connection.unsent_response_bytes == 0
     _check_frames(output)
 
 

@@ -1,7 +1,6 @@
 """gRPC calls, flow control and message framing, mostly tested against the independent `h2` client.
 
-A `Peer` connects that client to our server in memory, and `exchange` moves the pending bytes both ways. Its `events`
-are the server's; its `headers`, `data`, `trailers` and `ended` record what the client received.
+A pair's `events` come from the server. Its `headers`, `data`, `trailers` and `ended` record what the client received.
 """
 
 import gzip
@@ -15,57 +14,67 @@ from hypothesis import strategies as st
 from kvproto.status import Code
 
 from kvstore.net.http2 import (
-    CallReceived,
     CallStarted,
     Cancelled,
     Drained,
     HalfClosed,
     MessageReceived,
     RequestHeaders,
+    UnaryCallReceived,
     stream,
 )
 from kvstore.net.http2.frames import WINDOW_DEFAULT
-from kvstore.net.http2.stream import PREFIX_BYTES, MessageReader
-from tests.net.http2.peer import HEADERS, MESSAGE_BYTES_MAX, Peer, expand_events, message
+from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, MessageReader
+from tests.net.http2.helpers import MESSAGE_BYTES_MAX, REQUEST_HEADERS, ClientServerPair, expand_events, grpc_message
 
 PUT_HEADERS = RequestHeaders("/etcdserverpb.KV/Put")
 
 
 def test_unary_round_trip():
-    peer = Peer()
-    first, second = peer.call(b"a"), peer.call(b"b")
-    peer.exchange()
-    assert peer.events == [CallReceived(first, PUT_HEADERS, b"a"), CallReceived(second, PUT_HEADERS, b"b")]
+    pair = ClientServerPair()
+    first, second = pair.call(b"a"), pair.call(b"b")
+    pair.exchange()
+    assert pair.events == [UnaryCallReceived(first, PUT_HEADERS, b"a"), UnaryCallReceived(second, PUT_HEADERS, b"b")]
 
-    peer.server.calls.respond(second, b"B")
-    peer.server.calls.respond(first, b"A")
-    peer.exchange()
+    pair.server.calls.respond(second, b"B")
+    pair.server.calls.respond(first, b"A")
+    pair.exchange()
 
-    assert (peer.messages(first), peer.messages(second)) == ([b"A"], [b"B"])
-    assert peer.headers[first] == {":status": "200", "content-type": "application/grpc"}
-    assert peer.trailers == {first: {"grpc-status": "0"}, second: {"grpc-status": "0"}}
-    assert peer.ended == [second, first]
-    assert peer.server.calls.open == {}
+    assert (pair.messages(first), pair.messages(second)) == ([b"A"], [b"B"])
+    assert pair.headers[first] == {":status": "200", "content-type": "application/grpc"}
+    assert pair.trailers == {first: {"grpc-status": "0"}, second: {"grpc-status": "0"}}
+    assert pair.ended == [second, first]
+    assert pair.server.calls.streams == {}
 
 
 def test_header_cache_follows_dynamic_table_changes():
-    peer = Peer()
+    pair = ClientServerPair()
     path = (":path", "/etcdserverpb.KV/Range")
-    other = (*HEADERS[:2], path, *HEADERS[3:])
-    for headers in (HEADERS, HEADERS, other, HEADERS, other, (*HEADERS, ("new", "entry")), HEADERS, other, other):
-        peer.call(b"", headers=headers)
-        peer.exchange()
-    paths = [event.headers.path.rpartition("/")[2] for event in peer.events]
+    other = (*REQUEST_HEADERS[:2], path, *REQUEST_HEADERS[3:])
+    for headers in (
+        REQUEST_HEADERS,
+        REQUEST_HEADERS,
+        other,
+        REQUEST_HEADERS,
+        other,
+        (*REQUEST_HEADERS, ("new", "entry")),
+        REQUEST_HEADERS,
+        other,
+        other,
+    ):
+        pair.call(b"", headers=headers)
+        pair.exchange()
+    paths = [event.headers.path.rpartition("/")[2] for event in pair.events]
     assert paths == ["Put", "Put", "Range", "Put", "Range", "Put", "Put", "Range", "Range"]
 
 
 def test_timeout_and_metadata_are_parsed():
-    peer = Peer()
+    pair = ClientServerPair()
     more = (("grpc-timeout", "259m"), ("hasleader", "true"), ("some-bin", "AAH/"), ("some-bin", "AA,Ag"), ("x", "y"))
-    peer.call(b"", headers=(*HEADERS, *more))
-    peer.call(b"")
-    peer.exchange()
-    parsed = [event.headers for event in peer.events]
+    pair.call(b"", headers=(*REQUEST_HEADERS, *more))
+    pair.call(b"")
+    pair.exchange()
+    parsed = [event.headers for event in pair.events]
     assert parsed[0].timeout_s == 0.25  # 259 ms, rounded down to two significant digits
     assert parsed[0].metadata == (
         ("hasleader", "true"),
@@ -78,90 +87,90 @@ def test_timeout_and_metadata_are_parsed():
 
 
 def test_similar_timeouts_share_one_headers_object():
-    peer = Peer()
+    pair = ClientServerPair()
     for timeout_us in (4_999_923, 4_999_871, 4_100_000):
-        peer.call(b"", headers=(*HEADERS, ("grpc-timeout", f"{timeout_us}u")))
-    peer.exchange()
-    first, second, later = (event.headers for event in peer.events)
+        pair.call(b"", headers=(*REQUEST_HEADERS, ("grpc-timeout", f"{timeout_us}u")))
+    pair.exchange()
+    first, second, later = (event.headers for event in pair.events)
     assert first is second
     assert first.timeout_s == pytest.approx(4.9)
     assert later.timeout_s == pytest.approx(4.1)
 
 
 def test_bidirectional_streaming():
-    peer = Peer()
-    call = peer.call(b"1", b"2", end=False)
-    peer.exchange()
-    assert peer.events == [CallStarted(call, PUT_HEADERS), MessageReceived(call, b"1"), MessageReceived(call, b"2")]
+    pair = ClientServerPair()
+    call = pair.call(b"1", b"2", end=False)
+    pair.exchange()
+    assert pair.events == [CallStarted(call, PUT_HEADERS), MessageReceived(call, b"1"), MessageReceived(call, b"2")]
 
-    peer.events.clear()
-    assert peer.server.calls.send(call, b"one")
-    peer.exchange()
-    peer.client.send_data(call, message(b"3"), end_stream=True)
-    peer.exchange()
-    assert peer.events == [MessageReceived(call, b"3"), HalfClosed(call)]
+    pair.events.clear()
+    assert pair.server.calls.send(call, b"one")
+    pair.exchange()
+    pair.client.send_data(call, grpc_message(b"3"), end_stream=True)
+    pair.exchange()
+    assert pair.events == [MessageReceived(call, b"3"), HalfClosed(call)]
 
-    assert peer.server.calls.send(call, b"two")
-    peer.server.calls.end(call)
-    peer.exchange()
-    assert peer.messages(call) == [b"one", b"two"]
-    assert peer.trailers[call] == {"grpc-status": "0"}
+    assert pair.server.calls.send(call, b"two")
+    pair.server.calls.end(call)
+    pair.exchange()
+    assert pair.messages(call) == [b"one", b"two"]
+    assert pair.trailers[call] == {"grpc-status": "0"}
 
 
 def test_error_status_with_and_without_messages():
-    peer = Peer()
-    immediate, later = peer.call(b"a"), peer.call(b"b")
-    peer.exchange()
-    peer.server.calls.end(immediate, Code.NOT_FOUND, "50 % of ü")
-    peer.server.calls.send(later, b"something")
-    peer.server.calls.end(later, Code.UNAVAILABLE, "gone")
-    peer.exchange()
+    pair = ClientServerPair()
+    immediate, later = pair.call(b"a"), pair.call(b"b")
+    pair.exchange()
+    pair.server.calls.end(immediate, Code.NOT_FOUND, "50 % of ü")
+    pair.server.calls.send(later, b"something")
+    pair.server.calls.end(later, Code.UNAVAILABLE, "gone")
+    pair.exchange()
     status = {"grpc-status": "5", "grpc-message": "50 %25 of %C3%BC"}
-    assert peer.headers[immediate] == {":status": "200", "content-type": "application/grpc", **status}
-    assert peer.trailers == {later: {"grpc-status": "14", "grpc-message": "gone"}}
+    assert pair.headers[immediate] == {":status": "200", "content-type": "application/grpc", **status}
+    assert pair.trailers == {later: {"grpc-status": "14", "grpc-message": "gone"}}
 
 
 def test_data_in_flight_after_early_end_is_ignored():
-    peer = Peer()
-    call = peer.call(b"a", end=False)
-    peer.exchange()
-    peer.server.calls.end(call, Code.OK)
-    response = peer.server.take_output()
-    peer.client.send_data(call, message(b"b"), end_stream=True)
-    assert peer.server.receive(peer.client.data_to_send(), 0.0) == []
-    peer.client.receive_data(response)
-    again = peer.call(b"c")
-    peer.exchange()
-    assert peer.events[-1] == CallReceived(again, PUT_HEADERS, b"c")
+    pair = ClientServerPair()
+    call = pair.call(b"a", end=False)
+    pair.exchange()
+    pair.server.calls.end(call, Code.OK)
+    response = pair.server.take_output()
+    pair.client.send_data(call, grpc_message(b"b"), end_stream=True)
+    assert pair.server.receive(pair.client.data_to_send(), now=0.0) == []
+    pair.client.receive_data(response)
+    again = pair.call(b"c")
+    pair.exchange()
+    assert pair.events[-1] == UnaryCallReceived(again, PUT_HEADERS, b"c")
 
 
 def test_response_to_cancelled_call_is_discarded():
-    peer = Peer()
-    call = peer.call(b"a")
-    peer.exchange()
-    peer.client.reset_stream(call)
-    peer.exchange()
-    assert peer.events[-1] == Cancelled(call)
-    peer.server.calls.respond(call, b"late")
-    assert peer.server.take_output() == b""
+    pair = ClientServerPair()
+    call = pair.call(b"a")
+    pair.exchange()
+    pair.client.reset_stream(call)
+    pair.exchange()
+    assert pair.events[-1] == Cancelled(call)
+    pair.server.calls.respond(call, b"late")
+    assert pair.server.take_output() == b""
 
 
 @pytest.mark.parametrize("encoding", ["gzip", "identity"])
 def test_large_message_spans_frames(encoding):
-    peer = Peer()
+    pair = ClientServerPair()
     data = bytes(range(256)) * (MESSAGE_BYTES_MAX // 256)
-    wire = message(data)
+    wire = grpc_message(data)
     if encoding == "gzip":
         packed = gzip.compress(data)
         wire = b"\1" + len(packed).to_bytes(4, "big") + packed
-    call = peer.call(headers=(*HEADERS, ("grpc-encoding", encoding)), end=False)
+    call = pair.call(headers=(*REQUEST_HEADERS, ("grpc-encoding", encoding)), end=False)
     while wire:
-        peer.exchange()
-        window = min(peer.client.local_flow_control_window(call), peer.client.max_outbound_frame_size)
-        peer.client.send_data(call, wire[:window], end_stream=len(wire) <= window)
+        pair.exchange()
+        window = min(pair.client.local_flow_control_window(call), pair.client.max_outbound_frame_size)
+        pair.client.send_data(call, wire[:window], end_stream=len(wire) <= window)
         wire = wire[window:]
-    peer.exchange()
-    assert expand_events(peer.events)[1:] == [MessageReceived(call, data), HalfClosed(call)]
+    pair.exchange()
+    assert expand_events(pair.events)[1:] == [MessageReceived(call, data), HalfClosed(call)]
 
 
 @pytest.mark.parametrize(
@@ -175,84 +184,84 @@ def test_large_message_spans_frames(encoding):
     ids=["too large", "compression bomb", "not gzip", "truncated gzip"],
 )
 def test_invalid_message_fails_only_its_call(compressed_flag, data, status):
-    peer = Peer()
-    bad = peer.call(headers=(*HEADERS, ("grpc-encoding", "gzip")), end=False)
-    peer.client.send_data(
+    pair = ClientServerPair()
+    bad = pair.call(headers=(*REQUEST_HEADERS, ("grpc-encoding", "gzip")), end=False)
+    pair.client.send_data(
         bad, (bytes([compressed_flag]) + len(data).to_bytes(4, "big") + data)[:10_000], end_stream=False
     )
-    good = peer.call(b"good")
-    peer.exchange()
-    assert peer.headers[bad]["grpc-status"] == str(status.value)
-    assert peer.events == [CallReceived(good, PUT_HEADERS, b"good")]
+    good = pair.call(b"good")
+    pair.exchange()
+    assert pair.headers[bad]["grpc-status"] == str(status.value)
+    assert pair.events == [UnaryCallReceived(good, PUT_HEADERS, b"good")]
 
 
 def test_small_response_overtakes_blocked_large_one():
-    peer = Peer()
-    long, short = peer.call(b"long"), peer.call(b"short")
-    peer.exchange()
+    pair = ClientServerPair()
+    long, short = pair.call(b"long"), pair.call(b"short")
+    pair.exchange()
     response = bytes(range(250)) * 1000
-    peer.server.calls.respond(long, response)
-    peer.exchange(acknowledge_data=False)
-    assert len(peer.data[long]) == WINDOW_DEFAULT
-    assert peer.server.queued_bytes == len(response) + PREFIX_BYTES - WINDOW_DEFAULT
+    pair.server.calls.respond(long, response)
+    pair.exchange(acknowledge_data=False)
+    assert len(pair.data[long]) == WINDOW_DEFAULT
+    assert pair.server.unsent_response_bytes == len(response) + MESSAGE_PREFIX_BYTES - WINDOW_DEFAULT
 
-    peer.server.calls.respond(short, b"waits for the connection's window")
-    peer.client.acknowledge_received_data(WINDOW_DEFAULT, long)
-    peer.exchange()
-    assert peer.ended == [short, long], "streams are served round-robin"
-    assert peer.messages(long) == [response]
-    assert peer.server.queued_bytes == 0
-    assert peer.server.calls.open == {}
+    pair.server.calls.respond(short, b"waits for the connection's window")
+    pair.client.acknowledge_received_data(WINDOW_DEFAULT, long)
+    pair.exchange()
+    assert pair.ended == [short, long], "streams are served round-robin"
+    assert pair.messages(long) == [response]
+    assert pair.server.unsent_response_bytes == 0
+    assert pair.server.calls.streams == {}
 
 
 def test_drained_is_emitted_after_window_update():
-    peer = Peer()
-    call = peer.call(b"watch", end=False)
-    peer.exchange()
-    assert not peer.server.calls.send(call, bytes(70_000))
-    peer.exchange()
-    assert peer.events[-1] == Drained(call)
-    assert peer.server.calls.send(call, b"more")
+    pair = ClientServerPair()
+    call = pair.call(b"watch", end=False)
+    pair.exchange()
+    assert not pair.server.calls.send(call, bytes(70_000))
+    pair.exchange()
+    assert pair.events[-1] == Drained(call)
+    assert pair.server.calls.send(call, b"more")
 
 
 def test_zero_initial_window():
-    peer = Peer()
-    peer.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
-    call = peer.call(b"a")
-    peer.exchange()
-    peer.server.calls.respond(call, b"A")
-    peer.exchange()
-    assert call not in peer.data
-    peer.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 3})
-    peer.exchange()
-    assert peer.ended == [call]
-    assert peer.messages(call) == [b"A"]
+    pair = ClientServerPair()
+    pair.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
+    call = pair.call(b"a")
+    pair.exchange()
+    pair.server.calls.respond(call, b"A")
+    pair.exchange()
+    assert call not in pair.data
+    pair.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 3})
+    pair.exchange()
+    assert pair.ended == [call]
+    assert pair.messages(call) == [b"A"]
 
 
 def test_receive_window_is_replenished_only_by_consume():
-    peer = Peer()
-    call = peer.call(end=False)
-    peer.exchange()
+    pair = ClientServerPair()
+    call = pair.call(end=False)
+    pair.exchange()
     consumed = sent = 0
     for _ in range(100):
-        peer.client.send_data(call, message(bytes(10_000)))
+        pair.client.send_data(call, grpc_message(bytes(10_000)))
         sent += 1
-        peer.exchange()
-        for event in peer.events[1 + consumed :]:
+        pair.exchange()
+        for event in pair.events[1 + consumed :]:
             consumed += 1
-            peer.server.calls.consume(call, len(event.message))
+            pair.server.calls.consume(call, len(event.message))
     assert consumed == sent == 100
 
     # Without `consume`, the window runs out within 20 more messages.
-    while peer.client.local_flow_control_window(call) > PREFIX_BYTES + 10_000:
-        peer.client.send_data(call, message(bytes(10_000)))
-        peer.exchange()
-    assert len(peer.events) < 120
+    while pair.client.local_flow_control_window(call) > MESSAGE_PREFIX_BYTES + 10_000:
+        pair.client.send_data(call, grpc_message(bytes(10_000)))
+        pair.exchange()
+    assert len(pair.events) < 120
 
 
 @given(st.lists(st.binary(max_size=40), max_size=6), st.lists(st.integers(1, 60), min_size=1), st.data())
 def test_messages_are_reassembled_from_any_chunks(sent: list[bytes], sizes: list[int], data: st.DataObject) -> None:
-    raw = b"".join(map(message, sent))
+    raw = b"".join(map(grpc_message, sent))
     raw = raw[: data.draw(st.integers(0, len(raw)))]
     reader = MessageReader("identity", bytes_max=100)
     received: list[bytes] = []
@@ -263,31 +272,31 @@ def test_messages_are_reassembled_from_any_chunks(sent: list[bytes], sizes: list
             size = sizes[offset % len(sizes)]
             received += reader.feed(raw[offset : offset + size])
             offset = min(len(raw), offset + size)
-            assert reader.incomplete_bytes == offset - sum(PREFIX_BYTES + len(body) for body in received)
+            assert reader.incomplete_bytes == offset - sum(MESSAGE_PREFIX_BYTES + len(body) for body in received)
             assert len(reader._pieces) <= 3
-    ends = itertools.accumulate(PREFIX_BYTES + len(body) for body in sent)
+    ends = itertools.accumulate(MESSAGE_PREFIX_BYTES + len(body) for body in sent)
     assert received == [body for body, end in zip(sent, ends, strict=True) if end <= len(raw)]
 
 
 def test_message_tail_that_looks_like_a_message():
-    peer = Peer()
-    call, body = peer.call(end=False), b"lead" + message(b"tail")
-    tail_start = PREFIX_BYTES + len(b"lead")
-    peer.client.send_data(call, message(body)[:tail_start])
-    peer.client.send_data(call, message(body)[tail_start:], end_stream=True)
-    peer.exchange()
-    assert peer.events == [CallReceived(call, PUT_HEADERS, body)]
+    pair = ClientServerPair()
+    call, body = pair.call(end=False), b"lead" + grpc_message(b"tail")
+    tail_start = MESSAGE_PREFIX_BYTES + len(b"lead")
+    pair.client.send_data(call, grpc_message(body)[:tail_start])
+    pair.client.send_data(call, grpc_message(body)[tail_start:], end_stream=True)
+    pair.exchange()
+    assert pair.events == [UnaryCallReceived(call, PUT_HEADERS, body)]
 
 
 def test_stream_window_goes_negative_while_connection_is_blocked():
-    peer = Peer()
-    peer.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 100_000})
-    call = peer.call(b"a")
-    peer.exchange()
-    peer.server.calls.respond(call, bytes(90_000))
-    peer.exchange(acknowledge_data=False)
+    pair = ClientServerPair()
+    pair.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 100_000})
+    call = pair.call(b"a")
+    pair.exchange()
+    pair.server.calls.respond(call, bytes(90_000))
+    pair.exchange(acknowledge_data=False)
     for window in (0, 100_000):
-        peer.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: window})
-        peer.client.increment_flow_control_window(50_000)
-        peer.exchange(acknowledge_data=False)
-    assert peer.messages(call) == [bytes(90_000)]
+        pair.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: window})
+        pair.client.increment_flow_control_window(50_000)
+        pair.exchange(acknowledge_data=False)
+    assert pair.messages(call) == [bytes(90_000)]

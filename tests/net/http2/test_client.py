@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from kvstore.net.http2.client import ClientCall
 from kvstore.net.http2.frames import frame
-from tests.net.http2.peer import message
+from tests.net.http2.helpers import grpc_message
 
 
 def test_flow_control_in_both_directions_and_status():
@@ -24,10 +24,10 @@ def test_flow_control_in_both_directions_and_status():
             if isinstance(event, DataReceived):
                 received += event.data
                 server.acknowledge_received_data(len(event.data), 1)
-        server.send_data(1, message(bytes(10_000)), pad_length=7)
+        server.send_data(1, grpc_message(bytes(10_000)), pad_length=7)
         output = server.data_to_send()
         responses += call.receive(output[:5]) + call.receive(output[5:])
-    assert (received, responses, call.can_send) == (message(request), [bytes(10_000)] * 20, True)
+    assert (received, responses, call.can_send) == (grpc_message(request), [bytes(10_000)] * 20, True)
 
     server.send_headers(1, [("grpc-status", "10"), ("grpc-message", "a%20b")], end_stream=True)
     call.receive(server.data_to_send())

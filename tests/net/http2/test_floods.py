@@ -1,12 +1,11 @@
 """Flood protection and buffer quotas stop abusive clients and leave normal ones alone.
 
-Each connection has a bucket of `TOKENS_MAX` tokens. Most control frames cost one, and a stream reset costs ten.
-A `call` is the stream id of a gRPC call; it is *unstarted* while it has headers but no message.
+Each connection has a bucket of `FLOOD_TOKENS_MAX` tokens. Most control frames cost one, and a stream reset costs ten.
 """
 
 import pytest
 
-from kvstore.net.http2 import BufferQuota, Cancelled, Connection
+from kvstore.net.http2 import BufferQuota, Cancelled, ServerConnection
 from kvstore.net.http2.frames import (
     CONTINUATION,
     DATA,
@@ -23,12 +22,17 @@ from kvstore.net.http2.frames import (
     frame,
 )
 from kvstore.net.http2.headers import HEADER_LIST_BYTES_MAX
-from kvstore.net.http2.limits import TOKENS_MAX
-from tests.net.http2.peer import HEADERS as HEADER_FIELDS
-from tests.net.http2.peer import Peer, established_connection, header_block, message
-from tests.net.http2.test_protocol_errors import last_frame
+from kvstore.net.http2.limits import FLOOD_TOKENS_MAX
+from tests.net.http2.helpers import (
+    OPEN_STREAM_1,
+    REQUEST_HEADERS,
+    ClientServerPair,
+    established_connection,
+    grpc_message,
+    header_block,
+    last_frame,
+)
 
-OPEN_STREAM_1 = frame(HEADERS, END_HEADERS, 1, header_block())
 PRIORITY = 2  # the frame type
 
 
@@ -38,7 +42,7 @@ def ends_with_enhance_your_calm(output: bytes) -> bool:
 
 
 def large_block(number: int, size: int = 11_000) -> bytes:
-    return header_block(*HEADER_FIELDS, ("number", f"{number:0{size}}"))
+    return header_block(*REQUEST_HEADERS, ("number", f"{number:0{size}}"))
 
 
 @pytest.mark.parametrize(
@@ -57,11 +61,11 @@ def large_block(number: int, size: int = 11_000) -> bytes:
 )
 def test_flood_closes_connection(setup, repeated):
     connection = established_connection()
-    connection.receive(setup, 0.0)
+    connection.receive(setup, now=0.0)
     connection.take_output()
-    for _ in range(TOKENS_MAX // 1000 + 1):
+    for _ in range(FLOOD_TOKENS_MAX // 1000 + 1):
         if not connection.closed:
-            assert connection.receive(repeated * 1000, 0.0) in ([], [Cancelled(1)])
+            assert connection.receive(repeated * 1000, now=0.0) in ([], [Cancelled(1)])
             output = connection.take_output()
     assert ends_with_enhance_your_calm(output)
 
@@ -70,9 +74,9 @@ def test_flood_limit_can_be_disabled():
     """Streams between cluster members carry many small messages and no responses."""
     connection = established_connection()
     connection.disable_flood_limit()
-    connection.receive(OPEN_STREAM_1, 0.0)
-    for _ in range(2 * TOKENS_MAX // 1000):
-        assert len(connection.receive(frame(DATA, 0, 1, message(b"a")) * 1000, 0.0)) >= 1000
+    connection.receive(OPEN_STREAM_1, now=0.0)
+    for _ in range(2 * FLOOD_TOKENS_MAX // 1000):
+        assert len(connection.receive(frame(DATA, 0, 1, grpc_message(b"a")) * 1000, now=0.0)) >= 1000
         connection.calls.consume(1, 1000)
     assert not connection.closed
 
@@ -80,49 +84,56 @@ def test_flood_limit_can_be_disabled():
 def test_rapid_reset_closes_connection():
     """CVE-2023-44487."""
     connection = established_connection()
-    for number in range(TOKENS_MAX // 10 + 1):
-        call = 2 * number + 1
-        request = frame(HEADERS, END_HEADERS, call, header_block()) + frame(DATA, END_STREAM, call, message(b"a"))
-        events = connection.receive(request + frame(RST_STREAM, 0, call, bytes(4)), 0.0)
-        assert connection.closed or events[-1] == Cancelled(call)
+    for number in range(FLOOD_TOKENS_MAX // 10 + 1):
+        stream_id = 2 * number + 1
+        request = frame(HEADERS, END_HEADERS, stream_id, header_block()) + frame(
+            DATA, END_STREAM, stream_id, grpc_message(b"a")
+        )
+        events = connection.receive(request + frame(RST_STREAM, 0, stream_id, bytes(4)), now=0.0)
+        assert connection.closed or events[-1] == Cancelled(stream_id)
     assert ends_with_enhance_your_calm(connection.take_output())
 
 
 @pytest.mark.parametrize(
     "bad_frame",
     [
-        pytest.param(lambda call: frame(WINDOW_UPDATE, 0, call, bytes(4)), id="zero window update"),
-        pytest.param(lambda call: frame(PRIORITY, 0, call, b"a"), id="truncated priority"),
-        pytest.param(lambda call: frame(DATA, 0, call, b"\0\xff\xff\xff\xff"), id="oversized message"),
+        pytest.param(lambda stream_id: frame(WINDOW_UPDATE, 0, stream_id, bytes(4)), id="zero window update"),
+        pytest.param(lambda stream_id: frame(PRIORITY, 0, stream_id, b"a"), id="truncated priority"),
+        pytest.param(lambda stream_id: frame(DATA, 0, stream_id, b"\0\xff\xff\xff\xff"), id="oversized message"),
     ],
 )
 def test_provoked_resets_count_toward_flood_limit(bad_frame):
     connection = established_connection()
-    for number in range(TOKENS_MAX // 10 + 1):
-        call = 2 * number + 1
-        request = frame(HEADERS, END_HEADERS, call, header_block()) + frame(DATA, 0, call, message(b"a"))
-        events = connection.receive(request + bad_frame(call), 0.0)
-        assert connection.closed or events[-1] == Cancelled(call)
+    for number in range(FLOOD_TOKENS_MAX // 10 + 1):
+        stream_id = 2 * number + 1
+        request = frame(HEADERS, END_HEADERS, stream_id, header_block()) + frame(DATA, 0, stream_id, grpc_message(b"a"))
+        events = connection.receive(request + bad_frame(stream_id), now=0.0)
+        assert connection.closed or events[-1] == Cancelled(stream_id)
     assert connection.closed
 
 
 def test_many_header_fields_count_toward_flood_limit():
     """Many fields are cheap to send but slow to decode. Each byte 0x90 is one field of HPACK's static table."""
     connection = established_connection()
-    connection.receive(frame(PING, 0, 0, bytes(8)) * (TOKENS_MAX - 100), 0.0)
-    for call in range(1, 100, 2):
-        connection.receive(frame(HEADERS, END_HEADERS, call, header_block()), 0.0)
+    connection.receive(frame(PING, 0, 0, bytes(8)) * (FLOOD_TOKENS_MAX - 100), now=0.0)
+    for stream_id in range(1, 100, 2):
+        connection.receive(frame(HEADERS, END_HEADERS, stream_id, header_block()), now=0.0)
     assert not connection.closed
-    for call in (101, 103):  # about 1,000 fields each, at 16 per token; the blocks differ, to miss the header cache
-        connection.receive(frame(HEADERS, END_HEADERS, call, header_block() + b"\x90" * (900 + call)), 0.0)
+    for stream_id in (
+        101,
+        103,
+    ):  # about 1,000 fields each, at 16 per token; the blocks differ, to miss the header cache
+        connection.receive(
+            frame(HEADERS, END_HEADERS, stream_id, header_block() + b"\x90" * (900 + stream_id)), now=0.0
+        )
     assert ends_with_enhance_your_calm(connection.take_output())
 
 
 def test_continuation_size_is_limited():
     connection = established_connection()
-    connection.receive(frame(HEADERS, 0, 1, header_block()), 0.0)
+    connection.receive(frame(HEADERS, 0, 1, header_block()), now=0.0)
     for _ in range(HEADER_LIST_BYTES_MAX // 16_000 + 1):
-        connection.receive(frame(CONTINUATION, 0, 1, bytes(16_000)), 0.0)
+        connection.receive(frame(CONTINUATION, 0, 1, bytes(16_000)), now=0.0)
     assert ends_with_enhance_your_calm(connection.take_output())
 
 
@@ -130,30 +141,33 @@ def test_hpack_bomb_is_rejected():
     """The block refers to one large table entry 12,000 times."""
     connection = established_connection()
     bomb = b"\x40\x01a\x7f\xa1\x1e" + b"x" * 4000 + b"\xbe" * 12_000
-    connection.receive(frame(HEADERS, END_HEADERS, 1, bomb), 0.0)
+    connection.receive(frame(HEADERS, END_HEADERS, 1, bomb), now=0.0)
     assert ends_with_enhance_your_calm(connection.take_output())
 
 
 def test_headers_of_open_calls_count_toward_quota(monkeypatch):
     monkeypatch.setattr("kvstore.net.http2.limits.CONNECTION_BUFFERED_BYTES_MAX", 100_000)
     connection = established_connection()
-    connection.receive(b"".join(frame(HEADERS, END_HEADERS, call, large_block(call)) for call in range(1, 41, 2)), 0.0)
-    assert connection.calls.unstarted() == [*range(1, 16, 2)]
+    connection.receive(
+        b"".join(frame(HEADERS, END_HEADERS, stream_id, large_block(stream_id)) for stream_id in range(1, 41, 2)),
+        now=0.0,
+    )
+    assert connection.calls.awaiting_first_message() == [*range(1, 16, 2)]
     assert b"buffers are full" in connection.take_output()
-    connection.receive(frame(RST_STREAM, 0, 1, bytes(4)) + frame(HEADERS, END_HEADERS, 41, large_block(41)), 0.0)
-    assert connection.calls.unstarted() == [*range(3, 16, 2), 41]
+    connection.receive(frame(RST_STREAM, 0, 1, bytes(4)) + frame(HEADERS, END_HEADERS, 41, large_block(41)), now=0.0)
+    assert connection.calls.awaiting_first_message() == [*range(3, 16, 2), 41]
 
 
 def test_incomplete_headers_count_toward_shared_quota(monkeypatch):
     monkeypatch.setattr("kvstore.net.http2.limits.BUFFERED_BYTES_MAX", 100_000)
     quota = BufferQuota()
-    connections = [Connection(message_bytes_max=1000, quota=quota) for _ in range(10)]
+    connections = [ServerConnection(message_bytes_max=1000, quota=quota) for _ in range(10)]
     for connection in connections:
-        connection.receive(PREFACE + frame(SETTINGS, 0, 0) + frame(HEADERS, 0, 1, large_block(1)), 0.0)
+        connection.receive(PREFACE + frame(SETTINGS, 0, 0) + frame(HEADERS, 0, 1, large_block(1)), now=0.0)
     assert [connection.closed for connection in connections] == [False] * 9 + [True]
     assert ends_with_enhance_your_calm(connections[-1].take_output())
-    connections[0].receive(frame(CONTINUATION, END_HEADERS, 1), 0.0)
-    assert connections[0].calls.unstarted() == [1]
+    connections[0].receive(frame(CONTINUATION, END_HEADERS, 1), now=0.0)
+    assert connections[0].calls.awaiting_first_message() == [1]
     for connection in connections:
         connection.close()
     assert quota.bytes == 0
@@ -163,30 +177,30 @@ def test_incomplete_headers_count_toward_shared_quota(monkeypatch):
 @pytest.mark.parametrize("size", [100, 3000, 11_000])
 def test_header_cache_is_bounded(size):
     connection = established_connection()
-    for call in range(1, 4001, 2):
-        headers = frame(HEADERS, END_HEADERS, call, large_block(call, size))
-        assert len(connection.receive(headers + frame(DATA, END_STREAM, call, message(b"a")), 0.0)) == 1
-        connection.calls.respond(call, b"A")
+    for stream_id in range(1, 4001, 2):
+        headers = frame(HEADERS, END_HEADERS, stream_id, large_block(stream_id, size))
+        assert len(connection.receive(headers + frame(DATA, END_STREAM, stream_id, grpc_message(b"a")), now=0.0)) == 1
+        connection.calls.respond(stream_id, b"A")
         assert sum(map(len, connection._header_reader.cache)) < 64 << 10
 
 
 def test_periodic_pings_are_allowed():
     connection = established_connection()
     ping = frame(PING, 0, 0, bytes(8))
-    for second in range(TOKENS_MAX + 1000):
+    for second in range(FLOOD_TOKENS_MAX + 1000):
         connection.receive(ping, second / 2)
         assert len(connection.take_output()) == len(ping)
 
 
 def test_pings_with_every_response_are_allowed(monkeypatch):
     """gRPC clients do this to estimate bandwidth."""
-    monkeypatch.setattr("kvstore.net.http2.limits.TOKENS_MAX", 100)  # far fewer than the pings below
-    peer = Peer()  # a client and a server connection, joined in memory
+    monkeypatch.setattr("kvstore.net.http2.limits.FLOOD_TOKENS_MAX", 100)  # far fewer than the pings below
+    pair = ClientServerPair()
     for _ in range(200):
-        call = peer.call(b"a")
+        stream_id = pair.call(b"a")
         for _ in range(5):
-            peer.client.ping(bytes(8))
-        peer.exchange()
-        peer.server.calls.respond(call, b"A")
-        peer.exchange()
-    assert not peer.server.closed
+            pair.client.ping(bytes(8))
+        pair.exchange()
+        pair.server.calls.respond(stream_id, b"A")
+        pair.exchange()
+    assert not pair.server.closed

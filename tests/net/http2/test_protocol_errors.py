@@ -5,32 +5,28 @@ Frames are written as `frame(type, flags, stream id, payload)`.
 
 import pytest
 
-from kvstore.net.http2 import CallReceived, Cancelled
+from kvstore.net.http2 import Cancelled, UnaryCallReceived
 from kvstore.net.http2.frames import frame
-from tests.net.http2.peer import HEADERS as REQUEST_HEADERS
-from tests.net.http2.peer import established_connection, header_block, message, new_connection
+from tests.net.http2.helpers import (
+    OPEN_STREAM_1,
+    REQUEST_HEADERS,
+    established_connection,
+    grpc_message,
+    header_block,
+    last_frame,
+    new_connection,
+)
 
 DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
 END_STREAM, END_HEADERS, PADDED, HAS_PRIORITY, ACK = 1, 4, 8, 0x20, 1
 PROTOCOL_ERROR, FLOW_CONTROL_ERROR, STREAM_CLOSED, FRAME_SIZE_ERROR, COMPRESSION_ERROR = 1, 3, 5, 6, 9
-OPEN_STREAM_1 = frame(HEADERS, END_HEADERS, 1, header_block())
-UNARY_CALL = frame(HEADERS, END_HEADERS, 1, header_block()) + frame(DATA, END_STREAM, 1, message(b"a"))
+UNARY_CALL = OPEN_STREAM_1 + frame(DATA, END_STREAM, 1, grpc_message(b"a"))
 
 
 def headers(*changed: tuple[str, str], without: str = "") -> bytes:
     fields = [field for field in REQUEST_HEADERS if field[0] != without and field[0] not in dict(changed)]
     pseudo = [field for field in (*fields, *changed) if field[0].startswith(":")]
     return header_block(*pseudo, *(field for field in (*fields, *changed) if not field[0].startswith(":")))
-
-
-def last_frame(output: bytes) -> tuple[int, int, bytes]:
-    """Return the type, stream id and payload of the last frame."""
-    offset = 0
-    while True:
-        end = offset + 9 + int.from_bytes(output[offset : offset + 3], "big")
-        if end == len(output):
-            return output[offset + 3], int.from_bytes(output[offset + 5 : offset + 9], "big"), output[offset + 9 : end]
-        offset = end
 
 
 @pytest.mark.parametrize(
@@ -79,11 +75,11 @@ def last_frame(output: bytes) -> tuple[int, int, bytes]:
 )
 def test_connection_error_sends_goaway(sent, code):
     connection = established_connection()
-    connection.receive(sent, 0.0)
+    connection.receive(sent, now=0.0)
     kind, _, payload = last_frame(connection.take_output())
     assert (kind, payload[4:8]) == (GOAWAY, code.to_bytes(4, "big"))
     assert connection.closed
-    assert connection.receive(UNARY_CALL, 0.0) == []
+    assert connection.receive(UNARY_CALL, now=0.0) == []
     assert connection.take_output() == b""
 
 
@@ -130,21 +126,21 @@ def test_connection_error_sends_goaway(sent, code):
 )
 def test_stream_error_resets_only_that_stream(sent, code):
     connection = established_connection()
-    events = connection.receive(sent, 0.0)
+    events = connection.receive(sent, now=0.0)
     assert last_frame(connection.take_output()) == (RST_STREAM, 1, code.to_bytes(4, "big"))
     assert not events or events[-1] == Cancelled(1)
-    next_call = frame(HEADERS, END_HEADERS, 3, header_block()) + frame(DATA, END_STREAM, 3, message(b"b"))
-    (event,) = connection.receive(next_call, 0.0)
-    assert isinstance(event, CallReceived)
+    next_call = frame(HEADERS, END_HEADERS, 3, header_block()) + frame(DATA, END_STREAM, 3, grpc_message(b"b"))
+    (event,) = connection.receive(next_call, now=0.0)
+    assert isinstance(event, UnaryCallReceived)
 
 
 def test_reset_of_idle_stream_is_tolerated():
     """grpcio sends this for a call that is cancelled immediately."""
     connection = established_connection()
-    assert connection.receive(frame(RST_STREAM, 0, 1, bytes(4)), 0.0) == []
-    next_call = frame(HEADERS, END_HEADERS, 3, header_block()) + frame(DATA, END_STREAM, 3, message(b"b"))
-    (event,) = connection.receive(next_call, 0.0)
-    assert isinstance(event, CallReceived)
+    assert connection.receive(frame(RST_STREAM, 0, 1, bytes(4)), now=0.0) == []
+    next_call = frame(HEADERS, END_HEADERS, 3, header_block()) + frame(DATA, END_STREAM, 3, grpc_message(b"b"))
+    (event,) = connection.receive(next_call, now=0.0)
+    assert isinstance(event, UnaryCallReceived)
     assert not connection.closed
 
 
@@ -154,7 +150,7 @@ def test_reset_of_idle_stream_is_tolerated():
 )
 def test_non_grpc_request_gets_http_error(fields, status):
     connection = established_connection()
-    assert connection.receive(frame(HEADERS, END_HEADERS | END_STREAM, 1, fields), 0.0) == []
+    assert connection.receive(frame(HEADERS, END_HEADERS | END_STREAM, 1, fields), now=0.0) == []
     kind, stream_id, payload = last_frame(connection.take_output())
     assert (kind, stream_id) == (HEADERS, 1)
     assert payload.endswith(status)
@@ -163,18 +159,18 @@ def test_non_grpc_request_gets_http_error(fields, status):
 @pytest.mark.parametrize("sent", [b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01", b"PRI * HTTP/2.0\r\n\r\nXX", b"\0"])
 def test_invalid_preface_sends_goaway(sent):
     connection = new_connection()
-    assert connection.receive(sent, 0.0) == []
+    assert connection.receive(sent, now=0.0) == []
     assert last_frame(connection.take_output())[0] == GOAWAY
     assert connection.closed
 
 
 def test_the_first_frame_must_be_settings():
     connection = new_connection()
-    connection.receive(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(PING, 0, 0, bytes(8)), 0.0)
+    connection.receive(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(PING, 0, 0, bytes(8)), now=0.0)
     assert last_frame(connection.take_output())[0] == GOAWAY
 
 
 def test_unknown_frame_type_is_ignored():
     connection = established_connection()
-    assert connection.receive(frame(0x42, 0xFF, 0, b"?"), 0.0) == []
+    assert connection.receive(frame(0x42, 0xFF, 0, b"?"), now=0.0) == []
     assert connection.take_output() == b""

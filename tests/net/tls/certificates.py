@@ -8,7 +8,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from kvstore.net.tls import CertsDirectory, Credentials, TlsConfig
+from kvstore.net.tls import CertsDirectory, TlsConfig, TlsCredentials
 from kvstore.net.tls.config import KeyPair
 
 
@@ -31,10 +31,10 @@ def write_crl(certs: CertsDirectory, *revoked: Path, encoding: Encoding = Encodi
     return certs.path / "ca.crl"
 
 
-def presenting(certs: CertsDirectory, files: KeyPair, **settings) -> Credentials:
+def tls_credentials(certs: CertsDirectory, files: KeyPair, **settings) -> TlsCredentials:
     """Return credentials that trust `certs` and present `files`, even if a node would refuse to start with them."""
     cert, key = certs.node(1)
-    tls = Credentials(TlsConfig(cert_file=cert, key_file=key, trusted_ca_file=certs.ca.cert, **settings))
+    tls = TlsCredentials(TlsConfig(cert_file=cert, key_file=key, trusted_ca_file=certs.ca.cert, **settings))
     for context in (tls.current.client_context, tls.current.server_context):
         context.load_cert_chain(*files)
     return tls

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvstore.net.tls import Credentials, TlsConfigError
+from kvstore.net.tls import TlsConfigError, TlsCredentials
 from kvstore.net.tls.authority import Authority, ensure_certificates
 from kvstore.net.tls.certificate import parse_certificates
 from tests.net.tls.certificates import issue_for_host, logged_reasons, write_crl
@@ -39,11 +39,11 @@ MISTAKES = {
 
 @pytest.mark.parametrize("cause", MISTAKES)
 async def test_bad_files_prevent_a_start_and_are_ignored_at_reload(certs, cause, caplog):
-    tls = Credentials(certs.node_config(1))
+    tls = TlsCredentials(certs.node_config(1))
     original = tls.current
     MISTAKES[cause](certs)
     with pytest.raises(TlsConfigError, match=cause):
-        Credentials(certs.node_config(1))
+        TlsCredentials(certs.node_config(1))
     await tls.reload()
     await tls.reload()
     assert tls.current is original
@@ -56,7 +56,9 @@ async def test_bad_files_prevent_a_start_and_are_ignored_at_reload(certs, cause,
 
 
 async def test_another_nodes_certificate_is_ignored_at_reload(certs):
-    tls = Credentials(certs.node_config(1), check_own=lambda certificate: certificate.check_node(1, addresses=()))
+    tls = TlsCredentials(
+        certs.node_config(1), check_own_certificate=lambda certificate: certificate.check_node(1, addresses=())
+    )
     install_on_node_1(certs.node(2), certs)
     await tls.reload()
     assert "belongs to node 2" in tls.reload_error
@@ -84,17 +86,17 @@ REJECTED_BY_OTHERS = {
 async def test_certificate_that_others_would_reject_is_loaded_only_by_a_restart(certs, cause):
     settings, make_mistake = REJECTED_BY_OTHERS[cause]
     config = replace(certs.node_config(1), crl_file=write_crl(certs, certs.node(2).cert), **settings)
-    tls = Credentials(config)
+    tls = TlsCredentials(config)
     original = tls.current
     make_mistake(certs)
     await tls.reload()
     assert tls.current is original
     assert cause in tls.reload_error
-    assert Credentials(config).current.content != original.content
+    assert TlsCredentials(config).current.content != original.content
 
 
 async def test_client_ca_and_server_certificate_rotate_independently(certs):
-    tls = Credentials(replace(certs.node_config(1), verify_own_certificate=False))
+    tls = TlsCredentials(replace(certs.node_config(1), verify_own_certificate=False))
     server_ca = Authority(certs.path)
     shutil.copy(Authority.create(certs.path / "clients").directory.ca.cert, certs.ca.cert)
     await tls.reload()
@@ -106,7 +108,7 @@ async def test_client_ca_and_server_certificate_rotate_independently(certs):
 
 async def test_expiring_certificate_is_logged(certs, caplog):
     Authority(certs.path).issue_node(1, days=0.005)
-    task = asyncio.create_task(Credentials(certs.node_config(1)).watch())
+    task = asyncio.create_task(TlsCredentials(certs.node_config(1)).watch())
     await until(lambda: "expires soon" in caplog.text)
     task.cancel()
     assert [record.file for record in caplog.records] == [certs.node(1).cert]

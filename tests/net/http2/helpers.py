@@ -7,12 +7,12 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, Event, ResponseReceived, StreamEnded, StreamReset, TrailersReceived
 from hpack import Encoder
 
-from kvstore.net.http2 import BufferQuota, CallReceived, CallStarted, Connection, HalfClosed, MessageReceived
-from kvstore.net.http2.frames import PREFACE, SETTINGS, frame
+from kvstore.net.http2 import BufferQuota, CallStarted, HalfClosed, MessageReceived, ServerConnection, UnaryCallReceived
+from kvstore.net.http2.frames import END_HEADERS, HEADERS, PREFACE, SETTINGS, frame
 
 MESSAGE_BYTES_MAX = 100_000
 
-HEADERS = (
+REQUEST_HEADERS = (
     (":method", "POST"),
     (":scheme", "http"),
     (":path", "/etcdserverpb.KV/Put"),
@@ -22,14 +22,14 @@ HEADERS = (
 )
 
 
-def new_connection() -> Connection:
-    return Connection(message_bytes_max=MESSAGE_BYTES_MAX, quota=BufferQuota())
+def new_connection() -> ServerConnection:
+    return ServerConnection(message_bytes_max=MESSAGE_BYTES_MAX, quota=BufferQuota())
 
 
-def established_connection() -> Connection:
+def established_connection() -> ServerConnection:
     """Return a connection that has completed the preface and SETTINGS exchange."""
     connection = new_connection()
-    assert connection.receive(PREFACE + frame(SETTINGS, 0, 0), 0.0) == []
+    assert connection.receive(PREFACE + frame(SETTINGS, 0, 0), now=0.0) == []
     connection.take_output()
     return connection
 
@@ -37,19 +37,32 @@ def established_connection() -> Connection:
 def header_block(*fields: tuple[str, str]) -> bytes:
     """Encode a header block without the dynamic table. The default is a valid Put request."""
     never_indexed = True
-    return Encoder().encode([(name, value, never_indexed) for name, value in fields or HEADERS], huffman=False)
+    return Encoder().encode([(name, value, never_indexed) for name, value in fields or REQUEST_HEADERS], huffman=False)
 
 
-def message(data: bytes) -> bytes:
+def grpc_message(data: bytes) -> bytes:
     """Prefix `data` with gRPC's compression flag and length."""
     return b"\0" + len(data).to_bytes(4, "big") + data
 
 
+OPEN_STREAM_1 = frame(HEADERS, END_HEADERS, 1, header_block())
+
+
+def last_frame(output: bytes) -> tuple[int, int, bytes]:
+    """Return the type, stream id and payload of the last frame."""
+    offset = 0
+    while True:
+        end = offset + 9 + int.from_bytes(output[offset : offset + 3], "big")
+        if end == len(output):
+            return output[offset + 3], int.from_bytes(output[offset + 5 : offset + 9], "big"), output[offset + 9 : end]
+        offset = end
+
+
 def expand_events(events: Iterable[object]) -> list[object]:
-    """Replace each `CallReceived` with the three events that it stands for."""
+    """Replace each `UnaryCallReceived` with the three events that it stands for."""
     pieces: list[object] = []
     for event in events:
-        if isinstance(event, CallReceived):
+        if isinstance(event, UnaryCallReceived):
             stream_id, headers, data = event
             pieces += [CallStarted(stream_id, headers), MessageReceived(stream_id, data), HalfClosed(stream_id)]
         else:
@@ -57,7 +70,7 @@ def expand_events(events: Iterable[object]) -> list[object]:
     return pieces
 
 
-class Peer:
+class ClientServerPair:
     """A connected client and server. `events` are the server's; the dicts hold what the client received, by stream."""
 
     def __init__(self) -> None:
@@ -72,11 +85,11 @@ class Peer:
         self.reset: dict[int, int] = {}
         self.now = 0.0
 
-    def call(self, *messages: bytes, headers: Iterable[tuple[str, str]] = HEADERS, end: bool = True) -> int:
+    def call(self, *messages: bytes, headers: Iterable[tuple[str, str]] = REQUEST_HEADERS, end: bool = True) -> int:
         stream_id = self.client.get_next_available_stream_id()
         self.client.send_headers(stream_id, list(headers), end_stream=end and not messages)
         for number, data in enumerate(messages, 1):
-            self.client.send_data(stream_id, message(data), end_stream=end and number == len(messages))
+            self.client.send_data(stream_id, grpc_message(data), end_stream=end and number == len(messages))
         return stream_id
 
     def exchange(self, *, acknowledge_data: bool = True, chunk_size: int = 1 << 20) -> None:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from kvstore.devcluster.state import wait_until
+from kvstore.devcluster.processes import wait_until
 
 T = TypeVar("T")
 

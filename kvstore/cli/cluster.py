@@ -14,7 +14,8 @@ from rich.markup import escape
 from rich.table import Table
 
 from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
-from kvstore.devcluster.state import ClusterError, is_alive, reap, send_signal, wait_until
+from kvstore.devcluster.processes import is_alive, reap, send_signal, wait_until
+from kvstore.devcluster.state import ClusterError
 from kvstore.net.tls import TlsConfigError
 
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)

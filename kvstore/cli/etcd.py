@@ -21,7 +21,7 @@ from click.core import ParameterSource
 
 from kvstore.api import ETCD_API_VERSION
 from kvstore.cli.etcd_flags import IGNORED, REFUSED, check_refused, read_config_file
-from kvstore.cli.server import (
+from kvstore.cli.node_command import (
     HELP_SETTINGS,
     METRICS_URLS_HELP,
     RETENTION_HELP,

@@ -1,45 +1,44 @@
-"""The `kv-server` command, and the process set-up that it shares with `kvstore-etcd`."""
+"""The `kv-server` command, which runs one node."""
 
-import asyncio
 import os
 import shlex
 import sys
-from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 import click
-import uvloop
-from click.core import ParameterSource
 
-from kvstore import failpoints, platform
-from kvstore.api.auth.tokens import TOKEN_TTL_S
+from kvstore import failpoints
+from kvstore.cli.node_command import (
+    HELP_SETTINGS,
+    METRICS_URLS_HELP,
+    RETENTION_HELP,
+    WATCH_PROGRESS_HELP,
+    audit_log_option,
+    compaction_mode_option,
+    host_whitelist_option,
+    index_quota_option,
+    request_limit_options,
+    run_command,
+    run_node,
+    slow_log_options,
+    token_ttl_option,
+)
 from kvstore.cli.tls_flags import TlsFlags, tls_options
-from kvstore.net.tls import CertsDirectory, TlsConfigError
+from kvstore.net.tls import CertsDirectory
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.server.config import (
     DEFAULT_RETENTION,
     DISK_FREE_MIN_MIB,
-    INDEX_QUOTA_BYTES,
     QUOTA_BYTES,
-    WARNING_APPLY_DURATION,
-    WARNING_REQUEST_DURATION,
     WATCH_PROGRESS_INTERVAL,
     ConfigError,
     ServerConfig,
     load_toml,
 )
 from kvstore.server.logs import LogFormat, configure
-from kvstore.server.memory import tune_memory
 from kvstore.server.server import serve
 from kvstore.server.startup import ClusterMismatch, ReplacementNeeded
-from kvstore.state.errors import StateUnusable
-from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_NESTED_OPERATIONS_MAX, TXN_OPERATIONS_MAX
-from kvstore.storage.errors import StorageError
-
-EXIT_CANNOT_START: Final = 2
-_OPEN_FILES_MIN: Final = 128  # a node with eight peers keeps about 70 files open
-_REQUEST_BYTES_CEILING: Final = 32 << 20  # half of the largest message between peers
 
 EPILOG: Final = """\b
 Examples:
@@ -59,122 +58,6 @@ Examples:
 Every flag has an environment variable: --data-dir is KV_DATA_DIR. Flags override the environment, which overrides the
 configuration file. The exit status is 0 after SIGTERM, SIGINT or removal from the cluster, 1 after a fatal error, and
 2 if the settings or the data directory prevent the start."""
-
-HELP_SETTINGS: Final = {"help_option_names": ["-h", "--help"], "show_default": True}
-RETENTION_HELP: Final = (
-    "MVCC history to keep: a duration such as 30m in periodic mode (a bare number means hours), or a number of "
-    "revisions. 0 disables auto-compaction."
-)
-WATCH_PROGRESS_HELP: Final = "Interval between progress notifications on idle watches, such as 5s. At least 100ms."
-
-token_ttl_option = click.option(
-    "--auth-token-ttl",
-    type=click.IntRange(1, 10**9),
-    default=TOKEN_TTL_S,
-    metavar="SECONDS",
-    help="How long an auth token stays valid without being used.",
-)
-audit_log_option = click.option(
-    "--audit-log",
-    type=click.Path(path_type=Path, dir_okay=False),
-    show_default="audit.log in the data directory",
-    help="File that records logins, denials and administrative calls, or - for standard error.",
-)
-host_whitelist_option = click.option(
-    "--host-whitelist",
-    metavar="HOST,…",
-    help="Names under which browsers may call the API without TLS, or * for any. IP addresses, localhost and the "
-    "advertised names always work. Other clients are not checked.",
-)
-METRICS_URLS_HELP: Final = "Further URLs that serve only /metrics, /health, /livez, /readyz and /version."
-index_quota_option = click.option(
-    "--quota-index-bytes",
-    default=INDEX_QUOTA_BYTES,
-    help="Memory of the key index (210 bytes per key plus its length) that raises the NOSPACE alarm. 0: no quota.",
-)
-compaction_mode_option = click.option(
-    "--auto-compaction-mode",
-    type=click.Choice(list(DEFAULT_RETENTION)),
-    default="periodic",
-    help="Compact MVCC history by age or by number of revisions.",
-)
-
-
-def request_limit_options(function: Callable[..., None]) -> Callable[..., None]:
-    """Add `--max-request-bytes` and `--max-txn-ops` to a command."""
-    size = click.option(
-        "--max-request-bytes",
-        type=click.IntRange(1, _REQUEST_BYTES_CEILING),
-        default=REQUEST_BYTES_MAX,
-        help="Size of the largest write that this node accepts.",
-    )
-    operations = click.option(
-        "--max-txn-ops",
-        type=click.IntRange(1, TXN_NESTED_OPERATIONS_MAX),
-        default=TXN_OPERATIONS_MAX,
-        help="Most compares, or operations per branch, in a transaction that this node accepts.",
-    )
-    return size(operations(function))
-
-
-def slow_log_options(function: Callable[..., None]) -> Callable[..., None]:
-    """Add `--warning-unary-request-duration` and `--warning-apply-duration` to a command."""
-    request = click.option(
-        "--warning-unary-request-duration",
-        metavar="DURATION",
-        default=WARNING_REQUEST_DURATION,
-        help="Log requests that take longer than this, with the time per stage. 0: never.",
-    )
-    apply = click.option(
-        "--warning-apply-duration",
-        metavar="DURATION",
-        default=WARNING_APPLY_DURATION,
-        help="Log when applying committed writes blocks the node for longer than this. 0: never.",
-    )
-    return request(apply(function))
-
-
-def run_command(command: click.Command, name: str, arguments: Sequence[str] | None = None) -> NoReturn:
-    """Run `command` as the program `name` and exit. A start-up error prints one line and exits with status 2."""
-    if sys.flags.optimize:
-        _exit_with_error(name, f"python -O removes the assertions that protect consistency; start {name} without it")
-    try:
-        sys.exit(command.main(arguments, prog_name=name, standalone_mode=False))
-    except click.ClickException as error:
-        _exit_with_error(name, error.format_message() + _describe_source(error))
-    except (ConfigError, TlsConfigError, StorageError, StateUnusable, ClusterMismatch) as error:
-        _exit_with_error(name, str(error))
-
-
-def run_node(node: Coroutine[Any, Any, None]) -> None:
-    """Tune the process for many short requests and many connections, then run `node` on uvloop.
-
-    Raises:
-        ConfigError: If the hard limit on open files is too low.
-    """
-    os.umask(0o077)  # the data directory itself may be a volume that others can read
-    if (limit := platform.raise_open_file_limit()) < _OPEN_FILES_MIN:
-        node.close()
-        raise ConfigError(f"the open file limit is {limit}, but {_OPEN_FILES_MIN} is required; raise ulimit -n")
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        tune_memory(runner.get_loop())
-        runner.run(node)
-
-
-def _describe_source(error: click.ClickException) -> str:
-    """Name the variable or file that supplied an invalid value, since click mentions only the flag."""
-    if not isinstance(error, click.BadParameter) or error.ctx is None or error.param is None:
-        return ""
-    name = str(error.param.name)
-    source = error.ctx.get_parameter_source(name)
-    if source is ParameterSource.ENVIRONMENT:
-        return f" (set by {error.ctx.auto_envvar_prefix}_{name.upper()})"
-    return " (set in the --config file)" if source is ParameterSource.DEFAULT_MAP else ""
-
-
-def _exit_with_error(name: str, line: str) -> NoReturn:
-    click.echo(f"{name}: {line}", err=True)
-    sys.exit(EXIT_CANNOT_START)
 
 
 def _load_config(context: click.Context, _parameter: click.Parameter, path: str | None) -> None:

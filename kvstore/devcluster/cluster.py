@@ -28,13 +28,8 @@ from kvstore.devcluster.members import (
     remove_member,
     root_options,
 )
-from kvstore.devcluster.state import (
-    ClusterError,
-    ClusterState,
-    Layout,
-    NodeState,
+from kvstore.devcluster.processes import (
     Process,
-    StateFile,
     find_process,
     is_alive,
     is_paused,
@@ -43,6 +38,7 @@ from kvstore.devcluster.state import (
     spawn,
     wait_until,
 )
+from kvstore.devcluster.state import ClusterError, ClusterState, Layout, NodeState, StateFile
 from kvstore.net.ports import HOST, PORTS_PER_NODE, is_free
 from kvstore.net.tls import CertsDirectory
 from kvstore.net.tls.authority import ensure_certificates

@@ -28,7 +28,8 @@ from kvstore.devcluster.members import (
     remove_member,
     root_options,
 )
-from kvstore.devcluster.state import ClusterError, wait_until
+from kvstore.devcluster.processes import wait_until
+from kvstore.devcluster.state import ClusterError
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 from kvstore.net.tls import CertsDirectory
 from kvstore.net.tls.authority import ensure_certificates

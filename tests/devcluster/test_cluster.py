@@ -12,7 +12,8 @@ import psutil
 import pytest
 
 from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
-from kvstore.devcluster.state import ClusterError, Process, find_process, is_alive, reap, send_signal, spawn, wait_until
+from kvstore.devcluster.processes import Process, find_process, is_alive, reap, send_signal, spawn, wait_until
+from kvstore.devcluster.state import ClusterError
 from kvstore.net.ports import free_base_port, is_free
 from tests.waiting import until_blocking
 

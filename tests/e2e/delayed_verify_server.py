@@ -9,7 +9,7 @@ from pathlib import Path
 
 from kvstore import integrity
 from kvstore.cli.server import main
-from kvstore.devcluster.state import wait_until
+from kvstore.devcluster.processes import wait_until
 from kvstore.state.database.verification import Verification
 
 verify_step = integrity._verify_step

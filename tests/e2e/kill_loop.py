@@ -24,7 +24,7 @@ from pathlib import Path
 from random import Random
 
 from kvstore.devcluster.cluster import Health, LocalCluster
-from kvstore.devcluster.state import send_signal, wait_until
+from kvstore.devcluster.processes import send_signal, wait_until
 from kvstore.failpoints import ENV_VAR
 from kvstore.failpoints import POINTS as ALL_POINTS
 from tests.e2e.clusters import leader_of, peers_of, run_cluster

@@ -13,7 +13,7 @@ import pytest
 from kvclient import AsyncClient, Client
 
 from kvstore.devcluster.cluster import LocalCluster
-from kvstore.devcluster.state import send_signal, wait_until
+from kvstore.devcluster.processes import send_signal, wait_until
 from kvstore.sim.linearizability import Put, Response, check
 from tests.e2e.clusters import connect, leader_of, peers_of, read_output, run_cluster, wait_converged
 from tests.e2e.mixed_load import MixedLoad

@@ -13,7 +13,7 @@ import pytest
 import yaml
 from kvclient import Client
 
-from kvstore.devcluster.state import wait_until
+from kvstore.devcluster.processes import wait_until
 from kvstore.net.ports import free_base_port
 from tests.docs.pages import ROOT, Page
 from tests.e2e.clusters import fill_disk, kv_admin, run_cluster

@@ -15,7 +15,7 @@ from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
 from kvstore.net.tls.authority import ensure_certificates
 from tests.e2e.clusters import environment_without_kv_settings, script_path
-from tests.e2e.test_kv_cluster import cluster_up
+from tests.e2e.kv_cluster_command import cluster_up
 from tests.waiting import WAIT_S, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]

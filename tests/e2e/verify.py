@@ -13,7 +13,7 @@ from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
-from kvstore.devcluster.state import wait_until
+from kvstore.devcluster.processes import wait_until
 from kvstore.paxos.types import NodeId, Payload, Slot, Value
 from kvstore.state import Store, open_state
 from kvstore.state.database.schema import read_progress

@@ -11,7 +11,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from kvstore.devcluster.state import wait_until
+from kvstore.devcluster.processes import wait_until
 from kvstore.net.ports import HOST, free_base_port
 from kvstore.net.tls.authority import ensure_certificates
 from tests.waiting import WAIT_S

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from kvclient import AsyncClient, KvError
 
-from kvstore.devcluster.state import wait_until
+from kvstore.devcluster.processes import wait_until
 from kvstore.net.ports import free_base_port, is_free
 from kvstore.server import server as server_module
 from kvstore.server.config import Address, ConfigError, ServerConfig

@@ -39,7 +39,7 @@ from kvstore.api.metrics import Measurement, RequestMetrics
 from kvstore.state import PutBatchResult, Rejection, Result, txn_is_readonly
 from kvstore.state.auth import DENIAL_MESSAGES
 from kvstore.state.errors import LimitExceeded, RequestRejected, ResponseDropped
-from kvstore.state.limits import ITEM_OVERHEAD_BYTES, REQUEST_BYTES_MAX, SMALL_BYTES, TXN_NESTED_OPERATIONS_MAX
+from kvstore.state.limits import ITEM_OVERHEAD_BYTES, REQUEST_BYTES_MAX, SMALL_COMMAND_BYTES, TXN_NESTED_OPERATIONS_MAX
 from kvstore.state.resumable import Work
 from kvstore.state.txn import txn_may_be_expensive
 from kvstore.state.validation import check_delete_range, check_put, check_size, check_txn
@@ -562,7 +562,7 @@ class _Stream:
 
     def _buffer_write(self, sequence: int, result: Result) -> None:
         size = result.ByteSize() if isinstance(result, Message) else 0
-        if size > SMALL_BYTES and self.buffer.write_bytes > WRITE_BYTES_MAX:
+        if size > SMALL_COMMAND_BYTES and self.buffer.write_bytes > WRITE_BYTES_MAX:
             result, size = Rejection.from_error(ResponseDropped()), 0
         self.buffer.write_bytes += size + _WRITE_OVERHEAD_BYTES
         response = self.buffer.batch.writes.add()

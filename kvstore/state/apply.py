@@ -91,7 +91,7 @@ class Executor:
 
     def __init__(
         self,
-        revisions: Keyspace,
+        keyspace: Keyspace,
         members: Members,
         alarms: Alarms,
         sessions: Sessions,
@@ -101,7 +101,7 @@ class Executor:
         auth: Auth,
     ) -> None:
         self._auth = auth
-        self._revisions = revisions
+        self._keyspace = keyspace
         self._members = members
         self._alarms = alarms
         self._sessions = sessions
@@ -130,7 +130,7 @@ class Executor:
             if not self._budget.enforced:  # the batch was logged by a release that had no `CostBudget`
                 # Its response size was not checked in advance. If too large, drop the response but keep the write.
                 try:
-                    self._budget.count_cached_or_legacy_response(logical_size(result))
+                    self._budget.count_unmeasured_response(logical_size(result))
                 except ResponseDropped as dropped:
                     return Rejection.from_error(dropped)
         else:
@@ -148,10 +148,10 @@ class Executor:
         if cannot_fail and any(leases):
             cannot_fail = yield from self._may_attach(entry.credential, set(leases) - {0})
         if cannot_fail and self._sessions.admit_put_batch(session, sequence, len(keys), slot, acknowledged_below):
-            revisions = self._revisions.put_batch(keys, values, leases)
-            self._sessions.record_puts(session, sequence, revisions)
+            put_revisions = self._keyspace.put_batch(keys, values, leases)
+            self._sessions.record_puts(session, sequence, put_revisions)
             yield len(keys) // 2
-            return PutBatchResult(revisions)
+            return PutBatchResult(put_revisions)
         results = []
         for index, (key, value, lease) in enumerate(zip(keys, values, leases, strict=True)):
             put = Entry(put=PutRequest(key=key, value=value, lease=lease), credential=entry.credential)
@@ -169,7 +169,7 @@ class Executor:
                 yield from self._auth.authorize_leases(credential, leases)
             except AccessDenied:
                 return False
-        return all(lease in self._revisions.leases for lease in leases)
+        return all(lease in self._keyspace.leases for lease in leases)
 
     def _execute(self, slot: int, entry: Entry) -> Work[CommandResult | EncodedTxnResponse]:
         try:
@@ -186,12 +186,12 @@ class Executor:
             if request.prev_kv or request.ignore_value or request.ignore_lease or not request.key:
                 self._check_put(request)
             else:
-                check_put_lease(self._revisions, request)
+                check_put_lease(self._keyspace, request)
         except RequestRejected as error:
             return Rejection.from_error(error)
         response = PutResponse()
-        yield execute_put(self._revisions, request, response, self._budget)
-        self._revisions.end_write()
+        yield execute_put(self._keyspace, request, response, self._budget)
+        self._keyspace.end_write()
         return response
 
     def _dispatch(self, slot: int, entry: Entry) -> Work[Response]:
@@ -199,7 +199,7 @@ class Executor:
             case "delete_range":
                 return (yield from self._delete_range(entry.delete_range))
             case "lease_grant":
-                lease = self._revisions.leases.grant(slot, entry.lease_grant.ID, entry.lease_grant.TTL)
+                lease = self._keyspace.leases.grant(slot, entry.lease_grant.ID, entry.lease_grant.TTL)
                 return LeaseGrantResponse(header=self._header(), ID=lease.id, TTL=lease.ttl_s)
             case "lease_revoke":
                 if not (yield from self._revoke(entry.lease_revoke.ID)):
@@ -208,7 +208,7 @@ class Executor:
             case "expire_leases":
                 return (yield from self._expire_leases(entry.expire_leases))
             case "compaction":
-                self._revisions.compact(entry.compaction.revision)
+                self._keyspace.compact(entry.compaction.revision)
                 return CompactionResponse(header=self._header())
             case "alarm":
                 # Earlier releases rejected a NOSPACE alarm for member id 0, and their entries must keep that result.
@@ -227,12 +227,12 @@ class Executor:
                 raise UnknownCommand(f"slot {slot} contains an unknown command ({unknown}): upgrade this node")
 
     def _header(self) -> ResponseHeader:
-        return ResponseHeader(revision=self._revisions.revision)
+        return ResponseHeader(revision=self._keyspace.revision)
 
     def _check_put(self, request: PutRequest) -> None:
         check_put(request)
-        check_put_lease(self._revisions, request)
-        check_put_key(self._revisions, request)
+        check_put_lease(self._keyspace, request)
+        check_put_key(self._keyspace, request)
         if request.prev_kv or request.ignore_value:
             self._budget.begin_command()
             self._budget.charge_put(request)
@@ -242,26 +242,26 @@ class Executor:
         self._budget.begin_command()
         yield from self._budget.charge_delete(request)
         response = DeleteRangeResponse()
-        yield from execute_delete_range(self._revisions, request, response, self._budget)
-        self._revisions.end_write()
+        yield from execute_delete_range(self._keyspace, request, response, self._budget)
+        self._keyspace.end_write()
         self._budget.check_response()
         return response
 
     def _txn(self, request: TxnRequest, operations_max: int) -> Work[TxnResponse | EncodedTxnResponse]:
         parsed = check_txn(request, self._limits, operations_max=operations_max, limit_total=self._budget.enforced)
         self._budget.begin_command()
-        plan = yield from plan_txn(self._revisions, parsed, self._budget)
+        plan = yield from plan_txn(self._keyspace, parsed, self._budget)
         response: TxnResponse | EncodedTxnResponse
         if plan.only_puts:
-            response = yield from execute_puts(self._revisions, plan)
+            response = yield from execute_puts(self._keyspace, plan)
         else:
-            response = yield from execute_txn(self._revisions, plan, self._budget)
-        self._revisions.end_write()
+            response = yield from execute_txn(self._keyspace, plan, self._budget)
+        self._keyspace.end_write()
         self._budget.check_response()
         return response
 
     def _expire_leases(self, command: ExpireLeases) -> Work[LeasesExpired]:
-        leases = self._revisions.leases
+        leases = self._keyspace.leases
         expired = [id_ for id_ in command.ids if leases.may_expire(id_, applied_end=command.applied_end)]
         revoked = []
         for lease_id in expired:
@@ -272,11 +272,11 @@ class Executor:
 
     def _revoke(self, lease_id: int) -> Work[bool]:
         """Delete a lease and, in one revision, its keys. Return whether the lease existed."""
-        revisions, leases = self._revisions, self._revisions.leases
+        keyspace, leases = self._keyspace, self._keyspace.leases
         if leases.get(lease_id) is None:
             return False
-        for keys in revisions.lease_pages(lease_id):
-            yield from revisions.delete(keys)
+        for keys in keyspace.lease_key_pages(lease_id):
+            yield from keyspace.delete(keys)
         leases.remove(lease_id)
-        revisions.end_write()
+        keyspace.end_write()
         return True

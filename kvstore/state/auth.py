@@ -39,7 +39,7 @@ ROOT: Final = "root"
 
 TOKENS_MAX: Final = 10_000
 ACCOUNT_BYTES_MAX: Final = 4 << 20  # stored size of all users and roles
-TOKEN_ROWS: Final = "auth/token/*"  # noqa: S105 - a pattern of row names
+AUTH_TOKEN_ROWS_GLOB: Final = "auth/token/*"  # noqa: S105 - a pattern of row names
 
 _CACHE_MAX: Final = 4096
 _NODE_COMMANDS: Final = frozenset({"publish_member", "open_session", "expire_sessions", "expire_leases"})
@@ -109,10 +109,10 @@ class Auth:
         tokens: The tokens by their hexadecimal SHA-256.
     """
 
-    def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, revisions: Keyspace) -> None:
+    def __init__(self, connection: sqlite3.Connection, state_hash: StateHash, keyspace: Keyspace) -> None:
         self._connection = connection
         self._hash = state_hash
-        self._revisions = revisions
+        self._keyspace = keyspace
         rows = read_auth_rows(connection)
         status = rows["status"].get("", {})
         self.is_enabled: bool = status.get("enabled", False)
@@ -179,7 +179,7 @@ class Auth:
         if permissions.is_root or (not read and self._lease_writers.get(lease_id) is permissions):
             return
         permitted = permissions.readable if read else permissions.writable
-        for keys in self._revisions.lease_pages(lease_id):
+        for keys in self._keyspace.lease_key_pages(lease_id):
             if not permitted.covers_all(keys):
                 raise PermissionDenied
             yield 1 + len(keys) // 8

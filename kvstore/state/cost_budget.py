@@ -11,8 +11,8 @@ batches that carry an older one must keep their outcome.
 Batches of limits version 0 predate the limits. Their writes may have been acknowledged, so they are never rejected. If
 a response of theirs is too large, the writes are applied and only the response is dropped.
 
-Each change of a key is a *row* with an increasing id, and `rows_end` is an exclusive bound on those ids. A row's
-*header* has its revisions, version (0 for a tombstone) and value length. A `Pin` keeps a revision from being
+Each change of a key is a *row* with an increasing id, and `row_id_end` is an exclusive bound on those ids. A row's
+*header* has its revisions, version (0 for a tombstone) and value length. A `RevisionPin` keeps a revision from being
 garbage-collected. The *work units* that generators yield only tell the caller when to pause, and never affect an
 outcome.
 """
@@ -24,10 +24,16 @@ from typing import Any, Final
 from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest
 
 from kvstore.state.errors import LimitExceeded, ResponseDropped
-from kvstore.state.limits import ITEM_OVERHEAD_BYTES, READ_BYTES_MAX, READ_KEYS_MAX, RESPONSE_BYTES_MAX, SMALL_BYTES
+from kvstore.state.limits import (
+    ITEM_OVERHEAD_BYTES,
+    READ_BYTES_MAX,
+    READ_KEYS_MAX,
+    RESPONSE_BYTES_MAX,
+    SMALL_COMMAND_BYTES,
+)
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
-from kvstore.state.mvcc.keyspace import Keyspace, Pin
+from kvstore.state.mvcc.keyspace import Keyspace, RevisionPin
 from kvstore.state.mvcc.ranges import match_filters
 from kvstore.state.resumable import Work
 from kvstore.state.validation import Interval, interval
@@ -59,25 +65,25 @@ class CostBudget:
     Methods that scan are generators, which pause after each page. All `charge_` methods raise `LimitExceeded`.
 
     Args:
-        revisions: The key space.
+        keyspace: The key space.
         gc: Removes compacted rows. None for a read-only transaction, which does not block garbage collection.
 
     Attributes:
         enforced: False while a batch that predates the limits is applied.
     """
 
-    def __init__(self, revisions: Keyspace, gc: GarbageCollector | None = None) -> None:
+    def __init__(self, keyspace: Keyspace, gc: GarbageCollector | None = None) -> None:
         self._gc = gc
-        self._revisions = revisions
+        self._keyspace = keyspace
         self._unreported_points = 0
         self.begin_slot(enforced=True)
 
     def begin_slot(self, *, enforced: bool) -> None:
         """Reset all counters."""
         self.enforced = enforced
-        self._compacted = self._revisions.compacted_revision  # a compaction within the slot counts from the next one
+        self._compacted = self._keyspace.compacted_revision  # a compaction within the slot counts from the next one
         self._tombstones_passed = 0
-        self._slot_points = self._slot_read_bytes = self._slot_response_bytes = self._cached_or_legacy_bytes = 0
+        self._slot_points = self._slot_read_bytes = self._slot_response_bytes = self._unmeasured_response_bytes = 0
         self._points = self._read_bytes = self._response_bytes = self._actual_response_bytes = 0
 
     def begin_command(self) -> None:
@@ -169,7 +175,7 @@ class CostBudget:
         if self.response_bytes_left < 0:
             self._charge(response_bytes=self._actual_response_bytes)
 
-    def count_cached_or_legacy_response(self, size_bytes: int) -> None:
+    def count_unmeasured_response(self, size_bytes: int) -> None:
         """Count a response whose size was not charged in advance.
 
         It is either the cached response to a retried write, or belongs to a legacy batch (limits version 0).
@@ -177,15 +183,18 @@ class CostBudget:
         Raises:
             ResponseDropped: If the slot holds too many such responses. The state is the same either way.
         """
-        self._cached_or_legacy_bytes += size_bytes
-        if size_bytes > SMALL_BYTES and self._cached_or_legacy_bytes > _SLOT_LIMIT_FACTOR * RESPONSE_BYTES_MAX:
+        self._unmeasured_response_bytes += size_bytes
+        if (
+            size_bytes > SMALL_COMMAND_BYTES
+            and self._unmeasured_response_bytes > _SLOT_LIMIT_FACTOR * RESPONSE_BYTES_MAX
+        ):
             raise ResponseDropped
 
     # Measuring
 
     def _charge_key(self, key: bytes, *, with_value: bool, returned: bool) -> int:
         """Charge for reading one current key, and return the length of the value that was read."""
-        header = self._revisions.live_header(key)
+        header = self._keyspace.live_header(key)
         if header is None:
             return 0
         length = header.value_length if with_value else 0
@@ -216,20 +225,20 @@ class CostBudget:
         Returns:
             The response size in bytes of each key that passes the range's filters.
         """
-        revisions = self._revisions
-        is_historical = 0 < request.revision < revisions.revision
+        keyspace = self._keyspace
+        is_historical = 0 < request.revision < keyspace.revision
         # Writes and compaction continue while a read-only transaction is measured.
-        revisions.check_readable(request.revision, current=revisions.revision)
-        pin = Pin(revisions, request.revision if is_historical else revisions.revision)
-        rows_end = revisions.rows_end_at(pin.revision)
+        keyspace.check_readable(request.revision, current=keyspace.revision)
+        pin = RevisionPin(keyspace, request.revision if is_historical else keyspace.revision)
+        row_id_end = keyspace.row_id_end_at(pin.revision)
         keys = interval(request.key, request.range_end)
-        entries, changed = yield from self._charge_index(keys, rows_end if is_historical else None)
+        entries, changed = yield from self._charge_index(keys, row_id_end if is_historical else None)
         if request.revision > 0:
             self._charge(entries * _HISTORY_POINTS)  # even counting has to look up each key's row
         if changed:
             # Rows have skip links, so walking back over n changes of a key takes at most min(n, 64 + n / 64) rows.
-            newer = revisions.rows.end - rows_end
-            header = None if request.range_end else revisions.live_header(request.key)
+            newer = keyspace.rows.next_row_id - row_id_end
+            header = None if request.range_end else keyspace.live_header(request.key)
             if header is not None and header.create_revision <= request.revision:
                 newer = min(newer, header.version)  # never deleted since then, so its version counts all its changes
             self._charge(min(newer, 64 * changed + newer // 64) * _HISTORY_POINTS)
@@ -241,7 +250,7 @@ class CostBudget:
         rest: Interval | None = keys
         size = 4  # pages start small because a range with a limit needs only its first keys
         while rest is not None:
-            page, headers, rest = yield from revisions.page(rest, rows_end, size, descending=descending)
+            page, headers, rest = yield from keyspace.page(rest, row_id_end, size, descending=descending)
             size = min(8 * size, _PAGE_KEYS)
             for key, packed, matches in zip(page, headers, match_filters(request, headers), strict=True):
                 value_length = make_header(ROW_HEADER.unpack(packed)).value_length
@@ -254,10 +263,10 @@ class CostBudget:
             yield self._take_work_units()
         return sizes
 
-    def _charge_index(self, keys: Interval, rows_end: int | None = None) -> Work[tuple[int, int]]:
-        """Charge for one pass over the index. Return the number of entries, and of those from `rows_end` on."""
+    def _charge_index(self, keys: Interval, row_id_end: int | None = None) -> Work[tuple[int, int]]:
+        """Charge for one pass over the index. Return the number of entries, and of those from `row_id_end` on."""
         self._charge(_SCAN_POINTS)
-        index, compacted = self._revisions.index, self._compacted
+        index, compacted = self._keyspace.index, self._compacted
         # Page boundaries depend on garbage collection, so only the totals are charged, capped just beyond the limit.
         entries_max = (_SMALL_POINTS if self._slot_is_full else _POINTS_MAX + _SCAN_POINTS) - self._points + 1
         entries = changed = key_bytes = 0
@@ -271,8 +280,8 @@ class CostBudget:
                 charged = [key for key, (_, revision, _, version, *_) in headers if version or revision >= compacted]
             entries += len(charged)
             key_bytes += sum(map(len, charged))
-            if rows_end is not None:
-                changed += sum([ROW_HEADER.unpack(header)[0] >= rows_end for header in index.headers(page)])
+            if row_id_end is not None:
+                changed += sum([ROW_HEADER.unpack(header)[0] >= row_id_end for header in index.headers(page)])
             yield 1 + len(page) // 8
             if self._gc is not None and self._gc.is_due:
                 yield self._assist_gc(self._gc, len(page) - len(charged))
@@ -294,7 +303,7 @@ class CostBudget:
             return garbage // _KEY_POINTS
         # Keep the rows that this slot itself compacts. Its scans are still charged for them, and they may yet have to
         # enter the hash of its changes, which replicas compare.
-        _pin = Pin(self._revisions, self._compacted)
+        _pin = RevisionPin(self._keyspace, self._compacted)
         rows = garbage // 2 + 1
         gc.step(rows)
         return rows
@@ -337,7 +346,11 @@ class CostBudget:
         self._points += points
         self._read_bytes += read_bytes
         self._response_bytes += response_bytes
-        if self._points <= _SMALL_POINTS and self._read_bytes <= SMALL_BYTES and self._response_bytes <= SMALL_BYTES:
+        if (
+            self._points <= _SMALL_POINTS
+            and self._read_bytes <= SMALL_COMMAND_BYTES
+            and self._response_bytes <= SMALL_COMMAND_BYTES
+        ):
             return
         if self._response_bytes > RESPONSE_BYTES_MAX:
             raise LimitExceeded(

@@ -183,9 +183,9 @@ class ResponseEvicted(RequestRejected):
 
     code = Code.FAILED_PRECONDITION
 
-    def __init__(self, *, session: int, sequence: int, floor: int) -> None:
+    def __init__(self, *, session: int, sequence: int, evicted_through: int) -> None:
         self.message = (
-            f"kvstore: session {session} has evicted its responses up to sequence {floor}; "
+            f"kvstore: session {session} has evicted its responses up to sequence {evicted_through}; "
             f"the outcome of request {sequence} is unknown"
         )
         super().__init__()

@@ -22,10 +22,10 @@ ITEM_OVERHEAD_BYTES: Final = 32
 TXN_NESTED_OPERATIONS_MAX: Final = 40_000
 """Compares and operations in one transaction, counting all branches and nested transactions."""
 
-SMALL_BYTES: Final = 64 << 10
+SMALL_COMMAND_BYTES: Final = 64 << 10
 """Reads and responses up to this size are exempt from the limits that concurrent commands share."""
 
-CACHED_BYTES_MAX: Final = 256 << 20
+RESPONSE_CACHE_BYTES_MAX: Final = 256 << 20
 """Logical size of the responses cached by all sessions, beyond which a large response evicts the oldest ones."""
 
 BUFFER_BYTES_MAX: Final = 8 << 20

@@ -11,7 +11,7 @@ from kvstore.state.database.tables import MEMBERS, META
 from kvstore.state.results import MemberPublished
 from kvstore.state.state_hash import StateHash
 
-MEMBER_SET = "member_set"
+MEMBER_SET_ROW = "member_set"
 """Name of the `meta` row that holds the `MemberSet`. It is absent until the membership first changes."""
 
 
@@ -65,11 +65,13 @@ class Members:
         published = [member.node_id for member in self.all()]
         gone = [node_id for node_id in published if members.generations.get(node_id) != generations.get(node_id, 0)]
         self._connection.executemany("DELETE FROM members WHERE node_id = ?", [(node_id,) for node_id in gone])
-        META.write(self._connection, [(MEMBER_SET, json.dumps([members.voters, sorted(members.generations.items())]))])
+        META.write(
+            self._connection, [(MEMBER_SET_ROW, json.dumps([members.voters, sorted(members.generations.items())]))]
+        )
         return gone
 
     def _member_set(self) -> MemberSet | None:
-        for _, value in list(META.read(self._connection, "WHERE name = ?", MEMBER_SET)):
+        for _, value in list(META.read(self._connection, "WHERE name = ?", MEMBER_SET_ROW)):
             voters, generations = json.loads(value)
             return MemberSet(voters, dict(generations))
         return None

@@ -43,7 +43,7 @@ _MESSAGE_TYPES: dict[str, Any] = {
     "lease_grant": LeaseGrantResponse,
     "lease_revoke": LeaseRevokeResponse,
 }
-_MESSAGE_KINDS = {message_type: kind for kind, message_type in _MESSAGE_TYPES.items()}
+MESSAGE_KINDS = {message_type: kind for kind, message_type in _MESSAGE_TYPES.items()}
 
 
 def logical_size(result: CommandResult) -> int:
@@ -85,7 +85,7 @@ def encode_result(result: CommandResult) -> tuple[str, int, bytes]:
     """Encode a result as the (kind, number, body) columns of the response cache. `kind` says what the others hold."""
     match result:
         case Message():
-            return _MESSAGE_KINDS[type(result)], result.header.revision, result.SerializeToString(deterministic=True)
+            return MESSAGE_KINDS[type(result)], result.header.revision, result.SerializeToString(deterministic=True)
         case LeasesExpired():
             return "leases_expired", 0, ExpireLeases(ids=result.lease_ids).SerializeToString()
         case SessionOpened():
@@ -152,12 +152,12 @@ class PutRevisions:
         first, revision, length = self._spans[index]
         return revision + sequence - first if sequence < first + length else None
 
-    def discard_through(self, floor: int) -> None:
-        """Discard the puts with sequence numbers up to and including `floor`."""
+    def discard_through(self, last_sequence: int) -> None:
+        """Discard the puts with sequence numbers up to and including `last_sequence`."""
         spans = self._spans
         count = 0
         for sequence, revision, length in spans:
-            overlap = floor + 1 - sequence
+            overlap = last_sequence + 1 - sequence
             if overlap <= 0:
                 break
             if overlap < length:

@@ -13,14 +13,14 @@ connect, so the default bump happens at the first start, in `finish_restore`.
 
 import sqlite3
 
-from kvstore.state.auth import TOKEN_ROWS
+from kvstore.state.auth import AUTH_TOKEN_ROWS_GLOB
 from kvstore.state.database.schema import clear_installed_snapshot_mark, read_progress, write_progress
 from kvstore.state.database.tables import META, RESPONSES
-from kvstore.state.members import MEMBER_SET
-from kvstore.state.sessions import TOKEN_HASH_PREFIX
+from kvstore.state.members import MEMBER_SET_ROW
+from kvstore.state.sessions import SESSION_TOKEN_ROW_PREFIX
 from kvstore.state.store import Store
 
-_ORIGIN = "restored_from"
+_RESTORED_FROM = "restored_from"
 _BUMP_PENDING = "revision_bump_pending"
 _FALLBACK_BUMP = 1_000_000_000
 """Used if the clock is behind the backup's revision. This is the increment that etcd's recovery guide suggests."""
@@ -39,16 +39,20 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_at_
     for table in _CLUSTER_TABLES:
         connection.execute(f"DELETE FROM {table}")  # noqa: S608  constants
     # TOKEN_HASH_PREFIX matches the hashes of the secrets that resume sessions, and TOKEN_ROWS the auth tokens.
-    connection.execute("DELETE FROM meta WHERE name GLOB ? OR name = ?", (f"{TOKEN_HASH_PREFIX}*", _BUMP_PENDING))
-    connection.execute("DELETE FROM meta WHERE name GLOB ? OR name = ?", (TOKEN_ROWS, MEMBER_SET))
+    connection.execute(
+        "DELETE FROM meta WHERE name GLOB ? OR name = ?", (f"{SESSION_TOKEN_ROW_PREFIX}*", _BUMP_PENDING)
+    )
+    connection.execute("DELETE FROM meta WHERE name GLOB ? OR name = ?", (AUTH_TOKEN_ROWS_GLOB, MEMBER_SET_ROW))
     progress = read_progress(connection)
     # Never start at slot 0: a node would then rebuild its state from the log alone, and lose the revision bump.
     applied_end = max(progress.applied_end, 1)  # the next slot to apply
-    write_progress(connection, progress._replace(applied_end=applied_end, leader_round=0, leader_node=0))
+    write_progress(
+        connection, progress._replace(applied_end=applied_end, highest_ballot_round=0, highest_ballot_acceptor=0)
+    )
     if bump_at_start:
         META.write(connection, [(_BUMP_PENDING, str(applied_end))])
     clear_installed_snapshot_mark(connection)  # drops the note that the file came from a peer's snapshot
-    META.write(connection, [(_ORIGIN, origin)])
+    META.write(connection, [(_RESTORED_FROM, origin)])
     connection.execute("COMMIT")
 
 
@@ -72,4 +76,4 @@ def finish_restore(connection: sqlite3.Connection, store: Store, *, bootstrap_ti
 
 def read_restored_from(connection: sqlite3.Connection) -> str:
     """Return the description of the backup that the cluster was restored from, or "" if there was none."""
-    return next((str(value) for _, value in META.read(connection, "WHERE name = ?", _ORIGIN)), "")
+    return next((str(value) for _, value in META.read(connection, "WHERE name = ?", _RESTORED_FROM)), "")

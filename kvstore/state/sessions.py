@@ -31,14 +31,14 @@ from kvstore.state.database.tables import META, RESPONSES, SESSIONS
 from kvstore.state.errors import ResponseEvicted, SequenceInvalid, SessionExpired, StateCorrupt
 from kvstore.state.limits import (
     BUFFER_BYTES_MAX,
-    CACHED_BYTES_MAX,
     ITEM_OVERHEAD_BYTES,
     RESPONSE_BYTES_MAX,
-    SMALL_BYTES,
+    RESPONSE_CACHE_BYTES_MAX,
+    SMALL_COMMAND_BYTES,
     StateLimits,
 )
 from kvstore.state.response_cache import (
-    _MESSAGE_KINDS,
+    MESSAGE_KINDS,
     PutRevisions,
     decode_result,
     encode_result,
@@ -52,7 +52,7 @@ from kvstore.state.results import (
 )
 from kvstore.state.state_hash import StateHash
 
-TOKEN_HASH_PREFIX = "session_token_hash/"  # noqa: S105 - a key prefix, not a secret
+SESSION_TOKEN_ROW_PREFIX = "session_token_hash/"  # noqa: S105 - a key prefix, not a secret
 """Prefix of the `meta` rows that hold token hashes, one per session. A client needs the token to resume its session.
 
 The rows are checksummed but not part of the state hash, so the file format and the state hash stay compatible with
@@ -72,7 +72,7 @@ class _Session:
     id: int
     last_slot: int
     highest_sequence: int = 0
-    floor: int = 0
+    evicted_through: int = 0
     puts: PutRevisions = field(default_factory=PutRevisions)
     sizes: list[tuple[int, int]] = field(default_factory=list)  # sorted (sequence, logical size), for sizes above 0
     cached_bytes: int = 0  # sum of the sizes
@@ -98,8 +98,8 @@ class Sessions:
         self._unflushed_bytes = 0
         # Ordered by last_slot, so the least recently used session comes first.
         self._sessions: dict[int, _Session] = {
-            id_: _Session(id_, last_slot, highest, floor, PutRevisions.unpack(puts))
-            for id_, last_slot, highest, floor, puts in SESSIONS.read(connection, "ORDER BY last_slot, id")
+            id_: _Session(id_, last_slot, highest, evicted_through, PutRevisions.unpack(puts))
+            for id_, last_slot, highest, evicted_through, puts in SESSIONS.read(connection, "ORDER BY last_slot, id")
         }
         # The `weight` column holds a response's `logical_size`.
         for id_, sequence, _, _, size, _ in RESPONSES.read(connection, "WHERE weight > 0 ORDER BY session, sequence"):
@@ -125,12 +125,12 @@ class Sessions:
         self._sessions[session.id] = self._changed[session.id] = session
         self._hash.add_event("session opened", session.id)
         if token_hash:
-            META.write(self._connection, [(f"{TOKEN_HASH_PREFIX}{session.id}", token_hash.hex())])
+            META.write(self._connection, [(f"{SESSION_TOKEN_ROW_PREFIX}{session.id}", token_hash.hex())])
         return SessionOpened(session.id)
 
     def token_hash(self, session_id: int) -> bytes:
         """Return the hash of the session's token, or empty bytes if no client may resume the session."""
-        rows = META.read(self._connection, "WHERE name = ?", f"{TOKEN_HASH_PREFIX}{session_id}")
+        rows = META.read(self._connection, "WHERE name = ?", f"{SESSION_TOKEN_ROW_PREFIX}{session_id}")
         return next((bytes.fromhex(value) for _, value in rows), b"")
 
     @property
@@ -174,8 +174,8 @@ class Sessions:
         self._touch(session, sequence, slot, acknowledged_below)
         if sequence > session.highest_sequence:
             return None
-        if sequence <= session.floor:
-            raise ResponseEvicted(session=session_id, sequence=sequence, floor=session.floor)
+        if sequence <= session.evicted_through:
+            raise ResponseEvicted(session=session_id, sequence=sequence, evicted_through=session.evicted_through)
         if (revision := session.puts.get(sequence)) is not None:
             response = PutResponse()
             response.header.revision = revision
@@ -184,7 +184,7 @@ class Sessions:
         if index < len(session.sizes) and session.sizes[index][0] == sequence:
             # Raises `ResponseDropped` if the retries in this slot have fetched too many bytes from the cache. That
             # limit is shared with "legacy" log entries, from releases that did not limit responses in advance.
-            self._budget.count_cached_or_legacy_response(session.sizes[index][1])
+            self._budget.count_unmeasured_response(session.sizes[index][1])
         if (columns := self._unflushed.get((session_id, sequence))) is not None:
             kind, number, _, body = columns
             return decode_result(kind, number, body)
@@ -210,7 +210,7 @@ class Sessions:
             session.puts.add(sequence, result.header.revision)
         elif isinstance(result, EncodedTxnResponse):
             size = result.puts * ITEM_OVERHEAD_BYTES
-            self._unflushed[session_id, sequence] = (_MESSAGE_KINDS[TxnResponse], result.revision, size, result.encoded)
+            self._unflushed[session_id, sequence] = (MESSAGE_KINDS[TxnResponse], result.revision, size, result.encoded)
         else:
             size = logical_size(result)
             kind, number, body = encode_result(result)
@@ -221,21 +221,21 @@ class Sessions:
         self._advance(session, sequence, 1)
         if size:
             # `enforced` is false for log entries from releases that had no cache limit across all sessions.
-            if size > SMALL_BYTES and self._budget.enforced:
+            if size > SMALL_COMMAND_BYTES and self._budget.enforced:
                 self._evict_large_responses()
             self._unflushed_bytes += size
             if self._unflushed_bytes > BUFFER_BYTES_MAX:
                 self.flush()
 
     def _evict_large_responses(self) -> None:
-        """Keep the large responses of the most recently used sessions, up to `CACHED_BYTES_MAX` in total."""
-        large = [session for session in self._sessions.values() if session.cached_bytes > SMALL_BYTES]
+        """Keep the large responses of the most recently used sessions, up to `RESPONSE_CACHE_BYTES_MAX` in total."""
+        large = [session for session in self._sessions.values() if session.cached_bytes > SMALL_COMMAND_BYTES]
         total = 0
         for session in sorted(large, key=lambda session: (session.last_slot, session.id), reverse=True):
             # The cap makes an oversized response count the same as the rejection that may have replaced it.
             total += min(session.cached_bytes, RESPONSE_BYTES_MAX)
-            if total > CACHED_BYTES_MAX:
-                session.floor = max(session.floor, session.sizes[-1][0])
+            if total > RESPONSE_CACHE_BYTES_MAX:
+                session.evicted_through = max(session.evicted_through, session.sizes[-1][0])
                 self._evict_responses(session)
                 self._changed[session.id] = session
 
@@ -250,10 +250,10 @@ class Sessions:
         if session.last_slot != slot:
             session.last_slot = slot
             self._sessions[session.id] = self._sessions.pop(session.id)
-        if acknowledged_below > session.floor + 1:  # the floor never falls: those responses are gone
-            session.floor = max(session.floor, min(acknowledged_below, sequence) - 1)
+        if acknowledged_below > session.evicted_through + 1:  # the floor never falls: those responses are gone
+            session.evicted_through = max(session.evicted_through, min(acknowledged_below, sequence) - 1)
         # `flush` deletes the responses up to the floor. Stop counting them, to agree with a replica that has restarted.
-        while session.sizes and session.sizes[0][0] <= session.floor:
+        while session.sizes and session.sizes[0][0] <= session.evicted_through:
             session.cached_bytes -= session.sizes.pop(0)[1]
 
     def _advance(self, session: _Session, sequence: int, count: int) -> None:
@@ -261,7 +261,7 @@ class Sessions:
         newest = sequence + count - 1
         if newest > session.highest_sequence:
             session.highest_sequence = newest
-            session.floor = max(session.floor, newest - self._limits.responses_per_session_max)
+            session.evicted_through = max(session.evicted_through, newest - self._limits.responses_per_session_max)
         if session.sizes:
             self._evict_responses(session)
 
@@ -269,12 +269,12 @@ class Sessions:
         """Raise the floor until the cache fits its size limit or holds only the newest response."""
         sizes, bytes_max = session.sizes, self._limits.response_bytes_per_session_max
         while sizes and (
-            sizes[0][0] <= session.floor
+            sizes[0][0] <= session.evicted_through
             or (session.cached_bytes > bytes_max and sizes[0][0] < session.highest_sequence)
         ):
             sequence, size = sizes.pop(0)
             session.cached_bytes -= size
-            session.floor = max(session.floor, sequence)
+            session.evicted_through = max(session.evicted_through, sequence)
 
     def _least_recently_used(self) -> _Session:
         """Choose by (last_slot, id), because the order of use within a slot does not survive a restart."""
@@ -286,7 +286,7 @@ class Sessions:
         del self._sessions[session.id]
         self._changed.pop(session.id, None)
         self._dropped.append(session.id)
-        self._connection.execute("DELETE FROM meta WHERE name = ?", (f"{TOKEN_HASH_PREFIX}{session.id}",))
+        self._connection.execute("DELETE FROM meta WHERE name = ?", (f"{SESSION_TOKEN_ROW_PREFIX}{session.id}",))
         self._hash.add_event("session dropped", session.id)
 
     def flush(self) -> None:
@@ -299,17 +299,18 @@ class Sessions:
             execute(_DROP_SESSION, (session_id,))
         changed = sorted(self._changed.items())
         for _, s in changed:
-            s.puts.discard_through(s.floor)
+            s.puts.discard_through(s.evicted_through)
         SESSIONS.write(
-            self._connection, [(id_, s.last_slot, s.highest_sequence, s.floor, s.puts.pack()) for id_, s in changed]
+            self._connection,
+            [(id_, s.last_slot, s.highest_sequence, s.evicted_through, s.puts.pack()) for id_, s in changed],
         )
-        executemany(_EVICT_RESPONSES, [(id_, s.floor) for id_, s in changed if s.floor])
+        executemany(_EVICT_RESPONSES, [(id_, s.evicted_through) for id_, s in changed if s.evicted_through])
         RESPONSES.write(
             self._connection,
             [
                 (session_id, sequence, *columns)
                 for (session_id, sequence), columns in self._unflushed.items()
-                if (session := self._sessions.get(session_id)) is not None and sequence > session.floor
+                if (session := self._sessions.get(session_id)) is not None and sequence > session.evicted_through
             ],
         )
         self._changed.clear()

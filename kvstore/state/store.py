@@ -40,8 +40,8 @@ from kvstore.state.database.migration import migrate
 from kvstore.state.database.schema import (
     FORMAT_VERSION,
     Progress,
+    create_or_validate,
     installed_snapshot_end,
-    prepare,
     read_progress,
     write_progress,
 )
@@ -62,7 +62,7 @@ from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_scans import ChangeReader, KvHash
 from kvstore.state.mvcc.history_table import Change, HistoryTable
 from kvstore.state.mvcc.key_index import KeyIndex
-from kvstore.state.mvcc.keyspace import Keyspace, Pin
+from kvstore.state.mvcc.keyspace import Keyspace, RevisionPin
 from kvstore.state.mvcc.ranges import RangeScan
 from kvstore.state.results import Result
 from kvstore.state.resumable import Work, finish
@@ -110,7 +110,7 @@ class Store:
 
     def _load(self, index: KeyIndex | None, *, in_background: bool = False) -> None:
         progress = read_progress(self._connection)
-        self._rows = HistoryTable(self._connection, end=progress.rows_end)
+        self._rows = HistoryTable(self._connection, next_row_id=progress.next_row_id)
         if index is None:
             index = KeyIndex()
             index.load(self._rows.all_headers(), in_background=in_background)
@@ -124,9 +124,11 @@ class Store:
         else:
             self._hash = StateHash(EMPTY_DIGEST, start_slot=progress.applied_end)
         self._leases = LeaseTable(
-            self._connection, self._hash, highest_ballot=(progress.leader_round, progress.leader_node)
+            self._connection,
+            self._hash,
+            highest_ballot=(progress.highest_ballot_round, progress.highest_ballot_acceptor),
         )
-        self._revisions = Keyspace(
+        self._keyspace = Keyspace(
             self._rows,
             index,
             self._hash,
@@ -134,18 +136,18 @@ class Store:
             revision=progress.revision,
             compacted_revision=progress.compacted_revision,
         )
-        self._gc = GarbageCollector(self._revisions, gc_revision=progress.gc_revision)
-        self._changes = ChangeReader(self._revisions, self._gc)
-        self._budget = CostBudget(self._revisions, self._gc)
+        self._gc = GarbageCollector(self._keyspace, gc_revision=progress.gc_revision)
+        self._changes = ChangeReader(self._keyspace, self._gc)
+        self._budget = CostBudget(self._keyspace, self._gc)
         self._sessions = Sessions(
             self._connection, self._hash, self.limits, self._budget, last_id=progress.sessions_opened
         )
         self._members = Members(self._connection, self._hash)
         self._alarms = Alarms(self._connection, self._hash, self._members)
-        self.auth = Auth(self._connection, self._hash, self._revisions)
+        self.auth = Auth(self._connection, self._hash, self._keyspace)
         """Users, roles and tokens. Installing a snapshot replaces the object, so do not keep it."""
         self._executor = Executor(
-            self._revisions,
+            self._keyspace,
             self._members,
             self._alarms,
             self._sessions,
@@ -156,7 +158,7 @@ class Store:
         self._mark_committed()
 
     def _mark_committed(self) -> None:
-        self._committed_end, self._committed_rows_end = self._applied_end, self._rows.end
+        self._committed_end, self._committed_rows_end = self._applied_end, self._rows.next_row_id
 
     # Status
 
@@ -173,7 +175,7 @@ class Store:
     @property
     def changes_since_sqlite_commit(self) -> int:
         """The number of key changes since the last commit."""
-        return self._rows.end - self._committed_rows_end
+        return self._rows.next_row_id - self._committed_rows_end
 
     @property
     def durable_end(self) -> int:
@@ -189,17 +191,17 @@ class Store:
     @property
     def revision(self) -> int:
         """The revision of the newest write; 1 in an empty store."""
-        return self._revisions.revision
+        return self._keyspace.revision
 
     @property
     def key_change_count(self) -> int:
         """The number of times that any key was put or deleted, including compacted history."""
-        return self._rows.end - 1
+        return self._rows.next_row_id - 1
 
     @property
     def compacted_revision(self) -> int:
         """The oldest readable revision, or 0 before the first compaction."""
-        return self._revisions.compacted_revision
+        return self._keyspace.compacted_revision
 
     @property
     def state_hash(self) -> bytes:
@@ -285,7 +287,7 @@ class Store:
             if members is not None:
                 for node_id in self._members.reconfigure(members):
                     self._alarms.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=node_id))
-            yield from self._hash.end_slot(slot, self._revisions.logical_rows)
+            yield from self._hash.end_slot(slot, self._keyspace.logical_rows)
         except sqlite3.Error as error:
             raise self._fail(error) from error
         self.is_slot_partly_applied = False
@@ -335,16 +337,16 @@ class Store:
         self._mark_committed()
 
     def _progress(self) -> Progress:
-        leader_round, leader_node = self._leases.highest_ballot
+        highest_ballot_round, highest_ballot_acceptor = self._leases.highest_ballot
         return Progress(
             applied_end=self._applied_end,
-            revision=self._revisions.revision,
-            compacted_revision=self._revisions.compacted_revision,
+            revision=self._keyspace.revision,
+            compacted_revision=self._keyspace.compacted_revision,
             gc_revision=self._gc.gc_revision,
-            rows_end=self._rows.end,
+            next_row_id=self._rows.next_row_id,
             sessions_opened=self._sessions.last_id,
-            leader_round=leader_round,
-            leader_node=leader_node,
+            highest_ballot_round=highest_ballot_round,
+            highest_ballot_acceptor=highest_ballot_acceptor,
             state_hash=self._hash.digest.hex(),
             state_hash_start_slot=self._hash.start_slot,
         )
@@ -397,7 +399,7 @@ class Store:
         self._failure: StateUnusable | None = None
         self._durable_end = 0
         try:
-            if prepare(connection, self.limits) < FORMAT_VERSION:
+            if create_or_validate(connection, self.limits) < FORMAT_VERSION:
                 migrate(connection)
             self._load(index, in_background=in_background)
         except (sqlite3.Error, UnicodeDecodeError) as error:
@@ -413,7 +415,7 @@ class Store:
             revision: New current revision; not lower than the present one.
         """
         self.begin_applying()
-        self._revisions.bump(revision)
+        self._keyspace.bump(revision)
         self.commit_to_sqlite()
         self._load(self.key_index)
 
@@ -425,14 +427,14 @@ class Store:
             leases: The id and TTL in seconds of each lease.
             revision: New current and compacted revision; not lower than any mod revision.
         """
-        assert self._rows.end == 1, "the store is not empty"
+        assert self._rows.next_row_id == 1, "the store is not empty"
         self.begin_applying()
         with self._translated_errors():
             for lease_id, ttl_s in leases:
                 self._leases.grant(0, lease_id, ttl_s)
             for pair in pairs:
-                self._revisions.import_pair(pair)
-            self._revisions.bump(revision)
+                self._keyspace.import_pair(pair)
+            self._keyspace.bump(revision)
         self._applied_end = max(self._applied_end, 1)  # the leases count as granted in slot 0
         self.commit_to_sqlite()
         self._load(self.key_index)  # discards the input to the state hash, which belongs to no slot
@@ -557,7 +559,7 @@ class Store:
         if not key:
             raise KeyNotProvided
         try:
-            return self._revisions.get(key)
+            return self._keyspace.get(key)
         except sqlite3.Error as error:
             raise self._fail(error) from error
 
@@ -600,7 +602,7 @@ class Store:
 
     def _scan(self, request: RangeRequest, bytes_max: int | None = None) -> Work[RangeScan]:
         check_range(request)
-        scan = RangeScan(self._revisions, request, at=self.revision, bytes_max=bytes_max)
+        scan = RangeScan(self._keyspace, request, current_revision=self.revision, bytes_max=bytes_max)
         yield from scan.run(with_count=bytes_max is None)
         return scan
 
@@ -633,13 +635,13 @@ class Store:
         """
         pin = self.pin(self.revision)
         parsed = parse_txn(request, self.limits)
-        yield from self._read(plan_txn(self._revisions, parsed, CostBudget(self._revisions), pin.revision))
+        yield from self._read(plan_txn(self._keyspace, parsed, CostBudget(self._keyspace), pin.revision))
 
     def begin_hash_kv(self, revision: int) -> KvHash:
         """Start a `KvHash` for `hash_kv_in_steps`. Finish garbage collection first, so replicas hash the same rows."""
         assert not self._gc.is_due, "garbage collection must finish before hashing"
         with self._translated_errors():
-            return KvHash(self._revisions, revision)
+            return KvHash(self._keyspace, revision)
 
     def hash_kv_in_steps(self, scan: KvHash) -> Work[int]:
         """Compute the hash that `begin_hash_kv` started.
@@ -675,13 +677,13 @@ class Store:
         parsed = check_txn(request, self.limits, operations_max=operations_max)
         assert txn_is_readonly(request), "a transaction that may write must be decided first"
         pin = self.pin(self.revision)
-        budget = CostBudget(self._revisions)
-        plan = yield from self._read(plan_txn(self._revisions, parsed, budget, pin.revision))
-        return (yield from self._read(execute_txn(self._revisions, plan, budget, pin.revision)))
+        budget = CostBudget(self._keyspace)
+        plan = yield from self._read(plan_txn(self._keyspace, parsed, budget, pin.revision))
+        return (yield from self._read(execute_txn(self._keyspace, plan, budget, pin.revision)))
 
-    def pin(self, revision: int) -> Pin:
+    def pin(self, revision: int) -> RevisionPin:
         """Protect `revision` and later ones from garbage collection while the result is referenced."""
-        return Pin(self._revisions, revision)
+        return RevisionPin(self._keyspace, revision)
 
     def changes(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
         """Return a page of the changes since `from_revision`, inclusive, in order.
@@ -750,7 +752,7 @@ class Store:
         Raises:
             ReadInterruptedBySnapshot: If a snapshot replaces the database meanwhile.
         """
-        return (yield from self._read(self._revisions.lease_keys(lease_id)))
+        return (yield from self._read(self._keyspace.lease_keys(lease_id)))
 
     def check_lease_in_steps(self, credential: int, lease_id: int, *, read: bool = False) -> Work[None]:
         """Check that the user behind `credential` may write all keys of a lease, or read them if `read` is set.

@@ -28,7 +28,7 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.state.cost_budget import CostBudget
 from kvstore.state.errors import Compacted, KeyNotFound, LeaseNotFound
-from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_BYTES
+from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
 from kvstore.state.mvcc.encoding import as_prev_kv, encode_txn_response
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
 from kvstore.state.mvcc.keyspace import BULK_ROWS_MIN, Keyspace
@@ -104,14 +104,16 @@ class Plan:
     only_puts: bool = False  # all operations are puts that do not read the existing key
 
 
-def plan_txn(revisions: Keyspace, request: ParsedTxn, budget: CostBudget, at: int | None = None) -> Work[Plan]:
+def plan_txn(
+    keyspace: Keyspace, request: ParsedTxn, budget: CostBudget, pinned_revision: int | None = None
+) -> Work[Plan]:
     """Choose the branches of a transaction and raise any rejection, without writing.
 
     Args:
-        revisions: The key space.
+        keyspace: The key space.
         request: The transaction.
         budget: Limits what the transaction reads and returns.
-        at: For a read-only transaction that bypasses the log, the pinned revision that all its reads see.
+        pinned_revision: For a read-only transaction that bypasses the log, the pinned revision that all its reads see.
 
     Yields:
         The units of work done in each step.
@@ -126,10 +128,10 @@ def plan_txn(revisions: Keyspace, request: ParsedTxn, budget: CostBudget, at: in
         FutureRevision: If a range reads a revision that does not exist yet.
         LimitExceeded: If the transaction exceeds `budget`.
     """
-    plan = yield from _choose_branches(revisions, request, budget, at)
+    plan = yield from _choose_branches(keyspace, request, budget, pinned_revision)
     operations = list(_operations(plan)) if plan.nested else plan.operations
     # The usual case skips `budget`: only puts that do not read the existing key, and few enough for a small response.
-    only_plain_puts = len(operations) * ITEM_OVERHEAD_BYTES <= SMALL_BYTES
+    only_plain_puts = len(operations) * ITEM_OVERHEAD_BYTES <= SMALL_COMMAND_BYTES
     # etcd checks all puts before any range, which determines the error if both are invalid.
     for kind, operation in operations:
         if kind != "request_put":
@@ -137,21 +139,21 @@ def plan_txn(revisions: Keyspace, request: ParsedTxn, budget: CostBudget, at: in
             continue
         if operation.prev_kv or operation.ignore_value or operation.ignore_lease:
             only_plain_puts = False
-            check_put_key(revisions, operation)
+            check_put_key(keyspace, operation)
         if lease := operation.lease:
-            check_put_lease(revisions, operation)
+            check_put_lease(keyspace, operation)
         if lease or not only_plain_puts:
             yield 1
     if not only_plain_puts:
         for kind, operation in operations:
             if kind == "request_range":
-                _check_revision(revisions, operation.revision)
+                _check_revision(keyspace, operation.revision)
         yield from budget.charge_operations(operations)
     plan.only_puts = only_plain_puts and bool(operations)
     return plan
 
 
-def check_put_lease(revisions: Keyspace, request: PutRequest) -> None:
+def check_put_lease(keyspace: Keyspace, request: PutRequest) -> None:
     """Check the lease of a put.
 
     etcd checks this before `check_put_key` for a single put, but after it within a transaction.
@@ -159,80 +161,84 @@ def check_put_lease(revisions: Keyspace, request: PutRequest) -> None:
     Raises:
         LeaseNotFound: If the put refers to an unknown lease.
     """
-    if request.lease and request.lease not in revisions.leases:
+    if request.lease and request.lease not in keyspace.leases:
         raise LeaseNotFound
 
 
-def check_put_key(revisions: Keyspace, request: PutRequest) -> None:
+def check_put_key(keyspace: Keyspace, request: PutRequest) -> None:
     """Raise `KeyNotFound` if the put reuses the value or lease of an absent key."""
-    if (request.ignore_value or request.ignore_lease) and revisions.live_header(request.key) is None:
+    if (request.ignore_value or request.ignore_lease) and keyspace.live_header(request.key) is None:
         raise KeyNotFound
 
 
-def execute_put(revisions: Keyspace, request: PutRequest, response: PutResponse, budget: CostBudget) -> int:
+def execute_put(keyspace: Keyspace, request: PutRequest, response: PutResponse, budget: CostBudget) -> int:
     """Apply a put that passed `check_put_lease` and `check_put_key`, and return its cost in work units."""
     key, value, lease = request.key, request.value, request.lease
     size = len(key)
-    if (request.prev_kv or request.ignore_value or request.ignore_lease) and (header := revisions.live_header(key)):
+    if (request.prev_kv or request.ignore_value or request.ignore_lease) and (header := keyspace.live_header(key)):
         if request.prev_kv and budget.response_bytes_left >= 0:
-            response.MergeFromString(_previous_record(revisions, key, header, budget))
+            response.MergeFromString(_previous_record(keyspace, key, header, budget))
             size += header.value_length
         if request.ignore_value:
-            value = revisions.value(header)
+            value = keyspace.value(header)
         if request.ignore_lease:
             lease = header.lease
-    revisions.put(key, value, lease)
-    response.header.revision = revisions.revision + 1
+    keyspace.put(key, value, lease)
+    response.header.revision = keyspace.revision + 1
     return 1 + (size + len(value)) // BYTES_PER_WORK_UNIT
 
 
 def execute_delete_range(
-    revisions: Keyspace, request: DeleteRangeRequest, response: DeleteRangeResponse, budget: CostBudget
+    keyspace: Keyspace, request: DeleteRangeRequest, response: DeleteRangeResponse, budget: CostBudget
 ) -> Work[None]:
     """Delete the keys of a validated request as part of the write transaction in progress."""
     deleted, with_previous = 0, request.prev_kv
     if request.range_end:
-        pages: Iterable[list[bytes]] = revisions.live_pages(interval(request.key, request.range_end))
+        pages: Iterable[list[bytes]] = keyspace.live_key_pages(interval(request.key, request.range_end))
     else:
-        pages = [[request.key]] if revisions.live_header(request.key) else []
+        pages = [[request.key]] if keyspace.live_header(request.key) else []
     for keys in pages:
         for key in keys if with_previous else ():
-            if budget.response_bytes_left >= 0 and (header := revisions.header(key)):
+            if budget.response_bytes_left >= 0 and (header := keyspace.header(key)):
                 # Protobuf field 3 of the response is `prev_kvs`.
-                response.MergeFromString(as_prev_kv(_previous_record(revisions, key, header, budget)))
+                response.MergeFromString(as_prev_kv(_previous_record(keyspace, key, header, budget)))
                 yield 1 + header.value_length // BYTES_PER_WORK_UNIT
-        yield from revisions.delete(keys)
+        yield from keyspace.delete(keys)
         deleted += len(keys)
     response.deleted = deleted
-    response.header.revision = revisions.visible_revision
+    response.header.revision = keyspace.visible_revision
 
 
-def _previous_record(revisions: Keyspace, key: bytes, header: RowHeader, budget: CostBudget) -> bytes:
+def _previous_record(keyspace: Keyspace, key: bytes, header: RowHeader, budget: CostBudget) -> bytes:
     budget.add_to_response(len(key) + header.value_length + ITEM_OVERHEAD_BYTES)
-    return revisions.rows.record(header.row)
+    return keyspace.rows.record(header.row)
 
 
-def _scan(revisions: Keyspace, request: RangeRequest, budget: CostBudget, at: int | None) -> Work[RangeScan]:
+def _scan(
+    keyspace: Keyspace, request: RangeRequest, budget: CostBudget, pinned_revision: int | None
+) -> Work[RangeScan]:
     """Read a range, or stop early once the command's response has exceeded its size limit."""
-    scan = RangeScan(revisions, request, at=at, bytes_max=budget.response_bytes_left)
+    scan = RangeScan(keyspace, request, current_revision=pinned_revision, bytes_max=budget.response_bytes_left)
     if budget.response_bytes_left >= 0:
         yield from scan.run()
     budget.add_to_response(scan.response_bytes)
     return scan
 
 
-def _choose_branches(revisions: Keyspace, request: ParsedTxn, budget: CostBudget, at: int | None) -> Work[Plan]:
+def _choose_branches(
+    keyspace: Keyspace, request: ParsedTxn, budget: CostBudget, pinned_revision: int | None
+) -> Work[Plan]:
     compares = request.compares
     for compare in compares:
         if compare.range_end or compare.target == _VALUE:
             yield from budget.charge_compare(compare)
     succeeded = True
     for compare in compares:
-        if compare.range_end or (at is not None and at != revisions.visible_revision):
-            succeeded = yield from _holds_for_range(revisions, compare, at)
+        if compare.range_end or (pinned_revision is not None and pinned_revision != keyspace.visible_revision):
+            succeeded = yield from _holds_for_range(keyspace, compare, pinned_revision)
         else:
-            header = revisions.live_header(compare.key)
-            succeeded = _holds(revisions, compare, header)
+            header = keyspace.live_header(compare.key)
+            succeeded = _holds(keyspace, compare, header)
             if header is not None and compare.target == _VALUE:
                 yield header.value_length // BYTES_PER_WORK_UNIT
         if not succeeded:
@@ -240,7 +246,7 @@ def _choose_branches(revisions: Keyspace, request: ParsedTxn, budget: CostBudget
     plan = Plan(succeeded, request.success if succeeded else request.failure, [])
     for kind, operation in plan.operations:
         if kind == "request_txn":
-            plan.nested.append((yield from _choose_branches(revisions, operation, budget, at)))
+            plan.nested.append((yield from _choose_branches(keyspace, operation, budget, pinned_revision)))
     yield 1 + (len(compares) + len(plan.operations)) // 4
     return plan
 
@@ -254,42 +260,46 @@ def _operations(plan: Plan) -> Iterator[Operation]:
             yield from _operations(next(nested))
 
 
-def _check_revision(revisions: Keyspace, revision: int) -> None:
+def _check_revision(keyspace: Keyspace, revision: int) -> None:
     """Match etcd, where a transaction treats revisions below -1 as compacted, and -1 too after any compaction."""
-    if revision < -1 or (revision == -1 and revisions.compacted_revision):
-        raise Compacted(required=revision, first_revision=revisions.compacted_revision)
-    revisions.check_readable(revision, current=revisions.revision)
+    if revision < -1 or (revision == -1 and keyspace.compacted_revision):
+        raise Compacted(required=revision, first_revision=keyspace.compacted_revision)
+    keyspace.check_readable(revision, current=keyspace.revision)
 
 
-def execute_txn(revisions: Keyspace, plan: Plan, budget: CostBudget, at: int | None = None) -> Work[TxnResponse]:
-    """Run the result of `plan_txn`, with the same arguments. With `at`, this may raise `LimitExceeded`."""
+def execute_txn(
+    keyspace: Keyspace, plan: Plan, budget: CostBudget, pinned_revision: int | None = None
+) -> Work[TxnResponse]:
+    """Run the result of `plan_txn`, with the same arguments. With `pinned_revision`, this may raise `LimitExceeded`."""
     response = TxnResponse()
-    yield from _execute(revisions, plan, response, budget, at)
-    if at is not None:
+    yield from _execute(keyspace, plan, response, budget, pinned_revision)
+    if pinned_revision is not None:
         budget.check_read_only_response()
-    response.header.revision = at or revisions.visible_revision
+    response.header.revision = pinned_revision or keyspace.visible_revision
     return response
 
 
-def execute_puts(revisions: Keyspace, plan: Plan) -> Work[EncodedTxnResponse]:
+def execute_puts(keyspace: Keyspace, plan: Plan) -> Work[EncodedTxnResponse]:
     """Do `execute_txn` for a plan with `only_puts`. Their responses are all the same, so only one is encoded."""
     count = len(plan.operations)
     if count < BULK_ROWS_MIN:
         for _, put in plan.operations:
             key, value = put.key, put.value
-            revisions.put(key, value, put.lease)
+            keyspace.put(key, value, put.lease)
             yield 1 + (len(key) + len(value)) // BYTES_PER_WORK_UNIT
     else:
         for start in range(0, count, _PUTS_PER_STEP):
             puts = [put for _, put in plan.operations[start : start + _PUTS_PER_STEP]]
             keys, values = [put.key for put in puts], [put.value for put in puts]
-            revisions.put_all(keys, values, [put.lease for put in puts])
+            keyspace.put_all(keys, values, [put.lease for put in puts])
             yield len(puts) + sum(map(len, keys + values)) // BYTES_PER_WORK_UNIT
-    revision = revisions.revision + 1
+    revision = keyspace.revision + 1
     return EncodedTxnResponse(revision, count, encode_txn_response(revision, count, succeeded=plan.succeeded))
 
 
-def _execute(revisions: Keyspace, plan: Plan, response: TxnResponse, budget: CostBudget, at: int | None) -> Work[None]:
+def _execute(
+    keyspace: Keyspace, plan: Plan, response: TxnResponse, budget: CostBudget, pinned_revision: int | None
+) -> Work[None]:
     response.header.SetInParent()  # a nested transaction's header stays empty, as in etcd
     response.succeeded = plan.succeeded
     nested = iter(plan.nested)
@@ -297,41 +307,41 @@ def _execute(revisions: Keyspace, plan: Plan, response: TxnResponse, budget: Cos
     for kind, operation in plan.operations:
         match kind:
             case "request_put":
-                yield execute_put(revisions, operation, add().response_put, budget)
+                yield execute_put(keyspace, operation, add().response_put, budget)
             case "request_range":
-                (yield from _scan(revisions, operation, budget, at)).fill(add().response_range)
+                (yield from _scan(keyspace, operation, budget, pinned_revision)).fill(add().response_range)
                 yield 1
             case "request_delete_range":
-                yield from execute_delete_range(revisions, operation, add().response_delete_range, budget)
+                yield from execute_delete_range(keyspace, operation, add().response_delete_range, budget)
                 yield 1
             case "request_txn":
-                yield from _execute(revisions, next(nested), add().response_txn, budget, at)
+                yield from _execute(keyspace, next(nested), add().response_txn, budget, pinned_revision)
                 yield 1
             case other:
                 raise AssertionError(f"unknown operation {other} passed validation")
 
 
-def _holds_for_range(revisions: Keyspace, compare: Compare, at: int | None) -> Work[bool]:
+def _holds_for_range(keyspace: Keyspace, compare: Compare, pinned_revision: int | None) -> Work[bool]:
     """Return whether the compare holds for every key in its range or, if there is none, for an absent key."""
     found = False
-    rows_end = revisions.rows_end_at(at or revisions.revision)
+    row_id_end = keyspace.row_id_end_at(pinned_revision or keyspace.revision)
     rest: Interval | None = interval(compare.key, compare.range_end)
     while rest is not None:
-        _, headers, rest = yield from revisions.page(rest, rows_end, _COMPARED_KEYS_PER_STEP)
+        _, headers, rest = yield from keyspace.page(rest, row_id_end, _COMPARED_KEYS_PER_STEP)
         for header in map(make_header, map(ROW_HEADER.unpack, headers)):
             found = True
             yield 1 + (header.value_length // BYTES_PER_WORK_UNIT if compare.target == _VALUE else 0)
-            if not _holds(revisions, compare, header):
+            if not _holds(keyspace, compare, header):
                 return False
-    return found or _holds(revisions, compare, None)
+    return found or _holds(keyspace, compare, None)
 
 
-def _holds(revisions: Keyspace, compare: Compare, header: RowHeader | None) -> bool:
+def _holds(keyspace: Keyspace, compare: Compare, header: RowHeader | None) -> bool:
     """Evaluate a compare for one key. If the key is absent, a value compare fails and all other targets are zero."""
     target, holds = compare.target, _OPERATORS[compare.result]
     expected = getattr(compare, _OPERAND_FIELDS[target])  # zero or empty if another field is set, as in etcd
     if header is None:
         return target != _VALUE and bool(holds(0, expected))
     return bool(
-        holds(revisions.value(header) if target == _VALUE else getattr(header, _HEADER_FIELDS[target]), expected)
+        holds(keyspace.value(header) if target == _VALUE else getattr(header, _HEADER_FIELDS[target]), expected)
     )

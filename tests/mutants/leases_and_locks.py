@@ -62,12 +62,12 @@ MUTANTS: Final = (
         "deletes each key of a lease in a separate revision",
         Edit(
             Executor._revoke,
-            "yield from revisions.delete(keys)",
-            "for key in keys: yield from revisions.delete([key]); revisions.end_write()",
+            "yield from keyspace.delete(keys)",
+            "for key in keys: yield from keyspace.delete([key]); keyspace.end_write()",
         ),
     ),
     Mutant(
-        "keeps the keys of a revoked lease", Edit(Executor._revoke, "in revisions.lease_pages(lease_id):", "in ():")
+        "keeps the keys of a revoked lease", Edit(Executor._revoke, "in keyspace.lease_key_pages(lease_id):", "in ():")
     ),
     Mutant(
         # `_ZERO` is the encoded lease id of a key that has no lease.

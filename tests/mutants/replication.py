@@ -53,7 +53,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reads the writes of a suspended command",
-        Edit(Store._scan, "at=self.revision", "at=None"),
+        Edit(Store._scan, "current_revision=self.revision", "current_revision=None"),
         test="tests/state/test_resumable.py::test_readers_never_see_a_half_applied_command[delete]",
     ),
     Mutant(
@@ -82,7 +82,7 @@ MUTANTS: Final = (
         "deletes all cached responses on flush",
         Edit(
             Sessions.flush,
-            "[(id_, s.floor) for id_, s in changed if s.floor]",
+            "[(id_, s.evicted_through) for id_, s in changed if s.evicted_through]",
             "[(id_, s.highest_sequence) for id_, s in changed]",
         ),
         test="tests/state/test_sessions.py::test_size_limit_evicts_all_but_newest_response",
@@ -98,7 +98,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "treats a request at the session floor as new",
-        Edit(Sessions.lookup, "if sequence <= session.floor:", "if sequence < session.floor:"),
+        Edit(Sessions.lookup, "if sequence <= session.evicted_through:", "if sequence < session.evicted_through:"),
         test="tests/state/test_sessions.py::test_count_limit_evicts_oldest_responses",
     ),
     Mutant(
@@ -110,7 +110,7 @@ MUTANTS: Final = (
         "never evicts cached responses",
         Edit(
             Sessions._advance,
-            "session.floor = max(session.floor, newest - self._limits.responses_per_session_max)",
+            "session.evicted_through = max(session.evicted_through, newest - self._limits.responses_per_session_max)",
             "pass",
         ),
         test="tests/state/test_sessions.py::test_count_limit_evicts_oldest_responses",
@@ -274,7 +274,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "omits keys deleted since an older revision",
-        Edit(Keyspace.page, "self.index.last_tombstone_row >= rows_end", "False"),
+        Edit(Keyspace.page, "self.index.last_tombstone_row >= row_id_end", "False"),
         test="tests/state/test_key_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
     ),
     Mutant(
@@ -285,7 +285,7 @@ MUTANTS: Final = (
     Mutant(
         "loads an index that lacks rows",
         # Skips the check that every row's key and revisions were read.
-        Edit(HistoryTable.all_headers, "(count, last) != (expected, self.end - 1)", "False"),
+        Edit(HistoryTable.all_headers, "(count, last) != (expected, self.next_row_id - 1)", "False"),
         test="tests/state/test_key_index.py::test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key",
     ),
     Mutant(
@@ -302,11 +302,11 @@ MUTANTS: Final = (
     ),
     Mutant(
         "gives a delete and the next write the same revision",
-        Edit(Executor._delete_range, "self._revisions.end_write()", "pass"),
+        Edit(Executor._delete_range, "self._keyspace.end_write()", "pass"),
     ),
     Mutant(
         "increments the revision for a write that changes nothing",
-        Edit(Keyspace.end_write, "self.rows.end > self._write_start", "True"),
+        Edit(Keyspace.end_write, "self.rows.next_row_id > self._first_unfinished_row", "True"),
     ),
     Mutant(
         "gives an overwritten key a new create revision",

@@ -64,7 +64,7 @@ def test_entries_acknowledge_received_results() -> None:
     assert (entry.sequence, entry.acknowledged_below) == (7, 7)  # one write by `ready` and five above came before
     cluster.stalled.clear()
     cluster.settle()
-    assert node.store._sessions._sessions[entry.session].floor == 6  # results up to here are no longer cached
+    assert node.store._sessions._sessions[entry.session].evicted_through == 6  # results up to here are no longer cached
 
 
 @pytest.mark.parametrize(("count", "in_flight"), [(7, 7), (8, 8), (9, 8)])

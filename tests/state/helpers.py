@@ -76,7 +76,7 @@ def interleave(store: Store, work, commands):
         return done.value
 
 
-def normalize(result):
+def model_result(result):
     """Convert a rejection to (status name, message) and an expiry to its lease count, like `tests.state.model`."""
     match result:
         case Rejection(code, text):
@@ -104,7 +104,7 @@ def verify(store: Store, rows_max: int = 3) -> None:
     store.verify_key_index()
 
 
-def decode(record: bytes) -> KeyValue | None:
+def decode_key_value(record: bytes) -> KeyValue | None:
     """Parse a stored `KeyValue`, which is encoded as the `kvs` field of a `RangeResponse`. Empty bytes give None."""
     return next(iter(RangeResponse.FromString(record).kvs), None)
 

@@ -28,12 +28,12 @@ from tests.state.helpers import (
     apply_batches,
     batch,
     collect_garbage,
-    decode,
+    decode_key_value,
     dump,
     entry,
     grant,
+    model_result,
     new_store,
-    normalize,
     op,
     verify,
 )
@@ -166,7 +166,7 @@ def test_results_match_model_with_tiny_buffers_and_concurrent_gc(requests, commi
         patch.setattr(history_table, "_HEADER_CACHE_BYTES", 0)
         patch.setattr(key_index, "_JOURNAL_BYTES_MAX", 500)
         patch.setattr(key_index, "_PAGE_KEY_BYTES", 2)
-        patch.setattr(keyspace, "MILESTONE_EVERY", 2)
+        patch.setattr(keyspace, "SKIP_LINK_INTERVAL", 2)
         patch.setattr("kvstore.state.txn.BULK_ROWS_MIN", 1)
         patch.setattr(keyspace, "BULK_ROWS_MIN", 1)
         store, model, slots = run_on_both(
@@ -191,7 +191,7 @@ def run_on_both(requests, commit_flags, *, after_commit=lambda _store: None):
         else:
             slots.append(batch(entry(request)))
             (result,) = store.apply(store.applied_end, slots[-1])
-            assert normalize(result) == model.apply(request)
+            assert model_result(result) == model.apply(request)
             assert store.revision == model.revision
         if commit:
             store.commit_to_sqlite()
@@ -210,7 +210,7 @@ def check_history(store, model):
         assert read_result(store, everything) == model.read(everything)
     for revision in range(max(model.compacted, 1), model.revision + 2):
         changes = store.changes(from_revision=revision, rows_max=1000, bytes_max=1 << 20)
-        pairs = [decode(change.record) for change in changes]
+        pairs = [decode_key_value(change.record) for change in changes]
         assert [(kv.mod_revision, kv.key, kv.value if kv.version else None, kv.lease) for kv in pairs] == [
             change for change in model.changes if change.revision >= revision
         ]
@@ -218,7 +218,7 @@ def check_history(store, model):
         assert one == changes[:1]
     for change in store.changes(from_revision=model.compacted + 1, rows_max=1000, bytes_max=1 << 20):
         before = model.read(RangeRequest(key=change.key, revision=change.revision - 1)).kvs
-        assert decode(store.encoded_prev_kv(change)) == (before[0] if before else None)
+        assert decode_key_value(store.encoded_prev_kv(change)) == (before[0] if before else None)
     assert store.leases() == sorted(model.leases.items())
     for lease in (*model.leases, 99):  # 99 is never granted
         assert store.lease_keys(lease) == model.lease_keys(lease)

@@ -1,7 +1,7 @@
 """Authorization of log entries, and the storage of users, roles and tokens.
 
 An entry's *credential* is a number that names its sender: a user's `id` after a certificate login, or `password_id`
-after a password login. An entry with the `session` and `sequence` of an earlier one is a retry. `admin` builds an
+after a password login. An entry with the `session` and `sequence` of an earlier one is a retry. `auth_entry` builds an
 entry that changes users, roles or tokens and needs no permission; its `.auth` is the bare command. `grant` and `revoke`
 act on leases, whereas `REVOCATIONS` are the ways to take away alice's access.
 """
@@ -17,7 +17,7 @@ from kvstore.state.errors import StateCorrupt
 from kvstore.state.permissions import KeySet
 from kvstore.state.restore import prepare_for_restore
 from kvstore.state.validation import interval
-from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, REVOCATIONS, admin, enable_auth, permit
+from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, REVOCATIONS, auth_entry, enable_auth, permit
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -35,7 +35,7 @@ from tests.state.helpers import (
 )
 
 
-def secured(*more: Entry) -> Store:
+def store_with_auth(*more: Entry) -> Store:
     """Return a store with authentication enabled, after applying `more`.
 
     alice may read and write under a/, only read under r/ and only write under w/. bob may read and write under b/.
@@ -52,7 +52,9 @@ def outcome(store: Store, user: str, command) -> str:
 
 def log_in(store: Store, user: str, token: bytes, now_s: int = 0) -> None:
     assert (
-        outcome(store, user, admin(store_token={"token_hash": token, "now_s": now_s, "expires_at_s": now_s + 100}).auth)
+        outcome(
+            store, user, auth_entry(store_token={"token_hash": token, "now_s": now_s, "expires_at_s": now_s + 100}).auth
+        )
         == "ok"
     )
 
@@ -71,7 +73,7 @@ def test_key_set_agrees_with_enumeration():
 
 
 def test_every_part_of_a_write_needs_permission():
-    store = secured()
+    store = store_with_auth()
     forbidden = [put(b"b/1"), put(b"r/1"), put(b"a0"), delete(b"a/", b"a1"), delete(b"a/", b"\0"), delete(b"r/1")]
     forbidden += [put(b"w/1", prev_kv=True), delete(b"w/1", prev_kv=True), txn(success=[get(b"w/1")])]
     forbidden += [txn(compare=[Compare(key=b"w/1")]), txn(compare=[Compare(key=b"a/", range_end=b"c")])]
@@ -84,15 +86,15 @@ def test_every_part_of_a_write_needs_permission():
 
 
 def test_other_commands_need_root():
-    store = secured()
-    for command in (compact(1), AlarmRequest(action="DEACTIVATE"), admin(disable={}).auth):
+    store = store_with_auth()
+    for command in (compact(1), AlarmRequest(action="DEACTIVATE"), auth_entry(disable={}).auth):
         assert run(store, command).message == NO_USER
         assert outcome(store, "alice", command) == DENIED
         assert outcome(store, "root", command) == "ok"
 
 
 def test_put_batch_is_checked_key_by_key():
-    store = secured(Entry(open_session=OpenSession()))
+    store = store_with_auth(Entry(open_session=OpenSession()))
     puts = PutBatch(keys=[b"a/1", b"b/1", b"w/1"], values=[b""] * 3)
     result = run(store, puts, session=1, sequence=1, credential=store.auth.users["alice"].id)
     assert list(result.revisions) == [2, 0, 3]  # 0: rejected
@@ -100,7 +102,7 @@ def test_put_batch_is_checked_key_by_key():
 
 
 def test_put_batch_cannot_use_a_lease_with_a_forbidden_key():
-    store = secured(Entry(open_session=OpenSession()))
+    store = store_with_auth(Entry(open_session=OpenSession()))
     assert outcome(store, "alice", grant(7)) == "ok"
     steps = (("alice", b"a/1", [2, 3]), ("root", b"secret", [4, 5]), ("alice", b"a/2", [6, 0]))  # 0: rejected
     for number, (user, key, revisions) in enumerate(steps):
@@ -111,7 +113,7 @@ def test_put_batch_cannot_use_a_lease_with_a_forbidden_key():
 
 
 def test_lease_with_a_forbidden_key_can_be_neither_used_nor_revoked():
-    store = secured()
+    store = store_with_auth()
     for command in (grant(7), put(b"a/1", lease=7), put(b"a/2", lease=7)):
         assert outcome(store, "alice", command) == "ok"
     for command in (revoke(7), put(b"b/1", lease=7), txn(success=[txn(success=[put(b"b/1", lease=7)])])):
@@ -123,7 +125,7 @@ def test_lease_with_a_forbidden_key_can_be_neither_used_nor_revoked():
 
 def test_retry_keeps_its_result_after_a_revocation():
     for revocation, error in REVOCATIONS.values():
-        store = secured(Entry(open_session=OpenSession()))
+        store = store_with_auth(Entry(open_session=OpenSession()))
         sender = {"session": 1, "credential": store.auth.users["alice"].password_id}
         first = run(store, put(b"a/1"), sequence=1, **sender)
         apply_batches(store, batch(revocation))
@@ -132,17 +134,17 @@ def test_retry_keeps_its_result_after_a_revocation():
 
 
 def test_new_user_does_not_inherit_the_logins_of_a_deleted_user_of_that_name():
-    store = secured()
+    store = store_with_auth()
     old = store.auth.users["nobody"]
-    apply_batches(store, batch(admin(user_delete={"name": "nobody"})))
+    apply_batches(store, batch(auth_entry(user_delete={"name": "nobody"})))
     store = crash_and_reopen(store)
-    apply_batches(store, batch(admin(user_add={"name": "nobody"})))
+    apply_batches(store, batch(auth_entry(user_add={"name": "nobody"})))
     for credential in (old.id, old.password_id):
         assert run(store, grant(1), credential=credential).message == INVALID_TOKEN
 
 
 def test_restart_keeps_everything_and_restore_drops_tokens():
-    store = secured(admin(user_add={"name": 'x/"\0é_max'}), permit("bob", "READ", b"\xff", b"\0"))
+    store = store_with_auth(auth_entry(user_add={"name": 'x/"\0é_max'}), permit("bob", "READ", b"\xff", b"\0"))
     log_in(store, "alice", b"1")
     before, after = store.auth, crash_and_reopen(store).auth
     assert (after.revision, after.tokens) == (before.revision, before.tokens)
@@ -152,13 +154,13 @@ def test_restart_keeps_everything_and_restore_drops_tokens():
 
 
 def test_state_hash_covers_auth():
-    assert len({secured(revocation).state_hash for revocation, _ in REVOCATIONS.values()}) == len(REVOCATIONS)
+    assert len({store_with_auth(revocation).state_hash for revocation, _ in REVOCATIONS.values()}) == len(REVOCATIONS)
 
 
 @pytest.mark.parametrize("damage", ["DELETE FROM meta", "UPDATE meta SET value = value || ' '"])
 @pytest.mark.parametrize("row", ["auth/status/*", "auth/user/*bob*", "auth/role/*bob*"])
 def test_damage_is_detected(damage, row):
-    store = secured()
+    store = store_with_auth()
     verify(store)
     store._connection.execute(f"{damage} WHERE name GLOB ?", (row,))
     for check in (verify, crash_and_reopen):
@@ -168,7 +170,7 @@ def test_damage_is_detected(damage, row):
 
 def test_repeated_logins_evict_only_that_users_tokens(monkeypatch):
     monkeypatch.setattr(auth, "TOKENS_MAX", 3)
-    store = secured()
+    store = store_with_auth()
     log_in(store, "bob", b"\xbb")
     for number in range(1, 6):
         log_in(store, "alice", bytes([number]), now_s=number)
@@ -178,7 +180,7 @@ def test_repeated_logins_evict_only_that_users_tokens(monkeypatch):
 
 
 def test_users_and_roles_are_bounded(monkeypatch):
-    store = secured()
+    store = store_with_auth()
     monkeypatch.setattr(auth, "ACCOUNT_BYTES_MAX", 100)
-    assert "limit" in outcome(store, "root", admin(role_add={"name": "more"}).auth)
-    assert outcome(store, "root", admin(role_delete={"role": "bob"}).auth) == "ok"
+    assert "limit" in outcome(store, "root", auth_entry(role_add={"name": "more"}).auth)
+    assert outcome(store, "root", auth_entry(role_delete={"role": "bob"}).auth) == "ok"

@@ -115,11 +115,11 @@ EXPENSIVE = {
 @pytest.mark.parametrize("name", EXPENSIVE)
 def test_expensive_txn_is_rejected_and_changes_nothing(store, name):
     operations, limit = EXPENSIVE[name]
-    rows_end = store.key_change_count  # grows with every change of a key
+    change_count = store.key_change_count  # grows with every change of a key
     result = run(store, txn(success=[put(b"marker"), *operations]))
     assert is_rejected(result)
     assert limit in result.message
-    assert store.key_change_count == rows_end
+    assert store.key_change_count == change_count
 
 
 def test_values_copied_by_ignore_value_count_as_read(store, monkeypatch):
@@ -182,7 +182,7 @@ def test_retries_in_one_slot_do_not_multiply_a_large_response(store):
 
 
 def test_sessions_share_a_limit_on_cached_responses(store, monkeypatch):
-    monkeypatch.setattr(sessions, "CACHED_BYTES_MAX", 3 * MB)
+    monkeypatch.setattr(sessions, "RESPONSE_CACHE_BYTES_MAX", 3 * MB)
     request = txn(success=[put(b"marker"), get(b"big/00")])
     ids = [run(store, OpenSession()).session for _ in range(4)]
     for session in ids:
@@ -301,7 +301,7 @@ def test_search_for_expensive_requests(request_, compacted):
         run(replica, compact(compacted))
     while collected.collect_garbage(rows_max=10_000):
         pass
-    rows_end = collected.key_change_count
+    change_count = collected.key_change_count
 
     result, units = run_counting(collected, request_)
     other, _ = run_counting(uncollected, request_)
@@ -317,7 +317,7 @@ def test_search_for_expensive_requests(request_, compacted):
     assert collected.state_hash == uncollected.state_hash
     if isinstance(result, Rejection):
         assert not result.outcome_unknown, "the response was larger than measured"
-        assert collected.key_change_count == rows_end
+        assert collected.key_change_count == change_count
 
 
 UNSIGNED = st.sampled_from([0, 1, 2, 2**63 - 1, 2**63, 2**64 - 1])

@@ -21,12 +21,12 @@ from tests.state.helpers import (
     collect_garbage,
     compact,
     crash_and_reopen,
-    decode,
+    decode_key_value,
     delete,
     entry,
     get,
+    model_result,
     new_store,
-    normalize,
     put,
     run,
     run_all,
@@ -50,7 +50,7 @@ def test_compaction_advances_oldest_readable_revision(store):
         run(store, put(b"a", value))
     assert run(store, compact(3)) == CompactionResponse(header=ResponseHeader(revision=4))
     for revision, rejection in ((3, COMPACTED), (2, COMPACTED), (0, COMPACTED), (-1, COMPACTED), (5, FUTURE)):
-        assert normalize(run(store, compact(revision))) == rejection
+        assert model_result(run(store, compact(revision))) == rejection
     with pytest.raises(Compacted, match="has been compacted"):
         read(store, b"a", 2)
     assert (store.compacted_revision, read(store, b"a", 3), read(store, b"a", 4)) == (3, [b"3"], [b"4"])
@@ -83,7 +83,7 @@ def test_compacted_changes_stay_readable_until_gc(store):
         store.changes(from_revision=3, rows_max=9, bytes_max=99)
     assert error.value.first_revision == 4
     (deletion,) = store.changes(from_revision=4, rows_max=9, bytes_max=99)
-    assert (deletion.key, deletion.version, decode(store.encoded_prev_kv(deletion))) == (b"a", 0, None)
+    assert (deletion.key, deletion.version, decode_key_value(store.encoded_prev_kv(deletion))) == (b"a", 0, None)
 
 
 def test_gc_waits_for_range_in_progress(store):
@@ -240,7 +240,9 @@ def test_change_readers_are_independent(store):
 
 def test_change_links_to_previous_value(store):
     run_all(store, put(b"a", b"1"), put(b"a", b"2"), delete(b"a"), put(b"a", b"3"))
-    before = [decode(store.encoded_prev_kv(c)) for c in store.changes(from_revision=1, rows_max=100, bytes_max=100)]
+    before = [
+        decode_key_value(store.encoded_prev_kv(c)) for c in store.changes(from_revision=1, rows_max=100, bytes_max=100)
+    ]
     assert before == [
         None,
         KeyValue(key=b"a", value=b"1", create_revision=2, mod_revision=2, version=1),

@@ -23,7 +23,7 @@ from tests.state.helpers import (
     collect_garbage,
     compact,
     crash_and_reopen,
-    decode,
+    decode_key_value,
     delete,
     entry,
     get,
@@ -53,11 +53,11 @@ def store_with_keys(count: int) -> Store:
 def test_record_parses_as_protobuf(key, length, revision, version, lease):
     value = b"v" * length
     record = encode_record(key, value, 1, revision, version, lease)
-    assert decode(record) == KeyValue(
+    assert decode_key_value(record) == KeyValue(
         key=key, value=value, create_revision=1, mod_revision=revision, version=version, lease=lease
     )
     assert value_of(record, length) == value
-    assert decode(encode_record(key + value, b"", 0, revision, 0, 0)) == KeyValue(
+    assert decode_key_value(encode_record(key + value, b"", 0, revision, 0, 0)) == KeyValue(
         key=key + value, mod_revision=revision
     )
 
@@ -92,7 +92,7 @@ def test_bulk_writes_have_the_same_effects_as_single_ones(first_revision, monkey
         return responses, pages, store.state_hash, store._connection.execute("SELECT * FROM revisions").fetchall()
 
     in_bulk = write()
-    monkeypatch.setattr("kvstore.state.txn.SMALL_BYTES", 0)  # every transaction now runs operation by operation
+    monkeypatch.setattr("kvstore.state.txn.SMALL_COMMAND_BYTES", 0)  # every transaction now runs operation by operation
     monkeypatch.setattr("kvstore.state.mvcc.keyspace.BULK_ROWS_MIN", 1000)
     assert write() == in_bulk
 

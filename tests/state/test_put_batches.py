@@ -186,12 +186,12 @@ def test_put_revisions_merge_adjacent_spans(added, spans):
     assert puts._spans == PutRevisions.unpack(puts.pack())._spans == spans
 
 
-@pytest.mark.parametrize("floor", range(10))
-def test_put_revisions_discard_through_floor(floor):
+@pytest.mark.parametrize("last_sequence", range(10))
+def test_put_revisions_discard_a_prefix(last_sequence):
     puts = PutRevisions()
     puts.add(sequence=2, revision=20, length=3)
     puts.add(sequence=6, revision=40, length=2)
     before = {sequence: puts.get(sequence) for sequence in range(10)}
     assert before == {2: 20, 3: 21, 4: 22, 6: 40, 7: 41} | dict.fromkeys((0, 1, 5, 8, 9))
-    puts.discard_through(floor)
-    assert {n: puts.get(n) for n in range(10)} == {n: r if n > floor else None for n, r in before.items()}
+    puts.discard_through(last_sequence)
+    assert {n: puts.get(n) for n in range(10)} == {n: r if n > last_sequence else None for n, r in before.items()}

@@ -135,10 +135,10 @@ def test_malformed_range_is_rejected(store, request_, error):
     assert isinstance(caught.value, RequestRejected)
 
 
-@pytest.mark.parametrize("every", [2, 3, keyspace.MILESTONE_EVERY])
+@pytest.mark.parametrize("every", [2, 3, keyspace.SKIP_LINK_INTERVAL])
 def test_long_history_is_readable_at_every_revision(monkeypatch, every):
     """Every n-th change of a key is a milestone, as in a skip list. Jumping to one must never skip too far."""
-    monkeypatch.setattr(keyspace, "MILESTONE_EVERY", every)
+    monkeypatch.setattr(keyspace, "SKIP_LINK_INTERVAL", every)
     store = new_store()
     expected = {1: None}
     changes = []

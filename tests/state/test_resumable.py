@@ -96,9 +96,9 @@ def test_readers_never_see_a_half_applied_command(command):
 def test_a_half_applied_command_is_never_committed():
     store = filled_store()
     run(store, compact(1))
-    before, rows_end = visible_state(store), store.key_change_count
+    before, change_count = visible_state(store), store.key_change_count
     work = start(store, delete(*ALL))
-    while store.key_change_count < rows_end + 5:  # until five of the ten keys are deleted
+    while store.key_change_count < change_count + 5:  # until five of the ten keys are deleted
         next(work)
     store.collect_garbage(rows_max=100)
     store.commit_to_sqlite()

@@ -16,8 +16,8 @@ from tests.state.helpers import (
     dump,
     entry,
     get,
+    model_result,
     new_store,
-    normalize,
     op,
     put,
     run,
@@ -177,7 +177,7 @@ def test_compares(store, compare, holds):
 def test_invalid_command_is_rejected_without_side_effects(store, command, rejection):
     run_all(store, put(b"a", b"1"), put(b"gone"), delete(b"gone"))
     rows = [line for line in dump(store) if '"progress"' not in line]  # that table counts applied slots
-    assert normalize(run(store, command)) == rejection
+    assert model_result(run(store, command)) == rejection
     assert store.revision == 4
     assert [line for line in dump(store) if '"progress"' not in line] == rows
 

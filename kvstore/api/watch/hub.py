@@ -36,7 +36,7 @@ from kvstore.api.watch.intervals import IntervalTree
 from kvstore.state import Store
 from kvstore.state.errors import Compacted
 from kvstore.state.mvcc.history_table import Change
-from kvstore.state.mvcc.keyspace import Pin
+from kvstore.state.mvcc.keyspace import RevisionPin
 from kvstore.state.permissions import KeySet
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT
 from kvstore.state.validation import interval
@@ -404,7 +404,7 @@ class WatchHub:
         self._ingest_row = 0  # where to continue inside revision `_ingest_revision`; 0: at its start
         self._matched_revision = self.revision  # the newest revision of which the feeds may have some events
         self._feeds_to_wake: dict[Feed, int] = {}  # feeds that are yet to be woken, with their first new revision
-        self._pin: Pin | None = None  # while referenced, keeps compaction from deleting unread history
+        self._pin: RevisionPin | None = None  # while referenced, keeps compaction from deleting unread history
         self._pinned_until = 0  # the revision at which the pin is dropped
         self._inbox: deque[Change] = deque()
         self._inbox_bytes = 0  # total added since the inbox was last empty

@@ -13,7 +13,7 @@ from contextlib import closing
 from kvstore.state.database.schema import FORMAT_VERSION, create_schema, read_progress
 from kvstore.state.database.verification import Verification
 from kvstore.state.mvcc.encoding import encode_record
-from kvstore.state.mvcc.history_table import MILESTONE_EVERY, HistoryTable, write_collected
+from kvstore.state.mvcc.history_table import SKIP_LINK_INTERVAL, HistoryTable, write_garbage_collected_count
 
 logger = logging.getLogger(__name__)
 
@@ -40,12 +40,12 @@ def migrate(connection: sqlite3.Connection) -> None:
             connection.execute(f"DROP {dropped}")
         connection.execute("ALTER TABLE revisions RENAME TO old_revisions")
         create_schema(connection)
-        table, count = HistoryTable(connection, end=1), 0
+        table, count = HistoryTable(connection, next_row_id=1), 0
         while moved := _move_rows(connection, table):
             count += moved
         table.flush()
-        # Row ids run from 1 to `rows_end` - 1, so the missing ones were garbage-collected.
-        write_collected(connection, read_progress(connection).rows_end - 1 - count)
+        # Row ids run from 1 to `next_row_id` - 1, so the missing ones were garbage-collected.
+        write_garbage_collected_count(connection, read_progress(connection).next_row_id - 1 - count)
         connection.execute("DROP TABLE old_revisions")
         create_schema(connection)  # records the fingerprint of the final schema
     logger.info("converted state.db", extra={"rows": count})
@@ -55,8 +55,8 @@ def _move_rows(connection: sqlite3.Connection, table: HistoryTable) -> int:
     """Convert the oldest rows and return their number. Deleting them at once lets the new table reuse their pages."""
     with closing(connection.execute(_OLD_ROWS, (_ROWS_PER_STEP,))) as cursor:
         for row, revision, key, value, created, version, lease, previous, milestone, ordinal in cursor:
-            # As in a skip list, every `MILESTONE_EVERY`th row of a key is a milestone that its later rows link to.
-            skip_link = (milestone, ordinal % MILESTONE_EVERY)  # its row id, and the key's row count since then
+            # As in a skip list, every `SKIP_LINK_INTERVAL`th row of a key is a milestone that its later rows link to.
+            skip_link = (milestone, ordinal % SKIP_LINK_INTERVAL)  # its row id, and the key's row count since then
             header = (row, revision, created, version, lease, previous, len(value), *skip_link)
             table.append(key, header, encode_record(key, value, created, revision, version, lease))
-    return connection.execute("DELETE FROM old_revisions WHERE id < ?", (table.end,)).rowcount
+    return connection.execute("DELETE FROM old_revisions WHERE id < ?", (table.next_row_id,)).rowcount

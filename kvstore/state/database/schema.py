@@ -16,10 +16,10 @@ from typing import Final, NamedTuple
 
 import sqlite_utils
 
-from kvstore.state.database.tables import CHECKSUMMED_TABLES, META, PROGRESS, record_checksum
+from kvstore.state.database.tables import CHECKSUMMED_TABLES, META, PROGRESS, table_row_checksum
 from kvstore.state.errors import StateCorrupt, StateFormatError
 from kvstore.state.limits import StateLimits
-from kvstore.state.mvcc.history_table import COLUMNS
+from kvstore.state.mvcc.history_table import HISTORY_COLUMNS
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION
 
 FORMAT_VERSION: Final = 9
@@ -42,10 +42,12 @@ class Progress(NamedTuple):
     revision: int = 1  # so that 0 can mean "now" in requests
     compacted_revision: int = 0
     gc_revision: int = 0  # revision of the last completed garbage collection
-    rows_end: int = 1  # the next id in `revisions`; starts at 1 so that 0 can mean "none"
+    next_row_id: int = 1  # the next id in `revisions`; starts at 1 so that 0 can mean "none"
     sessions_opened: int = 0
-    leader_round: int = 0  # with `leader_node`, the highest Paxos ballot of an applied batch of commands
-    leader_node: int = 0
+    highest_ballot_round: int = (
+        0  # with `highest_ballot_acceptor`, the highest Paxos ballot of an applied batch of commands
+    )
+    highest_ballot_acceptor: int = 0
     state_hash: str = EMPTY_DIGEST.hex()  # running digest of all changes since `state_hash_start_slot`
     hash_version: int = HASH_VERSION
     state_hash_start_slot: int = 0
@@ -64,7 +66,7 @@ def write_progress(connection: sqlite3.Connection, progress: Progress) -> None:
     PROGRESS.write(connection, [(_PROGRESS_ID, *progress)])
 
 
-def prepare(connection: sqlite3.Connection, limits: StateLimits) -> int:
+def create_or_validate(connection: sqlite3.Connection, limits: StateLimits) -> int:
     """Create the schema in an empty database, or validate an existing one.
 
     Returns:
@@ -108,7 +110,7 @@ def check_format(connection: sqlite3.Connection) -> dict[str, str]:
     # Read the version first and without `META`, because other formats may lay out the table differently.
     row = connection.execute("SELECT * FROM meta WHERE name = 'format_version'").fetchone()
     # An unknown version with a wrong checksum (the third column, if any) is corruption, which `META` reports below.
-    if row is not None and row[1] not in _READABLE_FORMATS and (len(row) == 2 or record_checksum(row[:2]) == row[2]):
+    if row is not None and row[1] not in _READABLE_FORMATS and (len(row) == 2 or table_row_checksum(row[:2]) == row[2]):
         raise StateFormatError(
             f"the state database has format {row[1]}, but this release reads format {FORMAT_VERSION}: start the node "
             "with the release that wrote it, or run kv-admin rebuild"
@@ -122,7 +124,9 @@ def check_format(connection: sqlite3.Connection) -> dict[str, str]:
 def _fingerprint(connection: sqlite3.Connection) -> str:
     """Checksum the definitions of tables and views. Root page numbers are excluded, as they differ in a copy."""
     return str(
-        record_checksum(tuple(connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_master ORDER BY name")))
+        table_row_checksum(
+            tuple(connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_master ORDER BY name"))
+        )
     )
 
 
@@ -142,7 +146,7 @@ def create_schema(connection: sqlite3.Connection) -> None:
     db = sqlite_utils.Database(connection, recursive_triggers=False, execute_plugins=False)
     existing = db.table_names()
     if "revisions" not in existing:
-        _create_table(db, "revisions", COLUMNS, pk=("id",))
+        _create_table(db, "revisions", HISTORY_COLUMNS, pk=("id",))
     for table in CHECKSUMMED_TABLES:
         if table.name not in existing:
             _create_table(db, table.name, table.columns, pk=table.key, without_rowid=table.without_rowid)

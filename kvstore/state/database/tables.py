@@ -13,7 +13,7 @@ from zlib import crc32
 from kvstore.state.errors import StateCorrupt
 
 
-def row_checksum(  # noqa: PLR0917 - the columns of a row
+def key_change_checksum(  # noqa: PLR0917 - the columns of a row
     row: int, revision: int, key: bytes, value: bytes, create_revision: int, version: int, lease: int
 ) -> int:
     """Compute the checksum of one change of a key. `row` is its id in `revisions`.
@@ -50,7 +50,7 @@ class ChecksummedTable:
 
     def write(self, connection: sqlite3.Connection, rows: Iterable[tuple[Any, ...]]) -> None:
         """Insert or replace rows."""
-        connection.executemany(self._write, [(*row, record_checksum(row)) for row in rows])
+        connection.executemany(self._write, [(*row, table_row_checksum(row)) for row in rows])
 
     def read(self, connection: sqlite3.Connection, clause: str = "", *parameters: object) -> Iterator[tuple[Any, ...]]:
         """Yield verified rows without their checksums. `clause` is the SQL that follows the table name."""
@@ -64,12 +64,12 @@ class ChecksummedTable:
     def _verify(self, rows: Iterable[tuple[Any, ...]]) -> Iterator[tuple[Any, ...]]:
         for *columns, checksum in rows:
             row = tuple(columns)
-            if (computed := record_checksum(row)) != checksum:
+            if (computed := table_row_checksum(row)) != checksum:
                 raise StateCorrupt(f"checksum mismatch in table {self.name}: stored {checksum!r}, computed {computed}")
             yield row
 
 
-def record_checksum(row: tuple[Any, ...]) -> int:
+def table_row_checksum(row: tuple[Any, ...]) -> int:
     """Compute a CRC-32 of a `ChecksummedTable` row's values and types. For speed, put a long bytes value last."""
     *others, last = row
     return crc32(last if isinstance(last, bytes) else repr(last).encode(), crc32(repr(others).encode()))

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from kvstore.state.auth import read_auth_rows
 from kvstore.state.database.schema import read_progress
-from kvstore.state.database.tables import CHECKSUMMED_TABLES, RESPONSES, ChecksummedTable, row_checksum
+from kvstore.state.database.tables import CHECKSUMMED_TABLES, RESPONSES, ChecksummedTable, key_change_checksum
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.mvcc.history_table import check_rows
 
@@ -111,7 +111,7 @@ def _check_old_rows(connection: sqlite3.Connection, clause: str, parameters: dic
     # key's older rows: `previous`, `milestone` and `ordinal`.
     columns = "id, revision, key, value, create_revision, version, lease, checksum - previous - milestone - ordinal"
     for *row, checksum in connection.execute(f"SELECT {columns} {clause}", parameters):
-        if list(map(type, row)) != [int, int, bytes, bytes, int, int, int] or row_checksum(*row) != checksum:
+        if list(map(type, row)) != [int, int, bytes, bytes, int, int, int] or key_change_checksum(*row) != checksum:
             raise StateCorrupt(f"checksum mismatch in row {row[0]}")
 
 

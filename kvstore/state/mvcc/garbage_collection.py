@@ -1,7 +1,7 @@
 """Scans of the MVCC history in revision order: garbage collection, reading events for watches, and HashKV.
 
 Each change of a key is a row of the `revisions` table. A row's *header* holds its id, revisions and version, and its
-*record* is the encoded `KeyValue`. A *pinned* revision is one that a running read still needs. `rows_end` is an
+*record* is the encoded `KeyValue`. A *pinned* revision is one that a running read still needs. `row_id_end` is an
 exclusive bound on row ids.
 """
 
@@ -14,12 +14,12 @@ _GC_BYTES_MAX = 8 << 20
 
 @dataclass(slots=True)
 class _Pass:
-    """A pass over rows [`next_row`, `rows_end`). The rows from `newest_from` on belong to `revision` itself."""
+    """A pass that collects the garbage up to `revision`, and has yet to visit the rows [`next_row`, `row_id_end`)."""
 
     revision: int
     next_row: int
-    newest_from: int
-    rows_end: int
+    first_row_of_revision: int
+    row_id_end: int
 
 
 class GarbageCollector:
@@ -37,16 +37,16 @@ class GarbageCollector:
         first_intact_revision: Oldest revision from which no row has been deleted.
     """
 
-    def __init__(self, revisions: Keyspace, *, gc_revision: int) -> None:
+    def __init__(self, keyspace: Keyspace, *, gc_revision: int) -> None:
         self.gc_revision = gc_revision
-        self.first_intact_revision = revisions.compacted_revision  # a pass may have been interrupted by a restart
-        self._revisions = revisions
+        self.first_intact_revision = keyspace.compacted_revision  # a pass may have been interrupted by a restart
+        self._keyspace = keyspace
         self._pass: _Pass | None = None
 
     @property
     def is_due(self) -> bool:
         """Whether compacted rows remain to be deleted."""
-        return self.gc_revision < self._revisions.compacted_revision
+        return self.gc_revision < self._keyspace.compacted_revision
 
     def step(self, rows_max: int) -> None:
         """Examine up to `rows_max` rows, or fewer if they are large. The caller provides the transaction."""
@@ -57,36 +57,36 @@ class GarbageCollector:
 
     def _begin(self) -> _Pass | None:
         """Start a pass that stops at the oldest pinned revision, or return None if it could not advance."""
-        revisions = self._revisions
-        revision = min(revisions.compacted_revision, revisions.oldest_pinned_revision())
+        keyspace = self._keyspace
+        revision = min(keyspace.compacted_revision, keyspace.oldest_pinned_revision())
         if revision <= self.gc_revision:
             return None
         self.first_intact_revision = max(self.first_intact_revision, revision)
         return _Pass(
             revision,
-            next_row=revisions.rows_end_at(self.gc_revision - 1),
-            newest_from=revisions.rows_end_at(revision - 1),
-            rows_end=revisions.rows_end_at(revision),
+            next_row=keyspace.row_id_end_at(self.gc_revision - 1),
+            first_row_of_revision=keyspace.row_id_end_at(revision - 1),
+            row_id_end=keyspace.row_id_end_at(revision),
         )
 
     def _collect(self, current: _Pass, rows_max: int) -> None:
-        rows = self._revisions.rows
-        page = rows.page(current.next_row, current.rows_end, rows_max=rows_max, bytes_max=_GC_BYTES_MAX)
+        rows = self._keyspace.rows
+        page = rows.page(current.next_row, current.row_id_end, rows_max=rows_max, bytes_max=_GC_BYTES_MAX)
         lengths = rows.value_lengths([header.previous for _, header in page if header.previous])
         garbage, size = [], 0
         for key, header in page:
             if header.previous:
                 garbage.append(header.previous)
-            if not header.version and header.row < current.newest_from:
+            if not header.version and header.row < current.first_row_of_revision:
                 garbage.append(header.row)
-                self._revisions.index.forget(key, header.row)
+                self._keyspace.index.forget(key, header.row)
             current.next_row = header.row + 1
             size += lengths.get(header.previous, 0)
             if size >= _GC_BYTES_MAX:
                 break
         rows.delete(garbage)
         # The key index keeps a journal of creations and deletions, to count the keys at past revisions.
-        self._revisions.index.discard_journal_before(current.next_row)
-        if not page or current.next_row >= current.rows_end:
+        self._keyspace.index.discard_journal_before(current.next_row)
+        if not page or current.next_row >= current.row_id_end:
             self.gc_revision = current.revision
             self._pass = None

@@ -3,7 +3,7 @@
 from contextlib import closing
 from zlib import crc32
 
-from kvstore.state.database.tables import row_checksum
+from kvstore.state.database.tables import key_change_checksum
 from kvstore.state.errors import Compacted, StateCorrupt
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_table import Change
@@ -14,25 +14,25 @@ from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work
 class ChangeReader:
     """Reads the changes of all keys in revision order, for watches."""
 
-    def __init__(self, revisions: Keyspace, gc: GarbageCollector) -> None:
-        self._revisions = revisions
+    def __init__(self, keyspace: Keyspace, gc: GarbageCollector) -> None:
+        self._keyspace = keyspace
         self._gc = gc
         self._next = (0, 0)  # the revision and row after the last read, where the next one usually starts
 
     def read(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
         """Return a page of changes, as specified by `Store.changes`."""
-        revisions = self._revisions
+        keyspace = self._keyspace
         # Compacted changes stay readable until they are collected, so an up-to-date watcher never misses any.
         if from_revision < self._gc.first_intact_revision:
-            raise Compacted(required=from_revision, first_revision=revisions.compacted_revision)
-        if from_revision > revisions.revision:
+            raise Compacted(required=from_revision, first_revision=keyspace.compacted_revision)
+        if from_revision > keyspace.revision:
             return []
         revision, row = self._next
-        start = from_row or (row if revision == from_revision else revisions.rows_end_at(from_revision - 1))
-        end = revisions.rows_end_at(revisions.revision)
+        start = from_row or (row if revision == from_revision else keyspace.row_id_end_at(from_revision - 1))
+        end = keyspace.row_id_end_at(keyspace.revision)
         changes: list[Change] = []
         revision = size = earlier_rows = earlier_size = 0  # earlier: before the revision that is being read
-        with closing(revisions.rows.changes(start, end)) as rows:
+        with closing(keyspace.rows.changes(start, end)) as rows:
             for change in rows:
                 # Collected rows may precede the oldest intact revision. Any other gap is corruption.
                 if change.row != start and (changes or from_row or from_revision > self._gc.first_intact_revision):
@@ -56,14 +56,14 @@ class ChangeReader:
     def next_position(self, last: Change) -> tuple[int, int]:
         """Return the `from_revision` and `from_row` that follow `last`. The row is 0 at the start of a revision."""
         row = last.row + 1
-        continues = self._next[1] != row and row < self._revisions.rows_end_at(last.revision)
+        continues = self._next[1] != row and row < self._keyspace.row_id_end_at(last.revision)
         return (last.revision, row) if continues else (last.revision + 1, 0)
 
     def encoded_prev_kv(self, change: Change) -> bytes:
         """Return the record that `change` replaced, or empty bytes if the key was absent or that row is compacted."""
         if change.version == 1 or not change.previous:
             return b""
-        rows = self._revisions.rows
+        rows = self._keyspace.rows
         if change.revision <= self._gc.first_intact_revision and not rows.value_lengths([change.previous]):
             return b""
         return rows.record(change.previous)
@@ -76,7 +76,7 @@ class KvHash:
     when it starts. Two hashes are comparable if both `hashed_revision` and `compacted_revision` are equal.
 
     Args:
-        revisions: The key space.
+        keyspace: The key space.
         revision: Last revision to include; zero or less means the current one.
 
     Raises:
@@ -84,21 +84,21 @@ class KvHash:
         FutureRevision: If `revision` does not exist yet.
     """
 
-    def __init__(self, revisions: Keyspace, revision: int) -> None:
-        if 0 < revision <= revisions.compacted_revision:
-            raise Compacted(required=revision, first_revision=revisions.compacted_revision + 1)
-        revisions.check_readable(revision, current=revisions.revision)
+    def __init__(self, keyspace: Keyspace, revision: int) -> None:
+        if 0 < revision <= keyspace.compacted_revision:
+            raise Compacted(required=revision, first_revision=keyspace.compacted_revision + 1)
+        keyspace.check_readable(revision, current=keyspace.revision)
         self.hash = 0
-        self.hashed_revision = revision if revision > 0 else revisions.revision
-        self.compacted_revision = self.revision = revisions.compacted_revision
-        self._revisions = revisions
-        self._rows_end = revisions.rows_end_at(self.hashed_revision)
-        revisions.readers.add(self)  # pins `self.revision`
+        self.hashed_revision = revision if revision > 0 else keyspace.revision
+        self.compacted_revision = self.revision = keyspace.compacted_revision
+        self._keyspace = keyspace
+        self._row_id_end = keyspace.row_id_end_at(self.hashed_revision)
+        keyspace.readers.add(self)  # pins `self.revision`
 
     def run(self) -> Work[int]:
         """Hash the rows and return the result. After each page, yield its cost so that the caller can pause."""
-        for page in self._revisions.logical_rows(range(self._rows_end)):
+        for page in self._keyspace.logical_rows(range(self._row_id_end)):
             for row in page:
-                self.hash = crc32(row_checksum(*row).to_bytes(4, "little"), self.hash)
+                self.hash = crc32(key_change_checksum(*row).to_bytes(4, "little"), self.hash)
             yield len(page) + sum(len(key) + len(value) for _, _, key, value, *_ in page) // BYTES_PER_WORK_UNIT
         return self.hash

@@ -22,7 +22,7 @@ from zlib import crc32
 from kvstore.state.database.tables import META
 from kvstore.state.errors import StateCorrupt
 
-MILESTONE_EVERY = 64  # rows of one key
+SKIP_LINK_INTERVAL = 64  # rows of one key
 
 
 class RowHeader(NamedTuple):
@@ -39,8 +39,8 @@ class RowHeader(NamedTuple):
     lease: int
     previous: int  # id of the key's preceding row, or 0
     value_length: int
-    milestone: int  # id of the key's last milestone, or 0
-    ordinal: int  # rows of the key since that milestone; 0 if this row is one
+    skip_link: int  # id of the key's last milestone, or 0
+    skip_count: int  # rows of the key since that milestone; 0 if this row is one
 
 
 ROW_HEADER: Final = struct.Struct(">6qIqB")
@@ -69,13 +69,15 @@ _make_change: Final = partial(tuple.__new__, Change)
 _SQL_FIELDS: Final = RowHeader._fields[1:7]
 # The record comes last, because SQLite has to pass over a long column to reach those behind it.
 # The column `head` holds the packed `RowHeader`.
-COLUMNS: Final[dict[str, type]] = {
+HISTORY_COLUMNS: Final[dict[str, type]] = {
     **dict.fromkeys(("id", *_SQL_FIELDS, "head_checksum", "record_checksum"), int),
     **dict.fromkeys(("head", "key", "record"), bytes),
 }
-_WIDTH: Final = len(COLUMNS)
+_WIDTH: Final = len(HISTORY_COLUMNS)
 
-_COLLECTED: Final = "rows_collected"  # in the `meta` table: the number of rows that garbage collection has deleted
+_GARBAGE_COLLECTED_COUNT: Final = (
+    "rows_collected"  # in the `meta` table: the number of rows that garbage collection has deleted
+)
 
 _PENDING_BYTES_MAX = 4 << 20
 _PENDING_ROW_BYTES = 2048  # added to each buffered row's size, so that the byte limit also bounds the row count
@@ -118,16 +120,12 @@ class _Cache:
 
 
 class HistoryTable:
-    """Reads and appends rows. New rows are buffered and written in bulk, and reads see them at once.
+    """Reads and appends rows. New rows are buffered and written in bulk, and reads see them at once."""
 
-    Attributes:
-        end: Id of the next row.
-    """
-
-    def __init__(self, connection: sqlite3.Connection, *, end: int) -> None:
-        self.end = end
+    def __init__(self, connection: sqlite3.Connection, *, next_row_id: int) -> None:
+        self.next_row_id = next_row_id
         self._connection = connection
-        self._stored_end = end  # rows below are in SQLite
+        self._first_buffered_row = next_row_id  # rows below are in SQLite
         self._pending: list[Any] = []  # the columns of all buffered rows, in one list
         self._pending_bytes = 0
         self._records = _Cache(_RECORD_CACHE_BYTES)
@@ -138,7 +136,7 @@ class HistoryTable:
         row, packed, pending = header[0], _pack(*header), self._pending
         pending += header[:7]  # the id and `_SQL_FIELDS`
         pending += (crc32(key, crc32(packed, row)), crc32(record, row), packed, key, record)
-        self.end = row + 1
+        self.next_row_id = row + 1
         self._pending_bytes += len(record) + _PENDING_ROW_BYTES
         if self._pending_bytes >= _PENDING_BYTES_MAX:
             self.flush()
@@ -149,7 +147,7 @@ class HistoryTable:
         rows, packed = fields[0], list(map(_pack, *fields))
         checksums = map(crc32, keys, map(crc32, packed, rows)), map(crc32, records, rows)
         self._pending += chain.from_iterable(zip(*fields[:7], *checksums, packed, keys, records, strict=True))
-        self.end += len(rows)
+        self.next_row_id += len(rows)
         self._pending_bytes += sum(map(len, records)) + len(rows) * _PENDING_ROW_BYTES
         if self._pending_bytes >= _PENDING_BYTES_MAX:
             self.flush()
@@ -170,7 +168,7 @@ class HistoryTable:
                     self._connection.execute(_INSERT_MANY, columns)
                     continue
             self._connection.executemany(_INSERT, [columns[n : n + _WIDTH] for n in range(0, len(columns), _WIDTH)])
-        self._pending, self._pending_bytes, self._stored_end = [], 0, self.end
+        self._pending, self._pending_bytes, self._first_buffered_row = [], 0, self.next_row_id
 
     def delete(self, rows: Iterable[int]) -> None:
         """Delete those of the given rows that still exist."""
@@ -180,12 +178,12 @@ class HistoryTable:
         self._headers.discard(rows)
         count = self._connection.executemany("DELETE FROM revisions WHERE id = ?", zip(rows)).rowcount
         if count > 0:
-            write_collected(self._connection, _read_collected(self._connection) + count)
+            write_garbage_collected_count(self._connection, _read_garbage_collected_count(self._connection) + count)
 
     def record(self, row: int) -> bytes:
         """Return the record of a row that must exist."""
-        if row >= self._stored_end:
-            record: bytes = self._pending[(row - self._stored_end + 1) * _WIDTH - 1]
+        if row >= self._first_buffered_row:
+            record: bytes = self._pending[(row - self._first_buffered_row + 1) * _WIDTH - 1]
             return record
         return self._records.entries.get(row) or self._load_records([row])[row]
 
@@ -194,7 +192,7 @@ class HistoryTable:
         cached: list[Any] = list(map(self._records.entries.get, rows))
         if all(cached):
             return cached
-        stored_end = self._stored_end
+        stored_end = self._first_buffered_row
         loaded = self._load_records(
             [row for row, hit in zip(rows, cached, strict=True) if not hit and row < stored_end]
         )
@@ -216,7 +214,7 @@ class HistoryTable:
         if all(cached):
             return cached
         missing = [row for row, hit in zip(rows, cached, strict=True) if not hit]
-        if max(missing) >= self._stored_end:
+        if max(missing) >= self._first_buffered_row:
             self.flush()
         with closing(self._select(_HEADERS, missing)) as cursor:
             loaded = {row: header for row, header, _ in _verify_headers(cursor)}
@@ -236,7 +234,7 @@ class HistoryTable:
 
     def page(self, start: int, end: int, *, rows_max: int, bytes_max: int) -> list[tuple[bytes, RowHeader]]:
         """Return the keys and headers of the first rows in [`start`, `end`). `bytes_max` counts keys and values."""
-        if end > self._stored_end:
+        if end > self._first_buffered_row:
             self.flush()
         page = []
         with closing(self._connection.execute(f"{_HEADERS} {_BETWEEN}", (start, end))) as cursor:
@@ -252,10 +250,12 @@ class HistoryTable:
 
     def changes(self, start: int, end: int) -> Generator[Change, None, None]:
         """Yield the rows in [`start`, `end`) that exist. Close the generator before any other use of the table."""
-        if start < self._stored_end:
+        if start < self._first_buffered_row:
             with closing(self._connection.execute(f"{_CHANGES} {_BETWEEN}", (start, end))) as cursor:
                 yield from _verify_changes(cursor)
-        for offset in range(max(start - self._stored_end, 0) * _WIDTH, (end - self._stored_end) * _WIDTH, _WIDTH):
+        for offset in range(
+            max(start - self._first_buffered_row, 0) * _WIDTH, (end - self._first_buffered_row) * _WIDTH, _WIDTH
+        ):
             row, revision, _, version, _, previous, _, _, _, _, key, record = self._pending[offset : offset + _WIDTH]
             yield _make_change((row, revision, key, version, previous, record))
 
@@ -279,9 +279,11 @@ class HistoryTable:
                     raise StateCorrupt(f"checksum mismatch or wrong order in rows {rows[0]} to {rows[-1]}")
                 count, last = count + len(rows), rows[-1]
                 yield keys, headers
-        expected = self.end - 1 - _read_collected(self._connection)
-        if (count, last) != (expected, self.end - 1):
-            raise StateCorrupt(f"found {count} rows up to id {last}, expected {expected} up to id {self.end - 1}")
+        expected = self.next_row_id - 1 - _read_garbage_collected_count(self._connection)
+        if (count, last) != (expected, self.next_row_id - 1):
+            raise StateCorrupt(
+                f"found {count} rows up to id {last}, expected {expected} up to id {self.next_row_id - 1}"
+            )
 
 
 def check_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
@@ -293,13 +295,13 @@ def check_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str
             raise _mismatch(columns[1])
 
 
-def write_collected(connection: sqlite3.Connection, count: int) -> None:
+def write_garbage_collected_count(connection: sqlite3.Connection, count: int) -> None:
     """Record how many rows were deleted on purpose. Any further missing row is corruption."""
-    META.write(connection, [(_COLLECTED, str(count))])
+    META.write(connection, [(_GARBAGE_COLLECTED_COUNT, str(count))])
 
 
-def _read_collected(connection: sqlite3.Connection) -> int:
-    return sum(int(value) for _, value in META.read(connection, "WHERE name = ?", _COLLECTED))
+def _read_garbage_collected_count(connection: sqlite3.Connection) -> int:
+    return sum(int(value) for _, value in META.read(connection, "WHERE name = ?", _GARBAGE_COLLECTED_COUNT))
 
 
 def _verify_headers(cursor: sqlite3.Cursor) -> Iterator[tuple[int, bytes, bytes]]:

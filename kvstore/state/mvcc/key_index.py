@@ -18,10 +18,10 @@ from sortedcontainers import SortedList
 
 from kvstore.state.validation import Interval
 
-KEY_BYTES: Final = 210
+_KEY_OVERHEAD_BYTES: Final = 210
 """Memory per key in addition to its length: two bytes objects, a dict entry and a list entry."""
 
-LEASED_KEY_BYTES: Final = 60
+_LEASE_OVERHEAD_BYTES: Final = 60
 """A key with a lease takes this much more, and its length once more."""
 
 _SHARDS: Final = 64  # growing a single dict of millions of keys would stall the node for longer than a heartbeat
@@ -93,13 +93,13 @@ class KeyIndex:
         self._journal_start = self.last_tombstone_row + 1
         leased = [header[_LEASE] + key for key, header in deleted_or_leased.items() if header[_LEASE] != _ZERO]
         deleted = {key for key, header in deleted_or_leased.items() if header[_VERSION] == _ZERO}
-        self.memory_bytes = sum(map(len, keys)) + len(keys) * KEY_BYTES
-        self.memory_bytes += sum(map(len, leased)) + len(leased) * (LEASED_KEY_BYTES - len(_ZERO))
+        self.memory_bytes = sum(map(len, keys)) + len(keys) * _KEY_OVERHEAD_BYTES
+        self.memory_bytes += sum(map(len, leased)) + len(leased) * (_LEASE_OVERHEAD_BYTES - len(_ZERO))
         self._leased.update(leased)
         if deleted:
             for key, header in deleted_or_leased.items():
                 if key in deleted:
-                    self._add_deleted_bytes(header, len(key) + KEY_BYTES)
+                    self._add_deleted_bytes(header, len(key) + _KEY_OVERHEAD_BYTES)
             self._deleted.update([key for key in keys if key in deleted])
             keys = [key for key in keys if key not in deleted]
         self._live.update(keys)
@@ -162,16 +162,16 @@ class KeyIndex:
         """Return the memory of the keys whose newest row is a tombstone of `revision`. Under 4 KiB may count as 0."""
         return self._deleted_bytes.get(revision, 0)
 
-    def count_before(self, keys: Interval, rows_end: int) -> tuple[int, int] | None:
-        """Count the keys that were live before row `rows_end` was written.
+    def count_before(self, keys: Interval, row_id_end: int) -> tuple[int, int] | None:
+        """Count the keys that were live before row `row_id_end` was written.
 
         Returns:
             The count and the number of later changes that were examined. None if they are no longer known, or if it is
             cheaper to examine each key of the interval.
         """
-        if rows_end < self._journal_start:
+        if row_id_end < self._journal_start:
             return None
-        count, first = self.count(keys), bisect_left(self._journal, (rows_end,))
+        count, first = self.count(keys), bisect_left(self._journal, (row_id_end,))
         later = len(self._journal) - first
         if later and later > _JOURNAL_ENTRIES_PER_KEY * (count + self.count_deleted(keys)):
             return None
@@ -208,9 +208,9 @@ class KeyIndex:
         if old is not None and old[_VERSION] == _ZERO:
             self._subtract_deleted_bytes(old, key)
         if not is_live:
-            self._add_deleted_bytes(header, len(key) + KEY_BYTES)
+            self._add_deleted_bytes(header, len(key) + _KEY_OVERHEAD_BYTES)
         if old is None:
-            self.memory_bytes += len(key) + KEY_BYTES
+            self.memory_bytes += len(key) + _KEY_OVERHEAD_BYTES
             if is_live:
                 self._live.add(key)
                 self._add_to_journal(header, key, 1)
@@ -237,7 +237,7 @@ class KeyIndex:
         for key, header in zip(keys, headers, strict=True):
             shards[hash(key) % _SHARDS][key] = header
             add(key)
-        self.memory_bytes += sum(map(len, keys)) + len(keys) * KEY_BYTES
+        self.memory_bytes += sum(map(len, keys)) + len(keys) * _KEY_OVERHEAD_BYTES
         self._extend_journal(headers[0], keys, 1)
 
     def delete(self, keys: list[bytes], tombstones: list[bytes]) -> None:
@@ -252,7 +252,7 @@ class KeyIndex:
             add(key)
         self.last_tombstone_row = int.from_bytes(tombstones[-1][_ROW])
         self._extend_journal(tombstones[0], keys, -1)
-        self._add_deleted_bytes(tombstones[0], sum(map(len, keys)) + len(keys) * KEY_BYTES)
+        self._add_deleted_bytes(tombstones[0], sum(map(len, keys)) + len(keys) * _KEY_OVERHEAD_BYTES)
 
     def _add_deleted_bytes(self, tombstone: bytes, size_bytes: int) -> None:
         sizes, revision = self._deleted_bytes, int.from_bytes(tombstone[_REVISION])
@@ -263,7 +263,7 @@ class KeyIndex:
     def _subtract_deleted_bytes(self, tombstone: bytes, key: bytes) -> None:
         sizes, revision = self._deleted_bytes, int.from_bytes(tombstone[_REVISION])
         if revision in sizes:
-            sizes[revision] -= len(key) + KEY_BYTES
+            sizes[revision] -= len(key) + _KEY_OVERHEAD_BYTES
             if not sizes[revision]:
                 del sizes[revision]
 
@@ -276,10 +276,10 @@ class KeyIndex:
     def _change_lease(self, key: bytes, old: bytes, new: bytes) -> None:
         if old != _ZERO:
             self._leased.remove(old + key)
-            self.memory_bytes -= len(key) + LEASED_KEY_BYTES
+            self.memory_bytes -= len(key) + _LEASE_OVERHEAD_BYTES
         if new != _ZERO:
             self._leased.add(new + key)
-            self.memory_bytes += len(key) + LEASED_KEY_BYTES
+            self.memory_bytes += len(key) + _LEASE_OVERHEAD_BYTES
 
     def _add_to_journal(self, header: bytes, key: bytes, delta: int) -> None:
         journal, row = self._journal, int.from_bytes(header[_ROW])
@@ -294,9 +294,9 @@ class KeyIndex:
         while self._journal_bytes > _JOURNAL_BYTES_MAX:
             self.discard_journal_before(self._journal[len(self._journal) // 8][0] + 1)
 
-    def discard_journal_before(self, rows_end: int) -> None:
-        """Free what `count_before` needs only for rows before `rows_end`."""
-        if oldest := self._journal[: bisect_left(self._journal, (rows_end,))]:
+    def discard_journal_before(self, row_id_end: int) -> None:
+        """Free what `count_before` needs only for rows before `row_id_end`."""
+        if oldest := self._journal[: bisect_left(self._journal, (row_id_end,))]:
             del self._journal[: len(oldest)]
             self._journal_start = oldest[-1][0] + 1
             self._journal_bytes -= sum([len(entry[1]) for entry in oldest]) + len(oldest) * _JOURNAL_ENTRY_BYTES
@@ -307,7 +307,7 @@ class KeyIndex:
         if int.from_bytes(shard[key][_ROW]) == tombstone_row:
             self._subtract_deleted_bytes(shard.pop(key), key)
             self._deleted.remove(key)
-            self.memory_bytes -= len(key) + KEY_BYTES
+            self.memory_bytes -= len(key) + _KEY_OVERHEAD_BYTES
 
 
 def _first(keys: "SortedList[bytes]", span: Interval, size: int, descending: bool) -> list[bytes]:

@@ -3,13 +3,13 @@
 A row's *header* holds its id, revisions, version, lease and links to earlier rows of its key. The index has the header
 of each key's newest row, *packed* into bytes. A read at an older revision starts from the current index and corrects
 only the keys that have changed since, by following their rows' links backwards. Row ids increase with revisions, so a
-revision is converted to a bound on row ids, called `rows_end`, by bisection.
+revision is converted to a bound on row ids, called `row_id_end`, by bisection.
 
 A *write transaction* consists of the writes between two calls of `end_write`. They share one new revision. Methods that
 return `Work` yield their cost, so that the caller can pause them (see `kvstore.state.resumable`).
 
 A *record* is a row's encoded `KeyValue`. Every 64th row of a key is a *milestone*, which later rows link to as in a
-skip list; `ordinal` counts the rows since the last one. The *state hash* is a running digest of all changes, which
+skip list; `skip_count` counts the rows since the last one. The *state hash* is a running digest of all changes, which
 replicas compare to detect divergence.
 """
 
@@ -23,7 +23,7 @@ from kvproto.etcd.rpc_pb2 import KeyValue
 from kvstore.state.errors import Compacted, FutureRevision, StateCorrupt
 from kvstore.state.leases import LeaseTable
 from kvstore.state.mvcc.encoding import encode_record, encode_tombstones, value_of
-from kvstore.state.mvcc.history_table import MILESTONE_EVERY, ROW_HEADER, HistoryTable, RowHeader, make_header
+from kvstore.state.mvcc.history_table import ROW_HEADER, SKIP_LINK_INTERVAL, HistoryTable, RowHeader, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work, finish
 from kvstore.state.state_hash import StateHash
@@ -34,7 +34,7 @@ BULK_ROWS_MIN = 8
 
 _PAGE_ROWS = 512
 _PAGE_BYTES = 1 << 20
-_CACHED_BOUNDS_MAX = 1024
+_CACHED_ROW_ID_ENDS_MAX = 1024
 
 _ABSENT: Final = (b"", 0, 0, 0, 0)  # what `get` returns for an absent key
 _NO_HEADER: Final = (0,) * len(RowHeader._fields)
@@ -47,12 +47,12 @@ class Reader(Protocol):
     revision: int
 
 
-class Pin:
+class RevisionPin:
     """Keeps `revision` readable, even if it is compacted, for as long as this object is referenced."""
 
-    def __init__(self, revisions: "Keyspace", revision: int) -> None:
+    def __init__(self, keyspace: "Keyspace", revision: int) -> None:
         self.revision = revision
-        revisions.readers.add(self)
+        keyspace.readers.add(self)
 
 
 class Keyspace:
@@ -79,13 +79,13 @@ class Keyspace:
         self.leases = leases
         self.readers: WeakSet[Reader] = WeakSet()
         self._hash = state_hash
-        self._write_start = rows.end  # the first row of the write transaction in progress
-        self._bounds: dict[int, int] = {}  # caches `rows_end_at`
+        self._first_unfinished_row = rows.next_row_id  # the first row of the write transaction in progress
+        self._row_id_ends: dict[int, int] = {}  # caches `row_id_end_at`
 
     @property
     def visible_revision(self) -> int:
         """The current revision, including the write transaction in progress if it has written anything."""
-        return self.revision + (self.rows.end > self._write_start)
+        return self.revision + (self.rows.next_row_id > self._first_unfinished_row)
 
     def check_readable(self, revision: int, *, current: int) -> None:
         """Raise `FutureRevision` or `Compacted` unless `revision` is readable. Zero or less means `current`."""
@@ -142,8 +142,8 @@ class Keyspace:
     def get(self, key: bytes) -> tuple[bytes, int, int, int, int]:
         """Return (value, create revision, mod revision, version, lease). An absent key has version 0."""
         packed = self.index.get(key)
-        if packed and self.rows.end > self._write_start:  # hide the write transaction in progress
-            (packed,) = finish(self._walk_back([packed], self._write_start))
+        if packed and self.rows.next_row_id > self._first_unfinished_row:  # hide the write transaction in progress
+            (packed,) = finish(self._walk_back([packed], self._first_unfinished_row))
         if not packed:
             return _ABSENT
         row, revision, create_revision, version, lease, _, length, _, _ = _unpack(packed)
@@ -154,9 +154,9 @@ class Keyspace:
     # Scanning
 
     def page(
-        self, span: Interval, rows_end: int, size: int, *, descending: bool = False
+        self, span: Interval, row_id_end: int, size: int, *, descending: bool = False
     ) -> Work[tuple[list[bytes], list[bytes], Interval | None]]:
-        """Examine up to `size` keys of an interval as they were before row `rows_end`, which the caller has pinned.
+        """Examine up to `size` keys of an interval as they were before row `row_id_end`, which must be pinned.
 
         Yields:
             The units of work done in each step.
@@ -164,58 +164,58 @@ class Keyspace:
         Returns:
             The keys that were live, their packed headers at that time, and the rest of the interval, if any.
         """
-        with_deleted = self.index.last_tombstone_row >= rows_end
+        with_deleted = self.index.last_tombstone_row >= row_id_end
         keys, rest = self.index.page(span, size, descending=descending, with_deleted=with_deleted)
         headers = self.index.headers(keys)
         yield 1 + len(keys) // 16
         # A packed header starts with its big-endian row id, so the greatest header is that of the newest row.
-        if headers and (with_deleted or _unpack(max(headers))[0] >= rows_end):
-            headers = yield from self._walk_back(headers, rows_end)
+        if headers and (with_deleted or _unpack(max(headers))[0] >= row_id_end):
+            headers = yield from self._walk_back(headers, row_id_end)
             keys, headers = list(compress(keys, headers)), list(filter(None, headers))
         return keys, headers, rest
 
-    def _walk_back(self, headers: list[bytes], rows_end: int) -> Work[list[bytes]]:
-        """Replace each packed header by its key's last one below `rows_end`, or by empty bytes for an absent key."""
+    def _walk_back(self, headers: list[bytes], row_id_end: int) -> Work[list[bytes]]:
+        """Replace each packed header by its key's last one below `row_id_end`, or by empty bytes for an absent key."""
         positions: Sequence[int] = range(len(headers))
         while positions:
             older: dict[int, int] = {}  # position -> the row to look at next
             for position in positions:
-                row, _, _, version, _, previous, _, milestone, _ = _unpack(headers[position])
-                if row < rows_end:
+                row, _, _, version, _, previous, _, skip_link, _ = _unpack(headers[position])
+                if row < row_id_end:
                     if not version:
                         headers[position] = b""
-                elif version == 1 and previous < rows_end:
+                elif version == 1 and previous < row_id_end:
                     # This row created the key. Its predecessor, if any, is a tombstone that may have been collected.
                     headers[position] = b""
                 else:
-                    older[position] = milestone if milestone >= rows_end else previous
+                    older[position] = skip_link if skip_link >= row_id_end else previous
             positions = list(older)
             for position, header in zip(positions, self.rows.headers(list(older.values())), strict=True):
                 headers[position] = header
             yield (len(positions) + 3) // 4
         return headers
 
-    def count(self, span: Interval, rows_end: int) -> Work[int]:
-        """Count the keys of an interval that were live before row `rows_end`, which the caller has pinned."""
-        if (known := self.index.count_before(span, rows_end)) is not None:
+    def count(self, span: Interval, row_id_end: int) -> Work[int]:
+        """Count the keys of an interval that were live before row `row_id_end`, which must be pinned."""
+        if (known := self.index.count_before(span, row_id_end)) is not None:
             count, changes_examined = known
             yield 1 + changes_examined // 128
             return count
         count = 0
         rest: Interval | None = span
         while rest is not None:
-            keys, _, rest = yield from self.page(rest, rows_end, _PAGE_ROWS)
+            keys, _, rest = yield from self.page(rest, row_id_end, _PAGE_ROWS)
             count += len(keys)
         return count
 
-    def live_pages(self, span: Interval | None) -> Iterator[list[bytes]]:
+    def live_key_pages(self, span: Interval | None) -> Iterator[list[bytes]]:
         """Yield the live keys of an interval in pages. The caller may delete those that it has received."""
         while span is not None:
             keys, span = self.index.page(span, _PAGE_ROWS)
             yield keys
 
-    def lease_pages(self, lease_id: int) -> Iterator[list[bytes]]:
-        """Yield the keys of a lease in order, like `live_pages`."""
+    def lease_key_pages(self, lease_id: int) -> Iterator[list[bytes]]:
+        """Yield the keys of a lease in order, like `live_key_pages`."""
         start = b""
         while keys := self.index.lease_page(lease_id, start, _PAGE_ROWS):
             yield keys
@@ -232,16 +232,16 @@ class Keyspace:
         Returns:
             The sorted keys.
         """
-        _pin, rows_end = Pin(self, self.revision), self._write_start
+        _pin, row_id_end = RevisionPin(self, self.revision), self._first_unfinished_row
         keys: dict[bytes, None] = {}
-        for attached in self.lease_pages(lease_id):
+        for attached in self.lease_key_pages(lease_id):
             for key, packed in zip(attached, self.index.headers(attached), strict=True):
-                if _unpack(packed)[0] < rows_end:
+                if _unpack(packed)[0] < row_id_end:
                     keys[key] = None
                 yield 1 + len(key) // BYTES_PER_WORK_UNIT
-        for page in self._pages_by_id(range(rows_end, self.rows.end)):
+        for page in self._pages_by_id(range(row_id_end, self.rows.next_row_id)):
             replaced = {
-                header.previous: key for key, header in page if header.version != 1 and header.previous < rows_end
+                header.previous: key for key, header in page if header.version != 1 and header.previous < row_id_end
             }
             for previous in map(make_header, map(_unpack, self.rows.headers(list(replaced)))):
                 if previous.lease == lease_id:
@@ -266,21 +266,21 @@ class Keyspace:
             yield page
             start = page[-1][1].row + 1
 
-    def rows_end_at(self, revision: int) -> int:
+    def row_id_end_at(self, revision: int) -> int:
         """Return the exclusive upper bound of the ids of all rows up to and including `revision`."""
         if revision >= self.revision:
-            return self._write_start if revision == self.revision else self.rows.end
-        if revision not in self._bounds:
-            if len(self._bounds) >= _CACHED_BOUNDS_MAX:
-                self._bounds.clear()
-            self._bounds[revision] = self._bisect(revision)
-        return self._bounds[revision]
+            return self._first_unfinished_row if revision == self.revision else self.rows.next_row_id
+        if revision not in self._row_id_ends:
+            if len(self._row_id_ends) >= _CACHED_ROW_ID_ENDS_MAX:
+                self._row_id_ends.clear()
+            self._row_id_ends[revision] = self._bisect(revision)
+        return self._row_id_ends[revision]
 
     def _bisect(self, revision: int) -> int:
-        low, high = 1, self.rows.end  # the result lies in [low, high]
+        low, high = 1, self.rows.next_row_id  # the result lies in [low, high]
         while low < high:
             middle = (low + high) // 2
-            page = self.rows.page(middle, self.rows.end, rows_max=1, bytes_max=0)
+            page = self.rows.page(middle, self.rows.next_row_id, rows_max=1, bytes_max=0)
             found = page[0][1] if page else None
             if found is None or (found.row > middle and found.revision > self.compacted_revision):
                 raise StateCorrupt(f"row {middle} is missing")
@@ -294,7 +294,7 @@ class Keyspace:
 
     def put(self, key: bytes, value: bytes, lease: int) -> None:
         """Append a put."""
-        row, revision = self.rows.end, self.revision + 1
+        row, revision = self.rows.next_row_id, self.revision + 1
         create_revision, version = self._append(key, value, lease, revision)
         self._hash.add_row(row, revision, key, value, create_revision, version, lease)
 
@@ -314,14 +314,14 @@ class Keyspace:
 
     def put_batch(self, keys: Sequence[bytes], values: Sequence[bytes], leases: Sequence[int]) -> range:
         """Append puts, each in its own write transaction, and return their revisions."""
-        assert self._write_start == self.rows.end, "a write transaction is in progress"
+        assert self._first_unfinished_row == self.rows.next_row_id, "a write transaction is in progress"
         revisions = range(self.revision + 1, self.revision + 1 + len(keys))
         puts = zip(keys, values, leases, revisions, strict=True)
         written = [self._append(key, value, lease, revision) for key, value, lease, revision in puts]
         if any(leases):
             self._hash.add_leases(leases)
-        self._hash.add_puts(self._write_start, revisions.start, keys, values, *zip(*written, strict=True))
-        self._write_start, self.revision = self.rows.end, revisions[-1]
+        self._hash.add_puts(self._first_unfinished_row, revisions.start, keys, values, *zip(*written, strict=True))
+        self._first_unfinished_row, self.revision = self.rows.next_row_id, revisions[-1]
         return revisions
 
     def delete(self, keys: list[bytes]) -> Work[None]:
@@ -329,7 +329,7 @@ class Keyspace:
         revision = self.revision + 1
         if len(keys) < BULK_ROWS_MIN:
             for key in keys:
-                self._hash.add_row(self.rows.end, revision, key, b"", 0, 0, 0)
+                self._hash.add_row(self.rows.next_row_id, revision, key, b"", 0, 0, 0)
                 self._append(key, b"", 0, revision, (0, 0))  # a tombstone's create revision and version are 0
         else:
             zeros, records = [0] * len(keys), encode_tombstones(keys, revision)
@@ -341,13 +341,13 @@ class Keyspace:
         """Append a row with the pair's own revisions and version, bypassing the Paxos log and the state hash."""
         assert pair.mod_revision >= self.revision, f"revision {pair.mod_revision} follows {self.revision}"
         self._append(pair.key, pair.value, pair.lease, pair.mod_revision, (pair.create_revision, pair.version))
-        self._write_start, self.revision = self.rows.end, pair.mod_revision
+        self._first_unfinished_row, self.revision = self.rows.next_row_id, pair.mod_revision
 
     def end_write(self) -> None:
         """End the write transaction. The revision advances only if it wrote something."""
-        if self.rows.end > self._write_start:
+        if self.rows.next_row_id > self._first_unfinished_row:
             self.revision += 1
-            self._write_start = self.rows.end
+            self._first_unfinished_row = self.rows.next_row_id
 
     def _append(
         self, key: bytes, value: bytes, lease: int, revision: int, given: tuple[int, int] | None = None
@@ -355,14 +355,24 @@ class Keyspace:
         """Write a row and return its create revision and version: those of a put, unless they are `given`."""
         old = self.index.get(key)
         if old is None:
-            previous = create_revision = old_version = old_lease = milestone = ordinal = 0
+            previous = create_revision = old_version = old_lease = skip_link = skip_count = 0
         else:
-            previous, _, create_revision, old_version, old_lease, _, _, milestone, ordinal = _unpack(old)
-            if not ordinal:
-                milestone = previous
+            previous, _, create_revision, old_version, old_lease, _, _, skip_link, skip_count = _unpack(old)
+            if not skip_count:
+                skip_link = previous
         create_revision, version = written = given or (create_revision or revision, old_version + 1)
-        ordinal = (ordinal + 1) % MILESTONE_EVERY
-        header = (self.rows.end, revision, create_revision, version, lease, previous, len(value), milestone, ordinal)
+        skip_count = (skip_count + 1) % SKIP_LINK_INTERVAL
+        header = (
+            self.rows.next_row_id,
+            revision,
+            create_revision,
+            version,
+            lease,
+            previous,
+            len(value),
+            skip_link,
+            skip_count,
+        )
         record = encode_record(key, value, create_revision, revision, version, lease)
         packed = self.rows.append(key, header, record)
         if version and old_version and lease == old_lease:
@@ -380,10 +390,14 @@ class Keyspace:
         new: tuple[list[int], list[int], list[int]],
     ) -> list[bytes]:
         """Write and hash rows, and return their packed headers. `new` has create revisions, versions and leases."""
-        previous, *_, old_milestones, old_ordinals = zip(*old_headers, strict=True)
-        links = zip(previous, old_milestones, old_ordinals, strict=True)
-        milestones = [milestone if ordinal else row for row, milestone, ordinal in links]
-        ordinals = [(ordinal + 1) % MILESTONE_EVERY for ordinal in old_ordinals]
-        hashed = (list(range(self.rows.end, self.rows.end + len(keys))), [self.revision + 1] * len(keys), *new)
+        previous, *_, old_skip_links, old_skip_counts = zip(*old_headers, strict=True)
+        links = zip(previous, old_skip_links, old_skip_counts, strict=True)
+        skip_links = [skip_link if skip_count else row for row, skip_link, skip_count in links]
+        skip_counts = [(skip_count + 1) % SKIP_LINK_INTERVAL for skip_count in old_skip_counts]
+        hashed = (
+            list(range(self.rows.next_row_id, self.rows.next_row_id + len(keys))),
+            [self.revision + 1] * len(keys),
+            *new,
+        )
         self._hash.add_rows(keys, values, hashed)
-        return self.rows.extend(keys, (*hashed, previous, list(map(len, values)), milestones, ordinals), records)
+        return self.rows.extend(keys, (*hashed, previous, list(map(len, values)), skip_links, skip_counts), records)

@@ -23,7 +23,7 @@ from kvstore.state.errors import LimitExceeded
 from kvstore.state.limits import ITEM_OVERHEAD_BYTES, RANGE_BYTES_MAX
 from kvstore.state.mvcc.encoding import encode_record
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
-from kvstore.state.mvcc.keyspace import Keyspace, Pin
+from kvstore.state.mvcc.keyspace import Keyspace, RevisionPin
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work
 from kvstore.state.validation import Interval, interval
 
@@ -44,9 +44,9 @@ class RangeScan:
     """A range read that proceeds in short steps and sees one revision, even if writes happen between steps.
 
     Args:
-        revisions: The key space.
+        keyspace: The key space.
         request: A validated request.
-        at: The revision that counts as current. None includes the writes of the command that is being applied.
+        current_revision: The newest revision to see. None includes the writes of the command being applied.
         bytes_max: End the response early, with `more` set, once `response_bytes` exceeds this. If None, a scan that
             holds more than `RANGE_BYTES_MAX` raises `LimitExceeded`.
 
@@ -60,16 +60,21 @@ class RangeScan:
     """
 
     def __init__(
-        self, revisions: Keyspace, request: RangeRequest, *, at: int | None = None, bytes_max: int | None = None
+        self,
+        keyspace: Keyspace,
+        request: RangeRequest,
+        *,
+        current_revision: int | None = None,
+        bytes_max: int | None = None,
     ) -> None:
-        self._current = at or revisions.visible_revision
-        revisions.check_readable(request.revision, current=self._current)
+        self._current = current_revision or keyspace.visible_revision
+        keyspace.check_readable(request.revision, current=self._current)
         self.parts: list[bytes] = []
         self.response_bytes = 0
-        self._revisions = revisions
+        self._keyspace = keyspace
         self._request = request
         self._revision = request.revision if request.revision > 0 else self._current
-        self._rows_end = revisions.rows_end_at(self._revision)  # rows from this id on are too new
+        self._row_id_end = keyspace.row_id_end_at(self._revision)  # rows from this id on are too new
         self._bytes_max = bytes_max
         self._remaining = request.limit if request.limit > 0 else _UNLIMITED
         self._more = False
@@ -77,18 +82,18 @@ class RangeScan:
 
     def run(self, *, with_count: bool = True) -> Work[None]:
         """Read the range. Without `with_count`, the response counts only its own pairs."""
-        request, revisions = self._request, self._revisions
+        request, keyspace = self._request, self._keyspace
         has_filters = has_revision_filters(request)
-        if not (request.range_end or has_filters) and self._rows_end == revisions.rows.end:
+        if not (request.range_end or has_filters) and self._row_id_end == keyspace.rows.next_row_id:
             self._read_key()
             yield 1 + self.response_bytes // BYTES_PER_WORK_UNIT
             return
-        _pin = Pin(revisions, self._revision)  # holds off garbage collection until this method ends
+        _pin = RevisionPin(keyspace, self._revision)  # holds off garbage collection until this method ends
         keys = interval(request.key, request.range_end)
         if not request.count_only:
             yield from self._read_by_key(keys) if request.sort_target == RangeRequest.KEY else self._read_sorted(keys)
         if with_count and (request.count_only or has_filters or self._more):
-            self._count = yield from revisions.count(keys, self._rows_end)
+            self._count = yield from keyspace.count(keys, self._row_id_end)
 
     def fill(self, response: RangeResponse, *, with_pairs: bool = True) -> RangeResponse:
         """Put the result of `run` into `response` and return it."""
@@ -101,11 +106,11 @@ class RangeScan:
     def _read_key(self) -> None:
         """Read one current key, the commonest read."""
         request, key = self._request, self._request.key
-        header = self._revisions.live_header(key)
+        header = self._keyspace.live_header(key)
         self._count = int(header is not None)
         if header is not None and not request.count_only:
             self.parts.append(
-                _without_value(key, header) if request.keys_only else self._revisions.rows.record(header.row)
+                _without_value(key, header) if request.keys_only else self._keyspace.rows.record(header.row)
             )
             self.response_bytes = len(key) + ITEM_OVERHEAD_BYTES + (0 if request.keys_only else header.value_length)
 
@@ -135,7 +140,7 @@ class RangeScan:
             for key, packed in zip(keys, headers, strict=True):
                 header = make_header(ROW_HEADER.unpack(packed))
                 size = _SORTED_ROW_BYTES + (0 if field else header.value_length)
-                rows.append((getattr(header, field) if field else self._revisions.value(header), key, packed, size))
+                rows.append((getattr(header, field) if field else self._keyspace.value(header), key, packed, size))
                 held_bytes += size
                 if len(rows) > 2 * self._remaining + 2:
                     held_bytes -= sort()
@@ -156,7 +161,7 @@ class RangeScan:
         self, span: Interval, size: int, *, descending: bool = False
     ) -> Work[tuple[list[bytes], list[bytes], Interval | None]]:
         """Run `Keyspace.page` and apply the request's filters."""
-        keys, headers, rest = yield from self._revisions.page(span, self._rows_end, size, descending=descending)
+        keys, headers, rest = yield from self._keyspace.page(span, self._row_id_end, size, descending=descending)
         if has_revision_filters(self._request):
             matches = match_filters(self._request, headers)
             keys, headers = list(compress(keys, matches)), list(compress(headers, matches))
@@ -190,7 +195,7 @@ class RangeScan:
             if keys_only:
                 records = list(map(_without_value, keys[start:end], map(ROW_HEADER.unpack, headers[start:end])))
             else:
-                records = self._revisions.rows.records(rows[start:end])
+                records = self._keyspace.rows.records(rows[start:end])
             self.parts.append(b"".join(records))
             self._count += end - start
             yield 1 + (end - start) // 8 + size // BYTES_PER_WORK_UNIT

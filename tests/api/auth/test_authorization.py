@@ -15,7 +15,7 @@ from kvproto.session_pb2 import ClientBatch, Open
 from kvstore.api import ApiError, Caller, Context
 from kvstore.state.auth import INTERNAL
 from tests.api.auth.helpers import Node, outcome_of, secured_node
-from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, REVOCATIONS, admin, permit
+from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, REVOCATIONS, auth_entry, permit
 from tests.state.helpers import get, op, put, txn
 from tests.waiting import until
 
@@ -52,9 +52,9 @@ async def test_reads_are_checked_after_catching_up():
 async def test_lagging_node_honours_grants_and_revocations_of_root():
     async with secured_node() as node:
         for name, fields in (("MemberAdd", {"peerURLs": ["http://host:1"]}), ("Snapshot", {}), ("UserList", {})):
-            node.unapplied_entries.append(admin(user_grant_role={"user": "bob", "role": "root"}))
+            node.unapplied_entries.append(auth_entry(user_grant_role={"user": "bob", "role": "root"}))
             assert await node.outcome("bob", "Hash") == "ok"
-            node.unapplied_entries.append(admin(user_revoke_role={"name": "bob", "role": "root"}))
+            node.unapplied_entries.append(auth_entry(user_revoke_role={"name": "bob", "role": "root"}))
             assert await node.outcome("bob", name, **fields) == DENIED
 
 
@@ -112,10 +112,10 @@ async def test_session_belongs_to_its_user():
 async def test_write_is_applied_once_across_a_new_login(change):
     async with secured_node() as node:
         if change == "enable":
-            node.apply(admin(disable={}))
+            node.apply(auth_entry(disable={}))
         stream, resume = await open_session(node, "alice")
         assert (await exchange(stream, session_put(1, b"a/1"))).put_revisions == [2]
-        entry, error = REVOCATIONS.get(change, (admin(enable={}), NO_USER))
+        entry, error = REVOCATIONS.get(change, (auth_entry(enable={}), NO_USER))
         node.apply(entry)
         assert await outcome_of(exchange(stream, session_put(2, b"a/1"))) == error
         await node.log_in("alice")
@@ -145,10 +145,10 @@ async def test_revocation_ends_only_that_users_watch(revocation, error):
 
 async def test_enabling_ends_anonymous_watches():
     async with secured_node() as node:
-        node.apply(admin(disable={}))
+        node.apply(auth_entry(disable={}))
         stream = node.stream("", "Watch")
         await exchange(stream, WatchRequest(create_request={"key": b"k"}))
-        node.apply(admin(enable={}))
+        node.apply(auth_entry(enable={}))
         assert await outcome_of(stream.read()) == NO_USER
 
 
@@ -184,7 +184,7 @@ async def test_lock_needs_read_and_write_permission():
 
 async def test_tokens_do_not_outlive_disabling():
     async with secured_node() as node:
-        node.apply_all([admin(disable={}), admin(enable={})])
+        node.apply_all([auth_entry(disable={}), auth_entry(enable={})])
         assert await node.outcome("root", "Status") == INVALID_TOKEN
 
 

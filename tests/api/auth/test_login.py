@@ -17,7 +17,7 @@ from kvstore.api.auth import audit, passwords, recovery, tokens
 from kvstore.api.errors import TooManyLogins
 from kvstore.paxos.types import CLUSTER_VERSION_WITH_AUTH
 from tests.api.auth.helpers import outcome_of, read_audit_log, secured_node
-from tests.state.accounts import DENIED, INVALID_TOKEN, admin
+from tests.state.accounts import DENIED, INVALID_TOKEN, auth_entry
 
 LOGIN_FAILED = "etcdserver: authentication failed, invalid user ID or password"
 
@@ -53,7 +53,7 @@ async def test_password_change_overtakes_a_login(monkeypatch):
     async with secured_node() as node:
 
         async def verify_while_changed(*_) -> bool:
-            node.apply(admin(user_change_password={"name": "alice"}))
+            node.apply(auth_entry(user_change_password={"name": "alice"}))
             return True
 
         monkeypatch.setattr(passwords.PasswordChecker, "verify", verify_while_changed)

@@ -33,7 +33,9 @@ LIMITS = StateLimits(sessions_max=2, responses_per_session_max=2, response_bytes
 OPEN_SESSION = Entry(open_session=OpenSession())
 RESPONSE = PutResponse()
 EXPIRED = Rejection.from_error(SessionExpired(1))
-EVICTED = Rejection.from_error(ResponseEvicted(session=1, sequence=1, floor=1))  # floor: the last evicted sequence
+EVICTED = Rejection.from_error(
+    ResponseEvicted(session=1, sequence=1, evicted_through=1)
+)  # floor: the last evicted sequence
 LARGE_RESPONSE = DeleteRangeResponse()
 LARGE_RESPONSE.prev_kvs.add(value=bytes(60))  # Two of these exceed the size limit.
 

@@ -23,7 +23,7 @@ from kvproto.command_pb2 import AuthCommand, Entry, StoreToken
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.status import Code
 
-from kvstore.state.database.tables import META
+from kvstore.state.database.tables import META, delete_meta_value
 from kvstore.state.errors import LimitExceeded, RequestRejected, StateCorrupt, UnknownCommand
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.permissions import UNRESTRICTED, Grant, Permissions, flatten
@@ -120,14 +120,14 @@ class Auth:
         self._last_credential: int = status.get("last_credential", INTERNAL)
         self.users = {name: User(**fields) for name, fields in rows["user"].items()}
         self.roles: dict[str, list[Grant]] = {
-            name: [(bytes.fromhex(key), bytes.fromhex(end), kind) for key, end, kind in grants]
+            name: [Grant(bytes.fromhex(key), bytes.fromhex(end), kind) for key, end, kind in grants]
             for name, grants in rows["role"].items()
         }
         self.tokens = {digest: Token(*fields) for digest, fields in rows["token"].items()}
         self._reset_caches()
 
     def _reset_caches(self) -> None:
-        self._owners = {number: user for user in self.users.values() for number in (user.id, user.password_id)}
+        self._owners = {credential: user for user in self.users.values() for credential in (user.id, user.password_id)}
         self._permissions: dict[int, Permissions] = {}
         # Permissions known to cover all keys of a lease. Otherwise attaching n keys would take n² checks.
         self._lease_writers: dict[int, Permissions] = {}
@@ -259,7 +259,8 @@ class Auth:
             case "enable":
                 self._enable()
             case "disable":
-                self.revision += self.is_enabled
+                if self.is_enabled:
+                    self.revision += 1
                 self.is_enabled = False
             case "reset_root_password":
                 self._set_password(self.user(ROOT), command.reset_root_password)
@@ -290,7 +291,7 @@ class Auth:
                     raise AuthRejected("user name already exists")
                 self._check_account_quota()
                 self._last_credential += 1
-                user = User(name, self._last_credential, 0, None, [])
+                user = User(name, id=self._last_credential, password_id=0, password_hash=None, roles=[])
                 self._set_password(user, None if request.options.no_password else request.hashedPassword)
             case rpc.AuthUserDeleteRequest(name=name):
                 self._protect_root(name)
@@ -327,11 +328,11 @@ class Auth:
                 self._write("role", name, None)
             case rpc.AuthRoleGrantPermissionRequest(name=name):
                 grant = _parse_grant(request)
-                others = [other for other in self.role(name) if other[:2] != grant[:2]]
+                others = _without_range(self.role(name), grant.key, grant.range_end)
                 self._check_account_quota()
-                self._put_role(name, sorted([*others, grant], key=lambda other: other[0]))
+                self._put_role(name, sorted([*others, grant], key=lambda other: other.key))
             case rpc.AuthRoleRevokePermissionRequest(role=name):
-                others = [other for other in self.role(name) if other[:2] != (request.key, request.range_end)]
+                others = _without_range(self.role(name), request.key, request.range_end)
                 if others == self.roles[name]:
                     raise AuthRejected("permission is not granted to the role")
                 self._put_role(name, others)
@@ -360,16 +361,16 @@ class Auth:
     def _store_token(self, command: StoreToken, credential: int) -> None:
         if not self.is_enabled:
             raise AuthRejected("authentication is not enabled")
-        tokens, now_s, new = self.tokens, command.now_s, command.token_hash.hex()
+        tokens, now_s, new_digest = self.tokens, command.now_s, command.token_hash.hex()
         self._drop_tokens([digest for digest, token in tokens.items() if token.expires_at_s <= now_s])
-        if len(tokens) >= TOKENS_MAX and new not in tokens:
+        if len(tokens) >= TOKENS_MAX and new_digest not in tokens:
             # Evict from the user with the most tokens, so that logging in over and over locks out nobody else.
             counts = Counter(token.credential for token in tokens.values())
-            largest = max(sorted(counts), key=counts.__getitem__)
-            _, oldest = min((token, digest) for digest, token in tokens.items() if token.credential == largest)
+            most_used = max(sorted(counts), key=counts.__getitem__)
+            _, oldest = min((token, digest) for digest, token in tokens.items() if token.credential == most_used)
             self._drop_tokens([oldest])
-        tokens[new] = Token(credential, command.expires_at_s)
-        self._write("token", new, tokens[new])
+        tokens[new_digest] = Token(credential, command.expires_at_s)
+        self._write("token", new_digest, tokens[new_digest])
 
     def _drop_tokens(self, digests: list[str]) -> None:
         for digest in sorted(digests):
@@ -392,12 +393,16 @@ class Auth:
 
     def _write(self, kind: str, name: str, value: object) -> None:
         """Replace a row, or delete it if `value` is None."""
-        row = f"auth/{kind}/{json.dumps(name)}", json.dumps(value)
-        self._hash.add_event("auth", *row)
+        row_name, encoded = f"auth/{kind}/{json.dumps(name)}", json.dumps(value)
+        self._hash.add_event("auth", row_name, encoded)
         if value is None:
-            self._connection.execute("DELETE FROM meta WHERE name = ?", row[:1])
+            delete_meta_value(self._connection, row_name)
         else:
-            META.write(self._connection, [row])
+            META.write(self._connection, [(row_name, encoded)])
+
+
+def _without_range(grants: list[Grant], key: bytes, range_end: bytes) -> list[Grant]:
+    return [grant for grant in grants if (grant.key, grant.range_end) != (key, range_end)]
 
 
 def _parse_grant(request: rpc.AuthRoleGrantPermissionRequest) -> Grant:
@@ -406,7 +411,7 @@ def _parse_grant(request: rpc.AuthRoleGrantPermissionRequest) -> Grant:
     key, end, kind = request.perm.key, request.perm.range_end, request.perm.permType
     if not key or b"\0" < end <= key or kind not in rpc.Permission.Type.values():
         raise AuthRejected("invalid auth management", Code.INVALID_ARGUMENT)
-    return key, end, kind
+    return Grant(key, end, kind)
 
 
 def read_auth_rows(connection: sqlite3.Connection) -> dict[str, dict[str, Any]]:

@@ -32,6 +32,12 @@ class Lease(NamedTuple):
     ttl_s: int
 
 
+class _LeaseRow(NamedTuple):
+    id: int
+    ttl_s: int
+    granted_in_slot: int
+
+
 class LeaseTable:
     """Access to the `leases` table.
 
@@ -44,8 +50,8 @@ class LeaseTable:
     ) -> None:
         self._connection = connection
         self._hash = state_hash
-        self._cache: dict[int, tuple[int, int, int]] = {}  # (id, TTL, slot of the grant) by id
-        self._pending: dict[int, tuple[int, int, int]] = {}  # granted, but not yet written
+        self._cache: dict[int, _LeaseRow] = {}
+        self._pending: dict[int, _LeaseRow] = {}  # granted, but not yet written
         self._changed: dict[int, Lease] = {}
         self.highest_ballot = highest_ballot
         self._batch_is_stale = False
@@ -63,7 +69,7 @@ class LeaseTable:
     def get(self, lease_id: int) -> Lease | None:
         """Return the lease, or None if it does not exist."""
         found = self._find(lease_id)
-        return None if found is None else Lease(*found[:2])
+        return None if found is None else Lease(found.id, found.ttl_s)
 
     def __contains__(self, lease_id: int) -> bool:
         return lease_id in self._cache or self._find(lease_id) is not None
@@ -87,7 +93,7 @@ class LeaseTable:
         if self._batch_is_stale:
             return False
         found = self._find(lease_id)
-        return found is not None and (not applied_end or found[2] < applied_end)
+        return found is not None and (not applied_end or found.granted_in_slot < applied_end)
 
     def grant(self, slot: int, lease_id: int, ttl_s: int) -> Lease:
         """Create a lease with a TTL of at least `TTL_MIN_S`.
@@ -107,7 +113,7 @@ class LeaseTable:
         if lease_id in self:
             raise LeaseExists
         lease = Lease(lease_id, max(ttl_s, TTL_MIN_S))
-        self._pending[lease_id] = (*lease, slot)
+        self._pending[lease_id] = _LeaseRow(*lease, slot)
         if len(self._pending) >= _PENDING_MAX:
             self.flush()
         self._changed[lease_id] = lease
@@ -119,7 +125,7 @@ class LeaseTable:
         self._cache.pop(lease_id, None)
         if self._pending.pop(lease_id, None) is None:
             self._connection.execute(_DELETE, (lease_id,))
-        self._changed[lease_id] = Lease(lease_id, 0)
+        self._changed[lease_id] = Lease(lease_id, ttl_s=0)
         self._hash.add_event("lease ended", lease_id)
 
     def flush(self) -> None:
@@ -128,13 +134,12 @@ class LeaseTable:
             LEASES.write(self._connection, self._pending.values())
             self._pending.clear()
 
-    def _find(self, lease_id: int) -> tuple[int, int, int] | None:
-        """Return the lease's id, its TTL in seconds, and the slot that granted it."""
+    def _find(self, lease_id: int) -> _LeaseRow | None:
         found = self._cache.get(lease_id) or self._pending.get(lease_id)
-        if found is None and (found := next(LEASES.read(self._connection, "WHERE id = ?", lease_id), None)):
+        if found is None and (row := next(LEASES.read(self._connection, "WHERE id = ?", lease_id), None)):
             if len(self._cache) >= _CACHED_MAX:
                 self._cache.clear()
-            self._cache[lease_id] = found
+            found = self._cache[lease_id] = _LeaseRow(*row)
         return found
 
     def take_changes(self) -> list[Lease]:

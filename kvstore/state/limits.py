@@ -28,8 +28,6 @@ SMALL_COMMAND_BYTES: Final = 64 << 10
 RESPONSE_CACHE_BYTES_MAX: Final = 256 << 20
 """Logical size of the responses cached by all sessions, beyond which a large response evicts the oldest ones."""
 
-BUFFER_BYTES_MAX: Final = 8 << 20
-"""Size at which a buffer that grows while a log entry is applied is flushed to SQLite."""
 
 RANGE_BYTES_MAX: Final = 256 << 20
 """Logical size of the response to a Range outside a transaction. Such reads are local and never enter the log."""

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from kvproto.command_pb2 import PublishMember
 
-from kvstore.state.database.tables import MEMBERS, META
+from kvstore.state.database.tables import MEMBERS, META, read_meta_value
 from kvstore.state.results import MemberPublished
 from kvstore.state.state_hash import StateHash
 
@@ -71,7 +71,7 @@ class Members:
         return gone
 
     def _member_set(self) -> MemberSet | None:
-        for _, value in list(META.read(self._connection, "WHERE name = ?", MEMBER_SET_ROW)):
-            voters, generations = json.loads(value)
-            return MemberSet(voters, dict(generations))
-        return None
+        if not (stored := read_meta_value(self._connection, MEMBER_SET_ROW)):
+            return None
+        voters, generations = json.loads(stored)
+        return MemberSet(voters, dict(generations))

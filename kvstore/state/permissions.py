@@ -7,17 +7,23 @@ is denied (the Default deny invariant).
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.state.validation import Interval, interval
 
-Grant = tuple[bytes, bytes, int]
-"""The key, range end and `Permission.Type` of one permission."""
 
-ROOT_GRANT: Final[Grant] = (b"", b"\0", rpc.Permission.READWRITE)
+class Grant(NamedTuple):
+    """One permission of a role."""
+
+    key: bytes
+    range_end: bytes
+    access: int  # a `Permission.Type`: READ, WRITE or READWRITE
+
+
+ROOT_GRANT: Final = Grant(b"", b"\0", rpc.Permission.READWRITE)
 _READS: Final = frozenset({rpc.RangeRequest, rpc.Compare, rpc.WatchCreateRequest})
 
 

@@ -1,7 +1,7 @@
 """Conversion of a backup into the initial state of a new cluster.
 
 Keys, leases, users and roles are kept; members, the sessions that deduplicate retries, auth tokens and alarms are
-dropped. Slot numbers (log positions) continue from the old cluster, so all nodes must restore the same backup. They
+dropped. Slot numbers continue from the old cluster, so all nodes must restore the same backup. They
 compare its description, the *origin*, during *cluster bootstrap*, when they first connect to form the cluster.
 
 Clients may have seen revisions that the backup lacks, so by default the new cluster *bumps* its revision (skips ahead)
@@ -15,7 +15,7 @@ import sqlite3
 
 from kvstore.state.auth import AUTH_TOKEN_ROWS_GLOB
 from kvstore.state.database.schema import clear_installed_snapshot_mark, read_progress, write_progress
-from kvstore.state.database.tables import META, RESPONSES
+from kvstore.state.database.tables import META, RESPONSES, delete_meta_value, read_meta_value
 from kvstore.state.members import MEMBER_SET_ROW
 from kvstore.state.sessions import SESSION_TOKEN_ROW_PREFIX
 from kvstore.state.store import Store
@@ -38,20 +38,17 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_at_
     connection.execute("BEGIN IMMEDIATE")
     for table in _CLUSTER_TABLES:
         connection.execute(f"DELETE FROM {table}")  # noqa: S608  constants
-    # TOKEN_HASH_PREFIX matches the hashes of the secrets that resume sessions, and TOKEN_ROWS the auth tokens.
-    connection.execute(
-        "DELETE FROM meta WHERE name GLOB ? OR name = ?", (f"{SESSION_TOKEN_ROW_PREFIX}*", _BUMP_PENDING)
-    )
-    connection.execute("DELETE FROM meta WHERE name GLOB ? OR name = ?", (AUTH_TOKEN_ROWS_GLOB, MEMBER_SET_ROW))
+    for pattern in (f"{SESSION_TOKEN_ROW_PREFIX}*", AUTH_TOKEN_ROWS_GLOB, MEMBER_SET_ROW, _BUMP_PENDING):
+        connection.execute("DELETE FROM meta WHERE name GLOB ?", (pattern,))
     progress = read_progress(connection)
     # Never start at slot 0: a node would then rebuild its state from the log alone, and lose the revision bump.
-    applied_end = max(progress.applied_end, 1)  # the next slot to apply
+    applied_end = max(progress.applied_end, 1)
     write_progress(
         connection, progress._replace(applied_end=applied_end, highest_ballot_round=0, highest_ballot_acceptor=0)
     )
     if bump_at_start:
         META.write(connection, [(_BUMP_PENDING, str(applied_end))])
-    clear_installed_snapshot_mark(connection)  # drops the note that the file came from a peer's snapshot
+    clear_installed_snapshot_mark(connection)
     META.write(connection, [(_RESTORED_FROM, origin)])
     connection.execute("COMMIT")
 
@@ -66,14 +63,14 @@ def finish_restore(connection: sqlite3.Connection, store: Store, *, bootstrap_ti
         store: The state, before the node applies or serves anything.
         bootstrap_time_ms: Unix time of cluster bootstrap, equal on all nodes.
     """
-    if not list(META.read(connection, "WHERE name = ? AND value = ?", _BUMP_PENDING, str(store.applied_end))):
+    if read_meta_value(connection, _BUMP_PENDING) != str(store.applied_end):
         return
     bootstrap_time_us = bootstrap_time_ms * 1000
     connection.execute("BEGIN IMMEDIATE")  # committed by `bump_revision`
-    connection.execute("DELETE FROM meta WHERE name = ?", (_BUMP_PENDING,))
+    delete_meta_value(connection, _BUMP_PENDING)
     store.bump_revision(bootstrap_time_us if bootstrap_time_us > store.revision else store.revision + _FALLBACK_BUMP)
 
 
 def read_restored_from(connection: sqlite3.Connection) -> str:
     """Return the description of the backup that the cluster was restored from, or "" if there was none."""
-    return next((str(value) for _, value in META.read(connection, "WHERE name = ?", _RESTORED_FROM)), "")
+    return read_meta_value(connection, _RESTORED_FROM)

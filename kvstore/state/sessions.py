@@ -27,10 +27,9 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.state.cost_budget import CostBudget
-from kvstore.state.database.tables import META, RESPONSES, SESSIONS
+from kvstore.state.database.tables import META, RESPONSES, SESSIONS, delete_meta_value, read_meta_value
 from kvstore.state.errors import ResponseEvicted, SequenceInvalid, SessionExpired, StateCorrupt
 from kvstore.state.limits import (
-    BUFFER_BYTES_MAX,
     ITEM_OVERHEAD_BYTES,
     RESPONSE_BYTES_MAX,
     RESPONSE_CACHE_BYTES_MAX,
@@ -60,6 +59,7 @@ versions that had no tokens.
 """
 
 _INTEGER_MAX = 2**63 - 1
+_UNFLUSHED_BYTES_MAX = 8 << 20
 
 _BY_SEQUENCE = "WHERE session = ? AND sequence = ?"
 _EVICT_RESPONSES = f"DELETE FROM {RESPONSES.name} WHERE session = ? AND sequence <= ?"  # noqa: S608 - constants
@@ -113,9 +113,6 @@ class Sessions:
         # Results are encoded immediately, because the API later fills their headers with node-specific values.
         self._unflushed: dict[tuple[int, int], tuple[str, int, int, bytes]] = {}
 
-    def __len__(self) -> int:
-        return len(self._sessions)
-
     def open(self, slot: int, token_hash: bytes) -> SessionOpened:
         """Open a session with a fresh id, evicting the least recently used one if the table is full."""
         if len(self._sessions) >= self._limits.sessions_max:
@@ -130,13 +127,12 @@ class Sessions:
 
     def token_hash(self, session_id: int) -> bytes:
         """Return the hash of the session's token, or empty bytes if no client may resume the session."""
-        rows = META.read(self._connection, "WHERE name = ?", f"{SESSION_TOKEN_ROW_PREFIX}{session_id}")
-        return next((bytes.fromhex(value) for _, value in rows), b"")
+        return bytes.fromhex(read_meta_value(self._connection, f"{SESSION_TOKEN_ROW_PREFIX}{session_id}"))
 
-    @property
-    def oldest_used_slot(self) -> float:
-        """The slot in which the least recently used session was last used, or infinity if there are no sessions."""
-        return next((session.last_slot for session in self._sessions.values()), float("inf"))
+    def has_unused_since(self, slot: int) -> bool:
+        """Return whether any session was last used before `slot`."""
+        oldest = next(iter(self._sessions.values()), None)
+        return oldest is not None and oldest.last_slot < slot
 
     def __contains__(self, session_id: int) -> bool:
         return session_id in self._sessions
@@ -224,7 +220,7 @@ class Sessions:
             if size > SMALL_COMMAND_BYTES and self._budget.enforced:
                 self._evict_large_responses()
             self._unflushed_bytes += size
-            if self._unflushed_bytes > BUFFER_BYTES_MAX:
+            if self._unflushed_bytes > _UNFLUSHED_BYTES_MAX:
                 self.flush()
 
     def _evict_large_responses(self) -> None:
@@ -286,7 +282,7 @@ class Sessions:
         del self._sessions[session.id]
         self._changed.pop(session.id, None)
         self._dropped.append(session.id)
-        self._connection.execute("DELETE FROM meta WHERE name = ?", (f"{SESSION_TOKEN_ROW_PREFIX}{session.id}",))
+        delete_meta_value(self._connection, f"{SESSION_TOKEN_ROW_PREFIX}{session.id}")
         self._hash.add_event("session dropped", session.id)
 
     def flush(self) -> None:

@@ -35,7 +35,7 @@ from kvstore.state.alarms import Alarms
 from kvstore.state.apply import Executor
 from kvstore.state.auth import Auth
 from kvstore.state.cost_budget import CostBudget
-from kvstore.state.database.connection import INCREMENTAL_VACUUM
+from kvstore.state.database.connection import Database
 from kvstore.state.database.migration import migrate
 from kvstore.state.database.schema import (
     FORMAT_VERSION,
@@ -50,9 +50,7 @@ from kvstore.state.errors import (
     KeyNotProvided,
     ReadInterruptedBySnapshot,
     StateCorrupt,
-    StateUnusable,
     UnknownCommand,
-    translate_error,
     translate_open_error,
 )
 from kvstore.state.leases import Lease, LeaseTable
@@ -73,9 +71,7 @@ from kvstore.state.validation import check_range, check_txn, parse_txn
 from kvstore.timing import StageTimers
 
 _PARSED_BYTES_MAX = 2048  # a smaller response is cheaper to parse than to send in parts
-_BUSY_TIMEOUT_MS = 5000  # the default of `sqlite3.connect`
-_USED_PAGES_PER_FREE_PAGE = 4
-"""Vacuuming leaves this reserve of free pages, since new rows would otherwise grow the file again."""
+
 
 T = TypeVar("T")
 
@@ -91,6 +87,13 @@ class Store:
         limits: Must equal the limits that the database was created with.
         in_background: Load the key index more slowly, but without blocking other threads.
         timers: Measure the duration of commits, for metrics. They have no influence on the state.
+
+    Attributes:
+        applied_end: The first slot that has not been applied.
+        sqlite_committed_end: `applied_end` as of the last SQLite commit. Earlier slots survive a process crash.
+        durable_end: `applied_end` as of the last complete `checkpoint`. Earlier slots survive a power loss.
+        is_slot_partly_applied: Whether `apply_in_steps` is paused.
+        auth: Users, roles and tokens. Installing a snapshot replaces this object, so callers must not keep it.
     """
 
     def __init__(
@@ -103,9 +106,9 @@ class Store:
     ) -> None:
         self.limits = limits
         self.timers = timers or StageTimers()
-        self._in_iteration = False
+        self._is_applying = False
         self.is_slot_partly_applied = False
-        """Whether a slot is partly applied."""
+
         self.attach(connection, in_background=in_background)
 
     def _load(self, index: KeyIndex | None, *, in_background: bool = False) -> None:
@@ -118,7 +121,7 @@ class Store:
             if not granted.issuperset(index.lease_ids()):
                 raise StateCorrupt("a key is attached to a missing lease")
         self.key_index = index
-        self._applied_end = progress.applied_end
+        self.applied_end = progress.applied_end
         if progress.hash_version == HASH_VERSION:
             self._hash = StateHash(bytes.fromhex(progress.state_hash), start_slot=progress.state_hash_start_slot)
         else:
@@ -145,7 +148,6 @@ class Store:
         self._members = Members(self._connection, self._hash)
         self._alarms = Alarms(self._connection, self._hash, self._members)
         self.auth = Auth(self._connection, self._hash, self._keyspace)
-        """Users, roles and tokens. Installing a snapshot replaces the object, so do not keep it."""
         self._executor = Executor(
             self._keyspace,
             self._members,
@@ -158,34 +160,19 @@ class Store:
         self._mark_committed()
 
     def _mark_committed(self) -> None:
-        self._committed_end, self._committed_rows_end = self._applied_end, self._rows.next_row_id
+        self.sqlite_committed_end, self._first_uncommitted_row = self.applied_end, self._rows.next_row_id
 
     # Status
 
     @property
-    def applied_end(self) -> int:
-        """The first slot that has not been applied."""
-        return self._applied_end
-
-    @property
-    def sqlite_committed_end(self) -> int:
-        """The value of `applied_end` at the last SQLite commit. Earlier slots survive a process crash."""
-        return self._committed_end
-
-    @property
     def changes_since_sqlite_commit(self) -> int:
-        """The number of key changes since the last commit."""
-        return self._rows.next_row_id - self._committed_rows_end
-
-    @property
-    def durable_end(self) -> int:
-        """The value of `sqlite_committed_end` at the last full checkpoint. Earlier slots survive a power loss."""
-        return self._durable_end
+        """The number of key changes since the last SQLite commit."""
+        return self._rows.next_row_id - self._first_uncommitted_row
 
     @property
     def installed_snapshot_end(self) -> int:
         """Slots below this one came from a peer's snapshot; 0 if none did."""
-        with self._translated_errors():
+        with self._database.translated_errors():
             return installed_snapshot_end(self._connection)
 
     @property
@@ -226,13 +213,13 @@ class Store:
     # Applying slots
 
     def begin_applying(self) -> None:
-        """Start an iteration, opening a transaction if none is open."""
-        assert not self._in_iteration, "the previous iteration has not ended"
-        if not self._in_transaction():
-            with self._translated_errors():
+        """Prepare for calls of `apply`, opening an SQLite transaction if none is open."""
+        assert not self._is_applying, "begin_applying was called twice"
+        if not self._database.in_transaction():
+            with self._database.translated_errors():
                 self._connection.execute("BEGIN IMMEDIATE")
-        self._leases.take_changes()  # discard those of the previous iteration
-        self._in_iteration = True
+        self._leases.take_changes()  # discard the changes that nobody took
+        self._is_applying = True
 
     def apply(
         self,
@@ -270,8 +257,8 @@ class Store:
         Raises:
             UnknownCommand: If the batch needs a newer release.
         """
-        assert self._in_iteration, "apply outside an iteration"
-        assert slot == self._applied_end, f"slot {slot} applied out of order, expected {self._applied_end}"
+        assert self._is_applying, "apply before begin_applying"
+        assert slot == self.applied_end, f"slot {slot} applied out of order, expected {self.applied_end}"
         assert batch is None or configuration is None, f"slot {slot} decided two values"
         self.is_slot_partly_applied = True
         results = []
@@ -289,46 +276,42 @@ class Store:
                     self._alarms.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=node_id))
             yield from self._hash.end_slot(slot, self._keyspace.logical_rows)
         except sqlite3.Error as error:
-            raise self._fail(error) from error
+            raise self._database.on_error(error) from error
         self.is_slot_partly_applied = False
-        self._applied_end = slot + 1
+        self.applied_end = slot + 1
         return results
 
     def _select_limits(self, slot: int, batch: CommandBatch) -> None:
         """Apply a batch under the limits that it was proposed under, so that replaying it gives the same state."""
-        # `origin` is what the proposing leader recorded: its ballot, and the version of its limits on how much a
-        # command may read and return.
         version = batch.origin.cost_limits_version if batch.HasField("origin") else COST_LIMITS_VERSION
         if version > COST_LIMITS_VERSION:
-            raise UnknownCommand(
-                f"slot {slot} needs limits version {version}, not {COST_LIMITS_VERSION}: upgrade this node"
-            )
+            raise UnknownCommand(f"slot {slot} needs cost limits version {version}: upgrade this node")
         # Version 0 predates these limits. Its writes may have been acknowledged, so a replay must not reject them.
         self._budget.begin_slot(enforced=version > 0)
 
     def set_configurations(self, configurations: Sequence[tuple[int, bytes]]) -> None:
         """Replace the stored (first slot in effect, encoded configuration) pairs, without changing the state hash."""
-        assert self._in_iteration, "set_configurations outside an iteration"
-        with self._translated_errors():
+        assert self._is_applying, "set_configurations before begin_applying"
+        with self._database.translated_errors():
             self._connection.execute("DELETE FROM configurations")
             CONFIGURATIONS.write(self._connection, configurations)
 
     def end_applying(self) -> None:
-        """End the iteration without committing."""
-        assert self._in_iteration, "end_iteration without begin"
-        self._in_iteration = False
+        """End the calls of `apply`, and leave the SQLite transaction open."""
+        assert self._is_applying, "end_applying before begin_applying"
+        self._is_applying = False
 
     def commit_to_sqlite(self) -> None:
-        """Commit all applied slots and end the current iteration, if any.
+        """Commit the SQLite transaction that holds the applied slots. This implies `end_applying`.
 
         Does nothing while a slot is partly applied (the Atomic apply invariant).
         """
         if self.is_slot_partly_applied:
             return
-        self._in_iteration = False
-        if not self._in_transaction():
+        self._is_applying = False
+        if not self._database.in_transaction():
             return
-        with self._translated_errors(), self.timers.state_commit:
+        with self._database.translated_errors(), self.timers.state_commit:
             self._rows.flush()
             self._leases.flush()
             self._sessions.flush()
@@ -339,7 +322,7 @@ class Store:
     def _progress(self) -> Progress:
         highest_ballot_round, highest_ballot_acceptor = self._leases.highest_ballot
         return Progress(
-            applied_end=self._applied_end,
+            applied_end=self.applied_end,
             revision=self._keyspace.revision,
             compacted_revision=self._keyspace.compacted_revision,
             gc_revision=self._gc.gc_revision,
@@ -357,12 +340,11 @@ class Store:
         This advances `durable_end`, unless another connection's read transaction keeps part of the WAL from being
         copied.
         """
-        assert not self._in_iteration, "checkpoint during an iteration"
+        assert not self._is_applying, "checkpoint before end_applying"
         self.commit_to_sqlite()
-        with self._translated_errors(), self.timers.state_commit:
-            _, frames, moved = self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
-        if moved == frames:
-            self._durable_end = self._committed_end
+        with self.timers.state_commit:
+            if self._database.checkpoint():
+                self.durable_end = self.sqlite_committed_end
 
     def detach(self) -> bool:
         """Commit, move SQLite's WAL into the database file and close it, so that the file can be renamed or replaced.
@@ -370,16 +352,9 @@ class Store:
         Returns:
             False if another connection is still reading from the WAL. The database then stays open.
         """
-        assert not self._in_iteration, "detach during an iteration"
+        assert not self._is_applying, "detach before end_applying"
         self.commit_to_sqlite()
-        with self._translated_errors():
-            self._connection.execute("PRAGMA busy_timeout = 0")
-            busy, _, _ = self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
-            if busy:
-                self._connection.execute(f"PRAGMA busy_timeout = {_BUSY_TIMEOUT_MS}")
-            else:
-                self._connection.close()
-        return not busy
+        return self._database.close_without_wal()
 
     def attach(
         self, connection: sqlite3.Connection, index: KeyIndex | None = None, *, in_background: bool = False
@@ -396,8 +371,8 @@ class Store:
         """  # noqa: DOC501 - ruff takes the factory function for an exception class
         connection.isolation_level = None  # disable implicit transactions
         self._connection = connection
-        self._failure: StateUnusable | None = None
-        self._durable_end = 0
+        self._database = Database(connection)
+        self.durable_end = 0
         try:
             if create_or_validate(connection, self.limits) < FORMAT_VERSION:
                 migrate(connection)
@@ -427,22 +402,22 @@ class Store:
             leases: The id and TTL in seconds of each lease.
             revision: New current and compacted revision; not lower than any mod revision.
         """
-        assert self._rows.next_row_id == 1, "the store is not empty"
+        assert self.key_change_count == 0, "the store is not empty"
         self.begin_applying()
-        with self._translated_errors():
+        with self._database.translated_errors():
             for lease_id, ttl_s in leases:
-                self._leases.grant(0, lease_id, ttl_s)
+                self._leases.grant(slot=0, lease_id=lease_id, ttl_s=ttl_s)
             for pair in pairs:
                 self._keyspace.import_pair(pair)
             self._keyspace.bump(revision)
-        self._applied_end = max(self._applied_end, 1)  # the leases count as granted in slot 0
+        self.applied_end = max(self.applied_end, 1)  # the leases count as granted in slot 0
         self.commit_to_sqlite()
         self._load(self.key_index)  # discards the input to the state hash, which belongs to no slot
 
     def verify_key_index(self) -> None:
         """Derive the key index from the database again, and raise `StateCorrupt` if the one in use differs. Blocks."""
         derived = KeyIndex()
-        with self._translated_errors():
+        with self._database.translated_errors():
             self._rows.flush()
             derived.load(self._rows.all_headers())
         if derived != self.key_index:
@@ -452,39 +427,11 @@ class Store:
         """Close the database without committing. Safe to call twice."""
         self._connection.close()
 
-    def _fail(self, error: sqlite3.Error) -> StateUnusable:
-        """Translate an SQLite error. Unless it is corruption, close the database, so that all later use fails too.
-
-        On a full disk or an I/O error, SQLite rolls back the open transaction, even during a read, whose error reaches
-        only one client. A later commit would record the lost slots as applied.
-
-        Returns:
-            The error to raise. Once the database is closed, it is always the one that closed it.
-        """
-        failure = self._failure or translate_error(error)
-        if not isinstance(failure, StateCorrupt):
-            self._failure = failure
-            self._connection.close()
-        return failure
-
-    @contextmanager
-    def _translated_errors(self) -> Iterator[None]:
-        """Raise `StateUnusable` for SQLite errors. Hot paths use a plain `try`, which is faster."""
-        try:
-            yield
-        except sqlite3.Error as error:
-            raise self._fail(error) from error
-
-    def _in_transaction(self) -> bool:
-        if self._failure is not None:
-            raise self._failure
-        return self._connection.in_transaction
-
     @contextmanager
     def _transaction(self) -> Iterator[None]:
         """Join the open transaction, or run in a new one."""
-        joins = self._in_transaction()
-        with self._translated_errors():
+        joins = self._database.in_transaction()
+        with self._database.translated_errors():
             if not joins:
                 self._connection.execute("BEGIN IMMEDIATE")
             yield
@@ -495,14 +442,14 @@ class Store:
     # Disk space
 
     def collect_garbage(self, *, rows_max: int) -> bool:
-        """Examine up to `rows_max` rows and delete those that compaction made unreadable. Call between iterations.
+        """Examine up to `rows_max` rows and delete those that compaction made unreadable.
 
         Returns:
             Whether garbage remains, including rows that a read in progress still needs.
         """
         if self.is_slot_partly_applied or not self._gc.is_due:
             return self._gc.is_due
-        assert not self._in_iteration, "garbage collection during an iteration"
+        assert not self._is_applying, "garbage collection before end_applying"
         with self._transaction():
             self._gc.step(rows_max)
         return self._gc.is_due
@@ -510,29 +457,23 @@ class Store:
     def vacuum(self, *, pages_max: int) -> bool:
         """Release up to `pages_max` free pages to the file system.
 
-        Call between iterations. A file created without incremental vacuum never shrinks; to convert it, stop the node
-        and run `PRAGMA auto_vacuum = 2; VACUUM`.
+        A file created without incremental vacuum never shrinks. To convert it, stop the node and run
+        `PRAGMA auto_vacuum = 2; VACUUM`.
 
         Returns:
             Whether more pages can be released.
         """
-        assert not self._in_iteration, "vacuum during an iteration"
+        assert not self._is_applying, "vacuum before end_applying"
         with self._transaction():
-            if self._pragma("auto_vacuum") != INCREMENTAL_VACUUM:
-                return False
-            free = self._pragma("freelist_count")
-            excess = free - (self._pragma("page_count") - free) // _USED_PAGES_PER_FREE_PAGE
-            for _ in range(min(pages_max, excess)):
-                self._connection.execute("PRAGMA incremental_vacuum(1)")  # sqlite3 runs only one step per call
-            return excess > pages_max
+            return self._database.vacuum(pages_max)
 
     def size_bytes(self) -> int:
         """Return the size of the database, including free pages but not the WAL."""
-        return self._pragma("page_count") * self._pragma("page_size")
+        return self._database.size_bytes()
 
     def size_in_use_bytes(self) -> int:
         """Return the size of the database without free pages."""
-        return (self._pragma("page_count") - self._pragma("freelist_count")) * self._pragma("page_size")
+        return self._database.size_bytes() - self._database.free_bytes()
 
     def is_within_quotas(self, *, database_bytes: int | None, index_bytes: int | None) -> bool:
         """Return whether the database's used pages and the key index's memory are within the given quotas."""
@@ -543,10 +484,6 @@ class Store:
         if index_bytes is not None and self.key_index.memory_bytes - exempt_bytes > index_bytes:
             return False
         return database_bytes is None or self.size_in_use_bytes() <= database_bytes
-
-    def _pragma(self, name: str) -> int:
-        with self._translated_errors():
-            return int(self._connection.execute(f"PRAGMA {name}").fetchone()[0])
 
     # Reads. These are local: for a linearizable read, the caller first waits for the read index to be applied.
 
@@ -561,7 +498,7 @@ class Store:
         try:
             return self._keyspace.get(key)
         except sqlite3.Error as error:
-            raise self._fail(error) from error
+            raise self._database.on_error(error) from error
 
     def range(self, request: RangeRequest) -> RangeResponse:
         """Run `range_in_steps` to its end without pausing."""
@@ -616,10 +553,10 @@ class Store:
             result: T = done.value
             return result
         except sqlite3.ProgrammingError:  # its connection is closed
-            if self._failure is not None:
-                raise self._failure from None
+            if self._database.failure is not None:
+                raise self._database.failure from None
         except sqlite3.Error as error:
-            raise self._fail(error) from error
+            raise self._database.on_error(error) from error
         finally:
             work.close()
         raise ReadInterruptedBySnapshot
@@ -640,7 +577,7 @@ class Store:
     def begin_hash_kv(self, revision: int) -> KvHash:
         """Start a `KvHash` for `hash_kv_in_steps`. Finish garbage collection first, so replicas hash the same rows."""
         assert not self._gc.is_due, "garbage collection must finish before hashing"
-        with self._translated_errors():
+        with self._database.translated_errors():
             return KvHash(self._keyspace, revision)
 
     def hash_kv_in_steps(self, scan: KvHash) -> Work[int]:
@@ -653,10 +590,6 @@ class Store:
             ReadInterruptedBySnapshot: If a snapshot replaces the database meanwhile.
         """
         return self._read(scan.run())
-
-    def read_txn(self, request: TxnRequest) -> TxnResponse:
-        """Run `read_txn_in_steps` to its end without pausing."""
-        return finish(self.read_txn_in_steps(request))
 
     def read_txn_in_steps(self, request: TxnRequest, operations_max: int = 0) -> Work[TxnResponse]:
         """Run a read-only transaction. All its compares and ranges see the revision at which the work starts.
@@ -705,40 +638,36 @@ class Store:
                 from_revision=from_revision, rows_max=rows_max, bytes_max=bytes_max, from_row=from_row
             )
         except sqlite3.Error as error:
-            raise self._fail(error) from error
+            raise self._database.on_error(error) from error
 
     def position_after(self, change: Change) -> tuple[int, int]:
         """Return the `from_revision` and `from_row` that follow `change`. The row is 0 at the start of a revision."""
         try:
             return self._changes.next_position(change)
         except sqlite3.Error as error:
-            raise self._fail(error) from error
+            raise self._database.on_error(error) from error
 
     def encoded_prev_kv(self, change: Change) -> bytes:
         """Return the encoded pair that `change` replaced, or empty bytes if there was none or it is compacted."""
         try:
             return self._changes.encoded_prev_kv(change)
         except sqlite3.Error as error:
-            raise self._fail(error) from error
+            raise self._database.on_error(error) from error
 
     def leases(self) -> list[Lease]:
         """Return the leases, sorted by id."""
-        with self._translated_errors():
+        with self._database.translated_errors():
             return self._leases.all()
 
     def lease_count(self) -> int:
         """Return the number of leases, without reading them."""
-        with self._translated_errors():
+        with self._database.translated_errors():
             return self._leases.count()
 
     def lease(self, lease_id: int) -> Lease | None:
         """Return the lease, or None if it does not exist."""
-        with self._translated_errors():
+        with self._database.translated_errors():
             return self._leases.get(lease_id)
-
-    def lease_keys(self, lease_id: int) -> list[bytes]:
-        """Run `lease_keys_in_steps` to its end without pausing."""
-        return finish(self.lease_keys_in_steps(lease_id))
 
     def lease_keys_in_steps(self, lease_id: int) -> Work[list[bytes]]:
         """List a lease's keys as of the revision at which the work starts.
@@ -766,17 +695,17 @@ class Store:
         return self._read(self.auth.check_lease(credential, lease_id, read=read))
 
     def take_lease_changes(self) -> list[Lease]:
-        """Return the leases that the last iteration granted or, with `ttl_s` 0, removed. The leader tracks these."""
+        """Return the leases that were granted or removed since `begin_applying`. A removed one has `ttl_s` 0."""
         return self._leases.take_changes()
 
     def session_token_hash(self, session: int) -> bytes:
         """Return the hash of the session's token, or empty bytes if no client may resume the session."""
-        with self._translated_errors():
+        with self._database.translated_errors():
             return self._sessions.token_hash(session)
 
     def has_session_unused_since(self, slot: int) -> bool:
         """Return whether any session was last used before `slot`."""
-        return self._sessions.oldest_used_slot < slot
+        return self._sessions.has_unused_since(slot)
 
     def alarms(self) -> list[AlarmMember]:
         """Return the active alarms, sorted by member and type."""
@@ -784,10 +713,10 @@ class Store:
 
     def members(self) -> list[PublishMember]:
         """Return the names and URLs that members have announced, sorted by node id."""
-        with self._translated_errors():
+        with self._database.translated_errors():
             return self._members.all()
 
     def configurations(self) -> list[tuple[int, bytes]]:
-        """Return the stored (from_slot, encoded configuration) pairs, sorted by slot."""
-        with self._translated_errors():
+        """Return the stored (first slot in effect, encoded configuration) pairs, sorted by slot."""
+        with self._database.translated_errors():
             return list(CONFIGURATIONS.read(self._connection, "ORDER BY from_slot"))

@@ -199,8 +199,7 @@ def execute_delete_range(
         pages = [[request.key]] if keyspace.live_header(request.key) else []
     for keys in pages:
         for key in keys if with_previous else ():
-            if budget.response_bytes_left >= 0 and (header := keyspace.header(key)):
-                # Protobuf field 3 of the response is `prev_kvs`.
+            if budget.response_bytes_left >= 0 and (header := keyspace.live_header(key)):
                 response.MergeFromString(as_prev_kv(_previous_record(keyspace, key, header, budget)))
                 yield 1 + header.value_length // BYTES_PER_WORK_UNIT
         yield from keyspace.delete(keys)

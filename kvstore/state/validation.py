@@ -116,7 +116,9 @@ class ParsedTxn:
 
 def parse_txn(request: TxnRequest, limits: StateLimits) -> ParsedTxn:
     """Return the parts of a transaction that has already passed `check_txn`."""
-    return _check_shape(request, [], TXN_NESTED_OPERATIONS_MAX, limits.txn_depth_max, inf)
+    return _check_shape(
+        request, written=[], operations_max=TXN_NESTED_OPERATIONS_MAX, depth_max=limits.txn_depth_max, remaining=inf
+    )
 
 
 def check_txn(
@@ -208,7 +210,7 @@ def _check_shape(
 
 
 def _check_writes(branch: Iterable[Operation]) -> tuple[list[bytes], list[Interval]]:
-    """Reject a branch that could write a key twice, and return its puts and deletes, nested ones included.
+    """Reject a branch that could write a key twice.
 
     The two branches of a nested transaction do not conflict, since only one runs. Deletes may overlap. etcd misses one
     case that is rejected here: a put in a nested transaction whose key a later nested transaction deletes.

@@ -128,7 +128,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "commits an applied index that is one too low",
-        Edit(Store._progress, "applied_end=self._applied_end", "applied_end=self._applied_end - 1"),
+        Edit(Store._progress, "applied_end=self.applied_end", "applied_end=self.applied_end - 1"),
     ),
     Mutant(
         "does not store configuration changes",

@@ -20,6 +20,7 @@ from kvstore.replica.writes import Proposals, WritePipeline
 from kvstore.state import txn
 from kvstore.state.apply import Executor
 from kvstore.state.cost_budget import CostBudget
+from kvstore.state.database.connection import Database
 from kvstore.state.mvcc.history_table import HistoryTable
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.mvcc.keyspace import Keyspace
@@ -29,7 +30,7 @@ from kvstore.state.store import Store
 from kvstore.transport.link_state import LinkState
 from tests.mutants.mutant import Edit, Mutant
 
-_ORDER_CHECK: Final = "slot == self._applied_end"
+_ORDER_CHECK: Final = "slot == self.applied_end"
 
 MUTANTS: Final = (
     # Applying
@@ -279,7 +280,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "keeps writing after a failed read made SQLite roll back",
-        Edit(Store._fail, "if not isinstance(failure, StateCorrupt):", "if False:"),
+        Edit(Database.on_error, "if not isinstance(failure, StateCorrupt):", "if False:"),
         test="tests/state/test_key_index.py::test_nothing_is_committed_after_a_read_finds_the_disk_full",
     ),
     Mutant(

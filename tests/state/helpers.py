@@ -19,6 +19,7 @@ from kvproto.etcd.rpc_pb2 import (
 
 from kvstore.state import LeasesExpired, Rejection, StateLimits, Store
 from kvstore.state.database.verification import Verification
+from kvstore.state.resumable import finish
 
 _ENTRY_FIELDS = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}
 _OPERATION_FIELDS = {field.message_type: field.name for field in RequestOp.DESCRIPTOR.fields}
@@ -62,6 +63,14 @@ def run(store: Store, command, **entry_fields: int):
 def run_all(store: Store, *commands):
     """Apply the commands in one slot, commit, and return their results."""
     return apply_batches(store, batch(*map(entry, commands)))
+
+
+def read_txn(store: Store, request: TxnRequest):
+    return finish(store.read_txn_in_steps(request))
+
+
+def lease_keys(store: Store, lease_id: int) -> list[bytes]:
+    return finish(store.lease_keys_in_steps(lease_id))
 
 
 def interleave(store: Store, work, commands):

@@ -32,9 +32,11 @@ from tests.state.helpers import (
     dump,
     entry,
     grant,
+    lease_keys,
     model_result,
     new_store,
     op,
+    read_txn,
     verify,
 )
 from tests.state.model import Model
@@ -128,7 +130,7 @@ commit_flags = st.lists(st.booleans(), min_size=21, max_size=21)  # for the init
 
 def read_result(store: Store, request):
     try:
-        return store.read_txn(request) if isinstance(request, TxnRequest) else store.range(request)
+        return read_txn(store, request) if isinstance(request, TxnRequest) else store.range(request)
     except RequestRejected as error:
         return (error.code.name, error.message)
 
@@ -221,7 +223,7 @@ def check_history(store, model):
         assert decode_key_value(store.encoded_prev_kv(change)) == (before[0] if before else None)
     assert store.leases() == sorted(model.leases.items())
     for lease in (*model.leases, 99):  # 99 is never granted
-        assert store.lease_keys(lease) == model.lease_keys(lease)
+        assert lease_keys(store, lease) == model.lease_keys(lease)
 
 
 def check_surviving_rows(store, model):

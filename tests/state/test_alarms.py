@@ -13,11 +13,8 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, NONE, NOSPACE, AlarmMember, AlarmReque
 from kvstore.state import PutBatchResult, Store
 from kvstore.state.results import Rejection
 from tests.state.helpers import (
-    apply_batches,
-    batch,
     compact,
     delete,
-    entry,
     get,
     grant,
     model_result,
@@ -34,21 +31,22 @@ NO_SPACE = ("RESOURCE_EXHAUSTED", "etcdserver: mvcc: database space exceeded")
 CORRUPTED = ("DATA_LOSS", "etcdserver: corrupt cluster")
 
 
-def alarm_request(action, member_id, alarm) -> AlarmRequest:
-    return AlarmRequest(action=action, memberID=member_id, alarm=alarm)
-
-
 def activate(member_id, alarm) -> AlarmRequest:
-    return alarm_request("ACTIVATE", member_id, alarm)
+    return AlarmRequest(action="ACTIVATE", memberID=member_id, alarm=alarm)
 
 
 def deactivate(member_id, alarm) -> AlarmRequest:
-    return alarm_request("DEACTIVATE", member_id, alarm)
+    return AlarmRequest(action="DEACTIVATE", memberID=member_id, alarm=alarm)
 
 
 def with_members(store: Store) -> Store:
-    apply_batches(store, batch(*(entry(PublishMember(node_id=node_id)) for node_id in (1, 2, 3))))
+    run_all(store, *(PublishMember(node_id=node_id) for node_id in (1, 2, 3)))
     return store
+
+
+@pytest.fixture
+def store() -> Store:
+    return with_members(new_store())
 
 
 def alarm_response(*alarms) -> AlarmResponse:
@@ -58,8 +56,7 @@ def alarm_response(*alarms) -> AlarmResponse:
     )
 
 
-def test_nospace_blocks_only_commands_that_add_data():
-    store = with_members(new_store())
+def test_nospace_blocks_only_commands_that_add_data(store):
     run_all(store, grant(7), grant(8), put(b"a"))
     run(store, activate(2, NOSPACE))
     nested = txn(failure=[txn(success=[get(b"a"), put(b"a")])])
@@ -75,8 +72,7 @@ def test_nospace_blocks_only_commands_that_add_data():
     assert run(store, put(b"a")).header.revision == 4
 
 
-def test_nospace_rejects_each_put_of_a_batch():
-    store = with_members(new_store())
+def test_nospace_rejects_each_put_of_a_batch(store):
     session = run(store, OpenSession()).session
     run(store, activate(1, NOSPACE))
     puts = run(store, PutBatch(keys=[b"a", b"b"], values=[b"", b""]), session=session, sequence=1)
@@ -84,8 +80,7 @@ def test_nospace_rejects_each_put_of_a_batch():
     assert [model_result(one) for one in puts.results()] == [NO_SPACE, NO_SPACE]
 
 
-def test_corrupt_majority_blocks_all_writes():
-    store = with_members(new_store())
+def test_corrupt_majority_blocks_all_writes(store):
     run_all(store, grant(7), put(b"a"))
     run_all(store, activate(1, NOSPACE), activate(1, CORRUPT))
     assert run(store, delete(b"b")).deleted == 0
@@ -97,21 +92,19 @@ def test_corrupt_majority_blocks_all_writes():
     assert model_result(run(store, put(b"a"))) == NO_SPACE
 
 
-def test_alarms_are_deduplicated_and_filtered_by_member_and_type():
-    store = with_members(new_store())
+def test_alarms_are_deduplicated_and_filtered_by_member_and_type(store):
     for member_id, alarm in ((3, NOSPACE), (1, CORRUPT), (1, NOSPACE), (1, NOSPACE)):
         assert run(store, activate(member_id, alarm)) == alarm_response((member_id, alarm))
-    assert run(store, alarm_request("GET", 0, NONE)) == alarm_response((1, NOSPACE), (1, CORRUPT), (3, NOSPACE))
-    assert run(store, alarm_request("GET", 0, NOSPACE)) == alarm_response((1, NOSPACE), (3, NOSPACE))
-    assert run(store, alarm_request("GET", 1, NONE)) == alarm_response((1, NOSPACE), (1, CORRUPT))
+    assert run(store, AlarmRequest(action="GET")) == alarm_response((1, NOSPACE), (1, CORRUPT), (3, NOSPACE))
+    assert run(store, AlarmRequest(action="GET", alarm=NOSPACE)) == alarm_response((1, NOSPACE), (3, NOSPACE))
+    assert run(store, AlarmRequest(action="GET", memberID=1)) == alarm_response((1, NOSPACE), (1, CORRUPT))
     assert run(store, deactivate(2, NOSPACE)) == alarm_response()
     assert run(store, deactivate(0, NOSPACE)) == alarm_response((1, NOSPACE), (3, NOSPACE))
     assert store.alarms() == list(alarm_response((1, CORRUPT)).alarms)
 
 
 @pytest.mark.parametrize("member_id", [0, 9, 2**64 - 1])
-def test_activation_requires_known_member_and_type(member_id):
-    store = with_members(new_store())
+def test_activation_requires_known_member_and_type(store, member_id):
     assert model_result(run(store, activate(member_id, NOSPACE))) == ("NOT_FOUND", "etcdserver: member not found")
     assert run(store, activate(1, NONE)) == alarm_response()
     assert store.alarms() == []

@@ -32,6 +32,7 @@ from tests.state.helpers import (
     get,
     grant,
     put,
+    read_txn,
     revoke,
     run,
     run_all,
@@ -115,7 +116,7 @@ EXPENSIVE = {
 @pytest.mark.parametrize("name", EXPENSIVE)
 def test_expensive_txn_is_rejected_and_changes_nothing(store, name):
     operations, limit = EXPENSIVE[name]
-    change_count = store.key_change_count  # grows with every change of a key
+    change_count = store.key_change_count
     result = run(store, txn(success=[put(b"marker"), *operations]))
     assert is_rejected(result)
     assert limit in result.message
@@ -144,7 +145,7 @@ def test_cheap_requests_over_much_data_succeed(store):
 
 def test_read_only_txn_is_limited_and_plain_range_has_a_higher_limit(store, monkeypatch):
     with pytest.raises(LimitExceeded):
-        store.read_txn(txn(success=[get(*BIG)]))
+        read_txn(store, txn(success=[get(*BIG)]))
     assert len(store.range(get(*BIG)).kvs) == 18
     monkeypatch.setattr(ranges, "RANGE_BYTES_MAX", 8 * MB)
     for request in (get(*BIG), get(*BIG, sort_target=RangeRequest.VALUE, keys_only=True)):
@@ -194,10 +195,8 @@ def test_sessions_share_a_limit_on_cached_responses(store, monkeypatch):
     assert store.revision == revision
 
 
-def test_compacted_tombstones_are_neither_charged_nor_rescanned():
+def test_compacted_tombstones_are_neither_charged_nor_rescanned(store):
     """Without the compaction, this request is rejected: see "tombstones" in `EXPENSIVE`."""
-    connection = copy_of_template()
-    store = Store(connection)
     run(store, compact(store.revision))
     result, units = run_counting(store, fan_out(get(*DELETED)))
     assert result.succeeded

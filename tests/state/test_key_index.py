@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kvproto.etcd.rpc_pb2 import KeyValue
 
-from kvstore.state import Store, open_state
+from kvstore.state import Lease, Store, open_state
 from kvstore.state.errors import ReadInterruptedBySnapshot, StateCorrupt, StateFull
 from kvstore.state.mvcc.encoding import encode_record, value_of
 from kvstore.state.resumable import finish
@@ -28,6 +28,7 @@ from tests.state.helpers import (
     entry,
     get,
     grant,
+    lease_keys,
     new_store,
     put,
     revoke,
@@ -86,7 +87,6 @@ def test_bulk_writes_have_the_same_effects_as_single_ones(first_revision, monkey
             for numbers, lease in ((range(150), 0), (range(150, 200), 7), (range(220), 0))
         )
         responses = run_all(store, grant(7), new, leased, delete(b"01", b"02"), mixed, leased, revoke(7))
-        store.verify_key_index()
         verify(store)
         pages = [store.range(get(*ALL, limit=20, revision=n)) for n in range(first_revision, store.revision + 1)]
         return responses, pages, store.state_hash, store._connection.execute("SELECT * FROM revisions").fetchall()
@@ -101,7 +101,7 @@ def test_keys_of_adjacent_lease_ids_are_kept_apart(store):
     ids = (-(2**63), -2, -1, 1, 2, 2**63 - 1)
     run_all(store, *map(grant, ids), *(put(b"\xff%d" % id_, lease=id_) for id_ in ids))
     store = crash_and_reopen(store)
-    assert [store.lease_keys(id_) for id_ in ids] == [[b"\xff%d" % id_] for id_ in ids]
+    assert [lease_keys(store, id_) for id_ in ids] == [[b"\xff%d" % id_] for id_ in ids]
 
 
 def test_memory_estimate_is_close_and_falls_after_compaction():
@@ -207,7 +207,7 @@ def test_imported_keys_keep_their_revisions_and_leases(store):
         KeyValue(key=b"a", value=b"1", create_revision=5, mod_revision=40, version=9, lease=7),
         KeyValue(key=b"b", create_revision=40, mod_revision=40, version=1),
     ]
-    store.import_keys(pairs, leases=[(7, 60)], revision=100)  # lease 7 has a TTL of 60 s
+    store.import_keys(pairs, leases=[Lease(7, ttl_s=60)], revision=100)
     store = crash_and_reopen(store)
     run_all(store, put(b"b"), revoke(7))
     assert list(store.range(get(*ALL, revision=100)).kvs) == pairs

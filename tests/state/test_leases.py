@@ -18,6 +18,7 @@ from tests.state.helpers import (
     entry,
     get,
     grant,
+    lease_keys,
     model_result,
     new_store,
     put,
@@ -55,7 +56,7 @@ def test_key_is_attached_to_lease_of_latest_put(store):
     run(store, put(b"freed"))
     run(store, delete(b"deleted"))
     run(store, put(b"stays", b"new", ignore_lease=True))
-    assert (store.lease_keys(7), store.lease_keys(-8)) == ([b"stays"], [b"moves"])
+    assert (lease_keys(store, 7), lease_keys(store, -8)) == ([b"stays"], [b"moves"])
     assert store.range(get(b"moves")).kvs[0].lease == -8
     assert model_result(run(store, put(b"a", lease=9))) == LEASE_NOT_FOUND
     assert model_result(run(store, txn(success=[put(b"a"), put(b"b", lease=9)]))) == LEASE_NOT_FOUND
@@ -72,7 +73,7 @@ def test_revoke_deletes_keys_in_order_in_one_revision(store, monkeypatch):
     changes = store.changes(from_revision=8, rows_max=100, bytes_max=100)
     assert [(c.revision, c.version, c.key) for c in changes] == [(8, 0, bytes([key])) for key in b"abcde"]
     assert store.range(get(b"\0", b"\0")).count == 1
-    assert (store.leases(), store.lease_keys(7)) == ([], [])
+    assert (store.leases(), lease_keys(store, 7)) == ([], [])
     assert model_result(run(store, revoke(7))) == LEASE_NOT_FOUND
 
 
@@ -122,7 +123,7 @@ def test_retried_lease_request_gets_cached_response(store):
 def test_leases_survive_reopening(store):
     run_all(store, grant(7), put(b"a", lease=7))
     again = crash_and_reopen(store)
-    assert (again.leases(), again.lease_keys(7)) == ([Lease(7, 60)], [b"a"])
+    assert (again.leases(), lease_keys(again, 7)) == ([Lease(7, 60)], [b"a"])
     run(again, revoke(7))
     assert again.range(get(b"a")).count == 0
 
@@ -131,14 +132,14 @@ def test_crash_discards_uncommitted_grant(store):
     store.begin_applying()
     store.apply(0, batch(entry(grant(7)), entry(put(b"a", lease=7))))
     store = crash_and_reopen(store)
-    assert (store.leases(), store.lease_keys(7), store.take_lease_changes()) == ([], [], [])
+    assert (store.leases(), lease_keys(store, 7), store.take_lease_changes()) == ([], [], [])
 
 
 def test_state_hash_covers_leases():
     digests = set()
     for commands in ([grant(7)], [grant(-7)], [grant(7, 61)], [grant(7), revoke(7)], [grant(7), grant(8)]):
         store = new_store()
-        apply_batches(store, batch(*map(entry, commands)))
+        run_all(store, *commands)
         digests.add(store.state_hash)
     assert len(digests) == 5
 

@@ -50,8 +50,7 @@ def test_concurrent_writes_do_not_affect_result(before, during, request, revisio
     assert interleave(store, store.range_in_steps(request), during) == expected
 
 
-def test_large_values_shorten_pages():
-    store = new_store()
+def test_large_values_shorten_pages(store):
     for key in KEYS:
         run(store, put(key, bytes(100)))
     request = get(b"\0", b"\0")

@@ -5,7 +5,7 @@ from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.state.errors import Compacted, FutureRevision, InvalidSortOption, KeyNotProvided, RequestRejected
 from kvstore.state.mvcc import history_table, keyspace
-from tests.state.helpers import apply_batches, batch, compact, delete, entry, get, new_store, put, run, run_all, txn
+from tests.state.helpers import compact, delete, get, new_store, put, read_txn, run, run_all, txn
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 
@@ -116,7 +116,7 @@ def test_compacted_revision_is_the_oldest_readable(store):
         store.range(get(b"a", revision=4))
     assert (caught.value.required, caught.value.first_revision) == (4, 5)
     with pytest.raises(Compacted):
-        store.read_txn(txn(success=[get(b"a", revision=4)]))
+        read_txn(store, txn(success=[get(b"a", revision=4)]))
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ def test_long_history_is_readable_at_every_revision(monkeypatch, every):
     for number in range(2, 400):
         changes.append(delete(b"k") if number % 7 == 0 else put(b"k", b"%d" % number))
         expected[number] = None if number % 7 == 0 else b"%d" % number
-    apply_batches(store, batch(*map(entry, changes)))
+    run_all(store, *changes)
     for revision, value in expected.items():
         found = [kv.value for kv in store.range(get(b"k", revision=revision)).kvs]
         assert found == ([] if value is None else [value])
@@ -153,7 +153,7 @@ def test_long_history_is_readable_at_every_revision(monkeypatch, every):
 
 def test_milestones_shorten_historical_lookup():
     store = new_store()
-    apply_batches(store, batch(*(entry(put(b"k", b"%d" % number)) for number in range(2000))))
+    run_all(store, *(put(b"k", b"%d" % number) for number in range(2000)))
     queries = []
     store._connection.set_trace_callback(queries.append)
     assert store.range(get(b"k", revision=6)).kvs[0].value == b"4"
@@ -165,7 +165,7 @@ def test_value_cache_is_bounded_and_never_stale(monkeypatch):
     monkeypatch.setattr(history_table, "_RECORD_CACHE_BYTES", 5000)
     store = new_store()
     keys = [b"k%d" % number for number in range(20)]
-    apply_batches(store, batch(*(entry(put(key, key * 200)) for key in keys)))
+    run_all(store, *(put(key, key * 200) for key in keys))
     for key in keys * 2:
         assert store.get(key)[0] == key * 200
         assert 0 < sum(map(len, store._rows._records.entries.values())) <= 5000

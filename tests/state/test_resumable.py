@@ -21,8 +21,10 @@ from tests.state.helpers import (
     get,
     grant,
     interleave,
+    lease_keys,
     new_store,
     put,
+    read_txn,
     revoke,
     run,
     txn,
@@ -67,9 +69,9 @@ def visible_state(store: Store) -> tuple:
         store.range(get(b"k00")),
         store.range(get(b"\0", b"\0")),
         store.range(get(*ALL, count_only=True)),
-        store.read_txn(READ_TXN),
+        read_txn(store, READ_TXN),
         store.lease(LEASE),
-        store.lease_keys(LEASE),
+        lease_keys(store, LEASE),
         store.changes(from_revision=1, rows_max=100, bytes_max=1000),
     )
 
@@ -110,9 +112,9 @@ def test_a_paused_read_stays_at_its_revision(steps_before_writes, monkeypatch):
     monkeypatch.setattr("kvstore.state.mvcc.keyspace._PAGE_ROWS", 2)
     writes = [None] * steps_before_writes + [put(b"k09", b"new"), put(b"k10", lease=LEASE), revoke(LEASE), put(b"a")]
     store = filled_store()
-    assert interleave(store, store.read_txn_in_steps(READ_TXN), writes) == filled_store().read_txn(READ_TXN)
+    assert interleave(store, store.read_txn_in_steps(READ_TXN), writes) == read_txn(filled_store(), READ_TXN)
     store = filled_store()
-    assert interleave(store, store.lease_keys_in_steps(LEASE), writes) == filled_store().lease_keys(LEASE)
+    assert interleave(store, store.lease_keys_in_steps(LEASE), writes) == lease_keys(filled_store(), LEASE)
 
 
 @DELETIONS

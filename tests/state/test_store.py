@@ -36,10 +36,14 @@ from tests.state.helpers import (
 CONFIGURATION = b'{"epoch":1,"voters":[1,2,3]}'
 
 
+def observable_state(store: Store) -> tuple:
+    return store.applied_end, store.revision, store.state_hash, store.range(get(b"\0", b"\0")), dump(store)
+
+
 def test_exception_during_apply_leaves_database_unchanged(store, monkeypatch):
     session = run(store, OpenSession()).session
     run(store, put(b"a", b"1"), session=session, sequence=1)
-    before = (dump(store), store.state_hash, store.revision, store.applied_end, store.range(get(b"a")))
+    before = observable_state(store)
 
     store.begin_applying()
     store.apply(2, batch(entry(put(b"a", b"2"), session=session, sequence=2), entry(OpenSession())))
@@ -52,19 +56,19 @@ def test_exception_during_apply_leaves_database_unchanged(store, monkeypatch):
             store.apply(4, batch(entry(put(b"c")), entry(PublishMember(node_id=2))))
     store = crash_and_reopen(store)
 
-    assert (dump(store), store.state_hash, store.revision, store.applied_end, store.range(get(b"a"))) == before
+    assert observable_state(store) == before
     assert (store.members(), store.configurations()) == ([], [])
     apply_batches(store, batch(entry(put(b"a", b"2"), session=session, sequence=2)))
     assert (store.applied_end, store.revision, store.range(get(b"a")).kvs[0].value) == (3, 3, b"2")
 
 
 def test_apply_enforces_slot_and_call_order(store):
-    with pytest.raises(AssertionError, match="outside an iteration"):
+    with pytest.raises(AssertionError, match="before begin_applying"):
         store.apply(0, None)
-    with pytest.raises(AssertionError, match="without begin"):
+    with pytest.raises(AssertionError, match="before begin_applying"):
         store.end_applying()
     store.begin_applying()
-    with pytest.raises(AssertionError, match="iteration"):
+    with pytest.raises(AssertionError, match="twice"):
         store.begin_applying()
     assert store.apply(0, None) == []
     for slot in (0, 2):
@@ -89,18 +93,12 @@ def test_committed_state_survives_reopening(tmp_path):
     store.begin_applying()
     store.set_configurations([(40, b"later"), (8, b"now")])  # (first slot, encoded membership)
     store.commit_to_sqlite()
-    before = (store.applied_end, store.revision, store.state_hash, store.range(get(b"\0", b"\0")), dump(store))
+    before = observable_state(store)
     connection.close()
 
     connection = open_state(tmp_path / "state.db")
     reopened = Store(connection)
-    assert (
-        reopened.applied_end,
-        reopened.revision,
-        reopened.state_hash,
-        reopened.range(get(b"\0", b"\0")),
-        dump(reopened),
-    ) == before
+    assert observable_state(reopened) == before
     assert reopened.members() == [other, one]
     assert reopened.configurations() == [(8, b"now"), (40, b"later")]
     reopened.begin_applying()
@@ -109,22 +107,6 @@ def test_committed_state_survives_reopening(tmp_path):
     assert reopened.configurations() == [(40, b"later")]
     run(reopened, PublishMember(node_id=2, name="renamed"))
     assert [member.name for member in reopened.members()] == ["one", "renamed"]
-    connection.close()
-
-
-def test_close_without_commit_discards_changes(tmp_path):
-    connection = open_state(tmp_path / "state.db")
-    store = Store(connection)
-    run(store, put(b"a"))
-    digest = store.state_hash
-    store.begin_applying()
-    store.apply(1, batch(entry(put(b"b"))))
-    store.range(get(b"b"))
-    connection.close()
-    connection = open_state(tmp_path / "state.db")
-    reopened = Store(connection)
-    assert (reopened.applied_end, reopened.revision, reopened.state_hash) == (1, 2, digest)
-    assert reopened.range(get(b"\0", b"\0")).count == 1
     connection.close()
 
 
@@ -254,7 +236,7 @@ def test_full_disk_is_a_distinct_recoverable_error(tmp_path):
     connection.close()
 
 
-def test_iterations_share_one_transaction_until_commit(tmp_path):
+def test_applied_slots_share_one_sqlite_transaction_until_it_is_committed(tmp_path):
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
     run(store, put(b"a", b"1"))
@@ -272,12 +254,14 @@ def test_iterations_share_one_transaction_until_commit(tmp_path):
     assert (store.sqlite_committed_end, store.changes_since_sqlite_commit) == (3, 0)
     assert other.execute("SELECT applied_end FROM progress").fetchone() == (3,)
     other.close()
+    committed_hash = store.state_hash
     store.begin_applying()
     store.apply(3, batch(entry(put(b"a", b"4"))))
     store.end_applying()
-    store = crash_and_reopen(store)
-    assert (store.applied_end, store.range(get(b"a")).kvs[0].value) == (3, b"3")
-    connection.close()
+    store.close()  # discards the open transaction
+    store = Store(open_state(tmp_path / "state.db"))
+    assert (store.applied_end, store.state_hash, store.range(get(b"a")).kvs[0].value) == (3, committed_hash, b"3")
+    store.close()
 
 
 def test_views_show_printable_bytes_as_text(tmp_path):

@@ -9,7 +9,6 @@ from kvstore.state import Rejection, StateLimits, txn_is_readonly
 from kvstore.state.errors import RequestTooLarge, UnknownCommand
 from kvstore.state.validation import check_size
 from tests.state.helpers import (
-    apply_batches,
     batch,
     crash_and_reopen,
     delete,
@@ -20,6 +19,7 @@ from tests.state.helpers import (
     new_store,
     op,
     put,
+    read_txn,
     run,
     run_all,
     txn,
@@ -127,7 +127,7 @@ def test_nested_compares_see_the_state_before_the_whole_txn(store):
 )
 def test_compares(store, compare, holds):
     run_all(store, put(b"a", b"k"), put(b"a", b"m"), put(b"b", b"n"))
-    assert store.read_txn(TxnRequest(compare=[compare])).succeeded is holds
+    assert read_txn(store, TxnRequest(compare=[compare])).succeeded is holds
 
 
 @pytest.mark.parametrize(
@@ -216,7 +216,7 @@ def test_unknown_command_stops_the_replica(store):
 
 
 def test_range_delete_spans_pages(store):
-    apply_batches(store, batch(*(entry(put(b"%05d" % i)) for i in range(5000))))
+    run_all(store, *(put(b"%05d" % i) for i in range(5000)))
     assert run(store, delete(b"00001", b"\0")).deleted == 4999
     assert store.range(get(b"\0", b"\0")).count == 1
     assert store.range(get(b"\0", b"\0", revision=5001, count_only=True)).count == 5000

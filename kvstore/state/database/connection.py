@@ -1,17 +1,28 @@
-"""The writing connection to `state.db`."""
+"""The writing connection to `state.db`: its settings, error handling, WAL checkpoints and disk space."""
 
 import os
 import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from kvstore import platform
-from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError, translate_open_error
+from kvstore.state.errors import (
+    StateCorrupt,
+    StateFailed,
+    StateFormatError,
+    StateUnusable,
+    translate_error,
+    translate_open_error,
+)
 
 _CACHE_KIB = 16 * 1024
 PAGE_BYTES = 16 << 10  # a 4 KiB page holds only one value of 2 kB, and each page costs system calls
 _CHECKPOINT_BYTES = 4 << 20
 _WAL_BYTES = 5 << 20
 _NORMAL = 1  # what `PRAGMA synchronous` reads back for NORMAL
-INCREMENTAL_VACUUM = 2  # the `PRAGMA auto_vacuum` mode that can release free pages in steps
+_INCREMENTAL_VACUUM = 2  # the `PRAGMA auto_vacuum` mode that can release free pages in steps
+_BUSY_TIMEOUT_MS = 5000  # the default of `sqlite3.connect`
+_USED_PAGES_PER_FREE_PAGE = 4  # vacuuming leaves this reserve, since new rows would otherwise grow the file again
 
 
 def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
@@ -33,7 +44,7 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
         try:
             platform.enable_full_fsync(connection)
             connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
-            connection.execute(f"PRAGMA auto_vacuum = {INCREMENTAL_VACUUM}")  # both affect only a new file
+            connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL_VACUUM}")  # both affect only a new file
             (journal_mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
             connection.execute("PRAGMA synchronous = NORMAL")
             (synchronous,) = connection.execute("PRAGMA synchronous").fetchone()
@@ -75,3 +86,85 @@ def _allocate_wal(connection: sqlite3.Connection, wal: str) -> None:
             platform.allocate(file.fileno(), _WAL_BYTES)
     except OSError:
         return  # disk full or fallocate unsupported: the WAL grows on demand instead
+
+
+class Database:
+    """The operations on a connection that concern the file as a whole. They raise `StateUnusable`.
+
+    Attributes:
+        failure: The error because of which the connection was closed, if any.
+    """
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._connection = connection
+        self.failure: StateUnusable | None = None
+
+    def on_error(self, error: sqlite3.Error) -> StateUnusable:
+        """Translate an SQLite error. Unless it is corruption, close the connection, so that all later use fails too.
+
+        On a full disk or an I/O error, SQLite rolls back the open transaction, even during a read, whose error reaches
+        only one client. A later commit would record the lost slots as applied.
+
+        Returns:
+            The error to raise. Once the connection is closed, it is always the one that closed it.
+        """
+        failure = self.failure or translate_error(error)
+        if not isinstance(failure, StateCorrupt):
+            self.failure = failure
+            self._connection.close()
+        return failure
+
+    @contextmanager
+    def translated_errors(self) -> Iterator[None]:
+        """Pass SQLite errors to `on_error` and raise its result. Hot paths use a plain `try`, which is faster."""
+        try:
+            yield
+        except sqlite3.Error as error:
+            raise self.on_error(error) from error
+
+    def in_transaction(self) -> bool:
+        """Return whether a transaction is open."""
+        if self.failure is not None:
+            raise self.failure
+        return self._connection.in_transaction
+
+    def checkpoint(self) -> bool:
+        """Copy the WAL into the file, and return False if a reader kept part of it from being copied."""
+        _, frames, copied_frames = self._pragma_row("wal_checkpoint(PASSIVE)")
+        return copied_frames == frames
+
+    def close_without_wal(self) -> bool:
+        """Empty the WAL into the file and close the connection. If a reader prevents that, return False instead."""
+        self._pragma("busy_timeout = 0")
+        is_busy, _, _ = self._pragma_row("wal_checkpoint(TRUNCATE)")
+        if is_busy:
+            self._pragma(f"busy_timeout = {_BUSY_TIMEOUT_MS}")
+        else:
+            self._connection.close()
+        return not is_busy
+
+    def vacuum(self, pages_max: int) -> bool:
+        """Release up to `pages_max` free pages in the caller's transaction, and return whether more remain."""
+        if self._pragma("auto_vacuum") != _INCREMENTAL_VACUUM:
+            return False
+        free = self._pragma("freelist_count")
+        excess = free - (self._pragma("page_count") - free) // _USED_PAGES_PER_FREE_PAGE
+        with self.translated_errors():
+            for _ in range(min(pages_max, excess)):
+                self._connection.execute("PRAGMA incremental_vacuum(1)")  # sqlite3 releases only one page per call
+        return excess > pages_max
+
+    def size_bytes(self) -> int:
+        """Return the size of all pages, which excludes the WAL."""
+        return self._pragma("page_count") * self._pragma("page_size")
+
+    def free_bytes(self) -> int:
+        """Return the size of the free pages."""
+        return self._pragma("freelist_count") * self._pragma("page_size")
+
+    def _pragma(self, pragma: str) -> int:
+        return self._pragma_row(pragma)[0]
+
+    def _pragma_row(self, pragma: str) -> tuple[int, ...]:
+        with self.translated_errors():
+            return tuple(self._connection.execute(f"PRAGMA {pragma}").fetchone())

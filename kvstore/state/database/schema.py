@@ -16,7 +16,14 @@ from typing import Final, NamedTuple
 
 import sqlite_utils
 
-from kvstore.state.database.tables import CHECKSUMMED_TABLES, META, PROGRESS, table_row_checksum
+from kvstore.state.database.tables import (
+    CHECKSUMMED_TABLES,
+    META,
+    PROGRESS,
+    delete_meta_value,
+    read_meta_value,
+    table_row_checksum,
+)
 from kvstore.state.errors import StateCorrupt, StateFormatError
 from kvstore.state.limits import StateLimits
 from kvstore.state.mvcc.history_table import HISTORY_COLUMNS
@@ -77,18 +84,13 @@ def create_or_validate(connection: sqlite3.Connection, limits: StateLimits) -> i
         StateCorrupt: If the schema or the `meta` table is corrupt.
     """
     connection.execute("BEGIN IMMEDIATE")
-    try:
+    with connection:  # commits, or rolls back on an exception
         if not connection.execute("SELECT name FROM sqlite_master").fetchall():
             create_schema(connection)
             META.write(connection, _encode_limits(limits).items())
             write_progress(connection, Progress())
         meta = check_format(connection)
         _check_limits(meta, limits)
-        connection.execute("COMMIT")
-    except BaseException:
-        if connection.in_transaction:
-            connection.execute("ROLLBACK")
-        raise
     return int(meta["format_version"])
 
 
@@ -190,9 +192,9 @@ def mark_as_installed_snapshot(connection: sqlite3.Connection) -> None:
 
 def installed_snapshot_end(connection: sqlite3.Connection) -> int:
     """Return the `applied_end` of the last installed snapshot, or 0 if there was none."""
-    return next((int(value) for _, value in META.read(connection, "WHERE name = ?", _INSTALLED_END)), 0)
+    return int(read_meta_value(connection, _INSTALLED_END) or 0)
 
 
 def clear_installed_snapshot_mark(connection: sqlite3.Connection) -> None:
     """Remove the mark set by `mark_as_installed_snapshot`."""
-    connection.execute("DELETE FROM meta WHERE name = ?", (_INSTALLED_END,))
+    delete_meta_value(connection, _INSTALLED_END)

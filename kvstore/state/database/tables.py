@@ -105,3 +105,14 @@ PROGRESS: Final = ChecksummedTable(
 )
 
 CHECKSUMMED_TABLES: Final = (META, PROGRESS, MEMBERS, CONFIGURATIONS, ALARMS, LEASES, SESSIONS, RESPONSES)
+
+
+def read_meta_value(connection: sqlite3.Connection, name: str) -> str:
+    """Return the value of a row of the `meta` table, or "" if there is no such row."""
+    rows = list(META.read(connection, "WHERE name = ?", name))
+    return str(rows[0][1]) if rows else ""
+
+
+def delete_meta_value(connection: sqlite3.Connection, name: str) -> None:
+    """Delete a row of the `meta` table if it exists."""
+    connection.execute("DELETE FROM meta WHERE name = ?", (name,))

@@ -7,7 +7,7 @@ from kvstore.state.database.tables import key_change_checksum
 from kvstore.state.errors import Compacted, StateCorrupt
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_table import Change
-from kvstore.state.mvcc.keyspace import Keyspace
+from kvstore.state.mvcc.keyspace import Keyspace, RevisionPin
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work
 
 
@@ -17,7 +17,7 @@ class ChangeReader:
     def __init__(self, keyspace: Keyspace, gc: GarbageCollector) -> None:
         self._keyspace = keyspace
         self._gc = gc
-        self._next = (0, 0)  # the revision and row after the last read, where the next one usually starts
+        self._next_revision = self._next_row = 0  # where the last read ended, and the next one usually starts
 
     def read(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
         """Return a page of changes, as specified by `Store.changes`."""
@@ -27,8 +27,12 @@ class ChangeReader:
             raise Compacted(required=from_revision, first_revision=keyspace.compacted_revision)
         if from_revision > keyspace.revision:
             return []
-        revision, row = self._next
-        start = from_row or (row if revision == from_revision else keyspace.row_id_end_at(from_revision - 1))
+        if from_row:
+            start = from_row
+        elif from_revision == self._next_revision:
+            start = self._next_row
+        else:
+            start = keyspace.row_id_end_at(from_revision - 1)
         end = keyspace.row_id_end_at(keyspace.revision)
         changes: list[Change] = []
         revision = size = earlier_rows = earlier_size = 0  # earlier: before the revision that is being read
@@ -50,13 +54,13 @@ class ChangeReader:
                 if start < end:
                     raise StateCorrupt(f"row {start} is missing")
         if changes:
-            self._next = (revision + 1, start)
+            self._next_revision, self._next_row = revision + 1, start
         return changes
 
     def next_position(self, last: Change) -> tuple[int, int]:
         """Return the `from_revision` and `from_row` that follow `last`. The row is 0 at the start of a revision."""
         row = last.row + 1
-        continues = self._next[1] != row and row < self._keyspace.row_id_end_at(last.revision)
+        continues = self._next_row != row and row < self._keyspace.row_id_end_at(last.revision)
         return (last.revision, row) if continues else (last.revision + 1, 0)
 
     def encoded_prev_kv(self, change: Change) -> bytes:
@@ -88,17 +92,17 @@ class KvHash:
         if 0 < revision <= keyspace.compacted_revision:
             raise Compacted(required=revision, first_revision=keyspace.compacted_revision + 1)
         keyspace.check_readable(revision, current=keyspace.revision)
-        self.hash = 0
         self.hashed_revision = revision if revision > 0 else keyspace.revision
-        self.compacted_revision = self.revision = keyspace.compacted_revision
+        self.compacted_revision = keyspace.compacted_revision
         self._keyspace = keyspace
         self._row_id_end = keyspace.row_id_end_at(self.hashed_revision)
-        keyspace.readers.add(self)  # pins `self.revision`
+        self._pin = RevisionPin(keyspace, self.compacted_revision)
 
     def run(self) -> Work[int]:
         """Hash the rows and return the result. After each page, yield its cost so that the caller can pause."""
+        checksum = 0
         for page in self._keyspace.logical_rows(range(self._row_id_end)):
             for row in page:
-                self.hash = crc32(key_change_checksum(*row).to_bytes(4, "little"), self.hash)
+                checksum = crc32(key_change_checksum(*row).to_bytes(4, "little"), checksum)
             yield len(page) + sum(len(key) + len(value) for _, _, key, value, *_ in page) // BYTES_PER_WORK_UNIT
-        return self.hash
+        return checksum

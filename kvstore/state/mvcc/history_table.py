@@ -19,7 +19,7 @@ from operator import lt
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
-from kvstore.state.database.tables import META
+from kvstore.state.database.tables import META, read_meta_value
 from kvstore.state.errors import StateCorrupt
 
 SKIP_LINK_INTERVAL = 64  # rows of one key
@@ -301,7 +301,7 @@ def write_garbage_collected_count(connection: sqlite3.Connection, count: int) ->
 
 
 def _read_garbage_collected_count(connection: sqlite3.Connection) -> int:
-    return sum(int(value) for _, value in META.read(connection, "WHERE name = ?", _GARBAGE_COLLECTED_COUNT))
+    return int(read_meta_value(connection, _GARBAGE_COLLECTED_COUNT) or 0)
 
 
 def _verify_headers(cursor: sqlite3.Cursor) -> Iterator[tuple[int, bytes, bytes]]:

@@ -136,8 +136,8 @@ class KeyIndex:
         Returns:
             The keys, and the rest of the interval or None.
         """
-        page = _first(self._live, keys, size + 1, descending)
-        if with_deleted and (deleted := _first(self._deleted, keys, size + 1, descending)):
+        page = _first(self._live, keys, size + 1, descending=descending)
+        if with_deleted and (deleted := _first(self._deleted, keys, size + 1, descending=descending)):
             page = sorted(page + deleted, reverse=descending)
         size = min(size, _count_fitting(page))
         if len(page) <= size:
@@ -184,7 +184,7 @@ class KeyIndex:
         prefix = lease_id.to_bytes(len(_ZERO), signed=True)
         # -1 packs to all ones, so no prefix follows it.
         end = None if lease_id == -1 else (int.from_bytes(prefix) + 1).to_bytes(len(_ZERO))
-        page = _first(self._leased, Interval(prefix + start, end), size, False)
+        page = _first(self._leased, Interval(prefix + start, end), size)
         return [entry[len(prefix) :] for entry in page[: _count_fitting(page)]]
 
     def lease_ids(self) -> Iterator[int]:
@@ -310,10 +310,10 @@ class KeyIndex:
             self.memory_bytes -= len(key) + _KEY_OVERHEAD_BYTES
 
 
-def _first(keys: "SortedList[bytes]", span: Interval, size: int, descending: bool) -> list[bytes]:
+def _first(keys: "SortedList[bytes]", span: Interval, size: int, *, descending: bool = False) -> list[bytes]:
     if span.end is not None and span.end <= span.start:
         return []
-    return list(islice(keys.irange(span.start, span.end, (True, False), descending), size))
+    return list(islice(keys.irange(span.start, span.end, inclusive=(True, False), reverse=descending), size))
 
 
 def _count(keys: "SortedList[bytes]", span: Interval) -> int:

@@ -15,7 +15,7 @@ replicas compare to detect divergence.
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import compress, repeat
-from typing import Final, Protocol
+from typing import Final
 from weakref import WeakSet
 
 from kvproto.etcd.rpc_pb2 import KeyValue
@@ -41,18 +41,12 @@ _NO_HEADER: Final = (0,) * len(RowHeader._fields)
 _unpack = ROW_HEADER.unpack
 
 
-class Reader(Protocol):
-    """A read in progress. Garbage collection preserves its `revision` while it is in `Keyspace.readers`."""
-
-    revision: int
-
-
 class RevisionPin:
     """Keeps `revision` readable, even if it is compacted, for as long as this object is referenced."""
 
     def __init__(self, keyspace: "Keyspace", revision: int) -> None:
         self.revision = revision
-        keyspace.readers.add(self)
+        keyspace.pins.add(self)
 
 
 class Keyspace:
@@ -77,7 +71,7 @@ class Keyspace:
         self.revision = revision
         self.compacted_revision = compacted_revision
         self.leases = leases
-        self.readers: WeakSet[Reader] = WeakSet()
+        self.pins: WeakSet[RevisionPin] = WeakSet()
         self._hash = state_hash
         self._first_unfinished_row = rows.next_row_id  # the first row of the write transaction in progress
         self._row_id_ends: dict[int, int] = {}  # caches `row_id_end_at`
@@ -121,14 +115,9 @@ class Keyspace:
 
     def oldest_pinned_revision(self) -> int:
         """Return the oldest revision that is being read, or the current one if there are no readers."""
-        return min((reader.revision for reader in self.readers), default=self.revision)
+        return min((pin.revision for pin in self.pins), default=self.revision)
 
     # Reading one key
-
-    def header(self, key: bytes) -> RowHeader | None:
-        """Return the header of the key's newest row, which may be a tombstone, or None if it has no rows."""
-        packed = self.index.get(key)
-        return None if packed is None else make_header(_unpack(packed))
 
     def live_header(self, key: bytes) -> RowHeader | None:
         """Return the header of the key's newest row, or None if the key is absent or deleted."""
@@ -330,7 +319,7 @@ class Keyspace:
         if len(keys) < BULK_ROWS_MIN:
             for key in keys:
                 self._hash.add_row(self.rows.next_row_id, revision, key, b"", 0, 0, 0)
-                self._append(key, b"", 0, revision, (0, 0))  # a tombstone's create revision and version are 0
+                self._append(key, b"", 0, revision, created_and_version=(0, 0))
         else:
             zeros, records = [0] * len(keys), encode_tombstones(keys, revision)
             old = map(_unpack, self.index.headers(keys))
@@ -350,9 +339,9 @@ class Keyspace:
             self._first_unfinished_row = self.rows.next_row_id
 
     def _append(
-        self, key: bytes, value: bytes, lease: int, revision: int, given: tuple[int, int] | None = None
+        self, key: bytes, value: bytes, lease: int, revision: int, created_and_version: tuple[int, int] | None = None
     ) -> tuple[int, int]:
-        """Write a row and return its create revision and version: those of a put, unless they are `given`."""
+        """Write a row and return its create revision and version, which default to those of a put."""
         old = self.index.get(key)
         if old is None:
             previous = create_revision = old_version = old_lease = skip_link = skip_count = 0
@@ -360,7 +349,7 @@ class Keyspace:
             previous, _, create_revision, old_version, old_lease, _, _, skip_link, skip_count = _unpack(old)
             if not skip_count:
                 skip_link = previous
-        create_revision, version = written = given or (create_revision or revision, old_version + 1)
+        create_revision, version = written = created_and_version or (create_revision or revision, old_version + 1)
         skip_count = (skip_count + 1) % SKIP_LINK_INTERVAL
         header = (
             self.rows.next_row_id,

@@ -1,7 +1,8 @@
-"""The replicated state machine: etcd's MVCC data model, stored in SQLite.
+"""The replicated state machine: etcd's data model, stored in SQLite.
 
-`Store` applies committed log entries and serves reads, and `open_state` opens its database. Other packages also use
-`validation` for stateless request checks and `errors` for the exceptions.
+`Store` applies decided slots and serves reads, and `open_state` opens its database. A write passes from `store` to
+`apply`, which deduplicates it (`sessions`), authorizes it (`auth`) and checks its cost (`cost_budget`). `txn` then
+executes it on the versioned keys in `mvcc`.
 """
 
 from kvstore.state.database.connection import open_state

@@ -1,11 +1,8 @@
-"""Replicated cluster metadata: the members' names and URLs, and the active alarms.
+"""etcd's NOSPACE and CORRUPT alarms.
 
 Alarms are replicated so that every replica rejects the same commands. NOSPACE blocks commands that add data, but allows
 deletes and compaction. CORRUPT marks one member's database as wrong, and blocks all writes once the unaffected voters
 are no longer a majority. Neither alarm blocks reads.
-
-A *node id*, stored in the `node_id` fields, is what etcd calls a member id. It stays the same when the node is
-replaced. The *state hash* is a running digest of all changes, which replicas compare to detect divergence.
 """
 
 import sqlite3
@@ -33,7 +30,7 @@ class Alarms:
         self._connection = connection
         self._hash = state_hash
         self._members = members
-        self.active: list[tuple[int, int]] = list(ALARMS.read(connection, _IN_ORDER))
+        self.active: list[tuple[int, int]] = list(ALARMS.read(connection, _IN_ORDER))  # (member id, alarm type)
         self.corrupt_alarm_activations = 0
         """Number of CORRUPT activations applied by this object, including repeated ones."""
 
@@ -83,7 +80,7 @@ class Alarms:
                 matching = [alarm_key]
                 if alarm_key not in self.active:
                     ALARMS.write(self._connection, matching)
-                    self._hash.add_event("alarm raised", *matching[0])
+                    self._hash.add_event("alarm raised", *alarm_key)
             case AlarmRequest.DEACTIVATE:
                 self._connection.executemany(_DELETE_ALARM, matching)
                 for member_id, alarm in matching:

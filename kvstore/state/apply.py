@@ -3,12 +3,10 @@
 A rejected command changes nothing except the session that caches the rejection. An unknown command type comes from a
 newer release and stops the replica, because skipping it would make the replicas diverge.
 
-A *session* is not etcd's lease-based one: it numbers a client's writes and caches their responses, so that a retry is
-applied only once. A *put batch* is one entry with several puts of a session.
+A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once. A *put
+batch* is one entry with several puts of a session.
 
-Methods that return `Work` yield the cost of what they have just done, in approximate *work units*, so that the caller
-can pause them. Separately, the `CostBudget` limits how much one command and one slot (log position) may read and
-return.
+Methods that return `Work` are generators that yield the cost of each step, so that the caller can pause them.
 """
 
 from google.protobuf.message import DecodeError, Message

@@ -1,4 +1,4 @@
-"""Limits on how much one command, and one slot (the batch of commands at a log position), may read and return.
+"""Limits on how much one command, and all the commands of one slot together, may read and return.
 
 A command is measured before it writes anything, so a rejection needs no rollback. The measurement reads lengths
 instead of values, stops at the first limit, and gives an upper bound on what the command then costs.
@@ -8,18 +8,16 @@ keys, the lengths of keys and values, and history since the compacted revision. 
 and encoded sizes never count. Any change to a limit or to the way of counting needs a new `COST_LIMITS_VERSION`, and
 batches that carry an older one must keep their outcome.
 
-Batches of limits version 0 predate the limits. Their writes may have been acknowledged, so they are never rejected. If
+Batches of version 0 predate the limits. Their writes may have been acknowledged, so they are never rejected. If
 a response of theirs is too large, the writes are applied and only the response is dropped.
 
-Each change of a key is a *row* with an increasing id, and `row_id_end` is an exclusive bound on those ids. A row's
-*header* has its revisions, version (0 for a tombstone) and value length. A `RevisionPin` keeps a revision from being
-garbage-collected. The *work units* that generators yield only tell the caller when to pause, and never affect an
-outcome.
+Each change of a key is a row of the history table, and row ids increase with revisions. Generators yield *work units*,
+which only tell the caller when to pause and never affect an outcome.
 """
 
 from bisect import bisect_left
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Final
 
 from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest
 
@@ -36,7 +34,7 @@ from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
 from kvstore.state.mvcc.keyspace import Keyspace, RevisionPin
 from kvstore.state.mvcc.ranges import match_filters
 from kvstore.state.resumable import Work
-from kvstore.state.validation import Interval, interval
+from kvstore.state.validation import Interval, Operation, interval
 
 # Reads are priced in points. Passing over an index entry costs one, as counting a key or skipping a deleted one does.
 _KEY_POINTS: Final = 20  # to read a key
@@ -123,8 +121,8 @@ class CostBudget:
             self._charge_key(compare.key, with_value=True, returned=False)
             yield 1
 
-    def charge_operations(self, operations: Iterable[tuple[str, Any]]) -> Work[None]:
-        """Charge for what a transaction will run: (field of `RequestOp`, request), in order, with nested ones."""
+    def charge_operations(self, operations: Iterable[Operation]) -> Work[None]:
+        """Charge for the operations that a transaction will run, given in order and including nested ones."""
         if not self.enforced:
             return
         puts: list[tuple[bytes, int]] = []  # key and value length, sorted
@@ -178,7 +176,7 @@ class CostBudget:
     def count_unmeasured_response(self, size_bytes: int) -> None:
         """Count a response whose size was not charged in advance.
 
-        It is either the cached response to a retried write, or belongs to a legacy batch (limits version 0).
+        It is either the cached response to a retried write, or belongs to a batch that predates the limits.
 
         Raises:
             ResponseDropped: If the slot holds too many such responses. The state is the same either way.
@@ -236,7 +234,7 @@ class CostBudget:
         if request.revision > 0:
             self._charge(entries * _HISTORY_POINTS)  # even counting has to look up each key's row
         if changed:
-            # Rows have skip links, so walking back over n changes of a key takes at most min(n, 64 + n / 64) rows.
+            # A key's rows form a skip list, so passing n of its changes reads at most min(n, 64 + n / 64) rows.
             newer = keyspace.rows.next_row_id - row_id_end
             header = None if request.range_end else keyspace.live_header(request.key)
             if header is not None and header.create_revision <= request.revision:
@@ -264,7 +262,7 @@ class CostBudget:
         return sizes
 
     def _charge_index(self, keys: Interval, row_id_end: int | None = None) -> Work[tuple[int, int]]:
-        """Charge for one pass over the index. Return the number of entries, and of those from `row_id_end` on."""
+        """Charge for one pass over the index. Count its keys, and those changed from row `row_id_end` on."""
         self._charge(_SCAN_POINTS)
         index, compacted = self._keyspace.index, self._compacted
         # Page boundaries depend on garbage collection, so only the totals are charged, capped just beyond the limit.
@@ -321,12 +319,14 @@ class CostBudget:
 
     def _charge_overlaps(self, deletes: list[Interval]) -> Work[None]:
         """Charge for the keys that several deletes pass over. Only the first pass over a key is free."""
-        covered: bytes | None = b""
+        covered: bytes | None = b""  # the furthest end of the deletes so far; None is unbounded
         for start, end in sorted(deletes, key=lambda keys: keys.start):
-            nearer, farther = (end, covered) if covered is None or (end and end < covered) else (covered, end)
-            if nearer is None or start < nearer:
-                yield from self._charge_index(Interval(start, nearer))
-            covered = farther
+            is_contained = covered is None or (end is not None and end < covered)
+            overlap_end = end if is_contained else covered
+            if overlap_end is None or start < overlap_end:
+                yield from self._charge_index(Interval(start, overlap_end))
+            if not is_contained:
+                covered = end
 
     @property
     def _slot_is_full(self) -> bool:

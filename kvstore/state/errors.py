@@ -3,8 +3,7 @@
 A `RequestRejected` is reported to the client. etcd's Go client compares the messages byte for byte, so those taken from
 etcd must not change. `UnknownCommand` and `StateUnusable` mean that the replica cannot continue.
 
-A *session* is not etcd's lease-based one: it numbers a client's writes and caches their responses, so that a retry is
-applied only once.
+A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once.
 """
 
 import sqlite3

@@ -1,12 +1,8 @@
 """The replicated part of leases: their ids and TTLs.
 
-The keys attached to a lease are tracked elsewhere, in the store's index of keys. Leases are stored on disk behind a
-small cache, so the database size quota bounds their number. This module reads no clock, because all replicas must reach
-the same state: the leader runs the timers and proposes expiry through the log.
-
-A ballot is the Paxos counterpart of a Raft term. `applied_end` is the first log position (slot) not yet applied. A
-*batch* is the list of commands in one slot. The *state hash* is a running digest of all changes, which replicas compare
-to detect divergence.
+The key index tracks which keys are attached to a lease. Leases are stored on disk behind a small cache, so the database
+size quota bounds their number. This module reads no clock, because all replicas must reach the same state: the leader
+runs the timers and proposes expiry through the log.
 """
 
 import sqlite3

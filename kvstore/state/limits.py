@@ -1,11 +1,15 @@
-"""Limits on requests, responses and the response cache."""
+"""Limits on requests, responses and the response cache.
+
+A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once.
+"""
 
 from dataclasses import dataclass
 from typing import Final
 
 COST_LIMITS_VERSION: Final = 1
-"""Version of the limits below, and of how `kvstore.state.cost_budget` measures a command (a request in the log) against
-them. The leader records it in every batch that it proposes.
+"""Version of the limits below, and of how `cost_budget` measures a command (a request in the log) against them.
+
+The leader records it in every batch that it proposes, so that a later release replays the batch with the same result.
 """
 
 READ_KEYS_MAX: Final = 100_000

@@ -58,7 +58,7 @@ def logical_size(result: CommandResult) -> int:
     if type(result) is DeleteRangeResponse:
         return sum(map(_pair_size, result.prev_kvs))
     if type(result) is Rejection and result.outcome_unknown:
-        # This replaces a response that was dropped as too large. It must raise the floor as that response would.
+        # This replaces a response that was dropped as too large. It must cause the same evictions.
         return RESPONSE_BYTES_MAX
     return 0
 

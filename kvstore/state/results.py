@@ -1,9 +1,8 @@
 """The results of applying log entries.
 
-etcd requests produce etcd's response messages, in whose header only `revision` is set. A *session* is not etcd's
-lease-based one: it numbers a client's writes and caches their responses, so that a retry is applied only once. A
-rejection is a value rather than an exception, because sessions cache and replay it like any other result (the Exactly
-once invariant).
+etcd requests produce etcd's response messages, in whose header only `revision` is set. A *session* caches the responses
+to a client's numbered writes, so that a retried write is applied only once. A rejection is a value rather than an
+exception, because sessions cache and replay it like any other result (the Exactly once invariant).
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -4,16 +4,15 @@ These are unrelated to etcd's lease-based sessions. A client opens a session and
 (session, sequence) gets the cached response. Requests can travel through different nodes and arrive out of order. See
 section 6.3 of Ongaro's Raft dissertation.
 
-A session caches only the responses above its *floor*. The floor rises when the client acknowledges responses and when
-the cache exceeds its count or size limit. A request at or below the floor is rejected with an unknown outcome; one
-above it without a cached response is new. Sessions are evicted in LRU order at `StateLimits.sessions_max`, and expired
-by a command from the leader. These decisions are made after each command and never depend on encoded sizes, so replicas
-agree however they group slots (log positions) into SQLite transactions. Only the deletion of rows waits for `flush`.
+A session caches only the responses above the sequence number `evicted_through`. That number rises when the client
+acknowledges responses and when the cache exceeds its count or size limit. A request at or below it is rejected with an
+unknown outcome. A request above it without a cached response is new. Sessions are evicted in LRU order at
+`StateLimits.sessions_max`, and expired by a command from the leader. These decisions are made after each command and
+never depend on encoded sizes, so replicas agree however they group slots into SQLite transactions. Only the deletion of
+rows waits for `flush`.
 
 The response to a put without `prev_kv` is just a revision. Such responses are packed into one column of the session's
 row, because a row each would cost more than the put itself.
-
-The *state hash* is a running digest of all changes, which replicas compare to detect divergence.
 """
 
 import sqlite3
@@ -111,6 +110,7 @@ class Sessions:
         self._changed: dict[int, _Session] = {}
         self._dropped: list[int] = []
         # Results are encoded immediately, because the API later fills their headers with node-specific values.
+        # This maps (session, sequence) to the other columns of the `RESPONSES` table.
         self._unflushed: dict[tuple[int, int], tuple[str, int, int, bytes]] = {}
 
     def open(self, slot: int, token_hash: bytes) -> SessionOpened:
@@ -138,7 +138,7 @@ class Sessions:
         return session_id in self._sessions
 
     def expire(self, unused_since_slot: int) -> SessionsExpired:
-        """Drop the sessions that were last used before the log position `unused_since_slot`."""
+        """Drop the sessions that were last used before `unused_since_slot`."""
         unused = takewhile(lambda session: session.last_slot < unused_since_slot, self._sessions.values())
         expired = sorted(unused, key=lambda session: session.id)
         for session in expired:
@@ -178,8 +178,7 @@ class Sessions:
             return response
         index = bisect_left(session.sizes, (sequence,))
         if index < len(session.sizes) and session.sizes[index][0] == sequence:
-            # Raises `ResponseDropped` if the retries in this slot have fetched too many bytes from the cache. That
-            # limit is shared with "legacy" log entries, from releases that did not limit responses in advance.
+            # Raises `ResponseDropped` if the retries in this slot have fetched too many bytes from the cache.
             self._budget.count_unmeasured_response(session.sizes[index][1])
         if (columns := self._unflushed.get((session_id, sequence))) is not None:
             kind, number, _, body = columns
@@ -246,9 +245,9 @@ class Sessions:
         if session.last_slot != slot:
             session.last_slot = slot
             self._sessions[session.id] = self._sessions.pop(session.id)
-        if acknowledged_below > session.evicted_through + 1:  # the floor never falls: those responses are gone
+        if acknowledged_below > session.evicted_through + 1:  # an eviction cannot be undone
             session.evicted_through = max(session.evicted_through, min(acknowledged_below, sequence) - 1)
-        # `flush` deletes the responses up to the floor. Stop counting them, to agree with a replica that has restarted.
+        # `flush` deletes the evicted responses. Stop counting them, to agree with a replica that has restarted.
         while session.sizes and session.sizes[0][0] <= session.evicted_through:
             session.cached_bytes -= session.sizes.pop(0)[1]
 
@@ -262,7 +261,7 @@ class Sessions:
             self._evict_responses(session)
 
     def _evict_responses(self, session: _Session) -> None:
-        """Raise the floor until the cache fits its size limit or holds only the newest response."""
+        """Evict the oldest responses until the cache fits its size limit or holds only the newest response."""
         sizes, bytes_max = session.sizes, self._limits.response_bytes_per_session_max
         while sizes and (
             sizes[0][0] <= session.evicted_through
@@ -286,7 +285,7 @@ class Sessions:
         self._hash.add_event("session dropped", session.id)
 
     def flush(self) -> None:
-        """Write the changes to SQLite, leaving exactly the responses above each session's floor."""
+        """Write the changes to SQLite, and delete the evicted responses there."""
         if not self._changed and not self._dropped:
             return
         execute, executemany = self._connection.execute, self._connection.executemany

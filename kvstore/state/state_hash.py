@@ -1,4 +1,4 @@
-"""A running hash that replicas compare to detect divergence. It advances once per slot (log position).
+"""A running hash that replicas compare to detect divergence. It advances once per slot.
 
 Each slot's digest covers the previous digest, the slot number and the slot's effects in order, so it does not depend on
 how slots are grouped into transactions. Effects are hashed in a tagged encoding defined here, never as protobuf or file

@@ -1,18 +1,15 @@
 """The state machine's entry point: an MVCC store with etcd's data model, driven by decided slots.
 
 The store has no access to consensus, clients or a clock. Given the same batches, two stores hold the same data and the
-same *state hash*, a running digest of all changes (the Determinism invariant).
+same state hash (the Determinism invariant).
 
-In each iteration of its loop, the replica calls `begin_applying`, applies slots, and calls `end_applying`.
-`commit_to_sqlite` writes all iterations since the previous commit in one SQLite transaction (the Atomic apply
-invariant). Commits can be infrequent, because slots lost in a crash are replayed from the log.
+The replica applies slots between `begin_applying` and `end_applying`. They accumulate in one SQLite transaction until
+`commit_to_sqlite` (the Atomic apply invariant). That call can be infrequent, because the slots lost in a crash are
+replayed from the log. Reads through the store see every applied command, and never a partly applied one. Other
+connections see only what was committed to SQLite.
 
-Methods that return `Work`, mostly named `*_in_steps`, are generators that the caller can pause, so that long operations
-do not delay heartbeats. A *session* is not etcd's lease-based one: it numbers a client's writes and caches their
-responses, so that a retry is applied only once.
-
-Reads through the store see everything applied so far; other connections see only committed data. Between the steps of
-`apply_in_steps`, reads see the last finished command and nothing is committed, so a partial command is never visible.
+Methods named `*_in_steps` are generators that the caller can pause, so that long operations do not delay heartbeats.
+A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once.
 """
 
 import sqlite3

@@ -1,12 +1,11 @@
 """Puts, deletes and transactions, with the semantics of etcd's KV service.
 
 As in etcd, a transaction is fully checked before it writes. First its compares, nested ones included, are evaluated
-against the state before the transaction. Then the operations of the chosen branches are checked. A rejection therefore
-needs no rollback. Ranges see the transaction's earlier writes, and all writes share one revision.
+against the state before the transaction. Then the operations of the selected branches are checked. A rejection
+therefore needs no rollback. Ranges see the transaction's earlier writes, and all writes share one revision.
 
 A `RowHeader` holds the revisions, version and lease of one change of a key, and a *record* is its encoded `KeyValue`.
-Garbage collection spares a *pinned* revision. Functions that return `Work` yield their cost in work units, so that the
-caller can pause them (see `kvstore.state.resumable`).
+Functions that return `Work` are generators that yield the cost of each step, so that the caller can pause them.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -113,7 +112,7 @@ def plan_txn(
         keyspace: The key space.
         request: The transaction.
         budget: Limits what the transaction reads and returns.
-        pinned_revision: For a read-only transaction that bypasses the log, the pinned revision that all its reads see.
+        pinned_revision: For a read-only transaction that bypasses the log, the revision that all its reads see.
 
     Yields:
         The units of work done in each step.
@@ -269,7 +268,7 @@ def _check_revision(keyspace: Keyspace, revision: int) -> None:
 def execute_txn(
     keyspace: Keyspace, plan: Plan, budget: CostBudget, pinned_revision: int | None = None
 ) -> Work[TxnResponse]:
-    """Run the result of `plan_txn`, with the same arguments. With `pinned_revision`, this may raise `LimitExceeded`."""
+    """Run the result of `plan_txn`. Only a read-only transaction may still raise `LimitExceeded`."""
     response = TxnResponse()
     yield from _execute(keyspace, plan, response, budget, pinned_revision)
     if pinned_revision is not None:
@@ -279,7 +278,7 @@ def execute_txn(
 
 
 def execute_puts(keyspace: Keyspace, plan: Plan) -> Work[EncodedTxnResponse]:
-    """Do `execute_txn` for a plan with `only_puts`. Their responses are all the same, so only one is encoded."""
+    """Run a plan with `only_puts`. Their responses are all the same, so only one is encoded."""
     count = len(plan.operations)
     if count < BULK_ROWS_MIN:
         for _, put in plan.operations:

@@ -1,11 +1,8 @@
-"""Request limits, key intervals, and the request checks that need no state.
+"""The request checks that need no state, and key intervals.
 
 The API runs the checks before proposing, so an invalid request never enters the log. They run again on apply, because
 another release may have proposed the entry. Their order follows etcd, so a request with several faults gets the same
 error as there. Every `check_` function raises a subclass of `RequestRejected`.
-
-A *session* is not etcd's lease-based one: it numbers a client's writes and caches their responses, so that a retry is
-applied only once.
 """
 
 from collections.abc import Iterable

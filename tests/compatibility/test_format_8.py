@@ -7,8 +7,7 @@ Never regenerate `format-8.tar.xz`; add another archive for a new format. It was
 2. Restart. Put `tail` and swap it in a transaction, put `tail-leased` with lease 2, put `revoked` with lease 3, revoke
    lease 3, compact at 4, SIGKILL. These commands are only in the acceptor log.
 
-A *session* is not etcd's lease-based one: it numbers a client's writes and caches their responses, so that a retry is
-applied only once. The *state hash* is a running digest of all changes, which replicas compare to detect divergence.
+A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once.
 """
 
 import asyncio

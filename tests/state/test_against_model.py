@@ -1,6 +1,6 @@
 """Property tests: for random request sequences, the store is deterministic and agrees with the reference model.
 
-Each write is applied in its own slot (log position). A *commit* is an SQLite commit, and can cover several slots.
+Each write is applied in its own slot. A *commit* is an SQLite commit, and can cover several slots.
 """
 
 import sqlite3

@@ -1,7 +1,6 @@
 """Activation, listing and effects of the NOSPACE and CORRUPT alarms.
 
-A *session* is not etcd's lease-based one: it numbers a client's writes and caches their responses, so that a retry is
-applied only once. The *state hash* is a running digest of all changes, which replicas compare to detect divergence.
+An entry with the `session` and `sequence` of an earlier one is a retry.
 """
 
 import sqlite3

@@ -2,14 +2,14 @@
 
 An entry's *credential* is a number that names its sender: a user's `id` after a certificate login, or `password_id`
 after a password login. An entry with the `session` and `sequence` of an earlier one is a retry. `auth_entry` builds an
-entry that changes users, roles or tokens and needs no permission; its `.auth` is the bare command. `grant` and `revoke`
+entry that changes users, roles or tokens and needs no permission. `grant` and `revoke`
 act on leases, whereas `REVOCATIONS` are the ways to take away alice's access.
 """
 
 from itertools import product
 
 import pytest
-from kvproto.command_pb2 import Entry, ExpireLeases, OpenSession, PutBatch
+from kvproto.command_pb2 import AuthCommand, Entry, ExpireLeases, OpenSession, PutBatch
 from kvproto.etcd.rpc_pb2 import AlarmRequest, Compare
 
 from kvstore.state import Rejection, Store, auth
@@ -51,12 +51,8 @@ def outcome(store: Store, user: str, command) -> str:
 
 
 def log_in(store: Store, user: str, token: bytes, now_s: int = 0) -> None:
-    assert (
-        outcome(
-            store, user, auth_entry(store_token={"token_hash": token, "now_s": now_s, "expires_at_s": now_s + 100}).auth
-        )
-        == "ok"
-    )
+    command = AuthCommand(store_token={"token_hash": token, "now_s": now_s, "expires_at_s": now_s + 100})
+    assert outcome(store, user, command) == "ok"
 
 
 def test_key_set_agrees_with_enumeration():
@@ -87,7 +83,7 @@ def test_every_part_of_a_write_needs_permission():
 
 def test_other_commands_need_root():
     store = store_with_auth()
-    for command in (compact(1), AlarmRequest(action="DEACTIVATE"), auth_entry(disable={}).auth):
+    for command in (compact(1), AlarmRequest(action="DEACTIVATE"), AuthCommand(disable={})):
         assert run(store, command).message == NO_USER
         assert outcome(store, "alice", command) == DENIED
         assert outcome(store, "root", command) == "ok"
@@ -182,5 +178,5 @@ def test_repeated_logins_evict_only_that_users_tokens(monkeypatch):
 def test_users_and_roles_are_bounded(monkeypatch):
     store = store_with_auth()
     monkeypatch.setattr(auth, "ACCOUNT_BYTES_MAX", 100)
-    assert "limit" in outcome(store, "root", auth_entry(role_add={"name": "more"}).auth)
-    assert outcome(store, "root", auth_entry(role_delete={"role": "bob"}).auth) == "ok"
+    assert "limit" in outcome(store, "root", AuthCommand(role_add={"name": "more"}))
+    assert outcome(store, "root", AuthCommand(role_delete={"role": "bob"})) == "ok"

@@ -1,8 +1,8 @@
 """Work and response limits: every replica rejects the same expensive commands, without side effects.
 
 A slot holds a batch of commands, which share a second, larger limit. A batch with `cost_limits_version` 0 comes from a
-release without limits. A *session* is not etcd's lease-based one: it numbers a client's writes and caches their
-responses, so that a retry is applied only once.
+release without limits. A *session* caches the responses to a client's numbered writes, so that a retried write is
+applied only once.
 """
 
 import sqlite3

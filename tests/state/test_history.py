@@ -1,7 +1,7 @@
 """Compaction, garbage collection, HashKV, vacuum, and reading changes for watches.
 
 The first write has revision 2. Methods named `*_in_steps` return generators, which `next` advances and `finish`
-completes. The *state hash* is a running digest of all changes, which replicas compare to detect divergence.
+completes.
 
 `store.collect_garbage` and `store.vacuum` do one step and return whether work remains. *Committed* refers to SQLite.
 """
@@ -151,7 +151,7 @@ def test_kv_hash_includes_uncommitted_rows():
     apply_batches(committed, command)
     applied.begin_applying()
     applied.apply(applied.applied_end, command)
-    applied.end_applying()  # pairs with `begin`, but does not commit
+    applied.end_applying()
     assert kv_hash(applied) == kv_hash(committed) != kv_hash(new_store())
 
 
@@ -177,9 +177,8 @@ def test_vacuum_shrinks_file_in_steps_and_keeps_a_reserve(tmp_path):
     full = store.size_bytes()
     assert store.size_in_use_bytes() < full // 10
     assert store.vacuum(pages_max=10)
-    assert (
-        full - 12 * PAGE_BYTES <= store.size_bytes() <= full - 10 * PAGE_BYTES
-    )  # SQLite may also free pointer-map pages
+    # SQLite may also free pointer-map pages.
+    assert full - 12 * PAGE_BYTES <= store.size_bytes() <= full - 10 * PAGE_BYTES
     while store.vacuum(pages_max=100):
         pass
     # One free page is kept for every four in use.

@@ -1,7 +1,7 @@
 """The in-memory key index and the encoded rows that it points to.
 
 A *row* is one change of a key, and its *record* is the encoded `KeyValue`. `range_in_steps` is a generator that yields
-the cost of each part of a read. `applied_end` is the next slot (log position) to apply. "Committed" refers to SQLite.
+the cost of each part of a read.
 """
 
 import sqlite3

@@ -1,8 +1,7 @@
 """Lease grants, key attachment, revocation and expiry in the state machine.
 
 `grant(7)` grants lease 7 for 60 s. An entry with the `session` and `sequence` of an earlier one is a retry. A ballot is
-written as (round, node id). The *state hash* is a running digest of all changes, which replicas compare to detect
-divergence.
+written as (round, node id).
 """
 
 import pytest
@@ -98,8 +97,8 @@ def test_lease_is_usable_in_the_slot_that_grants_it(store):
     assert store.range(get(b"a")).count == 0
 
 
-def test_lease_changes_cover_last_iteration_only(store):
-    """Each call of `run` or `apply_batches` is one iteration of a node's loop. A TTL of 0 reports a revoked lease."""
+def test_lease_changes_cover_only_the_slots_since_begin_applying(store):
+    """`run` and `apply_batches` each call `begin_applying` once. A TTL of 0 reports a revoked lease."""
     run(store, grant(1))
     apply_batches(
         store, batch(entry(grant(7)), entry(grant(8)), entry(revoke(1))), batch(entry(revoke(8)), entry(grant(9, 5)))

@@ -1,9 +1,8 @@
 """A `PutBatch` behaves exactly like its puts sent as separate entries.
 
-A *session* is not etcd's lease-based one: it numbers a client's writes and caches their responses, so that a retry is
-applied only once. The puts of a `PutBatch` have consecutive sequence numbers. A session's *floor* is the highest
-sequence number whose response was evicted. The helper `batch` is unrelated to `PutBatch`: it groups the entries of one
-slot (log position).
+A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once. The puts
+of a `PutBatch` have consecutive sequence numbers. The helper `batch` is unrelated to `PutBatch`: it groups the entries
+of one slot.
 """
 
 import sqlite3
@@ -143,7 +142,7 @@ def test_sequence_overflow_is_rejected(store):
 
 
 def test_retry_does_not_restore_evicted_response():
-    """If a session's floor could fall, a restarted replica would cache other responses than its peers."""
+    """If an eviction could be undone, a restarted replica would cache other responses than its peers."""
     store = new_store(LIMITS)
     large = txn(success=[put(b"b", bytes(40)), get(b"b")])
     run(store, OpenSession())

@@ -135,10 +135,10 @@ def test_malformed_range_is_rejected(store, request_, error):
     assert isinstance(caught.value, RequestRejected)
 
 
-@pytest.mark.parametrize("every", [2, 3, keyspace.SKIP_LINK_INTERVAL])
-def test_long_history_is_readable_at_every_revision(monkeypatch, every):
-    """Every n-th change of a key is a milestone, as in a skip list. Jumping to one must never skip too far."""
-    monkeypatch.setattr(keyspace, "SKIP_LINK_INTERVAL", every)
+@pytest.mark.parametrize("interval", [2, 3, keyspace.SKIP_LINK_INTERVAL])
+def test_long_history_is_readable_at_every_revision(monkeypatch, interval):
+    """A key's changes form a skip list. Following its links must never skip the requested revision."""
+    monkeypatch.setattr(keyspace, "SKIP_LINK_INTERVAL", interval)
     store = new_store()
     expected = {1: None}
     changes = []
@@ -151,14 +151,14 @@ def test_long_history_is_readable_at_every_revision(monkeypatch, every):
         assert found == ([] if value is None else [value])
 
 
-def test_milestones_shorten_historical_lookup():
+def test_skip_links_shorten_historical_lookup():
     store = new_store()
     run_all(store, *(put(b"k", b"%d" % number) for number in range(2000)))
     queries = []
     store._connection.set_trace_callback(queries.append)
     assert store.range(get(b"k", revision=6)).kvs[0].value == b"4"
-    milestone_jumps, single_steps, revision_search = 2000 / 64, 64, 15  # every 64th change is a milestone
-    assert len(queries) < milestone_jumps + single_steps + revision_search
+    skip_link_jumps, single_steps, revision_search = 2000 / 64, 64, 15  # a skip link passes 64 changes
+    assert len(queries) < skip_link_jumps + single_steps + revision_search
 
 
 def test_value_cache_is_bounded_and_never_stale(monkeypatch):

@@ -1,9 +1,8 @@
 """The revision bump of a restored state.
 
 A restored cluster's first revision is the Unix time of its bootstrap in microseconds or, if that does not exceed the
-backup's revision, the latter plus 10**9. A *session* is not etcd's lease-based one: it numbers a client's writes and
-caches their responses, so that a retry is applied only once. Its *token* is the secret with which a client resumes it.
-The *state hash* is a running digest of all changes, which replicas compare to detect divergence.
+backup's revision, the latter plus 10**9. A *session* caches the responses to a client's numbered writes, so that a
+retried write is applied only once. Its *token* is the secret with which a client resumes it.
 """
 
 import sqlite3

@@ -1,7 +1,6 @@
 """Resumable applies and reads: steps are bounded, and pausing changes no result.
 
-Methods named `*_in_steps` are generators, and a *step* is the work between two yields. The *state hash* is a running
-digest of all changes, which replicas compare to detect divergence.
+Methods named `*_in_steps` are generators, and a *step* is the work between two yields.
 """
 
 import tracemalloc

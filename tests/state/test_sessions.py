@@ -1,9 +1,9 @@
 """Exactly-once sessions and the limits of their response cache.
 
-A *session* is not etcd's lease-based one: it numbers a client's writes and caches their responses, so that a retry is
-applied only once. Responses are cached in the table `answers`, except those of puts without `prev_kv`, which are packed
-into `sessions.puts`. A `batch` holds the entries of one slot (log position). A *commit* is an SQLite commit; each call
-of `run` or `apply_batches` ends with one.
+A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once. Responses
+are cached in the table `answers`, except those of puts without `prev_kv`, which are packed into `sessions.puts`. A
+`batch` holds the entries of one slot. A *commit* is an SQLite commit; each call of `run` or `apply_batches` ends with
+one.
 """
 
 import sqlite3

@@ -1,9 +1,4 @@
-"""Commits, crash recovery, the state hash and the database file.
-
-The *state hash* is a running digest of all changes, which replicas compare to detect divergence. `applied_end` is the
-next slot to apply, and `sqlite_committed_end` its value at the last SQLite commit. An *iteration* runs from `begin` to
-`end_iteration` or `commit`. A *session* deduplicates a client's retried writes.
-"""
+"""SQLite commits, crash recovery, the hash by which replicas compare their states, and the database file."""
 
 import hashlib
 import sqlite3

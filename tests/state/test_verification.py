@@ -48,7 +48,7 @@ def fill(store: Store) -> Store:
     run(store, txn(success=[get(b"often")]), session=1, sequence=200)
     run(store, revoke(7))
     store.begin_applying()
-    store.set_configurations([(0, b"voters")])  # (first log position, encoded member list)
+    store.set_configurations([(0, b"voters")])  # (first slot in effect, encoded member list)
     store.commit_to_sqlite()
     return store
 

@@ -13,7 +13,7 @@ from contextlib import closing
 from kvstore.state.database.schema import FORMAT_VERSION, create_schema, read_progress
 from kvstore.state.database.verification import Verification
 from kvstore.state.mvcc.encoding import encode_record
-from kvstore.state.mvcc.history_table import SKIP_LINK_INTERVAL, HistoryTable, write_garbage_collected_count
+from kvstore.state.mvcc.history_table import SKIP_LINK_INTERVAL, HistoryTable, RowHeader, write_garbage_collected_count
 
 logger = logging.getLogger(__name__)
 
@@ -55,8 +55,8 @@ def _move_rows(connection: sqlite3.Connection, table: HistoryTable) -> int:
     """Convert the oldest rows and return their number. Deleting them at once lets the new table reuse their pages."""
     with closing(connection.execute(_OLD_ROWS, (_ROWS_PER_STEP,))) as cursor:
         for row, revision, key, value, created, version, lease, previous, milestone, ordinal in cursor:
-            # As in a skip list, every `SKIP_LINK_INTERVAL`th row of a key is a milestone that its later rows link to.
-            skip_link = (milestone, ordinal % SKIP_LINK_INTERVAL)  # its row id, and the key's row count since then
-            header = (row, revision, created, version, lease, previous, len(value), *skip_link)
+            # `milestone` is the old name of `skip_link`, and `ordinal` counts the rows of the key.
+            skip_count = ordinal % SKIP_LINK_INTERVAL
+            header = RowHeader(row, revision, created, version, lease, previous, len(value), milestone, skip_count)
             table.append(key, header, encode_record(key, value, created, revision, version, lease))
     return connection.execute("DELETE FROM old_revisions WHERE id < ?", (table.next_row_id,)).rowcount

@@ -1,11 +1,11 @@
-"""The file format of `state.db`, and the code that creates, opens and validates it.
+"""The file format of `state.db`, and the code that creates and validates it.
 
 - `revisions`: every change of a key, in the order of application. `previous` is the id of the key's preceding row.
 - `leases`: the leases. Their keys, like the order of all keys, are only in the in-memory index.
 - `sessions`, `answers`: the clients' sequence numbers and cached responses, which deduplicate retried writes.
 - `members`, `configurations`, `alarms`: cluster metadata.
 - `progress`: one row of counters, updated in the same transaction as the data, so that the two agree after a crash.
-- `meta`: the format version, the `StateLimits`, a schema fingerprint, and hashes of the secrets that resume sessions.
+- `meta`: the format version, the `StateLimits`, a schema fingerprint, users, roles and the hashes of tokens.
 
 The views `current_keys` and `history` exist for inspection with SQLite tools. The server does not read them.
 """
@@ -45,15 +45,13 @@ _STORED_LIMIT_NAMES = {  # fields of `StateLimits` that have another name in the
 class Progress(NamedTuple):
     """The row of the `progress` table, in column order. Fields ending in `_end` are exclusive bounds."""
 
-    applied_end: int = 0  # the first log position (slot) not yet applied
+    applied_end: int = 0
     revision: int = 1  # so that 0 can mean "now" in requests
     compacted_revision: int = 0
     gc_revision: int = 0  # revision of the last completed garbage collection
-    next_row_id: int = 1  # the next id in `revisions`; starts at 1 so that 0 can mean "none"
+    next_row_id: int = 1  # in the `revisions` table; starts at 1 so that 0 can mean "none"
     sessions_opened: int = 0
-    highest_ballot_round: int = (
-        0  # with `highest_ballot_acceptor`, the highest Paxos ballot of an applied batch of commands
-    )
+    highest_ballot_round: int = 0  # of all the ballots in which the applied batches were proposed
     highest_ballot_acceptor: int = 0
     state_hash: str = EMPTY_DIGEST.hex()  # running digest of all changes since `state_hash_start_slot`
     hash_version: int = HASH_VERSION
@@ -184,8 +182,9 @@ def _text_if_printable(column: str) -> str:
 def mark_as_installed_snapshot(connection: sqlite3.Connection) -> None:
     """Mark a validated database as a snapshot received from a peer.
 
-    Values that this node accepted in the snapshot's slots may never have been chosen. Log truncation removes them, but
-    a crash may come first. The mark is installed atomically with the file, so the next start can finish the truncation.
+    Values that this node accepted in the snapshot's slots may differ from the decided ones. Log truncation removes
+    them, but a crash may come first. The mark is installed atomically with the file, so the next start can finish the
+    truncation.
     """
     META.write(connection, [(_INSTALLED_END, str(read_progress(connection).applied_end))])
 

@@ -1,8 +1,8 @@
 """Row checksums, and the tables that carry them.
 
 SQLite has no checksums: it returns a flipped bit as data, and `integrity_check` does not notice. Rows therefore end in
-a CRC-32, which detects disk faults but not tampering. `revisions` has its own, faster checksums (see `rows`). All other
-tables are accessed through a `ChecksummedTable`.
+a CRC-32, which detects disk faults but not tampering. `revisions` has its own, faster checksums (see `history_table`).
+All other tables are accessed through a `ChecksummedTable`.
 """
 
 import sqlite3
@@ -76,7 +76,7 @@ def table_row_checksum(row: tuple[Any, ...]) -> int:
 
 
 META: Final = ChecksummedTable("meta", {"name": str, "value": str})
-# `granted_in` is the slot (log position) of the grant.
+# `granted_in` is the slot of the grant.
 LEASES: Final = ChecksummedTable("leases", {"id": int, "ttl_s": int, "granted_in": int})
 ALARMS: Final = ChecksummedTable("alarms", {"member_id": int, "alarm": int}, key_length=2, without_rowid=True)
 MEMBERS: Final = ChecksummedTable("members", {"node_id": int, "name": str, "client_urls": str, "peer_urls": str})
@@ -94,9 +94,7 @@ RESPONSES: Final = ChecksummedTable(
     key_length=2,
     without_rowid=True,
 )
-# One row of counters; see `schema.Progress`. `applied_end` is the next slot to apply, `rows_end` the next row id, and
-# `swept_revision` the revision up to which garbage was collected. `leader_round` and `leader_node` form the highest
-# applied ballot. `state_hash` is a running digest of all changes since the slot `hash_begun_at`.
+# One row of counters. `schema.Progress` describes the columns after `id`, in the same order.
 PROGRESS: Final = ChecksummedTable(
     "progress",
     {"id": int, "applied_end": int, "revision": int, "compacted_revision": int, "swept_revision": int, "rows_end": int}

@@ -1,8 +1,7 @@
-"""Scans of the MVCC history in revision order: garbage collection, reading events for watches, and HashKV.
+"""Deletion of the history that compaction has made unreadable.
 
-Each change of a key is a row of the `revisions` table. A row's *header* holds its id, revisions and version, and its
-*record* is the encoded `KeyValue`. A *pinned* revision is one that a running read still needs. `row_id_end` is an
-exclusive bound on row ids.
+Each change of a key is a row of the history table. Its header links to the `previous` row of that key, and has version
+0 if it is a tombstone. A *pinned* revision is one that a running read still needs.
 """
 
 from dataclasses import dataclass

@@ -1,4 +1,7 @@
-"""Scans of the history in revision order: the events for watches, and etcd's HashKV."""
+"""Scans of the history in revision order: the events for watches, and etcd's HashKV.
+
+Each change of a key is a row of the history table, and its *record* is the encoded `KeyValue`.
+"""
 
 from contextlib import closing
 from zlib import crc32

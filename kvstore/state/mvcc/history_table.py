@@ -28,8 +28,8 @@ SKIP_LINK_INTERVAL = 64  # rows of one key
 class RowHeader(NamedTuple):
     """A row without its key and value. A `version` of 0 marks a tombstone.
 
-    A historical read walks back along `previous`. As in a skip list, a row also links to the key's last *milestone*
-    (every 64th of its rows), so passing n changes takes at most n/64 + 64 steps.
+    A historical read walks back along `previous`. As in a skip list, every 64th row of a key is the target of the
+    `skip_link` of the rows that follow it, so passing n changes takes at most n/64 + 64 steps.
     """
 
     row: int  # id in the `revisions` table
@@ -39,8 +39,8 @@ class RowHeader(NamedTuple):
     lease: int
     previous: int  # id of the key's preceding row, or 0
     value_length: int
-    skip_link: int  # id of the key's last milestone, or 0
-    skip_count: int  # rows of the key since that milestone; 0 if this row is one
+    skip_link: int  # id of the key's last earlier row with a `skip_count` of 0, or 0 if there is none
+    skip_count: int  # counts the key's rows, modulo `SKIP_LINK_INTERVAL`
 
 
 ROW_HEADER: Final = struct.Struct(">6qIqB")
@@ -125,7 +125,7 @@ class HistoryTable:
     def __init__(self, connection: sqlite3.Connection, *, next_row_id: int) -> None:
         self.next_row_id = next_row_id
         self._connection = connection
-        self._first_buffered_row = next_row_id  # rows below are in SQLite
+        self._first_buffered_row = next_row_id
         self._pending: list[Any] = []  # the columns of all buffered rows, in one list
         self._pending_bytes = 0
         self._records = _Cache(_RECORD_CACHE_BYTES)
@@ -143,7 +143,7 @@ class HistoryTable:
         return packed
 
     def extend(self, keys: Sequence[bytes], fields: Sequence[Sequence[int]], records: Sequence[bytes]) -> list[bytes]:
-        """Do `append` for a page of rows, without a Python loop. `fields` has one column per field of `RowHeader`."""
+        """Append a page of rows without a Python loop. `fields` has one column per field of `RowHeader`."""
         rows, packed = fields[0], list(map(_pack, *fields))
         checksums = map(crc32, keys, map(crc32, packed, rows)), map(crc32, records, rows)
         self._pending += chain.from_iterable(zip(*fields[:7], *checksums, packed, keys, records, strict=True))

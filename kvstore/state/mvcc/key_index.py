@@ -2,8 +2,8 @@
 
 As in etcd, the index is never stored. It is derived from the `revisions` table when the database is opened, so a write
 only appends to that table. The index holds the *header* of each key's newest row: its id, revisions, version and lease
-(see `rows.RowHeader`). Headers are kept packed into bytes: an object per key would triple the memory and lengthen the
-pauses of Python's garbage collector.
+(see `history_table.RowHeader`). Headers are kept packed into bytes: an object per key would triple the memory and
+lengthen the pauses of Python's garbage collector.
 
 A deleted key stays in the index until compaction removes its tombstone, but in a list of its own. Counting live keys
 and finding a page of them therefore take O(log n), however many were deleted.
@@ -228,11 +228,11 @@ class KeyIndex:
             self._change_lease(key, old_lease, header[_LEASE])
 
     def replace(self, key: bytes, header: bytes) -> None:
-        """Do `set` for a live key that stays live and keeps its lease."""
+        """Like `set`, but faster, for a live key that stays live and keeps its lease."""
         self._shards[hash(key) % _SHARDS][key] = header
 
     def add(self, keys: list[bytes], headers: list[bytes]) -> None:
-        """Do `set` for puts without leases, whose keys are not in the index and whose rows are consecutive."""
+        """Add keys that are not in the index and have no lease. Their row ids must be consecutive."""
         shards, add = self._shards, self._live.add
         for key, header in zip(keys, headers, strict=True):
             shards[hash(key) % _SHARDS][key] = header
@@ -241,7 +241,7 @@ class KeyIndex:
         self._extend_journal(headers[0], keys, 1)
 
     def delete(self, keys: list[bytes], tombstones: list[bytes]) -> None:
-        """Do `set` for live keys and their tombstones, whose rows are consecutive and of one revision."""
+        """Store the tombstones of live keys. They must have one revision and consecutive row ids."""
         shards, remove, add = self._shards, self._live.remove, self._deleted.add
         for key, tombstone in zip(keys, tombstones, strict=True):
             shard = shards[hash(key) % _SHARDS]

@@ -1,16 +1,14 @@
-"""The MVCC key space: the append-only table of changes (`rows`), and the index that finds keys in it (`index`).
+"""The MVCC key space: the append-only table of changes, and the index that finds keys in it.
 
 A row's *header* holds its id, revisions, version, lease and links to earlier rows of its key. The index has the header
 of each key's newest row, *packed* into bytes. A read at an older revision starts from the current index and corrects
 only the keys that have changed since, by following their rows' links backwards. Row ids increase with revisions, so a
-revision is converted to a bound on row ids, called `row_id_end`, by bisection.
+revision is converted to an exclusive bound on row ids by bisection.
 
 A *write transaction* consists of the writes between two calls of `end_write`. They share one new revision. Methods that
 return `Work` yield their cost, so that the caller can pause them (see `kvstore.state.resumable`).
 
-A *record* is a row's encoded `KeyValue`. Every 64th row of a key is a *milestone*, which later rows link to as in a
-skip list; `skip_count` counts the rows since the last one. The *state hash* is a running digest of all changes, which
-replicas compare to detect divergence.
+A *record* is a row's encoded `KeyValue`. A key's rows form a skip list, which `RowHeader` describes.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -288,7 +286,7 @@ class Keyspace:
         self._hash.add_row(row, revision, key, value, create_revision, version, lease)
 
     def put_all(self, keys: list[bytes], values: list[bytes], leases: list[int]) -> None:
-        """Do `put` for a page of distinct keys."""
+        """Append puts of distinct keys. This is faster than calling `put` for each."""
         revision = self.revision + 1
         old = [_unpack(header) if header else _NO_HEADER for header in map(self.index.get, keys)]
         created = [create_revision or revision for _, _, create_revision, _, _, _, _, _, _ in old]

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore import integrity
-from kvstore.bootstrap import open_store
 from kvstore.integrity import consume_shutdown_marker, mark_clean_shutdown, verify_state
+from kvstore.recovery import open_store
 from kvstore.state.errors import StateCorrupt
 from tests.storage.helpers import open_sqlite
 from tests.waiting import until

@@ -19,8 +19,8 @@ from typing import Final
 
 from kvstore.admin.check import open_verified_log
 from kvstore.admin.restore import AdminError, RestoreSummary, replay_log, restore, save_state
-from kvstore.bootstrap import load_configurations
 from kvstore.paxos.types import Configuration, NodeId, PaxosConfig
+from kvstore.recovery import load_configurations
 from kvstore.state import Store, open_state
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory, sync_directory

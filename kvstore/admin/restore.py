@@ -16,8 +16,8 @@ from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final, TypeVar
 
 from kvstore import platform
-from kvstore.bootstrap import is_state_marked_corrupt, load_configurations
 from kvstore.paxos.types import Configuration, Payload, node_id_of
+from kvstore.recovery import is_state_marked_corrupt, load_configurations
 from kvstore.replica.applier import member_set
 from kvstore.snapshot.create import copy_state
 from kvstore.state import Store, open_state

@@ -41,7 +41,6 @@ from kvstore.api.errors import (
     TooManyRequests,
     write_error,
 )
-from kvstore.bootstrap import load_configurations
 from kvstore.failpoints import failpoint
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import LeadershipChanged, Role
@@ -49,6 +48,7 @@ from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.messages import Envelope, Message
 from kvstore.paxos.types import AcceptorId, Ballot, Configuration, NodeId, node_id_of
 from kvstore.platform import monotonic_clock
+from kvstore.recovery import load_configurations
 from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica

@@ -38,15 +38,6 @@ from kvstore.api import ApiError, NodeLimits, all_methods
 from kvstore.api.auth.audit import AuditLog
 from kvstore.api.auth.recovery import apply_root_password
 from kvstore.api.metrics import RequestMetrics
-from kvstore.bootstrap import (
-    SnapshotNeeded,
-    mark_log_rolled_back,
-    mark_state_corrupt,
-    open_log,
-    open_store,
-    recover_replica,
-    reset_log_if_removed,
-)
 from kvstore.frontend import Frontend
 from kvstore.integrity import consume_shutdown_marker, mark_clean_shutdown, scrub, verify_state
 from kvstore.membership.initial_cluster import ClusterBootstrap, ClusterIdentity
@@ -59,6 +50,15 @@ from kvstore.paxos.effects import Status
 from kvstore.paxos.membership import UpdateMember
 from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, make_acceptor_id
 from kvstore.platform import monotonic_clock, notify_systemd_ready
+from kvstore.recovery import (
+    SnapshotNeeded,
+    mark_log_rolled_back,
+    mark_state_corrupt,
+    open_log,
+    open_store,
+    recover_replica,
+    reset_log_if_removed,
+)
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.server.config import ConfigError, ServerConfig

@@ -23,13 +23,13 @@ from typing import Final
 from kvproto import paxos_pb2 as pb
 from kvproto.etcd.rpc_pb2 import MemberListRequest, MemberListResponse
 
-from kvstore.bootstrap import load_configurations
 from kvstore.failpoints import failpoint
 from kvstore.frontend import Frontend
 from kvstore.membership.initial_cluster import BootstrapFailure, ClusterBootstrap, bootstrap_cluster
 from kvstore.membership.join import Joiner, JoinFailed, must_rejoin, refresh_membership
 from kvstore.paxos.membership import RefusalReason, exit_reason
 from kvstore.paxos.types import AcceptorId, Configuration, NodeId, PaxosConfig, Slot, node_id_of
+from kvstore.recovery import load_configurations
 from kvstore.server.config import Address, ServerConfig
 from kvstore.server.tls import NodeTls
 from kvstore.snapshot.install import SnapshotFetcher

@@ -11,8 +11,8 @@ import pytest
 from click.testing import CliRunner, Result
 from kvclient import Client, ClusterChanged
 
-from kvstore.bootstrap import open_log
 from kvstore.cli.admin import cli
+from kvstore.recovery import open_log
 from kvstore.storage.errors import DirectoryUnusable
 from tests.waiting import WAIT_S, until_blocking
 

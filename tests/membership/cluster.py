@@ -14,11 +14,11 @@ from typing import Any
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
-from kvstore.bootstrap import SnapshotNeeded, recover_replica
 from kvstore.membership.join import Joiner, join_reply, parse_join
 from kvstore.paxos.effects import Role
 from kvstore.paxos.membership import Change, ChangeOutcome, Join, exit_reason
 from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Configuration, NodeId, PaxosConfig, node_id_of
+from kvstore.recovery import SnapshotNeeded, recover_replica
 from kvstore.replica import steps
 from kvstore.replica.config import ReplicaConfig
 from kvstore.state import Store

@@ -11,9 +11,9 @@ from dataclasses import replace
 import pytest
 from kvproto import paxos_pb2 as pb
 
-from kvstore.bootstrap import SnapshotNeeded
 from kvstore.membership.join import Joiner, JoinFailed, join_reply, must_rejoin, parse_join, refresh_membership
 from kvstore.paxos.membership import AddMember, Refusal, RefusalReason, RemoveMember, UpdateMember
+from kvstore.recovery import SnapshotNeeded
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from tests.membership.cluster import Cluster, Node
 

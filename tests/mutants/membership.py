@@ -12,12 +12,12 @@ node whose log is corrupt *resets* (discards) the log and, having forgotten its 
 
 from typing import Final
 
-from kvstore.bootstrap import recover_replica
 from kvstore.membership.join import Joiner
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.membership import _add, _drop, _join, _replace_member, exit_reason
 from kvstore.paxos.proposer import Proposer
+from kvstore.recovery import recover_replica
 from kvstore.replica.applier import Applier
 from kvstore.replica.reconfiguration import Coordinator, _check_health
 from kvstore.storage.recovery import build_reset_meta

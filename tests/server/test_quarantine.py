@@ -21,8 +21,8 @@ from kvproto.session_pb2 import ClientBatch
 
 from kvstore.admin.restore import AdminError, save_state
 from kvstore.api.errors import Quarantined
-from kvstore.bootstrap import is_state_marked_corrupt, mark_state_corrupt
 from kvstore.net.ports import free_base_port
+from kvstore.recovery import is_state_marked_corrupt, mark_state_corrupt
 from kvstore.server import server as server_module
 from kvstore.server.config import ServerConfig
 from kvstore.server.server import Server

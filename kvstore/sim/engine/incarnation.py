@@ -13,12 +13,12 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final, NamedTuple, assert_never
 
-from kvstore.bootstrap import load_configurations, recover_replica
 from kvstore.paxos.durability import LogWrite, RecoveredState
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.membership import exit_reason
 from kvstore.paxos.messages import Envelope
 from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, ReadId, Slot
+from kvstore.recovery import load_configurations, recover_replica
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.steps import (
     AppendLog,

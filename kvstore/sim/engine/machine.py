@@ -14,12 +14,12 @@ from typing import Final
 from kvproto import paxos_pb2 as pb
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 
-from kvstore.bootstrap import SnapshotNeeded
 from kvstore.membership.join import JoinFailed, join_reply, parse_join
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import Status
 from kvstore.paxos.membership import Change, ChangeOutcome, exit_reason
 from kvstore.paxos.types import AcceptorId, NodeId, Slot
+from kvstore.recovery import SnapshotNeeded
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import Step
 from kvstore.sim.checkers.consensus import ConsensusChecker

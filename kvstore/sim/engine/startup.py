@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from kvproto import paxos_pb2 as pb
 
-from kvstore.bootstrap import load_configurations
 from kvstore.membership.join import Joiner, refresh_membership
+from kvstore.recovery import load_configurations
 from kvstore.sim.engine.events import MachineId
 from kvstore.sim.engine.handshake import Handshaker, address_of, machine_of
 from kvstore.state.store import Store

@@ -11,7 +11,9 @@ from random import Random
 
 import pytest
 
-from kvstore.bootstrap import (
+from kvstore.paxos.membership import Join, PromoteMember, next_configuration
+from kvstore.paxos.types import NodeId, PaxosConfig, Slot
+from kvstore.recovery import (
     SnapshotNeeded,
     mark_log_rolled_back,
     mark_state_corrupt,
@@ -19,8 +21,6 @@ from kvstore.bootstrap import (
     open_store,
     recover_replica,
 )
-from kvstore.paxos.membership import Join, PromoteMember, next_configuration
-from kvstore.paxos.types import NodeId, PaxosConfig, Slot
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
 from kvstore.state import Store

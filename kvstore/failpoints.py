@@ -1,15 +1,15 @@
 """Failpoints: named places in the code at which a test can crash a node.
 
-With `KV_FAILPOINTS=commit.after=100`, the process sends itself SIGKILL when it reaches `commit.after` for the 100th
-time, so no handler runs and no buffer is flushed.
+With `KV_FAILPOINTS=log_write.after=100`, the process sends itself SIGKILL when it reaches `log_write.after` for the
+100th time, so no handler runs and no buffer is flushed.
 """
 
 import os
 import signal
 
-POINTS = (
-    "commit.before",  # a durable write to the local Paxos log
-    "commit.after",
+FAILPOINT_NAMES = (
+    "log_write.before",  # a durable write to the local Paxos log
+    "log_write.after",
     "send.before",  # sending messages to peers
     "send.after",
     "apply.before",  # applying log entries to the state machine
@@ -21,7 +21,7 @@ POINTS = (
     "install.before",  # replacing the state database with a fetched snapshot
     "install.after",
 )
-ENV_VAR = "KV_FAILPOINTS"
+FAILPOINTS_ENV_VAR = "KV_FAILPOINTS"
 
 _remaining_hits: dict[str, int] = {}
 
@@ -35,8 +35,10 @@ def arm(text: str) -> None:
     _remaining_hits.clear()
     for part in filter(None, map(str.strip, text.split(","))):
         name, _, count = part.partition("=")
-        if name not in POINTS or not count.isdigit() or int(count) < 1:
-            raise ValueError(f"{ENV_VAR}: {part!r} is not NAME=COUNT with NAME one of {', '.join(POINTS)}")
+        if name not in FAILPOINT_NAMES or not count.isdigit() or int(count) < 1:
+            raise ValueError(
+                f"{FAILPOINTS_ENV_VAR}: {part!r} is not NAME=COUNT with NAME one of {', '.join(FAILPOINT_NAMES)}"
+            )
         _remaining_hits[name] = int(count)
 
 

@@ -40,32 +40,32 @@ _SCRUB_INTERVAL_S: Final = 600.0
 _OPEN_RETRY_S: Final = 5.0
 
 
-def mark_clean_shutdown(state: Path) -> None:
-    """Write the clean-shutdown marker, provided that all connections to the database `state` are closed."""
-    if state.exists() and not state.with_name(f"{state.name}-wal").exists():
-        state.with_name(_SHUTDOWN_MARKER).write_bytes(_fingerprint(state))
+def mark_clean_shutdown(state_db: Path) -> None:
+    """Write the clean-shutdown marker, provided that all connections to the database `state_db` are closed."""
+    if state_db.exists() and not state_db.with_name(f"{state_db.name}-wal").exists():
+        state_db.with_name(_SHUTDOWN_MARKER).write_bytes(_fingerprint(state_db))
 
 
-def consume_shutdown_marker(state: Path) -> bool:
-    """Delete the clean-shutdown marker, and return whether `state` can skip verification. Call before opening it."""
-    marker = state.with_name(_SHUTDOWN_MARKER)
+def consume_shutdown_marker(state_db: Path) -> bool:
+    """Delete the clean-shutdown marker, and return whether `state_db` can skip verification. Call before opening it."""
+    marker = state_db.with_name(_SHUTDOWN_MARKER)
     fingerprint = marker.read_bytes() if marker.exists() else None
     marker.unlink(missing_ok=True)
-    return not state.exists() or fingerprint == _fingerprint(state)
+    return not state_db.exists() or fingerprint == _fingerprint(state_db)
 
 
-def _fingerprint(state: Path) -> bytes:
-    status = state.stat()
+def _fingerprint(state_db: Path) -> bytes:
+    status = state_db.stat()
     return b"%d bytes, changed at %d\n" % (status.st_size, status.st_mtime_ns)
 
 
 async def verify_state(
-    state: Path, *, cpu_share: float = 1.0, rows_per_step: int = _ROWS_PER_STEP, with_history: bool = True
+    state_db: Path, *, cpu_share: float = 1.0, rows_per_step: int = _ROWS_PER_STEP, with_history: bool = True
 ) -> None:
     """Check a state database's pages, row checksums and cross-table references, in a worker thread.
 
     Args:
-        state: The database file. Its owner may keep writing to it.
+        state_db: The database file. Its owner may keep writing to it.
         cpu_share: Fraction of one core to spend on the rows.
         rows_per_step: Number of rows to check in one read transaction.
         with_history: False skips the pages, keys and values, for a database that `open_store` has just checked.
@@ -74,10 +74,10 @@ async def verify_state(
         StateCorrupt: If the database is corrupt.
     """
     if with_history:
-        await _run_check(check_pages, state)
+        await _run_check(check_pages, state_db)
     verification, is_done = Verification(with_history=with_history), False
     while not is_done:
-        is_done, elapsed_s = await _run_check(_verify_step, state, verification, rows_per_step)
+        is_done, elapsed_s = await _run_check(_verify_step, state_db, verification, rows_per_step)
         await asyncio.sleep(elapsed_s * (1 / cpu_share - 1))
 
 
@@ -117,26 +117,26 @@ async def _run_check(check: Callable[..., T], *arguments: Any) -> tuple[T, float
             await asyncio.sleep(_OPEN_RETRY_S)
 
 
-def _open(state: Path) -> sqlite3.Connection:
+def _open(state_db: Path) -> sqlite3.Connection:
     try:
-        return open_state_read_only(state)
+        return open_state_read_only(state_db)
     except OSError as error:  # a lazy import needs a file descriptor too
         raise _OpenFailed(error.strerror) from error
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
-        if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_CANTOPEN and state.exists():
+        if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_CANTOPEN and state_db.exists():
             raise _OpenFailed(str(error)) from error
         raise StateCorrupt(error) from error
 
 
-def _verify_step(state: Path, verification: Verification, rows_max: int) -> bool:
-    with closing(_open(state)) as connection:
+def _verify_step(state_db: Path, verification: Verification, rows_max: int) -> bool:
+    with closing(_open(state_db)) as connection:
         return verification.step(connection, rows_max=rows_max)
 
 
-def check_pages(state: Path) -> None:
+def check_pages(state_db: Path) -> None:
     """Run SQLite's structural check, and raise `StateCorrupt` if it fails. Blocks, but lets other threads run."""
     try:
-        with closing(_open(state)) as connection:
+        with closing(_open(state_db)) as connection:
             page_error = find_page_error(connection)
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
         raise StateCorrupt(error) from error

@@ -133,8 +133,8 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
         raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
 
 
-def _state_has_peers(state: Path) -> bool:
-    with suppress(sqlite3.Error, StateCorrupt), closing(open_state_read_only(state)) as connection:
+def _state_has_peers(state_db: Path) -> bool:
+    with suppress(sqlite3.Error, StateCorrupt), closing(open_state_read_only(state_db)) as connection:
         return len(list(MEMBERS.read(connection, "ORDER BY node_id"))) > 1
     return False
 
@@ -172,38 +172,38 @@ def open_store(
         StateFailed: If the database is corrupt, the log is truncated and there is no peer to rebuild from.
         DirectoryUnusable: If the corrupt file cannot be moved aside.
     """
-    state = log.directory.state
-    marker = state.with_name(_CORRUPT_STATE_MARKER)
+    state_db = log.directory.state
+    marker = state_db.with_name(_CORRUPT_STATE_MARKER)
     first_slot, _ = log.slot_range
     try:
         if not marker.exists():
-            return _load_store(state, timers, after_crash=after_crash)
+            return _load_store(state_db, timers, after_crash=after_crash)
         corruption = StateCorrupt("it was quarantined before this start")
     except StateCorrupt as error:
         corruption = error
     has_peers = log.cluster_info is None or len(log.cluster_info.configuration.storage_ids) > 1
     if first_slot > 0 and not has_peers:
         raise StateFailed(f"{corruption}; no peer has a copy, so restore a backup: kv-admin restore") from corruption
-    old_file = state.with_name(f"{state.name}.damaged")
+    old_file = state_db.with_name(f"{state_db.name}.damaged")
     logger.error("rebuilding state.db", extra={"reason": corruption, "old_file": old_file.name})
-    with translate_os_errors(state):
-        if state.exists():
-            state.rename(old_file)
+    with translate_os_errors(state_db):
+        if state_db.exists():
+            state_db.rename(old_file)
         for suffix in ("-wal", "-shm"):
-            state.with_name(state.name + suffix).unlink(missing_ok=True)
+            state_db.with_name(state_db.name + suffix).unlink(missing_ok=True)
         marker.unlink(missing_ok=True)
-        sync_directory(state.parent)
-    return _load_store(state, timers)
+        sync_directory(state_db.parent)
+    return _load_store(state_db, timers)
 
 
 def _load_store(
-    state: Path, timers: StageTimers | None, *, after_crash: bool = False
+    state_db: Path, timers: StageTimers | None, *, after_crash: bool = False
 ) -> tuple[sqlite3.Connection, Store]:
     with ExitStack() as on_failure:
-        connection = open_state(state)
+        connection = open_state(state_db)
         on_failure.callback(connection.close)
         with ThreadPoolExecutor(1) as thread:
-            check = thread.submit(check_pages, state) if after_crash else None
+            check = thread.submit(check_pages, state_db) if after_crash else None
             store = Store(connection, timers=timers)
         if check is not None:
             check.result()

@@ -14,7 +14,7 @@ from kvstore.failpoints import arm, failpoint
 arm(sys.argv[1])
 for number in range(1, 6):
     print(number, flush=True)
-    failpoint("commit.after")
+    failpoint("log_write.after")
     failpoint("send.before")
 """
 
@@ -27,20 +27,20 @@ def run_program(setting: str) -> tuple[int, list[str]]:
 
 
 def test_process_is_killed_at_nth_hit() -> None:
-    assert run_program("commit.after=3") == (-signal.SIGKILL, ["1", "2", "3"])
+    assert run_program("log_write.after=3") == (-signal.SIGKILL, ["1", "2", "3"])
 
 
 def test_earliest_failpoint_wins() -> None:
-    assert run_program("commit.after=3, send.before=2") == (-signal.SIGKILL, ["1", "2"])
+    assert run_program("log_write.after=3, send.before=2") == (-signal.SIGKILL, ["1", "2"])
 
 
-@pytest.mark.parametrize("setting", ["", "apply.before=1", "commit.after=6"])
+@pytest.mark.parametrize("setting", ["", "apply.before=1", "log_write.after=6"])
 def test_unreached_failpoint_has_no_effect(setting: str) -> None:
     assert run_program(setting) == (0, ["1", "2", "3", "4", "5"])
 
 
 @pytest.mark.parametrize(
-    "text", ["commit", "commit.after", "commit.after=", "commit.after=x", "commit.after=0", "=1", "x=1"]
+    "text", ["commit", "log_write.after", "log_write.after=", "log_write.after=x", "log_write.after=0", "=1", "x=1"]
 )
 def test_invalid_setting_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=f"KV_FAILPOINTS: '{text}' is not NAME=COUNT"):

@@ -21,7 +21,7 @@ def test_descriptor_exhaustion_is_not_corruption(
 ) -> None:
     monkeypatch.setattr(integrity, "_OPEN_RETRY_S", 0.01)
     log = open_sqlite(tmp_path / "data")
-    state = log.directory.state
+    state_db = log.directory.state
     connection, _ = open_store(log)
     connection.close()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -30,7 +30,7 @@ def test_descriptor_exhaustion_is_not_corruption(
         await asyncio.to_thread(int)  # triggers lazy imports while files can still be opened
         resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))  # only stdin, stdout and stderr
         try:
-            task = asyncio.create_task(verify_state(state))
+            task = asyncio.create_task(verify_state(state_db))
             await until(lambda: "cannot open state.db" in caplog.text)
             assert not task.done()
         finally:
@@ -59,17 +59,17 @@ def test_failed_attempts_do_not_count_as_cpu_time(monkeypatch: pytest.MonkeyPatc
 
 
 def test_shutdown_marker_is_valid_once_and_only_for_unchanged_file(tmp_path: Path) -> None:
-    state = tmp_path / "state.db"
-    assert consume_shutdown_marker(state), "a missing database needs no verification"
-    state.write_bytes(b"one")
-    mark_clean_shutdown(state)
-    assert consume_shutdown_marker(state)
-    assert not consume_shutdown_marker(state)
-    mark_clean_shutdown(state)
-    os.utime(state, ns=(0, 0))
-    assert not consume_shutdown_marker(state)
-    state.with_name("state-closed").write_bytes(b"\xff is not UTF-8")
-    assert not consume_shutdown_marker(state)
+    state_db = tmp_path / "state.db"
+    assert consume_shutdown_marker(state_db), "a missing database needs no verification"
+    state_db.write_bytes(b"one")
+    mark_clean_shutdown(state_db)
+    assert consume_shutdown_marker(state_db)
+    assert not consume_shutdown_marker(state_db)
+    mark_clean_shutdown(state_db)
+    os.utime(state_db, ns=(0, 0))
+    assert not consume_shutdown_marker(state_db)
+    state_db.with_name("state-closed").write_bytes(b"\xff is not UTF-8")
+    assert not consume_shutdown_marker(state_db)
 
 
 def test_missing_database_is_corruption(tmp_path: Path) -> None:

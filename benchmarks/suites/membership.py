@@ -17,7 +17,7 @@ from benchmarks import Json
 from benchmarks.clusters import EtcdCluster, KvStoreCluster
 from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_samples
 from benchmarks.settings import Settings
-from kvstore.snapshot.create import CACHE_TTL_S
+from kvstore.snapshot.create import SNAPSHOT_CACHE_TTL_S
 
 _ROUNDS_MAX: Final = 3
 _PUT_INTERVAL_S: Final = 0.01
@@ -104,7 +104,7 @@ def _measure_replacement(harness: Harness) -> Json:
 def _replace_follower(cluster: KvStoreCluster | EtcdCluster, settings: Settings) -> Json:
     """Measure the time from the first command until the replacement of a dead node votes and serves reads."""
     if isinstance(cluster, KvStoreCluster) and settings.rounds > 1:
-        time.sleep(CACHE_TTL_S)  # or a peer would reuse the snapshot that it made for the previous round
+        time.sleep(SNAPSHOT_CACHE_TTL_S)  # or a peer would reuse the snapshot that it made for the previous round
     node_id = cluster.find_follower()
     cluster.kill(node_id)
     _settle(cluster, settings)

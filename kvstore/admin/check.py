@@ -45,7 +45,7 @@ class CheckResult:
 
 
 @contextmanager
-def copy_log(data_dir: Path) -> Iterator[tuple[Path, Meta | AdminError | StorageError]]:
+def copy_and_verify_log(data_dir: Path) -> Iterator[tuple[Path, Meta | AdminError | StorageError]]:
     """Copy the acceptor log to a temporary directory and verify the copy.
 
     Yields:
@@ -77,7 +77,7 @@ def open_verified_log(data_dir: Path) -> Iterator[tuple[sqlite3.Connection, Meta
         AdminError: If the log is missing or unreadable.
         StorageError: If it fails verification.
     """
-    with copy_log(data_dir) as (log, meta_or_error):
+    with copy_and_verify_log(data_dir) as (log, meta_or_error):
         if not isinstance(meta_or_error, Meta):
             raise meta_or_error
         with closing(sqlite3.connect(log)) as connection:
@@ -112,11 +112,11 @@ def check_state(
     Returns:
         One result per check, up to the first that fails.
     """
-    state = data_dir / "state.db"
-    if not state.exists():
+    state_db = data_dir / "state.db"
+    if not state_db.exists():
         return [CheckResult(name="state", ok=False, detail="state.db is missing; the next start rebuilds it")]
     try:
-        with closing(open_state_read_only(state)) as connection:
+        with closing(open_state_read_only(state_db)) as connection:
             check_format(connection)
             page_error = find_page_error(connection, with_indexes=True)
             integrity = CheckResult(name="SQLite integrity", ok=page_error is None, detail=page_error or "ok")

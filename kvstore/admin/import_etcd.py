@@ -85,10 +85,10 @@ def import_etcd(source: Client, backup: Path, *, progress: Progress = lambda *_:
             copy.executescript(_SCHEMA)
             revision = _copy_keys(source, copy, progress)
             leases = _read_leases(source, copy, progress)
-            state = Path(scratch) / "state.db"
-            keys = _build_state(state, copy, leases, revision, progress)
+            state_db = Path(scratch) / "state.db"
+            keys = _build_state(state_db, copy, leases, revision, progress)
             source_changed = _current_revision(source) != first_revision
-            write_backup(state, backup)
+            write_backup(state_db, backup)
     except OSError as error:
         raise AdminError(f"cannot write {backup}: {error.strerror or error}") from error
     except (sqlite3.Error, StateUnusable) as error:
@@ -171,7 +171,9 @@ def _read_leases(source: Client, copy: sqlite3.Connection, progress: Progress) -
     return leases
 
 
-def _build_state(state: Path, copy: sqlite3.Connection, leases: list[Lease], revision: int, progress: Progress) -> int:
+def _build_state(
+    state_db: Path, copy: sqlite3.Connection, leases: list[Lease], revision: int, progress: Progress
+) -> int:
     """Create a state database from `copy`, check that a node would read the same from it, and return the key count."""
     keys: int = copy.execute("SELECT count(*) FROM pairs").fetchone()[0]
 
@@ -181,9 +183,9 @@ def _build_state(state: Path, copy: sqlite3.Connection, leases: list[Lease], rev
                 progress(stage, done, keys)
             yield rpc.KeyValue(**dict(zip(_COLUMNS, row, strict=True)))
 
-    with closing(open_state(state)) as connection:
+    with closing(open_state(state_db)) as connection:
         Store(connection).import_keys(pairs("writing"), leases, revision)
-    with closing(open_state(state)) as connection:
+    with closing(open_state(state_db)) as connection:
         store = Store(connection)
         count = store.range(rpc.RangeRequest(key=_FIRST_KEY, range_end=b"\0", count_only=True)).count
         if (store.revision, count, store.leases()) != (revision, keys, leases) or any(

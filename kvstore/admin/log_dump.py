@@ -1,4 +1,4 @@
-"""Decodes the acceptor log into JSON-compatible records, for `kv-admin dump-log`.
+"""Decodes the acceptor log into JSON-compatible records, for `kv-admin dump_records-log`.
 
 A corrupt log is dumped as far as it is readable. Each record is verified against its checksum and its predecessor's
 chain hash, a running hash of all records so far. The chain check is skipped after a corrupt record, so that one error
@@ -40,7 +40,7 @@ _PREVIOUS: Final = f"{_SELECT} < ? ORDER BY sequence DESC LIMIT 1"
 _SEQUENCE_MAX: Final = (1 << 63) - 1
 
 
-def dump(log: Path, *, from_slot: int | None, to_slot: int | None) -> Iterator[dict[str, Any]]:
+def dump_records(log: Path, *, from_slot: int | None, to_slot: int | None) -> Iterator[dict[str, Any]]:
     """Yield the log's records in write order, optionally only those of the slots in [from_slot, to_slot).
 
     Errors are reported regardless of the bounds, in a `corruption` field. If a record is missing or unreadable, that

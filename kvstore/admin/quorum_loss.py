@@ -33,7 +33,7 @@ _ARCHIVE: Final = "old-cluster"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Salvage:
+class SalvageSummary:
     """What was read from a survivor.
 
     Attributes:
@@ -47,7 +47,7 @@ class Salvage:
     configurations: tuple[Configuration, ...]
 
 
-def salvage(data_dir: Path, backup: Path) -> Salvage:
+def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
     """Write a backup of a node's state and the unapplied part of its log.
 
     Args:
@@ -62,20 +62,20 @@ def salvage(data_dir: Path, backup: Path) -> Salvage:
         StorageError: If it cannot be copied.
     """
 
-    def apply_log(state: Path) -> Salvage:
-        with closing(open_state(state)) as connection:
+    def apply_log(state_db: Path) -> SalvageSummary:
+        with closing(open_state(state_db)) as connection:
             known = tuple(entry.configuration for entry in load_configurations(Store(connection)))
         try:
             with open_verified_log(data_dir) as (log, meta):
                 known += () if meta.cluster_info is None else (meta.cluster_info.configuration,)
-                return Salvage(replayed_slots=replay_log(log, state), log_error=None, configurations=known)
+                return SalvageSummary(replayed_slots=replay_log(log, state_db), log_error=None, configurations=known)
         except (AdminError, StorageError) as error:
-            return Salvage(replayed_slots=0, log_error=str(error), configurations=known)
+            return SalvageSummary(replayed_slots=0, log_error=str(error), configurations=known)
 
     return save_state(data_dir, backup, update_copy=apply_log)
 
 
-def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, Salvage, RestoreSummary], None]) -> None:
+def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSummary, RestoreSummary], None]) -> None:
     """Make a stopped node the only member of a new cluster. The old files move to a subdirectory `old-cluster-N`.
 
     Args:

@@ -50,7 +50,7 @@ class RestoreSummary:
 
     revision: int
     keys: int
-    origin: str  # the first 16 hex digits of the backup's SHA-256
+    digest_prefix: str  # the first 16 hex digits of the backup's SHA-256
 
 
 def restore(
@@ -92,7 +92,7 @@ def restore(
             store = Store(connection)
             _verify_rows(incoming)
             keys = store.key_index.count(Interval(b"", None))
-            summary = RestoreSummary(revision=store.revision, keys=keys, origin=digest_prefix)
+            summary = RestoreSummary(revision=store.revision, keys=keys, digest_prefix=digest_prefix)
             # Nodes compare this text at bootstrap, to check that they restored the same backup with the same options.
             origin = digest_prefix
             if bump_revision is not None:
@@ -134,26 +134,26 @@ def save_state(data_dir: Path, backup: Path, *, update_copy: Callable[[Path], T]
         AdminError: If the database is missing or corrupt, or `backup` exists.
         StorageError: If the database cannot be copied.
     """
-    state = data_dir / "state.db"
-    if not state.exists():
+    state_db = data_dir / "state.db"
+    if not state_db.exists():
         raise AdminError(f"{data_dir} has no state.db; is it a node's data directory?")
     if backup.exists():
         raise AdminError(f"{backup} already exists; choose another file")
     if is_state_marked_corrupt(data_dir):
-        raise AdminError(f"{state} was quarantined as corrupt; use another node's directory or an earlier backup")
+        raise AdminError(f"{state_db} was quarantined as corrupt; use another node's directory or an earlier backup")
     with TemporaryDirectory(prefix="kv-admin-", dir=backup.parent) as scratch:
-        copy = Path(scratch) / state.name
-        copy_state(state, copy)
+        copy = Path(scratch) / state_db.name
+        copy_state(state_db, copy)
         try:
             result = update_copy(copy)
             _verify_rows(copy)
         except StateCorrupt as error:
-            raise AdminError(f"{state} is corrupt ({error}); use another node's directory or a backup") from error
+            raise AdminError(f"{state_db} is corrupt ({error}); use another node's directory or a backup") from error
         write_backup(copy, backup)
     return result
 
 
-def replay_log(log: sqlite3.Connection, state: Path) -> int:
+def replay_log(log: sqlite3.Connection, state_db: Path) -> int:
     """Apply the log's last value for each unapplied slot, up to the first gap.
 
     Only for disaster recovery, when no quorum is left to determine which values were chosen. The result has the
@@ -161,12 +161,12 @@ def replay_log(log: sqlite3.Connection, state: Path) -> int:
 
     Args:
         log: Connection to a verified acceptor log.
-        state: A private copy of the same node's state database.
+        state_db: A private copy of the same node's state database.
 
     Returns:
         The number of slots applied.
     """
-    store = Store(open_state(state))
+    store = Store(open_state(state_db))
     first = store.applied_end  # the first slot that has not been applied
     values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
     # The epoch numbers the memberships. A configuration that is not newer than the current one is a no-op.
@@ -185,20 +185,20 @@ def replay_log(log: sqlite3.Connection, state: Path) -> int:
     return store.applied_end - first
 
 
-def _verify_rows(state: Path) -> None:
-    with closing(sqlite3.connect(state, isolation_level=None)) as connection:
+def _verify_rows(state_db: Path) -> None:
+    with closing(sqlite3.connect(state_db, isolation_level=None)) as connection:
         verification = Verification()
         while not verification.step(connection, rows_max=10_000):
             pass
 
 
-def write_backup(state: Path, backup: Path) -> None:
+def write_backup(state_db: Path, backup: Path) -> None:
     """Turn a closed, temporary database into the file `backup` on the same file system, atomically."""
-    with state.open("r+b") as file:
+    with state_db.open("r+b") as file:
         file.write(hashlib.file_digest(file, "sha256").digest())
         file.flush()
         platform.fsync(file.fileno())
-    state.rename(backup)
+    state_db.rename(backup)
     sync_directory(backup.parent)
 
 

@@ -9,7 +9,7 @@ from kvstore.storage.directory import sync_directory
 _PATTERN: Final = f"kvstore-{'[0-9]' * 8}T{'[0-9]' * 6}Z.db"
 
 
-def start_backup(directory: Path) -> Path:
+def prepare_backup_path(directory: Path) -> Path:
     """Delete the partial downloads of killed runs, and return the path for a new backup."""
     for partial in directory.glob(f"{_PATTERN}.part"):
         partial.unlink()

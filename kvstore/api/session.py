@@ -591,18 +591,18 @@ class _Stream:
                 self._start_reads(batch)
 
     async def _submit_writes(self, batch: ClientBatch) -> None:
-        new_from = batch.new_from or _SEQUENCE_LIMIT  # writes with lower sequences may be retries
+        first_new_sequence = batch.first_new_sequence or _SEQUENCE_LIMIT  # writes with lower sequences may be retries
         measurements = _Measurements(self._service.metrics, self._write_context)
         affordable = [
             entry
             for entry in batch.entries
-            if entry.sequence < new_from or not await self._reject_if_expensive(entry, measurements)
+            if entry.sequence < first_new_sequence or not await self._reject_if_expensive(entry, measurements)
         ]
         entries = [
             part
             for entry in affordable
             for part in self._split_oversized(entry)
-            if self._admit(part, measurements, is_new=part.sequence >= new_from)
+            if self._admit(part, measurements, is_new=part.sequence >= first_new_sequence)
         ]
         if not entries:
             self.buffer.wake()

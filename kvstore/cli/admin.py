@@ -20,12 +20,12 @@ from rich.markup import escape
 from rich.progress import Progress
 from rich.table import Table
 
-from kvstore.admin.check import check_log, check_state, copy_log
+from kvstore.admin.check import check_log, check_state, copy_and_verify_log
 from kvstore.admin.import_etcd import NOT_IMPORTED, import_etcd
-from kvstore.admin.log_dump import dump
-from kvstore.admin.quorum_loss import Salvage, force_new_cluster, salvage
+from kvstore.admin.log_dump import dump_records
+from kvstore.admin.quorum_loss import SalvageSummary, force_new_cluster, salvage
 from kvstore.admin.restore import AdminError, RestoreSummary, delete_state, reset_acceptor_log, restore
-from kvstore.admin.retention import prune_backups, start_backup
+from kvstore.admin.retention import prepare_backup_path, prune_backups
 from kvstore.api.auth.recovery import request_root_password
 from kvstore.cli.certs import certs
 from kvstore.net.tls import TlsConfigError
@@ -97,7 +97,7 @@ def check(ctx: click.Context, *, directory: Path, output: Literal["text", "json"
     ctx.exit(0 if all(result.ok for result in results) else 1)
 
 
-@cli.command("dump-log", epilog="\b\nExample:\n  kv-admin dump-log kv-data/1 --from 100 --to 110")
+@cli.command("dump-log", epilog="\b\nExample:\n  kv-admin dump_records-log kv-data/1 --from 100 --to 110")
 @_directory
 @click.option("--from", "from_slot", type=click.IntRange(min=0), metavar="SLOT", help="First slot to print.")
 @click.option("--to", "to_slot", type=click.IntRange(min=0), metavar="SLOT", help="Stop before this slot.")
@@ -108,8 +108,8 @@ def dump_log(*, directory: Path, from_slot: int | None, to_slot: int | None, out
     Records are promises, accepted values and learned values. A slot's last record supersedes its earlier ones, and an
     accepted value was not necessarily chosen. Corrupt records are preceded by a CORRUPT line and cause exit status 1.
     """
-    with copy_log(directory) as (log, metadata_or_error):
-        for record in dump(log, from_slot=from_slot, to_slot=to_slot):
+    with copy_and_verify_log(directory) as (log, metadata_or_error):
+        for record in dump_records(log, from_slot=from_slot, to_slot=to_slot):
             if output == "json":
                 click.echo(json.dumps(record))
                 continue
@@ -175,7 +175,7 @@ def backup(*, endpoint: str, path: Path, keep: int | None, credentials: Credenti
     """  # noqa: DOC501 - help text
     if path.is_dir() != bool(keep):
         raise click.UsageError(f"{path} must be an existing directory with --keep, and a file name without it")
-    backup = start_backup(path) if keep else path
+    backup = prepare_backup_path(path) if keep else path
     with credentials.connect(Client, endpoint) as client, _progress() as progress:
         task = progress.add_task(f"downloading from {endpoint}", total=None)
         size_bytes = client.maintenance.snapshot(
@@ -264,7 +264,7 @@ def restore_command(
             err=True,
         )
     click.echo(
-        f"{data_dir} has {summary.keys} keys at revision {summary.revision}, from backup {summary.origin}; "
+        f"{data_dir} has {summary.keys} keys at revision {summary.revision}, from backup {summary.digest_prefix}; "
         "restore the same backup for every other node, then start them"
     )
 
@@ -340,7 +340,7 @@ def force_new_cluster_command(*, directory: Path, accept_data_loss: bool) -> Non
     asks for confirmation. Afterwards, start the node with its usual flags and add others with `kv-server --join`.
     """
 
-    def confirm(node_id: int, salvaged: Salvage, summary: RestoreSummary) -> None:
+    def confirm(node_id: int, salvaged: SalvageSummary, summary: RestoreSummary) -> None:
         _warn_about_log(salvaged)
         members = format_nodes(salvaged.configurations[-1].members)
         click.echo(
@@ -362,7 +362,7 @@ def force_new_cluster_command(*, directory: Path, accept_data_loss: bool) -> Non
     )
 
 
-def _warn_about_log(salvaged: Salvage) -> None:
+def _warn_about_log(salvaged: SalvageSummary) -> None:
     if (error := salvaged.log_error) is not None:
         click.echo(f"warning: the acceptor log is unusable, so its unapplied writes are lost: {error}", err=True)
 

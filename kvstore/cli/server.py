@@ -212,7 +212,7 @@ def command(*, log_level: str, log_format: LogFormat, certs_dir: str | None, ins
             "on the network may read and change all data"
         )
     try:
-        failpoints.arm(os.environ.get(failpoints.ENV_VAR, ""))  # crashes that tests inject
+        failpoints.arm(os.environ.get(failpoints.FAILPOINTS_ENV_VAR, ""))  # crashes that tests inject
     except ValueError as error:
         raise ConfigError(str(error)) from error
     configure(level=log_level, log_format=log_format, node_id=config.node_id)

@@ -45,7 +45,7 @@ class BootstrapFailure:
     """This node cannot join the configured cluster. `reason` is a message for the operator."""
 
     reason: str
-    is_wiped: bool = False  # the cluster knows this node with another data directory
+    needs_replacement: bool = False  # the cluster knows this node with another data directory
     cluster_exists: bool = False  # a peer belongs to a cluster that was formed without this data directory
 
 
@@ -66,7 +66,7 @@ def derive_cluster_id(storage_ids: Mapping[NodeId, bytes]) -> bytes:
     return cluster_id if any(cluster_id) else b"\x00" * 7 + b"\x01"
 
 
-def normalize_peers(peers: Mapping[NodeId, str]) -> str:
+def format_peers(peers: Mapping[NodeId, str]) -> str:
     """Return the canonical form of a peer list: `1=host:port,2=host:port`, sorted by node id."""
     return ",".join(f"{node_id}={peers[node_id]}" for node_id in sorted(peers))
 
@@ -94,9 +94,9 @@ class ClusterBootstrap:
         self.node_id = node_id
         self.peers = dict(sorted(peers.items()))
         self.outcome: ClusterIdentity | BootstrapFailure | None = identity
-        self.others = [peer for peer in self.peers if peer != node_id]
+        self.other_nodes = [peer for peer in self.peers if peer != node_id]
         self._storage_id = storage_id
-        self._peers_text = normalize_peers(peers) + (f" with {settings}" if settings else "")
+        self._peers_text = format_peers(peers) + (f" with {settings}" if settings else "")
         self._storage_ids: dict[NodeId, bytes] = {node_id: storage_id}
         self._ids_version = 0
         self._confirmed: set[NodeId] = set()
@@ -108,7 +108,7 @@ class ClusterBootstrap:
         """The peers that have not yet confirmed the complete set of storage ids."""
         if self.outcome is not None:
             return ()
-        return tuple(node_id for node_id in self.others if node_id not in self._confirmed)
+        return tuple(node_id for node_id in self.other_nodes if node_id not in self._confirmed)
 
     def make_query(self) -> HelloQuery:
         """Build the next request to send to a peer."""
@@ -116,7 +116,7 @@ class ClusterBootstrap:
             protocol_version=PROTOCOL_VERSION,
             node_id=self.node_id,
             storage_id=self._storage_id,
-            known=_encode_storage_ids(self._storage_ids),
+            known_storage_ids=_encode_storage_ids(self._storage_ids),
             peers=self._peers_text,
         )
         return HelloQuery(request, self._ids_version)
@@ -128,7 +128,9 @@ class ClusterBootstrap:
         if reply.error:
             expected = _decode_storage_ids(reply).get(self.node_id)
             exists = bool(reply.cluster_id) and expected != self._storage_id
-            self.outcome = BootstrapFailure(reply.error, is_wiped=exists and bool(expected), cluster_exists=exists)
+            self.outcome = BootstrapFailure(
+                reply.error, needs_replacement=exists and bool(expected), cluster_exists=exists
+            )
         elif reply.node_id != node_id:
             self._fail(
                 f"{self.peers[node_id]} should be node {node_id}, but is node {reply.node_id}: "
@@ -147,7 +149,7 @@ class ClusterBootstrap:
         return pb.HelloReply(
             node_id=self.node_id,
             storage_id=self._storage_id,
-            known=_encode_storage_ids(storage_ids),
+            known_storage_ids=_encode_storage_ids(storage_ids),
             cluster_id=self._persisted.cluster_id if self._persisted else b"",
             peers=self._peers_text,
             error=self._check_request(request) or "",
@@ -192,7 +194,7 @@ class ClusterBootstrap:
             self.outcome = ClusterIdentity(reply.cluster_id, storage_ids)
 
     def _finish_if_confirmed(self) -> None:
-        if self.outcome is None and len(self._confirmed) == len(self.others):
+        if self.outcome is None and len(self._confirmed) == len(self.other_nodes):
             storage_ids = {node_id: self._storage_ids[node_id] for node_id in sorted(self._storage_ids)}
             self.outcome = ClusterIdentity(derive_cluster_id(storage_ids), storage_ids)
 
@@ -242,12 +244,12 @@ def _describe_peers_mismatch(node_id: NodeId, peers: str, other: NodeId, other_p
     return f"--peers differ: node {node_id} has {peers}, node {other} has {other_peers}; use the same on all nodes"
 
 
-def _encode_storage_ids(storage_ids: Mapping[NodeId, bytes]) -> list[pb.MemberIdentity]:
-    return [pb.MemberIdentity(node_id=node_id, storage_id=storage_ids[node_id]) for node_id in sorted(storage_ids)]
+def _encode_storage_ids(storage_ids: Mapping[NodeId, bytes]) -> list[pb.MemberStorageId]:
+    return [pb.MemberStorageId(node_id=node_id, storage_id=storage_ids[node_id]) for node_id in sorted(storage_ids)]
 
 
 def _decode_storage_ids(reply: pb.HelloReply) -> dict[NodeId, bytes]:
-    members = sorted(reply.known, key=lambda member: member.node_id)
+    members = sorted(reply.known_storage_ids, key=lambda member: member.node_id)
     return {NodeId(member.node_id): member.storage_id for member in members}
 
 
@@ -271,7 +273,7 @@ async def bootstrap_cluster(
     """
     if bootstrap.outcome is not None:
         return bootstrap.outcome
-    silent = set(bootstrap.others)
+    unreachable = set(bootstrap.other_nodes)
 
     async def poll(node_id: NodeId) -> None:
         address = bootstrap.peers[node_id]
@@ -279,18 +281,19 @@ async def bootstrap_cluster(
         while True:
             query = bootstrap.make_query()
             if (reply := await to_peer.call_hello(address, query.request)) is None:
-                silent.add(node_id)
+                unreachable.add(node_id)
             else:
-                silent.discard(node_id)
+                unreachable.discard(node_id)
                 bootstrap.on_reply(node_id, query, reply)
             if bootstrap.outcome is not None:
                 return
             await asyncio.sleep(_POLL_INTERVAL_S * (0.5 + rng.random()))
-            # No peer can confirm while another is silent, so name the unconfirmed ones only if none is silent.
-            if missing := {peer: bootstrap.peers[peer] for peer in silent or bootstrap.waiting_for}:
-                report(f"waiting for initial members {normalize_peers(missing)}")
+            # No peer can confirm while another is unreachable, so name the unconfirmed ones only if none is
+            # unreachable.
+            if missing := {peer: bootstrap.peers[peer] for peer in unreachable or bootstrap.waiting_for}:
+                report(f"waiting for initial members {format_peers(missing)}")
 
-    tasks = [asyncio.create_task(poll(node_id)) for node_id in bootstrap.others]
+    tasks = [asyncio.create_task(poll(node_id)) for node_id in bootstrap.other_nodes]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in done:

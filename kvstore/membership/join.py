@@ -55,8 +55,8 @@ class Joiner:
         log: The node's log, which belongs to no cluster yet.
         address: The node's advertised peer address.
         seeds: Peer addresses of members. Those that the data directory remembers are tried too.
-        state: The member lists in the node's state database, as a further source of addresses.
-        has_data: Whether the state database has applied any log entry.
+        stored_configurations: The member lists in the node's state database, as a further source of addresses.
+        has_applied_entries: Whether the state database has applied any log entry.
         is_learner: Stay a learner.
         replace: Take over from the member with the same node id.
         auto_join: Replace that member if there is one, and otherwise be added, even after a removal.
@@ -75,15 +75,15 @@ class Joiner:
         *,
         address: str,
         seeds: Sequence[str] = (),
-        state: Sequence[EffectiveConfiguration] = (),
-        has_data: bool = False,
+        stored_configurations: Sequence[EffectiveConfiguration] = (),
+        has_applied_entries: bool = False,
         is_learner: bool = False,
         replace: bool = False,
         auto_join: bool = False,
         version: int = LATEST_CLUSTER_VERSION,
     ) -> None:
         assert log.cluster_info is None, "the node has already joined"
-        if has_data and not must_rejoin(log):
+        if has_applied_entries and not must_rejoin(log):
             raise JoinFailed(
                 RefusalReason.WRONG_CLUSTER,
                 "state.db holds data that may be another cluster's; join with an empty directory",
@@ -110,7 +110,9 @@ class Joiner:
         self._attempts = itertools.count()
         self._seeds: list[str] = []
         self._add_seeds([*seeds, *(replaced_log.addresses if replaced_log else ())])
-        self._add_seeds([address for entry in state for address in _started_addresses(entry.configuration)])
+        self._add_seeds(
+            [address for entry in stored_configurations for address in _started_addresses(entry.configuration)]
+        )
         if not self._seeds:
             raise JoinFailed(RefusalReason.INVALID, "no other member's address is known; name one with --join")
         self._foreign_seeds: set[str] = set()
@@ -185,7 +187,7 @@ class Joiner:
         self._seeds = [seed for seed in dict.fromkeys([*self._seeds, *addresses]) if seed != self._address]
 
 
-def refresh_membership(log: AcceptorLog, reply: pb.JoinReply) -> None:
+def store_reported_membership(log: AcceptorLog, reply: pb.JoinReply) -> None:
     """Store the configuration from a member's reply to an empty `JoinRequest`, if it is newer.
 
     Raises:
@@ -199,7 +201,7 @@ def refresh_membership(log: AcceptorLog, reply: pb.JoinReply) -> None:
     log.store_configuration(configuration_from_wire(reply.configuration))
 
 
-def parse_join(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | pb.JoinReply:
+def parse_join_request(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | pb.JoinReply:
     """Return the change that a member must request for a joining node, or the reply if no change is needed."""
     join, refusal = join_from_wire(request.join), None
     if request.cluster_id not in (b"", cluster.cluster_id):
@@ -211,10 +213,10 @@ def parse_join(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | pb.JoinR
         refusal = Refusal(
             RefusalReason.INVALID, f"invalid node id {join.node_id} or {len(join.storage_id)}-byte storage id"
         )
-    return join_reply(cluster, ChangeOutcome(cluster.configuration, refusal))
+    return make_join_reply(cluster, ChangeOutcome(cluster.configuration, refusal))
 
 
-def join_reply(cluster: ClusterInfo, outcome: ChangeOutcome) -> pb.JoinReply:
+def make_join_reply(cluster: ClusterInfo, outcome: ChangeOutcome) -> pb.JoinReply:
     """Build the reply to a joining node from the outcome of its change."""
     return pb.JoinReply(
         cluster_id=cluster.cluster_id,

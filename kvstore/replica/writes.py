@@ -331,7 +331,7 @@ class WritePipeline:
         origin.acceptor_id = self._acceptor_id
         origin.incarnation = self._incarnation
         origin.cost_limits_version = COST_LIMITS_VERSION
-        origin.number = self._next_batch_number
+        origin.batch_number = self._next_batch_number
         self._next_batch_number += 1
         return proposal
 

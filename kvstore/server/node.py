@@ -652,10 +652,10 @@ class Node:
             case Send(messages):
                 self._send(messages)
             case AppendLog(write):
-                failpoint("commit.before")
+                failpoint("log_write.before")
                 with self.store.timers.log_sync:
                     self._append(write)
-                failpoint("commit.after")
+                failpoint("log_write.after")
                 self.replica.on_persisted(write.write_id, monotonic_clock())
                 failpoint("apply.before")
             case ReadLog(read):

@@ -41,7 +41,7 @@ from kvstore.api.metrics import RequestMetrics
 from kvstore.frontend import Frontend
 from kvstore.integrity import consume_shutdown_marker, mark_clean_shutdown, scrub, verify_state
 from kvstore.membership.initial_cluster import ClusterBootstrap, ClusterIdentity
-from kvstore.membership.join import join_reply, parse_join
+from kvstore.membership.join import make_join_reply, parse_join_request
 from kvstore.net import is_wildcard
 from kvstore.net.http2 import CallRejected
 from kvstore.net.ports import check_bind
@@ -459,7 +459,7 @@ class Server:
         self, log: SqliteAcceptorLog, request: pb.JoinRequest, certificate: Certificate | None
     ) -> pb.JoinReply:
         assert log.cluster_info is not None, "peers are accepted only once the node runs"
-        parsed = parse_join(request, log.cluster_info)
+        parsed = parse_join_request(request, log.cluster_info)
         if isinstance(parsed, pb.JoinReply):
             return parsed
         try:
@@ -469,7 +469,7 @@ class Server:
         if outcome.refusal is None:
             caller = {"address": parsed.address, "certificate": certificate.common_name if certificate else ""}
             self._audit.record("admin", None, method="Join", outcome="ok", node=str(parsed.node_id), **caller)
-        return join_reply(log.cluster_info, outcome)
+        return make_join_reply(log.cluster_info, outcome)
 
     async def _recover(
         self, log: SqliteAcceptorLog, store: Store, startup: Startup, transport: PeerTransport

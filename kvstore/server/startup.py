@@ -26,7 +26,7 @@ from kvproto.etcd.rpc_pb2 import MemberListRequest, MemberListResponse
 from kvstore.failpoints import failpoint
 from kvstore.frontend import Frontend
 from kvstore.membership.initial_cluster import BootstrapFailure, ClusterBootstrap, bootstrap_cluster
-from kvstore.membership.join import Joiner, JoinFailed, must_rejoin, refresh_membership
+from kvstore.membership.join import Joiner, JoinFailed, must_rejoin, store_reported_membership
 from kvstore.paxos.membership import RefusalReason, exit_reason
 from kvstore.paxos.types import AcceptorId, Configuration, NodeId, PaxosConfig, Slot, node_id_of
 from kvstore.recovery import load_configurations
@@ -118,7 +118,7 @@ class Startup:
         if isinstance(outcome, BootstrapFailure):
             if outcome.cluster_exists and self._config.auto_join:
                 raise ClusterExists(outcome.reason)
-            raise (ReplacementNeeded if outcome.is_wiped else ClusterMismatch)(outcome.reason)
+            raise (ReplacementNeeded if outcome.needs_replacement else ClusterMismatch)(outcome.reason)
         if self._store.members():  # a store restored from a backup has none
             raise ClusterMismatch(
                 f"{self._log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
@@ -146,7 +146,7 @@ class Startup:
             transport.set_members(self._cluster.configuration)
             for source in transport.peers:
                 self._frontend.suspend(f"this node is fetching a snapshot from node {node_id_of(source)}")
-                await fetcher.catch_up(source)
+                await fetcher.fetch_and_install(source)
                 if store.applied_end >= min_applied_end:
                     return
             await self._refresh_membership([transport.address_of(peer) for peer in transport.peers])
@@ -161,7 +161,7 @@ class Startup:
         """Ask peers for the membership, which a node without peer connections would otherwise never see change."""
         for reply in await _describe_cluster(self._connector, addresses):
             try:
-                refresh_membership(self._log, reply)
+                store_reported_membership(self._log, reply)
             except (JoinFailed, MalformedMessage) as error:
                 logger.warning("ignoring a peer's membership", extra={"reason": error})
         if (failure := membership_error(self._cluster.configuration, self._log.acceptor_id)) is not None:
@@ -189,8 +189,8 @@ class Startup:
             self._log,
             address=self._own_address(),
             seeds=await self._find_seeds(),
-            state=load_configurations(self._store),
-            has_data=self._store.applied_end > 0,
+            stored_configurations=load_configurations(self._store),
+            has_applied_entries=self._store.applied_end > 0,
             is_learner=config.learner,
             replace=config.replace,
             auto_join=config.auto_join,

@@ -14,8 +14,8 @@ from typing import Final
 from kvstore.sim.engine.events import MachineId
 
 FAILPOINTS: Final = (
-    "commit.before",
-    "commit.after",
+    "log_write.before",
+    "log_write.after",
     "send.before",
     "send.middle",
     "send.after",

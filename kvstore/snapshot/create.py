@@ -29,12 +29,12 @@ from kvstore.storage.errors import DiskFull, SnapshotCopyFailed
 from kvstore.transport.snapshots import DIGEST_BYTES, SnapshotHeader, Throttle
 
 _CHUNK_BYTES: Final = 256 << 10
-CACHE_TTL_S: Final = 30.0
+SNAPSHOT_CACHE_TTL_S: Final = 30.0
 _SNAPSHOT_ID_BYTES: Final = 16
 
 
-def copy_state(state: Path, copy: Path) -> None:
-    """Copy the database `state` to the new file `copy`. Blocks, and may leave a partial file on failure.
+def copy_state(state_db: Path, copy: Path) -> None:
+    """Copy the database `state_db` to the new file `copy`. Blocks, and may leave a partial file on failure.
 
     Raises:
         DiskFull: If the copy does not fit.
@@ -42,15 +42,15 @@ def copy_state(state: Path, copy: Path) -> None:
     """
     try:
         os.close(os.open(copy, os.O_CREAT | os.O_EXCL, 0o600))
-        with closing(open_state_read_only(state)) as connection:
+        with closing(open_state_read_only(state_db)) as connection:
             connection.execute("PRAGMA synchronous = OFF")  # the copy need not survive a power loss
             connection.execute("VACUUM INTO ?", (str(copy),))
     except sqlite3.Error as error:
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
             raise DiskFull(copy, reason=str(error)) from error
-        raise SnapshotCopyFailed(state, reason=str(error)) from error
+        raise SnapshotCopyFailed(state_db, reason=str(error)) from error
     except OSError as error:
-        raise SnapshotCopyFailed(state, reason=error.strerror or str(error)) from error
+        raise SnapshotCopyFailed(state_db, reason=error.strerror or str(error)) from error
 
 
 class BackupStream:
@@ -69,10 +69,10 @@ class BackupStream:
 
 
 class Snapshotter:
-    """Creates verified copies of the database file `state`, one at a time."""
+    """Creates verified copies of the database file `state_db`, one at a time."""
 
-    def __init__(self, state: Path) -> None:
-        self._state = state
+    def __init__(self, state_db: Path) -> None:
+        self._state_db = state_db
         self._lock = asyncio.Lock()
 
     async def create(self) -> BufferedReader:
@@ -86,7 +86,7 @@ class Snapshotter:
             DiskFull: If there is no room for the copy.
             SnapshotCopyFailed: If it cannot be written for another reason.
         """
-        copy = self._state.with_name(f"{self._state.name}.copy")
+        copy = self._state_db.with_name(f"{self._state_db.name}.copy")
         async with self._lock:
             try:
                 copy.unlink(missing_ok=True)  # left by a crash
@@ -94,12 +94,12 @@ class Snapshotter:
                 await verify_state(copy)
                 return copy.open("rb")
             except OSError as error:
-                raise SnapshotCopyFailed(self._state, reason=error.strerror or str(error)) from error
+                raise SnapshotCopyFailed(self._state_db, reason=error.strerror or str(error)) from error
             finally:
                 copy.unlink(missing_ok=True)
 
     async def _copy_to(self, copy: Path) -> None:
-        job = asyncio.get_running_loop().run_in_executor(None, copy_state, self._state, copy)
+        job = asyncio.get_running_loop().run_in_executor(None, copy_state, self._state_db, copy)
         try:
             await asyncio.shield(job)
         except asyncio.CancelledError:
@@ -109,7 +109,7 @@ class Snapshotter:
             # An OperationalError is about the environment. Corruption can also surface as a constraint violation.
             cause = error.__cause__
             if isinstance(cause, sqlite3.DatabaseError) and not isinstance(cause, sqlite3.OperationalError):
-                await verify_state(self._state)
+                await verify_state(self._state_db)
             raise
 
 
@@ -180,7 +180,7 @@ class SnapshotCache:
     def _restart_expiry_timer(self) -> None:
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
-        self._expiry_timer = asyncio.get_running_loop().call_later(CACHE_TTL_S, self._clear_unused)
+        self._expiry_timer = asyncio.get_running_loop().call_later(SNAPSHOT_CACHE_TTL_S, self._clear_unused)
 
     def clear(self) -> None:
         """Drop the cached snapshot. Transfers in progress fail, and their receivers retry."""

@@ -36,10 +36,10 @@ _PROGRESS_INTERVAL_S: Final = 2.0
 
 
 class IncomingSnapshot:
-    """A resumable download next to the database file `state`. Implements the transport's `SnapshotDestination`."""
+    """A resumable download next to the database file `state_db`. Implements the transport's `SnapshotDestination`."""
 
-    def __init__(self, state: Path) -> None:
-        self.path = state.with_name(state.name + ".incoming")
+    def __init__(self, state_db: Path) -> None:
+        self.path = state_db.with_name(state_db.name + ".incoming")
         self.snapshot_id = b""
         self.offset = 0
         self._digest = b""
@@ -97,30 +97,30 @@ class IncomingSnapshot:
         self.snapshot_id, self.offset, self._unsynced_bytes = b"", 0, 0
 
 
-def replace_database(new: Path, state: Path) -> None:
-    """Atomically and durably rename `new` to `state`.
+def replace_database(new: Path, state_db: Path) -> None:
+    """Atomically and durably rename `new` to `state_db`.
 
     The old database must be fully checkpointed and have no writer. Its WAL is deleted first, because SQLite would
     otherwise apply it to the new file.
 
     Raises:
-        DirectoryUnusable: On an I/O error. `state` is then either the old database or the new one.
+        DirectoryUnusable: On an I/O error. `state_db` is then either the old database or the new one.
     """
     with translate_os_errors(new):
         with new.open("rb") as file:
             platform.fsync(file.fileno())
         for suffix in ("-wal", "-shm"):
-            state.with_name(state.name + suffix).unlink(missing_ok=True)
-        sync_directory(state.parent)
-        new.rename(state)
-        sync_directory(state.parent)
+            state_db.with_name(state_db.name + suffix).unlink(missing_ok=True)
+        sync_directory(state_db.parent)
+        new.rename(state_db)
+        sync_directory(state_db.parent)
 
 
 class SnapshotFetcher:
     """Downloads, verifies and installs snapshots from peers.
 
     Args:
-        state: Path of the state database.
+        state_db: Path of the state database.
         store: The open store, which is reattached to the installed file.
         fetch: Downloads a peer's snapshot into a destination.
         run_exclusive: Calls a function while the replica is not using the store, and returns its result.
@@ -128,27 +128,27 @@ class SnapshotFetcher:
 
     def __init__(
         self,
-        state: Path,
+        state_db: Path,
         store: Store,
         *,
         fetch: Callable[[AcceptorId, SnapshotDestination], Awaitable[None]],
         run_exclusive: Callable[[Callable[[], bool]], Awaitable[bool]],
     ) -> None:
-        self._state = state
+        self._state_db = state_db
         self._store = store
         self._fetch = fetch
         self._run_exclusive = run_exclusive
-        self._incoming = IncomingSnapshot(state)
+        self._incoming = IncomingSnapshot(state_db)
 
     async def run(self, next_offer: Callable[[], Awaitable[AcceptorId]]) -> None:
         """Install snapshots until cancelled. `next_offer` waits for a peer to offer one and returns its id."""
         try:
             while True:
-                await self.catch_up(await next_offer())
+                await self.fetch_and_install(await next_offer())
         finally:
             self._incoming.discard()
 
-    async def catch_up(self, source: AcceptorId) -> None:
+    async def fetch_and_install(self, source: AcceptorId) -> None:
         """Make one attempt to fetch and install the snapshot of `source`. A failure is only logged."""
         peer = node_id_of(source)
         logger.info("fetching snapshot", extra={"peer": peer})
@@ -193,7 +193,7 @@ class SnapshotFetcher:
             if not self._store.detach():
                 return False
             failpoint("install.before")
-            replace_database(self._incoming.path, self._state)
+            replace_database(self._incoming.path, self._state_db)
             failpoint("install.after")
-            self._store.attach(open_state(self._state), index)
+            self._store.attach(open_state(self._state_db), index)
         return True

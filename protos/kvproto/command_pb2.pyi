@@ -15,18 +15,18 @@ class CommandBatch(_message.Message):
     def __init__(self, entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., origin: _Optional[_Union[Origin, _Mapping]] = ...) -> None: ...
 
 class Origin(_message.Message):
-    __slots__ = ("acceptor_id", "incarnation", "number", "round", "cost_limits_version")
+    __slots__ = ("acceptor_id", "incarnation", "batch_number", "round", "cost_limits_version")
     ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    BATCH_NUMBER_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     COST_LIMITS_VERSION_FIELD_NUMBER: _ClassVar[int]
     acceptor_id: int
     incarnation: int
-    number: int
+    batch_number: int
     round: int
     cost_limits_version: int
-    def __init__(self, acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., number: _Optional[int] = ..., round: _Optional[int] = ..., cost_limits_version: _Optional[int] = ...) -> None: ...
+    def __init__(self, acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., batch_number: _Optional[int] = ..., round: _Optional[int] = ..., cost_limits_version: _Optional[int] = ...) -> None: ...
 
 class Entry(_message.Message):
     __slots__ = ("session", "sequence", "put", "delete_range", "txn", "publish_member", "open_session", "expire_sessions", "lease_grant", "lease_revoke", "expire_leases", "compaction", "alarm", "put_batch", "auth", "acknowledged_below", "txn_operations_max", "allows_alarm_without_member", "credential")

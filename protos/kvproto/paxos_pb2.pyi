@@ -524,7 +524,7 @@ class SnapshotChunk(_message.Message):
     crc32: int
     def __init__(self, snapshot_id: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., digest: _Optional[bytes] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ..., crc32: _Optional[int] = ...) -> None: ...
 
-class MemberIdentity(_message.Message):
+class MemberStorageId(_message.Message):
     __slots__ = ("node_id", "storage_id")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     STORAGE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -533,34 +533,34 @@ class MemberIdentity(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ...) -> None: ...
 
 class HelloRequest(_message.Message):
-    __slots__ = ("protocol_version", "node_id", "storage_id", "known", "peers")
+    __slots__ = ("protocol_version", "node_id", "storage_id", "known_storage_ids", "peers")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     STORAGE_ID_FIELD_NUMBER: _ClassVar[int]
-    KNOWN_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_STORAGE_IDS_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     node_id: int
     storage_id: bytes
-    known: _containers.RepeatedCompositeFieldContainer[MemberIdentity]
+    known_storage_ids: _containers.RepeatedCompositeFieldContainer[MemberStorageId]
     peers: str
-    def __init__(self, protocol_version: _Optional[int] = ..., node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., known: _Optional[_Iterable[_Union[MemberIdentity, _Mapping]]] = ..., peers: _Optional[str] = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., known_storage_ids: _Optional[_Iterable[_Union[MemberStorageId, _Mapping]]] = ..., peers: _Optional[str] = ...) -> None: ...
 
 class HelloReply(_message.Message):
-    __slots__ = ("node_id", "storage_id", "known", "cluster_id", "peers", "error")
+    __slots__ = ("node_id", "storage_id", "known_storage_ids", "cluster_id", "peers", "error")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     STORAGE_ID_FIELD_NUMBER: _ClassVar[int]
-    KNOWN_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_STORAGE_IDS_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     storage_id: bytes
-    known: _containers.RepeatedCompositeFieldContainer[MemberIdentity]
+    known_storage_ids: _containers.RepeatedCompositeFieldContainer[MemberStorageId]
     cluster_id: bytes
     peers: str
     error: str
-    def __init__(self, node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., known: _Optional[_Iterable[_Union[MemberIdentity, _Mapping]]] = ..., cluster_id: _Optional[bytes] = ..., peers: _Optional[str] = ..., error: _Optional[str] = ...) -> None: ...
+    def __init__(self, node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., known_storage_ids: _Optional[_Iterable[_Union[MemberStorageId, _Mapping]]] = ..., cluster_id: _Optional[bytes] = ..., peers: _Optional[str] = ..., error: _Optional[str] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
     __slots__ = ("join", "cluster_id")

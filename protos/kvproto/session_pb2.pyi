@@ -8,20 +8,20 @@ from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Map
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ClientBatch(_message.Message):
-    __slots__ = ("open", "entries", "reads", "acknowledged_below", "gets", "new_from")
+    __slots__ = ("open", "entries", "reads", "acknowledged_below", "gets", "first_new_sequence")
     OPEN_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
     READS_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_BELOW_FIELD_NUMBER: _ClassVar[int]
     GETS_FIELD_NUMBER: _ClassVar[int]
-    NEW_FROM_FIELD_NUMBER: _ClassVar[int]
+    FIRST_NEW_SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     open: Open
     entries: _containers.RepeatedCompositeFieldContainer[_command_pb2.Entry]
     reads: _containers.RepeatedCompositeFieldContainer[Read]
     acknowledged_below: int
     gets: Gets
-    new_from: int
-    def __init__(self, open: _Optional[_Union[Open, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[_command_pb2.Entry, _Mapping]]] = ..., reads: _Optional[_Iterable[_Union[Read, _Mapping]]] = ..., acknowledged_below: _Optional[int] = ..., gets: _Optional[_Union[Gets, _Mapping]] = ..., new_from: _Optional[int] = ...) -> None: ...
+    first_new_sequence: int
+    def __init__(self, open: _Optional[_Union[Open, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[_command_pb2.Entry, _Mapping]]] = ..., reads: _Optional[_Iterable[_Union[Read, _Mapping]]] = ..., acknowledged_below: _Optional[int] = ..., gets: _Optional[_Union[Gets, _Mapping]] = ..., first_new_sequence: _Optional[int] = ...) -> None: ...
 
 class Open(_message.Message):
     __slots__ = ("session", "token", "cluster_id")

@@ -169,6 +169,8 @@ def test_snapshot_of_an_old_peer_is_migrated(old: Path) -> None:
         return install()
 
     with closing(Store(open_state(old / "state.db"))) as store:
-        asyncio.run(SnapshotFetcher(old / "state.db", store, fetch=fetch, run_exclusive=run_now).catch_up(NodeId(2)))
+        asyncio.run(
+            SnapshotFetcher(old / "state.db", store, fetch=fetch, run_exclusive=run_now).fetch_and_install(NodeId(2))
+        )
         assert {kv.key: kv.value for kv in store.range(get(b"\0", b"\0")).kvs} == IN_BACKUP
         verify(store)

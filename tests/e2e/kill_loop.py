@@ -25,15 +25,14 @@ from random import Random
 
 from kvstore.devcluster.cluster import Health, LocalCluster
 from kvstore.devcluster.processes import send_signal, wait_until
-from kvstore.failpoints import ENV_VAR
-from kvstore.failpoints import POINTS as ALL_POINTS
+from kvstore.failpoints import FAILPOINT_NAMES, FAILPOINTS_ENV_VAR
 from tests.e2e.clusters import leader_of, peers_of, run_cluster
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_writes_and_disks
 from tests.waiting import WAIT_S, until_blocking
 
 # Join, truncation and snapshot failpoints are left out: no node joins, and the logs are never truncated.
-FAILPOINTS = tuple(point for point in ALL_POINTS if point.split(".")[0] in {"commit", "send", "apply"})
+FAILPOINTS = tuple(point for point in FAILPOINT_NAMES if point.split(".")[0] in {"commit", "send", "apply"})
 _FAILPOINT_TIMEOUT_S = 20.0
 _WRITES_AFTER_RESTART = 20
 KILLS_PER_CYCLE = 20
@@ -129,7 +128,7 @@ class _KillLoop:
         environment = {}
         if crash_at_hit is not None:
             point = next(self._points)
-            environment[ENV_VAR] = f"{point}={crash_at_hit}"
+            environment[FAILPOINTS_ENV_VAR] = f"{point}={crash_at_hit}"
             self._armed[node_id] = point
         self._log(f"starting node {node_id} {environment or ''}")
         self._cluster.restart(node_id, environment=environment)

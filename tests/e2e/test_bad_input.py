@@ -211,7 +211,7 @@ def test_invalid_handshake_fields(peer_channel: tuple[int, grpc.Channel]) -> Non
     # The Hello RPC reveals the ids that a valid handshake needs.
     hello = channel.unary_unary("/kvstore.paxos.v1.Peer/Hello", None, pb.HelloReply.FromString)
     info = hello(pb.HelloRequest(protocol_version=PROTOCOL_VERSION, node_id=other).SerializeToString(), timeout=30)
-    storage_ids = {member.node_id: member.storage_id for member in info.known}
+    storage_ids = {member.node_id: member.storage_id for member in info.known_storage_ids}
     valid = {
         "cluster_id": info.cluster_id,
         "acceptor_id": other,

@@ -29,8 +29,8 @@ FAILPOINTS = {
     "snapshot.fetched": 1,
     "install.before": 1,
     "install.after": 1,
-    "commit.before": 20,
-    "commit.after": 20,
+    "log_write.before": 20,
+    "log_write.after": 20,
     "apply.after": 20,
     "send.after": 20,
 }

@@ -1,7 +1,7 @@
 """Large ranges are encoded and sent in parts, and expensive writes are rejected before they enter the log.
 
-A *session* is kvclient's request stream. It numbers its writes, and those below `new_from` may be retries. A *read
-barrier* is etcd's ReadIndex wait.
+A *session* is kvclient's request stream. It numbers its writes, and those below `first_new_sequence` may be retries. A
+*read barrier* is etcd's ReadIndex wait.
 """
 
 import asyncio
@@ -103,10 +103,10 @@ async def test_retry_of_an_applied_write_is_not_rejected():
     replica = FakeReplica()
     async with session_client(replica) as client:
         await client.open()
-        client.send(client.entry(1, txn=EXPENSIVE), new_from=1)
+        client.send(client.entry(1, txn=EXPENSIVE), first_new_sequence=1)
         applied = await client.receive_write()
         fill(replica)
-        client.send(client.entry(1, txn=EXPENSIVE), new_from=2)
+        client.send(client.entry(1, txn=EXPENSIVE), first_new_sequence=2)
         assert await client.receive_write() == applied
 
 

@@ -14,7 +14,7 @@ from typing import Any
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
-from kvstore.membership.join import Joiner, join_reply, parse_join
+from kvstore.membership.join import Joiner, make_join_reply, parse_join_request
 from kvstore.paxos.effects import Role
 from kvstore.paxos.membership import Change, ChangeOutcome, Join, exit_reason
 from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Configuration, NodeId, PaxosConfig, node_id_of
@@ -128,8 +128,8 @@ class Cluster:
         """Run the join protocol without starting the node."""
         joiner = Joiner(node.log, address=f"node{node.node_id}:1", seeds=["seed:1"], **options)
         cluster = self.leader().log.cluster_info
-        request = parse_join(joiner.request, cluster)
-        assert joiner.on_reply(join_reply(cluster, self.change(request)) if isinstance(request, Join) else request)
+        request = parse_join_request(joiner.request, cluster)
+        assert joiner.on_reply(make_join_reply(cluster, self.change(request)) if isinstance(request, Join) else request)
         self.nodes[node.node_id] = node
 
     def join(self, node_id: int, **options: Any) -> Node:

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from kvproto import paxos_pb2 as pb
 
-from kvstore.membership.initial_cluster import ClusterBootstrap, ClusterIdentity, derive_cluster_id, normalize_peers
+from kvstore.membership.initial_cluster import ClusterBootstrap, ClusterIdentity, derive_cluster_id, format_peers
 from kvstore.paxos.types import NodeId
 from kvstore.transport.handshake import PROTOCOL_VERSION
 from tests.membership.helpers import address, failure_reason, make_storage_id, new_node, peers
@@ -50,7 +50,7 @@ def test_single_node_bootstraps_immediately() -> None:
     assert node.outcome == ClusterIdentity(
         derive_cluster_id({NodeId(1): make_storage_id(1)}), {NodeId(1): make_storage_id(1)}
     )
-    assert node.others == []
+    assert node.other_nodes == []
     assert node.waiting_for == ()
 
 
@@ -204,8 +204,8 @@ def test_different_peer_lists_fail(local: dict[NodeId, str], remote: dict[NodeId
         exchange(caller, callee)
 
         assert "--peers differ" in failure_reason(caller)
-        assert normalize_peers(local) in failure_reason(caller)
-        assert normalize_peers(remote) in failure_reason(caller)
+        assert format_peers(local) in failure_reason(caller)
+        assert format_peers(remote) in failure_reason(caller)
         assert callee.outcome is None, "serving a request must not change the outcome"
 
 
@@ -267,7 +267,7 @@ def test_storage_id_of_wrong_length_is_ignored() -> None:
     one.on_reply(NodeId(2), query, reply)
 
     assert one.outcome is None
-    assert [known.node_id for known in one.make_query().request.known] == [1]
+    assert [known.node_id for known in one.make_query().request.known_storage_ids] == [1]
 
 
 def test_late_replies_do_not_change_the_outcome() -> None:

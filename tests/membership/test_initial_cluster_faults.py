@@ -53,7 +53,9 @@ class World:
 
     def send_queries(self, node_id: NodeId, chance: float = 1.0) -> None:
         caller = self.running[node_id]
-        self.requests += [(caller, other, caller.make_query()) for other in caller.others if self.rng.random() < chance]
+        self.requests += [
+            (caller, other, caller.make_query()) for other in caller.other_nodes if self.rng.random() < chance
+        ]
 
     def deliver_request(self) -> None:
         caller, node_id, query = self.requests.pop(self.rng.randrange(len(self.requests)))

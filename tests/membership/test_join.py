@@ -11,7 +11,14 @@ from dataclasses import replace
 import pytest
 from kvproto import paxos_pb2 as pb
 
-from kvstore.membership.join import Joiner, JoinFailed, join_reply, must_rejoin, parse_join, refresh_membership
+from kvstore.membership.join import (
+    Joiner,
+    JoinFailed,
+    make_join_reply,
+    must_rejoin,
+    parse_join_request,
+    store_reported_membership,
+)
 from kvstore.paxos.membership import AddMember, Refusal, RefusalReason, RemoveMember, UpdateMember
 from kvstore.recovery import SnapshotNeeded
 from kvstore.storage.memory_log import MemoryAcceptorLog
@@ -111,7 +118,7 @@ def test_waiting_joiner_skips_members_that_never_started() -> None:
     cluster = Cluster(2)
     busy = replace(cluster.change(AddMember("unstarted:1")), refusal=Refusal(RefusalReason.IN_PROGRESS, "busy"))
     joiner = Joiner(Node(4, cluster.rng).log, address="node4:1", seeds=["node1:1"])
-    assert not joiner.on_reply(join_reply(cluster[1].log.cluster_info, busy))
+    assert not joiner.on_reply(make_join_reply(cluster[1].log.cluster_info, busy))
     assert {joiner.next_address() for _ in range(3)} == {"node1:1", "node2:1"}
 
 
@@ -148,7 +155,7 @@ def test_reset_node_replaces_itself_after_a_change_without_deposing_the_leader(r
         assert must_rejoin(reset_log(cluster, node).log)
     joiner = Joiner(node.log, address="node3:1")
     assert {joiner.next_address(), joiner.next_address()} == {"node1:1", "moved:1"}
-    cluster.admit(node, has_data=True)
+    cluster.admit(node, has_applied_entries=True)
     cluster.start(node)
     cluster.run_until(lambda: cluster.voters() == [1, 2, 3])
     assert cluster[1].replica.promised == ballot
@@ -165,9 +172,9 @@ def test_directory_of_another_cluster_is_refused() -> None:
     cluster = Cluster()
     other = replace(cluster[1].log.cluster_info, cluster_id=b"cluster2")
     with pytest.raises(JoinFailed, match="another cluster"):
-        refresh_membership(cluster[3].log, parse_join(pb.JoinRequest(), other))
+        store_reported_membership(cluster[3].log, parse_join_request(pb.JoinRequest(), other))
     joiner = Joiner(reset_log(cluster, cluster.stop(3)).log, address="node3:1")
-    assert parse_join(joiner.request, other).refusal.reason == RefusalReason.WRONG_CLUSTER.value
+    assert parse_join_request(joiner.request, other).refusal.reason == RefusalReason.WRONG_CLUSTER.value
 
 
 def test_lagging_node_follows_a_leader_that_it_has_never_heard_of() -> None:
@@ -197,7 +204,10 @@ def auto_join(cluster: Cluster, node: Node) -> None:
     joiner = Joiner(node.log, address=f"node{node.node_id}:1", seeds=["seed:1"], auto_join=True)
     info = cluster.leader().log.cluster_info
     # The joiner may need two requests, one for each way of joining. `on_reply` returns whether it was admitted.
-    assert any(joiner.on_reply(join_reply(info, cluster.change(parse_join(joiner.request, info)))) for _ in range(2))
+    assert any(
+        joiner.on_reply(make_join_reply(info, cluster.change(parse_join_request(joiner.request, info))))
+        for _ in range(2)
+    )
     cluster.nodes[node.node_id] = node
     cluster.start(node)
     cluster.run_until(lambda: node.log.acceptor_id in cluster.leader().configuration.voters)

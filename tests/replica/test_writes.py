@@ -120,7 +120,7 @@ def test_each_batch_has_a_unique_origin() -> None:
         batches.append(proposal.batch)
         pipeline.resend([proposal])
     assert len({batch.SerializeToString() for batch in batches}) == 3
-    assert [(b.origin.acceptor_id, b.origin.incarnation, b.origin.number) for b in batches] == [
+    assert [(b.origin.acceptor_id, b.origin.incarnation, b.origin.batch_number) for b in batches] == [
         (1, 1, n) for n in (1, 2, 3)
     ]
 

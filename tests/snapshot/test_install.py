@@ -35,14 +35,14 @@ def download(incoming: IncomingSnapshot, content: bytes) -> None:
 
 
 def test_resumed_download_replaces_database(tmp_path: Path) -> None:
-    state = tmp_path / "state.db"
-    create_database(state, "old")
-    incoming = IncomingSnapshot(state)
+    state_db = tmp_path / "state.db"
+    create_database(state_db, "old")
+    incoming = IncomingSnapshot(state_db)
     download(incoming, create_database(tmp_path / "sent", "new"))
     incoming.verify()
-    assert read_words(state) == {"old"}
-    replace_database(incoming.path, state)
-    assert read_words(state) == {"new"}
+    assert read_words(state_db) == {"old"}
+    replace_database(incoming.path, state_db)
+    assert read_words(state_db) == {"new"}
     assert sorted(file.name for file in tmp_path.iterdir()) == ["sent", "state.db"]
 
 

@@ -223,7 +223,7 @@ class SessionEngine:
         if window.is_paused:
             return None
         batch = BatchBuilder(writes.session)
-        batch.message.new_from = writes.next_sequence  # writes with lower sequence numbers are retries
+        batch.message.first_new_sequence = writes.next_sequence  # writes with lower sequence numbers are retries
         requests = window.requests
         self._fill(batch, writes.retries)
         if not writes.retries:

@@ -187,7 +187,7 @@ def describe_value(value: Value) -> str:
                 return repr(data)
             origin = batch.origin
             entries = ", ".join(map(_entry, batch.entries))
-            return f"batch {origin.acceptor_id}.{origin.incarnation}.{origin.number} [{entries}]"
+            return f"batch {origin.acceptor_id}.{origin.incarnation}.{origin.batch_number} [{entries}]"
         case _:
             assert_never(value)
 

@@ -253,7 +253,7 @@ class Incarnation:
             self.post(lambda _now: self.replica.membership.learn(configuration))
 
     def _adopt(self, configuration: Configuration) -> None:
-        self._hit_failpoint("commit.before")
+        self._hit_failpoint("log_write.before")
         self.log.store_configuration(configuration)
         if reason := exit_reason(configuration, self._acceptor_id):
             self._shut_down(reason)
@@ -387,7 +387,7 @@ class Incarnation:
         self._hit_failpoint("send.after")
 
     def _write_log(self, write: LogWrite) -> None:
-        self._hit_failpoint("commit.before")
+        self._hit_failpoint("log_write.before")
         self._blocked = self._blocks_on_log_writes
         if not self._disk.start_write(write, then=lambda: self._on_persisted(write)):
             self._kill("disk error")
@@ -401,7 +401,7 @@ class Incarnation:
             return
         self._blocked = False
         try:
-            self._hit_failpoint("commit.after")
+            self._hit_failpoint("log_write.after")
         except _Killed:
             return
         self.replica.on_persisted(write.write_id, self._clock.now())

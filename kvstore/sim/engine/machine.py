@@ -14,7 +14,7 @@ from typing import Final
 from kvproto import paxos_pb2 as pb
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 
-from kvstore.membership.join import JoinFailed, join_reply, parse_join
+from kvstore.membership.join import JoinFailed, make_join_reply, parse_join_request
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import Status
 from kvstore.paxos.membership import Change, ChangeOutcome, exit_reason
@@ -420,11 +420,11 @@ class Machine:
             respond(self.take_snapshot() if is_available else None)
         else:
             cluster = self.incarnation.handshaker.cluster
-            parsed = parse_join(request, cluster)
+            parsed = parse_join_request(request, cluster)
             if isinstance(parsed, pb.JoinReply):
                 respond(parsed)
             else:
-                self.change_membership(parsed, lambda outcome: respond(outcome and join_reply(cluster, outcome)))
+                self.change_membership(parsed, lambda outcome: respond(outcome and make_join_reply(cluster, outcome)))
 
     def link_up(self, peer: MachineId) -> None:
         """Notify the replica that `peer` is connected."""

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from kvproto import paxos_pb2 as pb
 
-from kvstore.membership.join import Joiner, refresh_membership
+from kvstore.membership.join import Joiner, store_reported_membership
 from kvstore.recovery import load_configurations
 from kvstore.sim.engine.events import MachineId
 from kvstore.sim.engine.handshake import Handshaker, address_of, machine_of
@@ -49,8 +49,8 @@ def join(log: MemoryAcceptorLog, store: Store, machine_id: MachineId, options: J
         log,
         address=address_of(machine_id),
         seeds=[address_of(seed) for seed in options.seeds],
-        state=load_configurations(store),
-        has_data=store.applied_end > 0,
+        stored_configurations=load_configurations(store),
+        has_applied_entries=store.applied_end > 0,
         is_learner=options.is_learner,
         replace=options.replace,
     )
@@ -69,5 +69,5 @@ def fetch_state(log: MemoryAcceptorLog, install: Callable[[MachineId, bytes], bo
     for machine_id in routes.values():
         # An empty join request only asks for the member list.
         if (reply := (yield PeerRpc(machine_id, pb.JoinRequest()))) is not None:
-            refresh_membership(log, reply)
+            store_reported_membership(log, reply)
     yield None

@@ -18,7 +18,7 @@ from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import AcceptRecord, EffectiveConfiguration, LogWrite, RecoveredState
 from kvstore.paxos.effects import Effects, LogRead, Role
 from kvstore.paxos.messages import Decided, Message, SnapshotOffer
-from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, ProposalId, ReadId, Slot, Value, WriteId
+from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, ProposalId, ReadId, Slot, Value
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.engine.instrumented import InstrumentedPaxos
@@ -125,10 +125,6 @@ class Cluster:
     def up(self) -> list[AcceptorId]:
         return [node_id for node_id, node in self.nodes.items() if node.paxos is not None]
 
-    @property
-    def down(self) -> list[AcceptorId]:
-        return [node_id for node_id, node in self.nodes.items() if node.paxos is None]
-
     def leaders(self) -> list[AcceptorId]:
         return [n for n in self.up if self.core(n).status().role is Role.LEADER]
 
@@ -169,20 +165,16 @@ class Cluster:
         )
         self.drain(node_id)
 
-    def crash(self, node_id: AcceptorId, *, synced: int = 0) -> None:
-        """Cut the node's power. Only the first `synced` of its pending writes reach the disk."""
+    def crash(self, node_id: AcceptorId) -> None:
+        """Cut the node's power. Its pending log writes are lost."""
         node = self.nodes[node_id]
-        for _ in range(min(synced, len(node.pending))):
-            self._sync(node_id)
         node.pending.clear()
         node.paxos = None
 
-    def checkpoint(self, node_id: AcceptorId, *, applied_end: int | None = None) -> None:
-        """Make the state machine durable up to `applied_end`, by default entirely."""
+    def checkpoint(self, node_id: AcceptorId) -> None:
+        """Make the state machine survive a crash."""
         node = self.nodes[node_id]
-        end = node.applied_end if applied_end is None else Slot(applied_end)
-        assert end <= node.applied_end
-        node.checkpoint_end = max(node.checkpoint_end, end)
+        node.checkpoint_end = node.applied_end
 
     def truncate_log(self, node_id: AcceptorId) -> None:
         """Truncate the log up to the node's checkpoint."""
@@ -199,8 +191,10 @@ class Cluster:
         node = self.nodes[node_id]
         if not node.pending:
             return False
-        write_id = self._sync(node_id)
-        self.call(node_id, lambda core: core.on_persisted(write_id, self.clock(node_id)))
+        write = node.pending.popleft()
+        self.checker.on_durable(node_id, write)
+        node.log.append(write)
+        self.call(node_id, lambda core: core.on_persisted(write.write_id, self.clock(node_id)))
         return True
 
     def persist_everywhere(self, *, among: Collection[AcceptorId] | None = None) -> bool:
@@ -211,9 +205,9 @@ class Cluster:
                 persisted += self.persist(node_id)
         return persisted > 0
 
-    def deliver(self, index: int = 0, *, keep: bool = False) -> None:
-        """Deliver one message unless its link is blocked or its receiver is down. `keep` leaves a duplicate behind."""
-        packet = self.network[index] if keep else self.network.pop(index)
+    def deliver(self, index: int = 0) -> None:
+        """Deliver one message unless its link is blocked or its receiver is down."""
+        packet = self.network.pop(index)
         node = self.nodes.get(packet.to)
         if node is None or node.paxos is None or (packet.sender, packet.to) in self.blocked:
             return
@@ -225,9 +219,6 @@ class Cluster:
         """Hand a message to a node directly, bypassing the network."""
         self.checker.on_receive(AcceptorId(to), AcceptorId(sender), message)
         self.call(AcceptorId(to), lambda core: core.receive(AcceptorId(sender), message, self.clock(to)))
-
-    def drop(self, index: int = 0) -> None:
-        self.network.pop(index)
 
     def install_snapshot(self, source: AcceptorId, target: AcceptorId) -> None:
         """Replace the state machine of `target` with a copy from `source`."""
@@ -371,13 +362,6 @@ class Cluster:
         assert to != sender
         self.checker.on_send(sender, message)
         self.network.append(Packet(sender, to, message))
-
-    def _sync(self, node_id: AcceptorId) -> WriteId:
-        """Make the oldest pending write durable without notifying the core."""
-        write = self.nodes[node_id].pending.popleft()
-        self.checker.on_durable(node_id, write)
-        self.nodes[node_id].log.append(write)
-        return write.write_id
 
     def _stored_configurations(self, node: Node) -> tuple[EffectiveConfiguration, ...]:
         """Return the configurations that the node's state machine would hold."""

@@ -136,10 +136,6 @@ class ConsensusChecker:
         """Return the first slot that the node has not decided."""
         return self._nodes[acceptor_id].decided_end
 
-    def durable_promise(self, acceptor_id: AcceptorId) -> Ballot:
-        """Return the highest ballot that the node has promised on disk."""
-        return self._nodes[acceptor_id].promised
-
     def configuration_at(self, slot: Slot) -> Configuration:
         """Return the configuration in effect for `slot`."""
         return next(entry.configuration for entry in reversed(self.configurations) if entry.from_slot <= slot)

@@ -3,6 +3,8 @@
 Each log position, a `Slot`, is one instance of Paxos. A value is *chosen* once a quorum has accepted it in one
 `Ballot`. It is *decided* on a node once that node knows the chosen values of its slot and of all earlier slots.
 
+Read `messages`, `acceptor` and `phase_one` for the rules, then `proposer` and `follower` for the protocol.
+
 Lamport, "Paxos Made Simple" (2001):
 
     §2.2  phase 1a (Prepare)      Follower._campaign, Proposer.send_prepares
@@ -29,64 +31,3 @@ Ongaro, "Consensus: Bridging Theory and Practice" (2014), cited as the Raft thes
 
 Sets of nodes are `dict[AcceptorId, None]`, whose iteration order is defined, so that a simulation replays exactly.
 """
-
-from kvstore.paxos.core import Paxos
-from kvstore.paxos.durability import (
-    AcceptedValue,
-    AcceptRecord,
-    EffectiveConfiguration,
-    LearnRecord,
-    LogWrite,
-    PromiseRecord,
-    Record,
-    RecoveredState,
-)
-from kvstore.paxos.effects import Effects, LeadershipChanged, Role, Status
-from kvstore.paxos.types import (
-    ZERO_BALLOT,
-    AcceptorId,
-    Ballot,
-    Configuration,
-    Noop,
-    NotLeader,
-    PaxosConfig,
-    PaxosError,
-    Payload,
-    ProposalId,
-    ReadId,
-    Slot,
-    TooManySlotsInFlight,
-    Value,
-    WriteId,
-)
-
-__all__ = [
-    "ZERO_BALLOT",
-    "AcceptRecord",
-    "AcceptedValue",
-    "AcceptorId",
-    "Ballot",
-    "Configuration",
-    "EffectiveConfiguration",
-    "Effects",
-    "LeadershipChanged",
-    "LearnRecord",
-    "LogWrite",
-    "Noop",
-    "NotLeader",
-    "Paxos",
-    "PaxosConfig",
-    "PaxosError",
-    "Payload",
-    "PromiseRecord",
-    "ProposalId",
-    "ReadId",
-    "Record",
-    "RecoveredState",
-    "Role",
-    "Slot",
-    "Status",
-    "TooManySlotsInFlight",
-    "Value",
-    "WriteId",
-]

@@ -3,9 +3,8 @@
 It enforces the Promise invariant: never promise or accept below the promised ballot. `Follower` turns its results into
 messages.
 
-A slot is a position in the replicated log. A ballot is the Paxos counterpart of a Raft term. A value is *chosen* once a
-quorum has accepted it, and *decided* on a node that knows the chosen values of its slot and all earlier ones. A record
-is marked `learned` when this node is told that its value is chosen, even if earlier slots are still unknown.
+A value is *chosen* once a quorum has accepted it, even if no node knows that yet. It is marked `learned` when this node
+finds out, and is *decided* once the values of all earlier slots are known too.
 """
 
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord, DurabilityBarrier, LearnRecord, PromiseRecord
@@ -57,13 +56,12 @@ class Acceptor:
         if stored is not None and stored.ballot == ballot and not stored.learned:
             assert stored.value == value, f"two values in slot {slot} at ballot {ballot}"
             return True
-        learned = stored is not None and stored.learned
         if stored is not None and stored.learned and stored.value != value:
             return False  # Never overwrite a chosen value with a stale leader's proposal.
         if ballot > self.promised:
             self.prepare(ballot)
         self._barrier.record(AcceptRecord(slot, ballot, value))
-        self._store(slot, AcceptedValue(ballot, value, learned))
+        self._store(slot, AcceptedValue(ballot, value, learned=stored is not None and stored.learned))
         return True
 
     def learn(self, entry: DecidedEntry) -> None:

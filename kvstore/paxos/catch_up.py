@@ -9,11 +9,14 @@ from kvstore.paxos.types import AcceptorId, Slot
 
 
 class CatchUpScheduler:
-    """Chooses when and from which peer to fetch missing slots, one request at a time."""
+    """Chooses when and from which peer to fetch missing slots, one request at a time.
+
+    `learned_end` is the first slot whose value this node lacks.
+    """
 
     def __init__(self, timeouts: AdaptiveTimeouts) -> None:
         self._timeouts = timeouts
-        self.known_end = Slot(0)  # highest decided_end reported by any peer
+        self.peers_decided_end = Slot(0)  # the highest that any peer has reported
         self._source: AcceptorId | None = None
         self.retry_at: float | None = None  # earliest time of the next request; None means immediately
         self._in_flight = False
@@ -22,18 +25,18 @@ class CatchUpScheduler:
 
     def observe(self, source: AcceptorId, decided_end: Slot) -> None:
         """Record that `source` has decided every slot below `decided_end`."""
-        if decided_end > self.known_end:
-            self.known_end = decided_end
+        if decided_end > self.peers_decided_end:
+            self.peers_decided_end = decided_end
             if self.retry_at is None:
                 self._source = source
 
-    def is_idle(self, decided_end: Slot) -> bool:
+    def is_idle(self, learned_end: Slot) -> bool:
         """Return whether no slots are missing and no retry timer is running."""
-        return decided_end >= self.known_end and self.retry_at is None
+        return learned_end >= self.peers_decided_end and self.retry_at is None
 
-    def start_request(self, *, decided_end: Slot, peers: tuple[AcceptorId, ...], now: float) -> AcceptorId | None:
+    def start_request(self, *, learned_end: Slot, peers: tuple[AcceptorId, ...], now: float) -> AcceptorId | None:
         """Return the peer to send CatchUp to, or None if no request is due. A timeout moves on to the next peer."""
-        if decided_end >= self.known_end or not peers:
+        if learned_end >= self.peers_decided_end or not peers:
             self.retry_at = None
             self._in_flight = False
             return None

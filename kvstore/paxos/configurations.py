@@ -6,8 +6,8 @@ leader always knows the voters of a slot that it proposes in.
 A configuration is *active* while it applies to an undecided slot. Phase 1 and leadership confirmation cover all
 undecided slots, so they need a *joint quorum*: a majority of every active configuration.
 
-α (`reconfig_delay_slots`) is a number of slots, fixed at cluster bootstrap. `decided_end` is the first log position
-(slot) not known to be decided. An *epoch* is the sequence number of a membership configuration.
+The paper's α is `reconfig_delay_slots`, which is fixed at cluster bootstrap. A configuration is a member list, and its
+*epoch* is its sequence number.
 """
 
 from collections.abc import Collection, Mapping
@@ -74,7 +74,7 @@ class ConfigurationSchedule:
         while len(self._entries) > 1 and self._entries[1].from_slot <= decided_end:
             del self._entries[0]
 
-    def lease_s(self, decided_end: Slot) -> float:
+    def read_lease_s(self, decided_end: Slot) -> float:
         """Return the shortest read lease among the active configurations; 0 disables lease reads."""
         return min([configuration.read_lease_ms for configuration in self.active(decided_end)]) / 1000
 
@@ -101,7 +101,7 @@ class ConfigurationSchedule:
         """Return the voters of all active configurations."""
         return tuple(dict.fromkeys(v for c in self.active(decided_end) for v in c.voters))
 
-    def snapshot(self) -> tuple[EffectiveConfiguration, ...]:
+    def entries(self) -> tuple[EffectiveConfiguration, ...]:
         """Return an immutable copy of the schedule."""
         return tuple(self._entries)
 

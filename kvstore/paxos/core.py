@@ -3,12 +3,9 @@
 A node's messages to itself pass through the same wait for fsync as all others, so a leader's own vote counts only
 once it is on disk.
 
-The value of a slot (log position) is *chosen* once a quorum has accepted it, and *learned* once this node is told so.
-The slot is *decided*, Raft's *committed*, once this node knows its chosen value and all earlier ones. `decided_end` is
-the first undecided slot, and the *window* limits the proposed but undecided slots.
-
-Each member list, or *configuration*, is numbered by its *epoch* and takes effect α (`reconfig_delay_slots`) slots after
-the one that decides it. The *cluster version* says which protocol features all members support.
+A value is *chosen* once a quorum has accepted it, even if no node knows that yet. A node *decides* a slot once it knows
+the chosen values of that slot and all earlier ones; `decided_end` is its first undecided slot. Each member list, or
+*configuration*, is numbered by its *epoch*.
 """
 
 from random import Random
@@ -72,7 +69,7 @@ class Paxos:
     """
 
     def __init__(self, config: PaxosConfig, recovered: RecoveredState, *, rng: Random, now: float) -> None:
-        self._config = config
+        self.config = config
         self._acceptor_id = config.acceptor_id
         self._now = now
         self._barrier = DurabilityBarrier(durable_promise=recovered.promised)
@@ -84,7 +81,7 @@ class Paxos:
             first_slot=recovered.first_slot,
         )
         # A read lease lets the leader read without asking a quorum. One granted before the restart may still be valid.
-        self._read_leases = ReadLeaseGrants(self._barrier, forgotten_grants_until=now + recovered.lease_s)
+        self._read_leases = ReadLeaseGrants(self._barrier, forgotten_grants_until=now + recovered.longest_read_lease_s)
         self._learner = Learner(config, recovered, self._acceptor, self._on_slot_decided)
         self._timeouts = AdaptiveTimeouts(config)
         self._catch_up = CatchUpScheduler(self._timeouts)
@@ -140,11 +137,11 @@ class Paxos:
         return self._propose(Payload(value), now)
 
     def propose_configuration(self, configuration: Configuration, now: float) -> ProposalId:
-        """Propose a configuration, effective α slots after its own. Returns and raises like `propose`."""
+        """Propose a configuration, effective `reconfig_delay_slots` later. Returns and raises like `propose`."""
         return self._propose(configuration, now)
 
     def pad_with_noops(self, now: float) -> None:
-        """Fill the window with no-ops so that a decided configuration takes effect ("Paxos Made Simple", §3)."""
+        """Propose no-ops up to the slot where a decided configuration takes effect ("Paxos Made Simple", §3)."""
         if self._proposer.needs_padding:
             self._advance_clock(now)
             self._proposer.pad_with_noops(self._now)
@@ -230,7 +227,7 @@ class Paxos:
             write=self._barrier.take_write(),
             messages=self._outbox.take(),
             decided=self._learner.take_decided(),
-            proposals_lost=self._learner.take_lost(),
+            proposals_lost=self._learner.take_lost_proposals(),
             reads_ready=self._proposer.take_reads_ready(),
             reads_failed=self._proposer.take_reads_failed(),
             log_reads=tuple(self._log_reads),
@@ -298,24 +295,9 @@ class Paxos:
         """Retransmission timeout for a round trip from the leader to a quorum; 0 until measured."""
         return self._timeouts.round_trip_timeout_s
 
-    @property
-    def clock_drift_max(self) -> float:
-        """Assumed bound on the drift between two nodes' clocks, as a fraction of elapsed time."""
-        return self._config.clock_drift_max
-
-    @property
-    def reconfig_delay_slots(self) -> int:
-        """The number of slots after its own at which a decided configuration takes effect."""
-        return self._config.reconfig_delay_slots
-
     def configurations(self) -> tuple[EffectiveConfiguration, ...]:
         """Return the configurations that apply to undecided slots."""
-        return self._learner.configurations.snapshot()
-
-    @property
-    def version(self) -> int:
-        """The highest cluster version that this node supports."""
-        return self._config.version
+        return self._learner.configurations.entries()
 
     @property
     def pending_configuration(self) -> Configuration | None:
@@ -398,8 +380,8 @@ class Paxos:
     def _make_progress(self) -> None:
         """Send and decide everything that the last input made possible.
 
-        This needs a loop: deciding a slot opens the window for another *recovered value*, one that a new leader must
-        propose again after phase 1, and this node is among the receivers of that Accept.
+        This needs a loop: deciding a slot lets a new leader propose another of the values that it recovered in
+        phase 1, and this node is among the receivers of that Accept.
         """
         while True:
             while self._outbox.to_self:
@@ -414,7 +396,7 @@ class Paxos:
         # The first slot whose chosen value is unknown. `decided_end` lags behind it while slots wait for a log write.
         learned_end = self._learner.learned_end
         if not self._catch_up.is_idle(learned_end):
-            source = self._catch_up.start_request(decided_end=learned_end, peers=self._catch_up_peers, now=self._now)
+            source = self._catch_up.start_request(learned_end=learned_end, peers=self._catch_up_peers, now=self._now)
             if source is not None:
                 self._outbox.send(source, CatchUp(learned_end))
 

@@ -4,8 +4,7 @@ The Persist before send invariant requires that a Promise, an Accepted or a new 
 disk. The `Paxos` class enforces this itself: its caller, which does all I/O, does not see such a message until it has
 reported the write as durable.
 
-A slot is a position in the replicated log. A ballot is the Paxos counterpart of a Raft term. A *configuration* is a
-member list.
+A value is *chosen* once a quorum has accepted it, and *decided* on a node that knows this and all earlier values.
 """
 
 from collections import deque
@@ -33,7 +32,7 @@ class AcceptRecord:
 
 @dataclass(frozen=True, slots=True)
 class LearnRecord:
-    """`value` is known to be decided in `slot`. This is not a vote, and `ballot` implies no promise."""
+    """`value` is known to be chosen in `slot`. This is not a vote, and `ballot` implies no promise."""
 
     slot: Slot
     ballot: Ballot
@@ -53,7 +52,7 @@ class LogWrite:
 
 @dataclass(frozen=True, slots=True)
 class AcceptedValue:
-    """The latest record of a slot. `learned` is set if the value is known to be decided."""
+    """The latest record of a slot. `learned` is set if the value is known to be chosen."""
 
     ballot: Ballot
     value: Value
@@ -88,7 +87,7 @@ class RecoveredState:
     decided_end: Slot = Slot(0)
 
     @property
-    def lease_s(self) -> float:
+    def longest_read_lease_s(self) -> float:
         """The longest read lease (a pledge to elect no other leader) that this node may have granted earlier."""
         values: list[Value] = [entry.configuration for entry in self.configurations]
         values += [accepted.value for accepted in self.accepted.values()]

@@ -1,7 +1,6 @@
 """Outputs of the `Paxos` class: the node's status, and work for its *driver*, the caller that does all I/O.
 
-A slot is a log position; *decided* is Raft's *committed*. Each member list, or *configuration*, is numbered by its
-*epoch*.
+Each member list, or *configuration*, is numbered by its *epoch*.
 """
 
 import enum
@@ -40,13 +39,6 @@ class ReadReady:
 
 
 @dataclass(frozen=True, slots=True)
-class ReadFailed:
-    """Leadership was lost before a quorum confirmed the read. Retry it with the new leader."""
-
-    read_id: ReadId
-
-
-@dataclass(frozen=True, slots=True)
 class LogRead:
     """Instructs the driver to send `requester` the decided slots [start, end) from the log on disk."""
 
@@ -74,6 +66,7 @@ class Effects:
         decided: Slots to apply, in order and without gaps.
         proposals_lost: Local proposals that will never appear in `decided`. Either another value won their slot, or a
             snapshot covered the slot and the outcome is unknown.
+        reads_failed: Reads that no quorum confirmed before leadership was lost. Retry them with the new leader.
     """
 
     write: LogWrite | None
@@ -81,7 +74,7 @@ class Effects:
     decided: tuple[DecidedValue, ...]
     proposals_lost: tuple[ProposalId, ...]
     reads_ready: tuple[ReadReady, ...]
-    reads_failed: tuple[ReadFailed, ...]
+    reads_failed: tuple[ReadId, ...]
     log_reads: tuple[LogRead, ...]
     leadership_change: LeadershipChanged | None
 
@@ -125,7 +118,7 @@ class ClusterProgress:
 
     reports: Mapping[AcceptorId, MemberReport]
     leader_since: float
-    timeout_s: float  # the election timeout
+    election_timeout_s: float
 
     def replied_since(self, since: float) -> list[AcceptorId]:
         """Return the members that replied to a heartbeat sent after `since`. The leader is always among them."""
@@ -134,4 +127,4 @@ class ClusterProgress:
     def is_silent(self, member: AcceptorId, now: float) -> bool:
         """Return whether `member` has not replied for an election timeout."""
         report = self.reports.get(member)
-        return now - (self.leader_since if report is None else report.sent_at) >= self.timeout_s
+        return now - (self.leader_since if report is None else report.sent_at) >= self.election_timeout_s

@@ -4,8 +4,6 @@ A node campaigns only after a quorum has confirmed that it has no live leader ei
 node returning from a partition therefore cannot depose a healthy leader, and a flapping link cannot inflate ballots.
 This module affects only liveness: clocks decide when to campaign, never what is chosen.
 
-A ballot is the Paxos counterpart of a Raft term. *Phase 1* is the campaign; a *Nack* rejects an outdated ballot.
-
 Failure detection uses the fixed `config.election_timeout_s`. Campaigns use `timeouts.election_timeout_s`, which grows
 with the measured round-trip time.
 """

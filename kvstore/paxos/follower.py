@@ -2,12 +2,9 @@
 
 Every node runs this code. A leader's own Prepare and Accept messages are handled here like any peer's.
 
-A ballot is the Paxos counterpart of a Raft term. `decided_end` is the first log position (slot) not known to be
-decided. A *read lease* is a follower's undertaking to ignore other candidates for a while. A *joint quorum* is a
-majority of each member list (*configuration*) that applies to an undecided slot.
-
-`Learner` is the Paxos role that tracks decided slots on every node, not etcd's non-voting member. A candidate fetches
-accepted values in *pages* of limited size, with one Prepare for each.
+`Learner` is the Paxos role that tracks decided slots on every node, not etcd's non-voting member. By granting a *read
+lease*, a follower undertakes to ignore other candidates for a while. A *joint quorum* is a majority of each
+configuration (member list) that applies to an undecided slot.
 """
 
 from kvstore.paxos.acceptor import Acceptor
@@ -111,9 +108,9 @@ class Follower:
         # Undecided slots stay in memory, so bound them. Allow twice the leader's limit on slots in flight, because a
         # follower learns that slots are decided only from the Accepts of later ones.
         lookahead_slots = max(self._config.cached_slots_max, 2 * self._config.inflight_slots_max)
-        in_window = message.slot < self._learner.decided_end + lookahead_slots
+        is_within_lookahead = message.slot < self._learner.decided_end + lookahead_slots
         if (
-            in_window
+            is_within_lookahead
             # A ballot that the promise allows can still be stale and carry a value that lost.
             and not self._learner.conflicts_with_decided(message.slot, message.value)
             and self._acceptor.accept(message.ballot, message.slot, message.value)
@@ -129,12 +126,10 @@ class Follower:
             self._outbox.send(sender, Nack(self._acceptor.promised))
             return
         self._follow(message.ballot, now)
-        self._timeouts.adopt_leader_estimate(
-            message.round_trip_timeout_s
-        )  # the retransmission timeout for reaching a quorum
+        self._timeouts.adopt_leader_estimate(message.round_trip_timeout_s)
         self._learn_decided_end(sender, message.ballot, message.decided_end)
         decided_end = self._learner.decided_end
-        lease_s = self._learner.configurations.lease_s(decided_end)
+        lease_s = self._learner.configurations.read_lease_s(decided_end)
         if lease_s and not self._read_leases.grant(message.ballot, now=now, until=now + lease_s):
             lease_s = 0.0
         epoch, version = self._learner.durable_epoch, self._config.version

@@ -1,13 +1,8 @@
-"""Per-ballot state of a candidate (`PhaseOne`) and of a leader (`LeaderState`).
+"""What a leader knows during one ballot: its proposals in flight, its pending reads and its followers' replies.
 
-These classes count promises, votes and heartbeat replies. `Proposer` owns them and sends the messages.
-
-A ballot is the Paxos counterpart of a Raft term. `decided_end` is the first log position (slot) not known to be
-decided. A *configuration* is a member list; it is *active* while it applies to an undecided slot, and *retired*
-afterwards. A *read lease* is a follower's undertaking to ignore other candidates for a while.
-
-A value is *chosen* once a quorum has accepted it. This node *decides* chosen values in slot order. `reached_by_quorum`
-is the highest time or heartbeat number that a quorum of every active configuration has reached.
+`Proposer` owns this state and sends the messages. A value is *chosen* once a quorum has accepted it; the leader then
+*decides* the chosen values in slot order. A configuration (member list) is *active* while it applies to an undecided
+slot, and *retired* afterwards.
 """
 
 from collections.abc import Iterator
@@ -91,7 +86,7 @@ class LeaderState:
         """Return whether a quorum of the voters of `slot` has promised this ballot."""
         return is_quorum(self._configurations.at(slot), self.phase_one.promised_by)
 
-    def unprepared_configurations(self, decided_end: Slot) -> tuple[Configuration, ...]:
+    def configurations_lacking_promises(self, decided_end: Slot) -> tuple[Configuration, ...]:
         """Return the active configurations in which phase 1 has not reached a quorum yet."""
         active = self._configurations.active(decided_end)
         return tuple(c for c in active if not is_quorum(c, self.phase_one.promised_by))
@@ -232,7 +227,7 @@ class LeaderState:
             return []
         # Recovered slots may contain a configuration whose voters chose later slots without any node that has promised
         # so far. The right quorum is known only once those slots are decided and phase 1 covers the new voters.
-        if decided_end < self.phase_one.recovered_end or self.unprepared_configurations(decided_end):
+        if decided_end < self.phase_one.recovered_end or self.configurations_lacking_promises(decided_end):
             return []
         # A retired configuration no longer confirms reads. It may have chosen values under another leader before the
         # read arrived, so the read index must cover all its slots.

@@ -1,4 +1,4 @@
-"""The learner and its catch-up protocol ("Paxos Made Simple", §2.3).
+"""The learner: deciding slots and serving them to lagging peers ("Paxos Made Simple", §2.3).
 
 A node learns that a value is chosen in one of three ways:
 
@@ -49,7 +49,7 @@ class Learner:
         self._snapshot_end = Slot(0)  # first slot after the last installed snapshot
         self._proposals: dict[Slot, list[tuple[ProposalId, Value]]] = {}
         self._decided: list[DecidedValue] = []
-        self._lost: list[ProposalId] = []
+        self._lost_proposals: list[ProposalId] = []
 
     # Deciding
 
@@ -65,7 +65,7 @@ class Learner:
             if proposed == value:
                 winning_id = proposal_id
             else:
-                self._lost.append(proposal_id)
+                self._lost_proposals.append(proposal_id)
         self._decided.append(DecidedValue(slot, value, winning_id))
         self.decided_end = Slot(slot + 1)
         if isinstance(value, Configuration):
@@ -151,9 +151,9 @@ class Learner:
         decided, self._decided = self._decided, []
         return tuple(decided)
 
-    def take_lost(self) -> tuple[ProposalId, ...]:
+    def take_lost_proposals(self) -> tuple[ProposalId, ...]:
         """Return the local proposals whose slot another value won, or a snapshot skipped, since the last call."""
-        lost, self._lost = self._lost, []
+        lost, self._lost_proposals = self._lost_proposals, []
         return tuple(lost)
 
     # Serving lagging peers
@@ -186,8 +186,8 @@ class Learner:
         for slot in [s for s in self._acceptor.accepted if s < decided_end]:
             self._acceptor.evict(slot)
         for slot in [s for s in self._proposals if s < decided_end]:
-            self._lost += [proposal_id for proposal_id, _ in self._proposals.pop(slot)]
-        self._lost += [d.proposal_id for d in self._decided if d.proposal_id is not None]
+            self._lost_proposals += [proposal_id for proposal_id, _ in self._proposals.pop(slot)]
+        self._lost_proposals += [d.proposal_id for d in self._decided if d.proposal_id is not None]
         self._decided.clear()
         self.decided_end = self.cache_start = self._snapshot_end = decided_end
         self._cached_bytes = 0

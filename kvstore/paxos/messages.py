@@ -2,9 +2,6 @@
 
 A `decided_end` field is always the sender's first undecided slot. Prepare, Promise and Accepted wait for the sender's
 log write (see `durability`); all other messages are sent immediately.
-
-A slot is a log position; *decided* is Raft's *committed*. A ballot is the Paxos counterpart of a Raft term.
-A *read lease* is a period in which no other leader can be elected, so the leader serves reads without asking a quorum.
 """
 
 from dataclasses import dataclass
@@ -99,7 +96,7 @@ class Nack:
 class Heartbeat:
     """Shows that the leader is alive and requests confirmation of its leadership.
 
-    The reply echoes `heartbeat_number`, which numbers the heartbeats, and `sent_at`, which is on the leader's clock.
+    The reply echoes `heartbeat_number` and `sent_at`. The latter is on the leader's clock.
     `round_trip_timeout_s` is the leader's retransmission timeout for a round trip to a quorum, or 0 until measured.
     """
 

@@ -1,21 +1,18 @@
 """The proposer: phase 1 once for all slots, then phase 2 per slot ("Paxos Made Simple", §2.2 and §3).
 
-`Follower` decides when to campaign. The candidate becomes leader once a quorum has promised, re-proposes the values
+`Follower` decides when to campaign. The candidate becomes leader once a quorum has promised, proposes again the values
 recovered in phase 1, and then takes new proposals. It steps down when it sees a higher ballot or loses its quorum. The
-proposer reaches the local acceptor only through messages, like any other acceptor. `decided_end` is the first undecided
-slot, and the *window* is the range of slots from there that may be in flight. Times are in seconds. A *configuration*
-is a member list. It takes effect `reconfig_delay_slots` after the one that decides it, and the leader *pads* the slots
-in between with no-ops. A *joint quorum* is a majority of each configuration that applies to an undecided slot.
+proposer reaches the local acceptor only through messages, like any other acceptor.
 
-A value is *chosen* once a quorum has accepted it. Its slot is *decided* once this node knows that value and all earlier
-ones. A large promise arrives in several *pages*.
+A value is *chosen* once a quorum has accepted it; the leader then *decides* the chosen values in slot order. A *joint
+quorum* is a majority of each configuration (member list) that applies to an undecided slot.
 """
 
 from math import inf
 
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.durability import DurabilityBarrier, Outbox
-from kvstore.paxos.effects import ClusterProgress, MemberReport, ReadFailed, ReadReady, Role
+from kvstore.paxos.effects import ClusterProgress, MemberReport, ReadReady, Role
 from kvstore.paxos.election import Election
 from kvstore.paxos.leader import LeaderState, PendingTransfer
 from kvstore.paxos.learner import Learner
@@ -63,7 +60,7 @@ class Proposer:
         self._next_proposal_id = 1
         self._next_read_id = 1
         self._reads_ready: list[ReadReady] = []
-        self._reads_failed: list[ReadFailed] = []
+        self._reads_failed: list[ReadId] = []
 
     @property
     def next_deadline(self) -> float:
@@ -73,7 +70,7 @@ class Proposer:
         return self._candidacy.resend_at if self._candidacy is not None else inf
 
     def check_invariants(self, *, promised: Ballot) -> None:
-        """Assert that role, ballot and window are consistent with each other and with the local promise."""
+        """Assert that the role, the ballot and the slots in flight agree with each other and with the local promise."""
         assert (self._candidacy is not None) == (self.role is Role.CANDIDATE)
         assert (self._leader_state is not None) == (self.role is Role.LEADER)
         phase_one = self._phase_one
@@ -97,11 +94,11 @@ class Proposer:
         """Send Prepare to the voters whose promises are still needed, once the local promise is durable."""
         phase_one = self._phase_one
         assert phase_one is not None
-        unprepared = self._configurations.active(self._learner.decided_end)
+        lacking_promises = self._configurations.active(self._learner.decided_end)
         if self._leader_state is not None:
-            unprepared = self._leader_state.unprepared_configurations(self._learner.decided_end)
-        phase_one.resend_at = now + self._timeouts.resend_s if unprepared else inf
-        for voter in dict.fromkeys(v for c in unprepared for v in c.voters):
+            lacking_promises = self._leader_state.configurations_lacking_promises(self._learner.decided_end)
+        phase_one.resend_at = now + self._timeouts.resend_s if lacking_promises else inf
+        for voter in dict.fromkeys(v for c in lacking_promises for v in c.voters):
             next_page_start = phase_one.next_page_start(voter)
             if voter != self._acceptor_id and next_page_start is not None:
                 self._outbox.send_when_durable(
@@ -149,10 +146,8 @@ class Proposer:
     def propose(self, value: Value, now: float) -> ProposalId:
         """Run phase 2a for a new value. See `Paxos.propose` for the result and errors."""
         leader_state = self._leader_state
-        if leader_state is None:
-            raise NotLeader(self._election.leader)
-        if leader_state.transfer is not None:
-            raise NotLeader(leader_state.transfer.target)
+        if leader_state is None or leader_state.transfer is not None:
+            raise NotLeader
         if self.proposal_capacity == 0:
             raise TooManySlotsInFlight
         proposal_id = ProposalId(self._next_proposal_id)
@@ -162,7 +157,7 @@ class Proposer:
         return proposal_id
 
     def propose_recovered_values(self, now: float) -> None:
-        """Run phase 2a for the values recovered in phase 1, as far as the window allows."""
+        """Run phase 2a for the values recovered in phase 1, within the limit on slots in flight."""
         leader_state = self._leader_state
         if leader_state is None:
             return
@@ -218,14 +213,14 @@ class Proposer:
 
     @property
     def may_reconfigure(self) -> bool:
-        """Whether the window is not full, the slots found in phase 1 are decided and no configuration is pending."""
+        """Whether the leader can propose, has decided the slots found in phase 1 and has no pending configuration."""
         if self._leader_state is None or self._learner.decided_end < self._leader_state.phase_one.recovered_end:
             return False
         return self.proposal_capacity > 0 and self.pending_configuration is None
 
     @property
     def needs_padding(self) -> bool:
-        """Whether unused slots remain before a decided configuration takes effect, and the window is not full."""
+        """Whether unused slots remain before a decided configuration takes effect, and the leader can propose."""
         if self._leader_state is None:
             return False
         return self._leader_state.next_slot < self._configurations.newest.from_slot and self.proposal_capacity > 0
@@ -239,7 +234,13 @@ class Proposer:
         """Return the members' progress as of their last heartbeat replies, or None if this node is not the leader."""
         if self._leader_state is None:
             return None
-        own = MemberReport(inf, self._learner.decided_end, 0, self._learner.durable_epoch, self._config.version)
+        own = MemberReport(
+            sent_at=inf,
+            decided_end=self._learner.decided_end,
+            lag_slots=0,
+            durable_epoch=self._learner.durable_epoch,
+            version=self._config.version,
+        )
         reports = self._leader_state.reports | {self._acceptor_id: own}
         return ClusterProgress(reports, self._leader_state.elected_at, self._timeouts.election_timeout_s)
 
@@ -304,7 +305,7 @@ class Proposer:
         if leader_state is None or message.ballot != leader_state.ballot:
             return
         # After a restart the follower honours only the lease duration of the latest configuration.
-        lease_s = min(message.lease_s, self._configurations.lease_s(self._learner.decided_end))
+        lease_s = min(message.lease_s, self._configurations.read_lease_s(self._learner.decided_end))
         lag_slots = max(0, self._learner.decided_end - message.decided_end)
         leader_state.record_heartbeat_reply(
             sender,
@@ -322,14 +323,14 @@ class Proposer:
     def confirm_leadership(self) -> ReadId:
         """Queue a read at the current `decided_end`. See `Paxos.confirm_leadership` for the result and errors."""
         if self._leader_state is None:
-            raise NotLeader(self._election.leader)
+            raise NotLeader
         read_id = ReadId(self._next_read_id)
         self._next_read_id += 1
         self._leader_state.add_read(read_id, index=self._learner.decided_end)
         return read_id
 
     def release_confirmed_reads(self, now: float) -> None:
-        """Queue the reads for which leadership is confirmed for `take_reads_ready`."""
+        """Pass on the reads whose leadership check has succeeded, so that `take_reads_ready` returns them."""
         if self._leader_state is not None and self._leader_state.reads:
             self._reads_ready += self._leader_state.take_confirmed_reads(self._learner.decided_end, now=now)
 
@@ -338,7 +339,7 @@ class Proposer:
         ready, self._reads_ready = self._reads_ready, []
         return tuple(ready)
 
-    def take_reads_failed(self) -> tuple[ReadFailed, ...]:
+    def take_reads_failed(self) -> tuple[ReadId, ...]:
         """Return the reads that failed since the last call."""
         failed, self._reads_failed = self._reads_failed, []
         return tuple(failed)
@@ -348,7 +349,7 @@ class Proposer:
     def transfer_leadership(self, target: AcceptorId, now: float) -> None:
         """Stop proposing and start a transfer to `target`. See `Paxos.transfer_leadership` for errors."""
         if self._leader_state is None:
-            raise NotLeader(self._election.leader)
+            raise NotLeader
         assert target != self._acceptor_id
         self._leader_state.transfer = PendingTransfer(target, now + self._timeouts.election_timeout_s)
 
@@ -388,7 +389,7 @@ class Proposer:
     def step_down(self, now: float) -> None:
         """Become a follower and fail pending reads. Proposals in flight may still be chosen under a later leader."""
         if self._leader_state is not None:
-            self._reads_failed += [ReadFailed(read.read_id) for read in self._leader_state.reads]
+            self._reads_failed += [read.read_id for read in self._leader_state.reads]
         self.role = Role.FOLLOWER
         self._candidacy = None
         self._leader_state = None

@@ -7,15 +7,14 @@ heartbeat, which is before the acceptor starts counting, and shortens it by `clo
 This is the only place where safety depends on clocks, which is why leases are off by default. Clock rates must differ
 by less than `clock_drift_max`, and no clock may stop while its process runs.
 
-Heartbeats do not raise the promised ballot, so grants need rules of their own:
+The *holder* is the ballot that has this acceptor's lease. Heartbeats do not raise the promised ballot, so grants need
+rules of their own:
 
 - A ballot below the holder's gets no lease. An old leader's delayed heartbeat must not displace a newer grant.
 - A higher ballot gets no lease until the holder's expires or is released by a leadership transfer. After a membership
   change, other voters may have elected the new leader while the old one still relies on this grant.
 - Until then Prepare is ignored too, even for the promised ballot, since an Accept alone can raise the promise.
 - Grants are not persisted, so a restarted acceptor ignores all candidates for one full lease duration.
-
-A ballot is the Paxos counterpart of a Raft term. The *holder* is the ballot that has this acceptor's lease.
 """
 
 from kvstore.paxos.durability import DurabilityBarrier
@@ -25,7 +24,7 @@ from kvstore.paxos.types import ZERO_BALLOT, Ballot
 class ReadLeaseGrants:
     """The acceptor's side of read leases.
 
-    `barrier` tracks which log writes are durable. Grants from before a restart may last until `forgotten_grants_until`.
+    Grants from before a restart may last until `forgotten_grants_until`.
     """
 
     def __init__(self, barrier: DurabilityBarrier, *, forgotten_grants_until: float) -> None:

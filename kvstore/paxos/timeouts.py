@@ -14,6 +14,7 @@ from typing import Final
 
 from kvstore.paxos.types import AcceptorId, PaxosConfig
 
+_GROWTH_MAX: Final = 10  # factor by which a slow network may stretch the time allowed for an election
 _SAMPLE_WINDOW: Final = 3  # recent round trips whose minimum is used
 
 
@@ -29,12 +30,12 @@ class AdaptiveTimeouts:
 
     def __init__(self, config: PaxosConfig) -> None:
         self._config = config
-        self._rto_max_s = config.timeout_growth_max * config.election_timeout_s / 2
+        self._rto_max_s = _GROWTH_MAX * config.election_timeout_s / 2
         self._samples: deque[float] = deque(maxlen=_SAMPLE_WINDOW)
         self._smoothed_s: float | None = None
         self._variation_s = 0.0
         self._pre_vote: _TimedPreVote | None = None
-        self.round_trip_timeout_s = 0.0  # 0 until the first sample
+        self.round_trip_timeout_s = 0.0  # the RTO; 0 until the first sample
 
     @property
     def election_timeout_s(self) -> float:

@@ -144,20 +144,12 @@ class Configuration:
 Value = Noop | Payload | Configuration
 
 
-class PaxosError(Exception):
-    """`Paxos` rejected a call, which had no effect."""
+class NotLeader(Exception):
+    """The call had no effect, because this node is not the leader or is transferring leadership."""
 
 
-class NotLeader(PaxosError):
-    """The call requires the leader. `hint` is the presumed leader, if any."""
-
-    def __init__(self, hint: AcceptorId | None) -> None:
-        super().__init__(f"not the leader; try node {hint}" if hint else "not the leader; no leader is known")
-        self.hint = hint
-
-
-class TooManySlotsInFlight(PaxosError):
-    """Too many slots are in flight. Retry after one is decided."""
+class TooManySlotsInFlight(Exception):
+    """Nothing was proposed. Retry after a slot is decided."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -167,12 +159,11 @@ class PaxosConfig:
     Attributes:
         heartbeat_s: Heartbeat interval.
         election_timeout_s: A follower starts a pre-vote after one to two times this long without leader contact.
-        timeout_growth_max: Factor by which a slow network may stretch the time allowed for an election.
         announce_delay_s: How long the leader waits to piggyback a decision on an Accept before it sends a heartbeat.
         clock_drift_max: Assumed bound on the drift between two clocks, as a fraction of elapsed time.
         reconfig_delay_slots: Number of slots after which a decided configuration takes effect (α in "Paxos Made
             Simple", §3).
-        inflight_slots_max: The leader's window: the limit on proposed but undecided slots.
+        inflight_slots_max: The leader's limit on proposed but undecided slots.
         page_entries_max: Entry limit of one Promise or Decided message.
         page_bytes_max: Size limit of one Promise or Decided message.
         cached_slots_max: Number of decided slots kept in memory for lagging peers.
@@ -183,7 +174,6 @@ class PaxosConfig:
     acceptor_id: AcceptorId
     heartbeat_s: float = 0.1
     election_timeout_s: float = 1.0
-    timeout_growth_max: float = 10.0
     announce_delay_s: float = 0.005
     clock_drift_max: float = 0.1
     reconfig_delay_slots: int = 64
@@ -200,8 +190,6 @@ class PaxosConfig:
                 f"the heartbeat ({self.heartbeat_s * 1000:g} ms) must be shorter than the election timeout "
                 f"({self.election_timeout_s * 1000:g} ms)"
             )
-        if not self.timeout_growth_max >= 1:
-            raise ValueError(f"timeout_growth_max ({self.timeout_growth_max:g}) must be at least 1")
         if not 0 <= self.clock_drift_max < 1:
             raise ValueError(f"clock_drift_max ({self.clock_drift_max}) must be from 0 to less than 1")
         if not 1 <= self.inflight_slots_max <= self.reconfig_delay_slots:

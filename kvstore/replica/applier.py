@@ -1,12 +1,10 @@
-"""Applies decided slots (agreed log entries) in order, with a bounded amount of work per loop iteration.
+"""Applies decided slots in order, with a bounded amount of work per loop iteration.
 
 Slots that do not fit into an iteration's budget wait in a backlog, and the first of them may be suspended in the middle
 of a command. Consensus does not depend on the state machine, so heartbeats and votes continue meanwhile.
 
 The budget is in work units of about one small row write each; `Work` is a generator that yields the units it spends.
-The store's `applied_end` and `durable_end` are its first slot that is not applied, and not synced to disk,
-respectively. A *configuration* is a member list, which takes effect `reconfig_delay_slots` after the one that decides
-it.
+The store's `durable_end` is its first slot that is not synced to disk.
 """
 
 from collections import Counter, deque
@@ -84,9 +82,11 @@ class Applier:
 
     def load_configurations(self, configurations: tuple[EffectiveConfiguration, ...]) -> None:
         """Start from the store's configurations. Those of `Paxos` may come from slots that are not applied yet."""
-        self._schedule = ConfigurationSchedule(configurations, reconfig_delay_slots=self._paxos.reconfig_delay_slots)
+        self._schedule = ConfigurationSchedule(
+            configurations, reconfig_delay_slots=self._paxos.config.reconfig_delay_slots
+        )
         self.unsynced_configuration_slot: float = self._schedule.newest.from_slot
-        """Call `sync_configuration` once the slots below this one are applied."""
+        """Where the newest configuration takes effect, or inf once `sync_configuration` has made that durable."""
 
     def sync_configuration(self) -> None:
         """Sync the state in which the newest configuration is in effect to disk, and report that to `Paxos`.
@@ -130,7 +130,7 @@ class Applier:
                     queued = _QueuedSlot(slot_value.slot, batch, len(data))
                 case Configuration() as configuration:
                     queued = _QueuedSlot(slot_value.slot, configuration=configuration)
-                    self._membership.on_decided()
+                    self._membership.learn_from_paxos()
                 case Noop():
                     queued = _QueuedSlot(slot_value.slot)
             self._backlog.append(queued)
@@ -177,7 +177,7 @@ class Applier:
         if configuration is not None and self._schedule.decide(slot, configuration):
             self._schedule.prune(Slot(slot + 1))
             self.unsynced_configuration_slot = self._schedule.newest.from_slot
-            stored = self._encode_configurations(self._schedule.snapshot())
+            stored = self._encode_configurations(self._schedule.entries())
             self._store.set_configurations(stored)
             encoded, members = stored[-1][1], member_set(configuration)
         results = yield from self._store.apply_in_steps(slot, batch, configuration=encoded, members=members)

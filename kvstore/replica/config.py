@@ -42,7 +42,7 @@ class ReplicaConfig:
         session_ttl_s: Minimum time before an unused session expires.
         sessionless_writes_max: Limit on pending writes from clients without a session.
         pending_requests_max: Limit that applies separately to local writes, forwarded writes, reads and lease requests.
-        batch_requests_max: Limit on the writes that share one slot (log position). `batch_bytes_max` limits their size.
+        batch_requests_max: Limit on the writes that share one slot. `batch_bytes_max` limits their size.
         log_slots_max: Decided slots retained for lagging followers. `log_bytes_max` limits their size.
         history: MVCC history that auto-compaction retains.
         quota_bytes: Database size above which the NOSPACE alarm is raised, or None for no quota.
@@ -67,3 +67,8 @@ class ReplicaConfig:
     index_quota_bytes: int | None = None
     apply_work_max: int = APPLY_WORK_MAX
     backlog_bytes_max: int = 32 << 20
+
+    @property
+    def first_message_id(self) -> int:
+        """Where this incarnation starts numbering, so that a reply from before a restart matches no new request."""
+        return (self.incarnation << 32) + 1

@@ -1,4 +1,4 @@
-"""Corruption check: replicas compare their state hashes (digests) at the same slots (log positions).
+"""Corruption check: replicas compare their state hashes (digests) at the same slots.
 
 Equal logs produce equal states (the Determinism invariant), so a replica whose hash differs from that of a majority of
 voters is corrupt and must stop serving. If all voters report and no hash has a majority, each raises its CORRUPT alarm.
@@ -115,8 +115,8 @@ class CorruptionCheck:
         self._digests = DigestTable(acceptor_id)
         self._alarm = AlarmMember(memberID=node_id_of(acceptor_id), alarm=CORRUPT)
         self._alarm_slot = Slot(0)  # of the last activation; only a match at or after it clears the alarm
-        self._split_at: Slot | None = None  # the last check without a majority for which this node raised its alarm
-        self._cleared_at: Slot | None = None  # the last matching check for which it cleared the alarm
+        self._last_split_slot: Slot | None = None  # the last check that raised the alarm for lack of a majority
+        self._last_cleared_slot: Slot | None = None  # the last check that cleared the alarm
         self._check_started = False  # whether an activation has triggered a check since the last `recheck`
         self._backoff_s = _RECHECK_MIN_S
         self.recheck_at = inf
@@ -124,16 +124,16 @@ class CorruptionCheck:
 
     def reload_alarms(self) -> None:
         """Read the alarm state after the store was opened or a snapshot was installed."""
-        self._alarm_count = self._store.corrupt_alarm_activations
+        self._activations_seen = self._store.corrupt_alarm_activations
         self.recheck_at = -inf if self._has_alarm else inf
 
     def on_applied(self, end: Slot, configurations: ConfigurationSchedule) -> None:
-        """Broadcast the state hash if a check is due at applied index `end`. Raises `StateCorrupt` on a mismatch."""
-        alarm_count = self._store.corrupt_alarm_activations
-        if alarm_count == self._alarm_count and end % CHECK_INTERVAL_SLOTS:
+        """Broadcast the state hash if a check is due before slot `end`. Raises `StateCorrupt` on a mismatch."""
+        activations = self._store.corrupt_alarm_activations
+        if activations == self._activations_seen and end % CHECK_INTERVAL_SLOTS:
             return
-        if alarm_count != self._alarm_count:
-            self._alarm_count, self._alarm_slot, self._check_started = alarm_count, end, True
+        if activations != self._activations_seen:
+            self._activations_seen, self._alarm_slot, self._check_started = activations, end, True
             if self.recheck_at == inf and self._has_alarm:
                 self.recheck_at = -inf
         digest = StateDigest(end, self._store.state_hash, HASH_VERSION, Slot(self._store.state_hash_start_slot))
@@ -167,12 +167,12 @@ class CorruptionCheck:
         mismatch = self._digests.find_mismatch()
         if mismatch is not None:
             raise StateCorrupt(mismatch)
-        split_at = self._digests.find_split()
-        if split_at not in (None, self._split_at) and not self._has_alarm:
-            self._split_at = split_at
+        split_slot = self._digests.find_split()
+        if split_slot not in (None, self._last_split_slot) and not self._has_alarm:
+            self._last_split_slot = split_slot
             self._write(corrupt_alarm_entry(self._acceptor_id))
         if self.recheck_at < inf:
             match_slot = self._digests.find_majority_match(since=self._alarm_slot)
-            if match_slot not in (None, self._cleared_at) and self._has_alarm:
-                self._cleared_at = match_slot
+            if match_slot not in (None, self._last_cleared_slot) and self._has_alarm:
+                self._last_cleared_slot = match_slot
                 self._write(corrupt_alarm_entry(self._acceptor_id, deactivate=True))

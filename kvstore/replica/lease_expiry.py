@@ -11,14 +11,11 @@ renewal. If the leader of ballot b acknowledged a renewal, no leader can expire 
   values recovered in its phase 1 precede that batch, and after it the state machine ignores expiries from lower ballots
   (each batch records the ballot that first proposed it). An idle leader's first batch is an empty `ExpireLeases`.
 
-With an apply backlog it is enough that this batch is decided: the leader then renews only leases that no revoke or
-expiry in the backlog names.
+If decided slots are waiting to be applied, it is enough that this batch is among them. The leader then renews only the
+leases that none of those slots revokes or expires.
 
 An expiry is proposed as soon as it is computed, and is never queued, retried or forwarded. A node that loses and
 regains leadership within one iteration of its main loop has a new ballot, so it also restarts every lease.
-
-A ballot is the Paxos counterpart of a Raft term. The *apply backlog* holds log entries that are decided but not
-applied. A *batch* is the commands in one slot (log position), and `applied_end` is the first slot that is not applied.
 """
 
 import heapq

@@ -7,7 +7,7 @@ end a lease, the reply for that lease waits until the command is applied.
 A renewal does not wait for the apply backlog. Once leadership is confirmed, the leader renews every lease that exists
 and that no slot in the backlog may end: applying those slots could not change the response.
 
-The *apply backlog* holds the slots (log entries) that are decided but not yet applied.
+The *apply backlog* holds the slots that are decided but not yet applied.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -52,10 +52,10 @@ class _ClientRequest:
 class LeaseRequests:
     """The lease requests of this node's clients. `pending_requests_max` limits the total number of leases in them."""
 
-    def __init__(self, incarnation: int, *, pending_requests_max: int) -> None:
-        self._pending_requests_max = pending_requests_max
+    def __init__(self, config: ReplicaConfig) -> None:
+        self._pending_requests_max = config.pending_requests_max
         self._next_request_id = 1
-        self._next_message_id = (incarnation << 32) + 1  # `incarnation` counts starts, so ids are never reused
+        self._next_message_id = config.first_message_id
         self._pending: dict[int, _ClientRequest] = {}
         self._pending_count = 0
         self._queued: dict[bool, dict[int, list[int]]] = {True: {}, False: {}}
@@ -170,7 +170,7 @@ class LeaseManager:
         send: Callable[[AcceptorId, LeaseTtl | LeaseTtlReply], None],
         clock_drift_max: float,
     ) -> None:
-        self.requests = LeaseRequests(config.incarnation, pending_requests_max=config.pending_requests_max)
+        self.requests = LeaseRequests(config)
         self.is_leader = False  # updated only after a loop iteration has applied its slots, so it can lag behind Paxos
         self._acceptor_id = config.acceptor_id
         self._store = store

@@ -2,16 +2,17 @@
 
 Reads that arrive in one iteration of the node's loop share one confirmation of leadership, which yields their read
 index. The leader gets it from its `Paxos` instance; a follower sends `ReadIndex` to the leader. A read may be served
-once the local state has applied every slot (log position) below its index. A retry starts a new confirmation.
+once the local state has applied every slot below its index. A retry starts a new confirmation.
 
 A *request id* identifies a local read, a *message id* a `ReadIndex` message, and a `ReadId` a confirmation.
 """
 
 from dataclasses import dataclass
 from math import inf
+from typing import NamedTuple
 
 from kvstore.paxos.types import AcceptorId, ReadId, Slot
-from kvstore.replica.config import Overloaded
+from kvstore.replica.config import Overloaded, ReplicaConfig
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,7 +20,7 @@ class RemoteReader:
     """A follower's ReadIndex request."""
 
     acceptor_id: AcceptorId
-    message_id: int  # the id of the follower's message, which the reply repeats
+    message_id: int
 
 
 @dataclass(slots=True)
@@ -30,20 +31,23 @@ class ReadGroup:
     remote: list[RemoteReader]
 
 
+class _SentReadIndex(NamedTuple):
+    request_ids: list[int]
+    sent_at: float
+
+
 class LinearizableReads:
     """Tracks up to `pending_requests_max` local reads from their arrival until the local state may serve them."""
 
-    def __init__(self, incarnation: int, *, pending_requests_max: int) -> None:
-        self._pending_requests_max = pending_requests_max
-        # `incarnation` counts this node's starts, so a reply from before a restart matches no new id.
-        self._next_request_id = (incarnation << 32) + 1
-        self._next_message_id = (incarnation << 32) + 1
+    def __init__(self, config: ReplicaConfig) -> None:
+        self._pending_requests_max = config.pending_requests_max
+        self._next_request_id = self._next_message_id = config.first_message_id
         self._pending: dict[int, None] = {}  # all reads that are neither served nor cancelled, at any stage
         self._queued: dict[int, None] = {}
         self._queued_remote: list[RemoteReader] = []
         self._confirming: dict[ReadId, ReadGroup] = {}
-        self._in_flight: dict[int, tuple[list[int], float]] = {}  # request ids and send time per ReadIndex message
-        self._awaiting_apply: list[tuple[Slot, list[int]]] = []
+        self._in_flight: dict[int, _SentReadIndex] = {}  # by message id
+        self._awaiting_apply: list[tuple[Slot, list[int]]] = []  # (read index, request ids)
 
     def add(self) -> int:
         """Queue a local read and return its request id. Raises `Overloaded` at the limit."""
@@ -114,15 +118,15 @@ class LinearizableReads:
         """Assign all queued local reads to a new `ReadIndex` message, and return its id."""
         message_id = self._next_message_id
         self._next_message_id += 1
-        self._in_flight[message_id] = (list(self._queued), now)
+        self._in_flight[message_id] = _SentReadIndex(list(self._queued), now)
         self._queued = {}
         return message_id
 
     def on_reply(self, message_id: int, *, confirmed: bool, index: Slot) -> None:
         """Handle a `ReadIndexReply`. Late and duplicate replies are ignored."""
-        request_ids, _ = self._in_flight.pop(message_id, ([], 0.0))
-        if not request_ids:
+        if message_id not in self._in_flight:
             return
+        request_ids = self._in_flight.pop(message_id).request_ids
         if confirmed:
             self._awaiting_apply.append((index, request_ids))
         else:
@@ -131,8 +135,7 @@ class LinearizableReads:
     def retry(self, now: float, timeout_s: float) -> None:
         """Requeue the reads whose `ReadIndex` timed out."""
         for message_id in [key for key, (_, sent_at) in self._in_flight.items() if sent_at + timeout_s <= now]:
-            request_ids, _ = self._in_flight.pop(message_id)
-            self._requeue(request_ids)
+            self._requeue(self._in_flight.pop(message_id).request_ids)
 
     def take_allowed(self, applied_end: Slot) -> list[int]:
         """Remove and return the ids of the reads whose index the state has reached."""

@@ -4,8 +4,8 @@ Every replica commits its state machine's SQLite transaction, collects garbage, 
 The leader also expires unused sessions and compacts MVCC history. Its clock decides when, but both take effect through
 the log, so that all replicas agree whatever their own clocks say.
 
-A *session* numbers a client's writes so that retries are applied once. A *slot* is a log position. The store's
-`applied_end` and `durable_end` are its first slot that is not applied, and not synced to disk, respectively.
+A *session* numbers a client's writes so that retries are applied once. The store's `durable_end` is its first slot that
+is not synced to disk.
 """
 
 from collections import deque
@@ -16,8 +16,8 @@ from typing import Final
 from kvproto.command_pb2 import Entry, ExpireSessions
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest, CompactionRequest
 
-from kvstore.paxos.types import NodeId, Slot
-from kvstore.replica.config import HistoryRetention
+from kvstore.paxos.types import Slot, node_id_of
+from kvstore.replica.config import HistoryRetention, ReplicaConfig
 from kvstore.replica.log_truncation import LogRetention
 from kvstore.state.auth import INTERNAL
 from kvstore.state.store import Store
@@ -30,7 +30,7 @@ _COMMIT_INTERVAL_S: Final = 0.1
 _COMMIT_ROWS_MAX: Final = 2048
 _COMMIT_BYTES_MAX: Final = 4 << 20
 _GC_INTERVAL_S: Final = 0.01
-_GC_ROWS: Final = 128
+_GC_ROWS: Final = 128  # per step, plus one for each row written since the previous step
 _GC_EXTRA_ROWS_MAX: Final = 4096
 _VACUUM_PAGES_MAX: Final = 16
 
@@ -69,8 +69,8 @@ class AutoCompactor:
         self._revisions = retention.revisions
         self._proposed_revision = 0
 
-    def on_leadership_lost(self) -> None:
-        """Reset the compactor."""
+    def on_leadership_changed(self) -> None:
+        """Start the retention period again."""
         self._proposed_revision = 0
         if self._sampler is not None:
             self._sampler.reset()
@@ -99,13 +99,10 @@ class AutoCompactor:
 class QuotaMonitor:
     """Checks the database's size and the key index's memory. Writes between two checks can overshoot the quotas."""
 
-    def __init__(
-        self, store: Store, node_id: NodeId, *, bytes_max: int | None, index_bytes_max: int | None = None
-    ) -> None:
+    def __init__(self, config: ReplicaConfig, store: Store) -> None:
+        self._config = config
         self._store = store
-        self._node_id = node_id
-        self._bytes_max = bytes_max
-        self._index_bytes_max = index_bytes_max
+        self._node_id = node_id_of(config.acceptor_id)
         self._applied_end = 0
         self._next_check_at = -inf
 
@@ -116,7 +113,7 @@ class QuotaMonitor:
             return None
         self._applied_end = store.applied_end
         self._next_check_at = now + _QUOTA_CHECK_INTERVAL_S
-        if store.is_within_quotas(database_bytes=self._bytes_max, index_bytes=self._index_bytes_max):
+        if store.is_within_quotas(database_bytes=self._config.quota_bytes, index_bytes=self._config.index_quota_bytes):
             return None
         if AlarmMember(memberID=self._node_id, alarm=NOSPACE) in store.alarms():
             return None
@@ -179,27 +176,23 @@ class GarbageCollector:
 
 
 class MaintenanceScheduler:
-    """Runs the maintenance tasks. `retention` applies to the log; `ReplicaConfig` describes the other settings."""
+    """Runs the maintenance tasks. `first_slot` and `log_bytes` describe the log at start-up."""
 
-    def __init__(
-        self,
-        store: Store,
-        retention: LogRetention,
-        *,
-        node_id: NodeId,
-        session_ttl_s: float,
-        history: HistoryRetention,
-        quota_bytes: int | None,
-        index_quota_bytes: int | None = None,
-    ) -> None:
-        self.retention = retention
+    def __init__(self, config: ReplicaConfig, store: Store, *, first_slot: Slot, log_bytes: int) -> None:
+        self.log_retention = LogRetention(
+            slots_max=config.log_slots_max,
+            bytes_max=config.log_bytes_max,
+            first_slot=first_slot,
+            applied_end=Slot(store.applied_end),
+            log_bytes=log_bytes,
+        )
         self._store = store
-        self._slot_sampler = CounterSampler(age_s=session_ttl_s)
-        self._compactor = AutoCompactor(history)
+        self._slot_sampler = CounterSampler(age_s=config.session_ttl_s)
+        self._compactor = AutoCompactor(config.history)
         self._collector = GarbageCollector(store)
-        self._quota = QuotaMonitor(store, node_id, bytes_max=quota_bytes, index_bytes_max=index_quota_bytes)
+        self._quota = QuotaMonitor(config, store)
         self._committer = BatchCommitter(store)
-        self._truncation_target = retention.first_slot
+        self._truncation_target = first_slot
 
     def take_due(self, now: float) -> Iterator[Entry]:
         """Yield the session expiries and compactions for the leader to propose. They tolerate loss and duplication."""
@@ -211,19 +204,19 @@ class MaintenanceScheduler:
         if revision is not None:
             yield Entry(credential=INTERNAL, compaction=CompactionRequest(revision=revision))
 
-    def on_leadership_lost(self) -> None:
+    def on_leadership_changed(self) -> None:
         """Reset the timers that run only on the leader."""
         self._slot_sampler.reset()
-        self._compactor.on_leadership_lost()
+        self._compactor.on_leadership_changed()
 
     def on_applied(self, now: float, *, size_bytes: int) -> None:
         """Account for the `size_bytes` of batches that this iteration applied."""
         self._committer.on_applied(now, size_bytes=size_bytes)
-        self.retention.on_applied(Slot(self._store.applied_end), size_bytes=size_bytes)
+        self.log_retention.on_applied(Slot(self._store.applied_end), size_bytes=size_bytes)
 
     def prepare_truncation(self) -> Slot | None:
         """Return the log's new first slot, if any, after making the state below it durable."""
-        target = self.retention.first_slot
+        target = self.log_retention.first_slot
         if target == self._truncation_target:
             return None
         self._truncation_target = target

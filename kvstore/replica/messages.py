@@ -66,9 +66,9 @@ class LeaseTtlReply:
 
 @dataclass(frozen=True, slots=True)
 class StateDigest:
-    """The sender's hash of its state changes in the log positions [start_slot, end).
+    """The sender's hash of its state changes in the slots [start_slot, end).
 
-    Two hashes are comparable only if these positions and the `version` of the algorithm are equal.
+    Two hashes are comparable only if these slots and the `version` of the algorithm are equal.
     """
 
     end: Slot

@@ -41,7 +41,7 @@ class NodeSession:
         self._pending_requests_max = pending_requests_max
         self._session = 0  # 0 while none is open
         self._sessions: set[int] = set()  # includes expired ones, whose writes still get results
-        self._open_request = 0  # number of the pending request to open a session, or 0
+        self._open_request = 0  # id of the pending request to open a session, or 0
         self._next_request_id = 1
         self._next_sequence = 1
         self._pending: dict[int, _PendingWrite] = {}
@@ -112,9 +112,9 @@ class NodeSession:
             entries[0].acknowledged_below = lowest  # lets the state machine forget the results of lower numbers
             self._writes.submit(self._session, entries)
 
-    def claim_session(self, number: int, session: int) -> bool:
-        """Adopt the session that request `number` opened if this object made that request. Return whether it did."""
-        if number != self._open_request:
+    def claim_session(self, open_request: int, session: int) -> bool:
+        """Adopt the session that `open_request` opened, if this object made that request. Return whether it did."""
+        if open_request != self._open_request:
             return False
         self._session, self._open_request = session, 0
         self._sessions.add(session)

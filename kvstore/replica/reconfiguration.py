@@ -1,17 +1,16 @@
 """Carries out membership changes: any node takes requests, and the leader makes one change at a time.
 
 The leader proposes a configuration only if the members that answer its heartbeats form a quorum of it. It then fills
-the next α slots with no-ops and waits until the configuration is *settled*: a quorum of its voters has synced to disk a
-state in which it is in effect. Before that, a power failure could send them back to the old configuration, whose
-members would be needed again. Only a settled change is acknowledged or followed by another.
+the log with no-ops up to the slot where it takes effect, and waits until the configuration is *settled*: a quorum of
+its voters has synced to disk a state in which it is in effect. Before that, a power failure could send them back to the
+old configuration, whose members would be needed again. Only a settled change is acknowledged or followed by another.
 
 Everything that remains to be done is recorded in the configuration, so any leader can continue: it drops leaving
 members, promotes learners that have caught up, and raises the cluster version once every member supports a newer one.
 
-A slot is a position in the replicated log. α (`reconfig_delay_slots`) is the fixed number of slots after which a
-decided membership change takes effect. A configuration's `epoch` is its sequence number. Its `storage_ids` name the
-members that have started at least once, `promoting` the learners that are to become voters, `leaving` the former voters
-being removed, and `change_ids` the latest requests that led to it.
+A configuration's `epoch` is its sequence number. Its `storage_ids` name the members that have started at least once,
+`promoting` the learners that are to become voters, `leaving` the former voters being removed, and `change_ids` the
+latest requests that led to it.
 """
 
 from collections.abc import Callable
@@ -113,7 +112,7 @@ class Membership:
             for change_id in configuration.change_ids:
                 self._complete(change_id, ChangeOutcome(configuration))
 
-    def on_decided(self) -> None:
+    def learn_from_paxos(self) -> None:
         """Adopt the newest member list of `Paxos`, which has decided a configuration or installed a snapshot."""
         self.learn(self._paxos.configurations()[-1].configuration)
         self.has_work = True
@@ -154,7 +153,7 @@ class Membership:
 
     def next_deadline(self) -> float:
         """Return when to call `run` next. The leader needs no timer of its own, since it runs for every heartbeat."""
-        if self._has_output or self._paxos.needs_padding:  # no-ops are due to fill the α slots
+        if self._has_output or self._paxos.needs_padding:
             return -inf
         return min((request.send_at for request in self._requests.values()), default=inf)
 
@@ -212,7 +211,7 @@ class Coordinator:
             self._requests
             or current.leaving
             or any(member in current.storage_ids for member in current.promoting)
-            or current.version < self._paxos.version
+            or current.version < self._paxos.config.version
             or len(self._paxos.configurations()) > 1  # a decided change is not yet in effect
         )
 
@@ -231,7 +230,7 @@ class Coordinator:
             return
         changes: list[Change] = [RemoveMember(node_id_of(member)) for member in current.leaving]
         changes += [PromoteMember(node_id_of(member)) for member in current.promoting]
-        since = now - progress.timeout_s / 2  # half an election timeout ago
+        since = now - progress.election_timeout_s / 2
         for change in changes:
             target = next_configuration(current, change)
             if isinstance(target, Configuration) and _check_health(current, target, progress, since=since) is None:
@@ -247,24 +246,36 @@ class Coordinator:
         change_id = request.message.change_id
         if isinstance(request.message.change, ListMembers):
             has_heard_all = progress.reports.keys() >= current.storage_ids.keys()
-            is_informed = has_heard_all or now - progress.leader_since >= progress.timeout_s / 2
-            result: Configuration | Refusal | None = current if is_informed else None
+            if has_heard_all or now - progress.leader_since >= progress.election_timeout_s / 2:
+                self._answer(request, current, progress, now)
         elif change_id in current.change_ids:
-            result = current if self._is_settled(current, progress) and not current.leaving else None
+            if self._is_settled(current, progress) and not current.leaving:
+                self._answer(request, current, progress, now)
         else:
             result = self._refusals.get(change_id) or self._evaluate(request, current, progress, now)
-        if isinstance(result, Refusal):
-            self._refusals[change_id] = result
-            if len(self._refusals) > _REQUESTS_MAX:
-                del self._refusals[next(iter(self._refusals))]
-        elif result is not current:
-            if result is not None:
+            if isinstance(result, Refusal):
+                self._refusals[change_id] = result
+                if len(self._refusals) > _REQUESTS_MAX:
+                    del self._refusals[next(iter(self._refusals))]
+                self._answer(request, current, progress, now, refusal=result)
+            elif result is current:
+                self._answer(request, current, progress, now)
+            elif result is not None:
                 self._paxos.propose_configuration(result, now)
-            return
+
+    def _answer(
+        self,
+        request: _ReceivedRequest,
+        current: Configuration,
+        progress: ClusterProgress,
+        now: float,
+        *,
+        refusal: Refusal | None = None,
+    ) -> None:
+        change_id = request.message.change_id
         del self._requests[change_id]
         members = tuple(self._member_progress(member, progress, now) for member in current.members)
-        outcome = ChangeOutcome(current, result if isinstance(result, Refusal) else None, members)
-        self._reply(request.sender, ChangeReply(change_id, outcome))
+        self._reply(request.sender, ChangeReply(change_id, ChangeOutcome(current, refusal, members)))
 
     def _evaluate(
         self, request: _ReceivedRequest, current: Configuration, progress: ClusterProgress, now: float
@@ -290,8 +301,10 @@ class Coordinator:
             if not progress.is_silent(replaced, now):
                 return None
         refusal = _check_health(current, target, progress, since=request.arrived_at)
-        is_overdue = now - request.arrived_at >= progress.timeout_s
-        return (refusal or target) if refusal is None or is_overdue else None
+        has_timed_out = now - request.arrived_at >= progress.election_timeout_s
+        if refusal is not None and not has_timed_out:
+            return None  # The missing heartbeat replies may still arrive.
+        return refusal or target
 
     def _check_in_progress(self, change_id: str) -> Refusal | None:
         """Refuse a request while another is in progress. The leader's own changes, whose id is empty, only delay it."""

@@ -1,15 +1,13 @@
 """The replica's main loop, which the server and the simulator both drive.
 
-Each iteration, like raft's Ready cycle, proposes queued writes, sends messages, commits to the log, applies decided
+Each iteration, like raft's Ready cycle, proposes queued writes, sends messages, appends to the log, applies decided
 slots and responds to clients. It does no network or log I/O itself, but yields each such action as a *step* for its
-caller, the *driver*, to perform. Sending precedes the commit so that the followers' disks work in parallel with ours;
-the core releases only messages that are safe to send (the Persist before send invariant). Messages that the commit
-releases are sent before applying, because the leader is waiting for them.
+caller, the *driver*, to perform. Sending precedes appending so that the followers' disks work in parallel with ours;
+`Paxos` releases only messages that are safe to send (the Persist before send invariant). Messages that had to wait for
+the log are sent before applying, because the leader is waiting for them.
 
-The *core* is `Paxos`. A slot is a log position; *decided* is Raft's *committed*. Here, to *commit* means to write to
-the local disk. `applied_end` and `decided_end` are the first slot that is not applied or decided. A *session* numbers a
-client's writes so that retries are applied once; *sessionless* writes, such as those of etcd clients, share the node's
-session. A replica is *quarantined* once it has found its state machine corrupt.
+A *session* numbers a client's writes so that retries are applied once; *sessionless* writes, such as those of etcd
+clients, share the node's session. A replica is *quarantined* once it has found its state machine corrupt.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -33,13 +31,12 @@ from kvstore.paxos.messages import (
     Message,
     SnapshotOffer,
 )
-from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Payload, ProposalId, Slot, WriteId, node_id_of
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Payload, ProposalId, Slot, WriteId
 from kvstore.replica.applier import Applier
 from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.corruption import CorruptionCheck, corrupt_alarm_entry
 from kvstore.replica.leases import LeaseManager
 from kvstore.replica.linearizable_reads import LinearizableReads
-from kvstore.replica.log_truncation import LogRetention
 from kvstore.replica.maintenance import MaintenanceScheduler
 from kvstore.replica.messages import (
     ChangeReply,
@@ -95,7 +92,7 @@ class Replica:
 
     Client requests return a request id, which reappears in a `Respond` step, or raise `Overloaded` if too many are
     pending. Client sessions use `writes` directly, and get `SessionReady` and `SessionResults` responses.
-    Membership changes use `membership`, which `has_work` while it has work to do.
+    Membership changes use `membership`.
 
     Args:
         config: Limits and timeouts.
@@ -116,43 +113,24 @@ class Replica:
         configurations: tuple[EffectiveConfiguration, ...],
         known_configuration: Configuration,
         encode_configurations: Callable[[Sequence[EffectiveConfiguration]], Sequence[tuple[int, bytes]]],
-        log_bytes: int = 0,
+        log_bytes: int,
     ) -> None:
         self._paxos = paxos
         self.store = store
-        self.writes = WritePipeline(
-            config.acceptor_id,
-            config.incarnation,
-            pending_requests_max=config.pending_requests_max,
-            batch_requests_max=config.batch_requests_max,
-            bytes_max=config.batch_bytes_max,
-            forward_timeout_s=config.forward_timeout_s,
-        )
+        self.writes = WritePipeline(config)
         self._node_session = NodeSession(
             self.writes,
             window=store.limits.responses_per_session_max,
             pending_requests_max=config.sessionless_writes_max,
         )
-        self._reads = LinearizableReads(config.incarnation, pending_requests_max=config.pending_requests_max)
+        self._reads = LinearizableReads(config)
         self._maintenance = MaintenanceScheduler(
-            store,
-            LogRetention(
-                slots_max=config.log_slots_max,
-                bytes_max=config.log_bytes_max,
-                first_slot=paxos.status().first_slot,
-                end=Slot(store.applied_end),
-                log_bytes=log_bytes,
-            ),
-            node_id=node_id_of(config.acceptor_id),
-            session_ttl_s=config.session_ttl_s,
-            history=config.history,
-            quota_bytes=config.quota_bytes,
-            index_quota_bytes=config.index_quota_bytes,
+            config, store, first_slot=paxos.status().first_slot, log_bytes=log_bytes
         )
         self._proposals = Proposals(paxos, self.writes, requests_max=config.batch_requests_max)
         self._corruption_check = CorruptionCheck(config.acceptor_id, store, send=self._send, write=self._write_internal)
         self.membership = Membership(config, paxos, known_configuration, send=self._send)
-        self.membership.on_decided()
+        self.membership.learn_from_paxos()
         self._applier = Applier(
             paxos,
             store,
@@ -165,7 +143,7 @@ class Replica:
             encode_configurations=encode_configurations,
         )
         self._leases = LeaseManager(
-            config, store, self._reads, self._applier, send=self._send, clock_drift_max=paxos.clock_drift_max
+            config, store, self._reads, self._applier, send=self._send, clock_drift_max=paxos.config.clock_drift_max
         )
         self._router = Router(
             config,
@@ -242,7 +220,7 @@ class Replica:
         return self._node_session.cancel(request_id)
 
     def on_persisted(self, write_id: WriteId, now: float) -> None:
-        """Report that a `AppendLog` is durable. Unlike other inputs, this may be called between steps."""
+        """Report that an `AppendLog` step is durable. Unlike other inputs, this may be called between steps."""
         self._persisted_at = now
         self._paxos.on_persisted(write_id, now)
 
@@ -255,14 +233,14 @@ class Replica:
         """Continue from a snapshot, with its `configurations`, that was installed in the store between iterations."""
         applied_end = Slot(self.store.applied_end)
         self._paxos.on_snapshot_installed(decided_end=applied_end, configurations=configurations, now=now)
-        self._maintenance.retention.on_snapshot_installed(applied_end)
+        self._maintenance.log_retention.on_snapshot_installed(applied_end)
         self._applier.load_configurations(configurations)
-        self.membership.on_decided()
+        self.membership.learn_from_paxos()
         self._corruption_check.reload_alarms()
 
     def pin_log(self, slot: Slot | None) -> None:
         """Retain the log from `slot` on for a peer that is fetching a snapshot ending there. None releases the pin."""
-        self._maintenance.retention.pin(slot)
+        self._maintenance.log_retention.pin(slot)
 
     def quarantine(self, reason: StateCorrupt) -> None:
         """Stop using a corrupt state machine and propose the CORRUPT alarm. Idempotent.
@@ -318,7 +296,7 @@ class Replica:
                 if write is not None:
                     yield AppendLog(write)
                     write = self._collect_effects()
-            now = max(now, self._persisted_at)  # the commit may have been slow
+            now = max(now, self._persisted_at)  # the log write may have been slow
             if iteration.log_reads:
                 log_reads, iteration.log_reads = iteration.log_reads, []
                 for log_read in log_reads:
@@ -369,11 +347,10 @@ class Replica:
             yield Respond(responses)
         if leadership is not None:
             self._router.on_leadership_changed(now)
-            self._maintenance.on_leadership_lost()
+            self._maintenance.on_leadership_changed()
             yield ReportLeadership(leadership)
         if self.store.is_slot_partly_applied:
             return  # a slot is half applied; the store commits, syncs and collects garbage only between slots
-        # Sync the store to disk once it reaches the slot at which a new member list takes effect.
         if self.store.applied_end >= self._applier.unsynced_configuration_slot:
             self._applier.sync_configuration()
         first_slot = self._maintenance.prepare_truncation()
@@ -388,10 +365,11 @@ class Replica:
             self._corruption_check.recheck(now)
 
     def _finish_quarantined(self, reason: StateCorrupt, now: float) -> Iterator[Step]:
+        """End an iteration without applying anything. Decided slots are only searched for this node's alarm."""
         iteration = self._iteration
         decided, iteration.decided = iteration.decided, []
         self._proposals.discard_decided(decided)
-        self.membership.on_decided()
+        self.membership.learn_from_paxos()
         if not self._quarantine_reported:
             self._quarantine_reported = True
             yield StateQuarantined(reason, alarm_decided=False)
@@ -443,7 +421,7 @@ class Replica:
         return Envelope(read.requester, Decided(entries, self._paxos.status().decided_end))
 
     def _collect_effects(self) -> LogWrite | None:
-        """Collect the core's effects, and return the log write to commit, if any."""
+        """Collect the effects of Paxos, and return the records to append to the log, if any."""
         effects = self._paxos.take_effects()
         iteration = self._iteration
         iteration.messages += effects.messages
@@ -467,9 +445,9 @@ class Replica:
         responses: list[ClientResponse] = [ReadAllowed(read) for read in allowed if not self._leases.claim_read(read)]
         self._leases.send_replies(now)
         responses += self._leases.requests.take_results()
-        for number, session in self.writes.take_new_sessions():
-            if not self._node_session.claim_session(number, session):
-                responses.append(SessionReady(number, session))
+        for request_id, session in self.writes.take_new_sessions():
+            if not self._node_session.claim_session(request_id, session):
+                responses.append(SessionReady(request_id, session))
         for session, results in self.writes.take_results():
             if self._node_session.owns(session):
                 responses += self._node_session.to_responses(session, results)
@@ -478,7 +456,7 @@ class Replica:
         return responses
 
     def _apply(self, decided: Sequence[DecidedValue], now: float) -> None:
-        has_remote_clients = self._applier.enqueue(decided)  # whether clients of other nodes wait for these slots
+        has_remote_clients = self._applier.enqueue(decided)
         with self.store.timers.apply:
             size_bytes = self._applier.apply()
         self._maintenance.on_applied(now, size_bytes=size_bytes)

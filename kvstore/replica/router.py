@@ -2,9 +2,7 @@
 
 A follower sends only while its link to the leader is up, backs off after a rejection, and retries on timeout.
 
-Paxos limits the number of uncommitted log entries (slots); `proposal_capacity` is how many more the leader may propose.
-`round_trip_timeout_s` is the leader's retransmission timeout for a round trip to a quorum. Leases here are etcd's key
-leases.
+Leases here are etcd's key leases, not the leader's read lease.
 """
 
 from collections.abc import Callable
@@ -96,7 +94,7 @@ class Router:
         if self._awaits_reply:
             self._reads.retry(now, self._retry_timeout_s)
             self._leases.requests.retry(now, self._retry_timeout_s)
-        if not self._applier.has_backlog:  # otherwise overdue writes are probably committed, and wait to be applied
+        if not self._applier.has_backlog:  # otherwise overdue writes are probably decided, and wait to be applied
             self._writes.resend_overdue(now)
         if self._leases.requests.has_queued:
             is_leader = self._paxos.is_leader and self._leases.is_leader  # the lease manager learns of elections later
@@ -128,8 +126,8 @@ class Router:
         for ready in effects.reads_ready:
             for reader in self._reads.on_confirmed(ready.read_id, ready.index):
                 self._send(reader.acceptor_id, ReadIndexReply(reader.message_id, confirmed=True, index=ready.index))
-        for failed in effects.reads_failed:
-            for reader in self._reads.on_failed(failed.read_id):
+        for read_id in effects.reads_failed:
+            for reader in self._reads.on_failed(read_id):
                 self._send(reader.acceptor_id, ReadIndexReply(reader.message_id, confirmed=False, index=Slot(0)))
 
     def next_deadline(self) -> float:
@@ -164,7 +162,7 @@ class Router:
             lease_due = self._leases.next_due() <= now and self._paxos.proposal_capacity
             if lease_due and (expired := self._leases.take_due(now)) is not None:
                 self._proposals.propose(self._writes.single_entry_batch(Entry(expire_leases=expired)), now)
-            if not self._applier.has_backlog:  # backpressure: commit slots no faster than they are applied
+            if not self._applier.has_backlog:  # backpressure: decide slots no faster than they are applied
                 self._proposals.propose_queued(now)
             return
         for forwarded in self._writes.take_received():
@@ -173,8 +171,8 @@ class Router:
             self._forward(leader, now)
 
     def _forward(self, leader: AcceptorId, now: float) -> None:
-        for number, batch in self._writes.take_forwards(now):
-            self._send(leader, Forward(number, batch))
+        for message_id, batch in self._writes.take_forwards(now):
+            self._send(leader, Forward(message_id, batch))
 
     @property
     def _forward_is_due(self) -> bool:

@@ -1,7 +1,5 @@
 """The I/O actions (*steps*) that `Replica.run_iteration` yields for its caller to perform, and client responses.
 
-A slot is a log position; *decided* is Raft's *committed*. The `AppendLog` step is a local disk write.
-
 A *session* numbers a client's writes so that retries are applied once. It is *attached* to the node that serves the
 client's stream. *Sessionless* writes come from clients without their own session, such as etcd's.
 

@@ -40,7 +40,7 @@ def count_requests(entry: Entry) -> int:
 
 
 def coalesce_puts(submissions: Iterable[Submission]) -> Iterator[Entry]:
-    """Merge consecutive plain puts of one session and user into put batches, which are much cheaper to apply.
+    """Merge consecutive puts without options from one session and user into a `PutBatch`, which is faster to apply.
 
     The API already does this within a connection. This covers many connections with one put each.
 

@@ -8,9 +8,7 @@ sends to the leader to propose) is rejected or times out.
 A node responds when it applies a write itself, regardless of which node proposed it. Responses thus survive leader
 changes, and clients read their own writes on that node.
 
-A *slot* (log position) holds a batch of entries. An entry holds one request or a *put batch*: several puts that do not
-need their key's previous state. An entry is never split, and each put in it counts as one request towards limits. A
-*plain* put has no lease or other option.
+A slot holds a batch of entries, and an entry holds one request or a `PutBatch` of several.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -24,7 +22,7 @@ from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import AcceptorId, ProposalId
-from kvstore.replica.config import Overloaded
+from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.write_queue import RequestQueue, Submission, coalesce_puts, count_requests, total_requests
 from kvstore.state.limits import COST_LIMITS_VERSION
 from kvstore.state.results import PutBatchResult, Rejection, Result, SessionOpened
@@ -77,9 +75,9 @@ class ReceivedForward(NamedTuple):
     size_bytes: int
 
     @classmethod
-    def of(cls, sender: AcceptorId, number: int, batch: CommandBatch) -> Self:
+    def of(cls, sender: AcceptorId, message_id: int, batch: CommandBatch) -> Self:
         """Wrap `batch` with its request count and size."""
-        return cls(sender, number, batch, sum(map(count_requests, batch.entries)), batch.ByteSize())
+        return cls(sender, message_id, batch, sum(map(count_requests, batch.entries)), batch.ByteSize())
 
 
 @dataclass(slots=True)
@@ -87,36 +85,18 @@ class ProposedBatch:
     """The batch for one slot. `local` lists the entries that originate on this node."""
 
     batch: CommandBatch
-    request_count: int
-    local: list[Submission]
-    has_forwarded: bool
+    request_count: int = 0
+    local: list[Submission] = field(default_factory=list)
+    has_forwarded: bool = False
 
 
 class WritePipeline:
-    """Tracks writes from submission until they are applied on this node.
+    """Tracks writes from submission until they are applied on this node."""
 
-    `pending_requests_max` limits local and forwarded requests separately.
-    `incarnation` counts this node's starts, and keeps the numbers of its messages and batches unique across restarts.
-    """
-
-    def __init__(
-        self,
-        acceptor_id: AcceptorId,
-        incarnation: int,
-        *,
-        pending_requests_max: int,
-        batch_requests_max: int,
-        bytes_max: int,
-        forward_timeout_s: float,
-    ) -> None:
-        self._acceptor_id = acceptor_id
-        self._incarnation = incarnation
-        self._pending_requests_max = pending_requests_max
-        self._batch_requests_max = batch_requests_max
-        self._bytes_max = bytes_max
-        self._forward_timeout_s = forward_timeout_s
+    def __init__(self, config: ReplicaConfig) -> None:
+        self._config = config
         self._next_batch_number = 1
-        self._next_message_id = (incarnation << 32) + 1
+        self._next_message_id = config.first_message_id
         self._next_open_request = 1
         self._attached: dict[int, _AttachedSession] = {}
         self._with_results: dict[int, _AttachedSession] = {}
@@ -140,15 +120,18 @@ class WritePipeline:
             self._purge_cancelled()
 
     def open_session(self, token_hash: bytes = b"") -> int:
-        """Propose a new session, and return the number under which `take_new_sessions` will report it."""
-        number = self._next_open_request
+        """Propose a new session, and return the request id under which `take_new_sessions` will report it."""
+        request_id = self._next_open_request
         self._next_open_request += 1
         request = OpenSession(
-            acceptor_id=self._acceptor_id, incarnation=self._incarnation, number=number, token_hash=token_hash
+            acceptor_id=self._config.acceptor_id,
+            incarnation=self._config.incarnation,
+            number=request_id,
+            token_hash=token_hash,
         )
-        self._open_requests[number] = entry = Entry(open_session=request)
+        self._open_requests[request_id] = entry = Entry(open_session=request)
         self.submit_internal(entry)
-        return number
+        return request_id
 
     def submit_internal(self, entry: Entry) -> None:
         """Queue an internal entry without a session. It may be lost or applied twice."""
@@ -181,7 +164,7 @@ class WritePipeline:
         """Queue a forward, or return False if it does not fit. An empty queue takes any size, to avoid starvation."""
         if (
             self._received.request_count
-            and self._received.request_count + forwarded.request_count > self._pending_requests_max
+            and self._received.request_count + forwarded.request_count > self._config.pending_requests_max
         ):
             return False
         self._received.add([forwarded])
@@ -205,7 +188,7 @@ class WritePipeline:
     @property
     def capacity(self) -> int:
         """The number of further requests that `submit` accepts."""
-        return max(0, self._pending_requests_max - self._pending_count)
+        return max(0, self._config.pending_requests_max - self._pending_count)
 
     def lowest_pending(self, session: int, *, default: int) -> int:
         """Return the session's lowest sequence number without a result, or `default` if there is none."""
@@ -220,12 +203,12 @@ class WritePipeline:
         Returns:
             The batch, or None if nothing is queued.
         """
-        proposal = ProposedBatch(CommandBatch(), 0, [], has_forwarded=False)
+        proposal = ProposedBatch(CommandBatch())
         batch = proposal.batch
-        bytes_max = self._bytes_max
+        bytes_max = self._config.batch_bytes_max
         forwarded_first = self._next_batch_number % 2 == 1
         for is_forwarded in (forwarded_first, not forwarded_first):
-            requests_max = self._batch_requests_max - proposal.request_count
+            requests_max = self._config.batch_requests_max - proposal.request_count
             is_first = not proposal.request_count
             if is_forwarded:
                 taken = self._received.take(requests_max=requests_max, bytes_max=bytes_max, at_least_one=is_first)
@@ -245,25 +228,27 @@ class WritePipeline:
 
     def single_entry_batch(self, entry: Entry) -> ProposedBatch:
         """Wrap a leader's entry in a proposal of its own, which is not resent if it is lost."""
-        return self._stamp_origin(ProposedBatch(CommandBatch(entries=[entry]), 1, [], has_forwarded=False))
+        return self._stamp_origin(ProposedBatch(CommandBatch(entries=[entry]), request_count=1))
 
     def take_forwards(self, now: float) -> Iterator[tuple[int, CommandBatch]]:
-        """Dequeue all local entries, and yield the number and batch of each `Forward` to send."""
-        while local := self._take_local(self._batch_requests_max, self._bytes_max, at_least_one=True):
-            number = self._next_message_id
+        """Dequeue all local entries, and yield the message id and batch of each `Forward` to send."""
+        while local := self._take_local(
+            self._config.batch_requests_max, self._config.batch_bytes_max, at_least_one=True
+        ):
+            message_id = self._next_message_id
             self._next_message_id += 1
-            self._forwards[number] = _SentForward(local, now + self._forward_timeout_s)
+            self._forwards[message_id] = _SentForward(local, now + self._config.forward_timeout_s)
             batch = CommandBatch()
             _add_entries(batch, coalesce_puts(local))
-            yield number, batch
+            yield message_id, batch
 
     def take_received(self) -> list[ReceivedForward]:
         """Dequeue all received forwards, for a node that is not the leader to reject."""
         return self._received.take_all()
 
-    def requeue_forward(self, number: int) -> None:
+    def requeue_forward(self, message_id: int) -> None:
         """Requeue the pending entries of a forward that was rejected or timed out."""
-        forward = self._forwards.pop(number, None)
+        forward = self._forwards.pop(message_id, None)
         if forward is not None:
             self._requeue(forward.entries)
 
@@ -279,10 +264,10 @@ class WritePipeline:
     def resend_overdue(self, now: float) -> None:
         """Requeue the forwards that were sent at least `forward_timeout_s` ago."""
         while self._forwards:
-            number, forward = next(iter(self._forwards.items()))
+            message_id, forward = next(iter(self._forwards.items()))
             if forward.resend_at > now:
                 return
-            self.requeue_forward(number)
+            self.requeue_forward(message_id)
 
     def next_resend(self) -> float:
         """Return when the oldest forward times out."""
@@ -322,14 +307,15 @@ class WritePipeline:
             self._forwards.clear()
 
     def take_new_sessions(self) -> list[tuple[int, int]]:
-        """Return the (number, session) pairs opened since the last call."""
+        """Return the (request_id, session) pairs opened since the last call."""
         opened, self._new_sessions = self._new_sessions, []
         return opened
 
     def _stamp_origin(self, proposal: ProposedBatch) -> ProposedBatch:
+        """Record who proposes the batch. This also makes its bytes unique, as `Paxos.propose` requires."""
         origin = proposal.batch.origin
-        origin.acceptor_id = self._acceptor_id
-        origin.incarnation = self._incarnation
+        origin.acceptor_id = self._config.acceptor_id
+        origin.incarnation = self._config.incarnation
         origin.cost_limits_version = COST_LIMITS_VERSION
         origin.batch_number = self._next_batch_number
         self._next_batch_number += 1
@@ -380,7 +366,7 @@ class WritePipeline:
         self._with_results[submission.session] = attached
 
     def _complete_open(self, request: OpenSession, opened: SessionOpened) -> None:
-        is_ours = request.acceptor_id == self._acceptor_id and request.incarnation == self._incarnation
+        is_ours = request.acceptor_id == self._config.acceptor_id and request.incarnation == self._config.incarnation
         if is_ours and self._open_requests.pop(request.number, None) is not None:
             self._new_sessions.append((request.number, opened.session))
 
@@ -412,7 +398,7 @@ class Proposals:
             self.propose(proposal, now)
 
     def propose(self, proposal: ProposedBatch, now: float) -> None:
-        """Propose a batch in the next slot. Paxos must be below its limit of slots in flight (`proposal_capacity`)."""
+        """Propose a batch in the next slot. `Paxos.proposal_capacity` must be positive."""
         proposal.batch.origin.round = self._paxos.ballot.round
         self.in_flight[self._paxos.propose(proposal.batch.SerializeToString(), now)] = proposal
 

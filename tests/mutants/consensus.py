@@ -233,7 +233,7 @@ MUTANTS: Final = (
         Edit(
             LeaderState.record_votes,
             "self._configurations.at(slot)",
-            "self._configurations.snapshot()[-1].configuration",
+            "self._configurations.entries()[-1].configuration",
         ),
         test="tests/paxos/test_membership.py::test_slot_is_chosen_by_its_own_configuration",
     ),
@@ -244,7 +244,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "proposes before the new configuration's voters have promised",
-        Edit(LeaderState.may_propose, "at(slot)", "snapshot()[0].configuration"),
+        Edit(LeaderState.may_propose, "at(slot)", "entries()[0].configuration"),
         test="tests/paxos/test_membership.py::test_slot_is_chosen_by_its_own_configuration",
     ),
     # Reads

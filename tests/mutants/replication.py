@@ -152,7 +152,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "adopts a session opened by an earlier incarnation",
-        Edit(WritePipeline._complete_open, " and request.incarnation == self._incarnation", ""),
+        Edit(WritePipeline._complete_open, " and request.incarnation == self._config.incarnation", ""),
         test="tests/replica/test_write_failover.py"
         "::test_write_of_previous_incarnation_does_not_complete_reused_request_id",
     ),

@@ -342,7 +342,7 @@ class Cluster:
             self.checker.on_read_ready(node_id, ready, previous_decided_end=node.applied_end)
             node.reads_ready[ready.read_id] = ready.index
         node.applied_end = self.checker.decided_end_of(node_id)
-        node.reads_failed += [failed.read_id for failed in effects.reads_failed]
+        node.reads_failed += effects.reads_failed
         if effects.write is not None:
             assert effects.write.records
             assert all(r.slot >= node.first_slot for r in effects.write.records if isinstance(r, AcceptRecord))

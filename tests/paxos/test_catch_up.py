@@ -163,25 +163,25 @@ def test_votes_below_snapshot_are_not_served_as_decided() -> None:
 # CatchUpScheduler
 
 
-def lagging_scheduler(known_end: int = 10, source: int = 3) -> CatchUpScheduler:
-    """Return a scheduler that has heard from node `source` that the slots below `known_end` are decided."""
+def lagging_scheduler(peers_decided_end: int = 10, source: int = 3) -> CatchUpScheduler:
+    """Return a scheduler that has heard from node `source` that the slots below `peers_decided_end` are decided."""
     scheduler = CatchUpScheduler(AdaptiveTimeouts(PaxosConfig(acceptor_id=node(1), election_timeout_s=1.0)))
-    scheduler.observe(node(source), slot(known_end))
+    scheduler.observe(node(source), slot(peers_decided_end))
     return scheduler
 
 
-def request(scheduler: CatchUpScheduler, now: float, *, decided_end: int = 0) -> AcceptorId | None:
-    return scheduler.start_request(decided_end=slot(decided_end), peers=PEERS, now=now)
+def request(scheduler: CatchUpScheduler, now: float, *, learned_end: int = 0) -> AcceptorId | None:
+    return scheduler.start_request(learned_end=slot(learned_end), peers=PEERS, now=now)
 
 
 def test_no_request_when_up_to_date() -> None:
-    scheduler = lagging_scheduler(known_end=10)
-    assert request(scheduler, 0.0, decided_end=10) is None
+    scheduler = lagging_scheduler(peers_decided_end=10)
+    assert request(scheduler, 0.0, learned_end=10) is None
     assert scheduler.retry_at is None
 
 
 def test_no_request_without_peers() -> None:
-    assert lagging_scheduler().start_request(decided_end=slot(0), peers=(), now=0.0) is None
+    assert lagging_scheduler().start_request(learned_end=slot(0), peers=(), now=0.0) is None
 
 
 def test_one_request_at_a_time() -> None:
@@ -200,7 +200,7 @@ def test_progress_allows_next_request_immediately() -> None:
     scheduler = lagging_scheduler()
     request(scheduler, 0.0)
     scheduler.on_response(made_progress=True, peers=PEERS)
-    assert request(scheduler, 0.01, decided_end=5) == 3
+    assert request(scheduler, 0.01, learned_end=5) == 3
 
 
 def test_empty_responses_rotate_source_then_back_off() -> None:
@@ -219,16 +219,16 @@ def test_removed_source_is_replaced() -> None:
 
 
 def test_source_changes_only_for_higher_decided_end() -> None:
-    scheduler = lagging_scheduler(known_end=10, source=3)
+    scheduler = lagging_scheduler(peers_decided_end=10, source=3)
     scheduler.observe(node(4), slot(10))
     scheduler.observe(node(4), slot(2))
-    assert scheduler.known_end == 10
+    assert scheduler.peers_decided_end == 10
     assert request(scheduler, 0.0) == 3
 
 
 def test_probes_are_round_robin() -> None:
     """A probe is a catch-up request sent although no slots are known to be missing."""
-    scheduler = lagging_scheduler(known_end=0)
+    scheduler = lagging_scheduler(peers_decided_end=0)
     assert {scheduler.next_probe_target(PEERS) for _ in range(3)} == set(PEERS)
     assert scheduler.next_probe_target(()) is None
 

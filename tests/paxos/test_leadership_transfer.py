@@ -19,9 +19,8 @@ def test_transfer_drains_proposals_and_rejects_new_ones() -> None:
     own_ballot = leader.become_leader()
     leader.propose("v")
     leader.core.transfer_leadership(node(2), leader.now)
-    with pytest.raises(NotLeader) as caught:
+    with pytest.raises(NotLeader):
         leader.core.propose(b"w", leader.now)
-    assert caught.value.hint == 2
     assert not [e for e in leader.drain().messages if isinstance(e.message, Transfer)]
     leader.receive_vote(3, own_ballot, start=0)  # node 3 accepts "v" at log position 0
     effects = leader.receive_vote(2, own_ballot, start=0)

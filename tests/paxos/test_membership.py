@@ -104,7 +104,7 @@ def test_quorum_floor_is_the_highest_value_that_a_joint_quorum_has_reached() -> 
 def test_prune_drops_inactive_configurations() -> None:
     schedule = make_schedule((0, config_of(1)), (4, config_of(2, epoch=2)), (8, config_of(3, epoch=3)))
     schedule.prune(slot(7))
-    assert [entry.from_slot for entry in schedule.snapshot()] == [4, 8]
+    assert [entry.from_slot for entry in schedule.entries()] == [4, 8]
     with pytest.raises(AssertionError, match="first known configuration"):
         schedule.at(slot(3))
 

@@ -357,8 +357,8 @@ def test_restart_waits_for_longest_known_lease() -> None:
         Slot(4): AcceptedValue(Ballot(1, AcceptorId(1)), second),
         Slot(5): AcceptedValue(Ballot(1, AcceptorId(1)), Payload(b"x")),
     }
-    assert RecoveredState(configurations=applied).lease_s == 0.2
-    assert RecoveredState(configurations=applied, accepted=accepted).lease_s == 0.7
+    assert RecoveredState(configurations=applied).longest_read_lease_s == 0.2
+    assert RecoveredState(configurations=applied, accepted=accepted).longest_read_lease_s == 0.7
 
 
 # Changing the lease duration

@@ -13,7 +13,7 @@ remain.
 
 import pytest
 
-from kvstore.paxos.effects import ReadFailed, ReadReady
+from kvstore.paxos.effects import ReadReady
 from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Heartbeat, HeartbeatReply, Nack, Prepare, Promise
 from kvstore.paxos.types import NotLeader
 from tests.paxos.cluster import Cluster
@@ -79,19 +79,14 @@ def test_pending_reads_fail_on_step_down() -> None:
     leader.become_leader()
     read_id, heartbeat = start_read(leader)
     effects = leader.receive(3, Prepare(ballot(9, 3), slot(0)))
-    assert effects.reads_failed == (ReadFailed(read_id),)
+    assert effects.reads_failed == (read_id,)
     assert leader.ack_heartbeat(2, heartbeat).reads_ready == ()
 
 
-def test_follower_rejects_read_with_leader_hint() -> None:
+def test_follower_rejects_read() -> None:
     follower = Harness(2)
-    with pytest.raises(NotLeader) as caught:
+    with pytest.raises(NotLeader):
         follower.core.confirm_leadership(0.0)
-    assert caught.value.hint is None
-    follower.receive(1, Heartbeat(ballot(1, 1), decided_end=slot(0), heartbeat_number=1, sent_at=0.0))
-    with pytest.raises(NotLeader) as caught:
-        follower.core.confirm_leadership(0.0)
-    assert caught.value.hint == 1
 
 
 def test_read_waits_for_recovered_slots() -> None:

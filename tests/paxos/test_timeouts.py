@@ -15,9 +15,7 @@ NODE_1, NODE_2, NODE_3 = node(1), node(2), node(3)
 
 
 def make_timeouts(*samples: float) -> AdaptiveTimeouts:
-    timeouts = AdaptiveTimeouts(
-        PaxosConfig(acceptor_id=NODE_1, heartbeat_s=0.1, election_timeout_s=1.0, timeout_growth_max=10.0)
-    )
+    timeouts = AdaptiveTimeouts(PaxosConfig(acceptor_id=NODE_1, heartbeat_s=0.1, election_timeout_s=1.0))
     for round_trip_s in samples:
         timeouts.add_sample(round_trip_s)
     return timeouts
@@ -34,7 +32,7 @@ def make_timeouts(*samples: float) -> AdaptiveTimeouts:
         ((0.8, 0.6), 0.775 + 4 * 0.35, 4.35, 2.175),
         ((0.4,) * 50, 0.4, 1.0, 0.4),
         ((0.8,) * 50, 0.8, 1.6, 0.8),
-        # Capped by timeout_growth_max.
+        # The election timeout grows at most tenfold.
         ((4.0,), 5.0, 10.0, 5.0),
         ((1000.0,), 5.0, 10.0, 5.0),
     ],
@@ -97,5 +95,3 @@ def test_invalid_settings_are_rejected() -> None:
         PaxosConfig(acceptor_id=node(1), heartbeat_s=1.0, election_timeout_s=1.0)
     with pytest.raises(ValueError, match="reconfig_delay_slots"):
         PaxosConfig(acceptor_id=node(1), reconfig_delay_slots=4, inflight_slots_max=5)
-    with pytest.raises(ValueError, match="timeout_growth_max"):
-        PaxosConfig(acceptor_id=node(1), timeout_growth_max=0.5)

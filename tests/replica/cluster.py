@@ -20,7 +20,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest, RangeRequest
 
 from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.messages import Accept, Message
-from kvstore.paxos.types import NodeId, PaxosConfig, Payload
+from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig, Payload
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import Forward, ReplicaMessage
 from kvstore.replica.steps import (
@@ -55,6 +55,10 @@ from kvstore.state.results import Result
 from kvstore.storage.memory_log import MemoryAcceptorLog
 
 RETRY_S = 0.3
+
+
+def replica_config(**settings: float) -> ReplicaConfig:
+    return ReplicaConfig(acceptor_id=AcceptorId(1), incarnation=1, **settings)  # type: ignore[arg-type]
 
 
 def put(key: str, value: str = "") -> Entry:

@@ -12,7 +12,7 @@ from kvproto.etcd.rpc_pb2 import DeleteRangeResponse
 from kvstore.replica.leases import LeaseRequests
 from kvstore.replica.messages import LeaseTtlReply
 from kvstore.replica.steps import LeaseTtlResult
-from tests.replica.cluster import Cluster, Member
+from tests.replica.cluster import Cluster, Member, replica_config
 from tests.state.helpers import delete, entry, grant, put, revoke, txn
 
 KEYS = 600
@@ -108,7 +108,7 @@ def test_leader_elected_during_a_long_apply_renews_leases() -> None:
 
 
 def test_reply_from_a_slow_leader_counts_after_a_retry() -> None:
-    renewals = LeaseRequests(1, pending_requests_max=10)
+    renewals = LeaseRequests(replica_config())
     request_id = renewals.add([LOCK_LEASE], renew=True)
     (first,) = renewals.take_messages(0.0)
     renewals.retry(now=0.3, timeout_s=0.3)

@@ -16,7 +16,7 @@ from kvstore.paxos.types import NodeId, Slot
 from kvstore.replica.config import Overloaded
 from kvstore.replica.linearizable_reads import LinearizableReads, RemoteReader
 from kvstore.replica.messages import ReadIndex, ReadIndexReply
-from tests.replica.cluster import RETRY_S, Cluster, put
+from tests.replica.cluster import RETRY_S, Cluster, put, replica_config
 
 
 def test_local_and_remote_reads_share_one_heartbeat_round(cluster: Cluster) -> None:
@@ -212,7 +212,7 @@ def test_pending_reads_are_bounded() -> None:
 
 
 def test_cancelled_read_is_never_allowed() -> None:
-    reads = LinearizableReads(incarnation=1, pending_requests_max=10)
+    reads = LinearizableReads(replica_config())
     queued, in_flight, survivor = reads.add(), reads.add(), reads.add()
     reads.cancel(queued)
     request = reads.start_request(now=1.0)
@@ -225,7 +225,7 @@ def test_cancelled_read_is_never_allowed() -> None:
 
 
 def test_retried_reads_precede_newer_ones() -> None:
-    reads = LinearizableReads(incarnation=1, pending_requests_max=10)
+    reads = LinearizableReads(replica_config())
     older = [reads.add(), reads.add()]
     request = reads.start_request(now=1.0)
     newer = reads.add()

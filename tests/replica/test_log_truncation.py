@@ -15,7 +15,7 @@ from tests.replica.cluster import Cluster, put
 
 
 def make_retention(*, slots_max: int = 320, bytes_max: int = 32_000) -> LogRetention:
-    return LogRetention(slots_max=slots_max, bytes_max=bytes_max, first_slot=Slot(0), end=Slot(0), log_bytes=0)
+    return LogRetention(slots_max=slots_max, bytes_max=bytes_max, first_slot=Slot(0), applied_end=Slot(0), log_bytes=0)
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_newest_slots_are_retained(size_of: Callable[[int], int], retained_min: 
 
 def test_log_size_at_startup_counts() -> None:
     retention = LogRetention(
-        slots_max=32_000, bytes_max=32_000, first_slot=Slot(1000), end=Slot(2000), log_bytes=32_000
+        slots_max=32_000, bytes_max=32_000, first_slot=Slot(1000), applied_end=Slot(2000), log_bytes=32_000
     )
     assert retention.first_slot == 1000
     retention.on_applied(Slot(2010), size_bytes=16_000)

@@ -66,7 +66,7 @@ def test_retain_all_never_compacts() -> None:
 def test_leader_change_restarts_retention_period() -> None:
     compactor = AutoCompactor(HistoryRetention(seconds=8.0))
     poll(compactor, now=0.0, revision=10)
-    compactor.on_leadership_lost()
+    compactor.on_leadership_changed()
     assert poll(compactor, now=8.0, revision=20) is None
     assert poll(compactor, now=16.0, revision=30) == 20
 

@@ -14,14 +14,13 @@ import pytest
 from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
 
-from kvstore.paxos.types import NodeId
 from kvstore.replica.maintenance import CounterSampler
 from kvstore.replica.messages import Forward
 from kvstore.replica.steps import Respond, SessionResults
 from kvstore.replica.writes import WritePipeline
 from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.results import Rejection
-from tests.replica.cluster import Cluster, Member, put, session_put
+from tests.replica.cluster import Cluster, Member, put, replica_config, session_put
 
 SESSION = 5
 
@@ -164,9 +163,7 @@ def test_unknown_session_is_rejected(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("resent", [False, True])
 def test_expired_session_makes_outcome_unknown_only_if_resent(resent: bool) -> None:
-    pipeline = WritePipeline(
-        NodeId(1), incarnation=1, pending_requests_max=9, batch_requests_max=9, bytes_max=999, forward_timeout_s=1.0
-    )
+    pipeline = WritePipeline(replica_config(pending_requests_max=9, batch_requests_max=9))
     pipeline.attach(SESSION)
     pipeline.submit(SESSION, [session_put(SESSION, 1, "k")])
     ((_, batch),) = pipeline.take_forwards(now=0.0)
@@ -182,9 +179,7 @@ def test_expired_session_makes_outcome_unknown_only_if_resent(resent: bool) -> N
 
 
 def test_resent_writes_keep_their_order() -> None:
-    pipeline = WritePipeline(
-        NodeId(1), incarnation=1, pending_requests_max=99, batch_requests_max=2, bytes_max=9999, forward_timeout_s=1.0
-    )
+    pipeline = WritePipeline(replica_config(pending_requests_max=99, batch_requests_max=2))
     pipeline.attach(SESSION)
     pipeline.submit(SESSION, [session_put(SESSION, n, "k") for n in range(1, 6)])
     proposal = pipeline.take_batch()

@@ -20,7 +20,7 @@ from kvstore.replica.write_queue import Submission, coalesce_puts
 from kvstore.replica.writes import ProposedBatch, ReceivedForward, WritePipeline
 from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.results import PutBatchResult, SessionOpened
-from tests.replica.cluster import RETRY_S, Cluster, put, session_put
+from tests.replica.cluster import RETRY_S, Cluster, put, replica_config, session_put
 
 SESSION = 1
 PUT_BYTES = session_put(1, 1, "k00", "x" * 50).ByteSize()
@@ -28,8 +28,7 @@ PUT_BYTES = session_put(1, 1, "k00", "x" * 50).ByteSize()
 
 def make_pipeline(**limits: int) -> WritePipeline:
     """Return a pipeline that accepts the writes of session 1."""
-    settings = {"pending_requests_max": 100, "batch_requests_max": 10, "bytes_max": 10_000} | limits
-    pipeline = WritePipeline(NodeId(1), incarnation=1, forward_timeout_s=1.0, **settings)
+    pipeline = WritePipeline(replica_config(**limits))
     pipeline.attach(SESSION)
     return pipeline
 
@@ -70,13 +69,13 @@ def test_batch_entry_limit(count: int, sizes: list[int]) -> None:
 
 @pytest.mark.parametrize(("spare", "sizes"), [(-1, [1, 1, 1]), (0, [2, 1]), (1, [2, 1])])
 def test_batch_byte_limit(spare: int, sizes: list[int]) -> None:
-    pipeline = make_pipeline(bytes_max=2 * PUT_BYTES + spare)
+    pipeline = make_pipeline(batch_bytes_max=2 * PUT_BYTES + spare)
     pipeline.submit(SESSION, local_puts(1, 2, 3))
     assert drain_sizes(pipeline) == sizes
 
 
 def test_oversized_entry_gets_its_own_slot() -> None:
-    pipeline = make_pipeline(bytes_max=PUT_BYTES)
+    pipeline = make_pipeline(batch_bytes_max=PUT_BYTES)
     pipeline.submit(SESSION, [*local_puts(1), *local_puts(2, value="y" * 500), *local_puts(3, value="z")])
     assert drain_sizes(pipeline) == [1, 1, 1]
 
@@ -91,7 +90,7 @@ def test_forwarded_and_local_entries_share_a_slot(count: int, sizes: list[int]) 
 
 
 @pytest.mark.parametrize(
-    "limit", [{"batch_requests_max": 3}, {"bytes_max": make_forward(2, 1, 2).batch.ByteSize() + 1}]
+    "limit", [{"batch_requests_max": 3}, {"batch_bytes_max": make_forward(2, 1, 2).batch.ByteSize() + 1}]
 )
 def test_forward_is_never_split(limit: dict[str, int]) -> None:
     pipeline = make_pipeline(**limit)

@@ -194,7 +194,7 @@ MUTANTS: Final = (
     Mutant(
         "drops the entry that overflows a batch",
         Edit(RequestQueue.take, "self._items.appendleft(item)", "self.request_count -= item.request_count"),
-        test="tests/replica/test_writes.py::test_batch_entry_limit",
+        test="tests/replica/test_writes.py::test_batch_request_limit",
     ),
     Mutant(
         "returns the results of a batch in reverse order",

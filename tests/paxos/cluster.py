@@ -1,10 +1,7 @@
-"""A scripted cluster of Paxos cores: the test decides when each message arrives and each write becomes durable.
+"""A scripted cluster of `Paxos` instances: the test decides when each message arrives and each write becomes durable.
 
-The simulator's consensus checker observes every core, so any violated safety invariant fails the test.
-
-A *core* is one node's `Paxos` object, which returns its I/O as *effects*. A name that ends in `_end` is an exclusive
-bound on slots (log positions). A *configuration* is a member list, in effect `reconfig_delay_slots` after the one that
-decides it.
+There are no replicas or databases, so a test can propose any bytes and any change of voters. The simulator's consensus
+checker observes every instance, and a violated safety invariant fails the test.
 """
 
 from collections import deque
@@ -38,25 +35,24 @@ class Packet:
 
 @dataclass(slots=True)
 class Node:
-    """One node. Only `disk` and `checkpoint_end`, the durable end of its state machine, survive a crash."""
+    """One node. Only `disk` and `synced_end`, the durable end of its state machine, survive a crash."""
 
     config: PaxosConfig
     clock_rate: float
     disk: MemoryDisk = field(default_factory=MemoryDisk)
-    checkpoint_end: Slot = Slot(0)
+    synced_end: Slot = Slot(0)
     log: MemoryAcceptorLog = field(init=False)
-    pending: deque[LogWrite] = field(default_factory=deque)
-    paxos: Paxos | None = None
+    pending_writes: deque[LogWrite] = field(default_factory=deque)
+    instance: Paxos | None = None
     applied_end: Slot = Slot(0)
     reads_ready: dict[ReadId, Slot] = field(default_factory=dict)
     reads_failed: list[ReadId] = field(default_factory=list)
     log_reads: list[LogRead] = field(default_factory=list)
-    history: list[Effects] = field(default_factory=list)
 
     @property
-    def core(self) -> Paxos:
-        assert self.paxos is not None, f"node {self.config.acceptor_id} is down"
-        return self.paxos
+    def paxos(self) -> Paxos:
+        assert self.instance is not None, f"node {self.config.acceptor_id} is down"
+        return self.instance
 
     @property
     def first_slot(self) -> Slot:
@@ -66,10 +62,10 @@ class Node:
 
 
 class Cluster:
-    """Paxos cores with in-memory logs. Messages wait in `network` until the test delivers them.
+    """`Paxos` instances with in-memory logs. Messages wait in `network` until the test delivers them.
 
-    `spare` nodes run outside the initial configuration, `clock_rates` makes clocks run fast or slow, and `settings` go
-    to every node's `PaxosConfig`. `read_lease_ms` is the duration of the leader's read lease, or 0 for none.
+    `non_members` run outside the initial configuration, `clock_rates` makes clocks run fast or slow, and `settings` go
+    to every node's `PaxosConfig`.
     """
 
     def __init__(
@@ -77,7 +73,7 @@ class Cluster:
         voters: Iterable[int],
         *,
         learners: Iterable[int] = (),
-        spare: Iterable[int] = (),
+        non_members: Iterable[int] = (),
         seed: int = 0,
         read_lease_ms: int = 0,
         clock_rates: Mapping[int, float] | None = None,
@@ -94,8 +90,8 @@ class Cluster:
         self.now = 0.0
         self.network: list[Packet] = []
         self.blocked: set[tuple[AcceptorId, AcceptorId]] = set()
-        self.keep_history = False
-        for node_id in (*self.initial_configuration.members, *map(AcceptorId, spare)):
+        self.sent: list[Packet] = []
+        for node_id in (*self.initial_configuration.members, *map(AcceptorId, non_members)):
             config = PaxosConfig(acceptor_id=node_id, **settings)  # type: ignore[arg-type]
             self.nodes[node_id] = Node(config, clock_rate=(clock_rates or {}).get(node_id, 1.0))
         self.checker = ConsensusChecker(
@@ -118,33 +114,36 @@ class Cluster:
         """Convert a reading of the node's clock to real time."""
         return clock / self.nodes[AcceptorId(node_id)].clock_rate
 
-    def core(self, node_id: int) -> Paxos:
-        return self.nodes[AcceptorId(node_id)].core
+    def paxos(self, node_id: int) -> Paxos:
+        return self.nodes[AcceptorId(node_id)].paxos
 
     @property
     def up(self) -> list[AcceptorId]:
-        return [node_id for node_id, node in self.nodes.items() if node.paxos is not None]
+        return [node_id for node_id, node in self.nodes.items() if node.instance is not None]
 
     def leaders(self) -> list[AcceptorId]:
-        return [n for n in self.up if self.core(n).status().role is Role.LEADER]
+        return [n for n in self.up if self.paxos(n).status().role is Role.LEADER]
 
     def leader(self) -> AcceptorId:
         """Return the leader with the highest ballot."""
         leaders = self.leaders()
         assert leaders, "no leader"
-        return max(leaders, key=lambda n: self.core(n).status().ballot)
+        return max(leaders, key=lambda n: self.paxos(n).status().ballot)
 
-    def log(self, node_id: int) -> list[Value]:
+    def applied_values(self, node_id: int) -> list[Value]:
         """Return the values that the node has applied, from slot 0."""
         return [self.checker.decided[Slot(slot)] for slot in range(self.nodes[AcceptorId(node_id)].applied_end)]
+
+    def sent_by(self, node_id: int, kind: type[T]) -> list[T]:
+        return [packet.message for packet in self.sent if packet.sender == node_id and isinstance(packet.message, kind)]
 
     # Single events
 
     def restart(self, node_id: AcceptorId) -> None:
         node = self.nodes[node_id]
-        assert node.paxos is None
+        assert node.instance is None
         node.log = MemoryAcceptorLog.open(node.disk, node_id=node_id, rng=Random(node_id))
-        end = node.applied_end = node.checkpoint_end
+        end = node.applied_end = node.synced_end
         recovered = node.log.recover(from_slot=end)
         state = RecoveredState(
             configurations=self._stored_configurations(node),
@@ -155,7 +154,7 @@ class Cluster:
         )
         node.reads_ready, node.reads_failed, node.log_reads = {}, [], []
         self.checker.on_start(node_id, promised=recovered.promised, decided_end=end)
-        node.paxos = InstrumentedPaxos(
+        node.instance = InstrumentedPaxos(
             node.config,
             state,
             rng=Random(self.rng.random()),
@@ -163,107 +162,114 @@ class Cluster:
             on_read_index_requested=partial(self.checker.on_read_index_requested, node_id),
             on_effects=partial(self._perform, node_id),
         )
-        self.drain(node_id)
+        self.perform_effects(node_id)
 
     def crash(self, node_id: AcceptorId) -> None:
         """Cut the node's power. Its pending log writes are lost."""
         node = self.nodes[node_id]
-        node.pending.clear()
-        node.paxos = None
+        node.pending_writes.clear()
+        node.instance = None
 
-    def checkpoint(self, node_id: AcceptorId) -> None:
+    def sync_state_machine(self, node_id: AcceptorId) -> None:
         """Make the state machine survive a crash."""
         node = self.nodes[node_id]
-        node.checkpoint_end = node.applied_end
+        node.synced_end = node.applied_end
 
     def truncate_log(self, node_id: AcceptorId) -> None:
-        """Truncate the log up to the node's checkpoint."""
+        """Truncate the log up to the end of the node's state machine on disk."""
         node = self.nodes[node_id]
-        end = node.checkpoint_end
+        end = node.synced_end
         if end <= node.first_slot:
             return
         node.log.truncate(first_slot=end)
-        node.core.on_log_truncated(first_slot=end)
-        self.drain(node_id)
+        node.paxos.on_log_truncated(first_slot=end)
+        self.perform_effects(node_id)
 
-    def persist(self, node_id: AcceptorId) -> bool:
+    def complete_log_write(self, node_id: AcceptorId) -> bool:
         """Complete the node's oldest pending write. Return False if there is none."""
         node = self.nodes[node_id]
-        if not node.pending:
+        if not node.pending_writes:
             return False
-        write = node.pending.popleft()
+        write = node.pending_writes.popleft()
         self.checker.on_durable(node_id, write)
         node.log.append(write)
-        self.call(node_id, lambda core: core.on_persisted(write.write_id, self.clock(node_id)))
+        self.call(node_id, lambda paxos: paxos.on_persisted(write.write_id, self.clock(node_id)))
         return True
 
-    def persist_everywhere(self, *, among: Collection[AcceptorId] | None = None) -> bool:
+    def complete_log_write_on_each(self, *, among: Collection[AcceptorId] | None = None) -> bool:
         """Complete one write on each node, or each of `among`. Return False if none was pending."""
         persisted = 0
         for node_id in self.up:
             if among is None or node_id in among:
-                persisted += self.persist(node_id)
+                persisted += self.complete_log_write(node_id)
         return persisted > 0
 
     def deliver(self, index: int = 0) -> None:
         """Deliver one message unless its link is blocked or its receiver is down."""
         packet = self.network.pop(index)
         node = self.nodes.get(packet.to)
-        if node is None or node.paxos is None or (packet.sender, packet.to) in self.blocked:
+        if node is None or node.instance is None or (packet.sender, packet.to) in self.blocked:
             return
         self.receive(packet.sender, packet.to, packet.message)
         if isinstance(packet.message, SnapshotOffer):
             self.install_snapshot(packet.sender, packet.to)
 
+    def step(self) -> bool:
+        """Deliver one message or, if there is none, complete one log write per node. Return False if idle."""
+        if not self.network:
+            return self.complete_log_write_on_each()
+        self.deliver()
+        return True
+
     def receive(self, sender: int, to: int, message: Message) -> None:
         """Hand a message to a node directly, bypassing the network."""
         self.checker.on_receive(AcceptorId(to), AcceptorId(sender), message)
-        self.call(AcceptorId(to), lambda core: core.receive(AcceptorId(sender), message, self.clock(to)))
+        self.call(AcceptorId(to), lambda paxos: paxos.receive(AcceptorId(sender), message, self.clock(to)))
 
     def install_snapshot(self, source: AcceptorId, target: AcceptorId) -> None:
         """Replace the state machine of `target` with a copy from `source`."""
-        if self.nodes[source].paxos is None:
+        if self.nodes[source].instance is None:
             return
         end = self.nodes[source].applied_end
         node = self.nodes[target]
         if end <= node.applied_end:
             return
-        node.checkpoint_end = end
+        node.synced_end = end
         node.log.truncate(first_slot=end)
         node.applied_end = end
         self.checker.on_snapshot_installed(target, end)
         configurations = self._stored_configurations(node)
-        node.core.on_snapshot_installed(decided_end=end, configurations=configurations, now=self.clock(target))
-        node.core.on_log_truncated(first_slot=end)
-        self.drain(target)
+        node.paxos.on_snapshot_installed(decided_end=end, configurations=configurations, now=self.clock(target))
+        node.paxos.on_log_truncated(first_slot=end)
+        self.perform_effects(target)
 
     def pass_time(self, seconds: float) -> None:
         """Advance the clock and fire all expired timers."""
         self.now += seconds
         for node_id in self.up:
-            if self.core(node_id).next_deadline() <= self.clock(node_id):
+            if self.paxos(node_id).next_deadline() <= self.clock(node_id):
                 self.tick(node_id)
 
     def tick(self, node_id: int) -> None:
-        self.call(AcceptorId(node_id), lambda core: core.tick(self.clock(node_id)))
+        self.call(AcceptorId(node_id), lambda paxos: paxos.tick(self.clock(node_id)))
 
     def propose(self, node_id: int, data: bytes) -> ProposalId:
-        return self.call(AcceptorId(node_id), lambda core: core.propose(data, self.clock(node_id)))
+        return self.call(AcceptorId(node_id), lambda paxos: paxos.propose(data, self.clock(node_id)))
 
     def propose_configuration(self, node_id: int, configuration: Configuration) -> ProposalId:
         return self.call(
-            AcceptorId(node_id), lambda core: core.propose_configuration(configuration, self.clock(node_id))
+            AcceptorId(node_id), lambda paxos: paxos.propose_configuration(configuration, self.clock(node_id))
         )
 
     def read(self, node_id: int) -> ReadId:
         """Begin a linearizable read."""
-        return self.call(AcceptorId(node_id), lambda core: core.confirm_leadership(self.clock(node_id)))
+        return self.call(AcceptorId(node_id), lambda paxos: paxos.confirm_leadership(self.clock(node_id)))
 
-    def transfer(self, node_id: int, target: int) -> None:
-        self.call(AcceptorId(node_id), lambda core: core.transfer_leadership(AcceptorId(target), self.clock(node_id)))
+    def transfer_leadership(self, node_id: int, target: int) -> None:
+        self.call(AcceptorId(node_id), lambda paxos: paxos.transfer_leadership(AcceptorId(target), self.clock(node_id)))
 
     def link_lost(self, node_id: int, peer: int) -> None:
-        self.call(AcceptorId(node_id), lambda core: core.on_link_lost(AcceptorId(peer), self.clock(node_id)))
+        self.call(AcceptorId(node_id), lambda paxos: paxos.on_link_lost(AcceptorId(peer), self.clock(node_id)))
 
     def block(self, one: int, other: int) -> None:
         """Drop all messages between two nodes."""
@@ -284,33 +290,33 @@ class Cluster:
 
     def call(self, node_id: AcceptorId, action: Callable[[Paxos], T]) -> T:
         try:
-            return action(self.core(node_id))
+            return action(self.paxos(node_id))
         finally:
-            self.drain(node_id)
+            self.perform_effects(node_id)
 
-    def flush(self, *, steps_max: int = 100_000) -> None:
+    def run_until_idle(self, *, steps_max: int = 100_000, working_disks: Collection[int] | None = None) -> None:
         """Deliver messages and complete writes until the cluster is idle, without advancing the clock."""
         for _ in range(steps_max):
             if self.network:
                 self.deliver(0)
-            elif not self.persist_everywhere():
+            elif not self.complete_log_write_on_each(among=working_disks):
                 return
         raise AssertionError(f"still busy after {steps_max} steps: {self.network[:5]}")
 
-    def run(self, seconds: float, *, step_s: float = 0.01) -> None:
+    def run(self, seconds: float, *, step_min_s: float = 0.001) -> None:
         """Run for `seconds` with zero network and disk latency."""
         end = self.now + seconds
-        self.flush()
+        self.run_until_idle()
         while self.now < end:
-            deadlines = [self.time_at(n, self.core(n).next_deadline()) for n in self.up]
+            deadlines = [self.time_at(n, self.paxos(n).next_deadline()) for n in self.up]
             soonest = min(deadlines, default=end)
-            self.pass_time(min(max(soonest - self.now, step_s / 10), max(end - self.now, 0.0) + 1e-9))
-            self.flush()
+            self.pass_time(min(max(soonest - self.now, step_min_s), max(end - self.now, 0.0) + 1e-9))
+            self.run_until_idle()
 
     def run_until(self, condition: Callable[[], bool], *, within_s: float) -> float:
         """Run until `condition` holds and return the elapsed time."""
         start = self.now
-        self.flush()
+        self.run_until_idle()
         while not condition():
             assert self.now - start < within_s, f"condition not met within {within_s} s"
             self.run(0.02)
@@ -318,21 +324,21 @@ class Cluster:
 
     def elect(self, node_id: int) -> None:
         """Make the node the leader of a healthy cluster that has none."""
-        core = self.core(node_id)
-        self.now = max(self.now, self.time_at(node_id, core.next_deadline()) + 1e-9)
+        paxos = self.paxos(node_id)
+        self.now = max(self.now, self.time_at(node_id, paxos.next_deadline()) + 1e-9)
         self.tick(node_id)
-        self.flush()
-        assert core.status().role is Role.LEADER
+        self.run_until_idle()
+        assert paxos.status().role is Role.LEADER
 
     # Effects
 
-    def drain(self, node_id: AcceptorId) -> None:
-        """Carry out the core's pending effects, which `take_effects` passes to `_perform`."""
-        core = self.core(node_id)
-        core.check_invariants()
-        core.take_effects()
-        core.check_invariants()
-        assert core.status().decided_end == self.nodes[node_id].applied_end
+    def perform_effects(self, node_id: AcceptorId) -> None:
+        """Carry out the node's pending effects, which `take_effects` passes to `_perform`."""
+        paxos = self.paxos(node_id)
+        paxos.check_invariants()
+        paxos.take_effects()
+        paxos.check_invariants()
+        assert paxos.status().decided_end == self.nodes[node_id].applied_end
 
     def _perform(self, node_id: AcceptorId, effects: Effects) -> None:
         node = self.nodes[node_id]
@@ -346,22 +352,21 @@ class Cluster:
         if effects.write is not None:
             assert effects.write.records
             assert all(r.slot >= node.first_slot for r in effects.write.records if isinstance(r, AcceptRecord))
-            node.pending.append(effects.write)
+            node.pending_writes.append(effects.write)
         for envelope in effects.messages:
             self._send(node_id, envelope.to, envelope.message)
         for read in effects.log_reads:
             node.log_reads.append(read)
             entries = node.log.read_decided(read.start, read.end, bytes_max=1 << 20)[:16]
-            # A checkpoint that got ahead of the log before a crash leaves a hole, which only a snapshot can fill.
+            # A state machine that got ahead of the log before a crash leaves a hole, which only a snapshot can fill.
             reply = Decided(entries, read.end) if entries else SnapshotOffer(read.end, read.end)
             self._send(node_id, read.requester, reply)
-        if self.keep_history:
-            node.history.append(effects)
 
     def _send(self, sender: AcceptorId, to: AcceptorId, message: Message) -> None:
         assert to != sender
         self.checker.on_send(sender, message)
         self.network.append(Packet(sender, to, message))
+        self.sent.append(self.network[-1])
 
     def _stored_configurations(self, node: Node) -> tuple[EffectiveConfiguration, ...]:
         """Return the configurations that the node's state machine would hold."""

@@ -1,9 +1,7 @@
 """Unit tests of the acceptor: promises, votes, learned values and the records that they write.
 
-A ballot is (round, acceptor id). A *learned* value is known to be chosen, and is stored without a vote. The `barrier`
-batches records into disk writes. `first_slot` is the oldest log position that has not been truncated. A node
-*decides* a slot when it releases the chosen value to its state machine. A *page* is the part of the accepted values
-that fits in one Promise message.
+A value is *chosen* once a quorum has accepted it, even if no node knows that yet. A *learned* value is one that a peer
+has reported as chosen; it is stored without a vote.
 """
 
 import pytest
@@ -12,7 +10,11 @@ from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord, DurabilityBarrier, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, Slot
-from tests.paxos.harness import ballot, payload, slot
+from tests.paxos.harness import (
+    ballot,
+    payload,
+    slot,
+)
 
 
 class AcceptorHarness:
@@ -24,7 +26,7 @@ class AcceptorHarness:
         write = self.barrier.take_write()
         return write.records if write else ()
 
-    def sync(self) -> None:
+    def complete_log_writes(self) -> None:
         write = self.barrier.take_write()
         assert write is not None
         self.barrier.on_persisted(write.write_id)
@@ -33,11 +35,11 @@ class AcceptorHarness:
 @pytest.mark.parametrize(
     ("promised", "requested", "granted", "written"),
     [
-        (ZERO_BALLOT, ballot(1, 1), True, (PromiseRecord(ballot(1, 1)),)),
-        (ballot(1, 1), ballot(1, 2), True, (PromiseRecord(ballot(1, 2)),)),
-        (ballot(1, 2), ballot(1, 1), False, ()),
-        (ballot(2, 1), ballot(1, 9), False, ()),
-        (ballot(2, 1), ballot(2, 1), True, ()),
+        (ZERO_BALLOT, ballot(1, by=1), True, (PromiseRecord(ballot(1, by=1)),)),
+        (ballot(1, by=1), ballot(1, by=2), True, (PromiseRecord(ballot(1, by=2)),)),
+        (ballot(1, by=2), ballot(1, by=1), False, ()),
+        (ballot(2, by=1), ballot(1, by=9), False, ()),
+        (ballot(2, by=1), ballot(2, by=1), True, ()),
     ],
 )
 def test_prepare(promised: Ballot, requested: Ballot, granted: bool, written: tuple[Record, ...]) -> None:
@@ -50,15 +52,15 @@ def test_prepare(promised: Ballot, requested: Ballot, granted: bool, written: tu
 @pytest.mark.parametrize(
     ("promised", "requested", "accepted", "written"),
     [
-        (ballot(1, 1), ballot(1, 1), True, (AcceptRecord(slot(0), ballot(1, 1), payload("a")),)),
+        (ballot(1, by=1), ballot(1, by=1), True, (AcceptRecord(slot(0), ballot(1, by=1), payload("a")),)),
         (
-            ballot(1, 1),
-            ballot(2, 2),
+            ballot(1, by=1),
+            ballot(2, by=2),
             True,
-            (PromiseRecord(ballot(2, 2)), AcceptRecord(slot(0), ballot(2, 2), payload("a"))),
+            (PromiseRecord(ballot(2, by=2)), AcceptRecord(slot(0), ballot(2, by=2), payload("a"))),
         ),
-        (ballot(2, 2), ballot(1, 3), False, ()),
-        (ballot(2, 2), ballot(2, 1), False, ()),
+        (ballot(2, by=2), ballot(1, by=3), False, ()),
+        (ballot(2, by=2), ballot(2, by=1), False, ()),
     ],
 )
 def test_accept(promised: Ballot, requested: Ballot, accepted: bool, written: tuple[Record, ...]) -> None:
@@ -69,89 +71,91 @@ def test_accept(promised: Ballot, requested: Ballot, accepted: bool, written: tu
 
 
 def test_duplicate_accept_writes_nothing() -> None:
-    harness = AcceptorHarness(ballot(1, 1))
-    assert harness.acceptor.accept(ballot(1, 1), slot(3), payload("a"))
+    harness = AcceptorHarness(ballot(1, by=1))
+    assert harness.acceptor.accept(ballot(1, by=1), slot(3), payload("a"))
     assert len(harness.written()) == 1
-    assert harness.acceptor.accept(ballot(1, 1), slot(3), payload("a"))
+    assert harness.acceptor.accept(ballot(1, by=1), slot(3), payload("a"))
     assert harness.written() == ()
 
 
 def test_two_values_in_one_ballot_fail_an_assertion() -> None:
-    harness = AcceptorHarness(ballot(1, 1))
-    harness.acceptor.accept(ballot(1, 1), slot(3), payload("a"))
+    harness = AcceptorHarness(ballot(1, by=1))
+    harness.acceptor.accept(ballot(1, by=1), slot(3), payload("a"))
     with pytest.raises(AssertionError, match="two values"):
-        harness.acceptor.accept(ballot(1, 1), slot(3), payload("b"))
+        harness.acceptor.accept(ballot(1, by=1), slot(3), payload("b"))
 
 
 def test_higher_ballot_replaces_vote() -> None:
-    harness = AcceptorHarness(ballot(1, 1))
-    harness.acceptor.accept(ballot(1, 1), slot(3), payload("a"))
-    assert harness.acceptor.accept(ballot(2, 2), slot(3), payload("b"))
-    assert harness.acceptor.accepted[slot(3)] == AcceptedValue(ballot(2, 2), payload("b"))
+    harness = AcceptorHarness(ballot(1, by=1))
+    harness.acceptor.accept(ballot(1, by=1), slot(3), payload("a"))
+    assert harness.acceptor.accept(ballot(2, by=2), slot(3), payload("b"))
+    assert harness.acceptor.accepted[slot(3)] == AcceptedValue(ballot(2, by=2), payload("b"))
 
 
 def test_accept_below_first_slot_fails_an_assertion() -> None:
-    harness = AcceptorHarness(ballot(1, 1))
+    harness = AcceptorHarness(ballot(1, by=1))
     harness.acceptor.first_slot = Slot(5)
     with pytest.raises(AssertionError, match="first slot"):
-        harness.acceptor.accept(ballot(1, 1), slot(4), payload("a"))
+        harness.acceptor.accept(ballot(1, by=1), slot(4), payload("a"))
 
 
 def test_learn_does_not_raise_promise() -> None:
-    harness = AcceptorHarness(ballot(5, 1))
-    harness.acceptor.learn(DecidedEntry(slot(0), ballot(9, 2), payload("a")))
-    assert harness.acceptor.promised == ballot(5, 1)
-    assert harness.acceptor.accepted[slot(0)] == AcceptedValue(ballot(9, 2), payload("a"), learned=True)
-    assert harness.written() == (LearnRecord(slot(0), ballot(9, 2), payload("a")),)
+    harness = AcceptorHarness(ballot(5, by=1))
+    harness.acceptor.learn(DecidedEntry(slot(0), ballot(9, by=2), payload("a")))
+    assert harness.acceptor.promised == ballot(5, by=1)
+    assert harness.acceptor.accepted[slot(0)] == AcceptedValue(ballot(9, by=2), payload("a"), learned=True)
+    assert harness.written() == (LearnRecord(slot(0), ballot(9, by=2), payload("a")),)
 
 
 def test_learning_accepted_value_keeps_vote_ballot() -> None:
-    harness = AcceptorHarness(ballot(5, 1), {slot(0): AcceptedValue(ballot(4, 1), payload("a"))})
-    harness.acceptor.learn(DecidedEntry(slot(0), ballot(3, 2), payload("a")))
-    assert harness.acceptor.accepted[slot(0)] == AcceptedValue(ballot(4, 1), payload("a"), learned=True)
+    harness = AcceptorHarness(ballot(5, by=1), {slot(0): AcceptedValue(ballot(4, by=1), payload("a"))})
+    harness.acceptor.learn(DecidedEntry(slot(0), ballot(3, by=2), payload("a")))
+    assert harness.acceptor.accepted[slot(0)] == AcceptedValue(ballot(4, by=1), payload("a"), learned=True)
     assert harness.written() == ()
 
 
 def test_stale_leader_cannot_overwrite_chosen_value() -> None:
-    harness = AcceptorHarness(ballot(1, 1), {slot(0): AcceptedValue(ballot(3, 3), payload("chosen"), learned=True)})
-    assert not harness.acceptor.accept(ballot(2, 2), slot(0), payload("lost"))
+    harness = AcceptorHarness(
+        ballot(1, by=1), {slot(0): AcceptedValue(ballot(3, by=3), payload("chosen"), learned=True)}
+    )
+    assert not harness.acceptor.accept(ballot(2, by=2), slot(0), payload("lost"))
     assert harness.written() == ()
-    assert harness.acceptor.accept(ballot(2, 2), slot(0), payload("chosen"))
+    assert harness.acceptor.accept(ballot(2, by=2), slot(0), payload("chosen"))
 
 
 def test_two_chosen_values_fail_an_assertion() -> None:
-    harness = AcceptorHarness(ballot(1, 1), {slot(0): AcceptedValue(ballot(3, 3), payload("a"), learned=True)})
+    harness = AcceptorHarness(ballot(1, by=1), {slot(0): AcceptedValue(ballot(3, by=3), payload("a"), learned=True)})
     with pytest.raises(AssertionError, match="two chosen values"):
-        harness.acceptor.learn(DecidedEntry(slot(0), ballot(4, 1), payload("b")))
+        harness.acceptor.learn(DecidedEntry(slot(0), ballot(4, by=1), payload("b")))
 
 
 def test_overwritten_slot_is_unsafe_to_decide_until_durable() -> None:
     """After a crash, the old value on disk would otherwise pass for the decided one."""
-    harness = AcceptorHarness(ballot(1, 1), {slot(0): AcceptedValue(ballot(1, 1), payload("old"))})
+    harness = AcceptorHarness(ballot(1, by=1), {slot(0): AcceptedValue(ballot(1, by=1), payload("old"))})
     assert harness.acceptor.is_safe_to_decide(slot(0))
-    harness.acceptor.accept(ballot(2, 2), slot(0), payload("new"))
-    harness.acceptor.accept(ballot(2, 2), slot(1), payload("first"))
+    harness.acceptor.accept(ballot(2, by=2), slot(0), payload("new"))
+    harness.acceptor.accept(ballot(2, by=2), slot(1), payload("first"))
     assert not harness.acceptor.is_safe_to_decide(slot(0))
     assert harness.acceptor.is_safe_to_decide(slot(1))
-    harness.sync()
+    harness.complete_log_writes()
     assert harness.acceptor.is_safe_to_decide(slot(0))
 
 
 def test_slot_overwritten_twice_waits_for_second_write() -> None:
-    harness = AcceptorHarness(ballot(1, 1), {slot(0): AcceptedValue(ballot(1, 1), payload("a"))})
-    harness.acceptor.accept(ballot(2, 2), slot(0), payload("b"))
+    harness = AcceptorHarness(ballot(1, by=1), {slot(0): AcceptedValue(ballot(1, by=1), payload("a"))})
+    harness.acceptor.accept(ballot(2, by=2), slot(0), payload("b"))
     first = harness.barrier.take_write()
     assert first is not None
-    harness.acceptor.accept(ballot(3, 3), slot(0), payload("a"))
+    harness.acceptor.accept(ballot(3, by=3), slot(0), payload("a"))
     harness.barrier.take_write()
     harness.barrier.on_persisted(first.write_id)
     assert not harness.acceptor.is_safe_to_decide(slot(0))
 
 
 def test_pages_cover_all_slots_in_order() -> None:
-    harness = AcceptorHarness(ballot(1, 1))
+    harness = AcceptorHarness(ballot(1, by=1))
     for number in (7, 3, 9, 4):
-        harness.acceptor.accept(ballot(1, 1), slot(number), payload(str(number)))
+        harness.acceptor.accept(ballot(1, by=1), slot(number), payload(str(number)))
     seen: list[int] = []
     start: Slot | None = slot(0)
     while start is not None:
@@ -162,9 +166,9 @@ def test_pages_cover_all_slots_in_order() -> None:
 
 
 def test_oversized_entry_gets_its_own_page() -> None:
-    harness = AcceptorHarness(ballot(1, 1))
+    harness = AcceptorHarness(ballot(1, by=1))
     for number in range(2):
-        harness.acceptor.accept(ballot(1, 1), slot(number), payload("x" * 100))
+        harness.acceptor.accept(ballot(1, by=1), slot(number), payload("x" * 100))
     entries, next_page_start = harness.acceptor.read_page(slot(0), entries_max=10, bytes_max=1)
     assert [entry.slot for entry in entries] == [0]
     assert next_page_start == 1

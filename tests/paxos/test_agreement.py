@@ -1,130 +1,114 @@
 """Regression tests for the Agreement invariant: a value that lost its slot must never be treated as decided.
 
-`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
-ballot is (round, acceptor id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
-applied. `heartbeat_number` numbers a leader's heartbeats. A value is *chosen* once a quorum has accepted it, and
-*decided* at a node that knows this. In a `Promise`, `next_page_start=None` means that no further part follows, and
-`first_slot` is the oldest slot in the sender's log.
+A `SingleNode` is one Paxos instance whose peers, disk and clock the test plays. Its methods return what the node
+outputs in response.
 """
 
 import pytest
 
 from kvstore.paxos.durability import AcceptedValue, LearnRecord
 from kvstore.paxos.effects import Role
-from kvstore.paxos.messages import Accept, CatchUp, Decided, DecidedEntry, Envelope, Heartbeat, Prepare, Promise
+from kvstore.paxos.messages import (
+    Accept,
+    AcceptedEntry,
+    CatchUp,
+    Envelope,
+    Prepare,
+    Promise,
+)
 from tests.paxos.cluster import Cluster
-from tests.paxos.harness import Harness, accepted, ballot, decided, messages_of, node, payload, slot
+from tests.paxos.harness import (
+    SingleNode,
+    ballot,
+    decided_reply,
+    make_accept,
+    make_heartbeat,
+    make_promise,
+    messages_of,
+    node,
+    payload,
+    slot,
+)
 
 
 def test_leader_steps_down_when_its_proposal_lost() -> None:
     """Otherwise its next heartbeat would make followers that accepted the losing value decide it."""
-    leader = Harness(1)
+    leader = SingleNode(1)
     own_ballot = leader.become_leader()
     leader.propose("mine")
-    leader.sync()
-    effects = leader.receive(3, Decided((decided(0, in_ballot=(2, 3), text="theirs"),), decided_end=slot(1)))
-    effects = leader.sync() if not effects.decided else effects
+    leader.complete_log_writes()
+    effects = leader.receive(3, decided_reply("theirs", in_ballot=ballot(2, by=3)))
+    effects = leader.complete_log_writes() if not effects.decided else effects
     assert [d.value for d in effects.decided] == [payload("theirs")]
     assert len(effects.proposals_lost) == 1
-    assert leader.core.status().role is Role.FOLLOWER
+    assert leader.paxos.status().role is Role.FOLLOWER
     later = leader.tick().messages
     assert not [e for e in later if getattr(e.message, "ballot", None) == own_ballot]
 
 
 def test_leader_steps_down_on_slot_it_never_proposed() -> None:
-    leader = Harness(1)
+    leader = SingleNode(1)
     leader.become_leader()
-    leader.receive(3, Decided((decided(0, in_ballot=(2, 3), text="theirs"),), decided_end=slot(1)))
-    assert leader.core.status().role is Role.FOLLOWER
-    assert leader.core.status().decided_end == 1
+    leader.receive(3, decided_reply("theirs", in_ballot=ballot(2, by=3)))
+    assert leader.paxos.status().role is Role.FOLLOWER
+    assert leader.paxos.status().decided_end == 1
 
 
 def test_leader_continues_after_learning_its_own_proposal() -> None:
-    leader = Harness(1)
+    leader = SingleNode(1)
     own_ballot = leader.become_leader()
     leader.propose("mine")
-    effects = leader.receive(3, Decided((DecidedEntry(slot(0), own_ballot, payload("mine")),), decided_end=slot(1)))
+    effects = leader.receive(3, decided_reply("mine", in_ballot=own_ballot))
     assert [d.proposal_id is not None for d in effects.decided] == [True]
-    assert leader.core.status().role is Role.LEADER
+    assert leader.paxos.status().role is Role.LEADER
     assert leader.propose("next").messages[0] == Envelope(
-        node(2), Accept(own_ballot, slot(1), payload("next"), decided_end=slot(1))
+        node(2), make_accept(own_ballot, slot(1), payload("next"), decided_end=1)
     )
 
 
 def test_slots_learned_during_campaign_are_not_proposed() -> None:
-    candidate = Harness(1, promised=ballot(1, 2))
+    candidate = SingleNode(1, promised=ballot(1, by=2))
     own_ballot = candidate.campaign()
-    reported = tuple(accepted(s, in_ballot=(1, 2), text=str(s)) for s in range(4))
-    candidate.receive(
-        3, Decided(tuple(decided(s, in_ballot=(1, 2), text=str(s)) for s in range(3)), decided_end=slot(3))
-    )
-    effects = candidate.receive(
-        2,
-        Promise(
-            own_ballot,
-            page_start=slot(0),
-            accepted=reported,
-            next_page_start=None,
-            decided_end=slot(0),
-            first_slot=slot(0),
-        ),
-    )
-    assert candidate.core.status().role is Role.LEADER
+    reported = tuple(AcceptedEntry(slot(s), ballot(1, by=2), payload(str(s))) for s in range(4))
+    candidate.receive(3, decided_reply("0", "1", "2", in_ballot=ballot(1, by=2)))
+    effects = candidate.receive(2, make_promise(own_ballot, accepted=reported))
+    assert candidate.paxos.status().role is Role.LEADER
     assert {e.message.slot for e in effects.messages if isinstance(e.message, Accept)} == {3}
 
 
 @pytest.mark.parametrize("cached_slots_max", [4096, 1], ids=["in memory", "in the log only"])
 def test_stale_accept_does_not_overwrite_decided_slot(cached_slots_max: int) -> None:
     """The promise allows the stale ballot, because the node learned the slot without voting in the winning one."""
-    replica = Harness(3, promised=ballot(1, 1), cached_slots_max=cached_slots_max)
-    replica.receive(
-        1,
-        Decided(
-            (decided(0, in_ballot=(3, 1), text="chosen"), decided(1, in_ballot=(3, 1), text="next")),
-            decided_end=slot(2),
-        ),
-    )
-    replica.sync()
-    effects = replica.receive(2, Accept(ballot(2, 2), slot(0), payload("lost"), decided_end=slot(0)))
+    replica = SingleNode(3, promised=ballot(1, by=1), cached_slots_max=cached_slots_max)
+    replica.receive(1, decided_reply("chosen", "next", in_ballot=ballot(3, by=1)))
+    replica.complete_log_writes()
+    effects = replica.receive(2, make_accept(ballot(2, by=2), slot(0), payload("lost")))
     assert effects.write is None
     assert effects.messages == ()
 
 
 def test_decision_waits_until_losing_vote_is_overwritten_on_disk() -> None:
-    old = {0: AcceptedValue(ballot(1, 3), payload("old"))}
+    old = {0: AcceptedValue(ballot(1, by=3), payload("old"))}
 
-    via_catch_up = Harness(2, promised=ballot(1, 3), accepted=old)
-    effects = via_catch_up.receive(1, Decided((decided(0, in_ballot=(2, 1), text="new"),), decided_end=slot(1)))
+    via_catch_up = SingleNode(2, promised=ballot(1, by=3), accepted=old)
+    effects = via_catch_up.receive(1, decided_reply("new", in_ballot=ballot(2, by=1)))
     assert effects.write is not None
-    assert effects.write.records == (LearnRecord(slot(0), ballot(2, 1), payload("new")),)
+    assert effects.write.records == (LearnRecord(slot(0), ballot(2, by=1), payload("new")),)
     assert effects.decided == ()
-    assert [d.value for d in via_catch_up.sync().decided] == [payload("new")]
+    assert [d.value for d in via_catch_up.complete_log_writes().decided] == [payload("new")]
 
-    via_heartbeat = Harness(2, promised=ballot(1, 3), accepted=old)
-    via_heartbeat.receive(1, Accept(ballot(2, 1), slot(0), payload("new"), decided_end=slot(0)))
-    assert (
-        via_heartbeat.receive(1, Heartbeat(ballot(2, 1), decided_end=slot(1), heartbeat_number=1, sent_at=0.0)).decided
-        == ()
-    )
-    assert [d.value for d in via_heartbeat.sync().decided] == [payload("new")]
+    via_heartbeat = SingleNode(2, promised=ballot(1, by=3), accepted=old)
+    via_heartbeat.receive(1, make_accept(ballot(2, by=1), slot(0), payload("new")))
+    assert via_heartbeat.receive(1, make_heartbeat(ballot(2, by=1), decided_end=1)).decided == ()
+    assert [d.value for d in via_heartbeat.complete_log_writes().decided] == [payload("new")]
 
-    via_quorum = Harness(1, promised=ballot(1, 3), accepted=old)
+    via_quorum = SingleNode(1, promised=ballot(1, by=3), accepted=old)
     own_ballot = via_quorum.campaign()
-    reported = (accepted(0, in_ballot=(2, 2), text="new"),)
-    via_quorum.receive(
-        2,
-        Promise(
-            own_ballot,
-            page_start=slot(0),
-            accepted=reported,
-            next_page_start=None,
-            decided_end=slot(0),
-            first_slot=slot(0),
-        ),
-    )
+    reported = (AcceptedEntry(slot(0), ballot(2, by=2), payload("new")),)
+    via_quorum.receive(2, make_promise(own_ballot, accepted=reported))
     via_quorum.receive_vote(2, own_ballot, start=slot(0))
     assert via_quorum.receive_vote(3, own_ballot, start=slot(0)).decided == ()
-    assert [d.value for d in via_quorum.sync().decided] == [payload("new")]
+    assert [d.value for d in via_quorum.complete_log_writes().decided] == [payload("new")]
 
 
 def test_log_serves_chosen_value_after_crash_right_after_apply() -> None:
@@ -132,18 +116,16 @@ def test_log_serves_chosen_value_after_crash_right_after_apply() -> None:
     cluster.elect(3)
     cluster.isolate(3)
     cluster.propose(3, b"old")
-    cluster.persist(node(3))
+    cluster.complete_log_write(node(3))
     cluster.network.clear()
     cluster.run_until(lambda: any(n != 3 for n in cluster.leaders()), within_s=5.0)
     cluster.propose(cluster.leader(), b"new")
     cluster.run(0.1)
     cluster.heal()
     while cluster.nodes[node(3)].applied_end == 0:
-        if cluster.network:
-            cluster.deliver()
-        elif not cluster.persist_everywhere():
+        if not cluster.step():
             cluster.pass_time(0.1)
-    cluster.checkpoint(node(3))
+    cluster.sync_state_machine(node(3))
     cluster.crash(node(3))
     cluster.network.clear()
     cluster.restart(node(3))
@@ -152,11 +134,11 @@ def test_log_serves_chosen_value_after_crash_right_after_apply() -> None:
 
 
 def test_recovered_votes_below_decided_end_are_ignored() -> None:
-    stale = {0: AcceptedValue(ballot(1, 3), payload("stale")), 1: AcceptedValue(ballot(1, 3), payload("b"))}
-    replica = Harness(2, promised=ballot(1, 3), accepted=stale, decided_end=1)
-    replica.receive(1, Prepare(ballot(2, 1), slot(0)))
-    (promise,) = messages_of(replica.sync(), Promise)
-    assert promise.accepted == (accepted(1, in_ballot=(1, 3), text="b"),)
+    stale = {0: AcceptedValue(ballot(1, by=3), payload("stale")), 1: AcceptedValue(ballot(1, by=3), payload("b"))}
+    replica = SingleNode(2, promised=ballot(1, by=3), accepted=stale, decided_end=1)
+    replica.receive(1, Prepare(ballot(2, by=1), slot(0)))
+    (promise,) = messages_of(replica.complete_log_writes(), Promise)
+    assert promise.accepted == (AcceptedEntry(slot(1), ballot(1, by=3), payload("b")),)
     assert replica.receive(1, CatchUp(slot(0))).log_reads != ()
 
 
@@ -165,4 +147,4 @@ def test_promise_without_votes_survives_restart() -> None:
     cluster.elect(1)
     cluster.crash(node(2))
     cluster.restart(node(2))
-    assert cluster.core(2).status().promised == cluster.core(1).status().ballot
+    assert cluster.paxos(2).status().promised == cluster.paxos(1).status().ballot

@@ -1,26 +1,23 @@
 """Catch-up of a lagging node from a peer's cache, log or snapshot.
 
-`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `drain` collects its output. A
-ballot is (round, acceptor id). `decided_end` is the first undecided slot (log position).
+A `SingleNode` is one Paxos instance whose peers, disk and clock the test plays. Its methods return what the node
+outputs in response.
 """
 
 from kvstore.paxos.catch_up import CatchUpScheduler
-from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import DecidedValue, LogRead, Role
 from kvstore.paxos.messages import (
-    Accept,
     Accepted,
     CatchUp,
     Decided,
     DecidedEntry,
     Envelope,
-    PreVoteReply,
     SnapshotOffer,
 )
 from kvstore.paxos.timeouts import AdaptiveTimeouts
-from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, PaxosConfig, Payload
+from kvstore.paxos.types import AcceptorId, Ballot, PaxosConfig, Payload
 from tests.paxos.cluster import Cluster, start_cluster
-from tests.paxos.harness import Harness, ballot, config_of, node, payload, slot
+from tests.paxos.harness import SingleNode, ballot, make_accept, node, payload, pre_vote_grant, slot
 
 PEERS = (node(2), node(3), node(4))
 
@@ -39,14 +36,14 @@ def lagging_cluster(missed_slots: int, **settings: float) -> Cluster:
 def test_catch_up_from_cache() -> None:
     cluster = lagging_cluster(20, page_entries_max=4)
     cluster.run(0.5)
-    assert cluster.log(3) == cluster.log(1)
+    assert cluster.applied_values(3) == cluster.applied_values(1)
     assert cluster.nodes[node(1)].log_reads == []
 
 
 def test_catch_up_from_log() -> None:
     cluster = lagging_cluster(40, cached_slots_max=8)
     cluster.run(0.5)
-    assert cluster.log(3) == cluster.log(1)
+    assert cluster.applied_values(3) == cluster.applied_values(1)
     reads = cluster.nodes[node(1)].log_reads
     assert reads[0] == LogRead(node(3), start=slot(0), end=slot(40))
     # A record of a value learned by catch-up is the only kind that implies no promise.
@@ -57,21 +54,21 @@ def test_catch_up_from_log() -> None:
 def test_catch_up_from_snapshot() -> None:
     cluster = lagging_cluster(40)
     for node_id in (1, 2):
-        cluster.checkpoint(node(node_id))
+        cluster.sync_state_machine(node(node_id))
         cluster.truncate_log(node(node_id))
     cluster.run(0.5)
-    assert cluster.core(3).status().first_slot == 40
+    assert cluster.paxos(3).status().first_slot == 40
     cluster.propose(1, b"after")
     cluster.run(0.5)
-    assert cluster.log(3) == cluster.log(1)
+    assert cluster.applied_values(3) == cluster.applied_values(1)
 
 
 def test_catch_up_from_follower_if_leader_is_unreachable() -> None:
     cluster = lagging_cluster(10)
     cluster.blocked.add((node(3), node(1)))  # One-way: node 3 still receives heartbeats.
     cluster.run(1.5)
-    assert cluster.log(3) == cluster.log(2)
-    assert cluster.log(3) != []
+    assert cluster.applied_values(3) == cluster.applied_values(2)
+    assert cluster.applied_values(3) != []
 
 
 def test_learner_replicates_but_never_campaigns() -> None:
@@ -79,20 +76,20 @@ def test_learner_replicates_but_never_campaigns() -> None:
     cluster.elect(1)
     cluster.propose(1, b"v")
     cluster.run(0.5)
-    assert cluster.log(3) == [payload("v")]
+    assert cluster.applied_values(3) == [payload("v")]
     cluster.isolate(1)
     cluster.isolate(2)
     cluster.run(5.0)
-    assert cluster.core(3).status().role is Role.FOLLOWER
-    assert cluster.core(3).status().promised == ballot(1, 1)
+    assert cluster.paxos(3).status().role is Role.FOLLOWER
+    assert cluster.paxos(3).status().promised == ballot(1, by=1)
 
 
 def test_response_depends_on_where_slots_are_stored() -> None:
     """Slots 0 and 1 are truncated, 2 to 4 are only on disk, and 5 and 6 are in memory."""
-    source = Harness(1, cached_slots_max=2, decided_end=3)
-    entries = tuple(DecidedEntry(slot(s), ballot(1, 2), payload(str(s))) for s in range(3, 7))
+    source = SingleNode(1, cached_slots_max=2, decided_end=3)
+    entries = tuple(DecidedEntry(slot(s), ballot(1, by=2), payload(str(s))) for s in range(3, 7))
     source.receive(2, Decided(entries, decided_end=slot(7)))
-    source.core.on_log_truncated(first_slot=slot(2))
+    source.paxos.on_log_truncated(first_slot=slot(2))
     assert source.receive(3, CatchUp(slot(5))).messages == (
         Envelope(node(3), Decided(entries[2:], decided_end=slot(7))),
     )
@@ -104,10 +101,10 @@ def test_response_depends_on_where_slots_are_stored() -> None:
 
 
 def test_entries_beyond_a_gap_are_ignored() -> None:
-    follower = Harness(1)
-    beyond = DecidedEntry(slot(1), ballot(1, 2), payload("b"))
+    follower = SingleNode(1)
+    beyond = DecidedEntry(slot(1), ballot(1, by=2), payload("b"))
     assert follower.receive(2, Decided((beyond,), decided_end=slot(2))).decided == ()
-    both = (DecidedEntry(slot(0), ballot(1, 2), payload("a")), beyond)
+    both = (DecidedEntry(slot(0), ballot(1, by=2), payload("a")), beyond)
     assert follower.receive(2, Decided(both, decided_end=slot(2))).decided == (
         DecidedValue(slot(0), payload("a"), proposal_id=None),
         DecidedValue(slot(1), payload("b"), proposal_id=None),
@@ -120,42 +117,32 @@ def test_unavailable_slots_cause_no_message_loop() -> None:
     cluster.elect(1)
     cluster.propose(1, b"v")
     while not cluster.checker.decided:
-        if cluster.network:
-            cluster.deliver()
-        else:
-            cluster.persist_everywhere()
+        assert cluster.step()
     cluster.network.clear()
-    cluster.receive(
-        3, 2, PreVoteReply(pre_vote_id=99, has_live_leader=False, promised=ZERO_BALLOT, decided_end=slot(9))
-    )
+    cluster.receive(3, 2, pre_vote_grant(pre_vote_id=99, decided_end=9))
     cluster.crash(node(1))
-    cluster.flush(steps_max=50)  # fails unless the network becomes idle
+    cluster.run_until_idle(steps_max=50)  # fails unless the network becomes idle
 
 
 def test_snapshot_reports_decided_but_unapplied_proposal_as_lost() -> None:
-    leader = Harness(1)
+    leader = SingleNode(1)
     own_ballot = leader.become_leader()
-    proposal_id = leader.core.propose(b"v", leader.now)
-    leader.drain()
+    proposal_id = leader.paxos.propose(b"v", leader.now)
+    leader.take_effects()
     for sender in (2, 3):
-        leader.core.receive(node(sender), Accepted(own_ballot, start=slot(0), end=slot(1)), leader.now)
-    configurations = (EffectiveConfiguration(slot(0), config_of(1, 2, 3)),)
-    leader.core.on_snapshot_installed(decided_end=slot(5), configurations=configurations, now=leader.now)
-    effects = leader.drain()
+        leader.paxos.receive(node(sender), Accepted(own_ballot, start=slot(0), end=slot(1)), leader.now)
+    effects = leader.install_snapshot(decided_end=5)
     assert effects.decided == ()
     assert effects.proposals_lost == (proposal_id,)
 
 
 def test_votes_below_snapshot_are_not_served_as_decided() -> None:
-    follower = Harness(1)
-    follower.core.receive(
-        node(2), Accept(Ballot(1, node(2)), slot(0), Payload(b"never decided"), decided_end=slot(0)), follower.now
-    )
-    follower.drain()
-    configurations = (EffectiveConfiguration(slot(0), config_of(1, 2, 3)),)
-    follower.core.on_snapshot_installed(decided_end=slot(5), configurations=configurations, now=follower.now)
-    follower.core.receive(node(3), CatchUp(slot(0)), follower.now)
-    effects = follower.drain()
+    follower = SingleNode(1)
+    follower.paxos.receive(node(2), make_accept(Ballot(1, node(2)), slot(0), Payload(b"never decided")), follower.now)
+    follower.take_effects()
+    follower.install_snapshot(decided_end=5)
+    follower.paxos.receive(node(3), CatchUp(slot(0)), follower.now)
+    effects = follower.take_effects()
     assert effects.log_reads == ()
     assert SnapshotOffer(first_slot=slot(5), decided_end=slot(5)) in [envelope.message for envelope in effects.messages]
 
@@ -239,12 +226,11 @@ def test_lagging_leader_learns_the_slots_that_a_promise_reports_as_decided() -> 
     cluster.propose(1, b"decided")
     cluster.run(0.2)
     cluster.heal()
-    cluster.core(1).transfer_leadership(AcceptorId(3), cluster.clock(AcceptorId(1)))
-    cluster.drain(AcceptorId(1))
+    cluster.transfer_leadership(1, target=3)
     while cluster.leaders() != [3]:
-        assert cluster.persist_everywhere() or cluster.network
+        assert cluster.complete_log_write_on_each() or cluster.network
         if cluster.network:
             cluster.deliver()
     cluster.propose(3, b"next")
     cluster.run(0.5)
-    assert cluster.log(3) == [Payload(b"decided"), Payload(b"next")]
+    assert cluster.applied_values(3) == [Payload(b"decided"), Payload(b"next")]

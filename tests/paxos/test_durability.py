@@ -1,6 +1,6 @@
 """The durability barrier: holding messages until their write is durable, and coalescing Accepted ranges.
 
-A ballot is (round, acceptor id). `accepted(start, end)` votes for the slots [start, end), by default only for `start`.
+`accepted(start, end)` is a vote for the slots [start, end), by default only for `start`.
 """
 
 import pytest
@@ -8,9 +8,14 @@ import pytest
 from kvstore.paxos.durability import AcceptRecord, DurabilityBarrier, LogWrite, PromiseRecord
 from kvstore.paxos.messages import Accepted, Envelope, Message, Prepare
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, WriteId
-from tests.paxos.harness import ballot, node, payload, slot
+from tests.paxos.harness import (
+    ballot,
+    node,
+    payload,
+    slot,
+)
 
-BALLOT = ballot(1, 1)
+BALLOT = ballot(1, by=1)
 
 
 @pytest.fixture
@@ -86,7 +91,7 @@ def test_adjacent_accepted_are_coalesced(barrier: DurabilityBarrier) -> None:
     [
         (accepted(3), accepted(5)),
         (accepted(3), accepted(4, to=3)),
-        (accepted(3), accepted(4, in_ballot=ballot(2, 2))),
+        (accepted(3), accepted(4, in_ballot=ballot(2, by=2))),
         (accepted(3), accepted(2)),
         (accepted(3), envelope(Prepare(BALLOT, slot(4)))),
     ],
@@ -112,15 +117,15 @@ def test_no_coalescing_across_writes(barrier: DurabilityBarrier) -> None:
 
 def test_durable_promise_advances_with_persisted_writes() -> None:
     barrier = DurabilityBarrier(durable_promise=BALLOT)
-    barrier.record(PromiseRecord(ballot(2, 2)))
+    barrier.record(PromiseRecord(ballot(2, by=2)))
     first = take(barrier)
-    barrier.record(PromiseRecord(ballot(3, 3)))
+    barrier.record(PromiseRecord(ballot(3, by=3)))
     second = take(barrier)
     assert barrier.durable_promise == BALLOT
     barrier.on_persisted(first.write_id)
-    assert barrier.durable_promise == ballot(2, 2)
+    assert barrier.durable_promise == ballot(2, by=2)
     barrier.on_persisted(second.write_id)
-    assert barrier.durable_promise == ballot(3, 3)
+    assert barrier.durable_promise == ballot(3, by=3)
 
 
 def test_persisting_unknown_write_fails_an_assertion(barrier: DurabilityBarrier) -> None:

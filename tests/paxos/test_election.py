@@ -1,9 +1,7 @@
 """Leader election: failover, pre-vote, campaigns, stepping down and the election timer.
 
-`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
-ballot is (round, acceptor id). `decided_end` is the first undecided slot (log position). `heartbeat_number` numbers a
-leader's heartbeats. A promise is sent in pages: `next_page_start` is where the next page starts, and `first_slot` is
-the start of the sender's log. `Harness.tick` advances the clock, by default to the next timer.
+A `SingleNode` is one Paxos instance whose peers, disk and clock the test plays. Its methods return what the node
+outputs in response.
 """
 
 from random import Random
@@ -28,7 +26,18 @@ from kvstore.paxos.messages import (
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import ZERO_BALLOT, NotLeader, PaxosConfig
 from tests.paxos.cluster import ELECTION_TIMEOUT_S, Cluster, start_cluster
-from tests.paxos.harness import Harness, accepted, ballot, empty_promise, messages_of, node, payload, slot, to_all
+from tests.paxos.harness import (
+    SingleNode,
+    ballot,
+    envelopes_to,
+    make_heartbeat,
+    make_promise,
+    messages_of,
+    node,
+    payload,
+    pre_vote_grant,
+    slot,
+)
 
 CONFIG = PaxosConfig(acceptor_id=node(1), heartbeat_s=0.1, election_timeout_s=1.0)
 
@@ -43,25 +52,25 @@ def test_first_election_does_not_wait_for_election_timeout() -> None:
 @pytest.mark.parametrize("seed", range(10))
 def test_rejoining_node_does_not_depose_leader(seed: int) -> None:
     cluster = start_cluster(seed=seed)
-    before = cluster.core(1).status().ballot
+    before = cluster.paxos(1).status().ballot
     cluster.isolate(3)
     cluster.run(10.0)
-    assert cluster.core(3).status().leader is None
+    assert cluster.paxos(3).status().leader is None
     cluster.heal()
     cluster.run(3.0)
     assert cluster.leaders() == [1]
-    assert [cluster.core(n).status().ballot for n in (1, 2, 3)] == [before] * 3
+    assert [cluster.paxos(n).status().ballot for n in (1, 2, 3)] == [before] * 3
 
 
 def test_restarted_node_does_not_depose_leader() -> None:
     cluster = start_cluster()
-    before = cluster.core(1).status().ballot
+    before = cluster.paxos(1).status().ballot
     cluster.crash(node(3))
     cluster.run(0.5)
     cluster.restart(node(3))
     cluster.run(3.0)
-    assert cluster.core(3).status().leader == 1
-    assert cluster.core(1).status().ballot == before
+    assert cluster.paxos(3).status().leader == 1
+    assert cluster.paxos(1).status().ballot == before
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -86,17 +95,17 @@ def test_one_lost_connection_does_not_depose_leader() -> None:
     cluster.link_lost(2, peer=1)
     cluster.run(2.0)
     assert cluster.leaders() == [1]
-    assert cluster.core(1).status().ballot.round == 1
+    assert cluster.paxos(1).status().ballot.round == 1
 
 
 def test_only_leader_disconnect_shortens_timer() -> None:
-    follower = Harness(2)
-    follower.receive(1, Heartbeat(ballot(1, 1), decided_end=slot(0), heartbeat_number=1, sent_at=0.0))
-    before = follower.core.next_deadline()
-    follower.core.on_link_lost(node(3), 0.0)
-    assert follower.core.next_deadline() == before
-    follower.core.on_link_lost(node(1), 0.0)
-    assert follower.core.next_deadline() <= 0.1
+    follower = SingleNode(2)
+    follower.receive(1, make_heartbeat(ballot(1, by=1)))
+    before = follower.paxos.next_deadline()
+    follower.paxos.on_link_lost(node(3), 0.0)
+    assert follower.paxos.next_deadline() == before
+    follower.paxos.on_link_lost(node(1), 0.0)
+    assert follower.paxos.next_deadline() <= 0.1
 
 
 def test_isolated_leader_steps_down() -> None:
@@ -106,9 +115,9 @@ def test_isolated_leader_steps_down() -> None:
     assert elapsed_s >= ELECTION_TIMEOUT_S - 0.15
     with pytest.raises(NotLeader):
         cluster.propose(1, b"v")
-    cluster.keep_history = True
+    cluster.sent.clear()
     cluster.run(5.0)
-    sent = [envelope.message for effects in cluster.nodes[node(1)].history for envelope in effects.messages]
+    sent = cluster.sent_by(1, object)
     assert sent, "expected pre-votes"
     assert {type(message) for message in sent} <= {PreVote, CatchUp}, "heartbeats must stop"
 
@@ -118,48 +127,37 @@ def test_leader_survives_loss_of_minority() -> None:
     cluster.isolate(4)
     cluster.isolate(5)
     cluster.run(5.0)
-    assert cluster.core(1).status().role is Role.LEADER
+    assert cluster.paxos(1).status().role is Role.LEADER
 
 
 def test_pre_vote_reply_needs_no_write() -> None:
-    follower = Harness(2, promised=ballot(3, 1), decided_end=4)
+    follower = SingleNode(2, promised=ballot(3, by=1), decided_end=4)
     effects = follower.receive(3, PreVote(pre_vote_id=7))
     assert effects.messages == (
-        Envelope(
-            node(3), PreVoteReply(pre_vote_id=7, has_live_leader=False, promised=ballot(3, 1), decided_end=slot(4))
-        ),
+        Envelope(node(3), pre_vote_grant(pre_vote_id=7, promised=ballot(3, by=1), decided_end=4)),
     )
     assert effects.write is None
-    follower.receive(1, Heartbeat(ballot(3, 1), decided_end=slot(4), heartbeat_number=1, sent_at=0.0))
+    follower.receive(1, make_heartbeat(ballot(3, by=1), decided_end=4))
     assert follower.receive(3, PreVote(pre_vote_id=8)).messages == (
         Envelope(
-            node(3), PreVoteReply(pre_vote_id=8, has_live_leader=True, promised=ballot(3, 1), decided_end=slot(4))
+            node(3), PreVoteReply(pre_vote_id=8, has_live_leader=True, promised=ballot(3, by=1), decided_end=slot(4))
         ),
     )
 
 
 def test_campaign_needs_quorum_of_current_pre_vote() -> None:
-    candidate = Harness(1, voters=(1, 2, 3, 4, 5))
+    candidate = SingleNode(1, voters=(1, 2, 3, 4, 5))
     (first, *_) = [e.message for e in candidate.tick().messages]
     assert first == PreVote(pre_vote_id=1)
     candidate.tick()
-    grant = PreVoteReply(pre_vote_id=2, has_live_leader=False, promised=ballot(6, 4), decided_end=slot(0))
-    assert (
-        candidate.receive(
-            2, PreVoteReply(pre_vote_id=1, has_live_leader=False, promised=ZERO_BALLOT, decided_end=slot(0))
-        ).write
-        is None
-    ), "stale pre-vote id"
-    assert (
-        candidate.receive(
-            2, PreVoteReply(pre_vote_id=2, has_live_leader=True, promised=ZERO_BALLOT, decided_end=slot(0))
-        ).write
-        is None
-    ), "not granted"
+    grant = pre_vote_grant(pre_vote_id=2, promised=ballot(6, by=4))
+    assert candidate.receive(2, pre_vote_grant(pre_vote_id=1)).write is None, "stale pre-vote id"
+    refusal = PreVoteReply(pre_vote_id=2, has_live_leader=True, promised=ZERO_BALLOT, decided_end=slot(0))
+    assert candidate.receive(2, refusal).write is None, "not granted"
     assert candidate.receive(3, grant).write is None, "two of five"
     assert candidate.receive(3, grant).write is None, "duplicate"
     assert candidate.receive(4, grant).write is not None
-    assert candidate.core.status().ballot == ballot(7, 1), "must exceed the reported promises"
+    assert candidate.paxos.status().ballot == ballot(7, by=1), "must exceed the reported promises"
 
 
 # Campaigns
@@ -171,7 +169,7 @@ def test_simultaneous_candidates_converge(seed: int) -> None:
     cluster.pass_time(0.3)
     for node_id in (1, 2, 3):
         cluster.tick(node_id)
-    cluster.flush()
+    cluster.run_until_idle()
     cluster.run_until(lambda: len(cluster.leaders()) == 1, within_s=4 * ELECTION_TIMEOUT_S)
     winner = cluster.leader()
     cluster.run(3.0)
@@ -179,72 +177,63 @@ def test_simultaneous_candidates_converge(seed: int) -> None:
 
 
 def test_nack_ends_campaign_and_raises_next_ballot() -> None:
-    candidate = Harness(1)
+    candidate = SingleNode(1)
     own_ballot = candidate.campaign()
-    effects = candidate.receive(2, Nack(ballot(8, 3)))
+    effects = candidate.receive(2, Nack(ballot(8, by=3)))
     assert effects.messages == ()
     assert effects.leadership_change is not None
     assert effects.leadership_change.role is Role.FOLLOWER
-    candidate.receive(2, empty_promise(own_ballot))
-    assert candidate.core.status().role is Role.FOLLOWER, "the promise is for an abandoned ballot"
-    assert candidate.campaign() == ballot(9, 1)
+    candidate.receive(2, make_promise(own_ballot))
+    assert candidate.paxos.status().role is Role.FOLLOWER, "the promise is for an abandoned ballot"
+    assert candidate.campaign() == ballot(9, by=1)
 
 
 def test_stale_nack_is_ignored() -> None:
-    leader = Harness(1, promised=ballot(4, 2))
+    leader = SingleNode(1, promised=ballot(4, by=2))
     own_ballot = leader.become_leader()
-    assert own_ballot == ballot(5, 1)
-    leader.receive(2, Nack(ballot(4, 3)))
-    assert leader.core.status().role is Role.LEADER
+    assert own_ballot == ballot(5, by=1)
+    leader.receive(2, Nack(ballot(4, by=3)))
+    assert leader.paxos.status().role is Role.LEADER
 
 
 def test_failed_candidate_delays_election_by_at_most_two_adaptive_timeouts() -> None:
-    voter = Harness(2)
+    voter = SingleNode(2)
     voter.receive(
-        1, Heartbeat(ballot(3, 1), decided_end=slot(0), heartbeat_number=1, sent_at=0.0, round_trip_timeout_s=5.0)
+        1, Heartbeat(ballot(3, by=1), decided_end=slot(0), heartbeat_number=1, sent_at=0.0, round_trip_timeout_s=5.0)
     )
-    voter.receive(3, Prepare(ballot(4, 3), slot(0)))
-    (promise,) = voter.sync().messages
+    voter.receive(3, Prepare(ballot(4, by=3), slot(0)))
+    (promise,) = voter.complete_log_writes().messages
     assert isinstance(promise.message, Promise)
     assert voter.tick(after_s=9.9).messages == (), "the election timeout is twice the quorum's round-trip timeout"
-    assert voter.tick().messages == to_all((node(1), node(3)), PreVote(pre_vote_id=1))
+    assert voter.tick().messages == envelopes_to((node(1), node(3)), PreVote(pre_vote_id=1))
     assert voter.now <= 20.0
 
 
 def test_prepare_is_retransmitted() -> None:
-    candidate = Harness(1, voters=(1, 2, 3, 4, 5))
+    candidate = SingleNode(1, voters=(1, 2, 3, 4, 5))
     own_ballot = candidate.campaign()
-    candidate.receive(2, empty_promise(own_ballot))
-    effects = candidate.tick(after_s=candidate.core._timeouts.resend_s)
-    assert effects.messages == to_all((node(3), node(4), node(5)), Prepare(own_ballot, slot(0)))
+    candidate.receive(2, make_promise(own_ballot))
+    effects = candidate.tick()
+    assert effects.messages == envelopes_to((node(3), node(4), node(5)), Prepare(own_ballot, slot(0)))
 
 
 def test_new_leader_sends_heartbeat_immediately() -> None:
-    leader = Harness(1)
+    leader = SingleNode(1)
     own_ballot = leader.campaign()
-    effects = leader.receive(2, empty_promise(own_ballot))
-    assert effects.messages == to_all(
-        leader.peers, Heartbeat(own_ballot, decided_end=slot(0), heartbeat_number=1, sent_at=leader.now)
-    )
-    assert leader.core.next_deadline() == leader.now + 0.1
-    assert leader.tick().messages == to_all(
-        leader.peers, Heartbeat(own_ballot, decided_end=slot(0), heartbeat_number=2, sent_at=leader.now)
+    effects = leader.receive(2, make_promise(own_ballot))
+    assert effects.messages == envelopes_to(leader.peers, make_heartbeat(own_ballot, sent_at=leader.now))
+    assert leader.paxos.next_deadline() == leader.now + 0.1
+    assert leader.tick().messages == envelopes_to(
+        leader.peers, make_heartbeat(own_ballot, heartbeat_number=2, sent_at=leader.now)
     )
 
 
 def test_leadership_change_is_reported_once() -> None:
-    follower = Harness(2)
-    change = follower.receive(
-        1, Heartbeat(ballot(1, 1), decided_end=slot(0), heartbeat_number=1, sent_at=0.0)
-    ).leadership_change
+    follower = SingleNode(2)
+    change = follower.receive(1, make_heartbeat(ballot(1, by=1))).leadership_change
     assert change is not None
-    assert (change.leader, change.ballot, change.role) == (1, ballot(1, 1), Role.FOLLOWER)
-    assert (
-        follower.receive(
-            1, Heartbeat(ballot(1, 1), decided_end=slot(0), heartbeat_number=2, sent_at=0.0)
-        ).leadership_change
-        is None
-    )
+    assert (change.leader, change.ballot, change.role) == (1, ballot(1, by=1), Role.FOLLOWER)
+    assert follower.receive(1, make_heartbeat(ballot(1, by=1), heartbeat_number=2)).leadership_change is None
 
 
 def test_large_promise_is_paged() -> None:
@@ -255,91 +244,70 @@ def test_large_promise_is_paged() -> None:
         cluster.propose(1, b"%d" % number)
     while any(isinstance(p.message, Accept) for p in cluster.network):
         cluster.deliver()
-    cluster.persist(node(2))
+    cluster.complete_log_write(node(2))
     cluster.crash(node(1))
     cluster.network.clear()
     cluster.heal()
-    cluster.keep_history = True
+    cluster.sent.clear()
     cluster.run_until(lambda: bool(cluster.leaders()), within_s=4.0)
-    pages = [e.message for h in cluster.nodes[node(2)].history for e in h.messages if isinstance(e.message, Promise)]
-    prepares = [e.message for h in cluster.nodes[node(3)].history for e in h.messages if isinstance(e.message, Prepare)]
+    pages, prepares = cluster.sent_by(2, Promise), cluster.sent_by(3, Prepare)
     assert cluster.leader() == 2 or ([p.next_page_start for p in pages] == [2, 4, 6, 8, None] and len(prepares) >= 5)
     cluster.run(0.5)
-    assert cluster.log(2)[:10] == cluster.log(3)[:10] == [payload(str(n)) for n in range(10)]
+    assert cluster.applied_values(2)[:10] == cluster.applied_values(3)[:10] == [payload(str(n)) for n in range(10)]
 
 
 def test_partial_promise_does_not_count() -> None:
-    candidate = Harness(1)
+    candidate = SingleNode(1)
     own_ballot = candidate.campaign()
     entry = AcceptedEntry(slot(0), ZERO_BALLOT, payload("a"))
-    effects = candidate.receive(
-        2,
-        Promise(
-            own_ballot,
-            page_start=slot(0),
-            accepted=(entry,),
-            next_page_start=slot(1),
-            decided_end=slot(0),
-            first_slot=slot(0),
-        ),
-    )
-    assert candidate.core.status().role is Role.CANDIDATE
+    effects = candidate.receive(2, make_promise(own_ballot, accepted=(entry,), next_page_start=1))
+    assert candidate.paxos.status().role is Role.CANDIDATE
     assert effects.messages == (Envelope(node(2), Prepare(own_ballot, slot(1))),)
-    candidate.receive(
-        2,
-        Promise(
-            own_ballot, page_start=slot(1), accepted=(), next_page_start=None, decided_end=slot(0), first_slot=slot(0)
-        ),
-    )
-    assert candidate.core.status().role is Role.LEADER
+    candidate.receive(2, make_promise(own_ballot, page_start=1))
+    assert candidate.paxos.status().role is Role.LEADER
 
 
 def test_timed_out_candidate_starts_pre_vote_immediately() -> None:
-    candidate = Harness(1)
+    candidate = SingleNode(1)
     candidate.campaign()
-    while candidate.core.status().role is Role.CANDIDATE:
+    while candidate.paxos.status().role is Role.CANDIDATE:
         effects = candidate.tick()
     assert [e.message for e in effects.messages] == [PreVote(pre_vote_id=2), PreVote(pre_vote_id=2)]
 
 
 def test_pre_vote_from_former_leader_is_granted() -> None:
-    follower = Harness(2)
-    follower.receive(1, Heartbeat(ballot(1, 1), decided_end=slot(0), heartbeat_number=1, sent_at=0.0))
+    follower = SingleNode(2)
+    follower.receive(1, make_heartbeat(ballot(1, by=1)))
     (to_peer,) = messages_of(follower.receive(3, PreVote(pre_vote_id=1)), PreVoteReply)
     (to_leader,) = messages_of(follower.receive(1, PreVote(pre_vote_id=1)), PreVoteReply)
     assert (to_peer.has_live_leader, to_leader.has_live_leader) == (True, False)
 
 
 def test_promise_cancels_own_pre_vote() -> None:
-    follower = Harness(2)
+    follower = SingleNode(2)
     (pre_vote, _) = messages_of(follower.tick(), PreVote)
-    follower.receive(1, Prepare(ballot(1, 1), slot(0)))
-    follower.sync()
-    follower.receive(
-        3,
-        PreVoteReply(
-            pre_vote_id=pre_vote.pre_vote_id, has_live_leader=False, promised=ZERO_BALLOT, decided_end=slot(0)
-        ),
-    )
-    assert follower.core.status().role is Role.FOLLOWER
+    follower.receive(1, Prepare(ballot(1, by=1), slot(0)))
+    follower.complete_log_writes()
+    follower.receive(3, pre_vote_grant(pre_vote_id=pre_vote.pre_vote_id))
+    assert follower.paxos.status().role is Role.FOLLOWER
 
 
 def test_paged_phase_1_may_outlast_election_timeout() -> None:
     """Each page must extend the election timers, or candidates with a large backlog preempt each other forever."""
     cluster = Cluster((1, 2, 3), page_entries_max=1, inflight_slots_max=64)
     cluster.elect(1)
-    cluster.flush()
+    cluster.run_until_idle()
     for number in range(60):
         cluster.propose(1, b"%d" % number)
     for _ in range(len(cluster.network)):
         cluster.deliver(0)
-    while cluster.persist_everywhere():
+    while cluster.complete_log_write_on_each():
         pass
     cluster.network.clear()
     for node_id in cluster.up:
         cluster.crash(node_id)
         cluster.restart(node_id)
-    assert [cluster.core(n).status().decided_end for n in cluster.nodes] == [0, 0, 0]
+    assert [cluster.paxos(n).status().decided_end for n in cluster.nodes] == [0, 0, 0]
     start = cluster.now
     while not cluster.leaders():
         # One round trip for each of the 60 pages, plus a few election timeouts.
@@ -347,43 +315,38 @@ def test_paged_phase_1_may_outlast_election_timeout() -> None:
         cluster.pass_time(0.05)  # message latency
         for _ in range(len(cluster.network)):
             cluster.deliver(0)
-        cluster.persist_everywhere()
+        cluster.complete_log_write_on_each()
     assert cluster.now - start > 4.0, "phase 1 should span several election timeouts"
 
 
 def test_leader_steps_down_if_decided_slots_are_unavailable() -> None:
     """Node 2 reports three slots as decided and then fails. Only a new phase 1 may propose in them again."""
-    leader = Harness(1, promised=ballot(1, 2))
+    leader = SingleNode(1, promised=ballot(1, by=2))
     own_ballot = leader.campaign()
-    leader.receive(
-        2,
-        Promise(
-            own_ballot, page_start=slot(0), accepted=(), next_page_start=None, decided_end=slot(3), first_slot=slot(0)
-        ),
-    )
-    assert leader.core.status().role is Role.LEADER
+    leader.receive(2, make_promise(own_ballot, decided_end=3))
+    assert leader.paxos.status().role is Role.LEADER
     for _ in range(100):
         effects = leader.tick()
-        if leader.core.status().role is not Role.LEADER:
+        if leader.paxos.status().role is not Role.LEADER:
             break
         for e in effects.messages:
             if e.to == 3 and isinstance(e.message, Heartbeat):
                 leader.ack_heartbeat(3, e.message)
             if e.to == 3 and isinstance(e.message, CatchUp):
                 leader.receive(3, Decided((), decided_end=slot(0)))
-    assert leader.core.status().role is Role.FOLLOWER
+    assert leader.paxos.status().role is Role.FOLLOWER
     assert leader.now < 5.0
 
 
 def test_follower_returns_to_lower_ballot_when_higher_leader_fails() -> None:
-    follower = Harness(2, promised=ballot(4, 1))
-    follower.receive(3, Heartbeat(ballot(5, 3), decided_end=slot(0), heartbeat_number=1, sent_at=0.0))
-    assert follower.core.status().leader == 3
-    follower.receive(1, Heartbeat(ballot(4, 1), decided_end=slot(0), heartbeat_number=1, sent_at=0.0))
-    assert follower.core.status().leader == 3
+    follower = SingleNode(2, promised=ballot(4, by=1))
+    follower.receive(3, make_heartbeat(ballot(5, by=3)))
+    assert follower.paxos.status().leader == 3
+    follower.receive(1, make_heartbeat(ballot(4, by=1)))
+    assert follower.paxos.status().leader == 3
     follower.now = 1.5
-    follower.receive(1, Heartbeat(ballot(4, 1), decided_end=slot(0), heartbeat_number=2, sent_at=0.0))
-    assert follower.core.status().leader == 1
+    follower.receive(1, make_heartbeat(ballot(4, by=1), heartbeat_number=2))
+    assert follower.paxos.status().leader == 1
 
 
 def test_rejoining_node_with_higher_promise_forces_new_ballot() -> None:
@@ -391,10 +354,11 @@ def test_rejoining_node_with_higher_promise_forces_new_ballot() -> None:
     cluster.elect(1)
     cluster.isolate(3)
     cluster.run(0.3)
-    cluster.receive(2, 3, Prepare(ballot(9, 2), slot(0)))
+    cluster.receive(2, 3, Prepare(ballot(9, by=2), slot(0)))
     cluster.heal()
     elapsed_s = cluster.run_until(
-        lambda: bool(cluster.leaders()) and cluster.core(cluster.leader()).status().ballot > ballot(9, 2), within_s=4.0
+        lambda: bool(cluster.leaders()) and cluster.paxos(cluster.leader()).status().ballot > ballot(9, by=2),
+        within_s=4.0,
     )
     cluster.run(2.0)
     assert len(cluster.leaders()) == 1
@@ -403,9 +367,9 @@ def test_rejoining_node_with_higher_promise_forces_new_ballot() -> None:
 
 def test_busy_leader_detects_quorum_loss() -> None:
     """Every heartbeat is triggered by incoming traffic, so the quorum check must not depend on `tick`."""
-    leader = Harness(1)
+    leader = SingleNode(1)
     leader.become_leader()
-    while leader.core.status().role is Role.LEADER:
+    while leader.paxos.status().role is Role.LEADER:
         assert leader.now < 1.5
         leader.now += 0.1
         leader.receive(2, CatchUp(slot(0)))
@@ -413,19 +377,9 @@ def test_busy_leader_detects_quorum_loss() -> None:
 
 
 def test_recovered_values_respect_limit_on_slots_in_flight() -> None:
-    leader = Harness(1, promised=ballot(1, 2), inflight_slots_max=2)
-    reported = tuple(accepted(number, in_ballot=(1, 2), text="v") for number in range(5))
-    effects = leader.receive(
-        2,
-        Promise(
-            leader.campaign(),
-            page_start=slot(0),
-            accepted=reported,
-            next_page_start=None,
-            decided_end=slot(0),
-            first_slot=slot(0),
-        ),
-    )
+    leader = SingleNode(1, promised=ballot(1, by=2), inflight_slots_max=2)
+    reported = tuple(AcceptedEntry(slot(number), ballot(1, by=2), payload("v")) for number in range(5))
+    effects = leader.receive(2, make_promise(leader.campaign(), accepted=reported))
     assert {e.message.slot for e in effects.messages if isinstance(e.message, Accept)} == {0, 1}
 
 
@@ -459,27 +413,27 @@ def test_timers_are_randomized() -> None:
 def test_follows_highest_live_ballot() -> None:
     election = make_election()
     assert (election.leader, election.ballot) == (None, ZERO_BALLOT)
-    election.follow(ballot(2, 3), 1.0)
-    election.follow(ballot(1, 2), 1.1)
-    assert (election.leader, election.ballot) == (3, ballot(2, 3))
-    election.follow(ballot(3, 2), 1.2)
-    assert (election.leader, election.ballot, election.highest_seen) == (2, ballot(3, 2), ballot(3, 2))
+    election.follow(ballot(2, by=3), 1.0)
+    election.follow(ballot(1, by=2), 1.1)
+    assert (election.leader, election.ballot) == (3, ballot(2, by=3))
+    election.follow(ballot(3, by=2), 1.2)
+    assert (election.leader, election.ballot, election.highest_seen) == (2, ballot(3, by=2), ballot(3, by=2))
 
 
 def test_following_lower_ballot_keeps_highest_seen() -> None:
     election = make_election()
-    election.follow(ballot(9, 3), 1.0)
-    election.follow(ballot(2, 2), 2.5)
-    assert (election.leader, election.ballot, election.highest_seen) == (2, ballot(2, 2), ballot(9, 3))
+    election.follow(ballot(9, by=3), 1.0)
+    election.follow(ballot(2, by=2), 2.5)
+    assert (election.leader, election.ballot, election.highest_seen) == (2, ballot(2, by=2), ballot(9, by=3))
 
 
 def test_candidate_is_not_reported_as_leader() -> None:
     election = make_election()
-    election.follow(ballot(2, 3), 1.0)
-    election.set_leader(None, ballot(3, 1))
-    assert (election.leader, election.ballot) == (None, ballot(3, 1))
-    election.observe_ballot(ballot(2, 9))
-    assert election.highest_seen == ballot(3, 1)
+    election.follow(ballot(2, by=3), 1.0)
+    election.set_leader(None, ballot(3, by=1))
+    assert (election.leader, election.ballot) == (None, ballot(3, by=1))
+    election.observe_ballot(ballot(2, by=9))
+    assert election.highest_seen == ballot(3, by=1)
 
 
 def test_leader_is_live_for_one_election_timeout() -> None:

@@ -1,12 +1,7 @@
 """Unit tests of `PhaseOne` (promises, value selection) and `LeaderState` (votes, quorum contact, read index).
 
-A ballot is (round, acceptor id). `decided_end` is a node's first undecided slot (log position), and `first_slot` the
-oldest in its log. A new leader must propose again in the slots [reported_decided_end, recovered_end). A long promise
-arrives in *pages*.
-
-A value is *chosen* once a quorum has accepted it; a node *decides* chosen values in slot order. A configuration (set of
-voters) takes effect `reconfig_delay_slots` after the slot that holds it. `heartbeat_number` numbers the leader's
-heartbeats.
+A value is *chosen* once a quorum has accepted it, even if no node knows that yet. A new leader must propose again in
+the slots [reported_decided_end, recovered_end).
 """
 
 import pytest
@@ -17,25 +12,24 @@ from kvstore.paxos.effects import MemberReport, ReadReady
 from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.messages import AcceptedEntry, Promise
 from kvstore.paxos.phase_one import PhaseOne
-from kvstore.paxos.types import Noop, ReadId, Slot
-from tests.paxos.harness import ballot, config_of, node, payload, slot
+from kvstore.paxos.types import Noop, ReadId
+from tests.paxos.harness import (
+    ballot,
+    configuration_of,
+    make_promise,
+    node,
+    payload,
+    slot,
+)
 
-BALLOT = ballot(9, 1)
+BALLOT = ballot(9, by=1)
 Votes = dict[int, tuple[int, str]]
 """slot → (round, value)"""
 
 
-def promise(
-    accepted: Votes,
-    *,
-    page_start: int = 0,
-    next_page_start: int | None = None,
-    decided_end: int = 0,
-    first_slot: int = 0,
-) -> Promise:
-    entries = tuple(AcceptedEntry(slot(s), ballot(r, 2), payload(v)) for s, (r, v) in accepted.items())
-    next_page_start = None if next_page_start is None else Slot(next_page_start)
-    return Promise(BALLOT, slot(page_start), entries, next_page_start, slot(decided_end), slot(first_slot))
+def promise(accepted: Votes, **fields: int) -> Promise:
+    entries = tuple(AcceptedEntry(slot(s), ballot(r, by=2), payload(v)) for s, (r, v) in accepted.items())
+    return make_promise(BALLOT, entries, **fields)
 
 
 @pytest.mark.parametrize(
@@ -110,7 +104,7 @@ def test_two_values_in_one_ballot_fail_an_assertion() -> None:
 
 def test_promise_for_other_ballot_fails_an_assertion() -> None:
     with pytest.raises(AssertionError):
-        PhaseOne(ballot(1, 1), slot(0)).receive(node(2), promise({}))
+        PhaseOne(ballot(1, by=1), slot(0)).receive(node(2), promise({}))
 
 
 # LeaderState
@@ -124,37 +118,19 @@ def make_leader(
 ) -> LeaderState:
     """Return node 1's state as leader of three voters. Node 2's promise had the `reported` (slot, value) votes."""
     phase_one = PhaseOne(BALLOT, slot(0))
-    entries = tuple(AcceptedEntry(slot(s), ballot(3, 2), payload(v)) for s, v in reported)
+    entries = tuple(AcceptedEntry(slot(s), ballot(3, by=2), payload(v)) for s, v in reported)
     for sender, accepted in ((1, ()), (2, entries)):
-        phase_one.receive(
-            node(sender),
-            Promise(
-                BALLOT,
-                page_start=slot(0),
-                accepted=accepted,
-                next_page_start=None,
-                decided_end=slot(peers_decided_end),
-                first_slot=slot(0),
-            ),
-        )
+        phase_one.receive(node(sender), make_promise(BALLOT, accepted=accepted, decided_end=peers_decided_end))
     if schedule is None:
-        schedule = ConfigurationSchedule((EffectiveConfiguration(slot(0), config_of(1, 2, 3)),), reconfig_delay_slots=8)
+        schedule = ConfigurationSchedule(
+            (EffectiveConfiguration(slot(0), configuration_of(1, 2, 3)),), reconfig_delay_slots=8
+        )
     return LeaderState(node(1), phase_one, schedule, decided_end=slot(decided_end), now=0.0)
 
 
 def report(*, sent_at: float, decided_end: int) -> MemberReport:
     """Return a follower's reply to the heartbeat that was sent at `sent_at`."""
     return MemberReport(sent_at, slot(decided_end), lag_slots=0, durable_epoch=0, version=0)
-
-
-def test_gaps_between_recovered_values_become_noops() -> None:
-    leader = make_leader((0, "a"), (2, "c"))
-    recovered = []
-    while (value := leader.next_recovered_value()) is not None:
-        recovered.append(value)
-        leader.propose(value, now=0.0, resend_s=0.3)
-    assert recovered == [payload("a"), Noop(), payload("c")]
-    assert leader.propose(payload("d"), now=0.0, resend_s=0.3) == 3
 
 
 def test_next_slot_skips_slots_decided_elsewhere() -> None:
@@ -210,11 +186,13 @@ def test_last_quorum_contact_is_monotonic() -> None:
 
 def test_read_index_covers_retired_configuration() -> None:
     """The voters change at slot 8. The old ones no longer confirm reads, so a read must see their slots."""
-    schedule = ConfigurationSchedule((EffectiveConfiguration(slot(0), config_of(1, 2, 3)),), reconfig_delay_slots=8)
+    schedule = ConfigurationSchedule(
+        (EffectiveConfiguration(slot(0), configuration_of(1, 2, 3)),), reconfig_delay_slots=8
+    )
     leader = make_leader(schedule=schedule)
     leader.add_read(ReadId(1), index=slot(0))
     leader.heartbeat_number = 1
-    schedule.decide(slot(0), config_of(1, epoch=2))
+    schedule.decide(slot(0), configuration_of(1, epoch=2))
     schedule.prune(slot(9))
     assert leader.take_confirmed_reads(slot(9), now=0.0) == [ReadReady(ReadId(1), index=slot(8))]
 

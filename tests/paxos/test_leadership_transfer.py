@@ -1,8 +1,7 @@
 """Leadership transfer (Raft thesis, §3.10).
 
-`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `receive` and `drain` return the
-node's effects: the `messages` to send and the disk `write` to make. A ballot is (round, acceptor id).
-`proposal_capacity` is how many more values a leader may propose.
+A `SingleNode` is one Paxos instance whose peers, disk and clock the test plays. Its methods return what the node
+outputs in response.
 """
 
 import pytest
@@ -11,17 +10,22 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Envelope, Transfer
 from kvstore.paxos.types import NotLeader
 from tests.paxos.cluster import ELECTION_TIMEOUT_S, start_cluster
-from tests.paxos.harness import Harness, ballot, node, payload
+from tests.paxos.harness import (
+    SingleNode,
+    ballot,
+    node,
+    payload,
+)
 
 
 def test_transfer_drains_proposals_and_rejects_new_ones() -> None:
-    leader = Harness(1)
+    leader = SingleNode(1)
     own_ballot = leader.become_leader()
     leader.propose("v")
-    leader.core.transfer_leadership(node(2), leader.now)
+    leader.paxos.transfer_leadership(node(2), leader.now)
     with pytest.raises(NotLeader):
-        leader.core.propose(b"w", leader.now)
-    assert not [e for e in leader.drain().messages if isinstance(e.message, Transfer)]
+        leader.paxos.propose(b"w", leader.now)
+    assert not [e for e in leader.take_effects().messages if isinstance(e.message, Transfer)]
     leader.receive_vote(3, own_ballot, start=0)  # node 3 accepts "v" at log position 0
     effects = leader.receive_vote(2, own_ballot, start=0)
     assert Envelope(node(2), Transfer(own_ballot)) in effects.messages
@@ -30,32 +34,32 @@ def test_transfer_drains_proposals_and_rejects_new_ones() -> None:
 @pytest.mark.parametrize("target", [2, 3])
 def test_transfer_does_not_wait_for_election_timeout(target: int) -> None:
     cluster = start_cluster()
-    cluster.transfer(1, target)
-    cluster.flush()
+    cluster.transfer_leadership(1, target=target)
+    cluster.run_until_idle()
     assert cluster.leaders() == [target]
     cluster.propose(target, b"v")
     cluster.run(0.2)
-    assert all(cluster.log(n) == [payload("v")] for n in (1, 2, 3))
+    assert all(cluster.applied_values(n) == [payload("v")] for n in (1, 2, 3))
 
 
 def test_leader_steps_down_when_transfer_times_out() -> None:
     cluster = start_cluster()
     cluster.block(1, 3)
-    cluster.transfer(1, 3)
-    cluster.run_until(lambda: cluster.core(1).status().role is Role.FOLLOWER, within_s=ELECTION_TIMEOUT_S + 0.1)
+    cluster.transfer_leadership(1, target=3)
+    cluster.run_until(lambda: cluster.paxos(1).status().role is Role.FOLLOWER, within_s=ELECTION_TIMEOUT_S + 0.1)
     cluster.heal()
-    cluster.run_until(lambda: any(cluster.core(n).proposal_capacity for n in cluster.leaders()), within_s=4.0)
+    cluster.run_until(lambda: any(cluster.paxos(n).proposal_capacity for n in cluster.leaders()), within_s=4.0)
 
 
 def test_transfer_from_deposed_leader_is_ignored() -> None:
-    follower = Harness(2, promised=ballot(5, 3))
-    assert follower.receive(1, Transfer(ballot(4, 1))).write is None
-    assert follower.core.status().role is Role.FOLLOWER
+    follower = SingleNode(2, promised=ballot(5, by=3))
+    assert follower.receive(1, Transfer(ballot(4, by=1))).write is None
+    assert follower.paxos.status().role is Role.FOLLOWER
 
 
 def test_best_successor_is_live_voter() -> None:
     cluster = start_cluster()
     cluster.isolate(2)
     cluster.run(ELECTION_TIMEOUT_S + 0.1)
-    assert cluster.core(1).best_successor() == 3
-    assert cluster.core(2).best_successor() is None
+    assert cluster.paxos(1).best_successor() == 3
+    assert cluster.paxos(2).best_successor() is None

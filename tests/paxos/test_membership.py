@@ -1,13 +1,10 @@
 """Membership changes: which configuration applies to a slot, and which quorums each operation needs.
 
-A *configuration* is a member list, numbered by its *epoch*. It takes effect `reconfig_delay_slots` after the one that
-decides it, and is *active* while it applies to an undecided slot. A *joint quorum* is a majority of each active one.
-`spare` nodes run but are not members yet.
+A configuration (member list) is *active* while it applies to an undecided slot. A *joint quorum* is a majority of each
+active one.
 
-`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
-ballot is (round, acceptor id). `decided_end` is the first undecided slot (log position). `heartbeat_number` numbers a
-leader's heartbeats. `proposal_capacity` is how many more values a leader may propose. `drain` takes the messages and
-disk writes that `core` has queued.
+A `SingleNode` is one Paxos instance whose peers, disk and clock the test plays. Its methods return what the node
+outputs in response.
 """
 
 import itertools
@@ -23,20 +20,30 @@ from kvstore.paxos.messages import (
     Decided,
     DecidedEntry,
     Envelope,
-    Heartbeat,
     HeartbeatReply,
     Prepare,
-    PreVoteReply,
-    Promise,
 )
-from kvstore.paxos.types import ZERO_BALLOT, Configuration, Payload, TooManySlotsInFlight
+from kvstore.paxos.types import Configuration, Payload, TooManySlotsInFlight
 from tests.paxos.cluster import Cluster
-from tests.paxos.harness import Harness, ballot, config_of, empty_promise, node, payload, slot, start_read, to_all
+from tests.paxos.harness import (
+    SingleNode,
+    ballot,
+    configuration_of,
+    envelopes_to,
+    make_accept,
+    make_heartbeat,
+    make_promise,
+    node,
+    payload,
+    pre_vote_grant,
+    slot,
+    start_read,
+)
 
 RECONFIG_DELAY_SLOTS = 4
 TWO_CONFIGURATIONS = (
-    EffectiveConfiguration(slot(0), config_of(1, 2, 3)),
-    EffectiveConfiguration(slot(20), config_of(1, 4, 5, epoch=2)),
+    EffectiveConfiguration(slot(0), configuration_of(1, 2, 3)),
+    EffectiveConfiguration(slot(20), configuration_of(1, 4, 5, epoch=2)),
 )
 
 
@@ -60,28 +67,28 @@ def make_schedule(*entries: tuple[int, Configuration]) -> ConfigurationSchedule:
     ],
 )
 def test_quorum_is_majority_of_voters(voters: tuple[int, ...], nodes: tuple[int, ...], expected: bool) -> None:
-    assert is_quorum(config_of(*voters), [node(n) for n in nodes]) is expected
+    assert is_quorum(configuration_of(*voters), [node(n) for n in nodes]) is expected
 
 
 def test_learners_do_not_count_towards_quorum() -> None:
-    assert not is_quorum(config_of(1, 2, 3, learners=(4, 5)), [node(1), node(4), node(5)])
+    assert not is_quorum(configuration_of(1, 2, 3, learners=(4, 5)), [node(1), node(4), node(5)])
 
 
 @pytest.mark.parametrize("size", range(1, 8))
 def test_quorums_intersect(size: int) -> None:
-    configuration = config_of(*range(1, size + 1))
+    configuration = configuration_of(*range(1, size + 1))
     quorums = list(itertools.combinations(configuration.voters, configuration.quorum_size))
     assert all(set(one) & set(other) for one, other in itertools.combinations(quorums, 2))
 
 
 def test_configuration_takes_effect_after_reconfig_delay() -> None:
-    schedule = make_schedule((0, config_of(1, 2, 3)))
-    schedule.decide(slot(2), config_of(1, 2, 4, epoch=2))
+    schedule = make_schedule((0, configuration_of(1, 2, 3)))
+    schedule.decide(slot(2), configuration_of(1, 2, 4, epoch=2))
     assert [schedule.at(slot(s)).epoch for s in (0, 2, 5, 6, 100)] == [1, 1, 1, 2, 2]
 
 
 def test_joint_quorum_covers_all_active_configurations() -> None:
-    schedule = make_schedule((0, config_of(1, 2, 3)), (6, config_of(3, 4, 5, epoch=2)))
+    schedule = make_schedule((0, configuration_of(1, 2, 3)), (6, configuration_of(3, 4, 5, epoch=2)))
     assert [c.epoch for c in schedule.active(slot(5))] == [1, 2]
     assert [c.epoch for c in schedule.active(slot(6))] == [2]
     assert not schedule.is_joint_quorum(slot(5), [node(1), node(2)])
@@ -92,17 +99,19 @@ def test_joint_quorum_covers_all_active_configurations() -> None:
 
 
 def test_quorum_floor_is_the_highest_value_that_a_joint_quorum_has_reached() -> None:
-    schedule = make_schedule((0, config_of(1, 2, 3)))
+    schedule = make_schedule((0, configuration_of(1, 2, 3)))
     assert schedule.reached_by_quorum(slot(0), {node(1): 9.0, node(2): 5.0, node(3): 1.0}) == 5.0
     assert schedule.reached_by_quorum(slot(0), {node(1): 9.0}) == float("-inf")
-    joint = make_schedule((0, config_of(1, 2, 3)), (6, config_of(3, 4, 5, epoch=2)))
+    joint = make_schedule((0, configuration_of(1, 2, 3)), (6, configuration_of(3, 4, 5, epoch=2)))
     times = {node(1): 9.0, node(2): 8.0, node(3): 7.0, node(4): 3.0}
     assert joint.reached_by_quorum(slot(0), times) == 3.0
     assert joint.reached_by_quorum(slot(0), dict(reversed(times.items()))) == 3.0
 
 
 def test_prune_drops_inactive_configurations() -> None:
-    schedule = make_schedule((0, config_of(1)), (4, config_of(2, epoch=2)), (8, config_of(3, epoch=3)))
+    schedule = make_schedule(
+        (0, configuration_of(1)), (4, configuration_of(2, epoch=2)), (8, configuration_of(3, epoch=3))
+    )
     schedule.prune(slot(7))
     assert [entry.from_slot for entry in schedule.entries()] == [4, 8]
     with pytest.raises(AssertionError, match="first known configuration"):
@@ -111,65 +120,44 @@ def test_prune_drops_inactive_configurations() -> None:
 
 def test_configurations_need_distinct_start_slots() -> None:
     with pytest.raises(AssertionError):
-        make_schedule((4, config_of(1)), (4, config_of(2)))
+        make_schedule((4, configuration_of(1)), (4, configuration_of(2)))
 
 
 @pytest.mark.parametrize("voters", [(), (2, 1), (1, 1)], ids=["none", "unsorted", "twice"])
 def test_voters_must_be_nonempty_sorted_and_distinct(voters: tuple[int, ...]) -> None:
     with pytest.raises(AssertionError):
-        config_of(*voters)
+        configuration_of(*voters)
 
 
 def test_voter_cannot_also_be_learner() -> None:
     with pytest.raises(AssertionError):
-        config_of(1, 2, learners=(2,))
+        configuration_of(1, 2, learners=(2,))
 
 
 # Protocol
 
 
 def test_election_needs_joint_quorum() -> None:
-    candidate = Harness(1, voters=(1, 2, 3, 4, 5), schedule=TWO_CONFIGURATIONS, decided_end=10, promised=ballot(1, 1))
+    candidate = SingleNode(
+        1, voters=(1, 2, 3, 4, 5), schedule=TWO_CONFIGURATIONS, decided_end=10, promised=ballot(1, by=1)
+    )
     candidate.tick()
     for voter in (2, 3):
-        assert (
-            candidate.receive(
-                voter, PreVoteReply(pre_vote_id=1, has_live_leader=False, promised=ZERO_BALLOT, decided_end=slot(10))
-            ).write
-            is None
-        )
-    assert (
-        candidate.receive(
-            4, PreVoteReply(pre_vote_id=1, has_live_leader=False, promised=ZERO_BALLOT, decided_end=slot(10))
-        ).write
-        is not None
-    )
-    candidate.sync()
-    own_ballot = candidate.core.status().ballot
+        assert candidate.receive(voter, pre_vote_grant(pre_vote_id=1, decided_end=10)).write is None
+    assert candidate.receive(4, pre_vote_grant(pre_vote_id=1, decided_end=10)).write is not None
+    candidate.complete_log_writes()
+    own_ballot = candidate.paxos.status().ballot
     for voter in (2, 3):
-        candidate.receive(
-            voter,
-            Promise(
-                own_ballot,
-                page_start=slot(10),
-                accepted=(),
-                next_page_start=None,
-                decided_end=slot(10),
-                first_slot=slot(0),
-            ),
-        )
-        assert candidate.core.status().role is Role.CANDIDATE
-    candidate.receive(
-        4,
-        Promise(
-            own_ballot, page_start=slot(10), accepted=(), next_page_start=None, decided_end=slot(10), first_slot=slot(0)
-        ),
-    )
-    assert candidate.core.status().role is Role.LEADER
+        candidate.receive(voter, make_promise(own_ballot, page_start=10, decided_end=10))
+        assert candidate.paxos.status().role is Role.CANDIDATE
+    candidate.receive(4, make_promise(own_ballot, page_start=10, decided_end=10))
+    assert candidate.paxos.status().role is Role.LEADER
 
 
 def test_read_needs_joint_quorum() -> None:
-    leader = Harness(1, voters=(1, 2, 3, 4, 5), schedule=TWO_CONFIGURATIONS, decided_end=10, promised=ballot(1, 1))
+    leader = SingleNode(
+        1, voters=(1, 2, 3, 4, 5), schedule=TWO_CONFIGURATIONS, decided_end=10, promised=ballot(1, by=1)
+    )
     leader.become_leader(decided_end=10)
     read_id, heartbeat = start_read(leader)
     for sender in (2, 3):
@@ -179,30 +167,30 @@ def test_read_needs_joint_quorum() -> None:
 
 def test_slot_is_chosen_by_its_own_configuration() -> None:
     """Nodes 1, 2, 3 vote on slots 0 to 3. Nodes 1, 4, 5 vote from slot 4 on, and must promise first."""
-    leader = Harness(1, reconfig_delay_slots=4, inflight_slots_max=4)
+    leader = SingleNode(1, reconfig_delay_slots=4, inflight_slots_max=4)
     own_ballot = leader.become_leader()
-    leader.core.propose_configuration(config_of(1, 4, 5, epoch=2), leader.now)
-    leader.drain()
-    leader.sync()
+    leader.paxos.propose_configuration(configuration_of(1, 4, 5, epoch=2), leader.now)
+    leader.take_effects()
+    leader.complete_log_writes()
     assert len(leader.receive_vote(2, own_ballot, start=0).decided) == 1
     for text in "abc":
         leader.propose(text)
     with pytest.raises(TooManySlotsInFlight):
-        leader.core.propose(b"too early", leader.now)
-    leader.sync()
+        leader.paxos.propose(b"too early", leader.now)
+    leader.complete_log_writes()
     prepares = [e for e in leader.tick().messages if isinstance(e.message, Prepare)]
-    assert prepares == list(to_all((node(4), node(5)), Prepare(own_ballot, slot(0))))
-    leader.receive(4, empty_promise(own_ballot))
+    assert prepares == list(envelopes_to((node(4), node(5)), Prepare(own_ballot, slot(0))))
+    leader.receive(4, make_promise(own_ballot))
     leader.receive_vote(2, own_ballot, start=1, end=4)
     effects = leader.propose("d")
     assert {e.to for e in effects.messages if isinstance(e.message, Accept)} == {4, 5}
-    leader.sync()
+    leader.complete_log_writes()
     assert leader.receive_vote(2, own_ballot, start=4).decided == (), "node 2 is no longer a voter"
     assert len(leader.receive_vote(4, own_ballot, start=4).decided) == 1
 
 
 def test_replace_all_voters_under_load() -> None:
-    cluster = Cluster((1, 2, 3), spare=(4, 5, 6), reconfig_delay_slots=8, inflight_slots_max=4)
+    cluster = Cluster((1, 2, 3), non_members=(4, 5, 6), reconfig_delay_slots=8, inflight_slots_max=4)
     cluster.elect(1)
     voters = [1, 2, 3]
     count = 0
@@ -210,90 +198,90 @@ def test_replace_all_voters_under_load() -> None:
     def write_slots(slots: int) -> None:
         nonlocal count
         for _ in range(slots):
-            cluster.run_until(lambda: any(cluster.core(n).proposal_capacity for n in cluster.leaders()), within_s=4.0)
+            cluster.run_until(lambda: any(cluster.paxos(n).proposal_capacity for n in cluster.leaders()), within_s=4.0)
             cluster.propose(cluster.leader(), b"%d" % count)
             count += 1
             cluster.run(0.05)
 
     for epoch, (leaving, joining) in enumerate(((3, 4), (2, 5), (1, 6)), start=2):
         voters = sorted({*voters, joining} - {leaving})
-        cluster.propose_configuration(cluster.leader(), config_of(*voters, epoch=epoch))
+        cluster.propose_configuration(cluster.leader(), configuration_of(*voters, epoch=epoch))
         write_slots(10)
     for old_voter in (1, 2, 3):
         cluster.crash(node(old_voter))
     cluster.network.clear()
-    cluster.run_until(lambda: any(cluster.core(n).proposal_capacity for n in cluster.leaders()), within_s=4.0)
+    cluster.run_until(lambda: any(cluster.paxos(n).proposal_capacity for n in cluster.leaders()), within_s=4.0)
     write_slots(3)
     assert cluster.leader() in {4, 5, 6}
-    applied = [v.data for v in cluster.log(4) if isinstance(v, Payload)]
+    applied = [v.data for v in cluster.applied_values(4) if isinstance(v, Payload)]
     assert applied == [b"%d" % n for n in range(count)]
 
 
 def test_reconfiguration_leaves_no_expired_timer_on_follower() -> None:
-    follower = Harness(2)
-    own_ballot = ballot(1, 1)
-    new = config_of(1, 2, 4, epoch=2)
-    follower.receive(1, Accept(own_ballot, slot(0), new, decided_end=slot(0)))
-    follower.receive(1, Heartbeat(own_ballot, decided_end=slot(1), heartbeat_number=1, sent_at=0.0))
-    assert follower.core.status().decided_end == 1
+    follower = SingleNode(2)
+    own_ballot = ballot(1, by=1)
+    new = configuration_of(1, 2, 4, epoch=2)
+    follower.receive(1, make_accept(own_ballot, slot(0), new))
+    follower.receive(1, make_heartbeat(own_ballot, decided_end=1))
+    assert follower.paxos.status().decided_end == 1
     follower.tick(after_s=0.0)
-    assert follower.core.next_deadline() > follower.now
+    assert follower.paxos.next_deadline() > follower.now
 
 
 def test_leader_waits_one_timeout_for_new_voters() -> None:
-    leader = Harness(1)
+    leader = SingleNode(1)
     own_ballot = leader.become_leader()
     leader.tick(after_s=0.9)
     for sender in (2, 3):
         leader.receive(sender, HeartbeatReply(own_ballot, heartbeat_number=1, sent_at=leader.now, decided_end=slot(0)))
-    leader.core.propose_configuration(config_of(4, 5, 6, epoch=2), leader.now)
-    leader.drain()
+    leader.paxos.propose_configuration(configuration_of(4, 5, 6, epoch=2), leader.now)
+    leader.take_effects()
     leader.receive_vote(2, own_ballot, start=0)
     leader.receive_vote(3, own_ballot, start=0)
     leader.tick(after_s=0.5)
-    assert leader.core.status().role is Role.LEADER
+    assert leader.paxos.status().role is Role.LEADER
     leader.tick(after_s=0.6)
-    assert leader.core.status().role is Role.FOLLOWER, "the new voters never replied"
+    assert leader.paxos.status().role is Role.FOLLOWER, "the new voters never replied"
 
 
 def test_removed_leader_keeps_deciding_and_serving_slots() -> None:
-    leader = Harness(1, reconfig_delay_slots=2, inflight_slots_max=2, cached_bytes_max=400)
+    leader = SingleNode(1, reconfig_delay_slots=2, inflight_slots_max=2, cached_bytes_max=400)
     own_ballot = leader.become_leader()
-    leader.core.propose_configuration(config_of(2, 3, epoch=2), leader.now)
-    leader.drain()
-    leader.sync()
+    leader.paxos.propose_configuration(configuration_of(2, 3, epoch=2), leader.now)
+    leader.take_effects()
+    leader.complete_log_writes()
     leader.receive_vote(2, own_ballot, start=0)
     for number in range(1, 20):
         leader.propose(str(number))
-        leader.sync()
+        leader.complete_log_writes()
         leader.receive_vote(2, own_ballot, number)
         leader.receive_vote(3, own_ballot, number)
-        leader.sync()
-    assert leader.core.status().decided_end == 20
+        leader.complete_log_writes()
+    assert leader.paxos.status().decided_end == 20
     (reply,) = [e.message for e in leader.receive(2, CatchUp(slot(19))).messages]
     assert reply == Decided((DecidedEntry(slot(19), own_ballot, payload("19")),), decided_end=slot(20))
 
 
 def test_new_node_catches_up_from_unknown_leader() -> None:
-    follower = Harness(4, voters=(1, 2, 3))
-    effects = follower.receive(5, Heartbeat(ballot(3, 5), decided_end=slot(9), heartbeat_number=1, sent_at=0.0))
+    follower = SingleNode(4, voters=(1, 2, 3))
+    effects = follower.receive(5, make_heartbeat(ballot(3, by=5), decided_end=9))
     assert Envelope(node(5), CatchUp(slot(0))) in effects.messages
 
 
 def test_non_voter_discovers_its_promotion_without_leader() -> None:
     """Node 4 replaces node 1 as the only voter, but only node 1, which can no longer campaign, knows it."""
-    cluster = Cluster((1,), spare=(4,), reconfig_delay_slots=2, inflight_slots_max=2)
+    cluster = Cluster((1,), non_members=(4,), reconfig_delay_slots=2, inflight_slots_max=2)
     cluster.elect(1)
     cluster.block(1, 4)
-    cluster.propose_configuration(1, config_of(4, epoch=2))
+    cluster.propose_configuration(1, configuration_of(4, epoch=2))
     cluster.run(0.1)
     cluster.propose(1, b"last")
     cluster.run(0.1)
-    cluster.checkpoint(node(1))  # its applied state survives the crash
+    cluster.sync_state_machine(node(1))  # its applied state survives the crash
     cluster.crash(node(1))
     cluster.restart(node(1))
     cluster.heal()
     cluster.run_until(lambda: cluster.leaders() == [4], within_s=6.0)
     cluster.propose(4, b"first")
     cluster.run(0.2)
-    assert payload("first") in cluster.log(4)
+    assert payload("first") in cluster.applied_values(4)

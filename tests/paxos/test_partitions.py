@@ -1,8 +1,4 @@
-"""Liveness under partial partitions: slots get decided as long as one node has two-way links to a quorum.
-
-`cluster.core(n)` is node n's `Paxos` object. `decided_end` is the first undecided slot (log position).
-`proposal_capacity` is how many more values a leader may propose.
-"""
+"""Liveness under partial partitions: slots get decided as long as one node has two-way links to a quorum."""
 
 import itertools
 from random import Random
@@ -31,7 +27,7 @@ def assert_progress(cluster: Cluster, up: Links, *, within_s: float) -> None:
         assert cluster.now - start < within_s, f"no progress within {within_s} s over {sorted(up)}"
         tries += 1
         for node_id in cluster.leaders():
-            if cluster.core(node_id).proposal_capacity:
+            if cluster.paxos(node_id).proposal_capacity:
                 cluster.propose(node_id, b"%d.%d" % (node_id, tries))
         cluster.run(0.05)
 
@@ -93,14 +89,14 @@ def test_chain_topology_keeps_leader() -> None:
     cluster = Cluster((1, 2, 3))
     cluster.elect(1)
     cluster.run(0.5)
-    ballot = cluster.core(1).status().ballot
+    ballot = cluster.paxos(1).status().ballot
     cluster.block(1, 3)
     for number in range(10):
         cluster.propose(1, b"%d" % number)
         cluster.run(1.0)
-    assert cluster.core(1).status().ballot == ballot
+    assert cluster.paxos(1).status().ballot == ballot
     assert cluster.leaders() == [1]
-    assert cluster.core(3).status().decided_end == cluster.checker.decided_end  # caught up from node 2
+    assert cluster.paxos(3).status().decided_end == cluster.checker.decided_end  # caught up from node 2
 
 
 def test_random_five_node_partitions() -> None:
@@ -124,4 +120,4 @@ def test_flapping_link_costs_at_most_one_round_per_flap() -> None:
         cluster.run(0.6)
         cluster.heal()
         cluster.run(0.6)
-        assert max(cluster.core(n).status().promised.round for n in cluster.up) <= 1 + flap
+        assert max(cluster.paxos(n).status().promised.round for n in cluster.up) <= 1 + flap

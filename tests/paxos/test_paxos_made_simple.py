@@ -3,19 +3,30 @@
 The paper's proposal numbers are ballots here, and its instances are slots. A value is *chosen* once a majority has
 accepted it, and *decided* once a node has learned that.
 
-`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
-ballot is (round, acceptor id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
-applied.
+A `SingleNode` is one Paxos instance whose peers, disk and clock the test plays. Its methods return what the node
+outputs in response.
 """
 
 import pytest
 
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord, LogWrite, PromiseRecord
 from kvstore.paxos.effects import Role
-from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Envelope, Nack, Prepare, PreVoteReply, Promise
+from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Envelope, Nack, Prepare, Promise
 from kvstore.paxos.types import ZERO_BALLOT, Noop, NotLeader, Payload, WriteId
 from tests.paxos.cluster import Cluster
-from tests.paxos.harness import Harness, ballot, config_of, messages_of, node, payload, slot, to_all
+from tests.paxos.harness import (
+    SingleNode,
+    ballot,
+    configuration_of,
+    envelopes_to,
+    make_accept,
+    make_promise,
+    messages_of,
+    node,
+    payload,
+    pre_vote_grant,
+    slot,
+)
 
 # §2.1 The problem
 
@@ -28,47 +39,54 @@ def test_safety_requirements() -> None:
         cluster.propose(1, b"%d" % number)
         cluster.run(0.02)
     cluster.run(0.5)
-    assert [v.data for v in cluster.log(3) if isinstance(v, Payload)] == [b"%d" % n for n in range(20)]
-    assert cluster.log(1) == cluster.log(2) == cluster.log(3) == list(cluster.checker.chosen.values())
+    assert [v.data for v in cluster.applied_values(3) if isinstance(v, Payload)] == [b"%d" % n for n in range(20)]
+    assert (
+        cluster.applied_values(1)
+        == cluster.applied_values(2)
+        == cluster.applied_values(3)
+        == list(cluster.checker.chosen.values())
+    )
 
 
 def test_chosen_value_survives_restart_of_all_nodes() -> None:
     cluster = Cluster((1, 2, 3))
     cluster.elect(1)
     cluster.propose(1, b"kept")
-    cluster.flush()
+    cluster.run_until_idle()
     for node_id in (1, 2, 3):
         cluster.crash(node(node_id))
     for node_id in (1, 2, 3):
         cluster.restart(node(node_id))
-    cluster.run_until(lambda: cluster.checker.decided_end > 0 and len(cluster.log(2)) > 0, within_s=4.0)
-    assert cluster.log(2)[0] == payload("kept")
+    cluster.run_until(lambda: cluster.checker.decided_end > 0 and len(cluster.applied_values(2)) > 0, within_s=4.0)
+    assert cluster.applied_values(2)[0] == payload("kept")
 
 
 # §2.2 Choosing a value
 
 
 def test_p1_first_proposal_is_accepted() -> None:
-    acceptor = Harness(2)
-    effects = acceptor.receive(1, Accept(ballot(1, 1), slot(0), payload("v"), decided_end=slot(0)))
+    acceptor = SingleNode(2)
+    effects = acceptor.receive(1, make_accept(ballot(1, by=1), slot(0), payload("v")))
     assert effects.write == LogWrite(
-        WriteId(1), (PromiseRecord(ballot(1, 1)), AcceptRecord(slot(0), ballot(1, 1), payload("v")))
+        WriteId(1), (PromiseRecord(ballot(1, by=1)), AcceptRecord(slot(0), ballot(1, by=1), payload("v")))
     )
     assert effects.messages == ()
-    assert acceptor.sync().messages == (Envelope(node(1), Accepted(ballot(1, 1), start=slot(0), end=slot(1))),)
+    assert acceptor.complete_log_writes().messages == (
+        Envelope(node(1), Accepted(ballot(1, by=1), start=slot(0), end=slot(1))),
+    )
 
 
 def test_p1a_proposal_below_promise_is_rejected() -> None:
-    acceptor = Harness(2, promised=ballot(5, 3))
-    assert acceptor.receive(1, Accept(ballot(4, 1), slot(0), payload("v"), decided_end=slot(0))).messages == (
-        Envelope(node(1), Nack(ballot(5, 3))),
+    acceptor = SingleNode(2, promised=ballot(5, by=3))
+    assert acceptor.receive(1, make_accept(ballot(4, by=1), slot(0), payload("v"))).messages == (
+        Envelope(node(1), Nack(ballot(5, by=3))),
     )
-    assert acceptor.receive(3, Accept(ballot(5, 3), slot(0), payload("w"), decided_end=slot(0))).write is not None
+    assert acceptor.receive(3, make_accept(ballot(5, by=3), slot(0), payload("w"))).write is not None
 
 
 def test_proposal_numbers_are_unique() -> None:
-    assert ballot(1, 2) < ballot(1, 3) < ballot(2, 1)
-    one, other = Harness(1), Harness(2)
+    assert ballot(1, by=2) < ballot(1, by=3) < ballot(2, by=1)
+    one, other = SingleNode(1), SingleNode(2)
     assert one.campaign() != other.campaign()
 
 
@@ -77,7 +95,7 @@ def test_p2_later_proposals_have_chosen_value() -> None:
     cluster.elect(1)
     cluster.isolate(3)
     cluster.propose(1, b"v")
-    cluster.flush()
+    cluster.run_until_idle()
     assert cluster.checker.chosen[slot(0)] == payload("v")
     cluster.heal()
     cluster.isolate(1)
@@ -96,70 +114,50 @@ def test_p2c_highest_numbered_reported_value_is_proposed(
     reported: list[tuple[int, str] | None], proposed: str | None
 ) -> None:
     """`reported` has the (round, value) that each of nodes 2 and 3 has accepted, if any."""
-    leader = Harness(1, voters=(1, 2, 3, 4, 5), promised=ballot(4, 5))
+    leader = SingleNode(1, voters=(1, 2, 3, 4, 5), promised=ballot(4, by=5))
     own_ballot = leader.campaign()
     effects = None
     for sender, entry in zip((2, 3), reported, strict=True):
-        entries = () if entry is None else (AcceptedEntry(slot(0), ballot(entry[0], 4), payload(entry[1])),)
-        effects = leader.receive(
-            sender,
-            Promise(
-                own_ballot,
-                page_start=slot(0),
-                accepted=entries,
-                next_page_start=None,
-                decided_end=slot(0),
-                first_slot=slot(0),
-            ),
-        )
+        entries = () if entry is None else (AcceptedEntry(slot(0), ballot(entry[0], by=4), payload(entry[1])),)
+        effects = leader.receive(sender, make_promise(own_ballot, accepted=entries))
     assert effects is not None
-    assert leader.core.status().role is Role.LEADER
+    assert leader.paxos.status().role is Role.LEADER
     accepts = messages_of(effects, Accept)
     if proposed is None:
         assert accepts == []
         effects = leader.propose("mine")
-        assert Envelope(node(2), Accept(own_ballot, slot(0), payload("mine"), decided_end=slot(0))) in effects.messages
+        assert Envelope(node(2), make_accept(own_ballot, slot(0), payload("mine"))) in effects.messages
     else:
-        assert accepts == [Accept(own_ballot, slot(0), payload(proposed), decided_end=slot(0))] * 4
+        assert accepts == [make_accept(own_ballot, slot(0), payload(proposed))] * 4
 
 
 def test_promise_reports_accepted_proposal() -> None:
-    acceptor = Harness(2, promised=ballot(1, 1), accepted={0: AcceptedValue(ballot(1, 1), payload("v"))})
-    effects = acceptor.receive(3, Prepare(ballot(2, 3), slot(0)))
-    assert effects.write == LogWrite(WriteId(1), (PromiseRecord(ballot(2, 3)),))
+    acceptor = SingleNode(2, promised=ballot(1, by=1), accepted={0: AcceptedValue(ballot(1, by=1), payload("v"))})
+    effects = acceptor.receive(3, Prepare(ballot(2, by=3), slot(0)))
+    assert effects.write == LogWrite(WriteId(1), (PromiseRecord(ballot(2, by=3)),))
     assert effects.messages == (), "the promise is not durable yet (§2.5)"
-    entry = AcceptedEntry(slot(0), ballot(1, 1), payload("v"))
-    assert acceptor.sync().messages == (
-        Envelope(
-            node(3),
-            Promise(
-                ballot(2, 3),
-                page_start=slot(0),
-                accepted=(entry,),
-                next_page_start=None,
-                decided_end=slot(0),
-                first_slot=slot(0),
-            ),
-        ),
+    entry = AcceptedEntry(slot(0), ballot(1, by=1), payload("v"))
+    assert acceptor.complete_log_writes().messages == (
+        Envelope(node(3), make_promise(ballot(2, by=3), accepted=(entry,))),
     )
 
 
 def test_prepare_below_promise_is_rejected_without_write() -> None:
-    acceptor = Harness(2, promised=ballot(5, 3))
-    effects = acceptor.receive(1, Prepare(ballot(4, 1), slot(0)))
-    assert effects.messages == (Envelope(node(1), Nack(ballot(5, 3))),)
+    acceptor = SingleNode(2, promised=ballot(5, by=3))
+    effects = acceptor.receive(1, Prepare(ballot(4, by=1), slot(0)))
+    assert effects.messages == (Envelope(node(1), Nack(ballot(5, by=3))),)
     assert effects.write is None
 
 
 def test_preempted_proposer_abandons_ballot() -> None:
-    leader = Harness(1)
+    leader = SingleNode(1)
     leader.become_leader()
-    effects = leader.receive(2, Nack(ballot(7, 3)))
-    assert leader.core.status().role is Role.FOLLOWER
+    effects = leader.receive(2, Nack(ballot(7, by=3)))
+    assert leader.paxos.status().role is Role.FOLLOWER
     assert effects.messages == ()
     with pytest.raises(NotLeader):
-        leader.core.propose(b"too late", leader.now)
-    assert leader.campaign() > ballot(7, 3)
+        leader.paxos.propose(b"too late", leader.now)
+    assert leader.campaign() > ballot(7, by=3)
 
 
 # §2.3 Learning a chosen value
@@ -167,14 +165,14 @@ def test_preempted_proposer_abandons_ballot() -> None:
 
 def test_leader_is_distinguished_learner() -> None:
     """The leader counts the votes and informs the others through the `decided_end` of its next message."""
-    leader = Harness(1)
+    leader = SingleNode(1)
     own_ballot = leader.become_leader()
     leader.propose("v")
     assert leader.receive_vote(2, own_ballot, start=0).decided == ()
     decided = leader.receive_vote(3, own_ballot, start=0).decided
     assert [(d.slot, d.value) for d in decided] == [(0, payload("v"))]
     effects = leader.propose("w")
-    assert Envelope(node(2), Accept(own_ballot, slot(1), payload("w"), decided_end=slot(1))) in effects.messages
+    assert Envelope(node(2), make_accept(own_ballot, slot(1), payload("w"), decided_end=1)) in effects.messages
 
 
 def test_new_leader_discovers_value_chosen_but_never_learned() -> None:
@@ -183,28 +181,28 @@ def test_new_leader_discovers_value_chosen_but_never_learned() -> None:
     cluster.propose(1, b"v")
     while any(isinstance(p.message, Accept) for p in cluster.network):
         cluster.deliver()
-    cluster.persist(node(2))
-    cluster.persist(node(3))
+    cluster.complete_log_write(node(2))
+    cluster.complete_log_write(node(3))
     cluster.crash(node(1))
     cluster.network.clear()
     assert cluster.checker.chosen == {slot(0): payload("v")}
     assert cluster.checker.decided == {}
-    cluster.run_until(lambda: cluster.log(2) == cluster.log(3) == [payload("v")], within_s=4.0)
+    cluster.run_until(lambda: cluster.applied_values(2) == cluster.applied_values(3) == [payload("v")], within_s=4.0)
 
 
 # §2.4 Progress
 
 
 def test_duelling_proposers_choose_nothing() -> None:
-    acceptor = Harness(3)
+    acceptor = SingleNode(3)
     for round_ in range(1, 9):
         proposer = 1 + round_ % 2
-        acceptor.receive(proposer, Prepare(ballot(round_, proposer), slot(0)))
-        acceptor.sync()
+        acceptor.receive(proposer, Prepare(ballot(round_, by=proposer), slot(0)))
+        acceptor.complete_log_writes()
         rival = 3 - proposer
-        effects = acceptor.receive(rival, Accept(ballot(round_ - 1, rival), slot(0), payload("v"), decided_end=slot(0)))
-        assert effects.messages == (Envelope(node(rival), Nack(ballot(round_, proposer))),)
-    assert acceptor.core.status().decided_end == 0
+        effects = acceptor.receive(rival, make_accept(ballot(round_ - 1, by=rival), slot(0), payload("v")))
+        assert effects.messages == (Envelope(node(rival), Nack(ballot(round_, by=proposer))),)
+    assert acceptor.paxos.status().decided_end == 0
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -212,7 +210,7 @@ def test_distinguished_proposer_makes_progress(seed: int) -> None:
     cluster = Cluster(range(1, 6), seed=seed)
     cluster.run_until(lambda: len(cluster.leaders()) == 1, within_s=4.0)
     cluster.propose(cluster.leader(), b"v")
-    cluster.run_until(lambda: all(cluster.log(n) == [payload("v")] for n in cluster.nodes), within_s=1.0)
+    cluster.run_until(lambda: all(cluster.applied_values(n) == [payload("v")] for n in cluster.nodes), within_s=1.0)
 
 
 # §2.5 The implementation
@@ -223,7 +221,7 @@ def test_proposal_numbers_increase_across_restarts() -> None:
     seen = set()
     for _ in range(5):
         cluster.elect(1)
-        own_ballot = cluster.core(1).status().ballot
+        own_ballot = cluster.paxos(1).status().ballot
         assert own_ballot not in seen
         assert own_ballot > max(seen, default=ZERO_BALLOT)
         seen.add(own_ballot)
@@ -235,14 +233,12 @@ def test_proposal_numbers_increase_across_restarts() -> None:
 
 
 def test_prepare_waits_until_ballot_is_durable() -> None:
-    candidate = Harness(1, voters=(1, 2, 3))
+    candidate = SingleNode(1, voters=(1, 2, 3))
     candidate.tick()
-    effects = candidate.receive(
-        2, PreVoteReply(pre_vote_id=1, has_live_leader=False, promised=ZERO_BALLOT, decided_end=slot(0))
-    )
-    assert effects.write == LogWrite(WriteId(1), (PromiseRecord(ballot(1, 1)),))
+    effects = candidate.receive(2, pre_vote_grant(pre_vote_id=1))
+    assert effects.write == LogWrite(WriteId(1), (PromiseRecord(ballot(1, by=1)),))
     assert effects.messages == ()
-    assert candidate.sync().messages == to_all(candidate.peers, Prepare(ballot(1, 1), slot(0)))
+    assert candidate.complete_log_writes().messages == envelopes_to(candidate.peers, Prepare(ballot(1, by=1), slot(0)))
 
 
 # §3 Implementing a state machine
@@ -254,22 +250,12 @@ def test_new_leader_example() -> None:
     Phase 1 reports votes only for 135 and 140. The leader re-proposes those, fills 136 and 137 with no-ops, and puts
     the next client command in 141.
     """
-    learned = {138: AcceptedValue(ballot(1, 2), payload("138"), learned=True)}
-    learned[139] = AcceptedValue(ballot(1, 2), payload("139"), learned=True)
-    leader = Harness(1, promised=ballot(1, 2), accepted=learned, decided_end=135)
+    learned = {138: AcceptedValue(ballot(1, by=2), payload("138"), learned=True)}
+    learned[139] = AcceptedValue(ballot(1, by=2), payload("139"), learned=True)
+    leader = SingleNode(1, promised=ballot(1, by=2), accepted=learned, decided_end=135)
     own_ballot = leader.campaign()
-    reported = tuple(AcceptedEntry(slot(s), ballot(1, 2), payload(str(s))) for s in (135, 140))
-    effects = leader.receive(
-        2,
-        Promise(
-            own_ballot,
-            page_start=slot(135),
-            accepted=reported,
-            next_page_start=None,
-            decided_end=slot(135),
-            first_slot=slot(0),
-        ),
-    )
+    reported = tuple(AcceptedEntry(slot(s), ballot(1, by=2), payload(str(s))) for s in (135, 140))
+    effects = leader.receive(2, make_promise(own_ballot, page_start=135, accepted=reported, decided_end=135))
     accepts = {e.message.slot: e.message.value for e in effects.messages if isinstance(e.message, Accept)}
     assert accepts[slot(135)] == payload("135")
     assert accepts[slot(136)] == accepts[slot(137)] == Noop()
@@ -283,27 +269,26 @@ def test_new_leader_example() -> None:
 
 def test_one_phase_1_serves_all_slots() -> None:
     cluster = Cluster((1, 2, 3))
-    cluster.keep_history = True
     cluster.elect(1)
     for number in range(30):
         cluster.propose(1, b"%d" % number)
-        cluster.flush()
-    sent = [e.message for n in cluster.nodes.values() for h in n.history for e in h.messages]
+        cluster.run_until_idle()
+    sent = [packet.message for packet in cluster.sent]
     assert sum(isinstance(m, Prepare) for m in sent) == 2
     assert sum(isinstance(m, Promise) for m in sent) == 2
     assert sum(isinstance(m, Accept) for m in sent) == 60
 
 
 def test_promise_omits_empty_slots() -> None:
-    accepted = {0: AcceptedValue(ballot(1, 1), payload("a")), 900: AcceptedValue(ballot(1, 1), payload("b"))}
-    acceptor = Harness(2, promised=ballot(1, 1), accepted=accepted)
-    acceptor.receive(3, Prepare(ballot(2, 3), slot(0)))
-    (promise,) = messages_of(acceptor.sync(), Promise)
+    accepted = {0: AcceptedValue(ballot(1, by=1), payload("a")), 900: AcceptedValue(ballot(1, by=1), payload("b"))}
+    acceptor = SingleNode(2, promised=ballot(1, by=1), accepted=accepted)
+    acceptor.receive(3, Prepare(ballot(2, by=3), slot(0)))
+    (promise,) = messages_of(acceptor.complete_log_writes(), Promise)
     assert [entry.slot for entry in promise.accepted] == [0, 900]
 
 
 def test_pipelined_slots_are_decided_in_order() -> None:
-    leader = Harness(1)
+    leader = SingleNode(1)
     own_ballot = leader.become_leader()
     for text in "abc":
         leader.propose(text)
@@ -318,9 +303,9 @@ def test_pipelined_slots_are_decided_in_order() -> None:
 
 def test_reconfiguration_takes_effect_at_i_plus_alpha() -> None:
     """A member list chosen in slot 0 applies from slot 4 on. The spare node 4 starts as a non-member."""
-    cluster = Cluster((1, 2, 3), spare=(4,), reconfig_delay_slots=4, inflight_slots_max=2)
+    cluster = Cluster((1, 2, 3), non_members=(4,), reconfig_delay_slots=4, inflight_slots_max=2)
     cluster.elect(1)
-    cluster.propose_configuration(1, config_of(1, 2, 4, epoch=2))
+    cluster.propose_configuration(1, configuration_of(1, 2, 4, epoch=2))
     cluster.run(0.3)
     for number in range(6):
         cluster.propose(1, b"%d" % number)
@@ -328,5 +313,5 @@ def test_reconfiguration_takes_effect_at_i_plus_alpha() -> None:
     voters_of = {s: cluster.checker.configuration_at(slot(s)).voters for s in range(7)}
     assert all(voters_of[s] == (1, 2, 3) for s in range(4))
     assert all(voters_of[s] == (1, 2, 4) for s in range(4, 7))
-    assert cluster.log(4) == cluster.log(1)
+    assert cluster.applied_values(4) == cluster.applied_values(1)
     assert cluster.nodes[node(3)].applied_end < cluster.checker.decided_end, "node 3 was removed"

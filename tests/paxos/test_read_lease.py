@@ -4,11 +4,6 @@ With each heartbeat reply, a follower *grants* the leader (the *holder*) a lease
 candidates. The duration is part of the `Configuration`, which takes effect `reconfig_delay_slots` after it is decided.
 Most tests isolate leader 1 while its lease is valid, let the others elect a leader and decide a write, and then check
 that node 1 no longer reads locally. The cluster's checker fails on any stale read.
-
-`cluster.core(n)` is node n's `Paxos` object. A ballot is (round, acceptor id). `decided_end` is the first undecided
-slot (log position). `heartbeat_number` numbers a leader's heartbeats. `proposal_capacity` is how many more values a
-leader may propose. A restarted node has forgotten its grants, so it ignores all candidates until
-`forgotten_grants_until`.
 """
 
 import pytest
@@ -30,6 +25,7 @@ from kvstore.paxos.messages import (
 from kvstore.paxos.read_lease import ReadLeaseGrants
 from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, Configuration, Payload, Slot
 from tests.paxos.cluster import Cluster
+from tests.paxos.harness import make_accept, make_heartbeat
 
 LEASE_S = 0.5
 DRIFT = 0.1  # the default of PaxosConfig.clock_drift_max
@@ -42,7 +38,7 @@ def leased_cluster(voters: int = 3, *, lease_s: float = LEASE_S, **settings: obj
     cluster.run(lease_s * 1.2)  # Nodes ignore candidates for one lease after starting.
     cluster.run_until(lambda: cluster.leaders() != [], within_s=5.0)
     if cluster.leader() != 1:
-        cluster.transfer(cluster.leader(), 1)
+        cluster.transfer_leadership(cluster.leader(), target=1)
         cluster.run_until(lambda: cluster.leaders() == [AcceptorId(1)], within_s=5.0)
     cluster.run(0.3)
     renew_leases(cluster)
@@ -50,7 +46,7 @@ def leased_cluster(voters: int = 3, *, lease_s: float = LEASE_S, **settings: obj
 
 
 def leader_state(cluster: Cluster, node_id: int) -> LeaderState:
-    state = cluster.core(node_id)._proposer._leader_state
+    state = cluster.paxos(node_id)._proposer._leader_state
     assert state is not None
     return state
 
@@ -60,7 +56,7 @@ def renew_leases(cluster: Cluster, leader: int = 1) -> None:
     deadline = leader_state(cluster, leader).heartbeat_at
     cluster.now = max(cluster.now, cluster.time_at(leader, deadline) + 1e-9)
     cluster.tick(leader)
-    cluster.flush()
+    cluster.run_until_idle()
 
 
 def reads_locally(cluster: Cluster, node_id: int) -> bool:
@@ -76,7 +72,7 @@ def replies_to(cluster: Cluster, message: Message, *, sender: int = 3, to: int =
     """Inject a message and return the receiver's replies, including those that wait for its disk."""
     cluster.network.clear()
     cluster.receive(sender, to, message)
-    cluster.persist(AcceptorId(to))
+    cluster.complete_log_write(AcceptorId(to))
     return [packet.message for packet in cluster.network]
 
 
@@ -88,14 +84,14 @@ def report_leader_down(cluster: Cluster, *nodes: int) -> None:
 def run_until_failover(cluster: Cluster, *, within_s: float = BEFORE_STEP_DOWN_S) -> float:
     """Run until a new leader has decided a write without node 1 noticing. Return the elapsed time."""
     start = cluster.now
-    while not (successors := [n for n in cluster.leaders() if n != 1 and cluster.core(n).proposal_capacity]):
+    while not (successors := [n for n in cluster.leaders() if n != 1 and cluster.paxos(n).proposal_capacity]):
         assert cluster.now - start < within_s, "no new leader was elected"
-        cluster.run(0.001, step_s=0.001)
+        cluster.run(0.001, step_min_s=0.0001)
     (successor,) = successors
     cluster.propose(successor, b"elsewhere")
-    cluster.flush()
+    cluster.run_until_idle()
     assert Payload(b"elsewhere") in cluster.checker.decided.values()
-    assert cluster.core(1).status().role is Role.LEADER, "node 1 stepped down too early for this test"
+    assert cluster.paxos(1).status().role is Role.LEADER, "node 1 stepped down too early for this test"
     return cluster.now - start
 
 
@@ -105,14 +101,14 @@ def run_until_failover(cluster: Cluster, *, within_s: float = BEFORE_STEP_DOWN_S
 def test_lease_read_sends_no_message() -> None:
     cluster = leased_cluster()
     cluster.propose(1, b"a")
-    cluster.flush()
+    cluster.run_until_idle()
     assert reads_locally(cluster, 1)
 
 
 def test_read_uses_quorum_when_leases_are_disabled() -> None:
     cluster = leased_cluster(lease_s=0.0)
     assert not reads_locally(cluster, 1)
-    cluster.flush()
+    cluster.run_until_idle()
     assert len(cluster.nodes[AcceptorId(1)].reads_ready) == 1
 
 
@@ -149,9 +145,9 @@ def test_lease_read_covers_recovered_values() -> None:
     cluster.isolate(3)
     cluster.propose(1, b"found")
     while not any(isinstance(packet.message, Accept) for packet in cluster.network):
-        cluster.persist_everywhere()
+        cluster.complete_log_write_on_each()
     cluster.deliver(next(i for i, p in enumerate(cluster.network) if p.to == 2))
-    cluster.persist(AcceptorId(2))
+    cluster.complete_log_write(AcceptorId(2))
     cluster.isolate(1)
     cluster.unblock(2, 3)
     report_leader_down(cluster, 2, 3)
@@ -217,15 +213,15 @@ def test_grantor_does_not_campaign_during_lease() -> None:
     start = cluster.now
     report_leader_down(cluster, 2)
     while cluster.now - start < LEASE_S - 0.002:
-        cluster.run(0.002, step_s=0.001)
-        assert cluster.core(2).status().role is Role.FOLLOWER
+        cluster.run(0.002, step_min_s=0.0001)
+        assert cluster.paxos(2).status().role is Role.FOLLOWER
     run_until_failover(cluster)
     assert not reads_locally(cluster, 1)
 
 
 def test_prepare_is_ignored_until_lease_expires() -> None:
     cluster = leased_cluster()
-    promised = cluster.core(2).status().promised
+    promised = cluster.paxos(2).status().promised
     prepare = Prepare(Ballot(promised.round + 5, AcceptorId(3)), Slot(0))
     assert replies_to(cluster, prepare) == []
     cluster.isolate(1)
@@ -246,16 +242,14 @@ def test_stale_prepare_gets_nack_during_lease() -> None:
 @pytest.mark.parametrize("voters", [3, 5])
 def test_transfer_does_not_wait_for_lease(voters: int) -> None:
     cluster = leased_cluster(voters)
-    ballot = cluster.core(1).status().ballot
+    ballot = cluster.paxos(1).status().ballot
     start = cluster.now
-    cluster.keep_history = True
-    cluster.transfer(1, 2)
-    cluster.flush()
+    cluster.sent.clear()
+    cluster.transfer_leadership(1, target=2)
+    cluster.run_until_idle()
     assert cluster.now == start
     assert cluster.leaders() == [AcceptorId(2)]
-    prepares = [
-        e.message for h in cluster.nodes[AcceptorId(2)].history for e in h.messages if isinstance(e.message, Prepare)
-    ]
+    prepares = cluster.sent_by(2, Prepare)
     assert {prepare.transferred_from for prepare in prepares} == {ballot}
     renew_leases(cluster, leader=2)
     assert reads_locally(cluster, 2)
@@ -263,7 +257,7 @@ def test_transfer_does_not_wait_for_lease(voters: int) -> None:
 
 def test_transfer_gives_up_lease() -> None:
     cluster = leased_cluster()
-    cluster.transfer(1, 2)
+    cluster.transfer_leadership(1, target=2)
     cluster.network = [packet for packet in cluster.network if isinstance(packet.message, Transfer)]
     cluster.deliver(0)
     cluster.isolate(1)
@@ -273,11 +267,11 @@ def test_transfer_gives_up_lease() -> None:
 
 def test_only_holder_can_release_lease() -> None:
     cluster = leased_cluster()
-    ballot = cluster.core(1).status().ballot
+    ballot = cluster.paxos(1).status().ballot
     for transferred_from in (None, Ballot(ballot.round, AcceptorId(3)), Ballot(ballot.round + 1, AcceptorId(1))):
         prepare = Prepare(Ballot(ballot.round + 1, AcceptorId(3)), Slot(0), transferred_from)
         assert replies_to(cluster, prepare) == []
-        assert cluster.core(2).promised == ballot
+        assert cluster.paxos(2).promised == ballot
     cluster.checker.on_send(AcceptorId(1), Transfer(ballot))  # the transfer that the forged Prepare refers to
     prepare = Prepare(Ballot(ballot.round + 1, AcceptorId(3)), Slot(0), ballot)
     assert [type(reply) for reply in replies_to(cluster, prepare)] == [Promise]
@@ -294,14 +288,12 @@ def test_delayed_heartbeat_does_not_displace_newer_lease() -> None:
 
     cluster = leased_cluster(5)
     cluster.isolate(5)
-    old = cluster.core(1).status().ballot
+    old = cluster.paxos(1).status().ballot
     cluster.now += LEASE_S
-    late = Heartbeat(
-        old, decided_end=cluster.core(1).status().decided_end, heartbeat_number=1_000, sent_at=cluster.clock(1)
+    late = make_heartbeat(
+        old, decided_end=cluster.paxos(1).status().decided_end, heartbeat_number=1000, sent_at=cluster.clock(1)
     )
-    newer = Heartbeat(
-        Ballot(old.round + 1, AcceptorId(2)), decided_end=Slot(0), heartbeat_number=1, sent_at=cluster.clock(2)
-    )
+    newer = make_heartbeat(Ballot(old.round + 1, AcceptorId(2)), sent_at=cluster.clock(2))
     for sender, heartbeat in ((2, newer), (1, late)):
         cluster.network.clear()
         cluster.receive(sender, 4, heartbeat)
@@ -327,7 +319,7 @@ def test_restarted_acceptor_waits_one_lease(crash_after_s: float) -> None:
     start = cluster.now
     report_leader_down(cluster, 3)
     while cluster.now - start < LEASE_S - 0.002:
-        cluster.run(0.002, step_s=0.001)
+        cluster.run(0.002, step_min_s=0.0001)
         assert cluster.leaders() == [AcceptorId(1)]
     run_until_failover(cluster, within_s=2.0 if not crash_after_s else BEFORE_STEP_DOWN_S)
     assert not reads_locally(cluster, 1)
@@ -346,7 +338,7 @@ def test_no_wait_after_restart_when_leases_are_disabled() -> None:
     cluster = leased_cluster(lease_s=0.0)
     cluster.crash(AcceptorId(2))
     cluster.restart(AcceptorId(2))
-    assert not cluster.core(2)._read_leases.blocks_candidate(transferred_from=None, now=cluster.clock(2))
+    assert not cluster.paxos(2)._read_leases.blocks_candidate(transferred_from=None, now=cluster.clock(2))
 
 
 def test_restart_waits_for_longest_known_lease() -> None:
@@ -367,7 +359,7 @@ def test_restart_waits_for_longest_known_lease() -> None:
 def set_lease_duration(cluster: Cluster, read_lease_ms: int) -> None:
     voters = cluster.initial_configuration.voters
     cluster.propose_configuration(1, Configuration(epoch=2, voters=voters, read_lease_ms=read_lease_ms))
-    cluster.flush()
+    cluster.run_until_idle()
 
 
 def test_disabling_leases_takes_effect_immediately() -> None:
@@ -381,7 +373,7 @@ def test_disabling_leases_takes_effect_immediately() -> None:
 
 def test_delayed_grant_is_capped_by_new_duration() -> None:
     cluster = leased_cluster()
-    ballot = cluster.core(1).status().ballot
+    ballot = cluster.paxos(1).status().ballot
     set_lease_duration(cluster, 0)
     delayed_reply = HeartbeatReply(
         ballot, heartbeat_number=1, sent_at=cluster.clock(1), decided_end=Slot(0), lease_s=LEASE_S
@@ -399,7 +391,7 @@ def test_longer_lease_takes_effect_after_reconfig_delay() -> None:
     assert remaining_s == pytest.approx(LEASE_S * (1 - DRIFT), abs=0.01)
     for number in range(6):
         cluster.propose(1, b"%d" % number)
-        cluster.flush()
+        cluster.run_until_idle()
     renew_leases(cluster)
     renew_leases(cluster)
     remaining_s = leader_state(cluster, 1)._lease_expiries[AcceptorId(2)] - cluster.clock(1)
@@ -412,22 +404,18 @@ def test_no_grant_until_new_duration_is_durable() -> None:
     cluster.propose_configuration(
         1, Configuration(epoch=2, voters=cluster.initial_configuration.voters, read_lease_ms=2000)
     )
-    while cluster.network or cluster.persist_everywhere(among=[AcceptorId(1), AcceptorId(2)]):
-        if cluster.network:
-            cluster.deliver(0)
+    cluster.run_until_idle(working_disks=(1, 2))
     cluster.propose(1, b"after it")
-    while cluster.network or cluster.persist_everywhere(among=[AcceptorId(1), AcceptorId(2)]):
-        if cluster.network:
-            cluster.deliver(0)
+    cluster.run_until_idle(working_disks=(1, 2))
     cluster.now = cluster.time_at(1, leader_state(cluster, 1).heartbeat_at) + 1e-9
     cluster.tick(1)
     cluster.network = [packet for packet in cluster.network if packet.to == lagging]
     while cluster.network and cluster.network[0].to == lagging:
         cluster.deliver(0)
-    assert cluster.core(3).status().decided_end == 2
+    assert cluster.paxos(3).status().decided_end == 2
     (reply,) = [packet.message for packet in cluster.network if isinstance(packet.message, HeartbeatReply)]
     assert reply.lease_s == 0.0
-    cluster.flush()
+    cluster.run_until_idle()
     renew_leases(cluster)
     assert leader_state(cluster, 1)._lease_expiries[lagging] > cluster.clock(1) + 1.0
 
@@ -438,8 +426,8 @@ def test_no_grant_until_new_duration_is_durable() -> None:
 def test_lease_does_not_block_holders_own_prepare() -> None:
     """A learner grants leases too. Once it is promoted, the leader needs its promise."""
     cluster = leased_cluster(learners=(4,))
-    leader = cluster.core(1).status()
-    learner = cluster.core(4)
+    leader = cluster.paxos(1).status()
+    learner = cluster.paxos(4)
     assert learner.status().promised < leader.ballot
     assert learner._read_leases.until > cluster.clock(4)
     (promise,) = replies_to(cluster, Prepare(leader.ballot, leader.decided_end), sender=1, to=4)
@@ -449,13 +437,13 @@ def test_lease_does_not_block_holders_own_prepare() -> None:
 
 def test_newer_leader_gets_no_lease_until_old_one_expires() -> None:
     cluster = leased_cluster()
-    newer = Ballot(cluster.core(1).status().ballot.round + 1, AcceptorId(3))
-    assert replies_to(cluster, Heartbeat(newer, decided_end=Slot(0), heartbeat_number=1, sent_at=0.0)) == [
+    newer = Ballot(cluster.paxos(1).status().ballot.round + 1, AcceptorId(3))
+    assert replies_to(cluster, make_heartbeat(newer)) == [
         HeartbeatReply(newer, heartbeat_number=1, sent_at=0.0, decided_end=Slot(0), lease_s=0.0)
     ]
     assert replies_to(cluster, Prepare(newer, Slot(0))) == []
     cluster.now += LEASE_S
-    assert replies_to(cluster, Heartbeat(newer, decided_end=Slot(0), heartbeat_number=2, sent_at=0.0)) == [
+    assert replies_to(cluster, make_heartbeat(newer, heartbeat_number=2)) == [
         HeartbeatReply(newer, heartbeat_number=2, sent_at=0.0, decided_end=Slot(0), lease_s=LEASE_S)
     ]
     assert [type(reply) for reply in replies_to(cluster, Prepare(newer, Slot(0)))] == [Promise]
@@ -463,11 +451,11 @@ def test_newer_leader_gets_no_lease_until_old_one_expires() -> None:
 
 def test_lease_blocks_prepare_even_after_accept_in_same_ballot() -> None:
     cluster = leased_cluster()
-    newer = Ballot(cluster.core(1).status().ballot.round + 1, AcceptorId(3))
-    accept = Accept(newer, Slot(0), Payload(b"theirs"), decided_end=Slot(0))
+    newer = Ballot(cluster.paxos(1).status().ballot.round + 1, AcceptorId(3))
+    accept = make_accept(newer, Slot(0), Payload(b"theirs"))
     cluster.checker.proposals[accept.slot, newer] = accept.value  # forged: node 3 never ran phase 1
     assert replies_to(cluster, accept) == [Accepted(newer, start=Slot(0), end=Slot(1))]
-    assert cluster.core(2).status().promised == newer
+    assert cluster.paxos(2).status().promised == newer
     assert replies_to(cluster, Prepare(newer, Slot(0))) == []
     cluster.now += LEASE_S
     assert [type(reply) for reply in replies_to(cluster, Prepare(newer, Slot(0)))] == [Promise]
@@ -475,7 +463,7 @@ def test_lease_blocks_prepare_even_after_accept_in_same_ballot() -> None:
 
 def test_leader_elected_by_old_voters_waits_for_lease_of_new_voters() -> None:
     """Unaware that the voters are now 1, 4 and 5, nodes 2 and 3 elect a leader, which then needs 4 and 5 to promise."""
-    cluster = leased_cluster(spare=(4, 5), reconfig_delay_slots=2, inflight_slots_max=2)
+    cluster = leased_cluster(non_members=(4, 5), reconfig_delay_slots=2, inflight_slots_max=2)
     cluster.isolate(3)
     cluster.propose_configuration(
         1,
@@ -484,7 +472,7 @@ def test_leader_elected_by_old_voters_waits_for_lease_of_new_voters() -> None:
         ),
     )
     cluster.propose(1, b"the last that 2 accepts")
-    cluster.flush()
+    cluster.run_until_idle()
     cluster.isolate(2)
     cluster.unblock(2, 3)
     cluster.run_until(lambda: len(cluster.leaders()) == 2, within_s=5.0)

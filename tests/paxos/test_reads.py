@@ -1,28 +1,25 @@
 """Linearizable reads by read index: when leadership counts as confirmed, and which slots the index must cover.
 
-A read must see all slots below its index. *Recovered* slots are those for which a new leader finds votes in phase 1. A
-*configuration* is a member list, numbered by its *epoch*, that takes effect `reconfig_delay_slots` after the one that
-decides it. `spare` nodes run but are not members yet.
+A read must see all slots below its index. *Recovered* slots are those in which a new leader finds votes in phase 1.
 
-`Harness(n)` runs node n's `Paxos` object (`core`) while the test plays its peers; `sync` completes its disk writes. A
-ballot is (round, acceptor id). `decided_end` and `applied_end` are the first slot (log position) not yet decided or
-applied. `heartbeat_number` numbers a leader's heartbeats. `proposal_capacity` is how many more values a leader may
-propose. `drain` returns a node's pending output. `Cluster.flush` delivers messages and completes disk writes until none
-remain.
+A `SingleNode` is one Paxos instance whose peers, disk and clock the test plays. Its methods return what the node
+outputs in response.
 """
+
+from dataclasses import replace
 
 import pytest
 
 from kvstore.paxos.effects import ReadReady
-from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Heartbeat, HeartbeatReply, Nack, Prepare, Promise
+from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Heartbeat, Nack, Prepare
 from kvstore.paxos.types import NotLeader
 from tests.paxos.cluster import Cluster
 from tests.paxos.harness import (
-    Harness,
-    accepted,
+    SingleNode,
     ballot,
-    config_of,
-    empty_promise,
+    configuration_of,
+    make_heartbeat,
+    make_promise,
     messages_of,
     next_heartbeats,
     node,
@@ -33,7 +30,7 @@ from tests.paxos.harness import (
 
 
 def test_read_needs_heartbeat_sent_after_it() -> None:
-    leader = Harness(1)
+    leader = SingleNode(1)
     leader.become_leader()
     (before, *_) = next_heartbeats(leader)
     read_id, heartbeat = start_read(leader)
@@ -44,16 +41,16 @@ def test_read_needs_heartbeat_sent_after_it() -> None:
 
 
 def test_one_heartbeat_confirms_all_pending_reads() -> None:
-    leader = Harness(1)
+    leader = SingleNode(1)
     leader.become_leader()
     next_heartbeats(leader)
-    reads = [leader.core.confirm_leadership(leader.now) for _ in range(5)]
-    (heartbeat, _) = messages_of(leader.drain(), Heartbeat)  # one per follower
+    reads = [leader.paxos.confirm_leadership(leader.now) for _ in range(5)]
+    (heartbeat, _) = messages_of(leader.take_effects(), Heartbeat)  # one per follower
     assert [r.read_id for r in leader.ack_heartbeat(3, heartbeat).reads_ready] == reads
 
 
 def test_read_needs_quorum() -> None:
-    leader = Harness(1, voters=(1, 2, 3, 4, 5))
+    leader = SingleNode(1, voters=(1, 2, 3, 4, 5))
     leader.become_leader()
     read_id, heartbeat = start_read(leader)
     assert leader.ack_heartbeat(2, heartbeat).reads_ready == ()
@@ -62,49 +59,36 @@ def test_read_needs_quorum() -> None:
 
 
 def test_reply_for_other_ballot_is_ignored() -> None:
-    leader = Harness(1, promised=ballot(1, 1))
+    leader = SingleNode(1, promised=ballot(1, by=1))
     leader.become_leader()
     _, heartbeat = start_read(leader)
-    assert (
-        leader.receive(
-            2,
-            HeartbeatReply(ballot(1, 1), heartbeat_number=heartbeat.heartbeat_number, sent_at=0.0, decided_end=slot(0)),
-        ).reads_ready
-        == ()
-    )
+    assert leader.ack_heartbeat(2, replace(heartbeat, ballot=ballot(1, by=1))).reads_ready == ()
 
 
 def test_pending_reads_fail_on_step_down() -> None:
-    leader = Harness(1)
+    leader = SingleNode(1)
     leader.become_leader()
     read_id, heartbeat = start_read(leader)
-    effects = leader.receive(3, Prepare(ballot(9, 3), slot(0)))
+    effects = leader.receive(3, Prepare(ballot(9, by=3), slot(0)))
     assert effects.reads_failed == (read_id,)
     assert leader.ack_heartbeat(2, heartbeat).reads_ready == ()
 
 
 def test_follower_rejects_read() -> None:
-    follower = Harness(2)
+    follower = SingleNode(2)
     with pytest.raises(NotLeader):
-        follower.core.confirm_leadership(0.0)
+        follower.paxos.confirm_leadership(0.0)
 
 
 def test_read_waits_for_recovered_slots() -> None:
     """The previous leader may already have acknowledged the writes in these slots."""
-    leader = Harness(1, promised=ballot(1, 3))
+    leader = SingleNode(1, promised=ballot(1, by=3))
     own_ballot = leader.campaign()
-    reported = (AcceptedEntry(slot(0), ballot(1, 3), payload("a")), AcceptedEntry(slot(1), ballot(1, 3), payload("b")))
-    leader.receive(
-        2,
-        Promise(
-            own_ballot,
-            page_start=slot(0),
-            accepted=reported,
-            next_page_start=None,
-            decided_end=slot(0),
-            first_slot=slot(0),
-        ),
+    reported = (
+        AcceptedEntry(slot(0), ballot(1, by=3), payload("a")),
+        AcceptedEntry(slot(1), ballot(1, by=3), payload("b")),
     )
+    leader.receive(2, make_promise(own_ballot, accepted=reported))
     read_id, heartbeat = start_read(leader)
     assert leader.ack_heartbeat(2, heartbeat).reads_ready == ()
     leader.receive_vote(2, own_ballot, start=0, end=2)
@@ -114,17 +98,17 @@ def test_read_waits_for_recovered_slots() -> None:
 
 
 def test_single_node_confirms_itself() -> None:
-    leader = Harness(1, voters=(1,))
+    leader = SingleNode(1, voters=(1,))
     leader.tick()
-    leader.sync()
-    read_id = leader.core.confirm_leadership(leader.now)
-    assert leader.drain().reads_ready == (ReadReady(read_id, index=slot(0)),)
+    leader.complete_log_writes()
+    read_id = leader.paxos.confirm_leadership(leader.now)
+    assert leader.take_effects().reads_ready == (ReadReady(read_id, index=slot(0)),)
 
 
 def test_heartbeat_below_promise_is_rejected() -> None:
     """A reply would let a deposed leader confirm a stale read."""
-    follower = Harness(2, promised=ballot(5, 3))
-    effects = follower.receive(1, Heartbeat(ballot(4, 1), decided_end=slot(0), heartbeat_number=1, sent_at=0.0))
+    follower = SingleNode(2, promised=ballot(5, by=3))
+    effects = follower.receive(1, make_heartbeat(ballot(4, by=1)))
     assert [type(envelope.message) for envelope in effects.messages] == [Nack]
 
 
@@ -134,23 +118,23 @@ def test_read_waits_for_configuration_recovered_in_phase_1() -> None:
     Slot 0 replaces voters 1, 2, 3 with 4, 5, 6, which then decide slot 2. Nodes 2 and 3 accepted slot 0 without
     learning that it was decided, so they elect a leader under the old configuration.
     """
-    cluster = Cluster((1, 2, 3), spare=(4, 5, 6), reconfig_delay_slots=2, inflight_slots_max=2)
+    cluster = Cluster((1, 2, 3), non_members=(4, 5, 6), reconfig_delay_slots=2, inflight_slots_max=2)
     cluster.elect(1)
-    new = config_of(4, 5, 6, epoch=2)
+    new = configuration_of(4, 5, 6, epoch=2)
     cluster.propose_configuration(1, new)
     cluster.propose(1, b"one")
     while cluster.nodes[node(1)].applied_end < 2:
         for n in (2, 3):
-            cluster.persist(node(n))
-        cluster.persist(node(1))
+            cluster.complete_log_write(node(n))
+        cluster.complete_log_write(node(1))
         index = next(i for i, p in enumerate(cluster.network) if isinstance(p.message, Accept | Accepted))
         cluster.deliver(index)
     cluster.network.clear()
     cluster.isolate(2)
     cluster.isolate(3)
-    cluster.run_until(lambda: cluster.core(1).proposal_capacity > 0, within_s=0.9)
+    cluster.run_until(lambda: cluster.paxos(1).proposal_capacity > 0, within_s=0.9)
     cluster.propose(1, b"two")
-    cluster.flush()
+    cluster.run_until_idle()
     assert cluster.checker.decided_end >= 3
     assert cluster.nodes[node(2)].applied_end == 0
     cluster.isolate(1)
@@ -174,15 +158,15 @@ def test_read_index_covers_slots_of_retired_configuration() -> None:
     Node 1 applies slot 2, crashes before logging it, and elects itself again. A read arrives, and node 1 then
     learns slot 2, after which it needs no confirmation from node 2. The read index must still cover that slot.
     """
-    cluster = Cluster((1,), spare=(2,), reconfig_delay_slots=2, inflight_slots_max=2)
+    cluster = Cluster((1,), non_members=(2,), reconfig_delay_slots=2, inflight_slots_max=2)
     cluster.elect(1)
-    cluster.propose_configuration(1, config_of(2, epoch=2))
-    cluster.flush()
-    cluster.propose_configuration(1, config_of(1, epoch=3, learners=(2,)))
-    cluster.run_until(lambda: cluster.core(1).proposal_capacity > 0, within_s=1.0)
+    cluster.propose_configuration(1, configuration_of(2, epoch=2))
+    cluster.run_until_idle()
+    cluster.propose_configuration(1, configuration_of(1, epoch=3, learners=(2,)))
+    cluster.run_until(lambda: cluster.paxos(1).proposal_capacity > 0, within_s=1.0)
     cluster.propose(1, b"two")
     while cluster.nodes[node(1)].applied_end < 3:
-        cluster.persist(node(2))
+        cluster.complete_log_write(node(2))
         cluster.deliver()
     cluster.pass_time(0.1)
     while cluster.network:
@@ -192,7 +176,7 @@ def test_read_index_covers_slots_of_retired_configuration() -> None:
     cluster.restart(node(1))
     while cluster.nodes[node(1)].applied_end < 2:
         cluster.pass_time(0.1)
-        cluster.persist(node(1))
+        cluster.complete_log_write(node(1))
     cluster.network[:] = [p for p in cluster.network if not isinstance(p.message, Prepare)]
     read = cluster.read(1)
     while cluster.nodes[node(1)].applied_end < 3:
@@ -205,21 +189,11 @@ def test_read_index_covers_slots_of_retired_configuration() -> None:
 
 
 def test_read_index_covers_slots_from_late_promise() -> None:
-    leader = Harness(1, promised=ballot(1, 2))
+    leader = SingleNode(1, promised=ballot(1, by=2))
     own_ballot = leader.campaign()
-    leader.receive(2, empty_promise(own_ballot))
+    leader.receive(2, make_promise(own_ballot))
     read_id, heartbeat = start_read(leader)
-    leader.receive(
-        3,
-        Promise(
-            own_ballot,
-            page_start=slot(0),
-            accepted=(accepted(0, in_ballot=(1, 2), text="late"),),
-            next_page_start=None,
-            decided_end=slot(0),
-            first_slot=slot(0),
-        ),
-    )
+    leader.receive(3, make_promise(own_ballot, accepted=(AcceptedEntry(slot(0), ballot(1, by=2), payload("late")),)))
     assert leader.ack_heartbeat(2, heartbeat).reads_ready == ()
     leader.receive_vote(2, own_ballot, start=0)
     assert leader.receive_vote(3, own_ballot, start=0).reads_ready == (ReadReady(read_id, index=slot(1)),)

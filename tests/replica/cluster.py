@@ -134,7 +134,7 @@ class Member(Machine):
         self.quarantine_steps: list[StateQuarantined] = []
         super().start()
 
-    def iterate(self, *, stalled: bool) -> list[Step]:
+    def run_iteration(self, *, stalled: bool) -> list[Step]:
         """Run one iteration and return its steps. Disk writes complete at once unless the disk is `stalled`."""
         self.iterations.append([])
         while not stalled and self._disk_events.step():
@@ -198,6 +198,9 @@ class Member(Machine):
     def pending_writes(self) -> int:
         return self.replica.writes.pending_count
 
+    def steps(self, kind: type) -> list[Step]:
+        return [step for steps in self.iterations for step in steps if isinstance(step, kind)]
+
     def value(self, key: str) -> str | None:
         """Return the value of `key` in the local state."""
         kvs = self.store.range(RangeRequest(key=key.encode())).kvs
@@ -216,23 +219,22 @@ class Cluster:
         *,
         seed: int = 0,
         paxos: dict[str, float] | None = None,
-        session_window: int = 64,
+        responses_per_session_max: int = 64,
         check_state: bool = True,
         **limits: object,
     ) -> None:
         """Start `size` nodes. `limits` and `paxos` override fields of `ReplicaConfig` and `PaxosConfig`.
 
-        Tests that corrupt a state on purpose disable the state checker with `check_state`. `session_window` is how many
-        responses a session caches for retries.
+        Tests that corrupt a state on purpose disable the state checker with `check_state`.
         """
         self.rng = Random(seed)
         self.scheduler = Scheduler()
         self.in_flight: list[Packet] = []
         self.held: list[Packet] = []
         self.hold_if: Callable[[Packet], bool] = lambda _: False
-        """Selects the messages to delay in `held` until `release`."""
+        """Selects the messages to delay in `held` until `release_held_messages`."""
         self.blocked_links: set[tuple[NodeId, NodeId]] = set()
-        self.stalled: set[NodeId] = set()
+        self.stalled_disks: set[NodeId] = set()
         """Nodes whose disk writes do not complete."""
         self.sent: list[Packet] = []
         """Every message sent so far."""
@@ -245,7 +247,7 @@ class Cluster:
         self.settings = NodeSettings(
             paxos=paxos_config,
             replica=ReplicaConfig(acceptor_id=nodes[0], incarnation=1, retry_s=RETRY_S, **limits),  # type: ignore[arg-type]
-            limits=StateLimits(responses_per_session_max=session_window),
+            limits=StateLimits(responses_per_session_max=responses_per_session_max),
             blocks_on_log_writes=False,
         )
         self.consensus = ConsensusChecker(
@@ -280,13 +282,13 @@ class Cluster:
             other.replica.link_up(member.node_id)
             member.replica.link_up(other.node_id)
 
-    def crash(self, node_id: int, *, state: bytes | None = None) -> None:
-        """Kill a node, losing its pending log writes. Its database keeps its last SQLite commit, or is `state`."""
+    def crash(self, node_id: int, *, replace_database_with: bytes | None = None) -> None:
+        """Kill a node, losing its pending log writes. Its database reverts to the last SQLite commit."""
         member = self[node_id]
         member.disk.drop_pending_writes()
-        member.kill("scripted crash", power_lost=state is not None)
-        if state is not None:
-            member.state_file.overwrite(state)
+        member.kill("scripted crash", power_lost=replace_database_with is not None)
+        if replace_database_with is not None:
+            member.state_file.overwrite(replace_database_with)
 
     def isolate(self, node_id: int) -> None:
         for other in self.members:
@@ -296,14 +298,14 @@ class Cluster:
     def heal(self) -> None:
         self.blocked_links.clear()
 
-    def release(self) -> None:
+    def release_held_messages(self) -> None:
         """Put the held messages back in flight, in order, and stop holding."""
         self.hold_if = lambda _: False
         self.in_flight, self.held = self.held + self.in_flight, []
 
-    def iterate(self, node_id: int) -> list[Step]:
+    def run_iteration(self, node_id: int) -> list[Step]:
         """Report completed log writes to a node and run one iteration."""
-        return self[node_id].iterate(stalled=node_id in self.stalled)
+        return self[node_id].run_iteration(stalled=node_id in self.stalled_disks)
 
     def deliver(self) -> bool:
         """Deliver, hold or drop the oldest message in flight. Return False if there is none."""
@@ -315,6 +317,10 @@ class Cluster:
         elif (packet.sender, packet.to) not in self.blocked_links and self.members[packet.to].is_up:
             self.receive(packet)
         return True
+
+    def deliver_all(self) -> None:
+        while self.deliver():
+            pass
 
     def receive(self, packet: Packet) -> None:
         """Deliver a message now, ignoring holds and partitions."""
@@ -346,15 +352,14 @@ class Cluster:
     def up(self) -> list[Member]:
         return [member for member in self.members.values() if member.is_up]
 
-    def settle(self) -> None:
+    def run_until_idle(self) -> None:
         """Deliver messages and run iterations until the cluster is idle, without advancing time."""
         for _ in range(10_000):
-            while self.deliver():
-                pass
+            self.deliver_all()
             progressed = False
             for member in self.up:
-                has_commits = bool(member.disk.pending_writes) and member.node_id not in self.stalled
-                steps = self.iterate(member.node_id)
+                has_commits = bool(member.disk.pending_writes) and member.node_id not in self.stalled_disks
+                steps = self.run_iteration(member.node_id)
                 progressed = progressed or has_commits or bool(steps) or member.replica.next_deadline() <= self.now
             if not progressed and not self.in_flight:
                 return
@@ -362,15 +367,15 @@ class Cluster:
 
     def run(self, seconds: float) -> None:
         end = self.now + seconds
-        self.settle()
+        self.run_until_idle()
         while self.now < end:
             deadlines = [member.replica.next_deadline() for member in self.up]
             self.scheduler.now = min(max(min(deadlines, default=end), self.now + 0.001), end)
-            self.settle()
+            self.run_until_idle()
 
     def run_until(self, done: Callable[[], bool], *, within_s: float = 10.0) -> None:
         started_at = self.now
-        self.settle()
+        self.run_until_idle()
         while not done():
             assert self.now - started_at < within_s, f"not within {within_s} s"
             self.run(0.02)
@@ -383,6 +388,9 @@ class Cluster:
         assert leaders, "no leader"
         return max(leaders, key=lambda member: member.replica.status().ballot)
 
+    def has_leader_other_than(self, old: Member) -> bool:
+        return any(member.replica.status().role is Role.LEADER for member in self.up if member is not old)
+
     def elect(self) -> tuple[Member, ...]:
         """Wait for an election, and return the leader followed by the other members."""
         self.run_until(lambda: all(member.replica.status().leader for member in self.up))
@@ -391,8 +399,8 @@ class Cluster:
         assert all(member.replica.status().leader == leader.node_id for member in self.up)
         return (leader, *(member for member in self.up if member is not leader))
 
-    def ready(self) -> tuple[Member, ...]:
-        """Do the same as `elect`, and also open every member's node session."""
+    def elect_and_put_through_each(self) -> tuple[Member, ...]:
+        """Do the same as `elect`, then put the key "first" through every member, which opens its `NodeSession`."""
         members = self.elect()
         for member in members:
             self.write(member, put("first"))
@@ -412,7 +420,7 @@ class Cluster:
         self.run_until(lambda: request_id in member.results)
         return member.results[request_id]
 
-    def messages(self, kind: type) -> list[Packet]:
+    def sent_messages(self, kind: type) -> list[Packet]:
         """Return all messages of this type sent so far."""
         return [packet for packet in self.sent if isinstance(packet.message, kind)]
 
@@ -425,7 +433,7 @@ class Cluster:
 
 def proposed_batches(cluster: Cluster) -> list[CommandBatch]:
     """Return the distinct batches sent in Accept messages."""
-    values = {p.message.value.data: None for p in cluster.messages(Accept) if isinstance(p.message.value, Payload)}
+    values = {p.message.value.data: None for p in cluster.sent_messages(Accept) if isinstance(p.message.value, Payload)}
     return [CommandBatch.FromString(data) for data in values]
 
 
@@ -434,12 +442,12 @@ def times_proposed(cluster: Cluster, key: str) -> int:
 
 
 def forwards_of(cluster: Cluster, key: str) -> list[Packet]:
-    return [packet for packet in cluster.messages(Forward) if _count_puts(packet.message.batch, key)]
+    return [packet for packet in cluster.sent_messages(Forward) if _count_puts(packet.message.batch, key)]
 
 
 def lose_forwards(cluster: Cluster, member: Member) -> None:
     """Let `member` forward its queued writes, and drop those messages."""
-    cluster.iterate(member.node_id)
+    cluster.run_iteration(member.node_id)
     cluster.in_flight = [packet for packet in cluster.in_flight if not isinstance(packet.message, Forward)]
 
 

@@ -1,7 +1,6 @@
 """Consensus and lease renewals while an apply lasts for many election timeouts.
 
-A replica spreads a large command over many *iterations* of its main loop. A slot is a log entry; *decided* is Raft's
-*committed*.
+A replica spreads a large command over many iterations of its main loop.
 """
 
 from collections.abc import Callable
@@ -9,10 +8,7 @@ from collections.abc import Callable
 import pytest
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse
 
-from kvstore.replica.leases import LeaseRequests
-from kvstore.replica.messages import LeaseTtlReply
-from kvstore.replica.steps import LeaseTtlResult
-from tests.replica.cluster import Cluster, Member, replica_config
+from tests.replica.cluster import Cluster, Member
 from tests.state.helpers import delete, entry, grant, put, revoke, txn
 
 KEYS = 600
@@ -31,7 +27,7 @@ def one_key_per_step(monkeypatch: pytest.MonkeyPatch) -> None:
 def slow_cluster() -> tuple[Cluster, Member, Member]:
     """Return a cluster that applies about two keys per iteration, its leader and a follower."""
     cluster = Cluster(apply_work_max=1)
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     cluster.write(leader, entry(grant(BULK_LEASE, 600)))
     for first in range(0, KEYS, 20):
         cluster.write(leader, entry(txn(success=[put(b"k%d" % n, lease=BULK_LEASE) for n in range(first, first + 20)])))
@@ -45,10 +41,9 @@ def iterate_until(cluster: Cluster, done: Callable[[], bool], *, within_s: float
     while not done():
         assert cluster.now < deadline
         cluster.scheduler.now += ITERATION_S
-        while cluster.deliver():
-            pass
+        cluster.deliver_all()
         for member in cluster.up:
-            cluster.iterate(member.node_id)
+            cluster.run_iteration(member.node_id)
 
 
 def renew(cluster: Cluster, member: Member, lease_id: int, *, within_s: float = 60.0) -> int:
@@ -105,15 +100,3 @@ def test_leader_elected_during_a_long_apply_renews_leases() -> None:
     assert all(member.store.is_slot_partly_applied for member in cluster.up)
     cluster.start(leader.node_id)
     iterate_until(cluster, lambda: cluster[leader.node_id].store.revision > 1 and cluster.converged())
-
-
-def test_reply_from_a_slow_leader_counts_after_a_retry() -> None:
-    renewals = LeaseRequests(replica_config())
-    request_id = renewals.add([LOCK_LEASE], renew=True)
-    (first,) = renewals.take_messages(0.0)
-    renewals.retry(now=0.3, timeout_s=0.3)
-    (retry,) = renewals.take_messages(0.3)
-    renewals.on_reply(LeaseTtlReply(first.message_id, {LOCK_LEASE: TTL_S}))
-    assert renewals.take_results() == [LeaseTtlResult(request_id, {LOCK_LEASE: TTL_S})]
-    renewals.on_reply(LeaseTtlReply(retry.message_id, {LOCK_LEASE: TTL_S}))
-    assert renewals.take_results() == []

@@ -2,9 +2,6 @@
 
 Replicas compare hashes of their states at the same slots (log positions). One that differs from the majority is
 *quarantined*: it still votes, but applies nothing and serves no clients. A *split* means that no hash has a majority.
-
-A member's `quarantine_steps` are its notices of quarantine: one at once, and one when its alarm has passed consensus.
-`cluster.crash(node_id, state=...)` also replaces the node's database, here to repair it with another member's copy.
 """
 
 import pytest
@@ -89,10 +86,10 @@ def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.replica.corruption.CHECK_INTERVAL_SLOTS", 10)
 
 
-def published_cluster(**limits: object) -> tuple[Cluster, Member, Member, Member]:
+def cluster_with_published_members(**limits: object) -> tuple[Cluster, Member, Member, Member]:
     """Return a cluster and its members, leader first. Each has published its name, which an alarm requires."""
     cluster = Cluster(check_state=False, **limits)  # type: ignore[arg-type]
-    leader, second, third = cluster.ready()
+    leader, second, third = cluster.elect_and_put_through_each()
     for member in (leader, second, third):
         cluster.write(leader, Entry(publish_member=PublishMember(node_id=member.node_id, name="a node")))
     cluster.run_until(cluster.converged)
@@ -119,7 +116,7 @@ def alarmed_ids(member: Member) -> list[int]:
 
 @pytest.mark.usefixtures("frequent_checks")
 def test_split_rejects_writes_until_a_majority_matches() -> None:
-    cluster, leader, second, third = published_cluster()
+    cluster, leader, second, third = cluster_with_published_members()
     members = (leader, second, third)
     for member in members:
         make_hash_diverge(member, bytes([member.node_id]))
@@ -132,7 +129,7 @@ def test_split_rejects_writes_until_a_majority_matches() -> None:
     assert isinstance(cluster.write(leader, put("key")), Rejection)
 
     state = leader.take_snapshot()
-    cluster.crash(second.node_id, state=state)
+    cluster.crash(second.node_id, replace_database_with=state)
     cluster.start(second.node_id)
     cluster.run_until(lambda: alarmed_ids(leader) == [third.node_id], within_s=120)
     assert_puts_succeed(cluster, leader, puts=1)
@@ -140,7 +137,7 @@ def test_split_rejects_writes_until_a_majority_matches() -> None:
 
 @pytest.mark.usefixtures("frequent_checks")
 def test_diverged_replica_is_quarantined_and_clears_alarm_after_repair() -> None:
-    cluster, leader, victim, other = published_cluster()
+    cluster, leader, victim, other = cluster_with_published_members()
     make_hash_diverge(victim)
     assert_puts_succeed(cluster, leader)
     assert [step.alarm_decided for step in victim.quarantine_steps] == [False, True]
@@ -154,7 +151,7 @@ def test_diverged_replica_is_quarantined_and_clears_alarm_after_repair() -> None
     assert request_id not in victim.results
     assert read not in victim.allowed_reads
 
-    cluster.crash(victim.node_id, state=other.take_snapshot())
+    cluster.crash(victim.node_id, replace_database_with=other.take_snapshot())
     cluster.start(victim.node_id)
     cluster.run_until(lambda: not alarmed_ids(leader))
     cluster.run_until(cluster.converged)
@@ -162,7 +159,7 @@ def test_diverged_replica_is_quarantined_and_clears_alarm_after_repair() -> None
 
 
 def test_quarantined_leader_keeps_leading_and_voting() -> None:
-    cluster, leader, other, offline = published_cluster()
+    cluster, leader, other, offline = cluster_with_published_members()
     cluster.crash(offline.node_id)
     leader.replica.quarantine(StateCorrupt("injected"))
     cluster.run_until(lambda: alarmed_ids(other) == [leader.node_id])
@@ -173,7 +170,7 @@ def test_quarantined_leader_keeps_leading_and_voting() -> None:
 
 
 def test_alarm_on_healthy_node_clears_itself() -> None:
-    cluster, leader, second, _ = published_cluster()
+    cluster, leader, second, _ = cluster_with_published_members()
     cluster.write(leader, corrupt_alarm_entry(second.node_id))
     cluster.run_until(lambda: not alarmed_ids(leader))
     assert_puts_succeed(cluster, second, puts=1)

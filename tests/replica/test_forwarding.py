@@ -1,7 +1,6 @@
 """Forwarding of writes from a follower to the leader, and resending after rejection or loss.
 
-`cluster.ready` returns the members, leader first. `iterate` runs one pass of a node's main loop, and `settle` runs all
-nodes until they are idle, without advancing time.
+`cluster.run_until_idle` does not advance the clock, so no timer fires during it.
 """
 
 from kvproto.command_pb2 import CommandBatch
@@ -26,59 +25,61 @@ FORWARD_TIMEOUT_S = 1.0  # the wait before resending an unanswered Forward; `RET
 
 
 def test_follower_responds_after_its_own_apply(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     request_id = follower.replica.write(put("k", "v"))
-    cluster.iterate(follower.node_id)
+    cluster.run_iteration(follower.node_id)
     (forward,) = [packet for packet in cluster.in_flight if isinstance(packet.message, Forward)]
     assert forward.to == leader.node_id
     cluster.hold_if = lambda packet: packet.to == follower.node_id
-    cluster.settle()
+    cluster.run_until_idle()
     assert leader.value("k") == "v"
     assert request_id not in follower.results
     assert follower.value("k") is None
-    cluster.release()
+    cluster.release_held_messages()
     cluster.run_until(lambda: request_id in follower.results)
     assert isinstance(follower.results[request_id], PutResponse)
     assert follower.value("k") == "v"
 
 
 def test_follower_responds_to_write_learned_by_catch_up(cluster: Cluster) -> None:
-    leader, follower, other = cluster.ready()
+    leader, follower, other = cluster.elect_and_put_through_each()
     before = len(proposed_batches(cluster))
     request_id = follower.replica.write(put("k", "v"))
-    cluster.iterate(follower.node_id)
+    cluster.run_iteration(follower.node_id)
     cluster.deliver()
     cluster.blocked_links.add((leader.node_id, follower.node_id))
-    cluster.settle()
+    cluster.run_until_idle()
     assert other.value("k") == "v"
-    accept = [packet.message for packet in cluster.messages(Accept) if isinstance(packet.message.value, Payload)][-1]
+    accept = [packet.message for packet in cluster.sent_messages(Accept) if isinstance(packet.message.value, Payload)][
+        -1
+    ]
     ballot = leader.replica.status().ballot
     page = Decided((DecidedEntry(accept.slot, ballot, accept.value),), decided_end=Slot(accept.slot + 1))
     follower.replica.receive(other.node_id, page, cluster.now)
-    cluster.settle()
+    cluster.run_until_idle()
     assert isinstance(follower.results[request_id], PutResponse)
     assert len(proposed_batches(cluster)) == before + 1
 
 
 def test_non_leader_rejects_forward(cluster: Cluster) -> None:
-    leader, follower, other = cluster.ready()
-    before = len(cluster.messages(Forward))
+    leader, follower, other = cluster.elect_and_put_through_each()
+    before = len(cluster.sent_messages(Forward))
     stray = CommandBatch(
         entries=[session_put(session=1, sequence=77, key="k"), session_put(session=1, sequence=78, key="l")]
     )
     other.replica.receive(follower.node_id, Forward(message_id=99, batch=stray), cluster.now)
-    cluster.settle()
-    (reply,) = cluster.messages(ForwardRejected)
+    cluster.run_until_idle()
+    (reply,) = cluster.sent_messages(ForwardRejected)
     assert (reply.sender, reply.to, reply.message) == (other.node_id, follower.node_id, ForwardRejected(99))
-    assert len(cluster.messages(Forward)) == before
+    assert len(cluster.sent_messages(Forward)) == before
     assert leader.value("k") is None
 
 
 def test_write_waits_for_link_to_leader(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     follower.replica.link_lost(leader.node_id, cluster.now)
     request_id = follower.replica.write(put("k"))
-    cluster.iterate(follower.node_id)
+    cluster.run_iteration(follower.node_id)
     assert forwards_of(cluster, "k") == []
     assert follower.replica.cancel_write(request_id), "it was never sent"
     second = follower.replica.write(put("l"))
@@ -88,13 +89,13 @@ def test_write_waits_for_link_to_leader(cluster: Cluster) -> None:
 
 
 def test_rejected_forward_is_resent_after_backoff(cluster: Cluster) -> None:
-    leader, follower, other = cluster.ready()
+    leader, follower, other = cluster.elect_and_put_through_each()
     request_id = follower.replica.write(put("k", "v"))
     lose_forwards(cluster, follower)
     (forward,) = forwards_of(cluster, "k")
     follower.replica.receive(leader.node_id, ForwardRejected(forward.message.message_id), cluster.now)
     started_at = cluster.now
-    cluster.settle()
+    cluster.run_until_idle()
     assert len(forwards_of(cluster, "k")) == 1
     cluster.run_until(lambda: request_id in follower.results)
     assert cluster.now - started_at >= RETRY_S
@@ -103,19 +104,19 @@ def test_rejected_forward_is_resent_after_backoff(cluster: Cluster) -> None:
 
 
 def test_leader_change_ends_backoff(cluster: Cluster) -> None:
-    leader, follower, other = cluster.ready()
+    leader, follower, other = cluster.elect_and_put_through_each()
     request_id = follower.replica.write(put("k", "v"))
     lose_forwards(cluster, follower)
     (forward,) = forwards_of(cluster, "k")
-    leader.replica._paxos.transfer_leadership(other.node_id, cluster.now)
+    leader.replica.transfer_leadership(cluster.now, to=other.node_id)
     follower.replica.receive(leader.node_id, ForwardRejected(forward.message.message_id), cluster.now)
-    cluster.settle()
+    cluster.run_until_idle()
     assert other.replica.status().role is Role.LEADER
     assert request_id in follower.results
 
 
 def test_lost_forward_is_resent_after_timeout(cluster: Cluster) -> None:
-    _, follower, _ = cluster.ready()
+    _, follower, _ = cluster.elect_and_put_through_each()
     request_id = follower.replica.write(put("k"))
     lose_forwards(cluster, follower)
     started_at = cluster.now
@@ -126,12 +127,12 @@ def test_lost_forward_is_resent_after_timeout(cluster: Cluster) -> None:
 
 
 def test_delayed_and_resent_forward_is_applied_once(cluster: Cluster) -> None:
-    leader, follower, other = cluster.ready()
+    leader, follower, other = cluster.elect_and_put_through_each()
     request_id = follower.replica.write(put("k"))
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
     cluster.run(FORWARD_TIMEOUT_S + 0.1)
     assert len(forwards_of(cluster, "k")) == 2
-    cluster.release()
+    cluster.release_held_messages()
     cluster.run_until(lambda: request_id in follower.results)
     cluster.run_until(cluster.converged)
     assert times_proposed(cluster, "k") == 2
@@ -139,11 +140,11 @@ def test_delayed_and_resent_forward_is_applied_once(cluster: Cluster) -> None:
 
 
 def test_forward_is_resent_immediately_on_reconnect(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     request_id = follower.replica.write(put("k"))
     lose_forwards(cluster, follower)
     follower.replica.link_lost(leader.node_id, cluster.now)
     follower.replica.link_up(leader.node_id)
-    cluster.settle()
+    cluster.run_until_idle()
     assert request_id in follower.results
     assert follower.times_put("k") == 1

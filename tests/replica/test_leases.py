@@ -1,8 +1,6 @@
 """Lease renewal and expiry in a cluster, including leader changes.
 
-`cluster.ready` and `elect` return the members, leader first; `ready` also makes one write through each. `iterate` runs
-one pass of a node's main loop, and `settle` runs all nodes until they are idle, without advancing time. `applied_end`
-is the first slot (log position) that a node has not applied.
+`cluster.run_until_idle` does not advance the clock, so no timer fires during it.
 """
 
 from collections.abc import Callable
@@ -15,8 +13,10 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, HeartbeatReply, PreVote
 from kvstore.paxos.types import Payload
 from kvstore.replica.config import Overloaded
+from kvstore.replica.leases import LeaseRequests
 from kvstore.replica.messages import LeaseTtl, LeaseTtlReply
-from tests.replica.cluster import RETRY_S, Cluster, Member, Packet, put
+from kvstore.replica.steps import LeaseTtlResult
+from tests.replica.cluster import RETRY_S, Cluster, Member, Packet, put, replica_config
 
 TTL_S = 10
 NOT_FOUND = -1  # the TTL of an unknown lease
@@ -52,7 +52,7 @@ def expiries(packet: Packet) -> list[int] | None:
 
 
 def test_lease_and_keys_expire_after_ttl(cluster: Cluster) -> None:
-    _, follower, _ = cluster.ready()
+    _, follower, _ = cluster.elect_and_put_through_each()
     grant(cluster, follower, LEASE_ID)
     granted_at = cluster.now
     cluster.run_until(is_removed(cluster, LEASE_ID), within_s=2 * TTL_S)
@@ -62,7 +62,7 @@ def test_lease_and_keys_expire_after_ttl(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("index", [0, 1], ids=["leader", "follower"])
 def test_renewals_keep_lease_alive(cluster: Cluster, index: int) -> None:
-    member = cluster.ready()[index]
+    member = cluster.elect_and_put_through_each()[index]
     grant(cluster, member, LEASE_ID)
     for _ in range(4):
         cluster.run(TTL_S * 0.9)
@@ -73,32 +73,32 @@ def test_renewals_keep_lease_alive(cluster: Cluster, index: int) -> None:
 
 
 def test_time_to_live_does_not_renew(cluster: Cluster) -> None:
-    _, follower, _ = cluster.ready()
+    _, follower, _ = cluster.elect_and_put_through_each()
     grant(cluster, follower, LEASE_ID)
     cluster.run(3.5)
     for _ in range(2):
         request_id = follower.replica.time_to_live(LEASE_ID)
-        cluster.settle()
+        cluster.run_until_idle()
         assert follower.lease_ttls[request_id] == {LEASE_ID: int(TTL_S - 3.5)}
     absent = follower.replica.time_to_live(OTHER_ID)
-    cluster.settle()
+    cluster.run_until_idle()
     assert follower.lease_ttls[absent] == {OTHER_ID: NOT_FOUND}
 
 
 def test_queued_renewals_share_one_message(cluster: Cluster) -> None:
-    _, follower, _ = cluster.ready()
+    _, follower, _ = cluster.elect_and_put_through_each()
     for lease_id in range(1, 21):
         grant(cluster, follower, lease_id)
     request_ids = [follower.replica.keep_alive([lease_id]) for lease_id in range(1, 22)]
-    cluster.settle()
+    cluster.run_until_idle()
     assert [follower.lease_ttls[request_id] for request_id in request_ids] == [{n: TTL_S} for n in range(1, 21)] + [
         {21: NOT_FOUND}
     ]
-    assert len(cluster.messages(LeaseTtl)) == len(cluster.messages(LeaseTtlReply)) == 1
+    assert len(cluster.sent_messages(LeaseTtl)) == len(cluster.sent_messages(LeaseTtlReply)) == 1
 
 
 def test_revoked_lease_is_neither_renewed_nor_expired(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     grant(cluster, follower, LEASE_ID)
     cluster.write(follower, Entry(lease_revoke=LeaseRevokeRequest(ID=LEASE_ID)))
     assert keep_alive(cluster, leader, LEASE_ID) == NOT_FOUND
@@ -108,11 +108,11 @@ def test_revoked_lease_is_neither_renewed_nor_expired(cluster: Cluster) -> None:
 
 
 def test_new_leader_restarts_ttl(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     grant(cluster, leader, LEASE_ID)
     cluster.run(TTL_S - 1)
     assert leader.replica.transfer_leadership(cluster.now) is not None
-    cluster.settle()
+    cluster.run_until_idle()
     elected_at = cluster.now
     assert cluster.leader() is not leader
     cluster.run(TTL_S - 0.5)
@@ -122,7 +122,7 @@ def test_new_leader_restarts_ttl(cluster: Cluster) -> None:
 
 
 def test_renewal_waits_for_expiry_in_flight(cluster: Cluster) -> None:
-    leader, *followers = cluster.ready()
+    leader, *followers = cluster.elect_and_put_through_each()
     grant(cluster, leader, LEASE_ID)
     grant(cluster, leader, OTHER_ID, ttl_s=100)
     cluster.hold_if = lambda packet: expiries(packet) == [LEASE_ID]
@@ -132,8 +132,8 @@ def test_renewal_waits_for_expiry_in_flight(cluster: Cluster) -> None:
     other = leader.replica.keep_alive([OTHER_ID])
     cluster.run(RETRY_S / 2)
     assert leader.lease_ttls == {other: {OTHER_ID: 100}}
-    cluster.release()
-    cluster.settle()
+    cluster.release_held_messages()
+    cluster.run_until_idle()
     assert [member.lease_ttls[t] for member, t in zip((leader, *followers), request_ids, strict=True)] == [
         {LEASE_ID: NOT_FOUND}
     ] * 3
@@ -141,11 +141,11 @@ def test_renewal_waits_for_expiry_in_flight(cluster: Cluster) -> None:
 
 
 def test_deposed_leader_does_not_renew(cluster: Cluster) -> None:
-    old, follower, _ = cluster.ready()
+    old, follower, _ = cluster.elect_and_put_through_each()
     grant(cluster, old, LEASE_ID)
     cluster.isolate(old.node_id)
     request_id = old.replica.keep_alive([LEASE_ID])
-    cluster.run_until(lambda: any(m.replica.status().role is Role.LEADER for m in cluster.up if m is not old))
+    cluster.run_until(lambda: cluster.has_leader_other_than(old))
     assert old.lease_ttls == {}
     cluster.heal()
     cluster.run_until(lambda: request_id in old.lease_ttls)
@@ -154,25 +154,25 @@ def test_deposed_leader_does_not_renew(cluster: Cluster) -> None:
 
 
 def test_earlier_heartbeat_reply_does_not_confirm_renewal(cluster: Cluster) -> None:
-    leader, *_ = cluster.ready()
+    leader, *_ = cluster.elect_and_put_through_each()
     grant(cluster, leader, LEASE_ID)
     cluster.hold_if = lambda packet: isinstance(packet.message, HeartbeatReply)
     while not cluster.held:
         cluster.run(0.01)
     request_id = leader.replica.keep_alive([LEASE_ID])
     earlier, cluster.held = cluster.held, []
-    cluster.settle()
+    cluster.run_until_idle()
     for packet in earlier:
         cluster.receive(packet)
-    cluster.iterate(leader.node_id)
+    cluster.run_iteration(leader.node_id)
     assert leader.lease_ttls == {}
-    cluster.release()
+    cluster.release_held_messages()
     cluster.run_until(lambda: request_id in leader.lease_ttls)
 
 
 def test_stale_expiry_does_not_end_renewed_lease(cluster: Cluster) -> None:
     """A re-elected leader must re-propose the expiry in its log, but another leader has renewed the lease meanwhile."""
-    first, *others = cluster.ready()
+    first, *others = cluster.elect_and_put_through_each()
     grant(cluster, first, LEASE_ID)
     cluster.run(TTL_S - 0.5)
     cluster.isolate(first.node_id)
@@ -201,16 +201,16 @@ def test_stale_expiry_does_not_end_renewed_lease(cluster: Cluster) -> None:
 
 
 def test_multi_lease_renewal_completes_as_a_whole(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     grant(cluster, leader, LEASE_ID)
     grant(cluster, leader, OTHER_ID, ttl_s=100)
     cluster.hold_if = lambda packet: expiries(packet) == [LEASE_ID]
     cluster.run(TTL_S + 0.1)
     request_id = follower.replica.keep_alive([OTHER_ID, LEASE_ID, UNKNOWN_ID, OTHER_ID])
-    cluster.settle()
+    cluster.run_until_idle()
     assert follower.lease_ttls == {}
-    cluster.release()
-    cluster.settle()
+    cluster.release_held_messages()
+    cluster.run_until_idle()
     assert follower.lease_ttls == {request_id: {OTHER_ID: 100, LEASE_ID: NOT_FOUND, UNKNOWN_ID: NOT_FOUND}}
 
 
@@ -232,29 +232,41 @@ def test_new_leader_serves_queued_renewals_immediately() -> None:
     request_id = node.replica.keep_alive([LEASE_ID])
     while not any(change.role is Role.LEADER for change in node.leadership_changes):
         cluster.scheduler.now = max(cluster.now, node.replica.next_deadline() or 0.0)
-        cluster.iterate(1)
+        cluster.run_iteration(1)
     assert node.lease_ttls == {}
     assert node.replica.next_deadline() <= cluster.now
-    cluster.iterate(1)
+    cluster.run_iteration(1)
     assert node.lease_ttls == {request_id: {LEASE_ID: NOT_FOUND}}
 
 
 @pytest.mark.parametrize("stalls", [1, 2])
 def test_renewal_that_arrives_during_a_stall_of_the_leader_counts(stalls: int) -> None:
     cluster = Cluster(1)
-    (leader,) = cluster.ready()
+    (leader,) = cluster.elect_and_put_through_each()
     grant(cluster, leader, LEASE_ID, ttl_s=2)
     for _ in range(stalls):
         cluster.scheduler.now += 3
-        cluster.iterate(leader.node_id)  # timers fire before the sockets are read
+        cluster.run_iteration(leader.node_id)  # timers fire before the sockets are read
     assert keep_alive(cluster, leader, LEASE_ID) == 2
 
 
 def test_lease_expires_on_a_leader_that_always_stalls() -> None:
     cluster = Cluster(1)
-    (leader,) = cluster.ready()
+    (leader,) = cluster.elect_and_put_through_each()
     grant(cluster, leader, LEASE_ID, ttl_s=2)
     for _ in range(8):
         cluster.scheduler.now += 3
-        cluster.iterate(leader.node_id)
+        cluster.run_iteration(leader.node_id)
     assert leader.store.lease(LEASE_ID) is None
+
+
+def test_reply_from_a_slow_leader_counts_after_a_retry() -> None:
+    renewals = LeaseRequests(replica_config())
+    request_id = renewals.add([LEASE_ID], renew=True)
+    (first,) = renewals.take_messages(0.0)
+    renewals.retry(now=0.3, timeout_s=0.3)
+    (retry,) = renewals.take_messages(0.3)
+    renewals.on_reply(LeaseTtlReply(first.message_id, {LEASE_ID: TTL_S}))
+    assert renewals.take_results() == [LeaseTtlResult(request_id, {LEASE_ID: TTL_S})]
+    renewals.on_reply(LeaseTtlReply(retry.message_id, {LEASE_ID: TTL_S}))
+    assert renewals.take_results() == []

@@ -1,11 +1,6 @@
 """Leadership transfer, stored configurations, restarts and catch-up.
 
-A configuration is a member list, numbered by its `epoch`. It takes effect `reconfig_delay_slots` after the one that
-decides it.
-
-`cluster.elect` returns the members, leader first. `iterate` runs one pass of a node's main loop, and `settle` runs all
-nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that a node has not
-applied. A `stalled` node's disk writes do not complete.
+A configuration is a member list, numbered by its `epoch`.
 """
 
 from dataclasses import replace
@@ -27,12 +22,12 @@ from tests.replica.cluster import Cluster, Member, put
 def test_transfer_is_immediate_and_loses_no_write(cluster: Cluster) -> None:
     leader, *_ = cluster.elect()
     before = leader.replica.write(put("before"))
-    cluster.iterate(leader.node_id)
+    cluster.run_iteration(leader.node_id)
     successor = leader.replica.transfer_leadership(cluster.now)
     assert successor is not None
     after = leader.replica.write(put("after"))
     started_at = cluster.now
-    cluster.settle()
+    cluster.run_until_idle()
     assert cluster.leader().node_id == successor
     cluster.run_until(lambda: {before, after} <= set(leader.results))
     assert leader.value("before") == leader.value("after") == ""
@@ -63,7 +58,7 @@ def stored_configurations(store: Store) -> list[EffectiveConfiguration]:
 def reconfigure(cluster: Cluster, leader: Member, configuration: Configuration) -> Slot:
     """Propose `configuration`, wait until all nodes have applied it, and return its slot."""
     slot = Slot(leader.store.applied_end)
-    leader.replica._paxos.propose_configuration(configuration, cluster.now)
+    leader.paxos.propose_configuration(configuration, cluster.now)
     cluster.run_until(lambda: all(member.store.applied_end > slot for member in cluster.up))
     return slot
 
@@ -153,12 +148,12 @@ def test_restart_with_state_behind_log(size: int) -> None:
     request_id = None
     for number in range(5):
         request_id = leader.replica.write(put("k", str(number)))
-        cluster.settle()
+        cluster.run_until_idle()
     assert request_id in leader.results
     cluster.run_until(cluster.converged)
     hash_before, end_before = leader.store.state_hash, leader.store.applied_end
     for node_id, state in states.items():
-        cluster.crash(node_id, state=state)
+        cluster.crash(node_id, replace_database_with=state)
     for node_id in states:
         cluster.start(node_id)
     assert all(member.store.applied_end < end_before for member in cluster.up)
@@ -172,9 +167,9 @@ def test_restart_with_state_behind_log(size: int) -> None:
 def test_restart_with_state_ahead_of_log(cluster: Cluster) -> None:
     """The followers' votes decide a slot, and the leader crashes before its own log write completes."""
     leader, *_ = cluster.elect()
-    cluster.stalled.add(leader.node_id)
+    cluster.stalled_disks.add(leader.node_id)
     request_id = leader.replica.write(put("k", "v"))
-    cluster.settle()
+    cluster.run_until_idle()
     assert request_id in leader.results
     cluster.run_until(cluster.converged)
     end = leader.store.applied_end
@@ -182,7 +177,7 @@ def test_restart_with_state_ahead_of_log(cluster: Cluster) -> None:
     assert leader.disk.pending_writes, "its log lacks the last slot"
     leader.store.commit_to_sqlite()
     cluster.crash(leader.node_id)
-    cluster.stalled.clear()
+    cluster.stalled_disks.clear()
     cluster.start(leader.node_id)
     assert leader.store.applied_end == end
     assert leader.replica.status().decided_end == end
@@ -202,10 +197,10 @@ def test_catch_up_reads_uncached_slots_from_log() -> None:
     cluster.crash(follower.node_id)
     for number in range(30):
         leader.replica.write(put(f"k{number}"))
-        cluster.settle()
+        cluster.run_until_idle()
     cluster.start(follower.node_id)
     cluster.run_until(cluster.converged)
-    reads = [step.read for m in cluster.up for steps in m.iterations for step in steps if isinstance(step, ReadLog)]
+    reads = [step.read for member in cluster.up for step in member.steps(ReadLog)]
     assert reads[0].requester == follower.node_id
     assert reads[0].start == start
     assert [follower.value(f"k{number}") for number in range(30)] == [""] * 30
@@ -216,7 +211,7 @@ def test_catch_up_reply_tells_how_many_slots_are_decided() -> None:
     (node,) = cluster.elect()
     for number in range(3):
         node.replica.write(put(f"k{number}"))
-        cluster.settle()
+        cluster.run_until_idle()
     end = Slot(node.store.applied_end)
     entries = node.log.read_decided(Slot(0), end, bytes_max=1)
     outgoing = node.replica.catch_up_reply(LogRead(NodeId(2), start=Slot(0), end=end), entries)
@@ -229,7 +224,7 @@ def test_noop_advances_applied_end_but_not_revision() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect()
     revision, end = node.store.revision, node.store.applied_end
-    node.replica._paxos._propose(Noop(), cluster.now)
-    cluster.settle()
+    node.paxos._propose(Noop(), cluster.now)
+    cluster.run_until_idle()
     assert (node.store.revision, node.store.applied_end) == (revision, end + 1)
-    assert cluster.messages(CatchUp) == []
+    assert cluster.sent_messages(CatchUp) == []

@@ -1,11 +1,7 @@
 """Linearizable reads on leaders and followers: batching, retries and leader changes.
 
-A read is *allowed* once the local state is recent enough to serve it.
-
-`cluster.ready` and `elect` return the members, leader first. `iterate` runs one pass of a node's main loop, and
-`settle` runs all nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that
-a node has not applied. `allowed_reads` maps a request id to the `applied_end` at which the read was allowed. The
-`incarnation` counts a node's starts.
+A read is *allowed* once the local state is recent enough to serve it. `allowed_reads` maps its request id to the node's
+`applied_end` at that moment.
 """
 
 import pytest
@@ -23,13 +19,12 @@ def test_local_and_remote_reads_share_one_heartbeat_round(cluster: Cluster) -> N
     leader, *followers = cluster.elect()
     remote = [(follower, follower.replica.read()) for follower in followers]
     for follower in followers:
-        cluster.iterate(follower.node_id)
-    while cluster.deliver():
-        pass
+        cluster.run_iteration(follower.node_id)
+    cluster.deliver_all()
     local = [leader.replica.read() for _ in range(48)]
-    before = len(cluster.messages(Heartbeat))
-    cluster.settle()
-    assert len(cluster.messages(Heartbeat)) == before + len(followers)
+    before = len(cluster.sent_messages(Heartbeat))
+    cluster.run_until_idle()
+    assert len(cluster.sent_messages(Heartbeat)) == before + len(followers)
     assert sorted(leader.allowed_reads) == local
     assert all(request_id in follower.allowed_reads for follower, request_id in remote)
 
@@ -37,10 +32,10 @@ def test_local_and_remote_reads_share_one_heartbeat_round(cluster: Cluster) -> N
 def test_follower_reads_share_one_read_index_request(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect()
     request_ids = [follower.replica.read() for _ in range(50)]
-    cluster.settle()
-    (request,) = cluster.messages(ReadIndex)
+    cluster.run_until_idle()
+    (request,) = cluster.sent_messages(ReadIndex)
     assert (request.sender, request.to) == (follower.node_id, leader.node_id)
-    assert len(cluster.messages(ReadIndexReply)) == 1
+    assert len(cluster.sent_messages(ReadIndexReply)) == 1
     assert sorted(follower.allowed_reads) == request_ids
 
 
@@ -48,7 +43,7 @@ def test_single_node_reads_in_one_iteration() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect()
     request_id = node.replica.read()
-    cluster.iterate(1)
+    cluster.run_iteration(1)
     assert request_id in node.allowed_reads
 
 
@@ -56,16 +51,16 @@ def test_read_waits_until_index_is_applied(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect()
     cluster.hold_if = lambda packet: packet.to == follower.node_id and isinstance(packet.message, Accept | Decided)
     write_id = leader.replica.write(put("k", "v"))
-    cluster.settle()
+    cluster.run_until_idle()
     assert write_id in leader.results
     request_id = follower.replica.read()
-    cluster.settle()
-    (reply,) = cluster.messages(ReadIndexReply)
+    cluster.run_until_idle()
+    (reply,) = cluster.sent_messages(ReadIndexReply)
     assert reply.message.confirmed
     assert reply.message.index == leader.store.applied_end
     assert follower.store.applied_end < reply.message.index
     assert follower.allowed_reads == {}
-    cluster.release()
+    cluster.release_held_messages()
     cluster.run_until(lambda: request_id in follower.allowed_reads)
     assert follower.value("k") == "v"
     assert follower.allowed_reads[request_id] >= reply.message.index
@@ -88,7 +83,7 @@ def test_deposed_leader_serves_no_stale_read(cluster: Cluster) -> None:
     old, follower, _ = cluster.elect()
     cluster.isolate(old.node_id)
     request_id = old.replica.read()
-    cluster.run_until(lambda: any(m.replica.status().role is Role.LEADER for m in cluster.up if m is not old))
+    cluster.run_until(lambda: cluster.has_leader_other_than(old))
     cluster.write(follower, put("k", "new"))
     assert old.allowed_reads == {}
     cluster.heal()
@@ -103,13 +98,13 @@ def test_earlier_heartbeat_reply_does_not_confirm_read(cluster: Cluster) -> None
         cluster.run(0.01)
     request_id = leader.replica.read()
     earlier, cluster.held = cluster.held, []
-    cluster.settle()
+    cluster.run_until_idle()
     for packet in earlier:
         cluster.receive(packet)
-    cluster.iterate(leader.node_id)
+    cluster.run_iteration(leader.node_id)
     assert leader.allowed_reads == {}
-    cluster.release()
-    cluster.settle()
+    cluster.release_held_messages()
+    cluster.run_until_idle()
     assert request_id in leader.allowed_reads
 
 
@@ -118,66 +113,66 @@ def test_read_index_retry_ignores_reply_to_first_attempt(cluster: Cluster) -> No
     request_id = follower.replica.read()
     cluster.hold_if = lambda packet: isinstance(packet.message, ReadIndexReply)
     started_at = cluster.now
-    cluster.run_until(lambda: len(cluster.messages(ReadIndex)) == 2)
+    cluster.run_until(lambda: len(cluster.sent_messages(ReadIndex)) == 2)
     assert cluster.now - started_at >= RETRY_S
-    first, second = (packet.message.message_id for packet in cluster.messages(ReadIndex))
+    first, second = (packet.message.message_id for packet in cluster.sent_messages(ReadIndex))
     assert first != second
     late = next(packet for packet in cluster.held if packet.message.message_id == first)
     follower.replica.receive(late.sender, late.message, cluster.now)
-    cluster.iterate(follower.node_id)
+    cluster.run_iteration(follower.node_id)
     assert follower.allowed_reads == {}
-    cluster.release()
+    cluster.release_held_messages()
     cluster.run_until(lambda: request_id in follower.allowed_reads)
 
 
 def test_non_leader_rejects_read_index_and_sender_backs_off(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect()
     other.replica.receive(follower.node_id, ReadIndex(message_id=99), cluster.now)
-    cluster.settle()
-    (reply,) = cluster.messages(ReadIndexReply)
+    cluster.run_until_idle()
+    (reply,) = cluster.sent_messages(ReadIndexReply)
     assert reply.message == ReadIndexReply(99, confirmed=False, index=Slot(0))
     cluster.run(2 * RETRY_S)
     request_id = follower.replica.read()
-    cluster.iterate(follower.node_id)
-    (request,) = cluster.messages(ReadIndex)
+    cluster.run_iteration(follower.node_id)
+    (request,) = cluster.sent_messages(ReadIndex)
     cluster.in_flight.clear()
     rejection = ReadIndexReply(request.message.message_id, confirmed=False, index=Slot(0))
     follower.replica.receive(leader.node_id, rejection, cluster.now)
-    cluster.settle()
-    assert len(cluster.messages(ReadIndex)) == 1
+    cluster.run_until_idle()
+    assert len(cluster.sent_messages(ReadIndex)) == 1
     started_at = cluster.now
     cluster.run_until(lambda: request_id in follower.allowed_reads)
     assert cluster.now - started_at >= RETRY_S
-    assert len(cluster.messages(ReadIndex)) == 2
+    assert len(cluster.sent_messages(ReadIndex)) == 2
 
 
 def test_follower_read_is_retried_after_leader_change(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect()
     cluster.hold_if = lambda packet: isinstance(packet.message, HeartbeatReply)
     request_id = follower.replica.read()
-    cluster.settle()
-    leader.replica._paxos.transfer_leadership(other.node_id, cluster.now)
-    cluster.settle()
+    cluster.run_until_idle()
+    leader.replica.transfer_leadership(cluster.now, to=other.node_id)
+    cluster.run_until_idle()
     assert other.replica.status().role is Role.LEADER
-    rejection = [packet for packet in cluster.messages(ReadIndexReply) if packet.sender == leader.node_id]
+    rejection = [packet for packet in cluster.sent_messages(ReadIndexReply) if packet.sender == leader.node_id]
     assert [packet.message.confirmed for packet in rejection] == [False]
     assert follower.allowed_reads == {}
-    cluster.release()
+    cluster.release_held_messages()
     cluster.run_until(lambda: request_id in follower.allowed_reads)
-    assert [packet.to for packet in cluster.messages(ReadIndex)] == [leader.node_id, other.node_id]
+    assert [packet.to for packet in cluster.sent_messages(ReadIndex)] == [leader.node_id, other.node_id]
 
 
 def test_deposed_leader_forwards_its_reads(cluster: Cluster) -> None:
     leader, _, other = cluster.elect()
     cluster.hold_if = lambda packet: isinstance(packet.message, HeartbeatReply)
     request_id = leader.replica.read()
-    cluster.iterate(leader.node_id)
-    leader.replica._paxos.transfer_leadership(other.node_id, cluster.now)
-    cluster.settle()
+    cluster.run_iteration(leader.node_id)
+    leader.replica.transfer_leadership(cluster.now, to=other.node_id)
+    cluster.run_until_idle()
     assert leader.allowed_reads == {}
-    cluster.release()
+    cluster.release_held_messages()
     cluster.run_until(lambda: request_id in leader.allowed_reads)
-    (request,) = cluster.messages(ReadIndex)
+    (request,) = cluster.sent_messages(ReadIndex)
     assert (request.sender, request.to) == (leader.node_id, other.node_id)
 
 
@@ -185,7 +180,7 @@ def test_new_leader_decides_recovered_slots_before_reading(cluster: Cluster) -> 
     old, follower, other = cluster.elect()
     write_id = old.replica.write(put("k", "v"))
     cluster.hold_if = lambda packet: packet.sender == old.node_id and isinstance(packet.message, Heartbeat)
-    cluster.settle()
+    cluster.run_until_idle()
     assert write_id in old.results
     assert follower.value("k") is None
     cluster.crash(old.node_id)
@@ -243,13 +238,13 @@ def test_retried_reads_precede_newer_ones() -> None:
 
 
 def test_read_does_not_join_read_index_request_in_flight(cluster: Cluster) -> None:
-    _, follower, _ = cluster.ready()
+    _, follower, _ = cluster.elect_and_put_through_each()
     cluster.hold_if = lambda packet: isinstance(packet.message, ReadIndexReply)
     first = follower.replica.read()
-    cluster.settle()
+    cluster.run_until_idle()
     second = follower.replica.read()
-    cluster.settle()
+    cluster.run_until_idle()
     cluster.receive(cluster.held[0])
-    cluster.settle()
+    cluster.run_until_idle()
     assert first in follower.allowed_reads
     assert second not in follower.allowed_reads

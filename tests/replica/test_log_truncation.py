@@ -1,7 +1,6 @@
 """Log retention limits and truncation.
 
-The log holds the slots (log positions) from `first_slot` on; `end` and `decided_end` are exclusive upper bounds. It is
-truncated by *segments* of about 1/32 of its limit.
+The log is truncated by *segments* of about 1/32 of its limit.
 """
 
 from collections.abc import Callable
@@ -56,13 +55,11 @@ def test_snapshot_install_resets_first_slot() -> None:
 
 def test_truncated_logs_survive_power_loss() -> None:
     cluster = Cluster(log_slots_max=64)
-    cluster.ready()
+    cluster.elect_and_put_through_each()
     for number in range(130):
         cluster.leader().replica.write(put(f"k{number % 7}", str(number)))
         cluster.run(0.02)
-    truncations = [
-        step for member in cluster.up for steps in member.iterations for step in steps if isinstance(step, TruncateLog)
-    ]
+    truncations = [step for member in cluster.up for step in member.steps(TruncateLog)]
     assert len(truncations) >= 3 * len(cluster.up)
     for member in cluster.members.values():
         status = member.replica.status()

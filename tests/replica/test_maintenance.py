@@ -1,11 +1,4 @@
-"""Background maintenance: auto-compaction, garbage collection, the quota and batched commits.
-
-A *commit* is an SQLite commit of the state. The store's `applied_end`, `sqlite_committed_end` and `durable_end` count
-the slots (log entries) that are applied, committed in this sense, and synced to disk.
-
-`cluster.ready` puts the key "first" and returns the members, starting with the leader. `settle` runs iterations of the
-nodes' event loops until all are idle, without advancing time.
-"""
+"""Background maintenance: auto-compaction, garbage collection, the quota and batched SQLite commits."""
 
 from contextlib import closing
 from math import inf
@@ -18,14 +11,45 @@ from kvproto.status import Code
 
 from kvstore.replica import maintenance
 from kvstore.replica.config import RETAIN_ALL, HistoryRetention
-from kvstore.replica.maintenance import AutoCompactor, GarbageCollector
+from kvstore.replica.maintenance import AutoCompactor, CounterSampler, GarbageCollector
 from kvstore.state import Store, open_state
 from kvstore.state.errors import Compacted
 from kvstore.state.results import Rejection
 from kvstore.storage.directory import open_state_read_only
 from tests.replica.cluster import Cluster, put
 from tests.state.helpers import apply_batches, batch, compact, entry, new_store, run, txn
-from tests.state.helpers import put as mvcc_put
+from tests.state.helpers import put as put_request
+
+
+def test_sampler_returns_samples_once_old_enough() -> None:
+    sampler = CounterSampler(age_s=8.0)
+    assert sampler.next_deadline == inf
+    assert sampler.poll(100.0, counter=10) is None
+    assert sampler.next_deadline == 101.0  # it takes eight samples per `age_s`
+    assert sampler.poll(100.9, counter=15) is None
+    assert sampler.poll(101.0, counter=20) is None
+    assert sampler.poll(107.9, counter=30) is None
+    assert sampler.next_deadline == 108.0
+    assert sampler.poll(108.0, counter=40) == 10
+    assert sampler.poll(108.5, counter=50) is None
+    assert sampler.poll(109.0, counter=60) == 20
+
+
+def test_sampler_reset_restarts_the_wait() -> None:
+    sampler = CounterSampler(age_s=8.0)
+    sampler.poll(100.0, counter=10)
+    sampler.reset()
+    assert sampler.next_deadline == inf
+    assert sampler.poll(108.0, counter=40) is None
+    assert sampler.poll(115.9, counter=50) is None
+    assert sampler.poll(116.0, counter=60) == 40
+
+
+def test_sampler_returns_old_sample_after_long_pause() -> None:
+    sampler = CounterSampler(age_s=8.0)
+    sampler.poll(100.0, counter=10)
+    assert sampler.poll(1000.0, counter=90) == 10
+    assert sampler.poll(1000.0, counter=90) is None
 
 
 def poll(compactor: AutoCompactor, now: float, revision: int, compacted: int = 0) -> int | None:
@@ -73,7 +97,7 @@ def test_leader_change_restarts_retention_period() -> None:
 
 def test_all_replicas_compact_and_collect_garbage() -> None:
     cluster = Cluster(history=HistoryRetention(seconds=4.0))
-    members = cluster.ready()
+    members = cluster.elect_and_put_through_each()
     for number in range(400):
         members[0].replica.write(put("k", str(number)))
         cluster.run(0.02)
@@ -82,18 +106,20 @@ def test_all_replicas_compact_and_collect_garbage() -> None:
     (compacted,) = {member.store.compacted_revision for member in members}
     assert compacted == members[0].store.revision
     for member in members:
-        assert member.connection.execute("SELECT count(*) FROM revisions").fetchone() == (2,)  # "first" and "k"
+        assert member.connection.execute("SELECT count(*) FROM revisions").fetchone() == (2,)  # the initial put and "k"
         assert member.value("k") == "399"
 
 
 def test_garbage_collection_outpaces_writes_and_resumes_after_restart() -> None:
     store = new_store()
-    apply_batches(store, *(batch(entry(mvcc_put(b"k"))) for _ in range(5000)), batch(entry(compact(5001))))
+    apply_batches(store, *(batch(entry(put_request(b"k"))) for _ in range(5000)), batch(entry(compact(5001))))
     # The first collector is abandoned unfinished after three runs, as by a restart. The second must finish in ten.
     for restart, (collector, steps_max) in enumerate(((GarbageCollector(store), 3), (GarbageCollector(store), 10))):
         for step in range(steps_max):
             collector.run_due(float(step))
-            apply_batches(store, *(batch(entry(txn(success=[mvcc_put(b"k"), mvcc_put(b"l")]))) for _ in range(250)))
+            apply_batches(
+                store, *(batch(entry(txn(success=[put_request(b"k"), put_request(b"l")]))) for _ in range(250))
+            )
         assert (collector.next_deadline == inf) == (restart == 1)
     assert not store.collect_garbage(rows_max=1)
 
@@ -104,14 +130,14 @@ def test_garbage_collection_shrinks_database_and_wal(tmp_path: Path) -> None:
         reader.execute("BEGIN")  # An open reader blocks checkpoints, so the WAL grows.
         reader.execute("SELECT * FROM revisions").fetchall()
         for _ in range(100):
-            run(store, mvcc_put(b"k", bytes(100_000)))
+            run(store, put_request(b"k", bytes(100_000)))
             store.commit_to_sqlite()
     run(store, compact(store.revision))
     collector, now = GarbageCollector(store), 0.0
     while collector.next_deadline < inf:
         collector.run_due(now)
         now += 1.0
-    run(store, mvcc_put(b"k"))
+    run(store, put_request(b"k"))
     store.commit_to_sqlite()
     assert store.durable_end == store.applied_end - 1
     size_bytes, wal_bytes = ((tmp_path / name).stat().st_size for name in ("state.db", "state.db-wal"))
@@ -122,7 +148,7 @@ def test_garbage_collection_shrinks_database_and_wal(tmp_path: Path) -> None:
 
 def test_garbage_collection_pauses_between_steps() -> None:
     store = new_store()
-    apply_batches(store, *(batch(entry(mvcc_put(b"k"))) for _ in range(1000)))
+    apply_batches(store, *(batch(entry(put_request(b"k"))) for _ in range(1000)))
     collector = GarbageCollector(store)
     collector.run_due(0.0)
     assert collector.next_deadline == inf
@@ -138,7 +164,7 @@ def test_garbage_collection_pauses_between_steps() -> None:
 def test_compacted_changes_stay_readable_for_watchers_until_next_iteration() -> None:
     store = new_store()
     collector = GarbageCollector(store)
-    apply_batches(store, batch(entry(mvcc_put(b"k"))), batch(entry(mvcc_put(b"k"))), batch(entry(compact(3))))
+    apply_batches(store, batch(entry(put_request(b"k"))), batch(entry(put_request(b"k"))), batch(entry(compact(3))))
     collector.run_due(0.0)
     assert [change.revision for change in store.changes(from_revision=2, rows_max=9, bytes_max=99)] == [2, 3]
     collector.run_due(1.0)
@@ -150,7 +176,7 @@ def test_compacted_changes_stay_readable_for_watchers_until_next_iteration() -> 
 def test_nospace_alarm_blocks_writes_until_disarmed(quota: dict[str, int]) -> None:
     no_space = Rejection(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
     cluster = Cluster(**quota)
-    members = cluster.ready()
+    members = cluster.elect_and_put_through_each()
     for member in members:
         cluster.write(member, Entry(publish_member=PublishMember(node_id=member.node_id)))
     count = 0
@@ -173,7 +199,7 @@ def test_nospace_alarm_blocks_writes_until_disarmed(quota: dict[str, int]) -> No
 
 def test_iterations_share_one_delayed_commit() -> None:
     cluster = Cluster(1)
-    (node,) = cluster.ready()
+    (node,) = cluster.elect_and_put_through_each()
     cluster.run(1.0)
     committed = node.store.sqlite_committed_end
     assert committed == node.store.applied_end
@@ -181,7 +207,7 @@ def test_iterations_share_one_delayed_commit() -> None:
     request_ids = []
     for number in range(3):
         request_ids.append(node.replica.write(put(f"k{number}")))
-        cluster.settle()
+        cluster.run_until_idle()
     assert set(request_ids) <= set(node.results)
     assert (node.store.sqlite_committed_end, node.store.applied_end) == (committed, committed + 3)
     cluster.run_until(lambda: node.store.sqlite_committed_end == committed + 3)
@@ -191,19 +217,19 @@ def test_iterations_share_one_delayed_commit() -> None:
 def test_row_limit_forces_commit(monkeypatch) -> None:
     monkeypatch.setattr(maintenance, "_COMMIT_ROWS_MAX", 4)
     cluster = Cluster(1)
-    (node,) = cluster.ready()
+    (node,) = cluster.elect_and_put_through_each()
     cluster.run(1.0)
     for number in range(4):
         assert node.store.changes_since_sqlite_commit == number
         node.replica.write(put(f"k{number}"))
-        cluster.settle()
+        cluster.run_until_idle()
     assert node.store.changes_since_sqlite_commit == 0
 
 
 def test_uncommitted_slots_are_reapplied_after_crash(cluster: Cluster) -> None:
-    leader, *_ = cluster.ready()
+    leader, *_ = cluster.elect_and_put_through_each()
     leader.replica.write(put("k", "v"))
-    cluster.settle()
+    cluster.run_until_idle()
     end = leader.store.applied_end
     assert leader.store.sqlite_committed_end < end
     cluster.crash(leader.node_id)

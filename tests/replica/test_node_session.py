@@ -3,10 +3,6 @@
 A *session* numbers writes so that retries are applied once. Clients without one, such as etcd's, share the node's. The
 *window* limits how far these sequence numbers may run ahead of the lowest one without a result. A *put batch* is one
 log entry with several puts.
-
-`cluster.ready` and `elect` return the members, leader first. `iterate` runs one pass of a node's main loop, and
-`settle` runs all nodes until they are idle, without advancing time. `applied_end` is the first slot (log position) that
-a node has not applied. A `stalled` node's disk writes do not complete.
 """
 
 import pytest
@@ -30,9 +26,9 @@ def expire_all_sessions(leader: Member) -> None:
 def test_first_write_opens_node_session(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect()
     request_ids = [follower.replica.write(put(f"k{number}")) for number in range(3)]
-    cluster.settle()
+    cluster.run_until_idle()
     request_ids += [follower.replica.write(put(f"l{number}")) for number in range(3)]
-    cluster.settle()
+    cluster.run_until_idle()
     assert list(follower.results) == request_ids
     entries = [entry for batch in proposed_batches(cluster) for entry in expand_entries(batch.entries)]
     assert [entry.WhichOneof("command") for entry in entries] == ["open_session", *["put"] * 6]
@@ -42,50 +38,42 @@ def test_first_write_opens_node_session(cluster: Cluster) -> None:
     assert leader.results == leader.opened_sessions == follower.opened_sessions == {}
 
 
-def test_opening_node_session_needs_no_timer() -> None:
-    cluster = Cluster(1)
-    (node,) = cluster.elect()
-    request_id = node.replica.write(put("k"))
-    cluster.settle()
-    assert request_id in node.results
-
-
 def test_entries_acknowledge_received_results() -> None:
     cluster = Cluster(1)
-    (node,) = cluster.ready()
+    (node,) = cluster.elect_and_put_through_each()
     for number in range(5):
         node.replica.write(put(f"k{number}"))
-    cluster.settle()
+    cluster.run_until_idle()
     node.replica.write(put("l"))
-    cluster.stalled.add(node.node_id)
-    cluster.iterate(1)
+    cluster.stalled_disks.add(node.node_id)
+    cluster.run_iteration(1)
     (proposal,) = node.replica._proposals.in_flight.values()
     (entry,) = proposal.batch.entries
-    assert (entry.sequence, entry.acknowledged_below) == (7, 7)  # one write by `ready` and five above came before
-    cluster.stalled.clear()
-    cluster.settle()
-    assert node.store._sessions._sessions[entry.session].evicted_through == 6  # results up to here are no longer cached
+    assert (entry.sequence, entry.acknowledged_below) == (7, 7)  # six puts came before
+    cluster.stalled_disks.clear()
+    cluster.run_until_idle()
+    assert node.store._sessions._sessions[entry.session].evicted_through == 6
 
 
 @pytest.mark.parametrize(("count", "in_flight"), [(7, 7), (8, 8), (9, 8)])
 def test_writes_in_flight_are_limited_to_window(count: int, in_flight: int) -> None:
-    cluster = Cluster(session_window=8)
-    _, follower, _ = cluster.ready()
+    cluster = Cluster(responses_per_session_max=8)
+    _, follower, _ = cluster.elect_and_put_through_each()
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
     request_ids = [follower.replica.write(put(f"k{number}")) for number in range(count)]
-    cluster.settle()
+    cluster.run_until_idle()
     assert sum(len(list(expand_entries(packet.message.batch.entries))) for packet in cluster.held) == in_flight
-    cluster.release()
-    cluster.settle()
+    cluster.release_held_messages()
+    cluster.run_until_idle()
     assert all(isinstance(follower.results[request_id], PutResponse) for request_id in request_ids)
 
 
 def test_window_waits_for_lowest_pending_sequence() -> None:
-    cluster = Cluster(session_window=4, batch_requests_max=1)
-    _, follower, _ = cluster.ready()
+    cluster = Cluster(responses_per_session_max=4, batch_requests_max=1)
+    _, follower, _ = cluster.elect_and_put_through_each()
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward) and not cluster.held  # only the first
     request_ids = [follower.replica.write(put(f"k{number}")) for number in range(6)]
-    cluster.settle()
+    cluster.run_until_idle()
     assert [request_id in follower.results for request_id in request_ids] == [False, True, True, True, False, False]
     cluster.held.clear()
     cluster.run_until(lambda: set(request_ids) <= set(follower.results))
@@ -93,9 +81,9 @@ def test_window_waits_for_lowest_pending_sequence() -> None:
 
 
 def test_expired_node_session_is_replaced_transparently(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     expire_all_sessions(leader)
-    cluster.settle()
+    cluster.run_until_idle()
     request_ids = [follower.replica.write(put(f"k{number}", "v")) for number in range(3)]
     started_at = cluster.now
     cluster.run_until(lambda: set(request_ids) <= set(follower.results))
@@ -107,7 +95,7 @@ def test_expired_node_session_is_replaced_transparently(cluster: Cluster) -> Non
 
 
 def test_write_resent_into_expired_session_has_unknown_outcome(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     request_id = follower.replica.write(put("k", "v"))
     lose_forwards(cluster, follower)
     expire_all_sessions(leader)
@@ -123,33 +111,33 @@ def put_batch(*keys: str) -> Entry:
 
 
 def test_put_batch_takes_one_sequence_per_put(cluster: Cluster) -> None:
-    _, follower, _ = cluster.ready()
+    _, follower, _ = cluster.elect_and_put_through_each()
     request_ids = [follower.replica.write(entry) for entry in (put_batch("a", "b", "c"), put("d"), put_batch("e", "f"))]
-    cluster.settle()
+    cluster.run_until_idle()
     first, single, last = (follower.results[request_id] for request_id in request_ids)
     assert isinstance(first, PutBatchResult)
     assert isinstance(single, PutResponse)
     assert isinstance(last, PutBatchResult)
-    # The three puts of `ready` took revisions 2 to 4.
+    # The three puts of `elect_and_put_through_each` took revisions 2 to 4.
     assert [*first.revisions, single.header.revision, *last.revisions] == list(range(5, 11))
 
 
 def test_put_batch_waits_until_it_fits_window() -> None:
-    cluster = Cluster(session_window=4)
-    _, follower, _ = cluster.ready()
+    cluster = Cluster(responses_per_session_max=4)
+    _, follower, _ = cluster.elect_and_put_through_each()
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
     request_ids = [follower.replica.write(entry) for entry in (put_batch("a", "b", "c"), put_batch("d", "e"), put("f"))]
-    cluster.settle()
+    cluster.run_until_idle()
     assert sum(len(list(expand_entries(packet.message.batch.entries))) for packet in cluster.held) == 3
     assert follower.replica.next_deadline() > cluster.now, "must not spin while the window is full"
-    cluster.release()
+    cluster.release_held_messages()
     cluster.run_until(lambda: set(request_ids) <= set(follower.results))
     assert [follower.value(key) for key in "abcdef"] == ["v"] * 5 + [""]
 
 
 def test_pending_limit_counts_each_put_of_a_batch() -> None:
     cluster = Cluster(sessionless_writes_max=5)
-    _, follower, _ = cluster.ready()
+    _, follower, _ = cluster.elect_and_put_through_each()
     cancelled = follower.replica.write(put_batch("a", "b", "c"))
     first = follower.replica.write(put("d"))
     with pytest.raises(Overloaded):
@@ -162,9 +150,9 @@ def test_pending_limit_counts_each_put_of_a_batch() -> None:
 
 
 def test_put_batch_moves_from_expired_session_to_new_one(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     expire_all_sessions(leader)
-    cluster.settle()
+    cluster.run_until_idle()
     result = cluster.write(follower, put_batch("a", "b", "c"))
     assert isinstance(result, PutBatchResult)
     assert not result.rejections
@@ -172,7 +160,7 @@ def test_put_batch_moves_from_expired_session_to_new_one(cluster: Cluster) -> No
 
 
 def test_put_batch_resent_into_expired_session_has_unknown_outcome(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     request_id = follower.replica.write(put_batch("a", "b"))
     lose_forwards(cluster, follower)
     expire_all_sessions(leader)
@@ -187,26 +175,26 @@ def test_write_cancelled_while_queued_is_never_proposed() -> None:
     survivor = node.replica.write(put("l"))
     assert node.replica.cancel_write(request_id)
     assert not node.replica.cancel_write(request_id), "already cancelled"
-    cluster.settle()
+    cluster.run_until_idle()
     assert list(node.results) == [survivor]
     assert node.value("k") is None
 
 
 def test_write_cancelled_in_flight_is_applied_without_response(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     before = dict(leader.results), dict(follower.results)
     request_ids = [member.replica.write(put(f"k{member.node_id}")) for member in (leader, follower)]
-    cluster.iterate(leader.node_id)
-    cluster.iterate(follower.node_id)
+    cluster.run_iteration(leader.node_id)
+    cluster.run_iteration(follower.node_id)
     assert not leader.replica.cancel_write(request_ids[0])
     assert not follower.replica.cancel_write(request_ids[1])
-    cluster.settle()
+    cluster.run_until_idle()
     assert (leader.results, follower.results) == before
     assert leader.value(f"k{leader.node_id}") == leader.value(f"k{follower.node_id}") == ""
 
 
 def test_cancelled_write_is_not_resent(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     request_id = follower.replica.write(put("k"))
     lose_forwards(cluster, follower)
     (forward,) = forwards_of(cluster, "k")
@@ -218,12 +206,12 @@ def test_cancelled_write_is_not_resent(cluster: Cluster) -> None:
 
 
 def test_cancelled_writes_free_the_window() -> None:
-    cluster = Cluster(session_window=2)
-    _, follower, _ = cluster.ready()
+    cluster = Cluster(responses_per_session_max=2)
+    _, follower, _ = cluster.elect_and_put_through_each()
     request_ids = [follower.replica.write(put(f"k{number}")) for number in range(2)]
     lose_forwards(cluster, follower)
     for request_id in request_ids:
         assert not follower.replica.cancel_write(request_id)
     later = follower.replica.write(put("l"))
-    cluster.settle()
+    cluster.run_until_idle()
     assert isinstance(follower.results[later], PutResponse)

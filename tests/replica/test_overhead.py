@@ -6,7 +6,7 @@ An *iteration* is one pass of a node's main loop. The puts use a *session*, whic
 import sys
 from types import FrameType
 
-from kvstore.sim.engine import node, state_file
+from kvstore.sim.engine import incarnation, state_file
 from tests.replica.cluster import Cluster, session_put
 
 PUTS = 20
@@ -31,29 +31,29 @@ class CallCounter:
             if module.startswith(("kvstore.replica", "kvstore.storage")):
                 self.calls += 1
                 return
-            if module == node.__name__:
+            if module == incarnation.__name__:
                 return
             frame = frame.f_back
 
 
 def test_single_put_stays_within_call_and_iteration_budget(cluster: Cluster) -> None:
     """The leader needs one iteration to propose and one to apply. A follower needs one."""
-    leader, follower, other = cluster.ready()
+    leader, follower, other = cluster.elect_and_put_through_each()
     session = cluster.open_session(leader)
     cluster.run_until(cluster.converged)
     profiles = {member.node_id: CallCounter() for member in cluster.up}
     iterations = dict.fromkeys(profiles, 0)
 
-    def iterate(node_id: int) -> None:
+    def run_iteration(node_id: int) -> None:
         iterations[node_id] += 1
         with profiles[node_id]:
-            cluster.iterate(node_id)
+            cluster.run_iteration(node_id)
         due = cluster[node_id].replica.next_deadline()
         assert due > cluster.now, "nothing is left to do"
 
     for sequence in range(1, PUTS + 1):
         leader.replica.writes.submit(session, [session_put(session, sequence, "k")])
-        iterate(leader.node_id)
+        run_iteration(leader.node_id)
         while cluster.in_flight:
             packet = cluster.in_flight[0]
             if cluster[packet.to].replica.is_redundant(packet.message):  # a vote for slots that are already decided
@@ -61,7 +61,7 @@ def test_single_put_stays_within_call_and_iteration_budget(cluster: Cluster) -> 
                 continue
             with profiles[packet.to]:
                 cluster.deliver()
-            iterate(packet.to)
+            run_iteration(packet.to)
         assert (session, sequence) in leader.session_results
 
     calls = {node_id: profile.calls / PUTS for node_id, profile in profiles.items()}

@@ -2,19 +2,12 @@
 
 A *session* gives a client's writes sequence numbers so that retries are applied once; it is unrelated to etcd's lease
 sessions. It is *attached* to the node that serves the client. Clients without one share the *node session*.
-
-`cluster.elect` returns the members, leader first; `ready` also opens their node sessions. `iterate` runs one pass of a
-node's main loop, and `settle` runs all nodes until they are idle, without advancing time. `applied_end` is the first
-slot (log position) that a node has not applied. A *forward* carries a follower's writes to the leader.
 """
-
-from math import inf
 
 import pytest
 from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
 
-from kvstore.replica.maintenance import CounterSampler
 from kvstore.replica.messages import Forward
 from kvstore.replica.steps import Respond, SessionResults
 from kvstore.replica.writes import WritePipeline
@@ -42,12 +35,10 @@ def test_results_are_delivered_together_on_the_attached_node(cluster: Cluster, i
     member, other = members[index], members[1 - index]
     session = cluster.open_session(member)
     submit(member, session, 1, 2, 3)
-    cluster.settle()
+    cluster.run_until_idle()
     assert [revision(member, session, n) for n in (1, 2, 3)] == [2, 3, 4]
     assert other.session_results == other.opened_sessions == {}
-    responses = [
-        r for steps in member.iterations for step in steps if isinstance(step, Respond) for r in step.responses
-    ]
+    responses = [r for step in member.steps(Respond) for r in step.responses]
     (batch,) = [response for response in responses if isinstance(response, SessionResults)]
     assert [sequence for sequence, _ in batch.results] == [1, 2, 3]
 
@@ -66,12 +57,12 @@ def test_duplicate_through_two_nodes_is_applied_once(cluster: Cluster) -> None:
     cluster.run_until(cluster.converged)
     submit(leader, session, 1, value="v")
     submit(follower, session, 1, value="v")
-    cluster.settle()
+    cluster.run_until_idle()
     cluster.run_until(cluster.converged)
     assert revision(leader, session, 1) == revision(follower, session, 1) == 2
     assert other.times_put("s1") == 1
     submit(follower, session, 1, value="v")
-    cluster.settle()
+    cluster.run_until_idle()
     assert [r.header.revision for r in follower.session_results[session, 1] if isinstance(r, PutResponse)] == [2, 2]
     assert other.times_put("s1") == 1
 
@@ -80,11 +71,11 @@ def test_detach_drops_results_and_unsent_writes(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect()
     session = cluster.open_session(follower)
     submit(follower, session, 1)
-    cluster.iterate(follower.node_id)
+    cluster.run_iteration(follower.node_id)
     submit(follower, session, 2)
     follower.replica.writes.detach(session)
     follower.replica.writes.detach(session)
-    cluster.settle()
+    cluster.run_until_idle()
     assert follower.session_results == {}
     assert leader.value("s1") == ""
     assert leader.value("s2") is None
@@ -96,13 +87,13 @@ def test_resubmission_after_reattach_is_applied_once(cluster: Cluster) -> None:
     session = cluster.open_session(follower)
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
     submit(follower, session, 1, 2)
-    cluster.settle()
+    cluster.run_until_idle()
     follower.replica.writes.detach(session)
     follower.replica.writes.attach(session)
     submit(follower, session, 1, 2, 3)
-    cluster.settle()
-    cluster.release()
-    cluster.settle()
+    cluster.run_until_idle()
+    cluster.release_held_messages()
+    cluster.run_until_idle()
     assert [revision(follower, session, n) for n in (1, 2, 3)] == [2, 3, 4]
     assert [leader.times_put(f"s{n}") for n in (1, 2, 3)] == [1, 1, 1]
     assert follower.pending_writes == 0
@@ -112,7 +103,7 @@ def test_deduplication_survives_failover_and_full_restart(cluster: Cluster) -> N
     leader, follower, other = cluster.elect()
     session = cluster.open_session(follower)
     submit(follower, session, 1)
-    cluster.settle()
+    cluster.run_until_idle()
     first = revision(follower, session, 1)
     cluster.crash(leader.node_id)
     submit(follower, session, 2)
@@ -136,13 +127,13 @@ def test_retry_of_acknowledged_sequence_has_unknown_outcome(cluster: Cluster) ->
     leader, *_ = cluster.elect()
     session = cluster.open_session(leader)
     submit(leader, session, 1, 2)
-    cluster.settle()
+    cluster.run_until_idle()
     entry = session_put(session, 3, "s3")
     entry.acknowledged_below = 3
     leader.replica.writes.submit(session, [entry])
-    cluster.settle()
+    cluster.run_until_idle()
     submit(leader, session, 2)
-    cluster.settle()
+    cluster.run_until_idle()
     _, retry = leader.session_results[session, 2]
     assert isinstance(retry, Rejection)
     assert retry.outcome_unknown
@@ -154,7 +145,7 @@ def test_unknown_session_is_rejected(cluster: Cluster) -> None:
     leader, *_ = cluster.elect()
     leader.replica.writes.attach(99)
     submit(leader, 99, 1)
-    cluster.settle()
+    cluster.run_until_idle()
     ((rejection,),) = leader.session_results.values()
     assert isinstance(rejection, Rejection)
     assert (rejection.session_expired, rejection.outcome_unknown) == (True, False)
@@ -193,38 +184,7 @@ def test_resent_writes_keep_their_order() -> None:
     assert pipeline.queued_count == 6, "the proposal's entries must not be requeued twice"
 
 
-# Expiry. The leader samples its log position to know which entries are older than the session TTL.
-
-
-def test_sampler_returns_samples_once_old_enough() -> None:
-    sampler = CounterSampler(age_s=8.0)
-    assert sampler.next_deadline == inf
-    assert sampler.poll(100.0, counter=10) is None
-    assert sampler.next_deadline == 101.0  # it takes eight samples per `age_s`
-    assert sampler.poll(100.9, counter=15) is None
-    assert sampler.poll(101.0, counter=20) is None
-    assert sampler.poll(107.9, counter=30) is None
-    assert sampler.next_deadline == 108.0
-    assert sampler.poll(108.0, counter=40) == 10
-    assert sampler.poll(108.5, counter=50) is None
-    assert sampler.poll(109.0, counter=60) == 20
-
-
-def test_sampler_reset_restarts_the_wait() -> None:
-    sampler = CounterSampler(age_s=8.0)
-    sampler.poll(100.0, counter=10)
-    sampler.reset()
-    assert sampler.next_deadline == inf
-    assert sampler.poll(108.0, counter=40) is None
-    assert sampler.poll(115.9, counter=50) is None
-    assert sampler.poll(116.0, counter=60) == 40
-
-
-def test_sampler_returns_old_sample_after_long_pause() -> None:
-    sampler = CounterSampler(age_s=8.0)
-    sampler.poll(100.0, counter=10)
-    assert sampler.poll(1000.0, counter=90) == 10
-    assert sampler.poll(1000.0, counter=90) is None
+# Expiry
 
 
 def test_only_unused_sessions_expire() -> None:
@@ -251,7 +211,7 @@ def test_leader_change_restarts_session_ttl() -> None:
     session = cluster.open_session(leader)
     cluster.run(7.0)
     assert leader.replica.transfer_leadership(cluster.now) is not None
-    cluster.settle()
+    cluster.run_until_idle()
     elected_at = cluster.now
     assert cluster.leader() is not leader
     cluster.run(7.5)
@@ -270,7 +230,7 @@ def test_no_expiry_is_proposed_without_sessions() -> None:
 
 def test_idle_node_session_expires_and_reopens() -> None:
     cluster = Cluster(session_ttl_s=2.0)
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     cluster.run(10.0)
     assert not any(session in leader.store._sessions for session in range(1, 4))
     request_id = follower.replica.write(put("k", "v"))

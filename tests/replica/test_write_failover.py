@@ -1,12 +1,6 @@
 """Writes in flight during leader changes and restarts are applied exactly once.
 
-A node numbers its writes in a *session*, by which the state machine recognizes retries. An *incarnation* is one run of
-a node, from start to crash.
-
-`cluster.elect` returns the members, leader first; `ready` also opens their sessions. `iterate` runs one pass of a
-node's main loop, and `settle` runs all nodes until they are idle, without advancing time. Packets that match `hold_if`
-wait in `held` until `release`. A `Forward` carries a follower's writes to the leader. `applied_end` is the first slot
-(log position) that a node has not applied.
+A node numbers its writes in a deduplication *session*, by which the state machine recognizes retries.
 """
 
 from kvproto.etcd.rpc_pb2 import PutResponse
@@ -18,12 +12,8 @@ from kvstore.replica.messages import Forward
 from tests.replica.cluster import Cluster, Member, forwards_of, lose_forwards, put, times_proposed
 
 
-def has_new_leader(cluster: Cluster, old: Member) -> bool:
-    return any(m.replica.status().role is Role.LEADER for m in cluster.up if m is not old)
-
-
 def test_forward_is_resent_to_new_leader(cluster: Cluster) -> None:
-    leader, follower, other = cluster.ready()
+    leader, follower, other = cluster.elect_and_put_through_each()
     request_id = follower.replica.write(put("k"))
     lose_forwards(cluster, follower)
     cluster.crash(leader.node_id)
@@ -32,7 +22,7 @@ def test_forward_is_resent_to_new_leader(cluster: Cluster) -> None:
 
 
 def test_write_queued_during_election_is_sent_once(cluster: Cluster) -> None:
-    leader, follower, other = cluster.ready()
+    leader, follower, other = cluster.elect_and_put_through_each()
     cluster.crash(leader.node_id)
     writes = [member.replica.write(put(f"k{member.node_id}")) for member in (follower, other)]
     cluster.run_until(lambda: writes[0] in follower.results and writes[1] in other.results)
@@ -43,11 +33,11 @@ def test_write_queued_during_election_is_sent_once(cluster: Cluster) -> None:
 
 
 def test_proposal_that_lost_its_slot_is_resent(cluster: Cluster) -> None:
-    old, follower, _ = cluster.ready()
+    old, follower, _ = cluster.elect_and_put_through_each()
     cluster.isolate(old.node_id)
     request_id = old.replica.write(put("k", "old"))
-    cluster.settle()
-    cluster.run_until(lambda: has_new_leader(cluster, old))
+    cluster.run_until_idle()
+    cluster.run_until(lambda: cluster.has_leader_other_than(old))
     cluster.write(follower, put("k", "new"))
     cluster.heal()
     cluster.run_until(lambda: request_id in old.results)
@@ -57,13 +47,13 @@ def test_proposal_that_lost_its_slot_is_resent(cluster: Cluster) -> None:
 
 
 def test_proposal_is_resent_when_slot_and_leadership_are_lost_together(cluster: Cluster) -> None:
-    old, follower, other = cluster.ready()
+    old, follower, other = cluster.elect_and_put_through_each()
     cluster.isolate(old.node_id)
     request_id = old.replica.write(put("k", "old"))
-    cluster.settle()
+    cluster.run_until_idle()
     for member in (follower, other):
         member.replica.link_lost(old.node_id, cluster.now)
-    cluster.run_until(lambda: has_new_leader(cluster, old), within_s=0.5)
+    cluster.run_until(lambda: cluster.has_leader_other_than(old), within_s=0.5)
     result = cluster.write(follower, put("k", "new"))
     assert isinstance(result, PutResponse)
     cluster.hold_if = lambda packet: packet.to == old.node_id
@@ -74,41 +64,41 @@ def test_proposal_is_resent_when_slot_and_leadership_are_lost_together(cluster: 
     assert old.replica.status().role is Role.LEADER
     page = Decided(entries, Slot(follower.store.applied_end))
     old.replica.receive(other.node_id, page, cluster.now)
-    cluster.settle()
-    cluster.release()
+    cluster.run_until_idle()
+    cluster.release_held_messages()
     cluster.run_until(lambda: request_id in old.results)
     assert isinstance(old.results[request_id], PutResponse)
     assert old.value("k") == "old"
 
 
 def test_forwarded_write_that_lost_its_slot_is_resent(cluster: Cluster) -> None:
-    old, follower, other = cluster.ready()
+    old, follower, other = cluster.elect_and_put_through_each()
     request_id = follower.replica.write(put("k", "v"))
-    cluster.iterate(follower.node_id)
+    cluster.run_iteration(follower.node_id)
     cluster.hold_if = lambda packet: packet.sender == old.node_id
     cluster.isolate(other.node_id)
-    cluster.settle()
+    cluster.run_until_idle()
     cluster.isolate(old.node_id)
     cluster.held.clear()
     cluster.blocked_links -= {(follower.node_id, other.node_id), (other.node_id, follower.node_id)}
-    cluster.run_until(lambda: has_new_leader(cluster, old))
+    cluster.run_until(lambda: cluster.has_leader_other_than(old))
     cluster.run_until(lambda: request_id in follower.results)
-    cluster.release()
+    cluster.release_held_messages()
     cluster.heal()
     cluster.run_until(cluster.converged)
     assert [member.times_put("k") for member in cluster.up] == [1, 1, 1]
 
 
 def test_old_leader_responds_to_proposal_completed_by_successor(cluster: Cluster) -> None:
-    old, *followers = cluster.ready()
+    old, *followers = cluster.elect_and_put_through_each()
     request_id = old.replica.write(put("k", "v"))
     cluster.hold_if = lambda packet: packet.to == old.node_id
-    cluster.settle()
+    cluster.run_until_idle()
     assert request_id not in old.results
     cluster.isolate(old.node_id)
     cluster.held.clear()
     cluster.run_until(lambda: all(member.value("k") == "v" for member in followers))
-    cluster.release()
+    cluster.release_held_messages()
     cluster.heal()
     cluster.run_until(lambda: request_id in old.results)
     cluster.run_until(cluster.converged)
@@ -116,14 +106,14 @@ def test_old_leader_responds_to_proposal_completed_by_successor(cluster: Cluster
 
 
 def test_proposal_covered_by_snapshot_is_resent(cluster: Cluster) -> None:
-    old, *_ = cluster.ready()
+    old, *_ = cluster.elect_and_put_through_each()
     cluster.isolate(old.node_id)
     request_id = old.replica.write(put("k"))
-    cluster.iterate(old.node_id)
+    cluster.run_iteration(old.node_id)
     configurations = old.replica.configurations()
     end = Slot(old.store.applied_end + 1)
-    old.replica._paxos.on_snapshot_installed(decided_end=end, configurations=configurations, now=cluster.now)
-    cluster.iterate(old.node_id)
+    old.paxos.on_snapshot_installed(decided_end=end, configurations=configurations, now=cluster.now)
+    cluster.run_iteration(old.node_id)
     assert old.failures == {}
     assert old.replica._proposals.in_flight == {}
     assert old.replica.writes.queued_count == 1
@@ -132,7 +122,7 @@ def test_proposal_covered_by_snapshot_is_resent(cluster: Cluster) -> None:
 
 def test_writes_survive_repeated_leadership_transfers() -> None:
     cluster = Cluster(seed=3)
-    cluster.ready()
+    cluster.elect_and_put_through_each()
     writes: list[tuple[Member, int, str]] = []
     for number in range(40):
         for member in cluster.up:
@@ -149,9 +139,9 @@ def test_writes_survive_repeated_leadership_transfers() -> None:
 
 
 def test_write_of_previous_incarnation_does_not_complete_reused_request_id(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     old = follower.replica.write(put("k", "old"))
-    cluster.iterate(follower.node_id)
+    cluster.run_iteration(follower.node_id)
     (late,) = [packet.message for packet in forwards_of(cluster, "k")]
     cluster.crash(follower.node_id)
     cluster.start(follower.node_id)
@@ -169,28 +159,28 @@ def test_write_of_previous_incarnation_does_not_complete_reused_request_id(clust
 def test_session_opened_by_previous_incarnation_is_not_adopted(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect()
     follower.replica.write(put("k"))
-    cluster.iterate(follower.node_id)
-    (late,) = [packet.message for packet in cluster.messages(Forward)]
+    cluster.run_iteration(follower.node_id)
+    (late,) = [packet.message for packet in cluster.sent_messages(Forward)]
     cluster.crash(follower.node_id)
     cluster.start(follower.node_id)
     cluster.run(0.2)
     request_id = follower.replica.write(put("l"))
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
-    cluster.settle()
+    cluster.run_until_idle()
     leader.replica.receive(follower.node_id, late, cluster.now)
     cluster.run(0.2)
     assert 1 in follower.store._sessions  # session 1 was requested before the crash
     assert not follower.replica._node_session.owns(1)
-    cluster.release()
+    cluster.release_held_messages()
     cluster.run_until(lambda: request_id in follower.results)
     assert follower.replica._node_session.owns(2)
 
 
 def test_write_recovered_after_restart_gets_no_response() -> None:
     cluster = Cluster(1)
-    (node,) = cluster.ready()
+    (node,) = cluster.elect_and_put_through_each()
     node.replica.write(put("k", "v"))
-    cluster.iterate(1)
+    cluster.run_iteration(1)
     cluster.crash(1)
     cluster.start(1)
     request_id = node.replica.write(put("l"))

@@ -1,12 +1,8 @@
 """The write pipeline: batching, put batches, resending and queue limits.
 
-A *session* gives a client's writes sequence numbers so that retries are applied once; *sessionless* writes share the
-node's own session. Each slot (log position) holds a batch of entries, and a *put batch* is one entry with several puts.
-A *forward* carries a follower's writes to the leader. `cancel` returns whether a write is certain never to be proposed.
-
-`cluster.ready` returns the members, leader first. `iterate` runs one pass of a node's main loop, and `settle` runs all
-nodes until they are idle, without advancing time. `applied_end` is the first slot that a node has not applied. A
-`stalled` node's disk writes do not complete. `put` writes "" by default, and `value` returns None for an absent key.
+A *session* numbers a client's writes so that retries are applied once; *sessionless* writes share the node's own
+session. A `Forward` carries a follower's writes to the leader. `cancel` returns whether a write is certain never to be
+proposed. `put` writes an empty value by default.
 """
 
 import pytest
@@ -44,40 +40,40 @@ def make_forward(sender: int, *sequences: int, number: int = 1) -> ReceivedForwa
     return ReceivedForward.of(NodeId(sender), number, CommandBatch(entries=entries))
 
 
-def drain(pipeline: WritePipeline) -> list[ProposedBatch]:
+def take_batches(pipeline: WritePipeline) -> list[ProposedBatch]:
     proposals = []
     while (proposal := pipeline.take_batch()) is not None:
         proposals.append(proposal)
     return proposals
 
 
-def drain_sizes(pipeline: WritePipeline) -> list[int]:
-    return [proposal.request_count for proposal in drain(pipeline)]
+def take_batch_sizes(pipeline: WritePipeline) -> list[int]:
+    return [proposal.request_count for proposal in take_batches(pipeline)]
 
 
 # Batches
 
 
 @pytest.mark.parametrize(("count", "sizes"), [(3, [3]), (4, [4]), (5, [4, 1]), (8, [4, 4]), (9, [4, 4, 1])])
-def test_batch_entry_limit(count: int, sizes: list[int]) -> None:
+def test_batch_request_limit(count: int, sizes: list[int]) -> None:
     together, apart = make_pipeline(batch_requests_max=4), make_pipeline(batch_requests_max=4)
     together.submit(SESSION, local_puts(*range(1, count + 1)))
     for sequence in range(1, count + 1):
         apart.submit(SESSION, local_puts(sequence))
-    assert drain_sizes(together) == drain_sizes(apart) == sizes
+    assert take_batch_sizes(together) == take_batch_sizes(apart) == sizes
 
 
 @pytest.mark.parametrize(("spare", "sizes"), [(-1, [1, 1, 1]), (0, [2, 1]), (1, [2, 1])])
 def test_batch_byte_limit(spare: int, sizes: list[int]) -> None:
     pipeline = make_pipeline(batch_bytes_max=2 * PUT_BYTES + spare)
     pipeline.submit(SESSION, local_puts(1, 2, 3))
-    assert drain_sizes(pipeline) == sizes
+    assert take_batch_sizes(pipeline) == sizes
 
 
 def test_oversized_entry_gets_its_own_slot() -> None:
     pipeline = make_pipeline(batch_bytes_max=PUT_BYTES)
     pipeline.submit(SESSION, [*local_puts(1), *local_puts(2, value="y" * 500), *local_puts(3, value="z")])
-    assert drain_sizes(pipeline) == [1, 1, 1]
+    assert take_batch_sizes(pipeline) == [1, 1, 1]
 
 
 @pytest.mark.parametrize(("count", "sizes"), [(1, [4]), (2, [4, 1])])
@@ -86,7 +82,7 @@ def test_forwarded_and_local_entries_share_a_slot(count: int, sizes: list[int]) 
     assert pipeline.receive(make_forward(2, 1, 2))
     assert pipeline.receive(make_forward(3, 1))
     pipeline.submit(SESSION, local_puts(*range(1, count + 1)))
-    assert drain_sizes(pipeline) == sizes
+    assert take_batch_sizes(pipeline) == sizes
 
 
 @pytest.mark.parametrize(
@@ -96,7 +92,7 @@ def test_forward_is_never_split(limit: dict[str, int]) -> None:
     pipeline = make_pipeline(**limit)
     assert pipeline.receive(make_forward(2, 1, 2))
     assert pipeline.receive(make_forward(3, 1, 2))
-    assert drain_sizes(pipeline) == [2, 2]
+    assert take_batch_sizes(pipeline) == [2, 2]
 
 
 def test_local_and_forwarded_entries_alternate() -> None:
@@ -104,7 +100,7 @@ def test_local_and_forwarded_entries_alternate() -> None:
     for number in range(3):
         assert pipeline.receive(make_forward(2, 2 * number + 1, 2 * number + 2, number=number))
     pipeline.submit(SESSION, local_puts(*range(1, 7)))
-    proposals = drain(pipeline)
+    proposals = take_batches(pipeline)
     assert [p.batch.entries[0].session for p in proposals] == [2, 1, 2, 1, 2, 1]
     assert [(len(p.local), p.has_forwarded) for p in proposals] == [(0, True), (2, False)] * 3
 
@@ -115,7 +111,7 @@ def test_each_batch_has_a_unique_origin() -> None:
     pipeline.submit(SESSION, local_puts(1))
     batches = []
     for _ in range(3):
-        (proposal,) = drain(pipeline)
+        (proposal,) = take_batches(pipeline)
         batches.append(proposal.batch)
         pipeline.resend([proposal])
     assert len({batch.SerializeToString() for batch in batches}) == 3
@@ -135,10 +131,10 @@ def test_forwards_respect_batch_limits(count: int, sizes: list[int]) -> None:
 
 
 def test_concurrent_writes_share_a_slot(cluster: Cluster) -> None:
-    leader, follower, other = cluster.ready()
+    leader, follower, other = cluster.elect_and_put_through_each()
     before = leader.store.applied_end
     request_ids = [leader.replica.write(put(f"a{number}")) for number in range(20)]
-    cluster.settle()
+    cluster.run_until_idle()
     assert leader.store.applied_end == before + 1
     assert set(request_ids) <= set(leader.results)
     cluster.run_until(cluster.converged)
@@ -147,54 +143,54 @@ def test_concurrent_writes_share_a_slot(cluster: Cluster) -> None:
 
 def test_busy_leader_waits_until_queue_matches_requests_in_flight() -> None:
     cluster = Cluster(1)
-    (node,) = cluster.ready()
+    (node,) = cluster.elect_and_put_through_each()
     for number in range(8):
         node.replica.write(put(f"a{number}"))
-    cluster.stalled.add(node.node_id)
-    cluster.iterate(1)
+    cluster.stalled_disks.add(node.node_id)
+    cluster.run_iteration(1)
     for number in range(7):
         node.replica.write(put(f"b{number}"))
-        assert cluster.iterate(1) == []
+        assert cluster.run_iteration(1) == []
     assert node.replica.next_deadline() > cluster.now
     node.replica.write(put("b7"))
-    assert cluster.iterate(1) != []
+    assert cluster.run_iteration(1) != []
     node.replica.write(put("c"))
-    assert cluster.iterate(1) == [], "sixteen are in flight now"
-    cluster.stalled.clear()
+    assert cluster.run_iteration(1) == [], "sixteen are in flight now"
+    cluster.stalled_disks.clear()
     before = node.store.applied_end
-    cluster.settle()
+    cluster.run_until_idle()
     assert node.store.applied_end == before + 3
-    assert len(node.results) == 1 + 8 + 8 + 1  # the write made by `ready`, then the keys a, b and c
+    assert len(node.results) == 1 + 8 + 8 + 1  # the initial put, then the keys a, b and c
 
 
 def test_full_batch_is_proposed_immediately() -> None:
     cluster = Cluster(1, batch_requests_max=4)
-    (node,) = cluster.ready()
-    cluster.stalled.add(node.node_id)
+    (node,) = cluster.elect_and_put_through_each()
+    cluster.stalled_disks.add(node.node_id)
     for number in range(6):
         node.replica.write(put(f"a{number}"))
-    cluster.iterate(1)
+    cluster.run_iteration(1)
     assert [proposal.request_count for proposal in node.replica._proposals.in_flight.values()] == [4]
     for number in range(2):
         node.replica.write(put(f"b{number}"))
-    cluster.iterate(1)
+    cluster.run_iteration(1)
     assert [proposal.request_count for proposal in node.replica._proposals.in_flight.values()] == [4, 4]
 
 
 def test_follower_batches_forwards_without_a_timer(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
-    forwards = len(cluster.messages(Forward))
+    leader, follower, _ = cluster.elect_and_put_through_each()
+    forwards = len(cluster.sent_messages(Forward))
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
     for number in range(8):
         follower.replica.write(put(f"a{number}"))
-    cluster.settle()
+    cluster.run_until_idle()
     for number in range(3):
         follower.replica.write(put(f"b{number}"))
-    cluster.settle()
-    assert len(cluster.messages(Forward)) == forwards + 1
-    cluster.release()
-    cluster.settle()
-    assert len(cluster.messages(Forward)) == forwards + 2
+    cluster.run_until_idle()
+    assert len(cluster.sent_messages(Forward)) == forwards + 1
+    cluster.release_held_messages()
+    cluster.run_until_idle()
+    assert len(cluster.sent_messages(Forward)) == forwards + 2
     assert follower.value("b2") == leader.value("b2") == ""
     assert follower.pending_writes == 0
 
@@ -204,14 +200,14 @@ def test_follower_batches_forwards_without_a_timer(cluster: Cluster) -> None:
 
 def test_sessionless_writes_are_bounded() -> None:
     cluster = Cluster(1, sessionless_writes_max=3)
-    (node,) = cluster.ready()
+    (node,) = cluster.elect_and_put_through_each()
     for number in range(3):
         node.replica.write(put(f"k{number}"))
     with pytest.raises(Overloaded):
         node.replica.write(put("k3"))
-    cluster.settle()
+    cluster.run_until_idle()
     node.replica.write(put("k4"))
-    cluster.settle()
+    cluster.run_until_idle()
     assert node.value("k3") is None
     assert node.value("k4") == ""
 
@@ -231,15 +227,15 @@ def test_session_writes_are_bounded(count: int, fits: bool) -> None:
 
 def test_sessionless_write_waits_for_pipeline_capacity() -> None:
     cluster = Cluster(pending_requests_max=4)
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     session = cluster.open_session(leader)
     cluster.hold_if = lambda packet: packet.to == leader.node_id
     leader.replica.writes.submit(session, [session_put(session, n, f"s{n}") for n in range(1, 5)])
     request_id = leader.replica.write(put("k", "v"))
-    cluster.settle()
+    cluster.run_until_idle()
     assert request_id not in leader.results
-    cluster.release()
-    cluster.settle()
+    cluster.release_held_messages()
+    cluster.run_until_idle()
     assert request_id in leader.results
     assert leader.value("s4") == ""
     cluster.run_until(cluster.converged)
@@ -248,16 +244,16 @@ def test_sessionless_write_waits_for_pipeline_capacity() -> None:
 
 def test_overloaded_leader_rejects_forward_and_follower_retries() -> None:
     cluster = Cluster(pending_requests_max=4)
-    leader, follower, other = cluster.ready()
+    leader, follower, other = cluster.elect_and_put_through_each()
     for member, count in ((follower, 3), (other, 2)):
         for number in range(count):
             member.replica.write(put(f"{member.node_id}-{number}"))
-        cluster.iterate(member.node_id)
+        cluster.run_iteration(member.node_id)
     while any(isinstance(packet.message, Forward) for packet in cluster.in_flight):
         cluster.deliver()
     started_at = cluster.now
-    cluster.settle()
-    (reply,) = cluster.messages(ForwardRejected)
+    cluster.run_until_idle()
+    (reply,) = cluster.sent_messages(ForwardRejected)
     assert (reply.sender, reply.to) == (leader.node_id, other.node_id)
     assert follower.value(f"{follower.node_id}-2") == ""
     assert leader.value(f"{other.node_id}-0") is None
@@ -271,7 +267,7 @@ def test_oversized_forward_fits_an_empty_queue() -> None:
     pipeline = make_pipeline(pending_requests_max=2)
     assert pipeline.receive(make_forward(2, 1, 2, 3))
     assert not pipeline.receive(make_forward(2, 4))
-    assert drain_sizes(pipeline) == [3]
+    assert take_batch_sizes(pipeline) == [3]
     assert pipeline.receive(make_forward(2, 4))
 
 
@@ -334,10 +330,10 @@ def put_batch_entry(session: int, sequence: int, length: int) -> Entry:
 
 
 def test_put_batch_gets_one_result(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     session = cluster.open_session(follower)
     follower.replica.writes.submit(session, [put_batch_entry(session, sequence=1, length=5)])
-    cluster.settle()
+    cluster.run_until_idle()
     cluster.run_until(lambda: (session, 1) in follower.session_results)
     (result,) = follower.session_results[session, 1]
     assert isinstance(result, PutBatchResult)
@@ -391,10 +387,10 @@ def test_differently_batched_copy_does_not_complete_put_batch(decided: list[tupl
 
 
 def test_coalesced_puts_get_individual_results(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.ready()
+    leader, follower, _ = cluster.elect_and_put_through_each()
     before = leader.store.revision
     request_ids = [follower.replica.write(put(f"k{number}")) for number in range(5)]
-    cluster.settle()
+    cluster.run_until_idle()
     assert [follower.results[request_id].header.revision for request_id in request_ids] == [
         *range(before + 1, before + 6)
     ]

@@ -4,7 +4,7 @@ A running node locks its acceptor log exclusively, so the log is verified on a c
 checkpoint can be inconsistent, so a failed verification is retried while the node is running.
 
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
-in a separate file, to detect lost records. The log's *anchor* records where it begins after truncation.
+in a separate file, to detect lost records.
 """
 
 import itertools
@@ -25,7 +25,7 @@ from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, 
 from kvstore.storage.directory import open_state_read_only
 from kvstore.storage.errors import StorageError
 from kvstore.storage.high_water import read_mark
-from kvstore.storage.meta import Meta, read_meta
+from kvstore.storage.meta import LogMetadata, read_meta
 from kvstore.storage.recovery import check_same_owner, read_rows, verify_identity, verify_log
 from kvstore.storage.schema import SQLITE_READ_ERRORS, format_sqlite_error
 
@@ -45,7 +45,7 @@ class CheckResult:
 
 
 @contextmanager
-def copy_and_verify_log(data_dir: Path) -> Iterator[tuple[Path, Meta | AdminError | StorageError]]:
+def copy_and_verify_log(data_dir: Path) -> Iterator[tuple[Path, LogMetadata | AdminError | StorageError]]:
     """Copy the acceptor log to a temporary directory and verify the copy.
 
     Yields:
@@ -64,13 +64,13 @@ def copy_and_verify_log(data_dir: Path) -> Iterator[tuple[Path, Meta | AdminErro
                 if (data_dir / name).exists():
                     (copy / name).write_bytes((data_dir / name).read_bytes())
             meta_or_error = _verify_copy(copy, data_dir)
-            if isinstance(meta_or_error, Meta) or not _is_running(data_dir):
+            if isinstance(meta_or_error, LogMetadata) or not _is_running(data_dir):
                 break
         yield copy / "acceptor.db", meta_or_error
 
 
 @contextmanager
-def open_verified_log(data_dir: Path) -> Iterator[tuple[sqlite3.Connection, Meta]]:
+def open_verified_log(data_dir: Path) -> Iterator[tuple[sqlite3.Connection, LogMetadata]]:
     """Yield a connection to a verified copy of the log, and its metadata.
 
     Raises:
@@ -78,7 +78,7 @@ def open_verified_log(data_dir: Path) -> Iterator[tuple[sqlite3.Connection, Meta
         StorageError: If it fails verification.
     """
     with copy_and_verify_log(data_dir) as (log, meta_or_error):
-        if not isinstance(meta_or_error, Meta):
+        if not isinstance(meta_or_error, LogMetadata):
             raise meta_or_error
         with closing(sqlite3.connect(log)) as connection:
             yield connection, meta_or_error
@@ -95,8 +95,8 @@ def check_log(data_dir: Path) -> CheckResult:
     return CheckResult(
         name="acceptor log",
         ok=True,
-        detail=f"node {identity.node_id}, {count} records up to {last or meta.anchor.sequence}, "
-        f"slots from {meta.anchor.first_slot}: checksums, hash chain and high-water mark verified",
+        detail=f"node {identity.node_id}, {count} records up to {last or meta.truncated_prefix.sequence}, "
+        f"slots from {meta.truncated_prefix.first_slot}: checksums, hash chain and high-water mark verified",
     )
 
 
@@ -142,7 +142,7 @@ def check_state(
     return [integrity, CheckResult(name="state", ok=True, detail=summary)]
 
 
-def _verify_copy(copy: Path, data_dir: Path) -> Meta | AdminError | StorageError:
+def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | StorageError:
     try:
         with closing(sqlite3.connect(copy / "acceptor.db", isolation_level=None)) as connection:
             mark = read_mark(copy / "high-water")
@@ -153,8 +153,8 @@ def _verify_copy(copy: Path, data_dir: Path) -> Meta | AdminError | StorageError
                 return AdminError(f"{data_dir} has no high-water file, so its acceptor log cannot be verified")
             check_same_owner(data_dir, mark, meta.identity)
             verify_identity(meta.identity, mark)
-            rows = read_rows(connection, anchor=meta.anchor, path=data_dir / "acceptor.db")
-            verify_log(rows, anchor=meta.anchor, mark=mark)
+            rows = read_rows(connection, truncated_prefix=meta.truncated_prefix, path=data_dir / "acceptor.db")
+            verify_log(rows, truncated_prefix=meta.truncated_prefix, mark=mark)
             return meta
     except StorageError as error:
         return error

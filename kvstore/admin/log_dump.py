@@ -23,7 +23,7 @@ from kvstore.storage.records import (
     LEARN,
     PROMISE,
     RECOVERY_DONE,
-    Row,
+    LogRow,
     decode_value,
     verify_checksum,
     verify_row,
@@ -47,8 +47,8 @@ def dump_records(log: Path, *, from_slot: int | None, to_slot: int | None) -> It
     is the item's only field.
     """
     meta = try_read_meta(log)
-    # The sequence number and chain hash of the preceding record. `anchor` has those of the last truncated one.
-    previous = None if meta is None else (meta.anchor.sequence, meta.anchor.chain)
+    # The sequence number and chain hash of the preceding record.
+    previous = None if meta is None else (meta.truncated_prefix.sequence, meta.truncated_prefix.chain_hash)
     for row in _read_rows(log):
         if isinstance(row, str):
             yield {"corruption": row}
@@ -61,12 +61,12 @@ def dump_records(log: Path, *, from_slot: int | None, to_slot: int | None) -> It
             if previous is None:
                 verify_checksum(row)
             else:
-                verify_row(row, sequence=previous[0], chain=previous[1])
+                verify_row(row, sequence=previous[0], chain_hash=previous[1])
         except StorageError as error:
             yield _format_header(row) | _format_corrupt_value(row) | {"corruption": _summarize(error)}
             previous = None
             continue
-        previous = row.sequence, row.chain
+        previous = row.sequence, row.chain_hash
         if row.slot is None or row.value is None:
             if from_slot is None and to_slot is None:
                 yield _format_header(row)
@@ -74,7 +74,7 @@ def dump_records(log: Path, *, from_slot: int | None, to_slot: int | None) -> It
             yield _format_header(row) | {"slot": row.slot} | _format_value(decode_value(row.value))
 
 
-def _read_rows(log: Path) -> Iterator[Row | str]:
+def _read_rows(log: Path) -> Iterator[LogRow | str]:
     """Yield all readable rows, and an error message for each unreadable range.
 
     Each row has its own query, because `sqlite3` reads ahead and would lose the last good row before an error.
@@ -92,7 +92,7 @@ def _read_rows(log: Path) -> Iterator[Row | str]:
                 columns = _find_row_after_corruption(connection, last)
             if columns is None:
                 return
-            yield (row := Row._make(columns))
+            yield (row := LogRow._make(columns))
             last = row.sequence
 
 
@@ -110,11 +110,11 @@ def _summarize(error: StorageError) -> str:
     return str(error).partition("; ")[0]
 
 
-def _format_header(row: Row) -> dict[str, Any]:
+def _format_header(row: LogRow) -> dict[str, Any]:
     return {"sequence": row.sequence, "kind": _KINDS.get(row.kind, str(row.kind)), "ballot": str(row.ballot)}
 
 
-def _format_corrupt_value(row: Row) -> dict[str, Any]:
+def _format_corrupt_value(row: LogRow) -> dict[str, Any]:
     if row.value is None:
         return {}
     slot = {} if row.slot is None else {"slot": _to_json(row.slot)}

@@ -158,7 +158,7 @@ class Joiner:
                 read_lease_ms=initial.read_lease_ms,
                 version=initial.version,
                 generation=generation_of(member),  # the count of this node's earlier logs
-                latest=configuration,
+                latest_configuration=configuration,
             )
         )
         return True

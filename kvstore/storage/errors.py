@@ -34,9 +34,9 @@ class WrongNode(StorageError):
 class MixedFiles(StorageError):
     """The log's SQLite database and its high-water file are intact but come from different data directories."""
 
-    def __init__(self, directory: Path, *, in_database: str, in_file: str) -> None:
+    def __init__(self, directory: Path, *, in_database: str, in_mark: str) -> None:
         super().__init__(
-            f"{directory} has files of two nodes: acceptor.db belongs to {in_database}, high-water to {in_file}; "
+            f"{directory} has files of two nodes: acceptor.db belongs to {in_database}, high-water to {in_mark}; "
             "nothing was touched; restore the correct file, or remove the wrong one to recover from the other nodes"
         )
 
@@ -108,9 +108,9 @@ class _CorruptLog(StorageError):
 class LogIntegrityError(_CorruptLog):
     """The database cannot be verified against the high-water mark."""
 
-    def __init__(self, problem: str, *, in_file: str, in_database: str) -> None:
+    def __init__(self, problem: str, *, in_mark: str, in_database: str) -> None:
         super().__init__(
-            f"the acceptor log failed verification: {problem} (high-water file: {in_file}; database: {in_database})"
+            f"the acceptor log failed verification: {problem} (high-water file: {in_mark}; database: {in_database})"
         )
 
 

@@ -26,7 +26,7 @@ from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot
 from kvstore.storage.directory import sync_directory, translate_os_errors
 from kvstore.storage.errors import LogIntegrityError, LogWriteFailed, UnknownFormat
 from kvstore.storage.interface import STORAGE_ID_BYTES
-from kvstore.storage.records import CHAIN_BYTES
+from kvstore.storage.records import CHAIN_HASH_BYTES
 
 BLOCKS = 3
 BLOCK_BYTES = 4096
@@ -36,7 +36,7 @@ _SYNC_DELAY_S = 0.007  # leaves 3 of the 10 ms for acquiring the GIL and for the
 _MAGIC = b"KVHIGHWM"
 _VERSION = 1
 _PREFIX = struct.Struct("<8sI")  # magic, version
-_BODY = struct.Struct(f"<QQ{STORAGE_ID_BYTES}sQB{CLUSTER_ID_BYTES_MAX}sQ{CHAIN_BYTES}sQQqQ")
+_BODY = struct.Struct(f"<QQ{STORAGE_ID_BYTES}sQB{CLUSTER_ID_BYTES_MAX}sQ{CHAIN_HASH_BYTES}sQQqQ")
 _CHECKSUM_BYTES = 16
 _MARK_BYTES = _PREFIX.size + _BODY.size + _CHECKSUM_BYTES
 _PREFIX_BYTES = _PREFIX.pack(_MAGIC, _VERSION)
@@ -44,17 +44,17 @@ _PREFIX_BYTES = _PREFIX.pack(_MAGIC, _VERSION)
 
 @dataclass(slots=True, kw_only=True)
 class HighWaterMark:
-    """The identity and end of a log. `highest_accepted` is the last recorded slot, or -1 in a new log."""
+    """The identity and end of a log. `highest_slot` is the last recorded slot, or -1 in a new log."""
 
     node_id: NodeId
     storage_id: bytes  # identifies the log; changes if it is recreated
     incarnation: int  # how often the log has been opened
     cluster_id: bytes | None
     sequence: int  # number of the last record
-    chain: bytes  # hash over all records up to `sequence`
+    chain_hash: bytes  # hash over all records up to `sequence`
     promised: Ballot
-    highest_accepted: int
-    first_slot: Slot  # the oldest log position that has not been truncated
+    highest_slot: int
+    first_slot: Slot  # the oldest slot that has not been truncated
 
 
 class HighWaterFile:
@@ -211,7 +211,7 @@ def read_mark(path: Path) -> HighWaterMark | None:
         magic, version = _PREFIX.unpack_from(content)
         if magic == _MAGIC and version != _VERSION:
             raise UnknownFormat(f"the high-water file {path}", found=version, supported=_VERSION)
-    raise LogIntegrityError(f"no block of {path} is intact", in_file="unreadable", in_database="not checked")
+    raise LogIntegrityError(f"no block of {path} is intact", in_mark="unreadable", in_database="not checked")
 
 
 def _decode_blocks(content: bytes) -> dict[int, tuple[int, HighWaterMark]]:
@@ -228,7 +228,7 @@ def _spare_block(active: int, synced: int) -> int:
 def _encode(mark: HighWaterMark, *, write_number: int) -> bytes:
     cluster_id = mark.cluster_id or b""
     assert len(mark.storage_id) == STORAGE_ID_BYTES, f"a storage id of {len(mark.storage_id)} bytes"
-    assert len(mark.chain) == CHAIN_BYTES, f"a chain hash of {len(mark.chain)} bytes"
+    assert len(mark.chain_hash) == CHAIN_HASH_BYTES, f"a chain hash of {len(mark.chain_hash)} bytes"
     assert len(cluster_id) <= CLUSTER_ID_BYTES_MAX, f"a cluster id of {len(cluster_id)} bytes"
     content = _PREFIX_BYTES + _BODY.pack(
         write_number,
@@ -238,10 +238,10 @@ def _encode(mark: HighWaterMark, *, write_number: int) -> bytes:
         len(cluster_id),
         cluster_id,
         mark.sequence,
-        mark.chain,
+        mark.chain_hash,
         mark.promised.round,
         mark.promised.acceptor_id,
-        mark.highest_accepted,
+        mark.highest_slot,
         mark.first_slot,
     )
     return content + hashlib.blake2b(content, digest_size=_CHECKSUM_BYTES).digest()
@@ -254,16 +254,16 @@ def _decode(data: bytes) -> tuple[int, HighWaterMark] | None:
     if hashlib.blake2b(content, digest_size=_CHECKSUM_BYTES).digest() != checksum:
         return None
     write_number, node, storage_id, incarnation, length, cluster, *position = _BODY.unpack_from(content, _PREFIX.size)
-    sequence, chain, ballot_round, ballot_node, highest, first = position
+    sequence, chain_hash, ballot_round, ballot_node, highest, first = position
     mark = HighWaterMark(
         node_id=NodeId(node),
         storage_id=storage_id,
         incarnation=incarnation,
         cluster_id=cluster[:length] or None,
         sequence=sequence,
-        chain=chain,
+        chain_hash=chain_hash,
         promised=Ballot(ballot_round, AcceptorId(ballot_node)),
-        highest_accepted=highest,
+        highest_slot=highest,
         first_slot=Slot(first),
     )
     return write_number, mark

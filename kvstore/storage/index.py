@@ -3,10 +3,8 @@
 It is rebuilt from verified records at every start. An index on disk would cost an extra page write per append, and a
 flipped bit in it could silently hide a vote.
 
-A *sequence* numbers a record in append order. A *slot* is a position in the replicated log and can have several
-records. The *anchor* summarizes the log's truncated prefix. The *high-water mark* records the log's end in a separate
-file, to detect lost records. A record's *chain* hash covers it and all earlier records. A `LEARN` record holds a
-value that a peer reported as decided. The *storage id* identifies a log, and the *incarnation* counts node starts.
+A *sequence* numbers a record in append order. A slot can have several records. The *high-water mark* records the log's
+end in a separate file, to detect lost records. A `LEARN` record holds a value that a peer reported as decided.
 """
 
 from array import array
@@ -19,12 +17,12 @@ from kvstore.paxos.types import Slot
 from kvstore.storage.errors import MissingRecord
 from kvstore.storage.high_water import HighWaterMark
 from kvstore.storage.interface import Identity, RecoveredLog
-from kvstore.storage.records import LEARN, Anchor, Row, decode_value, verify_checksum
+from kvstore.storage.records import LEARN, LogRow, TruncatedPrefix, decode_value, verify_checksum
 
 _BLOCK_SLOTS = 1024
 _EMPTY_BLOCK = array("q", [0]) * _BLOCK_SLOTS
 
-RowReader: TypeAlias = Callable[[int], Row | None]
+RowReader: TypeAlias = Callable[[int], LogRow | None]
 """Returns the unverified row with the given sequence number, or None."""
 
 
@@ -41,10 +39,10 @@ class SlotIndex:
     def set(self, slot: int, sequence: int) -> None:
         """Make `sequence` the latest record of `slot`."""
         assert sequence > 0, "sequences begin at 1; 0 means none"
-        number, offset = divmod(slot, _BLOCK_SLOTS)
-        block = self._blocks.get(number)
+        block_number, offset = divmod(slot, _BLOCK_SLOTS)
+        block = self._blocks.get(block_number)
         if block is None:
-            block = self._blocks[number] = _EMPTY_BLOCK[:]
+            block = self._blocks[block_number] = _EMPTY_BLOCK[:]
         assert block[offset] < sequence, f"slot {slot}: record {sequence} is older than {block[offset]}"
         block[offset] = sequence
         if slot >= self.end:
@@ -52,16 +50,16 @@ class SlotIndex:
 
     def get(self, slot: int) -> int:
         """Return the sequence of the latest record of `slot`, or 0 if it has none."""
-        number, offset = divmod(slot, _BLOCK_SLOTS)
-        block = self._blocks.get(number)
+        block_number, offset = divmod(slot, _BLOCK_SLOTS)
+        block = self._blocks.get(block_number)
         return 0 if block is None else block[offset]
 
     def truncate(self, first_slot: Slot) -> None:
         """Drop the slots below `first_slot`."""
         self.end = max(self.end, first_slot)
         first_block, offset = divmod(first_slot, _BLOCK_SLOTS)
-        for number in [number for number in self._blocks if number < first_block]:
-            del self._blocks[number]
+        for block_number in [block_number for block_number in self._blocks if block_number < first_block]:
+            del self._blocks[block_number]
         if first_block in self._blocks:
             self._blocks[first_block][:offset] = _EMPTY_BLOCK[:offset]
 
@@ -71,26 +69,26 @@ class SlotIndex:
 
     def items(self, *, from_slot: int) -> Iterator[tuple[Slot, int]]:
         """Yield (slot, sequence) for each recorded slot ≥ `from_slot`, in slot order."""
-        for number in sorted(n for n in self._blocks if n >= from_slot // _BLOCK_SLOTS):
-            first = number * _BLOCK_SLOTS
-            for offset, sequence in enumerate(self._blocks[number]):
+        for block_number in sorted(n for n in self._blocks if n >= from_slot // _BLOCK_SLOTS):
+            first = block_number * _BLOCK_SLOTS
+            for offset, sequence in enumerate(self._blocks[block_number]):
                 if sequence and first + offset >= from_slot:
                     yield Slot(first + offset), sequence
 
 
 class LogIndex:
-    """Summary of a log that starts after `anchor`: its last sequence and chain hash, promise and slot index."""
+    """A log's last sequence number and chain hash, its promised ballot, and the latest record of each slot."""
 
-    def __init__(self, anchor: Anchor) -> None:
-        self.anchor = anchor
-        self.sequence = anchor.sequence
-        self.chain = anchor.chain
-        self.promised = anchor.promised
-        self.slots = SlotIndex(anchor.first_slot)
+    def __init__(self, truncated_prefix: TruncatedPrefix) -> None:
+        self.truncated_prefix = truncated_prefix
+        self.sequence = truncated_prefix.sequence
+        self.chain_hash = truncated_prefix.chain_hash
+        self.promised = truncated_prefix.promised
+        self.slots = SlotIndex(truncated_prefix.first_slot)
 
-    def add(self, row: Row) -> None:
+    def add(self, row: LogRow) -> None:
         """Add the next record, which was just written or verified."""
-        self.sequence, self.chain = row.sequence, row.chain
+        self.sequence, self.chain_hash = row.sequence, row.chain_hash
         if row.slot is not None:
             self.slots.set(row.slot, row.sequence)
         if row.implies_promise and (row.round, row.node) > self.promised:
@@ -99,7 +97,7 @@ class LogIndex:
     @property
     def records(self) -> int:
         """Number of records in the log."""
-        return self.sequence - self.anchor.sequence
+        return self.sequence - self.truncated_prefix.sequence
 
     def high_water_mark(self, identity: Identity) -> HighWaterMark:
         """Return the mark for the current end of the log."""
@@ -109,10 +107,10 @@ class LogIndex:
             incarnation=identity.incarnation,
             cluster_id=identity.cluster_id,
             sequence=self.sequence,
-            chain=self.chain,
+            chain_hash=self.chain_hash,
             promised=self.promised,
-            highest_accepted=self.slots.end - 1,
-            first_slot=self.anchor.first_slot,
+            highest_slot=self.slots.end - 1,
+            first_slot=self.truncated_prefix.first_slot,
         )
 
     # Reading
@@ -126,7 +124,7 @@ class LogIndex:
         return RecoveredLog(
             promised=self.promised,
             accepted=accepted,
-            first_slot=self.anchor.first_slot,
+            first_slot=self.truncated_prefix.first_slot,
             log_end=self.slots.end,
         )
 
@@ -153,27 +151,29 @@ class LogIndex:
         The hash chain allows deleting only a prefix in append order. That prefix must not contain the latest record of
         a retained slot, nor extend past the last synced high-water mark, which a restart may have to verify.
         """
-        assert first_slot >= self.anchor.first_slot, f"the log begins at {self.anchor.first_slot}, not at {first_slot}"
+        assert first_slot >= self.truncated_prefix.first_slot, (
+            f"the log begins at {self.truncated_prefix.first_slot}, not at {first_slot}"
+        )
         oldest = self.slots.oldest_sequence(from_slot=first_slot)
         end = self.sequence if oldest is None else oldest - 1
-        return max(self.anchor.sequence, min(end, durable_mark_sequence))
+        return max(self.truncated_prefix.sequence, min(end, durable_mark_sequence))
 
-    def anchor_at(self, sequence: int, *, chain: bytes, first_slot: Slot) -> Anchor:
-        """Return the anchor that replaces the records up to `sequence`, whose last chain hash is `chain`."""
-        return Anchor(
+    def prefix_through(self, sequence: int, *, chain_hash: bytes, first_slot: Slot) -> TruncatedPrefix:
+        """Return the summary of the records up to `sequence`, whose last chain hash is `chain_hash`."""
+        return TruncatedPrefix(
             sequence=sequence,
-            chain=chain,
+            chain_hash=chain_hash,
             promised=self.promised,
             first_slot=first_slot,
         )
 
-    def truncate(self, anchor: Anchor) -> None:
-        """Move the start of the log to `anchor`."""
-        self.anchor = anchor
-        self.slots.truncate(anchor.first_slot)
+    def truncate(self, truncated_prefix: TruncatedPrefix) -> None:
+        """Make the log start after `truncated_prefix`."""
+        self.truncated_prefix = truncated_prefix
+        self.slots.truncate(truncated_prefix.first_slot)
 
 
-def _verify_slot_record(row: Row | None, sequence: int, slot: Slot) -> tuple[Row, bytes]:
+def _verify_slot_record(row: LogRow | None, sequence: int, slot: Slot) -> tuple[LogRow, bytes]:
     if row is None:
         raise MissingRecord(sequence, found=None)
     verify_checksum(row)

@@ -55,8 +55,8 @@ class ClusterInfo:
         read_lease_ms: Read lease duration; 0 disables lease reads.
         version: The initial cluster version, which determines the commands and formats that members may use.
         generation: How many earlier logs had this node's `--id`. The two numbers form the id under which it votes.
-        latest: The newest configuration known to be decided, if the membership has changed. It is kept here because
-            a node that has lost its state database must still find its peers.
+        latest_configuration: The newest configuration known to be decided, if the membership has changed. It is
+            kept here because a node that has lost its state database must still find its peers.
     """
 
     cluster_id: bytes
@@ -66,7 +66,7 @@ class ClusterInfo:
     read_lease_ms: int = 0
     version: int = LATEST_CLUSTER_VERSION
     generation: int = 0
-    latest: Configuration | None = None
+    latest_configuration: Configuration | None = None
 
     @property
     def initial_configuration(self) -> Configuration:
@@ -84,7 +84,7 @@ class ClusterInfo:
     @property
     def configuration(self) -> Configuration:
         """The newest configuration known to be decided."""
-        return self.latest or self.initial_configuration
+        return self.latest_configuration or self.initial_configuration
 
     def is_initial_member(self, identity: Identity) -> bool:
         """Return whether the log with this identity took part in cluster bootstrap, as opposed to joining later."""

@@ -6,7 +6,7 @@ ways and is verified by the same code. To simulate a crash, drop the log and ope
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
 in a separate file, to detect lost commits. A *sequence* numbers a record in append order, and the *anchor* summarizes
 the truncated records. The *storage id* identifies a log, and the *incarnation* counts how often it was opened.
-A record's `chain` is a hash of the log up to that record. A *commit* here is one atomic write to the disk.
+A record's `chain_hash` is a hash of the log up to that record. A *commit* here is one atomic write to the disk.
 """
 
 from dataclasses import dataclass, field, replace
@@ -27,8 +27,8 @@ from kvstore.storage.interface import (
     ReplacedLog,
     validate_cluster_info,
 )
-from kvstore.storage.meta import Meta
-from kvstore.storage.records import Row, build_rows, initial_anchor
+from kvstore.storage.meta import LogMetadata
+from kvstore.storage.records import LogRow, build_rows, empty_prefix
 from kvstore.storage.recovery import build_reset_meta, verify_files_present, verify_identity, verify_log
 
 
@@ -57,8 +57,8 @@ class MemoryHighWater:
 class MemoryDisk:
     """The data that survives a crash. `records` is keyed and ordered by sequence; `full` makes every write fail."""
 
-    meta: Meta | None = None
-    records: dict[int, Row] = field(default_factory=dict)
+    meta: LogMetadata | None = None
+    records: dict[int, LogRow] = field(default_factory=dict)
     high_water: MemoryHighWater = field(default_factory=MemoryHighWater)
     full: bool = False
 
@@ -70,7 +70,7 @@ class MemoryDisk:
         assert meta is not None, f"cannot identify the disk as node {node_id}'s"
         self.meta = meta
         self.records = {}
-        self.high_water.write_durably(LogIndex(meta.anchor).high_water_mark(meta.identity))
+        self.high_water.write_durably(LogIndex(meta.truncated_prefix).high_water_mark(meta.identity))
 
 
 class MemoryAcceptorLog:
@@ -89,24 +89,24 @@ class MemoryAcceptorLog:
         """
         if disk.meta is None and disk.high_water.mark is None:
             storage_id = rng.randbytes(STORAGE_ID_BYTES)
-            disk.meta = Meta(
+            disk.meta = LogMetadata(
                 identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0),
-                anchor=initial_anchor(node_id=node_id, storage_id=storage_id),
+                truncated_prefix=empty_prefix(node_id=node_id, storage_id=storage_id),
                 cluster_info=None,
                 peer_log_sequences={},
             )
         meta = verify_files_present(disk.meta, disk.high_water.mark, high_water="the high-water mark")
         if meta.identity.node_id != node_id:
             raise WrongNode("a memory disk", stored=meta.identity.node_id, given=node_id)
-        mark = disk.high_water.mark or LogIndex(meta.anchor).high_water_mark(meta.identity)
+        mark = disk.high_water.mark or LogIndex(meta.truncated_prefix).high_water_mark(meta.identity)
         verify_identity(meta.identity, mark)
-        index = verify_log(disk.records.values(), anchor=meta.anchor, mark=mark)
+        index = verify_log(disk.records.values(), truncated_prefix=meta.truncated_prefix, mark=mark)
         identity = replace(meta.identity, incarnation=meta.identity.incarnation + 1)
         disk.meta = replace(meta, identity=identity)
         disk.high_water.write_durably(index.high_water_mark(identity))
         return cls(disk, disk.meta, index)
 
-    def __init__(self, disk: MemoryDisk, meta: Meta, index: LogIndex) -> None:
+    def __init__(self, disk: MemoryDisk, meta: LogMetadata, index: LogIndex) -> None:
         self._disk = disk
         self._meta = meta
         self._index = index
@@ -141,7 +141,7 @@ class MemoryAcceptorLog:
 
     def append(self, write: LogWrite) -> None:
         """Append the records atomically."""
-        rows = build_rows(write.records, sequence=self._index.sequence, chain=self._index.chain)
+        rows = build_rows(write.records, sequence=self._index.sequence, chain_hash=self._index.chain_hash)
         assert rows, f"write {write.write_id} has no records"
         self._begin_commit()
         for row in rows:
@@ -159,16 +159,16 @@ class MemoryAcceptorLog:
 
     def truncate(self, *, first_slot: Slot) -> None:
         """Discard the slots below `first_slot`."""
-        before = self._index.anchor
+        before = self._index.truncated_prefix
         end = self._index.truncation_point(
             first_slot=first_slot, durable_mark_sequence=self._disk.high_water.durable_sequence
         )
         self._begin_commit()
-        chain = self._disk.records[end].chain if end > before.sequence else before.chain
+        chain_hash = self._disk.records[end].chain_hash if end > before.sequence else before.chain_hash
         for sequence in range(before.sequence + 1, end + 1):
             del self._disk.records[sequence]
-        self._index.truncate(self._index.anchor_at(end, chain=chain, first_slot=first_slot))
-        self._store(replace(self._meta, anchor=self._index.anchor))
+        self._index.truncate(self._index.prefix_through(end, chain_hash=chain_hash, first_slot=first_slot))
+        self._store(replace(self._meta, truncated_prefix=self._index.truncated_prefix))
         self._end_commit()
 
     def store_cluster_info(self, cluster_info: ClusterInfo) -> None:
@@ -185,7 +185,9 @@ class MemoryAcceptorLog:
         assert self._meta.cluster_info is not None, "the node has not joined a cluster"
         if configuration.epoch > self._meta.cluster_info.configuration.epoch:
             self._begin_commit()
-            self._store(replace(self._meta, cluster_info=replace(self._meta.cluster_info, latest=configuration)))
+            self._store(
+                replace(self._meta, cluster_info=replace(self._meta.cluster_info, latest_configuration=configuration))
+            )
             self._end_commit()
 
     def record_peer_log_sequence(self, peer: AcceptorId, *, log_sequence: int) -> None:
@@ -218,7 +220,7 @@ class MemoryAcceptorLog:
         self._disk.high_water.write(self._index.high_water_mark(self._meta.identity))
         self._commits += 1
 
-    def _store(self, meta: Meta) -> None:
+    def _store(self, meta: LogMetadata) -> None:
         self._meta = self._disk.meta = meta
 
     def _store_peers(self) -> None:

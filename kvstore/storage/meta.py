@@ -1,9 +1,6 @@
 """The acceptor log's metadata, stored as checksummed JSON rows in the `meta` table.
 
 Writers run inside the caller's transaction. The reader scans the whole table, so that it never trusts an on-disk index.
-
-The *incarnation* counts a node's starts. A *storage id* identifies one acceptor log (a node's WAL) and changes if that
-log is recreated.
 """
 
 import json
@@ -16,21 +13,21 @@ from typing import Any
 from kvstore.paxos.types import OLDEST_CLUSTER_VERSION, AcceptorId, Ballot, NodeId, Slot
 from kvstore.storage.errors import CorruptMeta
 from kvstore.storage.interface import ClusterInfo, Identity, ReplacedLog
-from kvstore.storage.records import Anchor, configuration_from_json, configuration_to_json
+from kvstore.storage.records import TruncatedPrefix, configuration_from_json, configuration_to_json
 
 # Row names and JSON keys are part of the stored format, so some differ from the names used in the code.
-_IDENTITY, _ANCHOR, _CLUSTER_INFO, _PEERS = "identity", "anchor", "formation", "peer_sequences"
+_IDENTITY, _TRUNCATED_PREFIX, _CLUSTER_INFO, _PEERS = "identity", "anchor", "formation", "peer_sequences"
 _REPLACED_LOG = "predecessor"
 _STORAGE_ID, _STORAGE_IDS, _WAS_RESET_IN_PLACE = "birth_id", "births", "is_amnesiac"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Meta:
+class LogMetadata:
     """All metadata of a log.
 
     Attributes:
         identity: The log's owner. Its incarnation is 0 until initialization finishes.
-        anchor: Summary of the truncated records: the last one's number, their hash (`chain`) and the promised ballot.
+        truncated_prefix: A summary of the records that truncation has deleted.
         cluster_info: The cluster's settings and members, or None until the node belongs to a cluster.
         peer_log_sequences: The highest record number that each peer has reported for its own log. A peer that later
             reports a lower one has lost data.
@@ -38,13 +35,13 @@ class Meta:
     """
 
     identity: Identity
-    anchor: Anchor
+    truncated_prefix: TruncatedPrefix
     cluster_info: ClusterInfo | None
     peer_log_sequences: dict[AcceptorId, int]
     replaced_log: ReplacedLog | None = None
 
 
-def read_meta(connection: sqlite3.Connection) -> Meta | None:
+def read_meta(connection: sqlite3.Connection) -> LogMetadata | None:
     """Return the metadata, or None if the log has no identity. Raise `CorruptMeta` if it fails verification."""
     rows: dict[str, Any] = {}
     for name, value, checksum in connection.execute("SELECT name, value, checksum FROM meta").fetchall():
@@ -54,24 +51,24 @@ def read_meta(connection: sqlite3.Connection) -> Meta | None:
         rows[name] = json.loads(value)
     if _IDENTITY not in rows:
         return None
-    if _ANCHOR not in rows:
-        raise CorruptMeta(_ANCHOR, reason="the row is missing")
+    if _TRUNCATED_PREFIX not in rows:
+        raise CorruptMeta(_TRUNCATED_PREFIX, reason="the row is missing")
     cluster_info = _decode_cluster_info(rows[_CLUSTER_INFO]) if _CLUSTER_INFO in rows else None
-    identity, anchor = rows[_IDENTITY], rows[_ANCHOR]
-    return Meta(
+    identity, truncated_prefix = rows[_IDENTITY], rows[_TRUNCATED_PREFIX]
+    return LogMetadata(
         identity=Identity(
             node_id=NodeId(identity["node_id"]),
             storage_id=bytes.fromhex(identity[_STORAGE_ID]),
             incarnation=identity["incarnation"],
             cluster_id=cluster_info.cluster_id if cluster_info else None,
         ),
-        anchor=Anchor(
-            sequence=anchor["sequence"],
-            chain=bytes.fromhex(anchor["chain"]),
-            promised=Ballot(anchor["promised"][0], AcceptorId(anchor["promised"][1])),
-            first_slot=Slot(anchor["first_slot"]),
+        truncated_prefix=TruncatedPrefix(
+            sequence=truncated_prefix["sequence"],
+            chain_hash=bytes.fromhex(truncated_prefix["chain"]),
+            promised=Ballot(truncated_prefix["promised"][0], AcceptorId(truncated_prefix["promised"][1])),
+            first_slot=Slot(truncated_prefix["first_slot"]),
             # Set by earlier releases, which emptied a corrupt log instead of replacing it with a new one.
-            was_reset_in_place=anchor.get(_WAS_RESET_IN_PLACE, False),
+            was_reset_in_place=truncated_prefix.get(_WAS_RESET_IN_PLACE, False),
         ),
         cluster_info=cluster_info,
         peer_log_sequences={AcceptorId(int(node)): sequence for node, sequence in rows.get(_PEERS, {}).items()},
@@ -85,16 +82,16 @@ def write_identity(connection: sqlite3.Connection, identity: Identity) -> None:
     _write(connection, _IDENTITY, fields)
 
 
-def write_anchor(connection: sqlite3.Connection, anchor: Anchor) -> None:
+def write_truncated_prefix(connection: sqlite3.Connection, truncated_prefix: TruncatedPrefix) -> None:
     """Store the summary of the log's truncated prefix."""
     fields = {
-        "sequence": anchor.sequence,
-        "chain": anchor.chain.hex(),
-        "promised": anchor.promised,
-        "first_slot": anchor.first_slot,
-        _WAS_RESET_IN_PLACE: anchor.was_reset_in_place,
+        "sequence": truncated_prefix.sequence,
+        "chain": truncated_prefix.chain_hash.hex(),
+        "promised": truncated_prefix.promised,
+        "first_slot": truncated_prefix.first_slot,
+        _WAS_RESET_IN_PLACE: truncated_prefix.was_reset_in_place,
     }
-    _write(connection, _ANCHOR, fields)
+    _write(connection, _TRUNCATED_PREFIX, fields)
 
 
 def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo) -> None:
@@ -104,10 +101,10 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
         _STORAGE_IDS: {str(node): storage_id.hex() for node, storage_id in cluster_info.storage_ids.items()},
         "peers": {str(node): address for node, address in cluster_info.peers.items()},
         "alpha": cluster_info.reconfig_delay_slots,
-        "lease_ms": cluster_info.read_lease_ms,  # duration of the leader's read lease
+        "lease_ms": cluster_info.read_lease_ms,
         "version": cluster_info.version,  # the initial cluster version
         "generation": cluster_info.generation,  # how many logs this node had before
-        "latest": cluster_info.latest and configuration_to_json(cluster_info.latest),  # the newest member list
+        "latest": cluster_info.latest_configuration and configuration_to_json(cluster_info.latest_configuration),
     }
     _write(connection, _CLUSTER_INFO, fields)
 
@@ -146,7 +143,7 @@ def _decode_cluster_info(fields: dict[str, Any]) -> ClusterInfo:
         read_lease_ms=fields["lease_ms"],
         version=fields.get("version", OLDEST_CLUSTER_VERSION),
         generation=fields.get("generation", 0),
-        latest=configuration_from_json(fields["latest"]) if fields.get("latest") else None,
+        latest_configuration=configuration_from_json(fields["latest"]) if fields.get("latest") else None,
     )
 
 

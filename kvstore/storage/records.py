@@ -32,9 +32,9 @@ from kvstore.paxos.types import (
 )
 from kvstore.storage.errors import BrokenChain, CorruptRecord, MissingRecord, UnknownFormat
 
-# Values of Row.kind. LEARN stores a chosen value without voting for it. RECOVERY_DONE is explained under `Anchor`.
+# Kinds of row. LEARN stores a decided value without voting for it. For RECOVERY_DONE, see `TruncatedPrefix`.
 PROMISE, ACCEPT, LEARN, RECOVERY_DONE = 1, 2, 3, 4
-CHAIN_BYTES = 16
+CHAIN_HASH_BYTES = 16
 
 _CHECKSUM_INPUT = struct.Struct("<QBqQQq")  # sequence, kind, slot or -1, round, node, value length or -1
 _CHAIN_INPUT = struct.Struct("<QBqQQI")  # sequence, kind, slot or -1, round, node, checksum
@@ -92,7 +92,7 @@ def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
 
 
 def configuration_from_json(fields: dict[str, Any]) -> Configuration:
-    """Read a stored configuration. Releases with fixed membership did not write the fields after `read_lease_ms`."""
+    """Read a stored configuration. Releases with fixed membership did not write the fields after "lease_ms"."""
     return Configuration(
         epoch=fields["epoch"],
         voters=tuple(AcceptorId(n) for n in fields["voters"]),
@@ -108,7 +108,7 @@ def configuration_from_json(fields: dict[str, Any]) -> Configuration:
     )
 
 
-class Row(NamedTuple):
+class LogRow(NamedTuple):
     """A row of the `records` table, in column order. Only ACCEPT and LEARN rows have a `slot` and a `value`."""
 
     sequence: int
@@ -118,7 +118,7 @@ class Row(NamedTuple):
     node: int
     value: bytes | None
     checksum: int
-    chain: bytes
+    chain_hash: bytes
 
     @property
     def ballot(self) -> Ballot:
@@ -150,7 +150,7 @@ def compute_checksum(sequence: int, kind: int, slot: int | None, ballot: Ballot,
     return zlib.crc32(header) if value is None else zlib.crc32(value, zlib.crc32(header))
 
 
-def verify_checksum(row: Row) -> None:
+def verify_checksum(row: LogRow) -> None:
     """Raise `CorruptRecord` on a checksum mismatch, or `UnknownFormat` for an intact record of an unknown kind."""
     try:
         computed = compute_checksum(row.sequence, row.kind, row.slot, row.ballot, row.value)
@@ -166,7 +166,7 @@ def verify_checksum(row: Row) -> None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Anchor:
+class TruncatedPrefix:
     """The start of the hash chain, and a summary of the truncated records up to and including `sequence`.
 
     `was_reset_in_place` is set only in logs of format 1. The kvstore releases that wrote that format emptied a corrupt
@@ -175,54 +175,54 @@ class Anchor:
     """
 
     sequence: int
-    chain: bytes
+    chain_hash: bytes
     promised: Ballot
     first_slot: Slot
     was_reset_in_place: bool = False
 
 
-def initial_anchor(*, node_id: NodeId, storage_id: bytes) -> Anchor:
-    """Return the anchor of an empty log. `storage_id` is unique to the log, so no two logs share a chain hash."""
-    chain = hashlib.blake2b(
-        storage_id + node_id.to_bytes(8, "little"), digest_size=CHAIN_BYTES, person=b"kv-acceptor-log"
+def empty_prefix(*, node_id: NodeId, storage_id: bytes) -> TruncatedPrefix:
+    """Return the truncated prefix of a new log. Its hash covers `storage_id`, so no two logs share a chain hash."""
+    chain_hash = hashlib.blake2b(
+        storage_id + node_id.to_bytes(8, "little"), digest_size=CHAIN_HASH_BYTES, person=b"kv-acceptor-log"
     )
-    return Anchor(sequence=0, chain=chain.digest(), promised=ZERO_BALLOT, first_slot=Slot(0))
+    return TruncatedPrefix(sequence=0, chain_hash=chain_hash.digest(), promised=ZERO_BALLOT, first_slot=Slot(0))
 
 
-def build_rows(records: Iterable[Record], *, sequence: int, chain: bytes) -> list[Row]:
-    """Return the rows that append `records` to a log that ends at `sequence` with the hash `chain`."""
-    assert len(chain) == CHAIN_BYTES, f"a chain hash has {CHAIN_BYTES} bytes, not {len(chain)}"
+def build_rows(records: Iterable[Record], *, sequence: int, chain_hash: bytes) -> list[LogRow]:
+    """Return the rows that append `records` to a log that ends at `sequence` with `chain_hash`."""
+    assert len(chain_hash) == CHAIN_HASH_BYTES, f"a chain hash has {CHAIN_HASH_BYTES} bytes, not {len(chain_hash)}"
     rows = []
     for record in records:
         sequence += 1
         kind, slot, ballot, value = _record_fields(record)
         assert slot is None or slot >= 0, f"slot {slot} is negative"
         checksum = compute_checksum(sequence, kind, slot, ballot, value)
-        chain = _chain_hash(chain, sequence, kind, slot, ballot, checksum)
-        rows.append(Row(sequence, kind, slot, ballot[0], ballot[1], value, checksum, chain))
+        chain_hash = _next_chain_hash(chain_hash, sequence, kind, slot, ballot, checksum)
+        rows.append(LogRow(sequence, kind, slot, ballot[0], ballot[1], value, checksum, chain_hash))
     return rows
 
 
-def verify_row(row: Row, *, sequence: int, chain: bytes) -> None:
-    """Verify that `row` is intact and directly follows the record with `sequence` and the hash `chain`.
+def verify_row(row: LogRow, *, sequence: int, chain_hash: bytes) -> None:
+    """Verify that `row` is intact and directly follows the record with `sequence` and `chain_hash`.
 
     Raises:
         MissingRecord: If the row's sequence is not the next one.
         CorruptRecord: If its checksum is wrong.
         UnknownFormat: If this release cannot read it.
-        BrokenChain: If its hash does not continue `chain`.
+        BrokenChain: If its hash does not continue `chain_hash`.
     """
     if row.sequence != sequence + 1:
         raise MissingRecord(sequence + 1, found=row.sequence)
     verify_checksum(row)
-    computed = _chain_hash(chain, row.sequence, row.kind, row.slot, row.ballot, row.checksum)
-    if computed != row.chain:
-        stored = row.chain.hex() if isinstance(row.chain, bytes) else repr(row.chain)
+    computed = _next_chain_hash(chain_hash, row.sequence, row.kind, row.slot, row.ballot, row.checksum)
+    if computed != row.chain_hash:
+        stored = row.chain_hash.hex() if isinstance(row.chain_hash, bytes) else repr(row.chain_hash)
         raise BrokenChain(row.sequence, stored=stored, computed=computed.hex())
 
 
-def _chain_hash(  # noqa: PLR0917  called for every record
+def _next_chain_hash(  # noqa: PLR0917  called for every record
     previous: bytes, sequence: int, kind: int, slot: int | None, ballot: Ballot, checksum: int
 ) -> bytes:
     content = _CHAIN_INPUT.pack(sequence, kind, -1 if slot is None else slot, ballot[0], ballot[1], checksum)
-    return hashlib.blake2b(content, digest_size=CHAIN_BYTES, key=previous).digest()
+    return hashlib.blake2b(content, digest_size=CHAIN_HASH_BYTES, key=previous).digest()

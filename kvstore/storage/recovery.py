@@ -3,11 +3,8 @@
 A node that cannot verify its log must not vote (the Log integrity invariant). A reset gives it an empty log with a
 new storage id, with which it joins the cluster again as a new acceptor (`kvstore.membership.join`).
 
-The *high-water mark* records the log's end in a separate file, to detect lost commits. The *anchor* summarizes the
-log's truncated prefix. The *incarnation* counts a node's starts. The *storage id* is generated with a log and
-identifies it. A *sequence* numbers a record in append order, and its *chain* hash covers all records up to it.
-
-In errors, `in_file` is what the high-water file says, and `in_database` what the log's SQLite database says.
+The *high-water mark* records the log's end in a separate file, to detect lost commits. A *sequence* numbers a record in
+append order, and its *chain hash* covers all records up to it.
 """
 
 import secrets
@@ -33,8 +30,8 @@ from kvstore.storage.errors import (
 from kvstore.storage.high_water import HighWaterFile, HighWaterMark, read_mark
 from kvstore.storage.index import LogIndex
 from kvstore.storage.interface import STORAGE_ID_BYTES, STORAGE_ID_TIME_BYTES, Identity, ReplacedLog
-from kvstore.storage.meta import Meta, read_meta, write_anchor, write_identity, write_replaced_log
-from kvstore.storage.records import RECOVERY_DONE, Anchor, Row, initial_anchor, verify_row
+from kvstore.storage.meta import LogMetadata, read_meta, write_identity, write_replaced_log, write_truncated_prefix
+from kvstore.storage.records import RECOVERY_DONE, LogRow, TruncatedPrefix, empty_prefix, verify_row
 from kvstore.storage.schema import translate_errors
 
 _RESET_FILE: Final = "acceptor.db.reset"
@@ -45,7 +42,7 @@ _RESET_FILE: Final = "acceptor.db.reset"
 
 def load_or_create(
     connection: sqlite3.Connection, data: DataDirectory, mark: HighWaterMark | None, node_id: NodeId
-) -> Meta:
+) -> LogMetadata:
     """Return the log's metadata, creating a node identity first if the directory is new.
 
     Initialization has three durable steps: the database with incarnation 0 (here), the high-water file, and incarnation
@@ -60,7 +57,7 @@ def load_or_create(
         connection.execute("BEGIN IMMEDIATE")
         schema.migrate(connection)
         write_identity(connection, identity)
-        write_anchor(connection, initial_anchor(node_id=node_id, storage_id=identity.storage_id))
+        write_truncated_prefix(connection, empty_prefix(node_id=node_id, storage_id=identity.storage_id))
         connection.execute("COMMIT")
         sync_directory(data.path)
     meta = None if is_new and mark is not None else read_meta(connection)
@@ -72,9 +69,9 @@ def _new_storage_id() -> bytes:
     return now_ms.to_bytes(STORAGE_ID_TIME_BYTES, "big") + secrets.token_bytes(STORAGE_ID_BYTES - STORAGE_ID_TIME_BYTES)
 
 
-def create_high_water_file(data: DataDirectory, meta: Meta) -> HighWaterMark:
+def create_high_water_file(data: DataDirectory, meta: LogMetadata) -> HighWaterMark:
     """Create the high-water file of an empty log and return its mark."""
-    mark = LogIndex(meta.anchor).high_water_mark(meta.identity)
+    mark = LogIndex(meta.truncated_prefix).high_water_mark(meta.identity)
     HighWaterFile.create(data.high_water, mark)
     return mark
 
@@ -94,25 +91,27 @@ def check_owner(data: DataDirectory, mark: HighWaterMark | None, node_id: NodeId
 def check_same_owner(directory: Path, mark: HighWaterMark | None, stored: Identity) -> None:
     """Raise `MixedFiles` if the high-water file and the database have different owners."""
     if mark is not None and _owner(mark) != _owner(stored):
-        raise MixedFiles(directory, in_database=_owner(stored), in_file=_owner(mark))
+        raise MixedFiles(directory, in_database=_owner(stored), in_mark=_owner(mark))
 
 
 def _owner(source: Identity | HighWaterMark) -> str:
     return f"node {source.node_id} (storage id {source.storage_id.hex()})"
 
 
-def verify_files_present(meta: Meta | None, mark: HighWaterMark | None, *, high_water: Path | str) -> Meta:
+def verify_files_present(
+    meta: LogMetadata | None, mark: HighWaterMark | None, *, high_water: Path | str
+) -> LogMetadata:
     """Return `meta`. Raise `LogIntegrityError` if it is missing, or if an initialized log has no mark."""
     if meta is None:
         raise LogIntegrityError(
             "the database has no node identity",
-            in_file=f"node {mark.node_id}, sequence {mark.sequence}" if mark else "nothing",
+            in_mark=f"node {mark.node_id}, sequence {mark.sequence}" if mark else "nothing",
             in_database="nothing",
         )
     if mark is None and meta.identity.incarnation > 0:
         raise LogIntegrityError(
             f"{high_water} is missing",
-            in_file="nothing",
+            in_mark="nothing",
             in_database=f"node {meta.identity.node_id}, incarnation {meta.identity.incarnation}",
         )
     return meta
@@ -121,23 +120,23 @@ def verify_files_present(meta: Meta | None, mark: HighWaterMark | None, *, high_
 def verify_identity(stored: Identity, mark: HighWaterMark) -> None:
     """Raise `LogIntegrityError` if the database has another identity or an older incarnation than `mark`."""
     if stored.storage_id != mark.storage_id or stored.node_id != mark.node_id:
-        raise LogIntegrityError("the identities differ", in_file=_owner(mark), in_database=_owner(stored))
+        raise LogIntegrityError("the identities differ", in_mark=_owner(mark), in_database=_owner(stored))
     if stored.incarnation < mark.incarnation:
         raise LogIntegrityError(
             "the database is an old copy",
-            in_file=f"incarnation {mark.incarnation}",
+            in_mark=f"incarnation {mark.incarnation}",
             in_database=f"incarnation {stored.incarnation}",
         )
     if mark.cluster_id is not None and stored.cluster_id != mark.cluster_id:
         raise LogIntegrityError(
             "the cluster ids differ",
-            in_file=f"cluster {mark.cluster_id.hex()}",
+            in_mark=f"cluster {mark.cluster_id.hex()}",
             in_database=f"cluster {stored.cluster_id.hex()}" if stored.cluster_id else "no cluster yet",
         )
 
 
-def verify_log(rows: Iterable[Row], *, anchor: Anchor, mark: HighWaterMark) -> LogIndex:
-    """Verify every row after `anchor`.
+def verify_log(rows: Iterable[LogRow], *, truncated_prefix: TruncatedPrefix, mark: HighWaterMark) -> LogIndex:
+    """Verify every row after `truncated_prefix`.
 
     Rows beyond `mark` are normal, because the mark is written after the commit.
 
@@ -149,46 +148,48 @@ def verify_log(rows: Iterable[Row], *, anchor: Anchor, mark: HighWaterMark) -> L
         StorageError: If a row fails `verify_row`.
         UnfinishedReset: If an earlier reset of the log has not finished.
     """
-    index = LogIndex(anchor)
+    index = LogIndex(truncated_prefix)
     # Earlier releases emptied a corrupt log in place, and wrote RECOVERY_DONE once peers had supplied the lost votes.
-    has_lost_votes = anchor.was_reset_in_place
-    chain_at_mark = anchor.chain if mark.sequence == anchor.sequence else None
+    has_lost_votes = truncated_prefix.was_reset_in_place
+    hash_at_mark = truncated_prefix.chain_hash if mark.sequence == truncated_prefix.sequence else None
     for row in rows:
-        verify_row(row, sequence=index.sequence, chain=index.chain)
+        verify_row(row, sequence=index.sequence, chain_hash=index.chain_hash)
         index.add(row)
         has_lost_votes = has_lost_votes and row.kind != RECOVERY_DONE
         if row.sequence == mark.sequence:
-            chain_at_mark = row.chain
+            hash_at_mark = row.chain_hash
     if has_lost_votes:
         raise UnfinishedReset
     if index.sequence < mark.sequence:
         raise LogIntegrityError(
-            "records were lost", in_file=f"sequence {mark.sequence}", in_database=f"sequence {index.sequence}"
+            "records were lost", in_mark=f"sequence {mark.sequence}", in_database=f"sequence {index.sequence}"
         )
-    if chain_at_mark is None:  # Truncation never passes the durable mark.
+    if hash_at_mark is None:  # Truncation never passes the durable mark.
         raise LogIntegrityError(
             "the log begins after the mark",
-            in_file=f"sequence {mark.sequence}",
-            in_database=f"first record after {anchor.sequence}",
+            in_mark=f"sequence {mark.sequence}",
+            in_database=f"first record after {truncated_prefix.sequence}",
         )
-    if chain_at_mark != mark.chain:
+    if hash_at_mark != mark.chain_hash:
         raise LogIntegrityError(
             f"the hash chains differ at sequence {mark.sequence}",
-            in_file=f"chain hash {mark.chain.hex()}",
-            in_database=f"chain hash {chain_at_mark.hex()}",
+            in_mark=f"chain hash {mark.chain_hash.hex()}",
+            in_database=f"chain hash {hash_at_mark.hex()}",
         )
     highest = index.slots.end - 1
-    if index.promised < mark.promised or highest < mark.highest_accepted or anchor.first_slot < mark.first_slot:
+    if index.promised < mark.promised or highest < mark.highest_slot or truncated_prefix.first_slot < mark.first_slot:
         raise LogIntegrityError(
             "the promise or slot range is behind the mark",
-            in_file=f"promised {mark.promised}, slots {mark.first_slot} to {mark.highest_accepted}",
-            in_database=f"promised {index.promised}, slots {anchor.first_slot} to {highest}",
+            in_mark=f"promised {mark.promised}, slots {mark.first_slot} to {mark.highest_slot}",
+            in_database=f"promised {index.promised}, slots {truncated_prefix.first_slot} to {highest}",
         )
     return index
 
 
-def read_rows(connection: sqlite3.Connection, *, anchor: Anchor, path: Path) -> Generator[Row, None, None]:
-    """Yield the unverified rows after `anchor`. Raise `UnreadableLog` if SQLite's own integrity check fails."""
+def read_rows(
+    connection: sqlite3.Connection, *, truncated_prefix: TruncatedPrefix, path: Path
+) -> Generator[LogRow, None, None]:
+    """Yield the unverified rows in order. Raise `UnreadableLog` if SQLite's own integrity check fails."""
     # A corrupt freelist goes unnoticed by reads but destroys records on the next write.
     result = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
     if result != "ok":
@@ -197,7 +198,7 @@ def read_rows(connection: sqlite3.Connection, *, anchor: Anchor, path: Path) -> 
         "SELECT sequence, kind, slot, round, node, value, checksum, chain FROM records "
         "WHERE sequence > ? ORDER BY sequence"
     )
-    yield from map(Row._make, connection.execute(query, (anchor.sequence,)))
+    yield from map(LogRow._make, connection.execute(query, (truncated_prefix.sequence,)))
 
 
 # Reset
@@ -235,8 +236,8 @@ def check_no_reset_pending(data: DataDirectory) -> None:
 
 
 def build_reset_meta(
-    mark: HighWaterMark | None, meta: Meta | None, *, node_id: NodeId | None, storage_id: bytes
-) -> Meta | None:
+    mark: HighWaterMark | None, meta: LogMetadata | None, *, node_id: NodeId | None, storage_id: bytes
+) -> LogMetadata | None:
     """Return the metadata of a reset log, or None if the old `mark` and `meta` do not identify this node."""
     sources = [source for source in (mark, None if meta is None else meta.identity) if source is not None]
     if not sources:
@@ -254,18 +255,18 @@ def build_reset_meta(
             storage_ids=(sources[0].storage_id,),
             cluster_id=cluster_id,
             addresses=() if cluster is None else tuple(cluster.configuration.addresses.values()),
-            was_member=bool(cluster_id) or (meta is not None and meta.anchor.was_reset_in_place),
+            was_member=bool(cluster_id) or (meta is not None and meta.truncated_prefix.was_reset_in_place),
         )
-    return Meta(
+    return LogMetadata(
         identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0),
-        anchor=initial_anchor(node_id=node_id, storage_id=storage_id),
+        truncated_prefix=empty_prefix(node_id=node_id, storage_id=storage_id),
         cluster_info=None,
         peer_log_sequences={},
         replaced_log=replaced_log,
     )
 
 
-def _prepare_reset(data: DataDirectory, meta: Meta) -> None:
+def _prepare_reset(data: DataDirectory, meta: LogMetadata) -> None:
     """Atomically create the new database beside the old one. From then on the old one is never opened again."""
     assert meta.replaced_log is not None
     new = data.database.with_name(f"{data.database.name}.new")
@@ -275,7 +276,7 @@ def _prepare_reset(data: DataDirectory, meta: Meta) -> None:
         connection.execute("BEGIN IMMEDIATE")
         schema.migrate(connection)
         write_identity(connection, meta.identity)
-        write_anchor(connection, meta.anchor)
+        write_truncated_prefix(connection, meta.truncated_prefix)
         write_replaced_log(connection, meta.replaced_log)
         connection.execute("COMMIT")
     new.rename(data.path / _RESET_FILE)
@@ -311,7 +312,7 @@ def _try_read_mark(path: Path) -> HighWaterMark | None:
     return None
 
 
-def try_read_meta(database: Path, *, immutable: bool = False) -> Meta | None:
+def try_read_meta(database: Path, *, immutable: bool = False) -> LogMetadata | None:
     """Return the metadata of `database`, or None if it is unreadable.
 
     With `immutable`, SQLite creates no files, takes no lock and ignores the WAL.

@@ -24,8 +24,14 @@ from kvstore.storage.errors import DiskFull, LogIntegrityError, LogWriteFailed, 
 from kvstore.storage.high_water import HighWaterFile, read_mark
 from kvstore.storage.index import LogIndex
 from kvstore.storage.interface import ClusterInfo, Identity, LogStats, RecoveredLog, ReplacedLog, validate_cluster_info
-from kvstore.storage.meta import Meta, write_anchor, write_cluster_info, write_identity, write_peer_log_sequences
-from kvstore.storage.records import Row, build_rows
+from kvstore.storage.meta import (
+    LogMetadata,
+    write_cluster_info,
+    write_identity,
+    write_peer_log_sequences,
+    write_truncated_prefix,
+)
+from kvstore.storage.records import LogRow, build_rows
 from kvstore.storage.recovery import (
     check_no_reset_pending,
     check_owner,
@@ -80,7 +86,7 @@ class SqliteAcceptorLog:
             mark = read_mark(data.high_water)
             if mark is not None and not data.database.exists():
                 raise LogIntegrityError(
-                    "the database is missing", in_file=f"sequence {mark.sequence}", in_database="nothing"
+                    "the database is missing", in_mark=f"sequence {mark.sequence}", in_database="nothing"
                 )
             with translate_errors(data.database):
                 connection = schema.connect(data.database)
@@ -99,9 +105,9 @@ class SqliteAcceptorLog:
                     raise WrongReadMode(directory, stored_lease_ms=cluster.read_lease_ms, given_lease_ms=read_lease_ms)
                 mark = mark or create_high_water_file(data, meta)
                 verify_identity(meta.identity, mark)
-                rows = read_rows(connection, anchor=meta.anchor, path=data.database)
+                rows = read_rows(connection, truncated_prefix=meta.truncated_prefix, path=data.database)
                 undo.callback(rows.close)  # An unfinished cursor keeps the database locked after the connection closes.
-                index = verify_log(rows, anchor=meta.anchor, mark=mark)
+                index = verify_log(rows, truncated_prefix=meta.truncated_prefix, mark=mark)
                 high_water = HighWaterFile(data.high_water)
                 undo.callback(high_water.close)
                 log = cls(data, connection, high_water, meta, index)
@@ -114,7 +120,7 @@ class SqliteAcceptorLog:
         data: DataDirectory,
         connection: sqlite3.Connection,
         high_water: HighWaterFile,
-        meta: Meta,
+        meta: LogMetadata,
         index: LogIndex,
     ) -> None:
         self.directory = data
@@ -163,12 +169,12 @@ class SqliteAcceptorLog:
     @property
     def slot_range(self) -> tuple[Slot, Slot]:
         """The start of the log, and one past its highest recorded slot."""
-        return self._index.anchor.first_slot, self._index.slots.end
+        return self._index.truncated_prefix.first_slot, self._index.slots.end
 
     def append(self, write: LogWrite) -> None:
         """Commit the records and advance the high-water mark. See `AcceptorLog.append` for errors."""
         index = self._index
-        rows = build_rows(write.records, sequence=index.sequence, chain=index.chain)
+        rows = build_rows(write.records, sequence=index.sequence, chain_hash=index.chain_hash)
         assert rows, f"write {write.write_id} has no records"
         self._insert(rows)
         size = 0
@@ -194,13 +200,13 @@ class SqliteAcceptorLog:
         index, connection = self._index, self._connection
         end = index.truncation_point(first_slot=first_slot, durable_mark_sequence=self._high_water.durable_sequence)
         with self._transaction():
-            chain = index.anchor.chain
-            if end > index.anchor.sequence:
-                (chain,) = connection.execute("SELECT chain FROM records WHERE sequence = ?", (end,)).fetchone()
+            chain_hash = index.truncated_prefix.chain_hash
+            if end > index.truncated_prefix.sequence:
+                (chain_hash,) = connection.execute("SELECT chain FROM records WHERE sequence = ?", (end,)).fetchone()
                 connection.execute("DELETE FROM records WHERE sequence <= ?", (end,))
-            anchor = index.anchor_at(end, chain=chain, first_slot=first_slot)
-            write_anchor(connection, anchor)
-        index.truncate(anchor)
+            truncated_prefix = index.prefix_through(end, chain_hash=chain_hash, first_slot=first_slot)
+            write_truncated_prefix(connection, truncated_prefix)
+        index.truncate(truncated_prefix)
         self._write_high_water_mark()
         with translate_errors(self.directory.database):
             has_shrunk = schema.release_free_pages(self._connection)
@@ -222,7 +228,7 @@ class SqliteAcceptorLog:
         """Durably store a decided configuration in `cluster_info`, if it is newer. Raises like `append`."""
         assert self._cluster_info is not None, "the node has not joined a cluster"
         if configuration.epoch > self._cluster_info.configuration.epoch:
-            cluster_info = replace(self._cluster_info, latest=configuration)
+            cluster_info = replace(self._cluster_info, latest_configuration=configuration)
             with self._transaction():
                 write_cluster_info(self._connection, cluster_info)
             self._cluster_info = cluster_info
@@ -275,7 +281,7 @@ class SqliteAcceptorLog:
         self._high_water.write_durably(self._index.high_water_mark(self._identity))
         self._high_water.start()
 
-    def _insert(self, rows: list[Row]) -> None:
+    def _insert(self, rows: list[LogRow]) -> None:
         """Commit `rows`. A single statement is atomic by itself, so one row needs no BEGIN and COMMIT."""
         if len(rows) > 1 or self._peer_sequences_are_due or self._failure is not None:
             with self._transaction():
@@ -339,7 +345,7 @@ class SqliteAcceptorLog:
             raise self._write_error(error) from error
         assert not busy, "checkpoint blocked despite the exclusive lock"
 
-    def _read(self, sequence: int) -> Row | None:
+    def _read(self, sequence: int) -> LogRow | None:
         with translate_errors(self.directory.database):
             found = self._connection.execute(_SELECT, (sequence,)).fetchall()
-        return Row._make(found[0]) if found else None
+        return LogRow._make(found[0]) if found else None

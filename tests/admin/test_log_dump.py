@@ -15,7 +15,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.cli.admin import cli
 from kvstore.storage.schema import PAGE_BYTES
-from tests.storage.helpers import accept, edit, flip, open_sqlite, promise, random_used_offset, write
+from tests.storage.helpers import accept, edit_log_row, flip, open_sqlite, promise, random_used_offset, write
 
 RECORDS = 40
 
@@ -43,15 +43,15 @@ def flip_value_bit(directory: Path) -> None:
 
 
 def break_hash_chain(directory: Path) -> None:
-    edit(directory, "UPDATE records SET chain = x'00' WHERE sequence = 22")
+    edit_log_row(directory, "UPDATE records SET chain = x'00' WHERE sequence = 22")
 
 
 def change_column_types(directory: Path) -> None:
-    edit(directory, "UPDATE records SET kind = 'x', slot = x'ff', value = x'ff' WHERE sequence = 22")
+    edit_log_row(directory, "UPDATE records SET kind = 'x', slot = x'ff', value = x'ff' WHERE sequence = 22")
 
 
 def delete_record(directory: Path) -> None:
-    edit(directory, "DELETE FROM records WHERE sequence = 22")
+    edit_log_row(directory, "DELETE FROM records WHERE sequence = 22")
 
 
 def overwrite_page(directory: Path) -> None:
@@ -102,7 +102,7 @@ def test_text_output_marks_corruption_outside_slot_range(directory: Path) -> Non
 
 def test_missing_tail_is_reported(directory: Path) -> None:
     """The high-water file, kept beside the database, holds the sequence number of the last record."""
-    edit(directory, f"DELETE FROM records WHERE sequence = {RECORDS}")
+    edit_log_row(directory, f"DELETE FROM records WHERE sequence = {RECORDS}")
     result, records = dump_log(directory)
     assert (result.exit_code, len(records)) == (1, RECORDS - 1)
     assert "records were lost (high-water file: sequence 40; database: sequence 39)" in result.output

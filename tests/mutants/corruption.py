@@ -13,7 +13,7 @@ from kvstore.storage.recovery import verify_files_present, verify_log
 from kvstore.transport.handshake import verify_handshake
 from tests.mutants.mutant import Edit, Mutant
 
-_SKIP_HASH_CHAIN: Final = Edit(verify_row, "if computed != row.chain:", "if False:")
+_SKIP_HASH_CHAIN: Final = Edit(verify_row, "if computed != row.chain_hash:", "if False:")
 
 MUTANTS: Final = (
     Mutant(
@@ -35,9 +35,9 @@ MUTANTS: Final = (
     Mutant(
         "ignores the high-water mark",
         Edit(verify_log, "if index.sequence < mark.sequence:", "if False:"),
-        Edit(verify_log, "if chain_at_mark is None:", "if False:"),
-        Edit(verify_log, "if chain_at_mark != mark.chain:", "if False:"),
-        Edit(verify_log, "index.promised < mark.promised or highest < mark.highest_accepted", "False"),
+        Edit(verify_log, "if hash_at_mark is None:", "if False:"),
+        Edit(verify_log, "if hash_at_mark != mark.chain_hash:", "if False:"),
+        Edit(verify_log, "index.promised < mark.promised or highest < mark.highest_slot", "False"),
         test="tests/storage/test_sqlite_log.py::test_lost_tail_is_detected",
     ),
     Mutant(

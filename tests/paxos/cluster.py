@@ -58,7 +58,7 @@ class Node:
     def first_slot(self) -> Slot:
         """The slot below which the log is truncated."""
         assert self.disk.meta is not None
-        return self.disk.meta.anchor.first_slot
+        return self.disk.meta.truncated_prefix.first_slot
 
 
 class Cluster:

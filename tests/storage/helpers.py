@@ -26,7 +26,7 @@ def accept(slot: int, round_: int, data: bytes) -> AcceptRecord:
 
 
 def learn(slot: int, round_: int, data: bytes) -> LearnRecord:
-    """Return the record of a value that is known to be chosen. Unlike `accept`, it is not a vote."""
+    """Return the record of a value that is known to be decided. Unlike `accept`, it is not a vote."""
     return LearnRecord(Slot(slot), ballot(round_), Payload(data))
 
 
@@ -45,7 +45,7 @@ def copy_directory(directory: Path, into: Path) -> Path:
     return into
 
 
-def edit(directory: Path, sql: str, *parameters: object) -> None:
+def edit_log_row(directory: Path, sql: str, *parameters: object) -> None:
     """Run SQL that changes exactly one row of a stopped node's acceptor log."""
     with closing(sqlite3.connect(directory / "acceptor.db")) as connection, connection:
         assert connection.execute(sql, parameters).rowcount == 1

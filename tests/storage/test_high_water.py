@@ -24,9 +24,9 @@ def mark(sequence: int) -> HighWaterMark:
         incarnation=3,
         cluster_id=b"cluster",
         sequence=sequence,
-        chain=b"h" * 16,
+        chain_hash=b"h" * 16,
         promised=ballot(4, 2),
-        highest_accepted=sequence - 1,
+        highest_slot=sequence - 1,
         first_slot=Slot(0),
     )
 

@@ -15,9 +15,9 @@ import pytest
 from kvstore.paxos.types import Slot
 from kvstore.storage import ClusterInfo, records
 from kvstore.storage.errors import DirectoryUnusable, StorageError
-from kvstore.storage.meta import read_meta, write_anchor
+from kvstore.storage.meta import read_meta, write_truncated_prefix
 from kvstore.storage.recovery import reset_log
-from tests.storage.helpers import NODE_ID, accept, ballot, contents, edit, open_sqlite, promise, write
+from tests.storage.helpers import NODE_ID, accept, ballot, contents, edit_log_row, open_sqlite, promise, write
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ def directory(tmp_path: Path) -> Path:
 
 
 def corrupt_record(directory: Path) -> None:
-    edit(directory, "UPDATE records SET value = x'0101FF' WHERE sequence = 2")
+    edit_log_row(directory, "UPDATE records SET value = x'0101FF' WHERE sequence = 2")
 
 
 def delete_database(directory: Path) -> None:
@@ -101,7 +101,7 @@ def test_reset_gives_a_new_storage_id_and_remembers_the_old_one(
 def test_log_reset_by_format_1_is_usable_only_if_it_had_recovered(
     directory: Path, has_finished: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Earlier releases emptied a corrupt log in place and flagged that in its `anchor` metadata row.
+    """Earlier releases emptied a corrupt log in place and flagged that in its metadata.
 
     They wrote a RECOVERY_DONE record once peers had supplied the lost votes.
     """
@@ -110,7 +110,7 @@ def test_log_reset_by_format_1_is_usable_only_if_it_had_recovered(
             patch.setattr(records, "PROMISE", records.RECOVERY_DONE)  # writes the promise below as that record type
             log.append(write(promise(round_=2)))
     with closing(sqlite3.connect(directory / "acceptor.db", isolation_level=None)) as connection:
-        write_anchor(connection, replace(read_meta(connection).anchor, was_reset_in_place=True))
+        write_truncated_prefix(connection, replace(read_meta(connection).truncated_prefix, was_reset_in_place=True))
         connection.execute("PRAGMA user_version = 1")
     if not has_finished:
         assert_corrupt(directory)

@@ -31,7 +31,17 @@ from kvstore.storage.errors import (
     WrongNode,
 )
 from kvstore.storage.high_water import BLOCK_BYTES, BLOCKS, HighWaterFile
-from tests.storage.helpers import accept, ballot, contents, copy_directory, edit, flip, open_sqlite, promise, write
+from tests.storage.helpers import (
+    accept,
+    ballot,
+    contents,
+    copy_directory,
+    edit_log_row,
+    flip,
+    open_sqlite,
+    promise,
+    write,
+)
 
 
 @pytest.fixture
@@ -55,31 +65,31 @@ def test_flipped_bit_in_value_is_detected(directory: Path) -> None:
 
 @pytest.mark.parametrize("column", ["kind", "slot", "round", "node", "checksum"])
 def test_checksum_covers_every_column(directory: Path, column: str) -> None:
-    edit(directory, f"UPDATE records SET {column} = {column} + 1 WHERE sequence = 3")
+    edit_log_row(directory, f"UPDATE records SET {column} = {column} + 1 WHERE sequence = 3")
     with pytest.raises(CorruptRecord, match="record 3 "):
         open_sqlite(directory)
 
 
 def test_wrong_column_type_is_detected(directory: Path) -> None:
-    edit(directory, "UPDATE records SET round = 'x' WHERE sequence = 3")
+    edit_log_row(directory, "UPDATE records SET round = 'x' WHERE sequence = 3")
     with pytest.raises(CorruptRecord, match="unreadable"):
         open_sqlite(directory)
 
 
 def test_changed_chain_hash_is_detected(directory: Path) -> None:
-    edit(directory, "UPDATE records SET chain = zeroblob(16) WHERE sequence = 4")
+    edit_log_row(directory, "UPDATE records SET chain = zeroblob(16) WHERE sequence = 4")
     with pytest.raises(BrokenChain, match="record 4 "):
         open_sqlite(directory)
 
 
 def test_missing_record_is_detected(directory: Path) -> None:
-    edit(directory, "DELETE FROM records WHERE sequence = 3")
+    edit_log_row(directory, "DELETE FROM records WHERE sequence = 3")
     with pytest.raises(MissingRecord, match=r"record 3 .* is missing: record 4 was found"):
         open_sqlite(directory)
 
 
 def test_lost_tail_is_detected(directory: Path) -> None:
-    edit(directory, "DELETE FROM records WHERE sequence = 5")
+    edit_log_row(directory, "DELETE FROM records WHERE sequence = 5")
     with pytest.raises(LogIntegrityError, match="high-water file: sequence 5; database: sequence 4"):
         open_sqlite(directory)
 
@@ -190,7 +200,7 @@ def test_records_beyond_mark_are_kept(directory: Path) -> None:
 
 def test_records_beyond_mark_are_verified(directory: Path) -> None:
     append_beyond_mark(directory)
-    edit(directory, "UPDATE records SET value = x'010100' WHERE sequence = 6")
+    edit_log_row(directory, "UPDATE records SET value = x'010100' WHERE sequence = 6")
     with pytest.raises(CorruptRecord, match="record 6 "):
         open_sqlite(directory)
 
@@ -223,7 +233,9 @@ def test_unknown_format_versions_are_rejected(directory: Path, tmp_path: Path) -
 
 
 def test_corrupt_metadata_is_detected(directory: Path) -> None:
-    edit(directory, "UPDATE meta SET value = replace(value, '\"node_id\":1', '\"node_id\":2') WHERE name = 'identity'")
+    edit_log_row(
+        directory, "UPDATE meta SET value = replace(value, '\"node_id\":1', '\"node_id\":2') WHERE name = 'identity'"
+    )
     with pytest.raises(CorruptMeta, match="the identity entry of the acceptor log is corrupt"):
         open_sqlite(directory)
 

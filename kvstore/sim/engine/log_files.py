@@ -4,7 +4,7 @@ The model follows SQLite. Recent transactions stay in the WAL until a checkpoint
 all later transactions, while corruption in the database affects only the record itself. Detecting corruption is left to
 the production code that opens the log.
 
-Records are numbered by a *sequence* and linked by a hash chain, which starts at the *anchor*. The *high-water mark* is
+Records are numbered by a *sequence* and linked by a hash chain. The *high-water mark* is
 a separate file with the latest sequence and the node's incarnation. It reveals a lost end of the log.
 
 Losses beyond the high-water mark are not injected, because the node cannot detect them. The mark is synced a few
@@ -21,8 +21,8 @@ from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.storage.high_water import HighWaterMark
 from kvstore.storage.interface import ClusterInfo, Identity
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk, MemoryHighWater
-from kvstore.storage.meta import Meta
-from kvstore.storage.records import Row, build_rows, initial_anchor
+from kvstore.storage.meta import LogMetadata
+from kvstore.storage.records import LogRow, build_rows, empty_prefix
 
 _CHECKPOINT_COMMITS: Final = 64
 _BACKUPS_MAX: Final = 4
@@ -63,8 +63,8 @@ class _HighWaterFile(MemoryHighWater):
 
 
 class _Backup(NamedTuple):
-    meta: Meta
-    records: dict[int, Row]
+    meta: LogMetadata
+    records: dict[int, LogRow]
     mark: HighWaterMark
 
     @property
@@ -91,7 +91,7 @@ class LogFiles:
     @property
     def first_slot(self) -> Slot:
         """The first slot that the log retains."""
-        return self._meta.anchor.first_slot
+        return self._meta.truncated_prefix.first_slot
 
     def peer_log_sequence(self, peer: AcceptorId) -> int:
         """Return how far the log of `peer` is known to have reached, according to this node's disk."""
@@ -100,9 +100,9 @@ class LogFiles:
     def bootstrap(self, cluster: ClusterInfo) -> None:
         """Create the log of a founding member."""
         node_id, storage_id = self._node_id, cluster.storage_ids[self._node_id]
-        self._disk.meta = Meta(
+        self._disk.meta = LogMetadata(
             identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0, cluster_id=cluster.cluster_id),
-            anchor=initial_anchor(node_id=node_id, storage_id=storage_id),
+            truncated_prefix=empty_prefix(node_id=node_id, storage_id=storage_id),
             cluster_info=cluster,
             peer_log_sequences={},
         )
@@ -134,9 +134,9 @@ class LogFiles:
 
     def append_without_mark(self, write: LogWrite) -> None:
         """Commit a write whose process crashed before it could advance the high-water mark."""
-        end = next(reversed(self._disk.records.values()), self._meta.anchor)
+        end = next(reversed(self._disk.records.values()), self._meta.truncated_prefix)
         self._wal.append(end.sequence + 1)
-        rows = build_rows(write.records, sequence=end.sequence, chain=end.chain)
+        rows = build_rows(write.records, sequence=end.sequence, chain_hash=end.chain_hash)
         self._disk.records.update({row.sequence: row for row in rows})
 
     def lose_power(self, rng: Random) -> None:
@@ -222,12 +222,12 @@ class LogFiles:
         return [] if mark is None else [sequence for sequence in self._disk.records if sequence <= mark.sequence]
 
     @property
-    def _meta(self) -> Meta:
+    def _meta(self) -> LogMetadata:
         assert self._disk.meta is not None, f"node {self._node_id} has no log"
         return self._disk.meta
 
 
-def _flip_bit(row: Row, rng: Random) -> Row:
+def _flip_bit(row: LogRow, rng: Random) -> LogRow:
     """Flip a bit in any column except the sequence, which is the row's key."""
     columns = [number for number, value in enumerate(row) if value is not None][1:]
     column = rng.choice(columns[-1:] if rng.random() < 0.5 else columns[:-1])
@@ -238,4 +238,4 @@ def _flip_bit(row: Row, rng: Random) -> Row:
         changed: object = value[:offset] + bytes([value[offset] ^ 1 << rng.randrange(8)]) + value[offset + 1 :]
     else:
         changed = value ^ 1 << rng.randrange(max(1, value.bit_length()))
-    return Row._make([*row[:column], changed, *row[column + 1 :]])
+    return LogRow._make([*row[:column], changed, *row[column + 1 :]])

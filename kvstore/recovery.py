@@ -39,9 +39,10 @@ from kvstore.storage.errors import (
     UnfinishedReset,
     UnrecoverableLog,
 )
-from kvstore.storage.interface import AcceptorLog, RecoveredLog
+from kvstore.storage.log import AcceptorLog
 from kvstore.storage.records import decode_value, encode_value
 from kvstore.storage.recovery import reset_log, try_read_meta
+from kvstore.storage.types import RecoveredLog
 from kvstore.timing import StageTimers
 
 logger = logging.getLogger(__name__)

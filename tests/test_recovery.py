@@ -29,7 +29,7 @@ from kvstore.state.database.schema import mark_as_installed_snapshot
 from kvstore.state.errors import StateFailed
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.errors import UnrecoverableLog
-from kvstore.storage.interface import ClusterInfo
+from kvstore.storage.types import ClusterInfo
 from tests.storage.helpers import accept, open_sqlite, write
 
 GARBAGE = b"this is no database" * 100

@@ -25,8 +25,8 @@ from kvstore.state import Store, open_state
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory, sync_directory
 from kvstore.storage.errors import StorageError
-from kvstore.storage.interface import ClusterInfo
 from kvstore.storage.recovery import read_node_id
+from kvstore.storage.types import ClusterInfo
 
 _CLUSTER_ID_BYTES: Final = 8
 _ARCHIVE: Final = "old-cluster"

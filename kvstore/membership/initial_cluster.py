@@ -25,7 +25,7 @@ from typing import Final
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.types import NodeId
-from kvstore.storage.interface import STORAGE_ID_BYTES
+from kvstore.storage.types import STORAGE_ID_BYTES
 from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import PROTOCOL_VERSION
 

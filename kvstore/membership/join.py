@@ -21,7 +21,8 @@ from kvproto import paxos_pb2 as pb
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.membership import ChangeOutcome, Join, Refusal, RefusalReason
 from kvstore.paxos.types import LATEST_CLUSTER_VERSION, NODE_ID_MAX, Configuration, generation_of, node_id_of
-from kvstore.storage.interface import STORAGE_ID_BYTES, AcceptorLog, ClusterInfo
+from kvstore.storage.log import AcceptorLog
+from kvstore.storage.types import STORAGE_ID_BYTES, ClusterInfo
 from kvstore.transport.codec import (
     configuration_from_wire,
     configuration_to_wire,

@@ -35,7 +35,7 @@ from kvstore.server.tls import NodeTls
 from kvstore.snapshot.install import SnapshotFetcher
 from kvstore.state import Store
 from kvstore.storage import SqliteAcceptorLog
-from kvstore.storage.interface import ClusterInfo
+from kvstore.storage.types import ClusterInfo
 from kvstore.transport.codec import configuration_from_wire
 from kvstore.transport.connector import Connector
 from kvstore.transport.transport import PeerTransport

@@ -1,9 +1,10 @@
-"""The acceptor log: durable, integrity-checked storage for Paxos promises and votes. Start with `interface`."""
+"""The acceptor log: durable, integrity-checked storage for Paxos promises and votes. Start with `log`."""
 
 from kvstore.storage.errors import StorageError
-from kvstore.storage.interface import AcceptorLog, ClusterInfo, Identity, LogStats, RecoveredLog
+from kvstore.storage.log import AcceptorLog
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
 from kvstore.storage.sqlite_log import SqliteAcceptorLog
+from kvstore.storage.types import ClusterInfo, Identity, LogStats, RecoveredLog
 
 __all__ = [
     "AcceptorLog",

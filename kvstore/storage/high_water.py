@@ -25,8 +25,8 @@ from kvstore import platform
 from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot
 from kvstore.storage.directory import sync_directory, translate_os_errors
 from kvstore.storage.errors import LogIntegrityError, LogWriteFailed, UnknownFormat
-from kvstore.storage.interface import STORAGE_ID_BYTES
 from kvstore.storage.records import CHAIN_HASH_BYTES
+from kvstore.storage.types import STORAGE_ID_BYTES
 
 BLOCKS = 3
 BLOCK_BYTES = 4096

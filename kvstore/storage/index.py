@@ -16,8 +16,8 @@ from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import Slot
 from kvstore.storage.errors import MissingRecord
 from kvstore.storage.high_water import HighWaterMark
-from kvstore.storage.interface import Identity, RecoveredLog
 from kvstore.storage.records import LEARN, LogRow, TruncatedPrefix, decode_value, verify_checksum
+from kvstore.storage.types import Identity, RecoveredLog
 
 _BLOCK_SLOTS = 1024
 _EMPTY_BLOCK = array("q", [0]) * _BLOCK_SLOTS

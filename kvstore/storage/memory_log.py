@@ -4,32 +4,23 @@
 ways and is verified by the same code. To simulate a crash, drop the log and open its disk again.
 
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
-in a separate file, to detect lost commits. A *sequence* numbers a record in append order, and the *anchor* summarizes
-the truncated records. The *storage id* identifies a log, and the *incarnation* counts how often it was opened.
-A record's `chain_hash` is a hash of the log up to that record. A *commit* here is one atomic write to the disk.
+in a separate file, to detect lost commits. A *sequence* numbers a record in append order. A *commit* here is one atomic
+write to the disk.
 """
 
 from dataclasses import dataclass, field, replace
 from random import Random
 
 from kvstore.paxos.durability import LogWrite
-from kvstore.paxos.messages import DecidedEntry
-from kvstore.paxos.types import AcceptorId, Configuration, NodeId, Slot, make_acceptor_id
+from kvstore.paxos.types import NodeId, Slot
 from kvstore.storage.errors import DiskFull, WrongNode
 from kvstore.storage.high_water import HighWaterMark
 from kvstore.storage.index import LogIndex
-from kvstore.storage.interface import (
-    STORAGE_ID_BYTES,
-    ClusterInfo,
-    Identity,
-    LogStats,
-    RecoveredLog,
-    ReplacedLog,
-    validate_cluster_info,
-)
+from kvstore.storage.log import AcceptorLog
 from kvstore.storage.meta import LogMetadata
-from kvstore.storage.records import LogRow, build_rows, empty_prefix
+from kvstore.storage.records import LogRow, build_rows
 from kvstore.storage.recovery import build_reset_meta, verify_files_present, verify_identity, verify_log
+from kvstore.storage.types import STORAGE_ID_BYTES, LogStats
 
 
 class MemoryHighWater:
@@ -73,7 +64,7 @@ class MemoryDisk:
         self.high_water.write_durably(LogIndex(meta.truncated_prefix).high_water_mark(meta.identity))
 
 
-class MemoryAcceptorLog:
+class MemoryAcceptorLog(AcceptorLog):
     """An `AcceptorLog` on a `MemoryDisk`. Create it with `open`."""
 
     @classmethod
@@ -88,13 +79,7 @@ class MemoryAcceptorLog:
             StorageError: If the log is corrupt.
         """
         if disk.meta is None and disk.high_water.mark is None:
-            storage_id = rng.randbytes(STORAGE_ID_BYTES)
-            disk.meta = LogMetadata(
-                identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0),
-                truncated_prefix=empty_prefix(node_id=node_id, storage_id=storage_id),
-                cluster_info=None,
-                peer_log_sequences={},
-            )
+            disk.meta = LogMetadata.of_new_log(node_id, storage_id=rng.randbytes(STORAGE_ID_BYTES))
         meta = verify_files_present(disk.meta, disk.high_water.mark, high_water="the high-water mark")
         if meta.identity.node_id != node_id:
             raise WrongNode("a memory disk", stored=meta.identity.node_id, given=node_id)
@@ -107,37 +92,8 @@ class MemoryAcceptorLog:
         return cls(disk, disk.meta, index)
 
     def __init__(self, disk: MemoryDisk, meta: LogMetadata, index: LogIndex) -> None:
+        super().__init__(meta, index)
         self._disk = disk
-        self._meta = meta
-        self._index = index
-        self._peer_log_sequences = dict(meta.peer_log_sequences)
-        self._commits = 0
-        self._closed = False
-
-    @property
-    def identity(self) -> Identity:
-        """The owner of this log."""
-        return self._meta.identity
-
-    @property
-    def cluster_info(self) -> ClusterInfo | None:
-        """The node's cluster, or None until it has bootstrapped or joined one."""
-        return self._meta.cluster_info
-
-    @property
-    def acceptor_id(self) -> AcceptorId:
-        """The id under which this log votes: the node id and the count of its earlier logs. Final after joining."""
-        return make_acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
-
-    @property
-    def replaced_log(self) -> ReplacedLog | None:
-        """The corrupt log that this one replaces, until `cluster_info` is stored."""
-        return None if self._meta.cluster_info else self._meta.replaced_log
-
-    @property
-    def sequence(self) -> int:
-        """Sequence number of the last record."""
-        return self._index.sequence
 
     def append(self, write: LogWrite) -> None:
         """Append the records atomically."""
@@ -148,14 +104,6 @@ class MemoryAcceptorLog:
             self._disk.records[row.sequence] = row
             self._index.add(row)
         self._end_commit()
-
-    def recover(self, *, from_slot: Slot) -> RecoveredLog:
-        """Return the acceptor state, with the values of the slots ≥ `from_slot`."""
-        return self._index.recover(from_slot=from_slot, read=self._disk.records.get)
-
-    def read_decided(self, start: Slot, end: Slot, *, bytes_max: int) -> tuple[DecidedEntry, ...]:
-        """Return the slots [start, end), up to the first gap or `bytes_max`."""
-        return self._index.read_decided(start, end, bytes_max=bytes_max, read=self._disk.records.get)
 
     def truncate(self, *, first_slot: Slot) -> None:
         """Discard the slots below `first_slot`."""
@@ -171,33 +119,6 @@ class MemoryAcceptorLog:
         self._store(replace(self._meta, truncated_prefix=self._index.truncated_prefix))
         self._end_commit()
 
-    def store_cluster_info(self, cluster_info: ClusterInfo) -> None:
-        """Store the result of cluster bootstrap."""
-        if not validate_cluster_info(self._meta.cluster_info, cluster_info, self._meta.identity):
-            return
-        self._begin_commit()
-        identity = replace(self._meta.identity, cluster_id=cluster_info.cluster_id)
-        self._store(replace(self._meta, identity=identity, cluster_info=cluster_info))
-        self._end_commit()
-
-    def store_configuration(self, configuration: Configuration) -> None:
-        """Durably store a decided configuration in `cluster_info`, if it is newer. Raises like `append`."""
-        assert self._meta.cluster_info is not None, "the node has not joined a cluster"
-        if configuration.epoch > self._meta.cluster_info.configuration.epoch:
-            self._begin_commit()
-            self._store(
-                replace(self._meta, cluster_info=replace(self._meta.cluster_info, latest_configuration=configuration))
-            )
-            self._end_commit()
-
-    def record_peer_log_sequence(self, peer: AcceptorId, *, log_sequence: int) -> None:
-        """Remember the number of a peer's last record, to detect if it loses some. Stored with the next commit."""
-        self._peer_log_sequences[peer] = max(log_sequence, self.peer_log_sequence(peer))
-
-    def peer_log_sequence(self, peer: AcceptorId) -> int:
-        """Return the highest sequence recorded for a peer, or 0."""
-        return self._peer_log_sequences.get(peer, 0)
-
     def stats(self) -> LogStats:
         """Return size and commit counters. The size covers only the values."""
         size = sum(len(row.value) for row in self._disk.records.values() if row.value is not None)
@@ -208,6 +129,14 @@ class MemoryAcceptorLog:
         if not self._closed:
             self._closed = True
             self._store_peers()
+
+    def _read(self, sequence: int) -> LogRow | None:
+        return self._disk.records.get(sequence)
+
+    def _commit_cluster_info(self, meta: LogMetadata) -> None:
+        self._begin_commit()
+        self._store(meta)
+        self._end_commit()
 
     def _begin_commit(self) -> None:
         assert not self._closed, "the log is closed"
@@ -224,5 +153,5 @@ class MemoryAcceptorLog:
         self._meta = self._disk.meta = meta
 
     def _store_peers(self) -> None:
-        if self._peer_log_sequences != self._meta.peer_log_sequences:
+        if self._has_unstored_peer_sequences:
             self._store(replace(self._meta, peer_log_sequences=dict(self._peer_log_sequences)))

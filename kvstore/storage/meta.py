@@ -8,12 +8,12 @@ import sqlite3
 import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Self
 
 from kvstore.paxos.types import OLDEST_CLUSTER_VERSION, AcceptorId, Ballot, NodeId, Slot
 from kvstore.storage.errors import CorruptMeta
-from kvstore.storage.interface import ClusterInfo, Identity, ReplacedLog
-from kvstore.storage.records import TruncatedPrefix, configuration_from_json, configuration_to_json
+from kvstore.storage.records import TruncatedPrefix, configuration_from_json, configuration_to_json, empty_prefix
+from kvstore.storage.types import ClusterInfo, Identity, ReplacedLog
 
 # Row names and JSON keys are part of the stored format, so some differ from the names used in the code.
 _IDENTITY, _TRUNCATED_PREFIX, _CLUSTER_INFO, _PEERS = "identity", "anchor", "formation", "peer_sequences"
@@ -39,6 +39,16 @@ class LogMetadata:
     cluster_info: ClusterInfo | None
     peer_log_sequences: dict[AcceptorId, int]
     replaced_log: ReplacedLog | None = None
+
+    @classmethod
+    def of_new_log(cls, node_id: NodeId, *, storage_id: bytes) -> Self:
+        """Return the metadata of an empty log that has never been opened."""
+        return cls(
+            identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0),
+            truncated_prefix=empty_prefix(node_id=node_id, storage_id=storage_id),
+            cluster_info=None,
+            peer_log_sequences={},
+        )
 
 
 def read_meta(connection: sqlite3.Connection) -> LogMetadata | None:

@@ -29,10 +29,10 @@ from kvstore.storage.errors import (
 )
 from kvstore.storage.high_water import HighWaterFile, HighWaterMark, read_mark
 from kvstore.storage.index import LogIndex
-from kvstore.storage.interface import STORAGE_ID_BYTES, STORAGE_ID_TIME_BYTES, Identity, ReplacedLog
 from kvstore.storage.meta import LogMetadata, read_meta, write_identity, write_replaced_log, write_truncated_prefix
-from kvstore.storage.records import RECOVERY_DONE, LogRow, TruncatedPrefix, empty_prefix, verify_row
+from kvstore.storage.records import RECOVERY_DONE, LogRow, TruncatedPrefix, verify_row
 from kvstore.storage.schema import translate_errors
+from kvstore.storage.types import STORAGE_ID_BYTES, STORAGE_ID_TIME_BYTES, Identity, ReplacedLog
 
 _RESET_FILE: Final = "acceptor.db.reset"
 
@@ -53,15 +53,20 @@ def load_or_create(
     """
     is_new = schema.is_new(connection)
     if is_new and mark is None:
-        identity = Identity(node_id=node_id, storage_id=_new_storage_id(), incarnation=0)
-        connection.execute("BEGIN IMMEDIATE")
-        schema.migrate(connection)
-        write_identity(connection, identity)
-        write_truncated_prefix(connection, empty_prefix(node_id=node_id, storage_id=identity.storage_id))
-        connection.execute("COMMIT")
+        _create_database(connection, LogMetadata.of_new_log(node_id, storage_id=_new_storage_id()))
         sync_directory(data.path)
     meta = None if is_new and mark is not None else read_meta(connection)
     return verify_files_present(meta, mark, high_water=data.high_water)
+
+
+def _create_database(connection: sqlite3.Connection, meta: LogMetadata) -> None:
+    connection.execute("BEGIN IMMEDIATE")
+    schema.migrate(connection)
+    write_identity(connection, meta.identity)
+    write_truncated_prefix(connection, meta.truncated_prefix)
+    if meta.replaced_log is not None:
+        write_replaced_log(connection, meta.replaced_log)
+    connection.execute("COMMIT")
 
 
 def _new_storage_id() -> bytes:
@@ -257,28 +262,16 @@ def build_reset_meta(
             addresses=() if cluster is None else tuple(cluster.configuration.addresses.values()),
             was_member=bool(cluster_id) or (meta is not None and meta.truncated_prefix.was_reset_in_place),
         )
-    return LogMetadata(
-        identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0),
-        truncated_prefix=empty_prefix(node_id=node_id, storage_id=storage_id),
-        cluster_info=None,
-        peer_log_sequences={},
-        replaced_log=replaced_log,
-    )
+    return replace(LogMetadata.of_new_log(node_id, storage_id=storage_id), replaced_log=replaced_log)
 
 
 def _prepare_reset(data: DataDirectory, meta: LogMetadata) -> None:
     """Atomically create the new database beside the old one. From then on the old one is never opened again."""
-    assert meta.replaced_log is not None
     new = data.database.with_name(f"{data.database.name}.new")
     for leftover in data.path.glob(f"{new.name}*"):
         leftover.unlink()
     with closing(schema.connect(new)) as connection:
-        connection.execute("BEGIN IMMEDIATE")
-        schema.migrate(connection)
-        write_identity(connection, meta.identity)
-        write_truncated_prefix(connection, meta.truncated_prefix)
-        write_replaced_log(connection, meta.replaced_log)
-        connection.execute("COMMIT")
+        _create_database(connection, meta)
     new.rename(data.path / _RESET_FILE)
     sync_directory(data.path)
 

@@ -3,9 +3,8 @@
 Each `append` is one transaction with one fsync, followed by an update of the high-water file. That file records
 how far the log has been written, so that the next start can detect lost records.
 
-The log holds a node's Paxos promises and votes, like etcd's WAL. A *sequence* numbers a record in append order, and a
-*slot* is a position in the replicated log. Each record's *chain* hash covers all earlier ones, and the *anchor*
-summarizes those that were truncated.
+The log holds a node's Paxos promises and votes, like etcd's WAL. A *sequence* numbers a record in append order, and its
+*chain hash* covers all records up to it.
 """
 
 import sqlite3
@@ -16,14 +15,13 @@ from pathlib import Path
 from typing import Self
 
 from kvstore.paxos.durability import LogWrite
-from kvstore.paxos.messages import DecidedEntry
-from kvstore.paxos.types import AcceptorId, Configuration, NodeId, Slot, make_acceptor_id
+from kvstore.paxos.types import NodeId, Slot
 from kvstore.storage import schema
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import DiskFull, LogIntegrityError, LogWriteFailed, StorageError, WrongNode, WrongReadMode
 from kvstore.storage.high_water import HighWaterFile, read_mark
 from kvstore.storage.index import LogIndex
-from kvstore.storage.interface import ClusterInfo, Identity, LogStats, RecoveredLog, ReplacedLog, validate_cluster_info
+from kvstore.storage.log import AcceptorLog
 from kvstore.storage.meta import (
     LogMetadata,
     write_cluster_info,
@@ -43,6 +41,7 @@ from kvstore.storage.recovery import (
     verify_log,
 )
 from kvstore.storage.schema import is_disk_full, translate_errors
+from kvstore.storage.types import LogStats
 
 _INSERT = (
     "INSERT INTO records (sequence, kind, slot, round, node, value, checksum, chain) VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
@@ -53,12 +52,12 @@ _TRUNCATION_PAGES = 16  # about as many as a truncation rewrites
 _PEER_SEQUENCE_INTERVAL = 64  # in commits; storing the peers' sequences makes a commit about a sixth slower
 
 
-class SqliteAcceptorLog:
+class SqliteAcceptorLog(AcceptorLog):
     """An `AcceptorLog` in a data directory. Create it with `open` and use it only on that thread."""
 
     @classmethod
     def open(cls, directory: Path, *, node_id: NodeId, read_lease_ms: int | None = None) -> Self:
-        """Lock the directory, initialize or verify its log, and increment its count of starts (incarnation).
+        """Lock the directory, initialize or verify its log, and increment its incarnation.
 
         A log that fails these checks is left unchanged.
 
@@ -95,14 +94,8 @@ class SqliteAcceptorLog:
                 check_same_owner(directory, mark, meta.identity)
                 if meta.identity.node_id != node_id:
                     raise WrongNode(directory, stored=meta.identity.node_id, given=node_id)
-                cluster = meta.cluster_info
-                if (
-                    read_lease_ms is not None
-                    and cluster
-                    and cluster.is_initial_member(meta.identity)
-                    and cluster.read_lease_ms != read_lease_ms
-                ):
-                    raise WrongReadMode(directory, stored_lease_ms=cluster.read_lease_ms, given_lease_ms=read_lease_ms)
+                if read_lease_ms is not None:
+                    _check_read_mode(directory, meta, read_lease_ms)
                 mark = mark or create_high_water_file(data, meta)
                 verify_identity(meta.identity, mark)
                 rows = read_rows(connection, truncated_prefix=meta.truncated_prefix, path=data.database)
@@ -123,48 +116,13 @@ class SqliteAcceptorLog:
         meta: LogMetadata,
         index: LogIndex,
     ) -> None:
+        super().__init__(meta, index)
         self.directory = data
         self._connection = connection
         self._high_water = high_water
-        self._identity = meta.identity
-        self._cluster_info = meta.cluster_info
-        self._replaced_log = meta.replaced_log
-        self._index = index
-        self._peer_log_sequences = dict(meta.peer_log_sequences)
-        self._peer_sequences_changed = False
         self._peer_sequences_due_at = 0  # commit count at which the peer sequences are next stored
-        self._commits = 0
         self._wal_bytes = 0
         self._failure: str | None = None
-        self._closed = False
-
-    @property
-    def identity(self) -> Identity:
-        """The owner of this log."""
-        return self._identity
-
-    @property
-    def cluster_info(self) -> ClusterInfo | None:
-        """The node's cluster, or None until it has bootstrapped or joined one."""
-        return self._cluster_info
-
-    @property
-    def acceptor_id(self) -> AcceptorId:
-        """The id under which this log votes, which can change until the node has joined a cluster.
-
-        It combines the node id with the generation, which is the number of logs that the node had before this one.
-        """
-        return make_acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
-
-    @property
-    def replaced_log(self) -> ReplacedLog | None:
-        """The corrupt log that this one replaces, until `cluster_info` is stored."""
-        return None if self._cluster_info else self._replaced_log
-
-    @property
-    def sequence(self) -> int:
-        """Sequence number of the last durable record."""
-        return self._index.sequence
 
     @property
     def slot_range(self) -> tuple[Slot, Slot]:
@@ -187,16 +145,8 @@ class SqliteAcceptorLog:
         if self._wal_bytes >= schema.CHECKPOINT_BYTES:
             self._checkpoint()
 
-    def recover(self, *, from_slot: Slot) -> RecoveredLog:
-        """Return the acceptor state, with the values of the slots ≥ `from_slot`."""
-        return self._index.recover(from_slot=from_slot, read=self._read)
-
-    def read_decided(self, start: Slot, end: Slot, *, bytes_max: int) -> tuple[DecidedEntry, ...]:
-        """Return the slots [start, end), up to the first gap or `bytes_max`."""
-        return self._index.read_decided(start, end, bytes_max=bytes_max, read=self._read)
-
     def truncate(self, *, first_slot: Slot) -> None:
-        """Discard the slots below `first_slot`, replacing their records with an anchor for the hash chain."""
+        """Discard the slots below `first_slot`, replacing their records with a `TruncatedPrefix`."""
         index, connection = self._index, self._connection
         end = index.truncation_point(first_slot=first_slot, durable_mark_sequence=self._high_water.durable_sequence)
         with self._transaction():
@@ -207,41 +157,13 @@ class SqliteAcceptorLog:
             truncated_prefix = index.prefix_through(end, chain_hash=chain_hash, first_slot=first_slot)
             write_truncated_prefix(connection, truncated_prefix)
         index.truncate(truncated_prefix)
+        self._meta = replace(self._meta, truncated_prefix=truncated_prefix)
         self._write_high_water_mark()
         with translate_errors(self.directory.database):
             has_shrunk = schema.release_free_pages(self._connection)
         self._wal_bytes += _TRUNCATION_PAGES * schema.PAGE_BYTES
         if has_shrunk or self._wal_bytes >= schema.CHECKPOINT_BYTES:
             self._checkpoint()
-
-    def store_cluster_info(self, cluster_info: ClusterInfo) -> None:
-        """Durably store the result of cluster bootstrap."""
-        if not validate_cluster_info(self._cluster_info, cluster_info, self._identity):
-            return
-        with self._transaction():
-            write_cluster_info(self._connection, cluster_info)
-        self._cluster_info = cluster_info
-        self._identity = replace(self._identity, cluster_id=cluster_info.cluster_id)
-        self._write_high_water_mark()
-
-    def store_configuration(self, configuration: Configuration) -> None:
-        """Durably store a decided configuration in `cluster_info`, if it is newer. Raises like `append`."""
-        assert self._cluster_info is not None, "the node has not joined a cluster"
-        if configuration.epoch > self._cluster_info.configuration.epoch:
-            cluster_info = replace(self._cluster_info, latest_configuration=configuration)
-            with self._transaction():
-                write_cluster_info(self._connection, cluster_info)
-            self._cluster_info = cluster_info
-
-    def record_peer_log_sequence(self, peer: AcceptorId, *, log_sequence: int) -> None:
-        """Remember the number of a peer's last record, to detect if it loses some. Stored with a later commit."""
-        if log_sequence > self.peer_log_sequence(peer):
-            self._peer_log_sequences[peer] = log_sequence
-            self._peer_sequences_changed = True
-
-    def peer_log_sequence(self, peer: AcceptorId) -> int:
-        """Return the highest sequence recorded for a peer, or 0."""
-        return self._peer_log_sequences.get(peer, 0)
 
     def stats(self) -> LogStats:
         """Return size and commit counters."""
@@ -257,7 +179,7 @@ class SqliteAcceptorLog:
             steps.callback(self.directory.unlock)
             steps.callback(self._connection.close)
             steps.callback(self._high_water.close)
-            if self._peer_sequences_changed and self._failure is None:
+            if self._has_unstored_peer_sequences and self._failure is None:
                 self._peer_sequences_due_at = self._commits
                 with suppress(DiskFull), self._transaction():
                     pass  # The commit stores the peer sequences. Losing them only weakens rollback detection.
@@ -273,13 +195,20 @@ class SqliteAcceptorLog:
             steps.callback(self._high_water.abandon)
 
     def _begin_incarnation(self) -> None:
-        self._identity = replace(self._identity, incarnation=self._identity.incarnation + 1)
+        self._meta = replace(self._meta, identity=replace(self.identity, incarnation=self.identity.incarnation + 1))
         schema.allocate_wal(self._connection, self.directory.database_wal)
         with self._transaction():
             schema.migrate(self._connection)
-            write_identity(self._connection, self._identity)
-        self._high_water.write_durably(self._index.high_water_mark(self._identity))
+            write_identity(self._connection, self._meta.identity)
+        self._high_water.write_durably(self._index.high_water_mark(self._meta.identity))
         self._high_water.start()
+
+    def _commit_cluster_info(self, meta: LogMetadata) -> None:
+        assert meta.cluster_info is not None
+        with self._transaction():
+            write_cluster_info(self._connection, meta.cluster_info)
+        self._meta = replace(self._meta, identity=meta.identity, cluster_info=meta.cluster_info)
+        self._write_high_water_mark()
 
     def _insert(self, rows: list[LogRow]) -> None:
         """Commit `rows`. A single statement is atomic by itself, so one row needs no BEGIN and COMMIT."""
@@ -296,7 +225,7 @@ class SqliteAcceptorLog:
 
     @property
     def _peer_sequences_are_due(self) -> bool:
-        return self._peer_sequences_changed and self._commits >= self._peer_sequences_due_at
+        return self._commits >= self._peer_sequences_due_at and self._has_unstored_peer_sequences
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
@@ -314,7 +243,7 @@ class SqliteAcceptorLog:
             raise self._write_error(error) from error
         self._commits += 1
         if stores_peer_sequences:
-            self._peer_sequences_changed = False
+            self._meta = replace(self._meta, peer_log_sequences=dict(self._peer_log_sequences))
             self._peer_sequences_due_at = self._commits + _PEER_SEQUENCE_INTERVAL
 
     def _write_error(self, error: sqlite3.Error) -> StorageError:
@@ -330,7 +259,7 @@ class SqliteAcceptorLog:
 
     def _write_high_water_mark(self) -> None:
         try:
-            self._high_water.write(self._index.high_water_mark(self._identity))
+            self._high_water.write(self._index.high_water_mark(self._meta.identity))
         except LogWriteFailed as error:
             self._failure = str(error)
             raise
@@ -349,3 +278,9 @@ class SqliteAcceptorLog:
         with translate_errors(self.directory.database):
             found = self._connection.execute(_SELECT, (sequence,)).fetchall()
         return LogRow._make(found[0]) if found else None
+
+
+def _check_read_mode(directory: Path, meta: LogMetadata, read_lease_ms: int) -> None:
+    cluster = meta.cluster_info
+    if cluster and cluster.is_initial_member(meta.identity) and cluster.read_lease_ms != read_lease_ms:
+        raise WrongReadMode(directory, stored_lease_ms=cluster.read_lease_ms, given_lease_ms=read_lease_ms)

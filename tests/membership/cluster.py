@@ -23,8 +23,8 @@ from kvstore.replica import steps
 from kvstore.replica.config import ReplicaConfig
 from kvstore.state import Store
 from kvstore.state.results import Result
-from kvstore.storage.interface import ClusterInfo
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
+from kvstore.storage.types import ClusterInfo
 from kvstore.transport.codec import PeerMessage, decode, encode
 from kvstore.transport.handshake import Channel, Handshake, HandshakeContext, verify_handshake
 

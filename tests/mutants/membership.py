@@ -33,7 +33,10 @@ MUTANTS: Final = (
         "binds a learner to a second disk",
         Edit(_join, "current.storage_ids.get(member, join.storage_id) == join.storage_id and ", ""),
     ),
-    Mutant("keeps its identity after a log reset", Edit(build_reset_meta, "cluster_info=None", "cluster_info=cluster")),
+    Mutant(
+        "keeps its identity after a log reset",
+        Edit(build_reset_meta, "replaced_log=replaced_log", "replaced_log=replaced_log, cluster_info=cluster"),
+    ),
     Mutant(
         "does not name its old disk after a log reset",
         Edit(Joiner.__init__, "replaced_log.storage_ids if replaced_log else ()", "()"),

@@ -11,7 +11,7 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.net.ports import PORTS_PER_NODE
 from kvstore.paxos.membership import Join, next_configuration
-from kvstore.storage.interface import STORAGE_ID_BYTES
+from kvstore.storage.types import STORAGE_ID_BYTES
 from kvstore.testing.cluster import InProcessCluster
 from kvstore.transport.codec import configuration_from_wire, join_to_wire
 from kvstore.transport.connector import Connector

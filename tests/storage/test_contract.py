@@ -17,9 +17,10 @@ from kvstore.paxos.durability import AcceptedValue, AcceptRecord
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import ZERO_BALLOT, Configuration, NodeId, Noop, Payload, Slot, Value
 from kvstore.storage.errors import DiskFull, WrongCluster, WrongNode
-from kvstore.storage.interface import AcceptorLog, ClusterInfo, RecoveredLog
+from kvstore.storage.log import AcceptorLog
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
 from kvstore.storage.sqlite_log import SqliteAcceptorLog
+from kvstore.storage.types import ClusterInfo, RecoveredLog
 from tests.storage.helpers import NODE_ID, accept, ballot, learn, open_sqlite, promise, write
 
 

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, Configuration, NodeId, Noop, Payload, Slot, Value
 from kvstore.storage.errors import UnknownFormat
-from kvstore.storage.interface import AcceptorLog
+from kvstore.storage.log import AcceptorLog
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
 from kvstore.storage.records import decode_value, encode_value
 from tests.storage.helpers import NODE_ID, open_sqlite, write

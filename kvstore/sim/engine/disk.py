@@ -13,8 +13,8 @@ from kvstore.sim.engine.log_files import (
 )
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.storage.errors import LogRollbackDetected, StorageError
-from kvstore.storage.interface import ClusterInfo
 from kvstore.storage.memory_log import MemoryAcceptorLog
+from kvstore.storage.types import ClusterInfo
 
 
 class SimulatedDisk:

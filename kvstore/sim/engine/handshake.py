@@ -10,8 +10,8 @@ from random import Random
 
 from kvstore.paxos.types import AcceptorId, NodeId
 from kvstore.sim.engine.events import MachineId
-from kvstore.storage.interface import STORAGE_ID_BYTES, ClusterInfo
 from kvstore.storage.memory_log import MemoryAcceptorLog
+from kvstore.storage.types import STORAGE_ID_BYTES, ClusterInfo
 from kvstore.transport.handshake import (
     Channel,
     Handshake,

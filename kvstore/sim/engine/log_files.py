@@ -19,10 +19,10 @@ from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.types import AcceptorId, NodeId, Slot
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.storage.high_water import HighWaterMark
-from kvstore.storage.interface import ClusterInfo, Identity
 from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk, MemoryHighWater
 from kvstore.storage.meta import LogMetadata
 from kvstore.storage.records import LogRow, build_rows, empty_prefix
+from kvstore.storage.types import ClusterInfo, Identity
 
 _CHECKPOINT_COMMITS: Final = 64
 _BACKUPS_MAX: Final = 4

@@ -1,26 +1,17 @@
-"""The acceptor log interface, implemented by `SqliteAcceptorLog` and `MemoryAcceptorLog`.
-
-The log stores promises, votes and learned values in append order. Each record has a *sequence* number, which is
-distinct from its Paxos *slot*: a slot can have several records, and a promise has no slot. A *learned* value is one
-that a peer reported as decided; storing it is not a vote. A *commit* here is one atomic write to the local disk.
-"""
+"""The values that describe an acceptor log: its owner, its cluster and its contents."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Protocol
 
-from kvstore.paxos.durability import AcceptedValue, LogWrite
-from kvstore.paxos.messages import DecidedEntry
+from kvstore.paxos.durability import AcceptedValue
 from kvstore.paxos.types import (
     LATEST_CLUSTER_VERSION,
-    AcceptorId,
     Ballot,
     Configuration,
     NodeId,
     Slot,
     make_acceptor_id,
 )
-from kvstore.storage.errors import WrongCluster
 
 STORAGE_ID_TIME_BYTES = 6
 """Like a ULID, a storage id starts with its Unix creation time in milliseconds; the other bytes are random."""
@@ -140,88 +131,3 @@ class LogStats:
     commits: int
     records: int
     bytes_on_disk: int
-
-
-class AcceptorLog(Protocol):
-    """One node's open, verified acceptor log."""
-
-    @property
-    def identity(self) -> Identity:
-        """The owner of this log."""
-
-    @property
-    def cluster_info(self) -> ClusterInfo | None:
-        """The node's cluster, or None until it has bootstrapped or joined one."""
-
-    @property
-    def acceptor_id(self) -> AcceptorId:
-        """The id under which this log votes. It is final once `cluster_info` is stored."""
-
-    @property
-    def replaced_log(self) -> ReplacedLog | None:
-        """The corrupt log that this one replaces, until `cluster_info` is stored."""
-
-    @property
-    def sequence(self) -> int:
-        """Sequence number of the last durable record; 0 in a new log."""
-
-    def append(self, write: LogWrite) -> None:
-        """Append the records atomically and return once they are durable.
-
-        Raises:
-            DiskFull: Nothing was written, and the log remains usable.
-            LogWriteFailed: The outcome is unknown, and the process must exit.
-        """
-
-    def recover(self, *, from_slot: Slot) -> RecoveredLog:
-        """Return the acceptor state, with the values of the slots ≥ `from_slot`."""
-
-    def read_decided(self, start: Slot, end: Slot, *, bytes_max: int) -> tuple[DecidedEntry, ...]:
-        """Return the latest record of each slot in [start, end), which the caller must know to be decided.
-
-        Reading stops at a slot without a record or at `bytes_max`. The first entry is returned regardless of its size.
-        """
-
-    def truncate(self, *, first_slot: Slot) -> None:
-        """Durably discard the slots below `first_slot`, keeping the promise. Raises like `append`.
-
-        The state machine must already contain those slots durably, since they cannot be replayed afterwards.
-        """
-
-    def store_cluster_info(self, cluster_info: ClusterInfo) -> None:
-        """Durably store the result of cluster bootstrap, or raise `WrongCluster` on a conflict. Idempotent."""
-
-    def store_configuration(self, configuration: Configuration) -> None:
-        """Durably store a decided configuration in `cluster_info`, if it is newer. Raises like `append`."""
-
-    def record_peer_log_sequence(self, peer: AcceptorId, *, log_sequence: int) -> None:
-        """Remember the number of a peer's last durable record. It is persisted with a later commit or on `close`."""
-
-    def peer_log_sequence(self, peer: AcceptorId) -> int:
-        """Return the highest sequence recorded for a peer, or 0. A peer that reports less has lost data."""
-
-    def stats(self) -> LogStats:
-        """Return size and commit counters."""
-
-    def close(self) -> None:
-        """Close the log. Idempotent."""
-
-
-def validate_cluster_info(stored: ClusterInfo | None, given: ClusterInfo, identity: Identity) -> bool:
-    """Return whether `given` still has to be stored. Raise `WrongCluster` if it contradicts `stored` or `identity`."""
-    assert given.reconfig_delay_slots > 0, f"reconfig_delay_slots must be positive, not {given.reconfig_delay_slots}"
-    assert given.cluster_id, "the cluster id is empty"
-    if stored is not None:
-        if stored.cluster_id != given.cluster_id:
-            raise WrongCluster("cluster id", stored=stored.cluster_id.hex(), given=given.cluster_id.hex())
-        if stored != given:
-            raise WrongCluster("bootstrap configuration", stored=str(stored), given=str(given))
-        return False
-    storage_id = given.configuration.storage_ids.get(make_acceptor_id(identity.node_id, given.generation))
-    if storage_id != identity.storage_id:
-        raise WrongCluster(
-            f"storage id of node {identity.node_id}",
-            stored=identity.storage_id.hex(),
-            given=storage_id.hex() if storage_id is not None else "missing",
-        )
-    return True

@@ -85,9 +85,7 @@ class MaintenanceService(Service):
         if request.action != AlarmRequest.GET:
             # Older releases reject an alarm for member 0 (no member in particular), and all replicas must agree.
             is_upgraded = self._backend.configuration().version >= CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
-            return await self._write(
-                Entry(alarm=request, allows_alarm_without_member=is_upgraded), AlarmResponse, context
-            )
+            return await self._write(Entry(alarm=request, allows_member_zero=is_upgraded), AlarmResponse, context)
         # Listing bypasses the log, because `etcdctl endpoint health` does it with every probe.
         await self.wait_for_read_index(context)
         response = AlarmResponse()

@@ -52,12 +52,12 @@ class Alarms:
         ):
             raise NoSpace
 
-    def apply(self, request: AlarmRequest, *, allows_alarm_without_member: bool = False) -> list[AlarmMember]:
+    def apply(self, request: AlarmRequest, *, allows_member_zero: bool = False) -> list[AlarmMember]:
         """Execute etcd's `Maintenance.Alarm`. Member 0 and type NONE are wildcards, except in an activation.
 
         Args:
             request: The action, member and alarm type.
-            allows_alarm_without_member: Whether NOSPACE may be activated for member 0, which is no member.
+            allows_member_zero: Whether NOSPACE may be activated for member 0, which is no member.
 
         Returns:
             The alarms that were activated, deactivated or listed.
@@ -73,7 +73,7 @@ class Alarms:
         match request.action:
             case AlarmRequest.ACTIVATE if request.alarm in (NOSPACE, CORRUPT):
                 alarm_key = (request.memberID, request.alarm)
-                needs_member = not (allows_alarm_without_member and alarm_key == (0, NOSPACE))
+                needs_member = not (allows_member_zero and alarm_key == (0, NOSPACE))
                 if needs_member and request.memberID not in {member.node_id for member in self._members.all()}:
                     raise MemberNotFound
                 self.corrupt_alarm_activations += request.alarm == CORRUPT

@@ -210,7 +210,7 @@ class Executor:
                 return CompactionResponse(header=self._header())
             case "alarm":
                 # Earlier releases rejected a NOSPACE alarm for member id 0, and their entries must keep that result.
-                alarms = self._alarms.apply(entry.alarm, allows_alarm_without_member=entry.allows_alarm_without_member)
+                alarms = self._alarms.apply(entry.alarm, allows_member_zero=entry.allows_member_zero)
                 return AlarmResponse(header=self._header(), alarms=alarms)
             case "auth":
                 self._auth.apply(entry.auth, entry.credential)

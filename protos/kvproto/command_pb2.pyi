@@ -29,7 +29,7 @@ class Origin(_message.Message):
     def __init__(self, acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., batch_number: _Optional[int] = ..., round: _Optional[int] = ..., cost_limits_version: _Optional[int] = ...) -> None: ...
 
 class Entry(_message.Message):
-    __slots__ = ("session", "sequence", "put", "delete_range", "txn", "publish_member", "open_session", "expire_sessions", "lease_grant", "lease_revoke", "expire_leases", "compaction", "alarm", "put_batch", "auth", "acknowledged_below", "txn_operations_max", "allows_alarm_without_member", "credential")
+    __slots__ = ("session", "sequence", "put", "delete_range", "txn", "publish_member", "open_session", "expire_sessions", "lease_grant", "lease_revoke", "expire_leases", "compaction", "alarm", "put_batch", "auth", "acknowledged_below", "txn_operations_max", "allows_member_zero", "credential")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -47,7 +47,7 @@ class Entry(_message.Message):
     AUTH_FIELD_NUMBER: _ClassVar[int]
     ACKNOWLEDGED_BELOW_FIELD_NUMBER: _ClassVar[int]
     TXN_OPERATIONS_MAX_FIELD_NUMBER: _ClassVar[int]
-    ALLOWS_ALARM_WITHOUT_MEMBER_FIELD_NUMBER: _ClassVar[int]
+    ALLOWS_MEMBER_ZERO_FIELD_NUMBER: _ClassVar[int]
     CREDENTIAL_FIELD_NUMBER: _ClassVar[int]
     session: int
     sequence: int
@@ -66,9 +66,9 @@ class Entry(_message.Message):
     auth: AuthCommand
     acknowledged_below: int
     txn_operations_max: int
-    allows_alarm_without_member: bool
+    allows_member_zero: bool
     credential: int
-    def __init__(self, session: _Optional[int] = ..., sequence: _Optional[int] = ..., put: _Optional[_Union[_rpc_pb2.PutRequest, _Mapping]] = ..., delete_range: _Optional[_Union[_rpc_pb2.DeleteRangeRequest, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnRequest, _Mapping]] = ..., publish_member: _Optional[_Union[PublishMember, _Mapping]] = ..., open_session: _Optional[_Union[OpenSession, _Mapping]] = ..., expire_sessions: _Optional[_Union[ExpireSessions, _Mapping]] = ..., lease_grant: _Optional[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping]] = ..., lease_revoke: _Optional[_Union[_rpc_pb2.LeaseRevokeRequest, _Mapping]] = ..., expire_leases: _Optional[_Union[ExpireLeases, _Mapping]] = ..., compaction: _Optional[_Union[_rpc_pb2.CompactionRequest, _Mapping]] = ..., alarm: _Optional[_Union[_rpc_pb2.AlarmRequest, _Mapping]] = ..., put_batch: _Optional[_Union[PutBatch, _Mapping]] = ..., auth: _Optional[_Union[AuthCommand, _Mapping]] = ..., acknowledged_below: _Optional[int] = ..., txn_operations_max: _Optional[int] = ..., allows_alarm_without_member: bool = ..., credential: _Optional[int] = ...) -> None: ...
+    def __init__(self, session: _Optional[int] = ..., sequence: _Optional[int] = ..., put: _Optional[_Union[_rpc_pb2.PutRequest, _Mapping]] = ..., delete_range: _Optional[_Union[_rpc_pb2.DeleteRangeRequest, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnRequest, _Mapping]] = ..., publish_member: _Optional[_Union[PublishMember, _Mapping]] = ..., open_session: _Optional[_Union[OpenSession, _Mapping]] = ..., expire_sessions: _Optional[_Union[ExpireSessions, _Mapping]] = ..., lease_grant: _Optional[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping]] = ..., lease_revoke: _Optional[_Union[_rpc_pb2.LeaseRevokeRequest, _Mapping]] = ..., expire_leases: _Optional[_Union[ExpireLeases, _Mapping]] = ..., compaction: _Optional[_Union[_rpc_pb2.CompactionRequest, _Mapping]] = ..., alarm: _Optional[_Union[_rpc_pb2.AlarmRequest, _Mapping]] = ..., put_batch: _Optional[_Union[PutBatch, _Mapping]] = ..., auth: _Optional[_Union[AuthCommand, _Mapping]] = ..., acknowledged_below: _Optional[int] = ..., txn_operations_max: _Optional[int] = ..., allows_member_zero: bool = ..., credential: _Optional[int] = ...) -> None: ...
 
 class PublishMember(_message.Message):
     __slots__ = ("node_id", "name", "client_urls", "peer_urls")

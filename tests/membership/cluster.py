@@ -113,7 +113,7 @@ class Cluster:
             node.recover(self.rng, self.now)
         except SnapshotNeeded:
             source = self.leader().store
-            source.commit()
+            source.commit_to_sqlite()
             node.load_state(source.connection.serialize())
             node.recover(self.rng, self.now)
         for other in self.running.values():

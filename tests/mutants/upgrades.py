@@ -24,7 +24,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "accepts an alarm for member 0 that an earlier release rejected",
-        Edit(Alarms.apply, "allows_alarm_without_member and ", ""),
+        Edit(Alarms.apply, "allows_member_zero and ", ""),
         test=_SCENARIO,
     ),
     Mutant(

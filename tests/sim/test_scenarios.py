@@ -202,7 +202,7 @@ def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
         (Entry(txn=txn), 1, []),
         (Entry(txn=txn, txn_operations_max=200), 2, []),
         (Entry(alarm=alarm), 2, []),
-        (Entry(alarm=alarm, allows_alarm_without_member=True), 2, [AlarmMember(alarm="NOSPACE")]),
+        (Entry(alarm=alarm, allows_member_zero=True), 2, [AlarmMember(alarm="NOSPACE")]),
     )
     for number, (entry, revision, alarms) in enumerate(steps, start=1):
         replies.clear()

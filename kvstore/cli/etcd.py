@@ -48,7 +48,7 @@ from kvstore.server.config import (
     parse_client_urls,
 )
 from kvstore.server.logs import configure
-from kvstore.server.server import serve
+from kvstore.server.process import serve
 from kvstore.server.startup import ClusterMismatch, ReplacementNeeded, find_own_node_id
 from kvstore.storage.recovery import read_node_id
 from kvstore.transport.connector import Connector

@@ -37,7 +37,7 @@ from kvstore.server.config import (
     load_toml,
 )
 from kvstore.server.logs import LogFormat, configure
-from kvstore.server.server import serve
+from kvstore.server.process import serve
 from kvstore.server.startup import ClusterMismatch, ReplacementNeeded
 
 EPILOG: Final = """\b

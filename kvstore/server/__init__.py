@@ -1,1 +1,1 @@
-"""The running node. `server` starts and stops its components; `node` drives the replica on the event loop."""
+"""The running node. `process` runs a `server`, which assembles the components, and `node` drives the replica."""

@@ -1,88 +1,66 @@
 """The node loop: performs the I/O for `Replica`, which holds Paxos and the state machine and does none itself.
 
 One task owns the replica. Peer messages and link events wait in an inbox while an iteration runs, so no lock is needed.
-In each iteration, like raft's Ready cycle, the replica yields *steps* (send, commit to the log, respond), which the
+In each iteration, like raft's Ready cycle, the replica yields *steps* (send, append to the log, respond), which the
 loop performs in that order. Any exception is fatal, because a replica in an unknown state must not vote.
 
-Log commits block the event loop on purpose. A commit thread costs a context switch and two GIL transfers per commit,
-and starves next to a busy loop. Blocking also means that a stalled disk stalls heartbeats, so a leader that cannot
+Log writes block the event loop on purpose. A writer thread would cost a context switch and two GIL transfers per write,
+and would starve next to a busy loop. Blocking also means that a stalled disk stalls heartbeats, so a leader that cannot
 write is replaced. Messages go to the sockets at once, and the task yields to the request handlers after responding, so
-that neither waits for the next commit.
+that neither messages nor responses wait for the next log write.
 
-A *quarantined* node has found its state corrupt: it still votes, but serves no clients. A *session* is not etcd's
-lease-based one: it numbers a client's writes and caches their responses, so that a retry is applied only once.
-`decided_end` and `applied_end` are etcd's commit and applied index as exclusive bounds; otherwise *commit* means a
-local SQLite commit. A configuration's *epoch* rises with each membership change.
+A *quarantined* node has found its state corrupt: it still votes, but serves no clients.
 """
 
 import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from io import BufferedReader
-from typing import Generic, TypeVar, assert_never
+from typing import assert_never
 
-from google.protobuf.message import Message as Response
-from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import Leader
 
-from kvstore.api.backend import HeaderFields, NodeLimits, NodeStatus, SessionResultsCallback
+from kvstore.api.backend import HeaderFields, NodeLimits, NodeStatus
 from kvstore.api.base import yield_to_requests
 from kvstore.api.errors import (
-    LeadershipLost,
     LeaderTransferTimedOut,
-    NoLeader,
-    NotProposed,
     Quarantined,
     SnapshotFailed,
-    TooManyRequests,
-    write_error,
 )
 from kvstore.failpoints import failpoint
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import LeadershipChanged, Role
-from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.messages import Envelope, Message
 from kvstore.paxos.types import AcceptorId, Ballot, Configuration, NodeId, node_id_of
 from kvstore.platform import monotonic_clock
 from kvstore.recovery import load_configurations
-from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import ReplicaMessage
 from kvstore.replica.replica import Replica
 from kvstore.replica.steps import (
     AppendLog,
-    ClientResponse,
     FetchSnapshot,
-    LeaseTtlResult,
     MembershipChanged,
-    MembershipResult,
-    ReadAllowed,
     ReadLog,
     ReportLeadership,
     Respond,
     Send,
-    SessionReady,
-    SessionResults,
     StateQuarantined,
     Step,
     TruncateLog,
-    WriteApplied,
-    WriteFailed,
 )
+from kvstore.server.requests import ClientRequests
 from kvstore.snapshot.create import BackupStream, Snapshotter
 from kvstore.state.errors import StateCorrupt
-from kvstore.state.results import Rejection, Result
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.errors import DiskFull, StorageError
 from kvstore.transport.thrifty import ThriftySender
 from kvstore.transport.transport import PeerTransport
 
 logger = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 _LOG_PAGE_BYTES_MAX = 1 << 20
 _APPLY_PAUSE_S = 0.001  # between slices of a long apply, so that other threads get the GIL
@@ -92,43 +70,6 @@ _GATHER_ENTRIES_MAX = 512
 _INBOX_MAX = 65536  # queued peer messages and events
 _BACKUPS_MAX = 8  # each holds a file descriptor and a copy of the state on disk
 _ELECTION_GRACE_TIMEOUTS = 3  # as in etcd, require-leader streams end after this many timeouts without a leader
-
-
-class _PendingRequests(Generic[T]):
-    """Futures by request id. A result that has no waiter is dropped."""
-
-    def __init__(self) -> None:
-        self._futures: dict[int, asyncio.Future[T]] = {}
-
-    async def wait(self, request_id: int) -> T:
-        self._futures[request_id] = asyncio.get_running_loop().create_future()
-        try:
-            return await self._futures[request_id]
-        finally:
-            del self._futures[request_id]
-
-    async def wait_all(self, request_ids: Sequence[int]) -> list[T]:
-        create_future = asyncio.get_running_loop().create_future
-        futures = {request_id: create_future() for request_id in request_ids}
-        self._futures |= futures
-        try:
-            return [await future for future in futures.values()]
-        finally:
-            for request_id in request_ids:
-                del self._futures[request_id]
-
-    def resolve(self, request_id: int, result: T) -> None:
-        future = self._futures.get(request_id)
-        if future is not None and not future.done():
-            future.set_result(result)
-
-    def fail_all(self, make_error: Callable[[], Exception]) -> None:
-        for future in self._futures.values():
-            if not future.done():
-                future.set_exception(make_error())
-
-    def __len__(self) -> int:
-        return len(self._futures)
 
 
 class _Callbacks:
@@ -149,7 +90,7 @@ class _Callbacks:
             callback()
 
 
-class Node:
+class Node(ClientRequests):
     """Runs a replica on the event loop. Implements `kvstore.api.backend.Backend`, which has the full contracts.
 
     Args:
@@ -163,7 +104,6 @@ class Node:
     Attributes:
         corruption: Why the node is quarantined, or None if it is not.
         dropped_messages: Number of peer messages dropped because the inbox was full.
-        failed_writes: Number of proposals that were refused, withdrawn, or lost with their leader.
         leader_changes: Number of elections whose winner this node has seen.
     """
 
@@ -178,7 +118,7 @@ class Node:
         limits: NodeLimits = NodeLimits(),  # noqa: B008 - immutable
     ) -> None:
         assert log.cluster_info is not None, "the cluster is not bootstrapped"
-        self.replica = replica
+        super().__init__(replica)
         self.store = replica.store
         self.limits = limits
         self._cluster_id = int.from_bytes(log.cluster_info.cluster_id, "big")
@@ -193,16 +133,8 @@ class Node:
         self._leaderless_since: float | None = monotonic_clock()
         self._backups = asyncio.Semaphore(_BACKUPS_MAX)
         self._inbox: deque[Callable[[float], None]] = deque()
-        self._has_work = asyncio.Event()
-        self.dropped_messages = self.failed_writes = self.leader_changes = 0
+        self.dropped_messages = self.leader_changes = 0
         self._leader_ballot: Ballot | None = None
-        self._writes: _PendingRequests[Result] = _PendingRequests()
-        self._reads: _PendingRequests[None] = _PendingRequests()
-        self._leases: _PendingRequests[Mapping[int, int]] = _PendingRequests()
-        self._session_opens: _PendingRequests[int] = _PendingRequests()
-        self._member_changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
-        self._session_callbacks: dict[int, SessionResultsCallback] = {}
-        self._request_count = 0
         self._awaits_promotion = self.status().is_learner
         self._timer: asyncio.TimerHandle | None = None
         self._deadline = self._timer_deadline = math.inf
@@ -212,7 +144,6 @@ class Node:
         self._on_leadership = _Callbacks()
         self._on_membership = _Callbacks()
         self._on_applied = _Callbacks()
-        self._write_capacity = asyncio.Event()
         self._snapshot_offer: asyncio.Future[AcceptorId] | None = None
         self.corruption: StateCorrupt | None = None
         self._quarantined = asyncio.Event()
@@ -245,150 +176,6 @@ class Node:
         """Pass a configuration that a peer knows to be decided to the replica."""
         if configuration.epoch > self.configuration().epoch:
             self._post(lambda _now: self.replica.membership.learn(configuration))
-
-    # Client requests
-
-    async def write(self, entry: Entry) -> Response:
-        """Replicate `entry` and return its etcd response, or raise `ApiError`."""
-        (result,) = await self.write_all([entry])
-        if isinstance(result, Rejection):
-            raise write_error(result)
-        assert isinstance(result, Response), f"unexpected result of a client write: {result}"
-        return result
-
-    async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
-        """Replicate `entries` and wait until all are applied here.
-
-        Returns:
-            One result per entry, in order.
-
-        Raises:
-            TooManyRequests: If the node is overloaded.
-            asyncio.CancelledError: If the call is cancelled after an entry may have been proposed.
-            NotProposed: If it is cancelled before that, so that a client that timed out knows it can retry.
-            NoLeader: In place of `NotProposed`, if the node knows no leader.
-        """
-        request_ids: list[int] = []
-        try:
-            request_ids.extend(map(self.replica.write, entries))
-            self._count_requests(len(entries))
-            return await self._writes.wait_all(request_ids)
-        except Overloaded:
-            self.failed_writes += len(entries)
-            for request_id in request_ids:
-                self.replica.cancel_write(request_id)
-            raise TooManyRequests from None
-        except asyncio.CancelledError:
-            self.failed_writes += len(entries)
-            unproposed = [self.replica.cancel_write(request_id) for request_id in request_ids]
-            if all(unproposed):
-                raise (NoLeader if self.replica.status().leader is None else NotProposed) from None
-            raise
-
-    async def open_session(self, token_hash: bytes) -> int:
-        """Replicate a new session, which the holder of the hashed token can resume, and return its id."""
-        request_id = self.replica.writes.open_session(token_hash)
-        self._count_requests(1)
-        return await self._session_opens.wait(request_id)
-
-    def attach_session(self, session: int, callback: SessionResultsCallback) -> None:
-        """Deliver the session's results to `callback`, replacing any earlier one."""
-        self._session_callbacks[session] = callback
-        self.replica.writes.attach(session)
-
-    def detach_session(self, session: int, callback: SessionResultsCallback) -> None:
-        """Stop delivering the session's results, unless `callback` was already replaced."""
-        if self._session_callbacks.get(session) == callback:
-            del self._session_callbacks[session]
-            self.replica.writes.detach(session)
-
-    def withdraw_write(self, session: int, sequence: int) -> bool:
-        """Cancel a submitted request. Return True if this node has not proposed it and never will."""
-        self.failed_writes += 1
-        return self.replica.writes.cancel(session, sequence)
-
-    def add_leader_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` after each leadership change. Return a function that unsubscribes."""
-        return self._on_leadership.add(callback)
-
-    def watch_membership(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` after each new configuration. Return a function that unsubscribes."""
-        return self._on_membership.add(callback)
-
-    def add_apply_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` after each iteration that applies slots. Return a function that unsubscribes."""
-        return self._on_applied.add(callback)
-
-    async def submit_writes(self, session: int, entries: Sequence[Entry]) -> None:
-        """Queue the writes of an attached session, waiting while the replica is overloaded."""
-        while True:
-            try:
-                self.replica.writes.submit(session, entries)
-            except Overloaded:
-                self._write_capacity.clear()
-                await self._write_capacity.wait()
-            else:
-                self._count_requests(len(entries))
-                return
-
-    async def wait_for_read_index(self) -> None:
-        """Wait until the local store is current enough for a linearizable read.
-
-        Raises:
-            TooManyRequests: If the node is overloaded.
-            ApiError: If the node is quarantined.
-        """
-        try:
-            request_id = self.replica.read()
-        except Overloaded:
-            raise TooManyRequests from None
-        self._count_requests(1)
-        try:
-            await self._reads.wait(request_id)
-        finally:
-            self.replica.cancel_read(request_id)
-
-    async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
-        """Renew leases and return the TTL of each in seconds, or -1 if it does not exist."""
-        return await self._request_lease_ttls(lambda: self.replica.keep_alive(lease_ids))
-
-    async def time_to_live(self, lease_id: int) -> int:
-        """Return the lease's remaining seconds, or -1 if it does not exist."""
-        return (await self._request_lease_ttls(lambda: self.replica.time_to_live(lease_id)))[lease_id]
-
-    async def _request_lease_ttls(self, start_request: Callable[[], int]) -> Mapping[int, int]:
-        try:
-            request_id = start_request()
-        except Overloaded:
-            raise TooManyRequests from None
-        self._count_requests(1)
-        try:
-            return await self._leases.wait(request_id)
-        finally:
-            self.replica.cancel_lease_request(request_id)
-
-    async def change_members(self, change: Change) -> ChangeOutcome:
-        """Send `change` to the leader, and wait until it is in effect or refused.
-
-        Returns:
-            The leader's answer.
-
-        Raises:
-            TooManyRequests: If too many changes are pending.
-        """
-        try:
-            request_id = self.replica.membership.request(change)
-        except Overloaded:
-            raise TooManyRequests from None
-        self._count_requests(1)
-        try:
-            return await self._member_changes.wait(request_id)
-        finally:
-            self.replica.membership.cancel(request_id)
-
-    def _count_requests(self, requests: int) -> None:
-        self._request_count += requests
-        self._has_work.set()
 
     # Status
 
@@ -425,6 +212,18 @@ class Node:
     def configuration(self) -> Configuration:
         """Return the newest configuration that is known to be decided."""
         return self.replica.membership.configuration
+
+    def add_leader_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` after each leadership change. Return a function that unsubscribes."""
+        return self._on_leadership.add(callback)
+
+    def watch_membership(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` after each new configuration. Return a function that unsubscribes."""
+        return self._on_membership.add(callback)
+
+    def add_apply_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Call `callback` after each iteration that applies slots. Return a function that unsubscribes."""
+        return self._on_applied.add(callback)
 
     # Snapshots
 
@@ -583,11 +382,6 @@ class Node:
         """Whether this node considers itself the leader."""
         return self.replica.status().role is Role.LEADER
 
-    @property
-    def has_pending_requests(self) -> bool:
-        """Whether a unary write, a read or a lease request is waiting for its result."""
-        return bool(self._writes or self._reads or self._leases)
-
     def _post(self, action: Callable[[float], None]) -> None:
         self._inbox.append(action)
         self._has_work.set()
@@ -699,29 +493,6 @@ class Node:
             self._transport.send(envelope.to, envelope.message)
         self._transport.flush()
         failpoint("send.after")
-
-    def _deliver(self, response: ClientResponse) -> None:
-        match response:
-            case WriteApplied():  # the usual response; capturing its fields in the pattern is slower
-                self._writes.resolve(response.request_id, response.result)
-            case WriteFailed(request_id):
-                self.failed_writes += 1
-                lost = LeadershipLost()
-                self._writes.resolve(request_id, Rejection(lost.code, lost.message, outcome_unknown=True))
-            case ReadAllowed(request_id):
-                self._reads.resolve(request_id, None)
-            case LeaseTtlResult(request_id, remaining_s):
-                self._leases.resolve(request_id, remaining_s)
-            case MembershipResult(request_id, outcome):
-                self._member_changes.resolve(request_id, outcome)
-            case SessionReady(request_id, session):
-                self._session_opens.resolve(request_id, session)
-            case SessionResults(session, responses):
-                callback = self._session_callbacks.get(session)
-                if callback is not None:
-                    callback(responses)
-            case _:
-                assert_never(response)
 
     def _handle_membership_change(self, configuration: Configuration) -> None:
         self._log.store_configuration(configuration)

@@ -7,8 +7,7 @@ Start-up order:
 3. Recover the replica. After an unclean shutdown, verify the state database.
 4. Start the node loop, connect to peers and serve clients, which got UNAVAILABLE with the reason until now.
 
-A graceful stop transfers leadership, drains requests, and closes links and databases. After a fatal error the process
-exits without any cleanup, because its in-memory state cannot be trusted.
+A graceful stop transfers leadership, drains requests, and closes links and databases.
 
 A *quarantined* node has found its state corrupt: it still votes, but serves no clients. Peers identify a node by its
 *storage id*, the random id of its data directory, and its *incarnation*, which counts its starts. Its *acceptor id* is
@@ -19,18 +18,14 @@ import asyncio
 import contextlib
 import logging
 import os
-import signal
-import sqlite3
-import sys
 import time
 from collections.abc import Coroutine, Iterator
-from dataclasses import replace
 from functools import partial
 from random import Random
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 from kvproto import paxos_pb2 as pb
-from kvproto.command_pb2 import Entry, PublishMember
+from kvproto.command_pb2 import PublishMember
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember
 from prometheus_client import CollectorRegistry, ProcessCollector
 
@@ -42,12 +37,10 @@ from kvstore.frontend import Frontend
 from kvstore.integrity import consume_shutdown_marker, mark_clean_shutdown, scrub, verify_state
 from kvstore.membership.initial_cluster import ClusterBootstrap, ClusterIdentity
 from kvstore.membership.join import make_join_reply, parse_join_request
-from kvstore.net import is_wildcard
 from kvstore.net.http2 import CallRejected
 from kvstore.net.ports import check_bind
 from kvstore.net.tls import Certificate
 from kvstore.paxos.effects import Status
-from kvstore.paxos.membership import UpdateMember
 from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, make_acceptor_id
 from kvstore.platform import monotonic_clock, notify_systemd_ready
 from kvstore.recovery import (
@@ -61,21 +54,22 @@ from kvstore.recovery import (
 )
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
+from kvstore.server.advertise import publish_member, publish_peer_address, warn_while_unreachable
 from kvstore.server.config import ConfigError, ServerConfig
 from kvstore.server.disk_space import DiskSpaceMonitor
 from kvstore.server.metrics import NodeMetrics, NodeState, ServerMetrics
 from kvstore.server.node import Node
-from kvstore.server.startup import ClusterExists, ClusterMismatch, NodeRemoved, Startup, membership_error
+from kvstore.server.startup import ClusterMismatch, Startup, membership_error
 from kvstore.server.tls import NodeTls
 from kvstore.snapshot.create import SnapshotCache
 from kvstore.snapshot.install import SnapshotFetcher
 from kvstore.state import Store
 from kvstore.state.auth import ROOT
-from kvstore.state.errors import StateCorrupt, StateUnusable
+from kvstore.state.errors import StateCorrupt
 from kvstore.state.restore import finish_restore, read_restored_from
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory
-from kvstore.storage.errors import LogRollbackDetected, StorageError
+from kvstore.storage.errors import LogRollbackDetected
 from kvstore.timing import StageTimers
 from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import Channel, Handshake, PeerHistory
@@ -85,105 +79,11 @@ from kvstore.transport.transport import MessageFilter, PeerTransport
 
 logger = logging.getLogger(__name__)
 
-_DISK_ERROR_CODES: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
 _TRANSFER_TIMEOUT_S: Final = 2.0
 _CLIENT_GRACE_S: Final = 1.5
 _PEER_GRACE_S: Final = 0.5
-_PUBLISH_RETRY_S: Final = 0.5
-_REACHABILITY_CHECK_S: Final = 2.0
 _QUARANTINE_TIMEOUT_S: Final = 5.0
 _REBUILD_BACKOFF_S: Final = 60.0
-
-
-async def serve(config: ServerConfig) -> None:
-    """Run a node until SIGTERM or SIGINT, or, without `--auto-join`, until it is removed from its cluster.
-
-    Corruption that a rebuild can repair restarts the process. Any other failure of a running node exits with status 1.
-
-    Raises:
-        ConfigError: If a port cannot be bound.
-        TlsConfigError: If a certificate or key is unusable.
-        StorageError: If the data directory or the acceptor log cannot be opened.
-        StateUnusable: If the state database cannot be opened.
-        ClusterMismatch: If the node cannot join its peers.
-    """
-    loop = asyncio.get_running_loop()
-    stop = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop.set)
-    while not stop.is_set():
-        server = Server(config)
-        try:
-            await _run(server, stop)
-        except ClusterExists:
-            logger.info("found an existing cluster; joining it")
-            config = replace(config, may_bootstrap=False)
-        except NodeRemoved as removal:
-            if not config.auto_join:
-                logger.warning("no longer a member; exiting", extra={"reason": removal})
-                return
-            if server.has_been_member:  # otherwise it was removed before this start, and now joins again
-                logger.warning("no longer a member; idling until stopped")
-                await _idle(config, stop)
-
-
-async def _run(server: "Server", stop: asyncio.Event) -> None:
-    """Run `server` until `stop` is set, or raise the reason why it cannot continue."""
-    loop = asyncio.get_running_loop()
-    stop_task = loop.create_task(stop.wait())
-    start_task = loop.create_task(server.start())
-    try:
-        await asyncio.wait((start_task, server.failure, stop_task), return_when=asyncio.FIRST_COMPLETED)
-        if start_task.done():
-            start_task.result()
-            await asyncio.wait((server.failure, stop_task), return_when=asyncio.FIRST_COMPLETED)
-        if server.failure.done():
-            if isinstance(failure := server.failure.result(), ClusterMismatch):
-                raise failure
-            if isinstance(failure, StateCorrupt | LogRollbackDetected):
-                _restart_process(failure)
-            _abort_process(failure)
-        logger.info("stopping")
-    finally:
-        for task in (start_task, stop_task):
-            task.cancel()
-        await asyncio.gather(start_task, stop_task, return_exceptions=True)
-        await server.stop()
-
-
-async def _idle(config: ServerConfig, stop: asyncio.Event) -> None:
-    """Answer liveness probes, but never become ready.
-
-    If a removed node exited instead, its orchestrator would restart it, and it would join again.
-    """
-    frontend, tls = Frontend({}), NodeTls(config)
-    frontend.suspend("this node was removed from the cluster; restart it to join again")
-    for address in config.listen_metrics or (config.listen_client,):
-        frontend.listen(str(address), tls=tls.for_clients_at(address), probes_only=True)
-    await frontend.start(asyncio.create_task)
-    await stop.wait()
-    await frontend.stop(grace_s=0)
-
-
-def _abort_process(error: BaseException) -> NoReturn:
-    sqlite_code = getattr(error.__cause__, "sqlite_errorcode", 0) & 0xFF
-    if isinstance(error, StorageError):
-        logger.critical("storage failure; exiting", extra={"reason": error})
-    elif isinstance(error, StateUnusable) and sqlite_code in _DISK_ERROR_CODES:
-        logger.critical("state.db failure; exiting, acknowledged writes are safe in the log", extra={"reason": error})
-    else:
-        logger.critical("fatal error in the replica; exiting", exc_info=error)
-    logging.shutdown()
-    os._exit(1)
-
-
-def _restart_process(error: StateCorrupt | LogRollbackDetected) -> NoReturn:
-    if isinstance(error, StateCorrupt):
-        logger.critical("restarting to rebuild state.db", extra={"reason": error})
-    else:
-        logger.critical("restarting to reset the acceptor log", extra={"reason": error})
-    logging.shutdown()
-    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606  this process's own command line
 
 
 class Server:
@@ -228,7 +128,7 @@ class Server:
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
     async def start(self) -> None:
-        """Start the node and return once it serves clients. Raises the errors of `serve`; call `stop` even then."""
+        """Start the node and return once it serves clients. Call `stop` even if this raises; see `process.serve`."""
         config = self._config
         clients = [("--listen-client", address) for address in (config.listen_client, *config.extra_listen_client)]
         for flag, address in (*clients, ("--listen-peer", config.listen_peer)):
@@ -324,7 +224,7 @@ class Server:
         frontend.resume(methods)
         self._start_maintenance(node, log, store, space)
         self._run_until_stop(apply_root_password(config.data_dir, node, self._audit), name="root password")
-        self._run_until_stop(_warn_while_unreachable(config, transport), name="reachability")
+        self._run_until_stop(warn_while_unreachable(config, transport), name="reachability")
         # Tools that launch a node wait for this exact text.
         logger.info("ready to serve client requests on %s", config.listen_client)
 
@@ -365,7 +265,7 @@ class Server:
     def _start_maintenance(self, node: Node, log: SqliteAcceptorLog, store: Store, space: DiskSpaceMonitor) -> None:
         config = self._config
         self._run_until_stop(publish_member(self._member(), node), name="publish")
-        self._run_until_stop(_publish_peer_address(config, node, log.acceptor_id), name="peer address")
+        self._run_until_stop(publish_peer_address(config, node, log.acceptor_id), name="peer address")
         is_within_quota = store.is_within_quotas(
             database_bytes=config.quota_bytes, index_bytes=config.index_quota_bytes
         )
@@ -622,54 +522,6 @@ class Server:
         stats = log.stats()
         log.close()
         logger.info("stopped", extra={"commits": stats.commits, "log_records": stats.records})
-
-
-async def publish_member(member: PublishMember, node: Node) -> None:
-    """Replicate this node's name and URLs, retrying until the member list has them."""
-    while True:
-        try:
-            await node.wait_for_read_index()
-            if member in node.store.members():
-                return
-            await node.write_all([Entry(publish_member=member)])
-        except ApiError as error:
-            task = asyncio.current_task()
-            if task is not None and task.cancelling():
-                raise  # a write that is cancelled before it was proposed raises ApiError, not CancelledError
-            logger.debug("publishing member attributes failed; will retry", extra={"reason": error})
-            await asyncio.sleep(_PUBLISH_RETRY_S)
-
-
-async def _publish_peer_address(config: ServerConfig, node: Node, acceptor_id: AcceptorId) -> None:
-    """Update this node's peer address in the member list if its settings ask for that, retrying until it is done."""
-    address, is_wildcard_host = str(config.advertise_peer), is_wildcard(config.peers[config.node_id].host)
-    # A one-node cluster may be listed under a wildcard such as 0.0.0.0, which nodes that join later cannot dial.
-    should_update = config.node_id in config.peer_addresses or (
-        is_wildcard_host and len(node.configuration().members) == 1
-    )
-    while (listed := node.configuration().addresses.get(acceptor_id, address)) != address:
-        if not should_update:
-            if not is_wildcard_host and listed not in map(str, config.peer_listeners):
-                fields = {"address": listed, "listen_peer": config.listen_peer}
-                logger.warning("peers dial this node at another address; --advertise-peer changes it", extra=fields)
-            return
-        with contextlib.suppress(ApiError):
-            refusal = (await node.change_members(UpdateMember(config.node_id, address))).refusal
-            if refusal is None:
-                logger.info("updated this node's peer address", extra={"address": address, "previous": listed})
-                return
-            logger.warning("cannot update this node's peer address; will retry", extra={"reason": refusal.message})
-        await asyncio.sleep(_PUBLISH_RETRY_S)
-
-
-async def _warn_while_unreachable(config: ServerConfig, transport: PeerTransport) -> None:
-    """Log a warning for as long as peers accept this node's connections, but do not connect back."""
-    while True:
-        was_unreachable = transport.is_unreachable
-        await asyncio.sleep(_REACHABILITY_CHECK_S)
-        if was_unreachable and transport.is_unreachable:
-            fields = {"address": config.advertise_peer, "listen_peer": config.listen_peer}
-            logger.warning("peers cannot reach this node; check --advertise-peer and firewalls", extra=fields)
 
 
 def _describe_shared_settings(config: ServerConfig, *, restored_from: str) -> str:

@@ -14,8 +14,8 @@ from kvstore.platform import monotonic_clock
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.messages import Forward
 from kvstore.replica.steps import AppendLog
+from kvstore.server.advertise import publish_member
 from kvstore.server.node import _BACKUPS_MAX, Node
-from kvstore.server.server import publish_member
 from kvstore.storage.errors import DiskFull
 from kvstore.testing.cluster import InProcessCluster, NodeFailed
 from tests.waiting import WAIT_S, start_task, until

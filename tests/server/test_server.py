@@ -18,7 +18,8 @@ from kvstore.devcluster.processes import wait_until
 from kvstore.net.ports import free_base_port, is_free
 from kvstore.server import server as server_module
 from kvstore.server.config import Address, ConfigError, ServerConfig
-from kvstore.server.server import Server, serve
+from kvstore.server.process import serve
+from kvstore.server.server import Server
 from tests.storage.helpers import hide_rows
 
 

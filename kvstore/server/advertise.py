@@ -1,0 +1,69 @@
+"""Background tasks that keep a node's name and addresses current in the member list, and warn if they are wrong."""
+
+import asyncio
+import contextlib
+import logging
+from typing import Final
+
+from kvproto.command_pb2 import Entry, PublishMember
+
+from kvstore.api import ApiError
+from kvstore.net import is_wildcard
+from kvstore.paxos.membership import UpdateMember
+from kvstore.paxos.types import AcceptorId
+from kvstore.server.config import ServerConfig
+from kvstore.server.node import Node
+from kvstore.transport.transport import PeerTransport
+
+logger = logging.getLogger(__name__)
+
+_PUBLISH_RETRY_S: Final = 0.5
+_REACHABILITY_CHECK_S: Final = 2.0
+
+
+async def publish_member(member: PublishMember, node: Node) -> None:
+    """Replicate this node's name and URLs, retrying until the member list has them."""
+    while True:
+        try:
+            await node.wait_for_read_index()
+            if member in node.store.members():
+                return
+            await node.write_all([Entry(publish_member=member)])
+        except ApiError as error:
+            task = asyncio.current_task()
+            if task is not None and task.cancelling():
+                raise  # a write that is cancelled before it was proposed raises ApiError, not CancelledError
+            logger.debug("publishing member attributes failed; will retry", extra={"reason": error})
+            await asyncio.sleep(_PUBLISH_RETRY_S)
+
+
+async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: AcceptorId) -> None:
+    """Update this node's peer address in the member list if its settings ask for that, retrying until it is done."""
+    address, is_wildcard_host = str(config.advertise_peer), is_wildcard(config.peers[config.node_id].host)
+    # A one-node cluster may be listed under a wildcard such as 0.0.0.0, which nodes that join later cannot dial.
+    should_update = config.node_id in config.peer_addresses or (
+        is_wildcard_host and len(node.configuration().members) == 1
+    )
+    while (listed := node.configuration().addresses.get(acceptor_id, address)) != address:
+        if not should_update:
+            if not is_wildcard_host and listed not in map(str, config.peer_listeners):
+                fields = {"address": listed, "listen_peer": config.listen_peer}
+                logger.warning("peers dial this node at another address; --advertise-peer changes it", extra=fields)
+            return
+        with contextlib.suppress(ApiError):
+            refusal = (await node.change_members(UpdateMember(config.node_id, address))).refusal
+            if refusal is None:
+                logger.info("updated this node's peer address", extra={"address": address, "previous": listed})
+                return
+            logger.warning("cannot update this node's peer address; will retry", extra={"reason": refusal.message})
+        await asyncio.sleep(_PUBLISH_RETRY_S)
+
+
+async def warn_while_unreachable(config: ServerConfig, transport: PeerTransport) -> None:
+    """Log a warning for as long as peers accept this node's connections, but do not connect back."""
+    while True:
+        was_unreachable = transport.is_unreachable
+        await asyncio.sleep(_REACHABILITY_CHECK_S)
+        if was_unreachable and transport.is_unreachable:
+            fields = {"address": config.advertise_peer, "listen_peer": config.listen_peer}
+            logger.warning("peers cannot reach this node; check --advertise-peer and firewalls", extra=fields)

@@ -1,0 +1,116 @@
+"""The server process: runs a `Server` until a signal arrives, and exits or restarts when the server fails.
+
+After a fatal error the process exits without any cleanup, because its in-memory state cannot be trusted.
+"""
+
+import asyncio
+import logging
+import os
+import signal
+import sqlite3
+import sys
+from dataclasses import replace
+from typing import Final, NoReturn
+
+from kvstore.frontend import Frontend
+from kvstore.server.config import ServerConfig
+from kvstore.server.server import Server
+from kvstore.server.startup import ClusterExists, ClusterMismatch, NodeRemoved
+from kvstore.server.tls import NodeTls
+from kvstore.state.errors import StateCorrupt, StateUnusable
+from kvstore.storage.errors import LogRollbackDetected, StorageError
+
+logger = logging.getLogger(__name__)
+
+_DISK_ERROR_CODES: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY)
+
+
+async def serve(config: ServerConfig) -> None:
+    """Run a node until SIGTERM or SIGINT, or, without `--auto-join`, until it is removed from its cluster.
+
+    Corruption that a rebuild can repair restarts the process. Any other failure of a running node exits with status 1.
+
+    Raises:
+        ConfigError: If a port cannot be bound.
+        TlsConfigError: If a certificate or key is unusable.
+        StorageError: If the data directory or the acceptor log cannot be opened.
+        StateUnusable: If the state database cannot be opened.
+        ClusterMismatch: If the node cannot join its peers.
+    """
+    loop = asyncio.get_running_loop()
+    stop = asyncio.Event()
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stop.set)
+    while not stop.is_set():
+        server = Server(config)
+        try:
+            await _run(server, stop)
+        except ClusterExists:
+            logger.info("found an existing cluster; joining it")
+            config = replace(config, may_bootstrap=False)
+        except NodeRemoved as removal:
+            if not config.auto_join:
+                logger.warning("no longer a member; exiting", extra={"reason": removal})
+                return
+            if server.has_been_member:  # otherwise it was removed before this start, and now joins again
+                logger.warning("no longer a member; idling until stopped")
+                await _idle(config, stop)
+
+
+async def _run(server: Server, stop: asyncio.Event) -> None:
+    """Run `server` until `stop` is set, or raise the reason why it cannot continue."""
+    loop = asyncio.get_running_loop()
+    stop_task = loop.create_task(stop.wait())
+    start_task = loop.create_task(server.start())
+    try:
+        await asyncio.wait((start_task, server.failure, stop_task), return_when=asyncio.FIRST_COMPLETED)
+        if start_task.done():
+            start_task.result()
+            await asyncio.wait((server.failure, stop_task), return_when=asyncio.FIRST_COMPLETED)
+        if server.failure.done():
+            if isinstance(failure := server.failure.result(), ClusterMismatch):
+                raise failure
+            if isinstance(failure, StateCorrupt | LogRollbackDetected):
+                _restart_process(failure)
+            _abort_process(failure)
+        logger.info("stopping")
+    finally:
+        for task in (start_task, stop_task):
+            task.cancel()
+        await asyncio.gather(start_task, stop_task, return_exceptions=True)
+        await server.stop()
+
+
+async def _idle(config: ServerConfig, stop: asyncio.Event) -> None:
+    """Answer liveness probes, but never become ready.
+
+    If a removed node exited instead, its orchestrator would restart it, and it would join again.
+    """
+    frontend, tls = Frontend({}), NodeTls(config)
+    frontend.suspend("this node was removed from the cluster; restart it to join again")
+    for address in config.listen_metrics or (config.listen_client,):
+        frontend.listen(str(address), tls=tls.for_clients_at(address), probes_only=True)
+    await frontend.start(asyncio.create_task)
+    await stop.wait()
+    await frontend.stop(grace_s=0)
+
+
+def _abort_process(error: BaseException) -> NoReturn:
+    sqlite_code = getattr(error.__cause__, "sqlite_errorcode", 0) & 0xFF
+    if isinstance(error, StorageError):
+        logger.critical("storage failure; exiting", extra={"reason": error})
+    elif isinstance(error, StateUnusable) and sqlite_code in _DISK_ERROR_CODES:
+        logger.critical("state.db failure; exiting, acknowledged writes are safe in the log", extra={"reason": error})
+    else:
+        logger.critical("fatal error in the replica; exiting", exc_info=error)
+    logging.shutdown()
+    os._exit(1)
+
+
+def _restart_process(error: StateCorrupt | LogRollbackDetected) -> NoReturn:
+    if isinstance(error, StateCorrupt):
+        logger.critical("restarting to rebuild state.db", extra={"reason": error})
+    else:
+        logger.critical("restarting to reset the acceptor log", extra={"reason": error})
+    logging.shutdown()
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606  this process's own command line

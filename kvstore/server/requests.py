@@ -1,0 +1,253 @@
+"""Client requests on a node: each is passed to the replica, and waits until the node loop delivers its result.
+
+A *session* here is not etcd's lease-based one. It numbers a client's writes and caches their responses, so that a retry
+is applied only once.
+"""
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from typing import Generic, TypeVar, assert_never
+
+from google.protobuf.message import Message as Response
+from kvproto.command_pb2 import Entry
+
+from kvstore.api.backend import SessionResultsCallback
+from kvstore.api.errors import (
+    LeadershipLost,
+    NoLeader,
+    NotProposed,
+    TooManyRequests,
+    write_error,
+)
+from kvstore.paxos.membership import Change, ChangeOutcome
+from kvstore.replica.config import Overloaded
+from kvstore.replica.replica import Replica
+from kvstore.replica.steps import (
+    ClientResponse,
+    LeaseTtlResult,
+    MembershipResult,
+    ReadAllowed,
+    SessionReady,
+    SessionResults,
+    WriteApplied,
+    WriteFailed,
+)
+from kvstore.state.results import Rejection, Result
+
+T = TypeVar("T")
+
+
+class _PendingRequests(Generic[T]):
+    """Futures by request id. A result that has no waiter is dropped."""
+
+    def __init__(self) -> None:
+        self._futures: dict[int, asyncio.Future[T]] = {}
+
+    async def wait(self, request_id: int) -> T:
+        self._futures[request_id] = asyncio.get_running_loop().create_future()
+        try:
+            return await self._futures[request_id]
+        finally:
+            del self._futures[request_id]
+
+    async def wait_all(self, request_ids: Sequence[int]) -> list[T]:
+        create_future = asyncio.get_running_loop().create_future
+        futures = {request_id: create_future() for request_id in request_ids}
+        self._futures |= futures
+        try:
+            return [await future for future in futures.values()]
+        finally:
+            for request_id in request_ids:
+                del self._futures[request_id]
+
+    def resolve(self, request_id: int, result: T) -> None:
+        future = self._futures.get(request_id)
+        if future is not None and not future.done():
+            future.set_result(result)
+
+    def fail_all(self, make_error: Callable[[], Exception]) -> None:
+        for future in self._futures.values():
+            if not future.done():
+                future.set_exception(make_error())
+
+    def __len__(self) -> int:
+        return len(self._futures)
+
+
+class ClientRequests:
+    """The request methods of `kvstore.api.backend.Backend`. The subclass `Node` runs the loop that answers them.
+
+    Attributes:
+        failed_writes: Number of proposals that were refused, withdrawn, or lost with their leader.
+    """
+
+    def __init__(self, replica: Replica) -> None:
+        self.replica = replica
+        self.failed_writes = 0
+        self._has_work = asyncio.Event()  # wakes the node loop
+        self._writes: _PendingRequests[Result] = _PendingRequests()
+        self._reads: _PendingRequests[None] = _PendingRequests()
+        self._leases: _PendingRequests[Mapping[int, int]] = _PendingRequests()
+        self._session_opens: _PendingRequests[int] = _PendingRequests()
+        self._member_changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
+        self._session_callbacks: dict[int, SessionResultsCallback] = {}
+        self._request_count = 0
+        self._write_capacity = asyncio.Event()
+
+    async def write(self, entry: Entry) -> Response:
+        """Replicate `entry` and return its etcd response, or raise `ApiError`."""
+        (result,) = await self.write_all([entry])
+        if isinstance(result, Rejection):
+            raise write_error(result)
+        assert isinstance(result, Response), f"unexpected result of a client write: {result}"
+        return result
+
+    async def write_all(self, entries: Sequence[Entry]) -> Sequence[Result]:
+        """Replicate `entries` and wait until all are applied here.
+
+        Returns:
+            One result per entry, in order.
+
+        Raises:
+            TooManyRequests: If the node is overloaded.
+            asyncio.CancelledError: If the call is cancelled after an entry may have been proposed.
+            NotProposed: If it is cancelled before that, so that a client that timed out knows it can retry.
+            NoLeader: In place of `NotProposed`, if the node knows no leader.
+        """
+        request_ids: list[int] = []
+        try:
+            request_ids.extend(map(self.replica.write, entries))
+            self._count_requests(len(entries))
+            return await self._writes.wait_all(request_ids)
+        except Overloaded:
+            self.failed_writes += len(entries)
+            for request_id in request_ids:
+                self.replica.cancel_write(request_id)
+            raise TooManyRequests from None
+        except asyncio.CancelledError:
+            self.failed_writes += len(entries)
+            unproposed = [self.replica.cancel_write(request_id) for request_id in request_ids]
+            if all(unproposed):
+                raise (NoLeader if self.replica.status().leader is None else NotProposed) from None
+            raise
+
+    async def open_session(self, token_hash: bytes) -> int:
+        """Replicate a new session, which the holder of the hashed token can resume, and return its id."""
+        request_id = self.replica.writes.open_session(token_hash)
+        self._count_requests(1)
+        return await self._session_opens.wait(request_id)
+
+    def attach_session(self, session: int, callback: SessionResultsCallback) -> None:
+        """Deliver the session's results to `callback`, replacing any earlier one."""
+        self._session_callbacks[session] = callback
+        self.replica.writes.attach(session)
+
+    def detach_session(self, session: int, callback: SessionResultsCallback) -> None:
+        """Stop delivering the session's results, unless `callback` was already replaced."""
+        if self._session_callbacks.get(session) == callback:
+            del self._session_callbacks[session]
+            self.replica.writes.detach(session)
+
+    def withdraw_write(self, session: int, sequence: int) -> bool:
+        """Cancel a submitted request. Return True if this node has not proposed it and never will."""
+        self.failed_writes += 1
+        return self.replica.writes.cancel(session, sequence)
+
+    async def submit_writes(self, session: int, entries: Sequence[Entry]) -> None:
+        """Queue the writes of an attached session, waiting while the replica is overloaded."""
+        while True:
+            try:
+                self.replica.writes.submit(session, entries)
+            except Overloaded:
+                self._write_capacity.clear()
+                await self._write_capacity.wait()
+            else:
+                self._count_requests(len(entries))
+                return
+
+    async def wait_for_read_index(self) -> None:
+        """Wait until the local store is current enough for a linearizable read.
+
+        Raises:
+            TooManyRequests: If the node is overloaded.
+            ApiError: If the node is quarantined.
+        """
+        try:
+            request_id = self.replica.read()
+        except Overloaded:
+            raise TooManyRequests from None
+        self._count_requests(1)
+        try:
+            await self._reads.wait(request_id)
+        finally:
+            self.replica.cancel_read(request_id)
+
+    async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
+        """Renew leases and return the TTL of each in seconds, or -1 if it does not exist."""
+        return await self._request_lease_ttls(lambda: self.replica.keep_alive(lease_ids))
+
+    async def time_to_live(self, lease_id: int) -> int:
+        """Return the lease's remaining seconds, or -1 if it does not exist."""
+        return (await self._request_lease_ttls(lambda: self.replica.time_to_live(lease_id)))[lease_id]
+
+    async def _request_lease_ttls(self, start_request: Callable[[], int]) -> Mapping[int, int]:
+        try:
+            request_id = start_request()
+        except Overloaded:
+            raise TooManyRequests from None
+        self._count_requests(1)
+        try:
+            return await self._leases.wait(request_id)
+        finally:
+            self.replica.cancel_lease_request(request_id)
+
+    async def change_members(self, change: Change) -> ChangeOutcome:
+        """Send `change` to the leader, and wait until it is in effect or refused.
+
+        Returns:
+            The leader's answer.
+
+        Raises:
+            TooManyRequests: If too many changes are pending.
+        """
+        try:
+            request_id = self.replica.membership.request(change)
+        except Overloaded:
+            raise TooManyRequests from None
+        self._count_requests(1)
+        try:
+            return await self._member_changes.wait(request_id)
+        finally:
+            self.replica.membership.cancel(request_id)
+
+    def _count_requests(self, requests: int) -> None:
+        self._request_count += requests
+        self._has_work.set()
+
+    @property
+    def has_pending_requests(self) -> bool:
+        """Whether a unary write, a read or a lease request is waiting for its result."""
+        return bool(self._writes or self._reads or self._leases)
+
+    def _deliver(self, response: ClientResponse) -> None:
+        match response:
+            case WriteApplied():  # the usual response; capturing its fields in the pattern is slower
+                self._writes.resolve(response.request_id, response.result)
+            case WriteFailed(request_id):
+                self.failed_writes += 1
+                lost = LeadershipLost()
+                self._writes.resolve(request_id, Rejection(lost.code, lost.message, outcome_unknown=True))
+            case ReadAllowed(request_id):
+                self._reads.resolve(request_id, None)
+            case LeaseTtlResult(request_id, remaining_s):
+                self._leases.resolve(request_id, remaining_s)
+            case MembershipResult(request_id, outcome):
+                self._member_changes.resolve(request_id, outcome)
+            case SessionReady(request_id, session):
+                self._session_opens.resolve(request_id, session)
+            case SessionResults(session, responses):
+                callback = self._session_callbacks.get(session)
+                if callback is not None:
+                    callback(responses)
+            case _:
+                assert_never(response)

@@ -183,7 +183,7 @@ def build_config(
         may_bootstrap=is_new,
         extra_listen_client=tuple(clients[1:]),
         extra_listen_peer=tuple(extra_listen_peer),
-        http_addresses=config.http_addresses | {address for address in clients if not is_https[address]},
+        plaintext_addresses=config.plaintext_addresses | {address for address in clients if not is_https[address]},
         cluster_token=initial_cluster_token,
     )
 

@@ -205,7 +205,7 @@ def command(*, log_level: str, log_format: LogFormat, certs_dir: str | None, ins
         tls.with_certs_dir(CertsDirectory(Path(certs_dir)), node_id or 1) if certs_dir else (tls.client(), tls.peer())
     )
     config = ServerConfig.build(node_id=node_id, client_tls=client_tls, peer_tls=peer_tls, **settings)
-    if not insecure and (exposed := config.exposed_plaintext()):
+    if not insecure and (exposed := config.exposed_plaintext_addresses()):
         raise ConfigError(
             f"refusing to listen on {' and '.join(map(str, exposed))} without TLS. Either create certificates with "
             f"'kv-admin certs init {config.node_id}=HOST ...' and add --certs-dir certs, or add --insecure if everyone "

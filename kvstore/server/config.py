@@ -182,10 +182,10 @@ class ServerConfig:
     extra_listen_peer: tuple[Address, ...] = ()
     client_tls: TlsConfig | None = None
     peer_tls: TlsConfig | None = None
-    http_addresses: frozenset[Address] = frozenset()  # client and metrics addresses that do not use `client_tls`
+    plaintext_addresses: frozenset[Address] = frozenset()  # client and metrics addresses that do not use `client_tls`
     cluster_token: str = ""  # must be equal on all nodes
     read_lease_ms: int = 0  # duration of the leader's read lease; with 0, a quorum confirms every read
-    log_retention_slots: int = LOG_SLOTS_MAX  # a slot is one position in the Paxos log
+    log_retention_slots: int = LOG_SLOTS_MAX
     log_retention_mib: int = LOG_BYTES_MAX >> 20
     auto_compaction: HistoryRetention = RETAIN_ALL
     quota_bytes: int | None = None  # size limit of the state database
@@ -223,10 +223,10 @@ class ServerConfig:
         urls = f"{self.advertise_client},{self.host_whitelist}".lower().split(",")
         return {re.sub(r"^\w+://|(:\d+)?/?$", "", url.strip()) for url in urls} - {""}
 
-    def exposed_plaintext(self) -> list[Address]:
+    def exposed_plaintext_addresses(self) -> list[Address]:
         """Return the client and peer addresses that other machines can reach without TLS."""
         clients = (self.listen_client, *self.extra_listen_client)
-        plaintext = [address for address in clients if self.client_tls is None or address in self.http_addresses]
+        plaintext = [address for address in clients if self.client_tls is None or address in self.plaintext_addresses]
         plaintext += self.peer_listeners if self.peer_tls is None else ()
         return [address for address in plaintext if not address.is_loopback]
 
@@ -342,7 +342,7 @@ class ServerConfig:
             index_quota_bytes=quota_index_bytes if quota_index_bytes > 0 else None,
             listen_metrics=tuple(metrics),
             host_whitelist=host_whitelist or "",
-            http_addresses=frozenset(address for address, is_https in metrics.items() if not is_https),
+            plaintext_addresses=frozenset(address for address, is_https in metrics.items() if not is_https),
             client_tls=client_tls,
             peer_tls=peer_tls,
             request_bytes_max=max_request_bytes,

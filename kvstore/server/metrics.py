@@ -3,7 +3,7 @@
 A metric has etcd's name if etcd has one with the same meaning, so that existing alerts and dashboards work. Values are
 read when Prometheus asks for them. `/metrics` needs no login, so they must be cheap to read and reveal no keys.
 
-A log *entry* is "committed" once consensus has decided it. A "commit" of the log or database is a local disk write.
+As in etcd, metric names call a slot an "entry", and call it "committed" once it is decided.
 """
 
 import asyncio
@@ -50,21 +50,21 @@ class ServerMetrics(Collector):
     Args:
         config: The node's settings.
         timers: The node's storage timers.
-        space: Reports the free disk space.
-        current: Returns the node's state, and the node once it exists.
+        disk_monitor: Reports the free disk space.
+        get_state_and_node: Returns the node's state, and the node once it exists.
     """
 
     def __init__(
         self,
         config: ServerConfig,
         timers: StageTimers,
-        space: DiskSpaceMonitor,
-        current: Callable[[], tuple[NodeState, Node | None]],
+        disk_monitor: DiskSpaceMonitor,
+        get_state_and_node: Callable[[], tuple[NodeState, Node | None]],
     ) -> None:
         self._config = config
         self._timers = timers
-        self._space = space
-        self._current = current
+        self._disk_monitor = disk_monitor
+        self._get_state_and_node = get_state_and_node
         self._loop_lag = Histogram(doubling_buckets(0.001, 14))
 
     async def sample_loop_lag(self) -> None:
@@ -77,7 +77,7 @@ class ServerMetrics(Collector):
     def collect(self) -> Iterator[Metric]:
         """Yield the current values."""
         config, timers = self._config, self._timers
-        state, node = self._current()
+        state, node = self._get_state_and_node()
         has_leader = is_leader = is_learner = is_voting = False
         if node is not None:
             status = node.status()
@@ -95,7 +95,11 @@ class ServerMetrics(Collector):
             ("etcd_server_is_learner", "1 if this node is a member without a vote.", is_learner),
             ("etcd_server_quota_backend_bytes", "Quota of the state database.", config.quota_bytes or inf),
             ("kvstore_index_quota_bytes", "Memory quota of the key index.", config.index_quota_bytes or inf),
-            ("kvstore_disk_free_bytes", "Free space on the data directory's file system.", self._space.free_bytes),
+            (
+                "kvstore_disk_free_bytes",
+                "Free space on the data directory's file system.",
+                self._disk_monitor.free_bytes,
+            ),
             ("kvstore_disk_free_min_bytes", "Free space below which NOSPACE is raised.", config.disk_free_min_bytes),
         )
         for name, description, histogram in (
@@ -170,7 +174,7 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
             ages[peer] = now - (progress.leader_since if report is None else report.sent_at)
             if report is not None:
                 # A healthy peer's report is up to a heartbeat old, which must not count as lag. Only a peer that
-                # has stopped answering is compared with `decided_end`, the leader's current commit index.
+                # has stopped answering is compared with the leader's current `decided_end`.
                 is_silent = progress.is_silent(member, now)
                 lags[peer] = max(0, status.decided_end - report.decided_end if is_silent else report.lag_slots)
     yield _gauge_by("peer", "kvstore_peer_lag_entries", "Committed log entries that a peer lacks.", lags)
@@ -189,7 +193,7 @@ def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
         peer = f"{node_id_of(member):x}"
         sent[peer] += link.bytes_sent
         failures[peer] += link.failed_connections + link.dropped_messages
-        if channel is Channel.PROTOCOL:  # once per peer; its other link carries bulk data
+        if channel is Channel.CONSENSUS:  # once per peer; its other link carries bulk data
             received[peer] += transport.bytes_received(member)
             round_trips[peer] = link.round_trips
     for name, description, label, values in (

@@ -66,13 +66,13 @@ _LOG_PAGE_BYTES_MAX = 1 << 20
 _APPLY_PAUSE_S = 0.001  # between slices of a long apply, so that other threads get the GIL
 _TIMER_RESOLUTION_S = 0.001  # uvloop rounds a shorter delay to zero, which would make the loop spin
 _GATHER_PASSES_MAX = 16  # event loop passes spent collecting client requests for one iteration
-_GATHER_ENTRIES_MAX = 512
+_GATHER_REQUESTS_MAX = 512
 _INBOX_MAX = 65536  # queued peer messages and events
 _BACKUPS_MAX = 8  # each holds a file descriptor and a copy of the state on disk
 _ELECTION_GRACE_TIMEOUTS = 3  # as in etcd, require-leader streams end after this many timeouts without a leader
 
 
-class _Callbacks:
+class _Listeners:
     def __init__(self) -> None:
         self._callbacks: dict[object, Callable[[], None]] = {}
 
@@ -97,7 +97,7 @@ class Node(ClientRequests):
         replica: The recovered replica.
         log: The replica's acceptor log.
         transport: Carries messages to other nodes.
-        free_space: Called when the disk is full; returns whether it freed any space.
+        release_disk_reserve: Called when the disk is full; returns whether it freed any space.
         election_timeout_s: The configured election timeout, which determines how long clients wait for a leader.
         limits: What this node accepts from clients.
 
@@ -113,7 +113,7 @@ class Node(ClientRequests):
         log: SqliteAcceptorLog,
         transport: PeerTransport,
         *,
-        free_space: Callable[[], bool],
+        release_disk_reserve: Callable[[], bool],
         election_timeout_s: float = 1.0,
         limits: NodeLimits = NodeLimits(),  # noqa: B008 - immutable
     ) -> None:
@@ -124,14 +124,14 @@ class Node(ClientRequests):
         self._cluster_id = int.from_bytes(log.cluster_info.cluster_id, "big")
         self._member_id = log.identity.node_id
         self._snapshotter = Snapshotter(log.directory.state)
-        self._free_space = free_space
+        self._release_disk_reserve = release_disk_reserve
         self._log = log
         self._transport = transport
-        self._thrifty = ThriftySender()  # delays the messages that a quorum does not need
+        self._thrifty_sender = ThriftySender()  # delays the messages that a quorum does not need
         self._connected = frozenset({log.acceptor_id})
         self._election_grace_s = _ELECTION_GRACE_TIMEOUTS * election_timeout_s
         self._leaderless_since: float | None = monotonic_clock()
-        self._backups = asyncio.Semaphore(_BACKUPS_MAX)
+        self._backup_semaphore = asyncio.Semaphore(_BACKUPS_MAX)
         self._inbox: deque[Callable[[float], None]] = deque()
         self.dropped_messages = self.leader_changes = 0
         self._leader_ballot: Ballot | None = None
@@ -141,9 +141,9 @@ class Node(ClientRequests):
         self._applied_end = replica.store.applied_end
         self._stopping = False
         self._leadership_changed = asyncio.Event()
-        self._on_leadership = _Callbacks()
-        self._on_membership = _Callbacks()
-        self._on_applied = _Callbacks()
+        self._leader_listeners = _Listeners()
+        self._membership_listeners = _Listeners()
+        self._apply_listeners = _Listeners()
         self._snapshot_offer: asyncio.Future[AcceptorId] | None = None
         self.corruption: StateCorrupt | None = None
         self._quarantined = asyncio.Event()
@@ -158,24 +158,24 @@ class Node(ClientRequests):
             return
         voters, now = self.configuration().voters, monotonic_clock()
         for message in messages:
-            self._thrifty.observe(sender, message, voters, now)
+            self._thrifty_sender.observe(sender, message, voters, now)
             if not self.replica.is_redundant(message):  # a vote beyond the quorum changes nothing
-                self._post(partial(self.replica.receive, sender, message))
+                self._add_to_inbox(partial(self.replica.receive, sender, message))
 
     def link_up(self, peer: AcceptorId) -> None:
         """Notify the replica that the link to a peer is connected."""
         self._connected |= {peer}
-        self._post(lambda _now: self.replica.link_up(peer))
+        self._add_to_inbox(lambda _now: self.replica.link_up(peer))
 
     def link_lost(self, peer: AcceptorId) -> None:
         """Notify the replica that the link to a peer has failed."""
         self._connected -= {peer}
-        self._post(lambda now: self.replica.link_lost(peer, now))
+        self._add_to_inbox(lambda now: self.replica.link_lost(peer, now))
 
     def learn_configuration(self, configuration: Configuration) -> None:
         """Pass a configuration that a peer knows to be decided to the replica."""
         if configuration.epoch > self.configuration().epoch:
-            self._post(lambda _now: self.replica.membership.learn(configuration))
+            self._add_to_inbox(lambda _now: self.replica.membership.learn(configuration))
 
     # Status
 
@@ -215,24 +215,24 @@ class Node(ClientRequests):
 
     def add_leader_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` after each leadership change. Return a function that unsubscribes."""
-        return self._on_leadership.add(callback)
+        return self._leader_listeners.add(callback)
 
-    def watch_membership(self, callback: Callable[[], None]) -> Callable[[], None]:
+    def add_membership_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` after each new configuration. Return a function that unsubscribes."""
-        return self._on_membership.add(callback)
+        return self._membership_listeners.add(callback)
 
     def add_apply_listener(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Call `callback` after each iteration that applies slots. Return a function that unsubscribes."""
-        return self._on_applied.add(callback)
+        return self._apply_listeners.add(callback)
 
     # Snapshots
 
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[BackupStream]:
         """Yield a copy of the current state for a backup, or raise `ApiError`."""
-        if self._backups.locked():
+        if self._backup_semaphore.locked():
             raise SnapshotFailed(f"{_BACKUPS_MAX} are being downloaded already; retry later")
-        async with self._backups:
+        async with self._backup_semaphore:
             self._check_not_quarantined()
             self.store.commit_to_sqlite()  # the copy sees only committed data
             try:
@@ -280,7 +280,7 @@ class Node(ClientRequests):
             self._reads.fail_all(Quarantined)
             self._leases.fail_all(Quarantined)
             self._quarantined.set()
-            self._post(lambda _now: self.replica.quarantine(error))
+            self._add_to_inbox(lambda _now: self.replica.quarantine(error))
 
     async def wait_quarantined(self) -> StateCorrupt:
         """Wait until the node is quarantined, and return the reason."""
@@ -314,7 +314,7 @@ class Node(ClientRequests):
                 self._perform(step)
                 if type(step) is Respond:
                     await asyncio.sleep(0)
-            if now >= self._thrifty.deadline:
+            if now >= self._thrifty_sender.deadline:
                 self._send(())  # sends only the delayed heartbeats
             if not self.replica.is_quarantined:
                 self._notify_applied()
@@ -338,7 +338,7 @@ class Node(ClientRequests):
             if not selection.done():  # the caller may have been cancelled
                 selection.set_result(self.replica.transfer_leadership(now, to=to))
 
-        self._post(start_transfer)
+        self._add_to_inbox(start_transfer)
         successor = await selection
         if successor is None:
             return
@@ -374,7 +374,7 @@ class Node(ClientRequests):
             if not outcome.done():
                 outcome.set_result(done)
 
-        self._post(action)
+        self._add_to_inbox(action)
         return await outcome
 
     @property
@@ -382,7 +382,7 @@ class Node(ClientRequests):
         """Whether this node considers itself the leader."""
         return self.replica.status().role is Role.LEADER
 
-    def _post(self, action: Callable[[float], None]) -> None:
+    def _add_to_inbox(self, action: Callable[[float], None]) -> None:
         self._inbox.append(action)
         self._has_work.set()
 
@@ -393,7 +393,7 @@ class Node(ClientRequests):
             await yield_to_requests()
         if self._has_work.is_set():
             return
-        deadline = min(self.replica.next_deadline(), self._thrifty.deadline)
+        deadline = min(self.replica.next_deadline(), self._thrifty_sender.deadline)
         if deadline <= monotonic_clock():
             await asyncio.sleep(0)
             return
@@ -425,7 +425,7 @@ class Node(ClientRequests):
             self._applied_end = applied_end
             failpoint("apply.after")
             try:
-                self._on_applied.notify()
+                self._apply_listeners.notify()
             except StateCorrupt as error:  # watches read the new events here
                 self.quarantine(error)
 
@@ -434,7 +434,7 @@ class Node(ClientRequests):
 
         The wait is bounded: with hundreds of busy streams each event loop pass is slow, and heartbeats would be late.
         """
-        limit = self._request_count + _GATHER_ENTRIES_MAX
+        limit = self._request_count + _GATHER_REQUESTS_MAX
         for _ in range(_GATHER_PASSES_MAX):
             before = self._request_count
             await asyncio.sleep(0)
@@ -459,7 +459,7 @@ class Node(ClientRequests):
                 self._notify_applied()
                 for response in responses:
                     self._deliver(response)
-                self._write_capacity.set()
+                self._may_have_write_capacity.set()
             case ReportLeadership(change):
                 self._handle_leadership_change(change)
             case MembershipChanged(configuration):
@@ -483,13 +483,13 @@ class Node(ClientRequests):
         try:
             self._log.append(write)
         except DiskFull:
-            if not self._free_space():
+            if not self._release_disk_reserve():
                 raise
             self._log.append(write)
 
     def _send(self, messages: Sequence[Envelope[Message | ReplicaMessage]]) -> None:
         failpoint("send.before")
-        for envelope in self._thrifty.select(messages, monotonic_clock()):
+        for envelope in self._thrifty_sender.select(messages, monotonic_clock()):
             self._transport.send(envelope.to, envelope.message)
         self._transport.flush()
         failpoint("send.after")
@@ -504,7 +504,7 @@ class Node(ClientRequests):
             "cluster_version": configuration.version,
         }
         logger.info("membership changed", extra=fields)
-        self._on_membership.notify()
+        self._membership_listeners.notify()
 
     def _handle_leadership_change(self, change: LeadershipChanged) -> None:
         if change.role is Role.LEADER:
@@ -520,4 +520,4 @@ class Node(ClientRequests):
         elif self._leaderless_since is None:
             self._leaderless_since = monotonic_clock()
         self._leadership_changed.set()
-        self._on_leadership.notify()
+        self._leader_listeners.notify()

@@ -89,7 +89,7 @@ async def _idle(config: ServerConfig, stop: asyncio.Event) -> None:
     frontend, tls = Frontend({}), NodeTls(config)
     frontend.suspend("this node was removed from the cluster; restart it to join again")
     for address in config.listen_metrics or (config.listen_client,):
-        frontend.listen(str(address), tls=tls.for_clients_at(address), probes_only=True)
+        frontend.listen(str(address), tls=tls.credentials_for(address), probes_only=True)
     await frontend.start(asyncio.create_task)
     await stop.wait()
     await frontend.stop(grace_s=0)

@@ -92,7 +92,7 @@ class ClientRequests:
         self._member_changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
         self._session_callbacks: dict[int, SessionResultsCallback] = {}
         self._request_count = 0
-        self._write_capacity = asyncio.Event()
+        self._may_have_write_capacity = asyncio.Event()
 
     async def write(self, entry: Entry) -> Response:
         """Replicate `entry` and return its etcd response, or raise `ApiError`."""
@@ -117,7 +117,7 @@ class ClientRequests:
         request_ids: list[int] = []
         try:
             request_ids.extend(map(self.replica.write, entries))
-            self._count_requests(len(entries))
+            self._wake_for_requests(len(entries))
             return await self._writes.wait_all(request_ids)
         except Overloaded:
             self.failed_writes += len(entries)
@@ -134,7 +134,7 @@ class ClientRequests:
     async def open_session(self, token_hash: bytes) -> int:
         """Replicate a new session, which the holder of the hashed token can resume, and return its id."""
         request_id = self.replica.writes.open_session(token_hash)
-        self._count_requests(1)
+        self._wake_for_requests(1)
         return await self._session_opens.wait(request_id)
 
     def attach_session(self, session: int, callback: SessionResultsCallback) -> None:
@@ -159,10 +159,10 @@ class ClientRequests:
             try:
                 self.replica.writes.submit(session, entries)
             except Overloaded:
-                self._write_capacity.clear()
-                await self._write_capacity.wait()
+                self._may_have_write_capacity.clear()
+                await self._may_have_write_capacity.wait()
             else:
-                self._count_requests(len(entries))
+                self._wake_for_requests(len(entries))
                 return
 
     async def wait_for_read_index(self) -> None:
@@ -176,7 +176,7 @@ class ClientRequests:
             request_id = self.replica.read()
         except Overloaded:
             raise TooManyRequests from None
-        self._count_requests(1)
+        self._wake_for_requests(1)
         try:
             await self._reads.wait(request_id)
         finally:
@@ -195,7 +195,7 @@ class ClientRequests:
             request_id = start_request()
         except Overloaded:
             raise TooManyRequests from None
-        self._count_requests(1)
+        self._wake_for_requests(1)
         try:
             return await self._leases.wait(request_id)
         finally:
@@ -214,13 +214,13 @@ class ClientRequests:
             request_id = self.replica.membership.request(change)
         except Overloaded:
             raise TooManyRequests from None
-        self._count_requests(1)
+        self._wake_for_requests(1)
         try:
             return await self._member_changes.wait(request_id)
         finally:
             self.replica.membership.cancel(request_id)
 
-    def _count_requests(self, requests: int) -> None:
+    def _wake_for_requests(self, requests: int) -> None:
         self._request_count += requests
         self._has_work.set()
 

@@ -73,7 +73,7 @@ from kvstore.storage.errors import LogRollbackDetected
 from kvstore.timing import StageTimers
 from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import Channel, Handshake, PeerHistory
-from kvstore.transport.identity import PeerIdentities
+from kvstore.transport.identity import PeerCertificateChecker
 from kvstore.transport.snapshots import SnapshotSource
 from kvstore.transport.transport import MessageFilter, PeerTransport
 
@@ -134,12 +134,12 @@ class Server:
         for flag, address in (*clients, ("--listen-peer", config.listen_peer)):
             if problem := check_bind(str(address)):
                 raise ConfigError(f"{flag}: cannot listen on {address}; {problem}")
-        if exposed := config.exposed_plaintext():
+        if exposed := config.exposed_plaintext_addresses():
             logger.warning("listening without TLS; traffic can be read and forged", extra={"addresses": exposed})
         self._run_until_stop(self._tls.watch(), name="certificates")
         peers = {node_id: str(address) for node_id, address in config.peers.items()}
-        space = DiskSpaceMonitor(DataDirectory(config.data_dir).path, free_min_bytes=config.disk_free_min_bytes)
-        await space.wait_for_space()
+        disk_monitor = DiskSpaceMonitor(DataDirectory(config.data_dir).path, free_min_bytes=config.disk_free_min_bytes)
+        await disk_monitor.wait_for_space()
         has_peers = len(peers) > 1 or not config.may_bootstrap
         if config.auto_join:
             reset_log_if_removed(config.data_dir, node_id=config.node_id)
@@ -150,17 +150,17 @@ class Server:
         self._cleanup.callback(store.close)
         self._cleanup.callback(self._commit_state, store)
 
-        metrics = ServerMetrics(config, self._timers, space, lambda: (self._state(), self._node))
+        metrics = ServerMetrics(config, self._timers, disk_monitor, lambda: (self._state(), self._node))
         self._metrics.register(metrics)
         self._run_until_stop(metrics.sample_loop_lag(), name="event loop lag")
         self._frontend.suspend("this node is starting")
         self._cleanup.push_async_callback(self._frontend.stop, grace_s=0)
         with _reporting_bind_errors("--listen-client"):
             for _, address in clients:
-                self._frontend.listen(str(address), tls=self._tls.for_clients_at(address))
+                self._frontend.listen(str(address), tls=self._tls.credentials_for(address))
         with _reporting_bind_errors("--listen-metrics-urls"):
             for address in config.listen_metrics:
-                self._frontend.listen(str(address), tls=self._tls.for_clients_at(address), probes_only=True)
+                self._frontend.listen(str(address), tls=self._tls.credentials_for(address), probes_only=True)
         await self._frontend.start(self._spawn)
 
         startup = Startup(config, log, store, self._frontend, self._tls)
@@ -182,16 +182,21 @@ class Server:
         self.has_been_member = is_new  # a restarting node may have been removed while it was down
         finish_restore(connection, store, bootstrap_time_ms=cluster.created_at_ms)
         replica = await self._recover(log, store, startup, transport)
-        await self._start_node(replica, log, transport, space)
+        await self._start_node(replica, log, transport, disk_monitor)
 
     async def _start_node(
-        self, replica: Replica, log: SqliteAcceptorLog, transport: PeerTransport, space: DiskSpaceMonitor
+        self, replica: Replica, log: SqliteAcceptorLog, transport: PeerTransport, disk_monitor: DiskSpaceMonitor
     ) -> None:
         config, frontend, store = self._config, self._frontend, replica.store
         timeout_s = config.election_timeout_ms / 1000
         limits = NodeLimits(config.request_bytes_max, config.txn_operations_max, config.quota_bytes)
         node = self._node = Node(
-            replica, log, transport, free_space=space.release_reserve, election_timeout_s=timeout_s, limits=limits
+            replica,
+            log,
+            transport,
+            release_disk_reserve=disk_monitor.release_reserve,
+            election_timeout_s=timeout_s,
+            limits=limits,
         )
         snapshots = self._snapshots = SnapshotCache(node)
         self._cleanup.push_async_callback(snapshots.close)
@@ -210,7 +215,7 @@ class Server:
         self._metrics.register(NodeMetrics(node, log, transport))
         self._run_until_stop(self._restart_when_quarantined(node, frontend, snapshots), name="quarantine")
         node.add_leader_listener(lambda: self._on_leader_change(has_leader=replica.status().leader is not None))
-        node.watch_membership(lambda: self._on_membership_change(node, log.acceptor_id))
+        node.add_membership_listener(lambda: self._on_membership_change(node, log.acceptor_id))
         self._cleanup.push_async_callback(self._stop_node)
         self._cleanup.push_async_callback(lambda: frontend.stop(grace_s=self._grace_s(_CLIENT_GRACE_S)))
         if not self._is_verified:
@@ -222,7 +227,7 @@ class Server:
         if not self._is_verified:
             return  # quarantined: the node has connected to its peers only to raise the CORRUPT alarm
         frontend.resume(methods)
-        self._start_maintenance(node, log, store, space)
+        self._start_maintenance(node, log, store, disk_monitor)
         self._run_until_stop(apply_root_password(config.data_dir, node, self._audit), name="root password")
         self._run_until_stop(warn_while_unreachable(config, transport), name="reachability")
         # Tools that launch a node wait for this exact text.
@@ -262,7 +267,9 @@ class Server:
 
     # Start-up and background tasks
 
-    def _start_maintenance(self, node: Node, log: SqliteAcceptorLog, store: Store, space: DiskSpaceMonitor) -> None:
+    def _start_maintenance(
+        self, node: Node, log: SqliteAcceptorLog, store: Store, disk_monitor: DiskSpaceMonitor
+    ) -> None:
         config = self._config
         self._run_until_stop(publish_member(self._member(), node), name="publish")
         self._run_until_stop(publish_peer_address(config, node, log.acceptor_id), name="peer address")
@@ -270,7 +277,7 @@ class Server:
             database_bytes=config.quota_bytes, index_bytes=config.index_quota_bytes
         )
         self._run_until_stop(
-            space.run(node, node_id=config.node_id, is_within_quota=is_within_quota), name="disk space"
+            disk_monitor.run(node, node_id=config.node_id, is_within_quota=is_within_quota), name="disk space"
         )
         self._run_until_stop(scrub(log), name="scrub")  # rereads both databases to find corruption
 
@@ -295,7 +302,7 @@ class Server:
             logger.error("background task failed", extra={"task": task.get_name(), "reason": repr(error)})
             self._fail(error)
 
-    def _supply_snapshot(self, snapshot_id: bytes) -> contextlib.AbstractAsyncContextManager[SnapshotSource]:
+    def _open_snapshot(self, snapshot_id: bytes) -> contextlib.AbstractAsyncContextManager[SnapshotSource]:
         assert self._snapshots is not None, "peers are accepted only once the node runs"
         return self._snapshots.acquire(snapshot_id)
 
@@ -321,10 +328,10 @@ class Server:
         )
         addresses = {node_id: str(address) for node_id, address in self._config.peer_addresses.items()}
         tls = self._config.peer_tls
-        identities = PeerIdentities(
+        certificate_checker = PeerCertificateChecker(
             bootstrap.peers,
             addresses,
-            has_allowed_names=bool(tls and (tls.allowed_cns or tls.allowed_hostnames)),
+            has_name_allowlist=bool(tls and (tls.allowed_cns or tls.allowed_hostnames)),
             is_unprivileged_user=partial(self._is_unprivileged_user, store),
         )
         return PeerTransport(
@@ -332,8 +339,8 @@ class Server:
             incarnation=log.identity.incarnation,
             listen=",".join(map(str, self._config.peer_listeners)),
             connector=Connector(self._tls.peer),
-            identities=identities,
-            addresses=addresses,
+            certificate_checker=certificate_checker,
+            address_overrides=addresses,
             rng=self._rng,
             history=history,
             make_handshake=partial(self._make_handshake, log),
@@ -346,7 +353,7 @@ class Server:
             on_log_rollback=self._on_log_rollback,
             on_stale_incarnation=self._on_stale_incarnation,
             on_wrong_cluster=lambda reason: self._fail(ClusterMismatch(reason)),
-            open_snapshot=self._supply_snapshot,
+            open_snapshot=self._open_snapshot,
             message_filter=self._message_filter,
             spawn=self._spawn,
         )

@@ -241,8 +241,8 @@ class Startup:
 
     def _report(self, reason: str) -> None:
         """Show what the node is waiting for on `/readyz`, in errors to clients and in the log."""
-        refusals = self._client_connector.refusals | self._connector.refusals
-        reason += _describe_refusals(refusals)
+        access_errors = self._client_connector.access_errors | self._connector.access_errors
+        reason += _describe_access_errors(access_errors)
         self._frontend.suspend(reason)
         if time.monotonic() >= self._reported_at + _REPORT_INTERVAL_S:
             self._reported, self._reported_at = set(), time.monotonic()
@@ -260,7 +260,7 @@ async def find_own_node_id(connector: Connector, address: Address, peers: Sequen
     """
     replies = await _describe_cluster(connector, [str(peer) for peer in peers])
     if not replies:
-        tried = ",".join(map(str, peers)) + _describe_refusals(connector.refusals)
+        tried = ",".join(map(str, peers)) + _describe_access_errors(connector.access_errors)
         raise ClusterMismatch(f"cannot fetch the member list from any other peer URL: {tried}")
     newest = configuration_from_wire(max((reply.configuration for reply in replies), key=lambda wire: wire.epoch))
     member = newest.find_address(str(address))
@@ -272,9 +272,9 @@ async def find_own_node_id(connector: Connector, address: Address, peers: Sequen
     return node_id_of(member)
 
 
-def _describe_refusals(refusals: dict[str, str]) -> str:
+def _describe_access_errors(access_errors: dict[str, str]) -> str:
     """Format the TLS or permission error of the last call to each address."""
-    return "".join(f"; {address}: {refusal}" for address, refusal in sorted(refusals.items()))
+    return "".join(f"; {address}: {refusal}" for address, refusal in sorted(access_errors.items()))
 
 
 async def _describe_cluster(connector: Connector, peers: Sequence[str]) -> list[pb.JoinReply]:

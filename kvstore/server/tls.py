@@ -37,9 +37,9 @@ class NodeTls(Collector):
             raise TlsConfigError(f"{self.peer.config.cert_file}: {problem}")
         self._by_port = {port: tls for port, tls in (("client", self.client), ("peer", self.peer)) if tls}
 
-    def for_clients_at(self, address: Address) -> TlsCredentials | None:
+    def credentials_for(self, address: Address) -> TlsCredentials | None:
         """Return the credentials for a client or metrics address, or None if it is to use plaintext."""
-        return None if address in self._config.http_addresses else self.client
+        return None if address in self._config.plaintext_addresses else self.client
 
     async def watch(self) -> None:
         """Reload changed files and warn about expiring certificates, until cancelled."""

@@ -5,8 +5,7 @@ Paxos algorithm (`kvstore.paxos`), which itself checks ballots and senders.
 
 Encoding fills protobufs in place, because constructors copy submessages and an Accept can be large.
 
-The message classes document their fields. `decided_end` is the first slot that the sender does not know to be decided,
-and a configuration's `epoch` counts membership changes.
+The message classes document their fields.
 """
 
 import itertools
@@ -62,19 +61,27 @@ from kvstore.replica.messages import (
     ReplicaMessage,
     StateDigest,
 )
-from kvstore.transport.wire import NUMBER_MAX, MalformedMessage, field_prefix
+from kvstore.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage, field_prefix
 
 PeerMessage = Message | ReplicaMessage
 
-_LARGE_BYTES: Final = 32 << 10
-_PAYLOAD_PATH: Final = (pb.PeerMessage.ACCEPT_FIELD_NUMBER, pb.Accept.VALUE_FIELD_NUMBER, pb.Value.PAYLOAD_FIELD_NUMBER)
+_LARGE_PAYLOAD_BYTES: Final = 32 << 10
+_PAYLOAD_FIELD_NUMBERS: Final = (
+    pb.PeerMessage.ACCEPT_FIELD_NUMBER,
+    pb.Accept.VALUE_FIELD_NUMBER,
+    pb.Value.PAYLOAD_FIELD_NUMBER,
+)
 
 
 def encode(message: PeerMessage) -> bytes:
     """Serialize a message. Raises `ValueError` if a number does not fit its field."""
-    if type(message) is Accept and type(message.value) is Payload and len(data := message.value.data) > _LARGE_BYTES:
+    if (
+        type(message) is Accept
+        and type(message.value) is Payload
+        and len(data := message.value.data) > _LARGE_PAYLOAD_BYTES
+    ):
         # Protobuf merges concatenated messages. Appending the payload copies it once instead of three times.
-        return encode(replace(message, value=Payload(b""))) + field_prefix(_PAYLOAD_PATH, len(data)) + data
+        return encode(replace(message, value=Payload(b""))) + field_prefix(_PAYLOAD_FIELD_NUMBERS, len(data)) + data
     field, fill = _TO_WIRE[type(message)]
     out = pb.PeerMessage()
     fill(getattr(out, field), message)
@@ -400,13 +407,13 @@ def _encode_change_reply(out: pb.ChangeReply, message: ChangeReply) -> None:
     out.configuration.CopyFrom(configuration_to_wire(message.outcome.configuration))
     if message.outcome.refusal is not None:
         out.refusal.CopyFrom(refusal_to_wire(message.outcome.refusal))
-    for member in message.outcome.progress:
-        out.progress.add(**_fields_of(member))
+    for member in message.outcome.record_progress:
+        out.record_progress.add(**_fields_of(member))
 
 
 def _decode_change_reply(wire: pb.ChangeReply) -> ChangeReply:
     refusal = refusal_from_wire(wire.refusal) if wire.HasField("refusal") else None
-    progress = tuple(MemberProgress(**_fields_of(member, MemberProgress)) for member in wire.progress)
+    progress = tuple(MemberProgress(**_fields_of(member, MemberProgress)) for member in wire.record_progress)
     return ChangeReply(wire.change_id, ChangeOutcome(configuration_from_wire(wire.configuration), refusal, progress))
 
 
@@ -459,16 +466,16 @@ def _encode_value(out: pb.Value, value: Value) -> None:
 
 def _decode_slot(wire: Any, name: str) -> Slot:
     number = getattr(wire, name)
-    if number > NUMBER_MAX:
-        raise MalformedMessage(f"{name} {number} exceeds {NUMBER_MAX}")
+    if number > SQLITE_INTEGER_MAX:
+        raise MalformedMessage(f"{name} {number} exceeds {SQLITE_INTEGER_MAX}")
     return Slot(number)
 
 
 def _decode_value_slot(wire: Any) -> Slot:
     """Decode the slot of a value. The slot after it must be in range too."""
     number = wire.slot
-    if number >= NUMBER_MAX:
-        raise MalformedMessage(f"slot {number} exceeds {NUMBER_MAX - 1}")
+    if number >= SQLITE_INTEGER_MAX:
+        raise MalformedMessage(f"slot {number} exceeds {SQLITE_INTEGER_MAX - 1}")
     return Slot(number)
 
 
@@ -482,7 +489,7 @@ def _decode_seconds(wire: Any, name: str) -> float:
 def _decode_ballot(wire: Any, name: str = "ballot") -> Ballot:
     ballot = getattr(wire, name)
     ballot_round, acceptor_id = ballot.round, ballot.acceptor_id
-    if 0 < ballot_round <= NUMBER_MAX and 0 < acceptor_id <= NUMBER_MAX:
+    if 0 < ballot_round <= SQLITE_INTEGER_MAX and 0 < acceptor_id <= SQLITE_INTEGER_MAX:
         return Ballot(ballot_round, acceptor_id)
     raise MalformedMessage(f"{wire.DESCRIPTOR.name} has the zero ballot {_decode_ballot_or_zero(wire, name)}")
 
@@ -492,9 +499,9 @@ def _decode_ballot_or_zero(wire: Any, name: str) -> Ballot:
     if not wire.HasField(name):
         raise MalformedMessage(f"{wire.DESCRIPTOR.name} without {name}")
     ballot = getattr(wire, name)
-    if ballot.round > NUMBER_MAX:
-        raise MalformedMessage(f"round {ballot.round} exceeds {NUMBER_MAX}")
-    if (ballot.round == 0) != (ballot.acceptor_id == 0) or ballot.acceptor_id > NUMBER_MAX:
+    if ballot.round > SQLITE_INTEGER_MAX:
+        raise MalformedMessage(f"round {ballot.round} exceeds {SQLITE_INTEGER_MAX}")
+    if (ballot.round == 0) != (ballot.acceptor_id == 0) or ballot.acceptor_id > SQLITE_INTEGER_MAX:
         raise MalformedMessage(f"invalid ballot {ballot.round}.{ballot.acceptor_id}")
     return Ballot(ballot.round, AcceptorId(ballot.acceptor_id))
 
@@ -526,12 +533,12 @@ def configuration_from_wire(wire: pb.Configuration) -> Configuration:
         raise MalformedMessage(f"learners must be distinct and not voters: learners {learners}, voters {voters}")
     if 0 in voters or 0 in learners or 0 in wire.addresses:
         raise MalformedMessage("configuration contains the invalid node id 0")
-    if max((*voters, *learners, *wire.removed)) > NUMBER_MAX:
-        raise MalformedMessage(f"configuration contains a node id above {NUMBER_MAX}")
+    if max((*voters, *learners, *wire.removed)) > SQLITE_INTEGER_MAX:
+        raise MalformedMessage(f"configuration contains a node id above {SQLITE_INTEGER_MAX}")
     if not {*wire.promoting, *wire.leaving} <= set(learners):
         raise MalformedMessage(f"promoting and leaving members must be among the learners {learners}")
-    if wire.epoch > NUMBER_MAX:
-        raise MalformedMessage(f"epoch {wire.epoch} exceeds {NUMBER_MAX}")
+    if wire.epoch > SQLITE_INTEGER_MAX:
+        raise MalformedMessage(f"epoch {wire.epoch} exceeds {SQLITE_INTEGER_MAX}")
     return Configuration(
         epoch=wire.epoch,
         voters=tuple(AcceptorId(voter) for voter in voters),

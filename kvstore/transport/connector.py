@@ -43,20 +43,20 @@ class Connector:
         tls: This node's credentials, or None for plaintext.
         check: Checks that a certificate belongs to the intended node. By default any node at the address will do.
         is_for_peer_port: False for client ports, which are exempt from the allowlist of peer certificate names.
-        refusals: By address, the TLS or permission error of the latest unary call, if it had one.
+        access_errors: By address, the TLS or permission error of the latest unary call, if it had one.
     """
 
     tls: TlsCredentials | None
     check: CertificateCheck | None = None
     is_for_peer_port: bool = True
-    refusals: dict[str, str] = field(default_factory=dict)
+    access_errors: dict[str, str] = field(default_factory=dict)
 
     @property
     def scheme(self) -> str:
         """The URL scheme of the connections."""
         return "http" if self.tls is None else "https"
 
-    def expecting(self, check: CertificateCheck) -> "Connector":
+    def with_certificate_check(self, check: CertificateCheck) -> "Connector":
         """Return a connector that accepts only certificates that pass `check`."""
         return replace(self, check=check)
 
@@ -145,9 +145,9 @@ class Connector:
             logger.debug("peer did not answer", extra={**fields, "reason": error})
         except DecodeError as error:
             logger.warning("malformed reply; check the address", extra={**fields, "reason": error})
-        previous = self.refusals.pop(address, None)
+        previous = self.access_errors.pop(address, None)
         if refusal:
-            self.refusals[address] = refusal
+            self.access_errors[address] = refusal
             if refusal != previous:
                 logger.warning("cannot call another node", extra={**fields, "reason": refusal})
         return reply

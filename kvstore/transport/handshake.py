@@ -22,7 +22,7 @@ from kvproto import paxos_pb2 as pb
 from kvstore.paxos.membership import check_version, format_nodes
 from kvstore.paxos.types import LATEST_CLUSTER_VERSION, AcceptorId, Configuration, node_id_of
 from kvstore.transport.codec import configuration_from_wire, configuration_to_wire
-from kvstore.transport.wire import NUMBER_MAX, MalformedMessage
+from kvstore.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage
 
 PROTOCOL_VERSION: Final = LATEST_CLUSTER_VERSION
 
@@ -30,11 +30,11 @@ PROTOCOL_VERSION: Final = LATEST_CLUSTER_VERSION
 class Channel(enum.Enum):
     """A traffic class. Each has its own connection, so that bulk transfers never delay heartbeats."""
 
-    PROTOCOL = "protocol"
-    BULK = "bulk"
+    CONSENSUS = "consensus"  # votes, heartbeats and other messages that must not wait
+    BULK = "bulk"  # catch-up data and forwarded writes
 
 
-_CHANNEL_TO_WIRE = {Channel.PROTOCOL: pb.CHANNEL_PROTOCOL, Channel.BULK: pb.CHANNEL_BULK}
+_CHANNEL_TO_WIRE = {Channel.CONSENSUS: pb.CHANNEL_CONSENSUS, Channel.BULK: pb.CHANNEL_BULK}
 _CHANNEL_FROM_WIRE: dict[int, Channel] = {wire: channel for channel, wire in _CHANNEL_TO_WIRE.items()}
 
 
@@ -43,7 +43,7 @@ class Handshake:
     """The dialing node's identity.
 
     Attributes:
-        configuration: The newest that it knows to be decided, or None if its software predates membership changes.
+        configuration: The newest decided configuration that it knows. None if its release predates membership changes.
         log_sequence: Sequence number of its last durable log record.
         address: Its advertised peer address.
         version: Highest cluster version that it supports. As in etcd, that version gates features during an upgrade.
@@ -218,8 +218,10 @@ def handshake_from_wire(frame: pb.Frame | pb.SnapshotRequest) -> Handshake:
     if wire.acceptor_id == 0:
         raise MalformedMessage("handshake has the invalid node id 0")
     for name in ("acceptor_id", "incarnation", "log_sequence"):
-        if getattr(wire, name) > NUMBER_MAX:
-            raise MalformedMessage(f"node {wire.acceptor_id} has {name} {getattr(wire, name)}, above {NUMBER_MAX}")
+        if getattr(wire, name) > SQLITE_INTEGER_MAX:
+            raise MalformedMessage(
+                f"node {wire.acceptor_id} has {name} {getattr(wire, name)}, above {SQLITE_INTEGER_MAX}"
+            )
     return Handshake(
         version=wire.protocol_version,
         cluster_id=wire.cluster_id,

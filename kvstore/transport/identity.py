@@ -22,13 +22,13 @@ from kvstore.paxos.types import Configuration, NodeId, node_id_of
 from kvstore.transport.handshake import Handshake, HandshakeRejection
 
 
-class PeerIdentities:
+class PeerCertificateChecker:
     """The addresses by which members are recognized. Each check returns why it failed, or None.
 
     Args:
         initial: Peer addresses by `--id`, which apply until `set_members`.
         overrides: Addresses from `--peer-addresses`. Each also applies until that member's listed address changes.
-        has_allowed_names: Every connection has already passed one of the `--peer-cert-allowed-` flags.
+        has_name_allowlist: Every connection has already passed one of the `--peer-cert-allowed-` flags.
         is_unprivileged_user: Returns whether a common name identifies a user without the root role.
     """
 
@@ -37,12 +37,12 @@ class PeerIdentities:
         initial: Mapping[NodeId, str],
         overrides: Mapping[NodeId, str],
         *,
-        has_allowed_names: bool = False,
+        has_name_allowlist: bool = False,
         is_unprivileged_user: Callable[[str], bool] = lambda _name: False,
     ) -> None:
-        self._has_allowed_names = has_allowed_names
+        self._has_name_allowlist = has_name_allowlist
         self._is_unprivileged_user = is_unprivileged_user
-        self._listed: dict[int, str] = dict(initial.items())
+        self._listed_addresses: dict[int, str] = dict(initial.items())
         self._overrides: dict[int, str] = dict(overrides.items())
         self._configuration: Configuration | None = None
 
@@ -50,13 +50,13 @@ class PeerIdentities:
         """Adopt a newer member list."""
         listed: dict[int, str] = {node_id_of(member): address for member, address in configuration.addresses.items()}
         if self._configuration is not None:
-            for node_id, _ in self._listed.items() - listed.items():
+            for node_id, _ in self._listed_addresses.items() - listed.items():
                 self._overrides.pop(node_id, None)
-        self._configuration, self._listed = configuration, listed
+        self._configuration, self._listed_addresses = configuration, listed
 
     def check_member(self, certificate: Certificate, node_id: int, *, claimed_address: str = "") -> str | None:
         """Check that `certificate` belongs to the node `node_id`."""
-        known = [addresses[node_id] for addresses in (self._listed, self._overrides) if node_id in addresses]
+        known = [addresses[node_id] for addresses in (self._listed_addresses, self._overrides) if node_id in addresses]
         if certificate.names_a_server and not self._proves_node(certificate):
             if self._is_unprivileged_user(certificate.common_name):  # a client may run on a member's host
                 return f"{certificate} belongs to a user; if it is a node's, list all nodes in --peer-cert-allowed-cn"
@@ -77,7 +77,7 @@ class PeerIdentities:
 
     def check_hello(self, certificate: Certificate, request: pb.HelloRequest) -> str | None:
         """Check the caller of `Hello`, which gives no address. A liveness probe has node id 0."""
-        if request.node_id in self._listed:
+        if request.node_id in self._listed_addresses:
             return self.check_member(certificate, request.node_id)
         return certificate.check_node(request.node_id or None, ())
 
@@ -90,7 +90,7 @@ class PeerIdentities:
             return problem
         assert self._configuration is not None, "only members serve Join"
         if not self._proves_node(certificate):
-            if join.node_id not in self._listed:
+            if join.node_id not in self._listed_addresses:
                 return (
                     f"{certificate} is valid only for known members, and node {join.node_id} is not one; "
                     f"first run 'kv-client member add --id {join.node_id} {join.address}' as root"
@@ -100,4 +100,4 @@ class PeerIdentities:
         return self.check_member(certificate, join.node_id, claimed_address=join.address)
 
     def _proves_node(self, certificate: Certificate) -> bool:
-        return bool(certificate.node_ids) or self._has_allowed_names
+        return bool(certificate.node_ids) or self._has_name_allowlist

@@ -98,7 +98,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         self._ack_stream_id = 0
         self._next_ack_at = inf
         self._last_checked_stream_id = 0
-        self._unstarted: set[int] = set()  # calls that had received no request message at the last idle check
+        self._calls_without_message: set[int] = set()  # as of the last idle check
         self._idle_timer: asyncio.TimerHandle | None = None
 
     def __str__(self) -> str:
@@ -204,8 +204,8 @@ class InboundConnection(Http2Socket[ReplyStream]):
             self.close()
             return
         self._last_checked_stream_id = self._calls.last_stream_id
-        unstarted = set(self._calls.awaiting_first_message())
-        for stream_id in sorted(unstarted & self._unstarted):
+        without_message = set(self._calls.awaiting_first_message())
+        for stream_id in sorted(without_message & self._calls_without_message):
             self.end(stream_id, Code.DEADLINE_EXCEEDED, "timed out waiting for the handshake")
-        self._unstarted = unstarted
+        self._calls_without_message = without_message
         self._idle_timer = self._loop.call_later(self._handshake_timeout_s, self._check_idle)

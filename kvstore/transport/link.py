@@ -7,8 +7,7 @@ which Paxos tolerates.
 An idle link sends empty frames as keepalives. The peer acknowledges incoming bytes, and a `Watchdog` replaces the
 connection when the acknowledgements stop.
 
-The *protocol* channel carries votes and heartbeats; the *bulk* channel carries catch-up data and forwarded writes. A
-node's *log sequence* is the number of its last durable log record.
+A node's *log sequence* is the number of its last durable log record.
 """
 
 import asyncio
@@ -38,7 +37,7 @@ logger = logging.getLogger(__name__)
 
 BACKOFF_MIN_S: Final = 0.02
 BACKOFF_MAX_S: Final = 0.5
-_DIAL_TIMEOUT_S: Final = 3.0
+_HANDSHAKE_REPLY_TIMEOUT_S: Final = 3.0
 _FRAME_BATCH_BYTES: Final = 4 << 20  # bounds how long a heartbeat waits behind one frame
 _HANDSHAKE_REFRESH_S: Final = 1.0
 _PING_INTERVAL_S: Final = 1.0
@@ -48,7 +47,7 @@ _OVERHEAD_BYTES: Final = 1 << 10  # tag, length and handshake in a frame with on
 class OutboundQueue:
     """A bounded queue of encoded messages. A message of any size fits into an empty queue.
 
-    When full, the protocol channel drops its oldest messages, because stale heartbeats and Accepts are useless. The
+    When full, the consensus channel drops its oldest messages, because stale heartbeats and Accepts are useless. The
     bulk channel drops the newest, because catch-up pages and forwarded writes build on earlier ones.
     """
 
@@ -109,7 +108,7 @@ class LinkStats:
     dials: int
     bytes_sent: int
     failed_connections: int
-    round_trips: Histogram  # measured on the protocol channel only
+    round_trips: Histogram  # measured on the consensus channel only
 
 
 class _LinkCall(asyncio.Protocol):
@@ -251,7 +250,7 @@ class PeerLink:
         self._round_trips = Histogram(doubling_buckets(0.0001, 16))  # etcd's buckets
 
     @property
-    def up(self) -> bool:
+    def is_up(self) -> bool:
         """Whether a stream is open whose handshake the peer has accepted."""
         return self._stream is not None
 
@@ -294,7 +293,7 @@ class PeerLink:
     def stats(self) -> LinkStats:
         """Return the link's state and counters."""
         return LinkStats(
-            up=self.up,
+            up=self.is_up,
             queued_messages=len(self._queue),
             queued_bytes=self._queue.size_bytes,
             dropped_messages=self._queue.dropped + self._oversized,
@@ -311,7 +310,7 @@ class PeerLink:
         self._closing = True
         if self._task is None:
             return
-        if self.up and grace_s > 0:
+        if self.is_up and grace_s > 0:
             self.flush()
             await asyncio.wait([self._task], timeout=grace_s)
         self._task.cancel()
@@ -352,7 +351,7 @@ class PeerLink:
         call = _LinkCall(
             ClientCall(LINK_METHOD, authority=self.address, scheme=self._connector.scheme),
             self._round_trips,
-            on_ack=self._watchdog.progress,
+            on_ack=self._watchdog.record_progress,
             on_writable=self.flush,
         )
         try:
@@ -373,10 +372,10 @@ class PeerLink:
         if call.is_writable:
             call.send(encode_frame((), handshake=handshake_to_wire(handshake)))
         try:
-            async with asyncio.timeout(_DIAL_TIMEOUT_S):
+            async with asyncio.timeout(_HANDSHAKE_REPLY_TIMEOUT_S):
                 raw = await call.reply
         except TimeoutError:
-            return f"no handshake reply within {_DIAL_TIMEOUT_S:g} s"
+            return f"no handshake reply within {_HANDSHAKE_REPLY_TIMEOUT_S:g} s"
         if raw is None:
             return f"closed without a handshake reply: {await call.ended}"
         try:
@@ -405,7 +404,7 @@ class PeerLink:
         if self._addresses[-1] == self.address:
             self._addresses.rotate(1)  # this address works, so redial it first
         self._stream = _Stream(call, handshake, handshake, time.monotonic())
-        self._watchdog.progress()
+        self._watchdog.record_progress()
         logger.info("peer link up", extra=self._log_fields)
         self._on_up(self.peer)
         try:
@@ -418,13 +417,13 @@ class PeerLink:
 
     def _send_keepalive(self) -> None:
         if self._stream is not None and self._stream.call.is_writable:
-            if self._channel is Channel.PROTOCOL:
+            if self._channel is Channel.CONSENSUS:
                 self._stream.call.ping_if_due()
             self._stream.call.send(encode_frame(()))
 
     def _refresh_handshake(self, stream: _Stream) -> pb.Handshake | None:
         """Return a handshake if it is time to report the log sequence, so the peer can tell if this log shrinks."""
-        if self._channel is not Channel.PROTOCOL or time.monotonic() - stream.refreshed_at < _HANDSHAKE_REFRESH_S:
+        if self._channel is not Channel.CONSENSUS or time.monotonic() - stream.refreshed_at < _HANDSHAKE_REFRESH_S:
             return None
         # Report the sequence as of the previous refresh. The current one could overtake a slightly older handshake on
         # the bulk channel, which the peer would then mistake for a log restored from an old copy.

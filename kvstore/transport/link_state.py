@@ -2,8 +2,6 @@
 
 Each node dials each peer once per channel, so a pair of nodes has four connections, which fail independently. The
 replica only needs to know whether a peer is usable. This module derives that from the individual connections.
-
-The *protocol* channel carries votes and heartbeats; the *bulk* channel carries catch-up data and forwarded writes.
 """
 
 import enum
@@ -16,7 +14,7 @@ from kvstore.replica.messages import Forward, ForwardRejected
 from kvstore.transport.handshake import Channel
 
 BULK_MESSAGES: Final = (Forward, ForwardRejected, CatchUp, Decided, SnapshotOffer)
-"""Message types sent on the bulk channel. All others use the protocol channel."""
+"""Message types sent on the bulk channel. All others use the consensus channel."""
 
 
 class Direction(enum.Enum):
@@ -26,21 +24,21 @@ class Direction(enum.Enum):
     OUTBOUND = "outbound"
 
 
-_HEARTBEATS: Final = (Direction.INBOUND, Channel.PROTOCOL)  # the connection on which a peer's heartbeats arrive
-_REQUIRED: Final = frozenset({_HEARTBEATS, (Direction.OUTBOUND, Channel.PROTOCOL), (Direction.OUTBOUND, Channel.BULK)})
+_HEARTBEATS: Final = (Direction.INBOUND, Channel.CONSENSUS)  # the connection on which a peer's heartbeats arrive
+_REQUIRED: Final = frozenset({_HEARTBEATS, (Direction.OUTBOUND, Channel.CONSENSUS), (Direction.OUTBOUND, Channel.BULK)})
 
 
 PeerId = TypeVar("PeerId")
 
 
 class LinkState(Generic[PeerId]):
-    """Tracks which peers are usable: both outbound connections and the inbound protocol connection are open.
+    """Tracks which peers are usable: both outbound connections and the inbound consensus connection are open.
 
     The inbound bulk connection is not required, because everything it carries is retried or available from other peers.
 
     Args:
         on_up: Called when a peer becomes usable.
-        on_lost: Called when a peer stops being usable, and whenever its inbound protocol connection closes.
+        on_lost: Called when a peer stops being usable, and whenever its inbound consensus connection closes.
     """
 
     def __init__(self, *, on_up: Callable[[PeerId], None], on_lost: Callable[[PeerId], None]) -> None:

@@ -7,7 +7,7 @@ A `Link` stream delivers messages only after its handshake is accepted. It repla
 same channel and all streams of older incarnations, so messages from before a restart never follow newer ones. Invalid
 input ends only the call that sent it.
 
-The *incarnation* counts a node's starts. Each peer has two *channels*: protocol (votes, heartbeats) and bulk.
+The *incarnation* counts a node's starts. Each peer has a channel for consensus messages and one for bulk data.
 
 A peer periodically *refreshes* (resends) its handshake to report its *log sequence*, the number of its last durable log
 record. The handshake's `storage_id` is the random id of the peer's data directory.
@@ -31,7 +31,7 @@ from kvstore.paxos.types import AcceptorId
 from kvstore.transport import wire
 from kvstore.transport.codec import PeerMessage, decode_messages
 from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_from_wire, rejection_to_wire
-from kvstore.transport.identity import PeerIdentities
+from kvstore.transport.identity import PeerCertificateChecker
 from kvstore.transport.inbound import CallHandler, InboundConnection, ReplyStream
 from kvstore.transport.snapshots import SnapshotHandler, SnapshotProvider, SnapshotSender
 from kvstore.transport.wire import MalformedMessage, parse_frame
@@ -39,7 +39,7 @@ from kvstore.transport.wire import MalformedMessage, parse_frame
 logger = logging.getLogger(__name__)
 
 _HANDSHAKE_TIMEOUT_S: Final = 5.0
-_FIXED_FIELDS: Final = (
+_IMMUTABLE_HANDSHAKE_FIELDS: Final = (
     "version",
     "cluster_id",
     "acceptor_id",
@@ -56,8 +56,8 @@ class PeerListener:
     """Accepts connections from peers. The callbacks run on the event loop and must not raise.
 
     `verify` returns a handshake's rejection, or None to accept it. `on_handshake` receives every accepted or refreshed
-    handshake. `on_lost` reports a protocol stream that ended without being replaced. Only `handle_join` may raise:
-    `CallRejected` or `MalformedMessage`. With `tls`, a request has an effect only after `identities` has
+    handshake. `on_lost` reports a consensus stream that ended without being replaced. Only `handle_join` may raise:
+    `CallRejected` or `MalformedMessage`. With `tls`, a request has an effect only after `certificate_checker` has
     matched the caller's certificate with the node that the request claims to come from.
     """
 
@@ -68,7 +68,7 @@ class PeerListener:
         incarnation: int,
         address: str,
         tls: TlsCredentials | None,
-        identities: PeerIdentities,
+        certificate_checker: PeerCertificateChecker,
         verify: Callable[[Handshake], HandshakeRejection | None],
         handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
         handle_join: Callable[[pb.JoinRequest, Certificate | None], Awaitable[pb.JoinReply]],
@@ -81,7 +81,7 @@ class PeerListener:
         assert tls is None or (tls.config.trusted_ca_file and tls.config.require_certificate), "peer TLS is mutual"
         self._address = address
         self._tls = tls
-        self._identities = identities
+        self._certificate_checker = certificate_checker
         self._handle_hello = handle_hello
         self._handle_join = handle_join
         self._handshake_timeout_s = handshake_timeout_s
@@ -161,14 +161,14 @@ class PeerListener:
 
     async def _hello(self, request: pb.HelloRequest, certificate: Certificate | None) -> pb.HelloReply:
         if certificate is not None:
-            _deny_if(self._identities.check_hello(certificate, request))
+            _deny_if(self._certificate_checker.check_hello(certificate, request))
         return self._handle_hello(request)
 
     async def _join(self, request: pb.JoinRequest, certificate: Certificate | None) -> pb.JoinReply:
         if not self._accepts_streams:
             raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
         if certificate is not None:
-            _deny_if(self._identities.check_join(certificate, request))
+            _deny_if(self._certificate_checker.check_join(certificate, request))
         return await self._handle_join(request, certificate)
 
     def _check_handshake(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
@@ -179,7 +179,7 @@ class PeerListener:
         # `verify` has no side effects, so it can precede the certificate check and tell a replaced node why to exit.
         rejection = self._verify(handshake)
         if rejection is None and certificate is not None:
-            return self._identities.check_handshake(certificate, handshake)
+            return self._certificate_checker.check_handshake(certificate, handshake)
         return rejection
 
     def _on_frame(self, stream: "_LinkHandler", data: bytes) -> None:
@@ -237,7 +237,7 @@ class PeerListener:
         if self._streams.get(key) is not stream:
             return  # replaced, so the peer is still connected
         del self._streams[key]
-        if handshake.channel is Channel.PROTOCOL and not self._closing:
+        if handshake.channel is Channel.CONSENSUS and not self._closing:
             self._on_lost(handshake.acceptor_id)
 
 
@@ -249,7 +249,7 @@ def _deny_if(problem: str | None) -> None:
 
 def _check_refresh(previous: Handshake, handshake: Handshake) -> None:
     """Check that a repeated handshake keeps the peer's identity and does not lower its log sequence."""
-    for field in _FIXED_FIELDS:
+    for field in _IMMUTABLE_HANDSHAKE_FIELDS:
         old, new = getattr(previous, field), getattr(handshake, field)
         if old != new:
             if isinstance(old, bytes):

@@ -243,16 +243,16 @@ async def _receive(call: Any, destination: SnapshotDestination, watchdog: Watchd
         try:
             async with asyncio.timeout(timeout_s):
                 while (raw := await call.read()) == b"":  # a keepalive
-                    watchdog.progress()
+                    watchdog.record_progress()
                     received_at = loop.time()
         except TimeoutError as error:
             raise SnapshotTransferError(f"no chunk received for {timeout_s:g} s") from error
         if raw is EOF:
             raise SnapshotTransferError(f"the stream ended at byte {destination.offset} of {size_bytes}")
         chunk_s, received_at = max(chunk_s * 0.75, loop.time() - received_at), loop.time()
-        watchdog.progress(extra_s=inf)  # a slow local disk is no fault of the connection
+        watchdog.record_progress(extra_s=inf)  # a slow local disk is no fault of the connection
         size_bytes = await _write_chunk(pb.SnapshotChunk.FromString(raw), destination)
-        watchdog.progress(extra_s=_CHUNK_WAIT_FACTOR * chunk_s)
+        watchdog.record_progress(extra_s=_CHUNK_WAIT_FACTOR * chunk_s)
 
 
 async def _write_chunk(chunk: pb.SnapshotChunk, destination: SnapshotDestination) -> int:

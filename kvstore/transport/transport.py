@@ -4,8 +4,8 @@ The newest known configuration says which peers to dial and admit. Each peer als
 handshake. Links try both, so a peer stays reachable if it has moved or its configured address is wrong. The address
 that is dialed never matters for safety: the certificate and the handshake verify who is at the other end.
 
-The *channels* are protocol (votes, heartbeats) and bulk (catch-up, forwarded writes). The *incarnation* counts a node's
-starts. Its *log sequence* is the number of its last durable log record.
+One channel carries consensus messages and the other bulk data. A node's *incarnation* counts its starts, and its *log
+sequence* is the number of its last durable log record.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from kvstore.transport.handshake import (
     PeerHistory,
     verify_handshake,
 )
-from kvstore.transport.identity import PeerIdentities
+from kvstore.transport.identity import PeerCertificateChecker
 from kvstore.transport.link import LinkStats, OutboundQueue, PeerLink
 from kvstore.transport.link_state import BULK_MESSAGES, Direction, LinkState
 from kvstore.transport.listener import PeerListener
@@ -51,8 +51,8 @@ class PeerTransport:
     Args:
         listen: The comma-separated addresses of the peer port.
         connector: Opens outgoing connections. The listener uses the same TLS credentials.
-        identities: Matches certificates with members. The transport keeps its member list current.
-        addresses: Addresses to dial instead of the configured ones, by node id, until that peer has connected.
+        certificate_checker: Matches certificates with members. The transport keeps its member list current.
+        address_overrides: Addresses to dial instead of the configured ones, by node id, until that peer has connected.
         history: The highest incarnation and log sequence seen from each peer.
         make_handshake: Builds this node's handshake for a peer and channel.
         handle_hello: Answers `Hello`, a request for this node's identity.
@@ -77,8 +77,8 @@ class PeerTransport:
         incarnation: int,
         listen: str,
         connector: Connector,
-        identities: PeerIdentities,
-        addresses: Mapping[NodeId, str],
+        certificate_checker: PeerCertificateChecker,
+        address_overrides: Mapping[NodeId, str],
         rng: Random,
         history: PeerHistory,
         make_handshake: Callable[[AcceptorId, Channel], Handshake],
@@ -97,25 +97,25 @@ class PeerTransport:
     ) -> None:
         self._acceptor_id = acceptor_id
         self._connector = connector
-        self._identities = identities
+        self._certificate_checker = certificate_checker
         self._unflushed: dict[PeerLink, None] = {}
         self._rng = rng
         self._history = history
         self._make_handshake = make_handshake
         self._on_configuration = on_configuration
         self._on_messages = on_messages
-        self._state = LinkState(on_up=on_up, on_lost=on_lost)
+        self._link_state = LinkState(on_up=on_up, on_lost=on_lost)
         self._on_log_rollback = on_log_rollback
         self._on_stale_incarnation = on_stale_incarnation
         self._on_wrong_cluster = on_wrong_cluster
-        self._same_cluster: dict[AcceptorId, bool] = {}
-        self._reported_sequence: dict[AcceptorId, int] = {}  # the highest log sequence sent to each peer
+        self._is_in_same_cluster: dict[AcceptorId, bool] = {}
+        self._reported_log_sequences: dict[AcceptorId, int] = {}  # the highest sent to each peer
         self._message_filter = message_filter
         self._spawn = spawn
         self._cluster_id: bytes | None = None
         self._configuration = Configuration(epoch=0, voters=(acceptor_id,))
-        self._address_overrides = dict(addresses)
-        self._announced: dict[AcceptorId, str] = {}  # the address in each peer's latest handshake
+        self._address_overrides = dict(address_overrides)
+        self._announced_addresses: dict[AcceptorId, str] = {}  # the address in each peer's latest handshake
         self._closing_links: set[asyncio.Task[None]] = set()
         self._links: dict[AcceptorId, dict[Channel, PeerLink]] = {}
         self._last_encoded: tuple[PeerMessage | None, bytes] = (None, b"")  # a broadcast is encoded once
@@ -124,13 +124,13 @@ class PeerTransport:
             incarnation=incarnation,
             address=listen,
             tls=connector.tls,
-            identities=self._identities,
+            certificate_checker=self._certificate_checker,
             verify=self._verify,
             handle_hello=handle_hello,
             handle_join=handle_join,
             on_handshake=self._on_handshake,
             on_messages=self._deliver,
-            on_lost=lambda peer: self._state.closed(peer, Direction.INBOUND, Channel.PROTOCOL),
+            on_lost=lambda peer: self._link_state.closed(peer, Direction.INBOUND, Channel.CONSENSUS),
             open_snapshot=open_snapshot,
         )
 
@@ -148,7 +148,7 @@ class PeerTransport:
     def set_members(self, configuration: Configuration) -> None:
         """Adopt a newer configuration. After `connect`, dial its new members and disconnect the former ones."""
         previous, self._configuration = self._configuration, configuration
-        self._identities.set_members(configuration)
+        self._certificate_checker.set_members(configuration)
         for peer, address in previous.addresses.items():
             if configuration.addresses.get(peer) != address:
                 self._address_overrides.pop(node_id_of(peer), None)
@@ -171,7 +171,7 @@ class PeerTransport:
     @property
     def is_unreachable(self) -> bool:
         """Whether this node is connected to a peer, but no peer has ever connected to it."""
-        return not self._announced and any(links[Channel.PROTOCOL].up for links in self._links.values())
+        return not self._announced_addresses and any(links[Channel.CONSENSUS].is_up for links in self._links.values())
 
     def address_of(self, peer: AcceptorId) -> str:
         """Return the address at which a member is dialed."""
@@ -186,7 +186,7 @@ class PeerTransport:
         if last_message is not message:
             encoded = encode(message)
             self._last_encoded = (message, encoded)
-        link = channels[Channel.BULK if isinstance(message, BULK_MESSAGES) else Channel.PROTOCOL]
+        link = channels[Channel.BULK if isinstance(message, BULK_MESSAGES) else Channel.CONSENSUS]
         link.send(encoded)
         self._unflushed[link] = None
 
@@ -218,11 +218,13 @@ class PeerTransport:
         await self._listener.close(grace_s)
 
     def _connector_for(self, peer: AcceptorId) -> Connector:
-        return self._connector.expecting(lambda found: self._identities.check_member(found, node_id_of(peer)))
+        return self._connector.with_certificate_check(
+            lambda found: self._certificate_checker.check_member(found, node_id_of(peer))
+        )
 
     def _addresses_of(self, peer: AcceptorId) -> list[str]:
         configured = self._address_overrides.get(node_id_of(peer)) or self._configuration.addresses[peer]
-        return [self._announced.get(peer) or configured, configured]
+        return [self._announced_addresses.get(peer) or configured, configured]
 
     def _allows(self, sender: AcceptorId, receiver: AcceptorId) -> bool:
         return self._message_filter is None or self._message_filter(node_id_of(sender), node_id_of(receiver))
@@ -232,7 +234,7 @@ class PeerTransport:
             task = self._spawn(link.close(_REMOVED_PEER_GRACE_S), name="close link")
             self._closing_links.add(task)
             task.add_done_callback(self._closing_links.discard)
-            self._state.closed(peer, Direction.OUTBOUND, channel)
+            self._link_state.closed(peer, Direction.OUTBOUND, channel)
         self._listener.disconnect(peer)
 
     def _start_link(self, peer: AcceptorId, channel: Channel) -> PeerLink:
@@ -245,7 +247,7 @@ class PeerTransport:
             queue=OutboundQueue(channel, messages_max=_QUEUE_MESSAGES_MAX, bytes_max=_QUEUE_BYTES_MAX),
             rng=self._rng,
             on_up=lambda _: self._on_link_up(peer, channel),
-            on_lost=lambda _: self._state.closed(peer, Direction.OUTBOUND, channel),
+            on_lost=lambda _: self._link_state.closed(peer, Direction.OUTBOUND, channel),
             on_rejected=self._handle_rejection,
         )
         link.start(self._spawn)
@@ -253,12 +255,12 @@ class PeerTransport:
 
     def _handshake_for(self, peer: AcceptorId, channel: Channel) -> Handshake:
         handshake = self._make_handshake(peer, channel)
-        self._reported_sequence[peer] = max(self._reported_sequence.get(peer, 0), handshake.log_sequence)
+        self._reported_log_sequences[peer] = max(self._reported_log_sequences.get(peer, 0), handshake.log_sequence)
         return handshake
 
     def _on_link_up(self, peer: AcceptorId, channel: Channel) -> None:
-        self._same_cluster[peer] = True
-        self._state.opened(peer, Direction.OUTBOUND, channel)
+        self._is_in_same_cluster[peer] = True
+        self._link_state.opened(peer, Direction.OUTBOUND, channel)
 
     def _handle_rejection(self, peer: AcceptorId, rejection: HandshakeRejection) -> None:
         """React to a rejection. Each field, such as the peer's `cluster_id`, is set only if its check failed."""
@@ -266,17 +268,17 @@ class PeerTransport:
         if rejection.configuration is not None and not rejection.cluster_id:
             self._on_configuration(rejection.configuration)
         # Handshakes on different channels can overtake each other, so only a sequence never sent proves a rollback.
-        if rejection.log_sequence_seen > self._reported_sequence[peer]:
+        if rejection.log_sequence_seen > self._reported_log_sequences[peer]:
             self._on_log_rollback(rejection.reason)
         if rejection.incarnation_seen:
             self._on_stale_incarnation(rejection.reason)
-        if rejection.cluster_id and peer in self._links and peer not in self._same_cluster:
+        if rejection.cluster_id and peer in self._links and peer not in self._is_in_same_cluster:
             self._count_foreign_peer(peer, rejection.cluster_id)
 
     def _count_foreign_peer(self, peer: AcceptorId, cluster_id: bytes) -> None:
         assert self._cluster_id is not None, "links are dialed only after joining"
-        self._same_cluster[peer] = False
-        remaining = sum(self._same_cluster.get(voter, True) for voter in self._configuration.voters)
+        self._is_in_same_cluster[peer] = False
+        remaining = sum(self._is_in_same_cluster.get(voter, True) for voter in self._configuration.voters)
         if remaining < self._configuration.quorum_size:
             self._on_wrong_cluster(
                 f"data directory of another cluster: node {node_id_of(self._acceptor_id)} belongs to cluster "
@@ -293,9 +295,9 @@ class PeerTransport:
         if handshake.configuration is not None:
             self._on_configuration(handshake.configuration)
         self._address_overrides.pop(node_id_of(handshake.acceptor_id), None)
-        self._announced[handshake.acceptor_id] = handshake.address
-        self._same_cluster[handshake.acceptor_id] = True
-        self._state.opened(handshake.acceptor_id, Direction.INBOUND, handshake.channel)
+        self._announced_addresses[handshake.acceptor_id] = handshake.address
+        self._is_in_same_cluster[handshake.acceptor_id] = True
+        self._link_state.opened(handshake.acceptor_id, Direction.INBOUND, handshake.channel)
         for link in self._links.get(handshake.acceptor_id, {}).values():
             link.set_addresses(self._addresses_of(handshake.acceptor_id))
             link.redial_now()

@@ -47,7 +47,7 @@ class Watchdog:
         self._probe_answered = False
         self._progressed = False
 
-    def progress(self, *, extra_s: float = 0.0) -> None:
+    def record_progress(self, *, extra_s: float = 0.0) -> None:
         """Record a response, and allow the next one to take `extra_s` longer than usual."""
         self._silent_s = -extra_s
         self._probe_answered = False
@@ -55,13 +55,13 @@ class Watchdog:
 
     @asynccontextmanager
     async def watching(self) -> AsyncIterator[None]:
-        """Interrupt the enclosed block if `progress` stops being called.
+        """Interrupt the enclosed block if `record_progress` stops being called.
 
         Raises:
             ConnectionStalled: If the block was interrupted.
             TimeoutError: If the block itself raised it.
         """
-        self.progress()
+        self.record_progress()
         interrupt = asyncio.timeout(None)
         task = asyncio.create_task(self._watch(interrupt), name=f"watchdog for {self.address}")
         try:

@@ -36,7 +36,7 @@ GRPC_OPTIONS: Final = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
 )
-NUMBER_MAX: Final = 2**63 - 1
+SQLITE_INTEGER_MAX: Final = 2**63 - 1
 """Limit of slots, ballot rounds and other counters, which are stored as signed SQLite integers."""
 
 HELLO_TIMEOUT_S: Final = 1.0

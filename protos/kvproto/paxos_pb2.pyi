@@ -10,10 +10,10 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class Channel(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     CHANNEL_UNSPECIFIED: _ClassVar[Channel]
-    CHANNEL_PROTOCOL: _ClassVar[Channel]
+    CHANNEL_CONSENSUS: _ClassVar[Channel]
     CHANNEL_BULK: _ClassVar[Channel]
 CHANNEL_UNSPECIFIED: Channel
-CHANNEL_PROTOCOL: Channel
+CHANNEL_CONSENSUS: Channel
 CHANNEL_BULK: Channel
 
 class Ballot(_message.Message):

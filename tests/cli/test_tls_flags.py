@@ -26,8 +26,8 @@ def test_plaintext_beyond_loopback_needs_insecure(config_or_exit_status, capfd, 
     (line,) = capfd.readouterr().err.splitlines()
     assert "--certs-dir" in line
     assert "--insecure" in line
-    assert config_or_exit_status(server.main, *flags, "--insecure").exposed_plaintext()
-    assert not config_or_exit_status(server.main, *flags, "--certs-dir=certs").exposed_plaintext()
+    assert config_or_exit_status(server.main, *flags, "--insecure").exposed_plaintext_addresses()
+    assert not config_or_exit_status(server.main, *flags, "--certs-dir=certs").exposed_plaintext_addresses()
 
 
 def test_certs_dir_requires_client_certificates_by_default(config_or_exit_status):
@@ -63,7 +63,7 @@ def test_expiry_of_an_intermediate_ca_is_a_warning_and_a_metric(config_or_exit_s
 def test_etcd_urls_choose_tls_per_address(config_or_exit_status):
     flags = (*CERT_AND_KEY, "--trusted-ca-file=c", "--listen-client-urls=https://10.0.0.1:1,http://10.0.0.1:2")
     config = config_or_exit_status(etcd.main, *flags)
-    assert config.exposed_plaintext() == [Address("10.0.0.1", 2)]
+    assert config.exposed_plaintext_addresses() == [Address("10.0.0.1", 2)]
     assert (config.client_tls.require_certificate, config.client_tls.identifies_users) == (True, False)
     assert config_or_exit_status(etcd.main, "--client-cert-auth", *flags).client_tls.identifies_users
 

@@ -178,7 +178,7 @@ def handshake(**fields: Any) -> pb.Handshake:
         "storage_id": b"b" * 16,
         "incarnation": 1,
     }
-    return pb.Handshake(**{**defaults, "to_acceptor_id": 1, "channel": pb.CHANNEL_PROTOCOL, **fields})
+    return pb.Handshake(**{**defaults, "to_acceptor_id": 1, "channel": pb.CHANNEL_CONSENSUS, **fields})
 
 
 def send_frames(channel: grpc.Channel, *frames: bytes) -> list[pb.HandshakeReply]:

@@ -1,6 +1,6 @@
 """Real nodes behind TCP proxies: every node serves within two seconds of a fault on individual peer connections.
 
-Each node dials each peer twice: a *protocol* connection for votes and heartbeats, and a *bulk* connection for catch-up
+Each node dials each peer twice: a *consensus* connection for votes and heartbeats, and a *bulk* connection for catch-up
 data and forwarded writes. A black hole passes no data at all; *upstream* is the direction away from the dialer.
 """
 
@@ -41,7 +41,7 @@ class ProxiedCluster:
         links = [
             (a, b, channel)
             for a, b in ((leader, follower), (follower, leader))
-            for channel in (pb.CHANNEL_PROTOCOL, pb.CHANNEL_BULK)
+            for channel in (pb.CHANNEL_CONSENSUS, pb.CHANNEL_BULK)
         ]
         await until(lambda: all(self._live_connections(*link) for link in links))
         await self._probe_all_nodes()

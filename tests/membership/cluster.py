@@ -209,7 +209,7 @@ class Cluster:
             configuration=sender.configuration,
             log_sequence=0,
             to_acceptor_id=to,
-            channel=Channel.PROTOCOL,
+            channel=Channel.CONSENSUS,
             version=sender.version,
         )
         context = HandshakeContext(

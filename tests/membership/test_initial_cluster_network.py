@@ -25,7 +25,7 @@ from kvstore.paxos.types import NodeId
 from kvstore.transport.connector import Connector
 from kvstore.transport.wire import SERVICE
 from tests.membership.helpers import make_storage_id
-from tests.transport.peers import DEADLINE_S, listening, port_of
+from tests.transport.peers import DEADLINE_S, port_of, running_listener
 from tests.waiting import until
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
@@ -43,7 +43,7 @@ def addresses() -> dict[NodeId, str]:
 async def serve_hello(node_id: NodeId, addresses: dict[NodeId, str]) -> AsyncIterator[ClusterBootstrap]:
     """Start a node that is not a member yet: it answers `Hello`, but does not poll the others."""
     bootstrap = ClusterBootstrap(node_id=node_id, storage_id=make_storage_id(node_id), peers=addresses)
-    async with listening(port=port_of(addresses[node_id]), member=False, handle_hello=bootstrap.handle_hello):
+    async with running_listener(port=port_of(addresses[node_id]), member=False, handle_hello=bootstrap.handle_hello):
         yield bootstrap
 
 

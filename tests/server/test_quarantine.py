@@ -156,7 +156,7 @@ def test_concurrent_gets_all_fail(config: ServerConfig) -> None:
 def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig) -> None:
     async def fetch(server: Server, _: object) -> None:
         with pytest.raises(Quarantined):
-            async with server._supply_snapshot(ANY_SNAPSHOT_ID):
+            async with server._open_snapshot(ANY_SNAPSHOT_ID):
                 pass
 
     corrupt(config)
@@ -166,11 +166,11 @@ def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig) -> None:
 def test_quarantine_fails_waiting_reads_and_withdraws_the_cached_snapshot(config: ServerConfig) -> None:
     async def diverge(server: Server, _: object) -> None:
         node = server._required_node()
-        async with server._supply_snapshot(ANY_SNAPSHOT_ID) as snapshot:
+        async with server._open_snapshot(ANY_SNAPSHOT_ID) as snapshot:
             reads = asyncio.gather(node.wait_for_read_index(), node.time_to_live(LEASE), return_exceptions=True)
             await asyncio.sleep(0)
             node.quarantine(StateCorrupt("its hash differs from the majority's"))
-        for source in (server._supply_snapshot(snapshot.header.snapshot_id), node.snapshot()):
+        for source in (server._open_snapshot(snapshot.header.snapshot_id), node.snapshot()):
             with pytest.raises(Quarantined):
                 async with source:
                     pass

@@ -18,7 +18,7 @@ from kvstore.transport.connector import Connector
 from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
 from kvstore.transport.wire import JOIN_METHOD
 from tests.net.tls.certificates import issue_for_host, logged_reasons, tls_credentials
-from tests.transport.peers import dialing, make_handshake
+from tests.transport.peers import make_handshake, running_link
 from tests.transport.test_snapshots import MemoryDestination
 from tests.waiting import WAIT_S, until
 
@@ -82,7 +82,7 @@ async def test_client_cannot_join_copy_data_or_forge_members(
     before = await call_join()  # an empty request lists the members
     join = Join(member_id, f"{host}:1", b"x" * STORAGE_ID_BYTES, replace=member_id == 3)
     assert await call_join(join=join_to_wire(join)) is None
-    assert join_refusal in connector.refusals[address]
+    assert join_refusal in connector.access_errors[address]
 
     forged = next_configuration(configuration_from_wire(before.configuration), join)
     claims = {
@@ -95,7 +95,7 @@ async def test_client_cannot_join_copy_data_or_forge_members(
     with pytest.raises(SnapshotTransferError, match=stream_refusal):
         await fetch_snapshot(connector, address, make_handshake(**claims), MemoryDestination())
     caplog.clear()
-    async with dialing(address, connector=connector, **claims):
+    async with running_link(address, connector=connector, **claims):
         await until(lambda: stream_refusal in logged_reasons(caplog))
     assert (await call_join()).configuration == before.configuration
 

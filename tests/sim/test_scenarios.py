@@ -1,6 +1,6 @@
 """Scenarios in a simulated cluster: regressions, connection failures, high latency and snapshot recovery.
 
-Two nodes share four connections: in each direction, a *bulk* stream for large messages and a *protocol* stream for the
+Two nodes share four connections: in each direction, a *bulk* stream for large messages and a *consensus* stream for the
 rest. `applied_end` is the first slot that a node has not applied, and `first_slot` the start of its log. A node's
 *cache* is the decided slots that it keeps in memory.
 """

@@ -48,20 +48,19 @@ from kvstore.replica.messages import (
     StateDigest,
 )
 from kvstore.transport.codec import PeerMessage
-from kvstore.transport.wire import NUMBER_MAX
+from kvstore.transport.wire import SQLITE_INTEGER_MAX
 
 HYPOTHESIS_SETTINGS = settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
-NUMBERS = st.integers(0, 2**64 - 1)
-# NUMBER_MAX is SQLite's largest integer, which bounds the counters that nodes store.
-SLOTS = st.integers(0, NUMBER_MAX).map(Slot)
-ACCEPTOR_IDS = st.integers(1, NUMBER_MAX).map(AcceptorId)
+UINT64S = st.integers(0, 2**64 - 1)
+SLOTS = st.integers(0, SQLITE_INTEGER_MAX).map(Slot)
+ACCEPTOR_IDS = st.integers(1, SQLITE_INTEGER_MAX).map(AcceptorId)
 VERSIONS = st.integers(0, 2**32 - 1)
 LEASE_IDS = st.integers(-(2**63), 2**63 - 1)
 SECONDS = st.floats(allow_nan=False, allow_infinity=False)
 ADDRESSES = st.text("az09.:-[]é\N{SNOWMAN}", max_size=20)  # also stands in for other free text
 CHANGE_IDS = st.just("1.2.3")  # identifies a membership change; opaque to the codec
-BALLOTS = st.builds(Ballot, st.integers(1, NUMBER_MAX), ACCEPTOR_IDS)
+BALLOTS = st.builds(Ballot, st.integers(1, SQLITE_INTEGER_MAX), ACCEPTOR_IDS)
 
 
 @st.composite
@@ -70,7 +69,7 @@ def _configurations(draw: st.DrawFn) -> Configuration:
     voters = draw(st.integers(1, len(members)))
     addresses = {member: draw(ADDRESSES) for member in sorted(draw(st.sets(st.sampled_from(members))))}
     return Configuration(
-        epoch=draw(st.integers(0, NUMBER_MAX)),
+        epoch=draw(st.integers(0, SQLITE_INTEGER_MAX)),
         voters=tuple(sorted(members[:voters])),
         learners=tuple(members[voters:]),
         addresses=addresses,
@@ -86,56 +85,56 @@ def _configurations(draw: st.DrawFn) -> Configuration:
 
 CONFIGURATIONS = _configurations()
 CHANGES = st.one_of(
-    st.builds(AddMember, ADDRESSES, st.booleans(), NUMBERS),
+    st.builds(AddMember, ADDRESSES, st.booleans(), UINT64S),
     st.builds(
-        Join, NUMBERS, ADDRESSES, st.binary(), replace=st.booleans(), replaced_storage_ids=st.tuples(st.binary())
+        Join, UINT64S, ADDRESSES, st.binary(), replace=st.booleans(), replaced_storage_ids=st.tuples(st.binary())
     ),
-    st.builds(PromoteMember, NUMBERS),
-    st.builds(RemoveMember, NUMBERS),
-    st.builds(UpdateMember, NUMBERS, ADDRESSES),
+    st.builds(PromoteMember, UINT64S),
+    st.builds(RemoveMember, UINT64S),
+    st.builds(UpdateMember, UINT64S, ADDRESSES),
     st.just(ListMembers()),
 )
 OUTCOMES = st.builds(
     ChangeOutcome,
     CONFIGURATIONS,
     st.none() | st.builds(Refusal, st.sampled_from(RefusalReason), ADDRESSES),
-    st.tuples(st.builds(MemberProgress, ACCEPTOR_IDS, st.booleans(), NUMBERS)),
+    st.tuples(st.builds(MemberProgress, ACCEPTOR_IDS, st.booleans(), UINT64S)),
 )
 VALUES = st.one_of(st.just(Noop()), st.binary(max_size=200).map(Payload), CONFIGURATIONS)
 
 
 @st.composite
 def _promises(draw: st.DrawFn) -> Promise:
-    # Leaves room below NUMBER_MAX for the slots of the entries.
-    slot = page_start = draw(st.integers(0, NUMBER_MAX - 10**4))
+    # Leaves room below SQLITE_INTEGER_MAX for the slots of the entries.
+    slot = page_start = draw(st.integers(0, SQLITE_INTEGER_MAX - 10**4))
     entries = []
     for gap in draw(st.lists(st.integers(0, 100), max_size=5)):
         slot += gap
         entries.append(AcceptedEntry(Slot(slot), draw(BALLOTS), draw(VALUES)))
         slot += 1
-    ends = st.integers(max(slot, page_start + 1), NUMBER_MAX).map(Slot)
+    ends = st.integers(max(slot, page_start + 1), SQLITE_INTEGER_MAX).map(Slot)
     return Promise(draw(BALLOTS), Slot(page_start), tuple(entries), draw(st.none() | ends), draw(SLOTS), draw(SLOTS))
 
 
 @st.composite
 def _decided(draw: st.DrawFn) -> Decided:
-    first = draw(st.integers(0, NUMBER_MAX - 10))
+    first = draw(st.integers(0, SQLITE_INTEGER_MAX - 10))
     count = draw(st.integers(0, 5))
     entries = tuple(DecidedEntry(Slot(first + n), draw(BALLOTS), draw(VALUES)) for n in range(count))
-    return Decided(entries, draw(st.integers(first + count, NUMBER_MAX).map(Slot)))
+    return Decided(entries, draw(st.integers(first + count, SQLITE_INTEGER_MAX).map(Slot)))
 
 
 @st.composite
 def _accepted(draw: st.DrawFn) -> Accepted:
-    start = draw(st.integers(0, NUMBER_MAX - 1))
-    return Accepted(draw(BALLOTS), Slot(start), Slot(draw(st.integers(start + 1, NUMBER_MAX))))
+    start = draw(st.integers(0, SQLITE_INTEGER_MAX - 1))
+    return Accepted(draw(BALLOTS), Slot(start), Slot(draw(st.integers(start + 1, SQLITE_INTEGER_MAX))))
 
 
 @st.composite
 def _batches(draw: st.DrawFn) -> CommandBatch:
     batch = CommandBatch()
-    for sequence in draw(st.lists(st.integers(1, NUMBER_MAX), max_size=4)):
-        entry = batch.entries.add(session=draw(st.integers(1, NUMBER_MAX)), sequence=sequence)
+    for sequence in draw(st.lists(st.integers(1, SQLITE_INTEGER_MAX), max_size=4)):
+        entry = batch.entries.add(session=draw(st.integers(1, SQLITE_INTEGER_MAX)), sequence=sequence)
         entry.put.key, entry.put.value = draw(st.binary(max_size=20)), draw(st.binary(max_size=200))
         entry.acknowledged_below = draw(st.integers(0, sequence))
     return batch
@@ -143,29 +142,29 @@ def _batches(draw: st.DrawFn) -> CommandBatch:
 
 BATCHES = _batches()
 
-BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage]] = {
-    PreVote: st.builds(PreVote, NUMBERS),
-    PreVoteReply: st.builds(PreVoteReply, NUMBERS, st.booleans(), BALLOTS | st.just(ZERO_BALLOT), SLOTS),
+STRATEGY_BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage]] = {
+    PreVote: st.builds(PreVote, UINT64S),
+    PreVoteReply: st.builds(PreVoteReply, UINT64S, st.booleans(), BALLOTS | st.just(ZERO_BALLOT), SLOTS),
     Prepare: st.builds(Prepare, BALLOTS, SLOTS, st.none() | BALLOTS),
     Promise: _promises(),
-    Accept: st.builds(Accept, BALLOTS, st.integers(0, NUMBER_MAX - 1).map(Slot), VALUES, SLOTS),
+    Accept: st.builds(Accept, BALLOTS, st.integers(0, SQLITE_INTEGER_MAX - 1).map(Slot), VALUES, SLOTS),
     Accepted: _accepted(),
     Nack: st.builds(Nack, BALLOTS),
-    Heartbeat: st.builds(Heartbeat, BALLOTS, SLOTS, NUMBERS, SECONDS, SECONDS),
-    HeartbeatReply: st.builds(HeartbeatReply, BALLOTS, NUMBERS, SECONDS, SLOTS, SECONDS, NUMBERS, VERSIONS),
+    Heartbeat: st.builds(Heartbeat, BALLOTS, SLOTS, UINT64S, SECONDS, SECONDS),
+    HeartbeatReply: st.builds(HeartbeatReply, BALLOTS, UINT64S, SECONDS, SLOTS, SECONDS, UINT64S, VERSIONS),
     CatchUp: st.builds(CatchUp, SLOTS),
     Decided: _decided(),
     SnapshotOffer: st.builds(SnapshotOffer, SLOTS, SLOTS),
     Transfer: st.builds(Transfer, BALLOTS),
-    Forward: st.builds(Forward, NUMBERS, BATCHES),
-    ForwardRejected: st.builds(ForwardRejected, NUMBERS),
+    Forward: st.builds(Forward, UINT64S, BATCHES),
+    ForwardRejected: st.builds(ForwardRejected, UINT64S),
     StateDigest: st.builds(StateDigest, SLOTS, st.binary(max_size=32), st.integers(0, 2**32 - 1), SLOTS),
-    ReadIndex: st.builds(ReadIndex, NUMBERS),
-    ReadIndexReply: st.builds(ReadIndexReply, NUMBERS, st.booleans(), SLOTS),
-    LeaseTtl: st.builds(LeaseTtl, NUMBERS, st.booleans(), st.lists(LEASE_IDS, max_size=5).map(tuple)),
-    LeaseTtlReply: st.builds(LeaseTtlReply, NUMBERS, st.dictionaries(LEASE_IDS, st.integers(-1, 10**10))),
-    ChangeRequest: st.builds(ChangeRequest, CHANGE_IDS, NUMBERS, CHANGES),
+    ReadIndex: st.builds(ReadIndex, UINT64S),
+    ReadIndexReply: st.builds(ReadIndexReply, UINT64S, st.booleans(), SLOTS),
+    LeaseTtl: st.builds(LeaseTtl, UINT64S, st.booleans(), st.lists(LEASE_IDS, max_size=5).map(tuple)),
+    LeaseTtlReply: st.builds(LeaseTtlReply, UINT64S, st.dictionaries(LEASE_IDS, st.integers(-1, 10**10))),
+    ChangeRequest: st.builds(ChangeRequest, CHANGE_IDS, UINT64S, CHANGES),
     ChangeReply: st.builds(ChangeReply, CHANGE_IDS, OUTCOMES),
 }
 
-MESSAGES = st.one_of(*BY_TYPE.values())
+MESSAGES = st.one_of(*STRATEGY_BY_TYPE.values())

@@ -2,7 +2,7 @@
 
 A *link* is an outbound connection to a peer, which makes the streaming `Link` call. Its handshake has the dialer's
 storage id (the id of its data directory), incarnation (number of starts) and log sequence (number of its last log
-record). Its `Channel` is a traffic class, protocol or bulk. `Hello` is the call by which nodes form a new cluster.
+record). Its `Channel` is a traffic class, consensus or bulk. `Hello` is the call by which nodes form a new cluster.
 """
 
 import asyncio
@@ -33,14 +33,14 @@ from kvstore.transport.handshake import (
     handshake_to_wire,
     verify_handshake,
 )
-from kvstore.transport.identity import PeerIdentities
+from kvstore.transport.identity import PeerCertificateChecker
 from kvstore.transport.link import OutboundQueue, PeerLink
 from kvstore.transport.listener import PeerListener
 from kvstore.transport.wire import GRPC_OPTIONS, LINK_METHOD, SERVICE, encode_frame
 
-LISTENER, DIALER, OTHER_PEER = AcceptorId(1), AcceptorId(2), AcceptorId(3)
+LISTENER_ID, DIALER_ID, OTHER_PEER_ID = AcceptorId(1), AcceptorId(2), AcceptorId(3)
 CLUSTER_ID = b"\xc1" * 8
-STORAGE_IDS = {acceptor_id: bytes([acceptor_id]) * 16 for acceptor_id in (LISTENER, DIALER, OTHER_PEER)}
+STORAGE_IDS = {acceptor_id: bytes([acceptor_id]) * 16 for acceptor_id in (LISTENER_ID, DIALER_ID, OTHER_PEER_ID)}
 CONFIGURATION = Configuration(epoch=1, voters=tuple(STORAGE_IDS), storage_ids=STORAGE_IDS)
 DEADLINE_S = 20.0
 
@@ -52,12 +52,12 @@ def port_of(address: str) -> int:
     return int(address.rpartition(":")[2])
 
 
-def numbered(number: int) -> CatchUp:
+def numbered_message(number: int) -> CatchUp:
     """Return a small message that carries `number`. Its type does not matter to the transport."""
     return CatchUp(Slot(number))
 
 
-def forward(value: bytes) -> Forward:
+def message_with_value(value: bytes) -> Forward:
     """Return a message whose size is set by `value`."""
     return Forward(message_id=1, batch=CommandBatch(entries=[Entry(put=PutRequest(value=value))]))
 
@@ -66,13 +66,13 @@ def make_handshake(**changes: Any) -> Handshake:
     """Return the handshake of node 2 dialing node 1, with `changes` applied."""
     handshake = Handshake(
         cluster_id=CLUSTER_ID,
-        acceptor_id=DIALER,
-        storage_id=STORAGE_IDS[DIALER],
+        acceptor_id=DIALER_ID,
+        storage_id=STORAGE_IDS[DIALER_ID],
         incarnation=1,
         configuration=CONFIGURATION,
         log_sequence=0,
-        to_acceptor_id=LISTENER,
-        channel=Channel.PROTOCOL,
+        to_acceptor_id=LISTENER_ID,
+        channel=Channel.CONSENSUS,
     )
     return dataclasses.replace(handshake, **changes)
 
@@ -85,7 +85,7 @@ class Receiver:
     messages: list[tuple[AcceptorId, PeerMessage]] = field(default_factory=list)
     batches: int = 0
     handshakes: list[Handshake] = field(default_factory=list)
-    lost: list[AcceptorId] = field(default_factory=list)
+    lost_peers: list[AcceptorId] = field(default_factory=list)
     incarnations: dict[AcceptorId, int] = field(default_factory=dict)
     sequences: dict[AcceptorId, int] = field(default_factory=dict)
 
@@ -93,7 +93,7 @@ class Receiver:
         return verify_handshake(
             handshake,
             HandshakeContext(
-                acceptor_id=LISTENER,
+                acceptor_id=LISTENER_ID,
                 cluster_id=CLUSTER_ID,
                 configuration=CONFIGURATION,
                 incarnation_seen=self.incarnations.get(handshake.acceptor_id, 0),
@@ -110,7 +110,7 @@ class Receiver:
         self.batches += 1
         self.messages += [(sender, message) for message in messages]
 
-    def received_numbers(self, sender: AcceptorId = DIALER) -> list[int]:
+    def received_numbers(self, sender: AcceptorId = DIALER_ID) -> list[int]:
         return [message.page_start for acceptor_id, message in self.messages if acceptor_id == sender]
 
 
@@ -121,31 +121,33 @@ async def no_snapshot(_snapshot_id: bytes) -> AsyncIterator[Any]:
 
 
 @contextlib.asynccontextmanager
-async def listening(*, port: int = 0, member: bool = True, **options: Any) -> AsyncIterator[tuple[Receiver, str]]:
-    """Start a listener and yield it with its address. Unless it is a `member`, it serves only `Hello`."""
+async def running_listener(
+    *, port: int = 0, is_member: bool = True, **options: Any
+) -> AsyncIterator[tuple[Receiver, str]]:
+    """Start a listener and yield it with its address. Unless it `is_member`, it serves only `Hello`."""
     receiver = Receiver()
     receiver.listener = PeerListener(
-        acceptor_id=LISTENER,
+        acceptor_id=LISTENER_ID,
         incarnation=1,
         address=f"127.0.0.1:{port}",
         tls=options.pop("tls", None),
-        identities=options.pop("identities", PeerIdentities({}, {})),
+        certificate_checker=options.pop("certificate_checker", PeerCertificateChecker({}, {})),
         verify=receiver.verify,
-        handle_hello=options.pop("handle_hello", lambda _request: pb.HelloReply(node_id=LISTENER)),
+        handle_hello=options.pop("handle_hello", lambda _request: pb.HelloReply(node_id=LISTENER_ID)),
         handle_join=options.pop("handle_join", AsyncMock()),
         on_handshake=receiver.on_handshake,
         on_messages=receiver.on_messages,
-        on_lost=receiver.lost.append,
+        on_lost=receiver.lost_peers.append,
         open_snapshot=options.pop("open_snapshot", no_snapshot),
         **options,
     )
-    if member:
+    if is_member:
         receiver.listener.accept_streams()
     bound_port = await receiver.listener.start()
     try:
         yield receiver, f"127.0.0.1:{bound_port}"
     finally:
-        await receiver.listener.close(0)
+        await receiver.listener.close(grace_s=0)
 
 
 @dataclass
@@ -157,14 +159,14 @@ class Dialer:
     events: list[tuple[str, AcceptorId]] = field(default_factory=list)
     rejections: list[str] = field(default_factory=list)
 
-    def send(self, *numbers: int) -> None:
+    def send_numbered(self, *numbers: int) -> None:
         for number in numbers:
-            self.link.send(encode(numbered(number)))
+            self.link.send(encode(numbered_message(number)))
         self.link.flush()
 
 
 @contextlib.asynccontextmanager
-async def dialing(
+async def running_link(
     address: str,
     /,
     *,
@@ -178,8 +180,8 @@ async def dialing(
     dialer = Dialer(make_handshake(**changes))
     channel = dialer.handshake.channel
     dialer.link = PeerLink(
-        peer=LISTENER,
-        connector=connector or Connector(None),
+        peer=LISTENER_ID,
+        connector=connector or Connector(tls=None),
         address=address,
         channel=channel,
         make_handshake=lambda: dialer.handshake,
@@ -194,11 +196,11 @@ async def dialing(
     try:
         yield dialer
     finally:
-        await dialer.link.close(0)
+        await dialer.link.close(grace_s=0)
 
 
 @contextlib.asynccontextmanager
-async def raw_stream(address: str) -> AsyncIterator[Any]:
+async def raw_link_call(address: str) -> AsyncIterator[Any]:
     """Open a `Link` call on which the test writes raw frames."""
     async with grpc.aio.insecure_channel(address, options=GRPC_OPTIONS) as channel:
         call = channel.stream_stream(LINK_METHOD, None, None)(None)
@@ -250,5 +252,5 @@ async def fake_peer(script: PeerScript) -> AsyncIterator[str]:
         await server.stop(0)
 
 
-def accept_reply(acceptor_id: int = LISTENER) -> bytes:
+def handshake_accepted_reply(acceptor_id: int = LISTENER_ID) -> bytes:
     return pb.HandshakeReply(accepted=True, acceptor_id=acceptor_id, incarnation=1).SerializeToString()

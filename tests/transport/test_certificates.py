@@ -16,11 +16,11 @@ from kvstore.net.tls.authority import Authority, ensure_certificates
 from kvstore.net.tls.certificate import parse_certificates
 from kvstore.transport import connector as connector_module
 from kvstore.transport.connector import Connector
-from kvstore.transport.identity import PeerIdentities
+from kvstore.transport.identity import PeerCertificateChecker
 from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
 from kvstore.transport.wire import HELLO_METHOD, JOIN_METHOD
 from tests.net.tls.certificates import issue_for_host, tls_credentials, write_crl
-from tests.transport.peers import CONFIGURATION, STORAGE_IDS, dialing, listening, make_handshake
+from tests.transport.peers import CONFIGURATION, STORAGE_IDS, make_handshake, running_link, running_listener
 from tests.transport.test_snapshots import CONTENT, FakeSource, MemoryDestination
 from tests.waiting import WAIT_S, until
 
@@ -35,18 +35,20 @@ def certs(tmp_path):
     return ensure_certificates(tmp_path, nodes=[1, 2, 3])
 
 
-def known_members(overrides=None, **options) -> PeerIdentities:
+def make_checker(overrides=None, **options) -> PeerCertificateChecker:
     """Return the checks for `MEMBERS`, which each return an error or None. `overrides` is `--peer-addresses`."""
-    identities = PeerIdentities({}, overrides or {}, **options)
-    identities.set_members(MEMBERS)
-    return identities
+    certificate_checker = PeerCertificateChecker({}, overrides or {}, **options)
+    certificate_checker.set_members(MEMBERS)
+    return certificate_checker
 
 
 async def try_every_call(listener_tls, dialer_tls, caplog, *, claimed=MEMBERS) -> list[str | None]:
     """Return the errors of Hello, Join, Snapshot and Link. The caller says that the members are `claimed`."""
     caplog.set_level(logging.INFO, logger="kvstore.transport.link")
-    identities, source, destination, joins = known_members(), FakeSource(), MemoryDestination(), []
-    connector = Connector(dialer_tls).expecting(lambda certificate: identities.check_member(certificate, 1))
+    certificate_checker, source, destination, joins = make_checker(), FakeSource(), MemoryDestination(), []
+    connector = Connector(dialer_tls).with_certificate_check(
+        lambda certificate: certificate_checker.check_member(certificate, 1)
+    )
     claims = {"configuration": claimed, "address": claimed.addresses[2]}
 
     async def join(request, _certificate):
@@ -57,21 +59,26 @@ async def try_every_call(listener_tls, dialer_tls, caplog, *, claimed=MEMBERS) -
         return next((record.reason for record in caplog.records if record.message == "peer link down"), None)
 
     errors = []
-    options = {"tls": listener_tls, "identities": identities, "open_snapshot": source.provide, "handle_join": join}
-    async with listening(**options) as (receiver, address):
+    options = {
+        "tls": listener_tls,
+        "certificate_checker": certificate_checker,
+        "open_snapshot": source.provide,
+        "handle_join": join,
+    }
+    async with running_listener(**options) as (receiver, address):
         for method, request, reply_class in (
             (HELLO_METHOD, pb.HelloRequest(node_id=2), pb.HelloReply),
             (JOIN_METHOD, pb.JoinRequest(join=pb.JoinMember(node_id=2, address=claims["address"])), pb.JoinReply),
         ):
             reply = await connector.call_unary(address, method, request, reply_class, timeout_s=WAIT_S)
-            errors.append(connector.refusals[address] if reply is None else None)
+            errors.append(connector.access_errors[address] if reply is None else None)
         try:
             await fetch_snapshot(connector, address, make_handshake(**claims), destination)
             errors.append(None)
         except SnapshotTransferError as error:
             errors.append(str(error))
-        async with dialing(address, connector=connector, **claims) as dialer:
-            dialer.send(1)
+        async with running_link(address, connector=connector, **claims) as dialer:
+            dialer.send_numbered(1)
             await until(lambda: receiver.messages or link_failure())
             errors.append(link_failure())
     effects = [joins, source.reads, destination.content == CONTENT, receiver.handshakes]
@@ -126,34 +133,34 @@ async def test_both_ends_report_plaintext_against_tls(certs, plaintext, caplog):
 
 
 def test_allowed_host_certificate_follows_moves_joins_and_replacements(certs):
-    """`has_allowed_names` means that callers passed a `--peer-cert-allowed-*` check."""
+    """`has_name_allowlist` means that callers passed a `--peer-cert-allowed-*` check."""
     old, new = (parse_certificates(issue_for_host(certs, f"db{n}.db.example").cert.read_bytes())[0] for n in (2, 3))
-    identities = known_members(has_allowed_names=True)
+    certificate_checker = make_checker(has_name_allowlist=True)
 
     def may_join(certificate, **fields) -> bool:
         request = pb.JoinRequest(join=pb.JoinMember(address=NEW_ADDRESS, **fields))
-        return identities.check_join(certificate, request) is None
+        return certificate_checker.check_join(certificate, request) is None
 
     assert may_join(new, node_id=4)
     assert not may_join(old, node_id=4)
     assert may_join(new, node_id=2, replace=True, storage_id=b"a new disk")
     assert not may_join(new, node_id=2, replace=True, storage_id=STORAGE_IDS[2])
-    assert identities.check_handshake(new, make_handshake(acceptor_id=4, address=NEW_ADDRESS)) is None
-    assert identities.check_handshake(new, make_handshake(acceptor_id=4, address="")) is not None
+    assert certificate_checker.check_handshake(new, make_handshake(acceptor_id=4, address=NEW_ADDRESS)) is None
+    assert certificate_checker.check_handshake(new, make_handshake(acceptor_id=4, address="")) is not None
 
-    assert known_members({2: NEW_ADDRESS}).check_member(new, 2) is None
-    identities.set_members(MOVED)
-    assert identities.check_member(new, 2) is None
-    assert identities.check_member(old, 2) is not None
+    assert make_checker({2: NEW_ADDRESS}).check_member(new, 2) is None
+    certificate_checker.set_members(MOVED)
+    assert certificate_checker.check_member(new, 2) is None
+    assert certificate_checker.check_member(old, 2) is not None
 
 
 def test_peer_addresses_flag_introduces_a_member_but_does_not_let_it_join(certs):
     (certificate,) = parse_certificates(issue_for_host(certs, "db3.db.example").cert.read_bytes())
-    handshake, identities = make_handshake(acceptor_id=4, address=NEW_ADDRESS), known_members({4: NEW_ADDRESS})
-    assert "--peer-addresses" in known_members().check_handshake(certificate, handshake).reason
-    assert identities.check_handshake(certificate, handshake) is None
+    handshake, certificate_checker = make_handshake(acceptor_id=4, address=NEW_ADDRESS), make_checker({4: NEW_ADDRESS})
+    assert "--peer-addresses" in make_checker().check_handshake(certificate, handshake).reason
+    assert certificate_checker.check_handshake(certificate, handshake) is None
     request = pb.JoinRequest(join=pb.JoinMember(node_id=4, address=NEW_ADDRESS))
-    assert "member add" in identities.check_join(certificate, request)
+    assert "member add" in certificate_checker.check_join(certificate, request)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere, file permissions protect the socket")

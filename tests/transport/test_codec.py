@@ -1,6 +1,6 @@
 """Round trips of peer messages and frames, and rejection of malformed input.
 
-A frame is a batch of messages, with an optional handshake. `decided_end` is the first slot not known to be decided.
+A frame is a batch of messages, with an optional handshake.
 """
 
 import contextlib
@@ -16,8 +16,8 @@ from kvproto.command_pb2 import CommandBatch
 from kvstore.paxos.messages import Accept, Heartbeat
 from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Payload, Slot
 from kvstore.transport.codec import PeerMessage, decode, decode_messages, encode
-from kvstore.transport.wire import NUMBER_MAX, MalformedMessage, encode_frame, parse_frame
-from tests.transport.messages import ADDRESSES, BATCHES, BY_TYPE, HYPOTHESIS_SETTINGS, MESSAGES
+from kvstore.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage, encode_frame, parse_frame
+from tests.transport.messages import ADDRESSES, BATCHES, HYPOTHESIS_SETTINGS, MESSAGES, STRATEGY_BY_TYPE
 
 BALLOT = {"round": 3, "nodeId": 1}
 NOOP = {"noop": {}}
@@ -30,7 +30,9 @@ def entry(slot: int, **changes: object) -> dict[str, object]:
 @st.composite
 def any_peer_messages(draw: st.DrawFn) -> pb.PeerMessage:
     """Generate schema-valid messages with boundary numbers, missing fields and unordered lists."""
-    numbers = st.sampled_from([0, 1, 2, 3, NUMBER_MAX - 1, NUMBER_MAX, NUMBER_MAX + 1, 2**64 - 1])
+    numbers = st.sampled_from(
+        [0, 1, 2, 3, SQLITE_INTEGER_MAX - 1, SQLITE_INTEGER_MAX, SQLITE_INTEGER_MAX + 1, 2**64 - 1]
+    )
 
     def fill(message: typing.Any) -> None:
         for field in message.DESCRIPTOR.fields:
@@ -78,14 +80,14 @@ def any_peer_messages(draw: st.DrawFn) -> pb.PeerMessage:
 
 
 def test_strategies_cover_every_message_type() -> None:
-    assert set(BY_TYPE) == set(typing.get_args(PeerMessage))
+    assert set(STRATEGY_BY_TYPE) == set(typing.get_args(PeerMessage))
 
 
-@pytest.mark.parametrize("kind", BY_TYPE, ids=lambda kind: kind.__name__)
+@pytest.mark.parametrize("kind", STRATEGY_BY_TYPE, ids=lambda kind: kind.__name__)
 @HYPOTHESIS_SETTINGS
 @given(data=st.data())
 def test_message_round_trip(kind: type, data: st.DataObject) -> None:
-    message = data.draw(BY_TYPE[kind])
+    message = data.draw(STRATEGY_BY_TYPE[kind])
 
     raw = encode(message)
 
@@ -170,7 +172,7 @@ MALFORMED = [
     ({"transfer": {"ballot": {"round": 2**63, "nodeId": 1}}}, f"round {2**63} exceeds"),
     ({"preVoteReply": {"preVoteId": 1}}, "PreVoteReply without promised"),
     ({"catchUp": {"pageStart": 2**63}}, f"page_start {2**63} exceeds"),
-    ({"accept": entry(NUMBER_MAX)}, f"slot {NUMBER_MAX} exceeds"),
+    ({"accept": entry(SQLITE_INTEGER_MAX)}, f"slot {SQLITE_INTEGER_MAX} exceeds"),
     ({"accept": entry(4, value=None)}, "Accept in slot 4 without a value"),
     ({"accept": entry(4, value={})}, "without a value"),
     ({"accepted": {"ballot": BALLOT, "start": 4, "end": 4}}, "empty slot range"),

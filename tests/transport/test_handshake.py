@@ -3,7 +3,7 @@
 Node 2 dials node 1, and presents its storage id (the id of its data directory), incarnation (number of starts) and log
 sequence (number of its last log record). A configuration is a member list, and its epoch counts membership changes.
 
-Each `Channel` (protocol messages or bulk transfers) has its own connection.
+Each `Channel` (consensus messages or bulk transfers) has its own connection.
 """
 
 import dataclasses
@@ -23,14 +23,14 @@ from kvstore.transport.handshake import (
     handshake_to_wire,
     verify_handshake,
 )
-from kvstore.transport.wire import NUMBER_MAX, MalformedMessage, encode_frame, parse_frame
+from kvstore.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage, encode_frame, parse_frame
 from tests.transport.messages import ACCEPTOR_IDS, CONFIGURATIONS, HYPOTHESIS_SETTINGS
-from tests.transport.peers import CLUSTER_ID, DIALER, LISTENER, STORAGE_IDS, make_handshake
+from tests.transport.peers import CLUSTER_ID, DIALER_ID, LISTENER_ID, STORAGE_IDS, make_handshake
 
-MEMBERS = Configuration(epoch=1, voters=(LISTENER, DIALER), storage_ids=STORAGE_IDS)
+MEMBERS = Configuration(epoch=1, voters=(LISTENER_ID, DIALER_ID), storage_ids=STORAGE_IDS)
 HANDSHAKE = make_handshake(configuration=MEMBERS, incarnation=4, log_sequence=1_000)
 CONTEXT = HandshakeContext(
-    acceptor_id=LISTENER,
+    acceptor_id=LISTENER_ID,
     cluster_id=CLUSTER_ID,
     configuration=MEMBERS,
     incarnation_seen=4,
@@ -43,7 +43,7 @@ MISMATCHES = [
     ({"cluster_id": b"\xdd" * 8}, f"cluster {'dd' * 8}, this node to cluster {CLUSTER_ID.hex()}"),
     ({"cluster_id": b""}, "belongs to cluster none"),
     ({"to_acceptor_id": AcceptorId(3)}, "dialed node 3, but reached node 1"),
-    ({"acceptor_id": LISTENER, "storage_id": STORAGE_IDS[LISTENER]}, "two nodes are running with node id 1"),
+    ({"acceptor_id": LISTENER_ID, "storage_id": STORAGE_IDS[LISTENER_ID]}, "two nodes are running with node id 1"),
     ({"acceptor_id": AcceptorId(9)}, "node 9 is not a member"),
     ({"storage_id": b"\xee" * 16}, f"storage id {'ee' * 16}, but the cluster expects {'02' * 16}"),
     ({"incarnation": 3}, "incarnation 3, below the last seen, 4"),
@@ -98,9 +98,9 @@ def test_member_without_known_storage_id_is_rejected() -> None:
         cluster_id=st.binary(max_size=16),
         acceptor_id=ACCEPTOR_IDS,
         storage_id=st.binary(max_size=20),
-        incarnation=st.integers(0, NUMBER_MAX),
+        incarnation=st.integers(0, SQLITE_INTEGER_MAX),
         configuration=st.none() | CONFIGURATIONS,
-        log_sequence=st.integers(0, NUMBER_MAX),
+        log_sequence=st.integers(0, SQLITE_INTEGER_MAX),
         to_acceptor_id=st.just(AcceptorId(0)) | ACCEPTOR_IDS,
         channel=st.sampled_from(Channel),
         version=st.integers(0, 2**32 - 1),

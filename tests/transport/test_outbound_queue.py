@@ -1,7 +1,6 @@
-"""`OutboundQueue`: limits and the drop policy of each channel.
+"""`OutboundQueue`: its limits, and which messages it drops when it is full.
 
-The *protocol* channel to a peer carries votes and heartbeats, of which the newest matter most. The *bulk* channel
-carries catch-up data, in which later messages build on earlier ones.
+Among consensus messages the newest matter most, whereas later bulk messages build on earlier ones.
 """
 
 from collections import deque
@@ -23,8 +22,8 @@ def drain(queue: OutboundQueue) -> list[bytes]:
     return queue.take(bytes_max=1 << 30)
 
 
-def test_protocol_channel_drops_oldest() -> None:
-    queue = make_queue(Channel.PROTOCOL)
+def test_consensus_channel_drops_oldest() -> None:
+    queue = make_queue(Channel.CONSENSUS)
 
     for message in (b"a", b"b", b"c", b"d", b"e"):
         queue.push(message)
@@ -48,7 +47,7 @@ def test_bulk_channel_drops_newest() -> None:
 
 
 def test_large_message_evicts_only_as_much_as_needed() -> None:
-    queue = make_queue(Channel.PROTOCOL, messages_max=10, bytes_max=100)
+    queue = make_queue(Channel.CONSENSUS, messages_max=10, bytes_max=100)
     for letter in (b"a", b"b", b"c"):
         queue.push(letter * 30)
 
@@ -91,7 +90,7 @@ def test_queue_matches_model(channel: Channel, messages_max: int, bytes_max: int
             message = bytes([step]) * size
             pushed += 1
             queue.push(message)
-            while channel is Channel.PROTOCOL and is_full(model, size):
+            while channel is Channel.CONSENSUS and is_full(model, size):
                 model.popleft()
             if not is_full(model, size):
                 model.append(message)

@@ -14,7 +14,7 @@ from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import Channel, handshake_to_wire
 from kvstore.transport.snapshots import SnapshotHeader, SnapshotTransferError, Throttle, fetch_snapshot
 from kvstore.transport.wire import GRPC_OPTIONS, SNAPSHOT_METHOD
-from tests.transport.peers import listening, make_handshake
+from tests.transport.peers import make_handshake, running_listener
 from tests.waiting import until
 
 CONTENT = bytes(range(256)) * 8192
@@ -64,7 +64,7 @@ class MemoryDestination:
 
 async def test_complete_transfer() -> None:
     source, destination = FakeSource(), MemoryDestination()
-    async with listening(open_snapshot=source.provide) as (_, address):
+    async with running_listener(open_snapshot=source.provide) as (_, address):
         await fetch_snapshot(Connector(tls=None), address, make_handshake(channel=Channel.BULK), destination)
     assert destination.content == CONTENT
     assert len(source.reads) == len(set(source.reads)) > 1
@@ -72,7 +72,7 @@ async def test_complete_transfer() -> None:
 
 async def test_interrupted_transfer_resumes() -> None:
     source, destination = FakeSource(fail_at=len(CONTENT) // 2), MemoryDestination()
-    async with listening(open_snapshot=source.provide) as (_, address):
+    async with running_listener(open_snapshot=source.provide) as (_, address):
         with pytest.raises(SnapshotTransferError, match="the disk is gone"):
             await fetch_snapshot(Connector(tls=None), address, make_handshake(channel=Channel.BULK), destination)
         offset = destination.offset
@@ -85,7 +85,7 @@ async def test_interrupted_transfer_resumes() -> None:
 
 async def test_different_snapshot_restarts_at_offset_zero() -> None:
     destination = MemoryDestination(snapshot_id=b"first", content=b"x" * 1000)
-    async with listening(open_snapshot=FakeSource(name=b"second").provide) as (_, address):
+    async with running_listener(open_snapshot=FakeSource(name=b"second").provide) as (_, address):
         await fetch_snapshot(Connector(tls=None), address, make_handshake(channel=Channel.BULK), destination)
     assert (destination.snapshot_id, destination.content) == (b"second", CONTENT)
 
@@ -93,7 +93,7 @@ async def test_different_snapshot_restarts_at_offset_zero() -> None:
 async def test_rejected_handshake_gets_no_snapshot() -> None:
     """The caller's storage id, which identifies its data directory, is not the one in the member list."""
     source = FakeSource()
-    async with listening(open_snapshot=source.provide) as (_, address):
+    async with running_listener(open_snapshot=source.provide) as (_, address):
         with pytest.raises(SnapshotTransferError, match=r"PERMISSION_DENIED: node 2 has storage id"):
             await fetch_snapshot(
                 Connector(tls=None), address, make_handshake(storage_id=b"x" * 16), MemoryDestination()
@@ -116,7 +116,7 @@ async def test_sender_stops_reading_when_receiver_stalls() -> None:
     source = HugeSource()
     request = pb.SnapshotRequest(handshake=handshake_to_wire(make_handshake(channel=Channel.BULK)))
     async with (
-        listening(open_snapshot=source.provide) as (sender, address),
+        running_listener(open_snapshot=source.provide) as (sender, address),
         grpc.aio.insecure_channel(address, options=GRPC_OPTIONS) as channel,
     ):
         call = channel.unary_stream(SNAPSHOT_METHOD, pb.SnapshotRequest.SerializeToString)(request)

@@ -1,7 +1,7 @@
 """How `PeerTransport` interprets handshake rejections.
 
 A handshake reports the node's log sequence (number of its last log record) and incarnation (number of starts). A peer
-that has seen higher values rejects it. Each peer is dialed twice, once per channel (protocol and bulk).
+that has seen higher values rejects it. Each peer is dialed twice, once per channel (consensus and bulk).
 """
 
 from random import Random
@@ -14,15 +14,15 @@ from kvproto import paxos_pb2 as pb
 from kvstore.paxos.types import AcceptorId, Configuration
 from kvstore.transport.connector import Connector
 from kvstore.transport.handshake import PeerHistory
-from kvstore.transport.identity import PeerIdentities
+from kvstore.transport.identity import PeerCertificateChecker
 from kvstore.transport.transport import PeerTransport
 from tests.transport.peers import (
     CLUSTER_ID,
-    DIALER,
-    LISTENER,
+    DIALER_ID,
+    LISTENER_ID,
     STORAGE_IDS,
-    accept_reply,
     fake_peer,
+    handshake_accepted_reply,
     make_handshake,
     no_snapshot,
 )
@@ -31,22 +31,24 @@ from tests.waiting import until
 
 async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_first: bool = False) -> list[str]:
     """Dial a peer, reporting log sequence 7, until it has rejected both channels. Return the callbacks invoked."""
-    attempts = dict.fromkeys((pb.CHANNEL_PROTOCOL, pb.CHANNEL_BULK), 0)
+    attempts = dict.fromkeys((pb.CHANNEL_CONSENSUS, pb.CHANNEL_BULK), 0)
     events: list[str] = []
 
     async def script(context: Any) -> None:
         channel = pb.Frame.FromString(await context.read()).handshake.channel
         attempts[channel] += 1
-        await context.write(accept_reply() if accepted_first and attempts[channel] == 1 else reply.SerializeToString())
+        await context.write(
+            handshake_accepted_reply() if accepted_first and attempts[channel] == 1 else reply.SerializeToString()
+        )
 
     async with fake_peer(script) as address:
         transport = PeerTransport(
-            connector=Connector(None),
-            identities=PeerIdentities({}, {}),
-            acceptor_id=DIALER,
+            connector=Connector(tls=None),
+            certificate_checker=PeerCertificateChecker({}, {}),
+            acceptor_id=DIALER_ID,
             incarnation=1,
             listen="127.0.0.1:0",
-            addresses={},
+            address_overrides={},
             rng=Random(7),
             history=PeerHistory(load_sequence=lambda _peer: 0, store_sequence=lambda _peer, _sequence: None),
             make_handshake=lambda _peer, channel: make_handshake(channel=channel, log_sequence=7),
@@ -61,11 +63,11 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
             on_wrong_cluster=lambda _reason: events.append("wrong cluster"),
             open_snapshot=no_snapshot,
         )
-        addresses = {AcceptorId(n): address if n == LISTENER else "127.0.0.1:1" for n in range(1, nodes + 1)}
+        addresses = {AcceptorId(n): address if n == LISTENER_ID else "127.0.0.1:1" for n in range(1, nodes + 1)}
         storage_ids = {acceptor_id: STORAGE_IDS[acceptor_id] for acceptor_id in addresses}
         transport.connect(CLUSTER_ID, Configuration(1, tuple(addresses), addresses=addresses, storage_ids=storage_ids))
         await until(lambda: min(attempts.values()) >= 3)  # a third attempt shows that the second was rejected
-        await transport.close(0)
+        await transport.close(grace_s=0)
     return events
 
 

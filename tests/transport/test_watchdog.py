@@ -2,7 +2,6 @@
 
 The watchdog probes a silent peer on a new connection, and gives up the old one if the probe is answered. A black-holed
 connection stays open but passes no data; `black_hole_next` is the number of future connections to treat that way.
-`forward(data)` builds a peer message that carries `data`, and `dialer.send(n)` sends one that carries the number n.
 """
 
 import asyncio
@@ -17,7 +16,7 @@ from kvstore.transport.codec import encode
 from kvstore.transport.connector import Connector
 from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
 from tests.tcp_proxy import TcpProxy
-from tests.transport.peers import LISTENER, dialing, forward, listening, make_handshake
+from tests.transport.peers import LISTENER_ID, make_handshake, message_with_value, running_link, running_listener
 from tests.transport.test_snapshots import CONTENT, FakeSource, MemoryDestination
 from tests.waiting import until
 
@@ -27,8 +26,8 @@ _LONG_PAUSE_S = 1.2
 
 
 @contextlib.asynccontextmanager
-async def proxied(*, bytes_per_s=float("inf"), **options):
-    async with listening(**options) as (receiver, target):
+async def proxied_listener(*, bytes_per_s=float("inf"), **options):
+    async with running_listener(**options) as (receiver, target):
         proxy = TcpProxy(target, bytes_per_s=bytes_per_s)
         async with proxy.listening() as address:
             yield receiver, proxy, address
@@ -37,31 +36,31 @@ async def proxied(*, bytes_per_s=float("inf"), **options):
 @pytest.mark.parametrize("size_bytes", [0, 20 << 20], ids=["idle", "blocked in a write"])
 async def test_black_holed_link_is_replaced(size_bytes: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, logger="kvstore.transport.link")
-    async with proxied() as (receiver, proxy, address), dialing(address) as dialer:
-        await until(lambda: dialer.link.up)
+    async with proxied_listener() as (receiver, proxy, address), running_link(address) as dialer:
+        await until(lambda: dialer.link.is_up)
         proxy.connections[0].black_hole()
         if size_bytes:
-            dialer.link.send(encode(forward(bytes(size_bytes))))
+            dialer.link.send(encode(message_with_value(bytes(size_bytes))))
             dialer.link.flush()
-        await until(lambda: dialer.events == [("up", LISTENER), ("lost", LISTENER), ("up", LISTENER)])
-        dialer.send(1)
+        await until(lambda: dialer.events == [("up", LISTENER_ID), ("lost", LISTENER_ID), ("up", LISTENER_ID)])
+        dialer.send_numbered(1)
         await until(lambda: receiver.received_numbers() == [1])
     assert any(_STALL_REASON in getattr(record, "reason", "") for record in caplog.records)
 
 
 async def test_link_is_closed_eventually_when_probes_fail_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with proxied() as (_, proxy, address), dialing(address) as dialer:
-        await until(lambda: dialer.link.up)
+    async with proxied_listener() as (_, proxy, address), running_link(address) as dialer:
+        await until(lambda: dialer.link.is_up)
         monkeypatch.setattr(watchdog, "IDLE_TIMEOUT_S", 1)
         proxy.black_hole_next = 1000
         proxy.connections[0].black_hole()
-        await until(lambda: ("lost", LISTENER) in dialer.events)
+        await until(lambda: ("lost", LISTENER_ID) in dialer.events)
 
 
 @pytest.mark.slow
 async def test_link_survives_idleness_a_paused_peer_and_a_slow_message() -> None:
-    async with proxied(bytes_per_s=100_000) as (receiver, proxy, address), dialing(address) as dialer:
-        await until(lambda: dialer.link.up)
+    async with proxied_listener(bytes_per_s=100_000) as (receiver, proxy, address), running_link(address) as dialer:
+        await until(lambda: dialer.link.is_up)
         await asyncio.sleep(_LONG_PAUSE_S)
 
         proxy.black_hole_next = 1000
@@ -71,10 +70,10 @@ async def test_link_survives_idleness_a_paused_peer_and_a_slow_message() -> None
         for connection in proxy.connections:
             connection.resume()
 
-        dialer.link.send(encode(forward(bytes(150_000))))
+        dialer.link.send(encode(message_with_value(bytes(150_000))))
         dialer.link.flush()
         await until(lambda: receiver.messages or len(dialer.events) > 1)
-        assert dialer.events == [("up", LISTENER)]
+        assert dialer.events == [("up", LISTENER_ID)]
 
 
 @pytest.mark.slow
@@ -93,7 +92,7 @@ async def test_snapshot_survives_slow_creation_a_slow_link_and_a_slow_disk() -> 
                 await asyncio.sleep(_LONG_PAUSE_S)
 
     destination = SlowDisk()
-    async with proxied(bytes_per_s=100_000, open_snapshot=create_slowly) as (_, _, address):
+    async with proxied_listener(bytes_per_s=100_000, open_snapshot=create_slowly) as (_, _, address):
         await fetch_snapshot(Connector(tls=None), address, make_handshake(), destination)
     assert destination.content == content
 
@@ -107,13 +106,13 @@ async def test_snapshot_creation_has_its_own_timeout(monkeypatch: pytest.MonkeyP
         await asyncio.Event().wait()
         yield FakeSource()
 
-    async with proxied(open_snapshot=never_finish) as (_, _, address):
+    async with proxied_listener(open_snapshot=never_finish) as (_, _, address):
         with pytest.raises(SnapshotTransferError, match=r"no chunk received for 0\.1 s"):
             await fetch_snapshot(Connector(tls=None), address, make_handshake(), MemoryDestination())
 
 
 async def test_black_holed_snapshot_is_abandoned_and_resumed() -> None:
-    async with proxied(open_snapshot=FakeSource().provide) as (_, proxy, address):
+    async with proxied_listener(open_snapshot=FakeSource().provide) as (_, proxy, address):
 
         class Interrupted(MemoryDestination):
             async def write(self, data: bytes) -> None:
@@ -141,7 +140,7 @@ async def test_sender_releases_the_snapshot_of_a_black_holed_transfer(monkeypatc
             released.set()
             raise
 
-    async with proxied(open_snapshot=provide) as (_, proxy, address):
+    async with proxied_listener(open_snapshot=provide) as (_, proxy, address):
         with pytest.raises(SnapshotTransferError):
             await fetch_snapshot(Connector(tls=None), address, make_handshake(), MemoryDestination())
         await until(released.is_set)

@@ -86,7 +86,7 @@ class Handshaker:
             configuration=self.cluster.configuration,
             log_sequence=self._log.sequence,
             to_acceptor_id=to,
-            channel=Channel.PROTOCOL,
+            channel=Channel.CONSENSUS,
         )
 
     def verify(self, peer: Handshake) -> HandshakeRejection | None:

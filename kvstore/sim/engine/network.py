@@ -1,7 +1,7 @@
 """The simulated network between nodes.
 
 Each ordered pair of nodes has a link. As in `kvstore.transport`, a link carries two connections, both dialed by the
-sender: *bulk* for messages that can be large, and *protocol* for the rest. They are ordered and lossless until a fault
+sender: *bulk* for messages that can be large, and *consensus* for the rest. They are ordered and lossless until a fault
 applies. Link faults may overlap.
 
 A connection can be reset, half-closed or stalled on its own. A broken connection loses the messages in flight, and is
@@ -247,7 +247,7 @@ class Network:
     # Connections
 
     def connection(self, sender: MachineId, to: MachineId, *, bulk: bool) -> Connection:
-        """Return the bulk or protocol connection that carries messages from `sender` to `to`."""
+        """Return the bulk or consensus connection that carries messages from `sender` to `to`."""
         return self._connections[sender, to, bulk]
 
     def connections(self, one: MachineId, other: MachineId) -> list[Connection]:

@@ -32,7 +32,7 @@ from tests.e2e.verify import check_writes_and_disks
 from tests.waiting import WAIT_S, until_blocking
 
 # Join, truncation and snapshot failpoints are left out: no node joins, and the logs are never truncated.
-FAILPOINTS = tuple(point for point in FAILPOINT_NAMES if point.split(".")[0] in {"commit", "send", "apply"})
+FAILPOINTS = tuple(point for point in FAILPOINT_NAMES if point.split(".")[0] in {"log_write", "send", "apply"})
 _FAILPOINT_TIMEOUT_S = 20.0
 _WRITES_AFTER_RESTART = 20
 KILLS_PER_CYCLE = 20

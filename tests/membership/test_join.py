@@ -1,8 +1,8 @@
 """Joining a running cluster, and replacing a member's lost or corrupt disk.
 
 A *node id* is its member id. Its *acceptor id* identifies it in Paxos and changes with each new log. A *reset*
-replaces a corrupt log with an empty one. The member list's *epoch* increases with each change. `has_data` means that
-the joining node's key-value database (its *state*) has already applied log entries.
+replaces a corrupt log with an empty one. The member list's *epoch* increases with each change. `has_applied_entries`
+means that the joining node's key-value database (its *state*) has already applied log entries.
 """
 
 from copy import deepcopy
@@ -138,7 +138,7 @@ def test_reused_node_id_gets_a_new_acceptor_id() -> None:
         (3, {"replace": True}, RefusalReason.STILL_ALIVE),
         (1, {"replace": True}, RefusalReason.STILL_ALIVE),
         (4, {"replace": True}, RefusalReason.NOT_FOUND),
-        (4, {"has_data": True}, RefusalReason.WRONG_CLUSTER),
+        (4, {"has_applied_entries": True}, RefusalReason.WRONG_CLUSTER),
     ],
 )
 def test_invalid_join_is_refused(node_id: int, options: dict[str, bool], reason: RefusalReason) -> None:

@@ -5,9 +5,8 @@ calls that arrive together, on one connection and with equal headers, to their m
 same responses as from the method's ordinary handler. A batch is not a transaction: each write has its own outcome.
 """
 
-from collections.abc import Callable, Coroutine, Iterator, Sequence
-from dataclasses import dataclass
-from typing import Any, Final
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import (
@@ -20,34 +19,16 @@ from kvproto.etcd.rpc_pb2 import (
     TxnRequest,
 )
 
-from kvstore.api.base import Context, Service
+from kvstore.api.base import Service
 from kvstore.api.errors import ApiError, TooManyRequests, write_error
 from kvstore.api.lease import grant_entry
+from kvstore.api.method import BatchHandler, BatchResponses, Context
 from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
 from kvstore.state import PutBatchResult, Rejection, txn_is_readonly
 from kvstore.state.auth import AccessDenied
 from kvstore.state.errors import RequestRejected
 from kvstore.state.txn import txn_may_be_expensive
 from kvstore.state.validation import check_put, check_txn
-
-BATCH_REQUESTS_MAX: Final = 256
-BATCH_BYTES_MAX: Final = 1 << 20
-
-BatchResponses = Iterator[bytes | ApiError]
-"""Each request's encoded response or error, in order. Built lazily, so consume it without yielding to the loop."""
-
-
-@dataclass(frozen=True, slots=True)
-class BatchHandler:
-    """Serves one or more calls of a method that have equal contexts. The frontend has checked their sizes.
-
-    Attributes:
-        accepts: Selects the eligible requests. Invalid and possibly expensive ones go to the ordinary handler.
-        handle: Executes eligible requests. A raised `ApiError` applies to all of them.
-    """
-
-    accepts: Callable[[Any], bool]
-    handle: Callable[[Sequence[Any], Context], Coroutine[Any, Any, BatchResponses]]
 
 
 class BatchService(Service):

@@ -29,8 +29,9 @@ from kvproto.etcd.rpc_pb2 import (
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend, NodeStatus
-from kvstore.api.base import Context, Service
+from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
+from kvstore.api.method import Context
 from kvstore.paxos.membership import (
     AddMember,
     Change,

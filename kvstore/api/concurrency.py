@@ -51,10 +51,11 @@ from kvproto.etcd.rpc_pb2 import (
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend
-from kvstore.api.base import Context, Service
+from kvstore.api.base import Service
 from kvstore.api.errors import ApiError, LeadershipLost, TooManyRequests
 from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
+from kvstore.api.method import Context
 from kvstore.api.watch import WatchService
 from kvstore.state.auth import INTERNAL
 

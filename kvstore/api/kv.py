@@ -29,8 +29,9 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.status import Code
 
-from kvstore.api.base import Context, Service
+from kvstore.api.base import Service
 from kvstore.api.errors import ApiError, TooManyRequests
+from kvstore.api.method import Context
 from kvstore.state import txn_is_readonly
 from kvstore.state.errors import RequestRejected
 from kvstore.state.mvcc.ranges import has_revision_filters
@@ -104,7 +105,7 @@ class KvService(Service):
             def start() -> Work[T]:
                 return _with_capacity_check(self.authorized_read(request, read(request), context), context)
 
-            return await self._read(start) if request.range_end else finish(start())
+            return await self.pacer.run_with_memory_limit(start) if request.range_end else finish(start())
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
 
@@ -144,7 +145,7 @@ class KvService(Service):
                     read = self._backend.store.read_txn_in_steps(request, operations_max)
                     return _with_capacity_check(self.authorized_read(request, read, context), context)
 
-                return self._fill_header(await self._read(start))
+                return self._fill_header(await self.pacer.run_with_memory_limit(start))
             check_size(request, self._backend.limits.request_bytes_max)
             entry = Entry(txn=request, txn_operations_max=self.replicated_txn_operations_max())
             await self.reject_if_too_expensive(entry, context)
@@ -157,7 +158,7 @@ class KvService(Service):
         await self._enforce_metadata(context)
         response = await self._write(Entry(compaction=request), CompactionResponse, context)
         if request.physical:
-            await self._collect_garbage()
+            await self._delete_compacted_rows()
         return self._fill_header(response)  # the term may have changed meanwhile
 
 

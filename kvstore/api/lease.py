@@ -10,6 +10,7 @@ A *read barrier* is etcd's ReadIndex wait. `Work` is a generator that yields its
 import asyncio
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from contextlib import nullcontext
 from typing import Any, Final
 
 from kvproto.command_pb2 import Entry
@@ -27,8 +28,9 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseTimeToLiveResponse,
 )
 
-from kvstore.api.base import Context, Service
+from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
+from kvstore.api.method import Context
 from kvstore.state.auth import PermissionDenied
 from kvstore.state.errors import RequestRejected
 from kvstore.state.resumable import Work
@@ -70,6 +72,7 @@ class LeaseService(Service):
             One response per request, with a TTL of 0 if the lease is gone.
         """
         await self._enforce_metadata(context)
+        leader_guard = self._require_leader_monitor.fail_if_leaderless if context.requires_leader else nullcontext
         batches = _batch_requests(requests)
         pending: dict[asyncio.Task[Mapping[int, int]], list[int]] = {}
 
@@ -83,13 +86,15 @@ class LeaseService(Service):
             while is_open or pending:
                 may_read = is_open and len(pending) < RENEWALS_MAX
                 futures: list[asyncio.Future[Any]] = [*pending, reader] if may_read else [*pending]
-                await self._with_leader(asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED), context)
+                with leader_guard():
+                    await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
                 if may_read and reader.done():
                     if (batch := reader.result()) is None:
                         is_open = False
                         continue
                     task = start([request.ID for request in batch])
-                    await self._with_leader(asyncio.wait([task], timeout=_ORDERING_TIMEOUT_S), context)
+                    with leader_guard():
+                        await asyncio.wait([task], timeout=_ORDERING_TIMEOUT_S)
                     if len(batch) > 1 and task.cancel():  # still running: renew one by one to isolate the slow lease
                         for lease_id in pending.pop(task):
                             start([lease_id])
@@ -122,7 +127,9 @@ class LeaseService(Service):
         remaining_s = await self._with_deadline(self._backend.time_to_live(request.ID), context)
         await self.wait_for_read_index(context)
         try:
-            return self._fill_header(await self._read(lambda: self._describe(request, remaining_s, context)))
+            return self._fill_header(
+                await self.pacer.run_with_memory_limit(lambda: self._describe(request, remaining_s, context))
+            )
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
 

@@ -5,6 +5,7 @@ A *slot* is a position in the Paxos log. `decided_end` and `applied_end` count t
 applied.
 """
 
+import asyncio
 import re
 from collections.abc import AsyncIterator
 from hashlib import sha256
@@ -33,8 +34,9 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.status import Code
 
-from kvstore.api.base import Context, Service
+from kvstore.api.base import Service
 from kvstore.api.errors import ApiError, NoLeader, SnapshotFailed, TimedOut
+from kvstore.api.method import Context
 from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS, node_id_of
 from kvstore.state.errors import RequestRejected
 
@@ -124,13 +126,13 @@ class MaintenanceService(Service):
     async def hash_kv(self, request: HashKVRequest, context: Context) -> HashKVResponse:
         """Hash the key history up to a revision. Hashes are comparable if their compact revisions are equal."""
         await self._enforce_metadata(context)
-        await self._collect_garbage()
+        await self._delete_compacted_rows()  # the hash covers all stored rows, and each node deletes at its own pace
         store = self._backend.store
         try:
             scan = store.begin_hash_kv(request.revision)
             response = HashKVResponse(compact_revision=scan.compacted_revision, hash_revision=scan.hashed_revision)
             response.header.revision = store.revision
-            response.hash = await self._run(store.hash_kv_in_steps(scan))
+            response.hash = await self.pacer.run(store.hash_kv_in_steps(scan))
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None
         return self._fill_header(response)
@@ -170,6 +172,11 @@ class MaintenanceService(Service):
         if request.targetID != leader:
             await self._with_deadline(self._backend.move_leader(request.targetID), context)
         return MoveLeaderResponse()
+
+    async def _wait_for_slot_boundary(self) -> None:
+        """Wait until no log slot is partly applied. Applying a large one takes several event loop passes."""
+        while self._backend.store.is_slot_partly_applied:  # noqa: ASYNC110  the next slot may start one event loop pass later
+            await asyncio.sleep(0)
 
     async def _catch_up(self, context: Context) -> None:
         """Wait until all acknowledged writes are applied here, unless there is no leader: a backup needs no quorum."""

@@ -1,14 +1,85 @@
-"""The description of an RPC method: its path, message classes, handlers and access policy."""
+"""The interface between the frontend and the API: RPC methods, their handlers, and the context of a call."""
 
-from collections.abc import AsyncIterator, Callable, Coroutine
-from dataclasses import dataclass, field
+import asyncio
+import math
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Sequence
+from dataclasses import KW_ONLY, dataclass
 from enum import Enum, auto
-from typing import Any
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
+from kvproto.status import Code
 
-from kvstore.api.base import Context
-from kvstore.api.batch import BatchHandler
+from kvstore.api.errors import ApiError
+from kvstore.state.auth import ANONYMOUS
+
+BATCH_REQUESTS_MAX: Final = 256
+BATCH_BYTES_MAX: Final = 1 << 20
+
+
+class Caller(NamedTuple):
+    """The identity of a client, as far as its connection shows it."""
+
+    address: str = ""  # host:port
+    common_name: str = ""  # from a verified client certificate
+    is_peer: bool = False  # the certificate belongs to a cluster member
+
+
+@dataclass(slots=True)
+class Context:
+    """Per-call information that the frontend passes to a handler.
+
+    Attributes:
+        timeout_s: The client's timeout.
+        metadata: gRPC metadata, with lower-case keys.
+        stopping: Completes when the server begins to shut down.
+        can_buffer_response: Returns False while too many unsent responses are buffered to build another large one.
+        caller: The client's address and certificate.
+        credential: The number that stands for the authenticated user (see `kvstore.state.auth`).
+        user: That user's name, for the audit log.
+        audit_denial: Writes an error message to the audit log. Streams call it when they deny a single request.
+        consensus_s: How long the call has waited for replication or for the leader, for the slow-request log.
+    """
+
+    timeout_s: float = math.inf
+    metadata: Iterable[tuple[str, str | bytes]] = ()
+    stopping: "asyncio.Future[None] | None" = None
+    can_buffer_response: Callable[[], bool] = lambda: True
+    caller: Caller = Caller()  # noqa: RUF009 - immutable
+    credential: int = ANONYMOUS
+    user: str = ""
+    audit_denial: Callable[[str], None] = lambda _message: None
+    consensus_s: float = 0.0
+
+    @property
+    def cluster_id(self) -> int:
+        """The cluster that the client restricts this call to, or 0 for any.
+
+        Raises:
+            ApiError: If the metadata value is not hexadecimal.
+        """
+        for key, value in self.metadata:
+            if key == "kvstore-cluster-id":
+                try:
+                    return int(value, 16)
+                except ValueError:
+                    text = f"kvstore: metadata {key} must be hexadecimal, got {value[:32]!r}"
+                    raise ApiError(Code.INVALID_ARGUMENT, text) from None
+        return 0
+
+    @property
+    def requires_leader(self) -> bool:
+        """Whether the client wants an error if no leader gets elected. As in etcd, the first value counts."""
+        for key, value in self.metadata:
+            if key == "hasleader":
+                return value == "true"
+        return False
+
+    @property
+    def fails_fast(self) -> bool:
+        """Whether a client that requires a leader would rather try another node than wait for an election."""
+        return ("kvstore-fail-fast", "true") in self.metadata
+
 
 StreamHandler = Callable[
     [AsyncIterator[Any], Context], AsyncIterator[Message | bytes | list[bytes] | tuple[bytes, ...]]
@@ -20,6 +91,23 @@ A response is a message, its encoding, or a list of the parts of its encoding. A
 
 Handler = Callable[[Any, Context], Coroutine[Any, Any, Message | list[bytes]]]
 """Returns the response to a unary request, or the encoded parts of a large one. Fails by raising `ApiError`."""
+
+
+BatchResponses = Iterator[bytes | ApiError]
+"""Each request's encoded response or error, in order. Built lazily, so consume it without yielding to the loop."""
+
+
+@dataclass(frozen=True, slots=True)
+class BatchHandler:
+    """Serves one or more calls of a method that have equal contexts. The frontend has checked their sizes.
+
+    Attributes:
+        accepts: Selects the eligible requests. Invalid and possibly expensive ones go to the ordinary handler.
+        handle: Executes eligible requests. A raised `ApiError` applies to all of them.
+    """
+
+    accepts: Callable[[Any], bool]
+    handle: Callable[[Sequence[Any], Context], Coroutine[Any, Any, BatchResponses]]
 
 
 class Policy(Enum):
@@ -40,13 +128,14 @@ class Method:
     """An RPC method at `/package.Service/Name`. It has either a `handler` or a `stream_handler`."""
 
     path: str
-    handler: Handler | None
     request_class: type[Message]
     response_class: type[Message]
+    _: KW_ONLY
+    policy: Policy
+    handler: Handler | None = None
     stream_handler: StreamHandler | None = None
     batch_handler: BatchHandler | None = None
     """Serves several unary calls at once. Requests that it does not accept go to `handler`."""
-    policy: Policy = field(kw_only=True)
 
     @property
     def service(self) -> str:

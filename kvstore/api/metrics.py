@@ -14,8 +14,7 @@ from kvproto.status import Code
 from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.api.base import Context
-from kvstore.api.method import Method
+from kvstore.api.method import Context, Method
 from kvstore.timing import Histogram, StageTimers
 
 logger = logging.getLogger(__name__)

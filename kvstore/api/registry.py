@@ -3,8 +3,12 @@
 Besides etcd's methods it has the *session stream*, through which kvclient pipelines requests and retries writes safely.
 """
 
+from collections.abc import Callable
 from dataclasses import replace
+from inspect import isasyncgenfunction
+from typing import Any
 
+from google.protobuf.message import Message
 from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
 from kvproto.session_pb2 import ClientBatch, ServerBatch
 
@@ -19,7 +23,7 @@ from kvstore.api.concurrency import ElectionService, LockService, WaitQueues
 from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.maintenance import MaintenanceService
-from kvstore.api.method import Handler, Method, Policy, StreamHandler
+from kvstore.api.method import Method, Policy
 from kvstore.api.metrics import RequestMetrics
 from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
@@ -28,6 +32,14 @@ SESSION_PATH = "/kvstore.session.v1.Session/Stream"
 
 ETCD_PACKAGES = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
 """The generated module for each of etcd's protobuf packages, in dependency order."""
+
+_IRREGULAR_MESSAGES: dict[str, tuple[type[Message], type[Message]]] = {
+    "/etcdserverpb.KV/RangeStream": (rpc_pb2.RangeRequest, rpc_pb2.RangeStreamResponse),
+    "/etcdserverpb.KV/Compact": (rpc_pb2.CompactionRequest, rpc_pb2.CompactionResponse),
+    "/v3electionpb.Election/Observe": (election_pb2.LeaderRequest, election_pb2.LeaderResponse),
+    SESSION_PATH: (ClientBatch, ServerBatch),
+}
+"""The request and response classes that are not named after their method."""
 
 
 def all_methods(
@@ -56,7 +68,7 @@ def all_methods(
     auth = AuthService(backend, tokens)
     sessions = SessionService(backend, metrics)
     kv = KvService(backend)
-    batched = BatchService(backend).handlers()  # these serve several unary calls of one method at once
+    batch_handlers = BatchService(backend).handlers()  # these serve several unary calls of one method at once
     maintenance = MaintenanceService(backend)
     cluster = ClusterService(backend, peer_scheme=peer_scheme)
     watches = WatchService(backend, progress_interval_s=watch_progress_s)
@@ -69,19 +81,12 @@ def all_methods(
         _method("/etcdserverpb.KV/Put", Policy.USER, kv.put),
         _method("/etcdserverpb.KV/DeleteRange", Policy.USER, kv.delete_range),
         _method("/etcdserverpb.KV/Txn", Policy.USER, kv.txn),
-        Method(
-            "/etcdserverpb.KV/RangeStream",
-            None,
-            rpc_pb2.RangeRequest,
-            rpc_pb2.RangeStreamResponse,
-            kv.range_stream,
-            policy=Policy.USER,
-        ),
-        _method("/etcdserverpb.KV/Compact", Policy.ROOT, kv.compact, message_prefix="Compaction"),
-        _method("/etcdserverpb.Watch/Watch", Policy.USER, stream_handler=watches.watch),
+        _method("/etcdserverpb.KV/RangeStream", Policy.USER, kv.range_stream),
+        _method("/etcdserverpb.KV/Compact", Policy.ROOT, kv.compact),
+        _method("/etcdserverpb.Watch/Watch", Policy.USER, watches.watch),
         _method("/etcdserverpb.Lease/LeaseGrant", Policy.USER, leases.grant),
         _method("/etcdserverpb.Lease/LeaseRevoke", Policy.USER, leases.revoke),
-        _method("/etcdserverpb.Lease/LeaseKeepAlive", Policy.USER, stream_handler=leases.keep_alive),
+        _method("/etcdserverpb.Lease/LeaseKeepAlive", Policy.USER, leases.keep_alive),
         _method("/etcdserverpb.Lease/LeaseTimeToLive", Policy.USER, leases.time_to_live),
         _method("/etcdserverpb.Lease/LeaseLeases", Policy.USER, leases.leases),
         _method("/v3lockpb.Lock/Lock", Policy.USER, locks.lock),
@@ -89,9 +94,7 @@ def all_methods(
         _method("/v3electionpb.Election/Campaign", Policy.USER, elections.campaign),
         _method("/v3electionpb.Election/Proclaim", Policy.USER, elections.proclaim),
         _method("/v3electionpb.Election/Leader", Policy.USER, elections.leader),
-        _method(
-            "/v3electionpb.Election/Observe", Policy.USER, stream_handler=elections.observe, message_prefix="Leader"
-        ),
+        _method("/v3electionpb.Election/Observe", Policy.USER, elections.observe),
         _method("/v3electionpb.Election/Resign", Policy.USER, elections.resign),
         _method("/etcdserverpb.Maintenance/Status", Policy.USER, maintenance.status),
         _method("/etcdserverpb.Maintenance/Alarm", Policy.USER, maintenance.alarm),
@@ -100,7 +103,7 @@ def all_methods(
         _method("/etcdserverpb.Maintenance/Hash", Policy.ROOT, maintenance.hash),
         _method("/etcdserverpb.Maintenance/HashKV", Policy.ROOT, maintenance.hash_kv),
         _method("/etcdserverpb.Maintenance/MoveLeader", Policy.ROOT, maintenance.move_leader),
-        _method("/etcdserverpb.Maintenance/Snapshot", Policy.ROOT, stream_handler=maintenance.snapshot),
+        _method("/etcdserverpb.Maintenance/Snapshot", Policy.ROOT, maintenance.snapshot),
         _method("/etcdserverpb.Cluster/MemberList", Policy.USER_OR_PEER, cluster.member_list),  # joining nodes call it
         _method("/etcdserverpb.Cluster/MemberAdd", Policy.ROOT, cluster.member_add),
         _method("/etcdserverpb.Cluster/MemberRemove", Policy.ROOT, cluster.member_remove),
@@ -123,29 +126,23 @@ def all_methods(
         _method("/etcdserverpb.Auth/RoleDelete", Policy.ROOT, auth.change),
         _method("/etcdserverpb.Auth/RoleGrantPermission", Policy.ROOT, auth.change),
         _method("/etcdserverpb.Auth/RoleRevokePermission", Policy.ROOT, auth.change),
-        Method(SESSION_PATH, None, ClientBatch, ServerBatch, sessions.stream, policy=Policy.USER),
+        _method(SESSION_PATH, Policy.USER, sessions.stream),
     )
     protect = AuthInterceptor(backend, tokens, audit or AuditLog()).protect
-    return {method.path: protect(replace(method, batch_handler=batched.get(method.path))) for method in methods}
+    return {method.path: protect(replace(method, batch_handler=batch_handlers.get(method.path))) for method in methods}
 
 
-def etcd_methods(backend: Backend) -> dict[str, Method]:
-    """Return only the methods that etcd has too."""
-    return {path: method for path, method in all_methods(backend).items() if path != SESSION_PATH}
+def _method(path: str, policy: Policy, handler: Callable[..., Any]) -> Method:
+    """Describe a method. It is a streaming one if `handler` is an async generator."""
+    messages = _IRREGULAR_MESSAGES.get(path) or _messages_named_after(path)
+    if isasyncgenfunction(handler):
+        return Method(path, *messages, policy=policy, stream_handler=handler)
+    return Method(path, *messages, policy=policy, handler=handler)
 
 
-def _method(
-    path: str,
-    policy: Policy,
-    handler: Handler | None = None,
-    *,
-    stream_handler: StreamHandler | None = None,
-    message_prefix: str = "",
-) -> Method:
-    """Describe an etcd method. Its message classes are named after the method unless `message_prefix` is given."""
+def _messages_named_after(path: str) -> tuple[type[Message], type[Message]]:
     _, service, name = path.split("/")
-    module, prefix = ETCD_PACKAGES[service.partition(".")[0]], message_prefix or name
+    module = ETCD_PACKAGES[service.partition(".")[0]]
     if service == "etcdserverpb.Auth":
-        prefix = f"Auth{name.removeprefix('Auth')}"
-    request_class, response_class = getattr(module, f"{prefix}Request"), getattr(module, f"{prefix}Response")
-    return Method(path, handler, request_class, response_class, stream_handler, policy=policy)
+        name = f"Auth{name.removeprefix('Auth')}"
+    return getattr(module, f"{name}Request"), getattr(module, f"{name}Response")

@@ -33,8 +33,9 @@ from kvproto.session_pb2 import ClientBatch, Error, Open, Read, ReadResponse, Se
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend
-from kvstore.api.base import Context, NoLeaderMonitor, Service
+from kvstore.api.base import NoLeaderMonitor, Service
 from kvstore.api.errors import ApiError, NoLeader, TimedOut
+from kvstore.api.method import Context
 from kvstore.api.metrics import Measurement, RequestMetrics
 from kvstore.state import PutBatchResult, Rejection, Result, txn_is_readonly
 from kvstore.state.auth import DENIAL_MESSAGES
@@ -210,7 +211,8 @@ class _StreamReads:
         if not (linearizable or gets.numbers):
             return
         try:
-            await self._service.confirm_reads(context)
+            with self._service.leader_monitor.fail_if_leaderless():
+                await self._service.wait_for_read_index(context)
         except ApiError as error:
             rejection = Rejection(error.code, error.message)
             self._reject(ranges, gets.numbers, rejection)
@@ -312,7 +314,7 @@ class _StreamReads:
                 return None
             return (yield from self._service.authorized_read(request, start(), self._context))
 
-        while (response := await self._service.read(start_unless_full)) is None:
+        while (response := await self._service.pacer.run_with_memory_limit(start_unless_full)) is None:
             await self._buffer.wait_for_read_capacity()
         return response
 
@@ -387,7 +389,8 @@ class SessionService(Service):
             return
         # A rejection makes the client abandon the session, so it must not come from a node that has yet to apply the
         # opening, or from a leftover node of a replaced cluster.
-        await self.confirm_reads()
+        with self.leader_monitor.fail_if_leaderless():
+            await self.wait_for_read_index(Context())
         if request.cluster_id:
             self._check_cluster_id(request.cluster_id)
         # This raises if the login was revoked, so that the client logs in again instead of abandoning the session.
@@ -422,32 +425,6 @@ class SessionService(Service):
             if self._backend.status().leader is None:
                 raise NoLeader from None
             raise
-
-    async def confirm_reads(self, context: Context | None = None) -> None:
-        """Wait for a read barrier, raising `NoLeader` as soon as `leader_monitor` reports an outage."""
-        if self.leader_monitor.is_leaderless:
-            raise NoLeader
-        task = asyncio.current_task()
-        assert task is not None, "must be called from a task"
-        is_interrupted = False
-
-        def interrupt() -> None:
-            nonlocal is_interrupted
-            is_interrupted = task.cancel()
-
-        unsubscribe = self.leader_monitor.subscribe(interrupt)
-        try:
-            await self.wait_for_read_index(context or Context())
-        except asyncio.CancelledError:
-            if is_interrupted and not task.uncancel():  # a simultaneous cancellation from outside takes precedence
-                raise NoLeader from None
-            raise
-        finally:
-            unsubscribe()
-
-    async def read(self, start: Callable[[], Work[T]]) -> T:
-        """Run a read within the time and memory budgets that all session streams share."""
-        return await self._read(start)
 
 
 class _Stream:

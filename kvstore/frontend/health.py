@@ -41,17 +41,10 @@ class HealthService:
 
     def methods(self) -> tuple[Method, Method]:
         """Return the Check and Watch methods."""
-        request, response = health_pb2.HealthCheckRequest, health_pb2.HealthCheckResponse
+        messages = health_pb2.HealthCheckRequest, health_pb2.HealthCheckResponse
         return (
-            Method("/grpc.health.v1.Health/Check", self._check, request, response, policy=Policy.PUBLIC),
-            Method(
-                "/grpc.health.v1.Health/Watch",
-                None,
-                request,
-                response,
-                stream_handler=self._watch,
-                policy=Policy.PUBLIC,
-            ),
+            Method("/grpc.health.v1.Health/Check", *messages, policy=Policy.PUBLIC, handler=self._check),
+            Method("/grpc.health.v1.Health/Watch", *messages, policy=Policy.PUBLIC, stream_handler=self._watch),
         )
 
     async def _check(self, request: Any, _context: Context) -> Any:

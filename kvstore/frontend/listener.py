@@ -229,7 +229,7 @@ class Frontend:
             raise NotReady(reason)
 
         self._dispatcher.fallback = Method(
-            "/suspended", reject, Empty, Empty, stream_handler=reject, policy=Policy.PUBLIC
+            "/suspended", Empty, Empty, handler=reject, stream_handler=reject, policy=Policy.PUBLIC
         )
         for path in self._methods:
             self._dispatcher.methods.pop(path, None)

@@ -26,7 +26,6 @@ def reflection_method(methods: Collection[Method]) -> Method:
     servicer = aio.ReflectionServicer(services, _pool(methods))  # type: ignore[attr-defined]
     return Method(
         f"/{SERVICE_NAME}/ServerReflectionInfo",
-        handler=None,
         request_class=reflection_pb2.ServerReflectionRequest,
         response_class=reflection_pb2.ServerReflectionResponse,
         stream_handler=servicer.ServerReflectionInfo,

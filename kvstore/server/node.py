@@ -25,12 +25,12 @@ from typing import assert_never
 from kvproto.session_pb2 import Leader
 
 from kvstore.api.backend import HeaderFields, NodeLimits, NodeStatus
-from kvstore.api.base import yield_to_requests
 from kvstore.api.errors import (
     LeaderTransferTimedOut,
     Quarantined,
     SnapshotFailed,
 )
+from kvstore.api.pacing import yield_to_requests
 from kvstore.failpoints import failpoint
 from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import LeadershipChanged, Role

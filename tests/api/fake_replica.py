@@ -13,7 +13,17 @@ from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
 from kvproto.etcd.rpc_pb2 import ResponseHeader
 from kvproto.session_pb2 import Leader
 
-from kvstore.api import ApiError, Context, HeaderFields, NodeLimits, NodeStatus, SessionResultsCallback
+from kvstore.api import (
+    ApiError,
+    Context,
+    HeaderFields,
+    Method,
+    NodeLimits,
+    NodeStatus,
+    SessionResultsCallback,
+    all_methods,
+)
+from kvstore.api.registry import SESSION_PATH
 from kvstore.paxos.membership import Change, ChangeOutcome, MemberProgress, Refusal, next_configuration
 from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Configuration
 from kvstore.state import Rejection, Result, SessionOpened, Store
@@ -207,3 +217,8 @@ class FakeReplica:
             if not self.blocked_calls:
                 self.has_blocked_calls.clear()
                 self.has_no_blocked_calls.set()
+
+
+def etcd_methods(replica: FakeReplica) -> dict[str, Method]:
+    """Return only the methods that etcd has too, by gRPC path."""
+    return {path: method for path, method in all_methods(replica).items() if path != SESSION_PATH}

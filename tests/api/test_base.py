@@ -1,7 +1,7 @@
 """Behaviour that all services share: deadlines, waiting for a leader, and time and memory budgets for reads.
 
 A *session* is kvclient's request stream. `election_grace_s` is how long a node without a leader lets calls wait for
-one. `_SHARED_READ_UNITS` is the memory that all unfinished reads may hold together, in multiples of
+one. `_READ_MEMORY_UNITS_MAX` is the memory that all unfinished reads may hold together, in multiples of
 `BYTES_PER_WORK_UNIT`.
 """
 
@@ -12,7 +12,7 @@ import pytest
 from kvproto.etcd.rpc_pb2 import WatchCreateRequest
 from kvproto.session_pb2 import Read
 
-from kvstore.api import Context, NoLeader, base
+from kvstore.api import Context, NoLeader, base, pacing
 from kvstore.api.base import Deadlines
 from kvstore.api.concurrency import _watch_events
 from kvstore.api.kv import KvService
@@ -163,7 +163,7 @@ async def test_concurrent_large_ranges_use_bounded_memory(monkeypatch):
             yield cost
 
     monkeypatch.setattr(ranges.RangeScan, "run", measured_run)
-    monkeypatch.setattr(base, "_SHARED_READ_UNITS", 4 * MB // BYTES_PER_WORK_UNIT)
+    monkeypatch.setattr(pacing, "_READ_MEMORY_UNITS_MAX", 4 * MB // BYTES_PER_WORK_UNIT)
     kv = KvService(replica_with_data(10))
 
     async def count() -> int:
@@ -174,7 +174,7 @@ async def test_concurrent_large_ranges_use_bounded_memory(monkeypatch):
 
 
 async def test_queued_session_reads_all_complete(monkeypatch):
-    monkeypatch.setattr(base, "_SHARED_READ_UNITS", MB // BYTES_PER_WORK_UNIT)
+    monkeypatch.setattr(pacing, "_READ_MEMORY_UNITS_MAX", MB // BYTES_PER_WORK_UNIT)
     async with session_client(replica_with_data(9)) as client:
         await client.open()
         for number in range(6):

@@ -21,8 +21,8 @@ from kvproto.etcd.election_pb2 import (
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Context, concurrency, etcd_methods
-from tests.api.fake_replica import CLUSTER_ID, FakeReplica
+from kvstore.api import ApiError, Context, concurrency
+from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
 from tests.state.helpers import delete, get, grant, put, revoke
 from tests.waiting import until
 

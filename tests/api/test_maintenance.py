@@ -25,12 +25,12 @@ from kvproto.etcd.rpc_pb2 import (
 )
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Context, etcd_methods
+from kvstore.api import ApiError, Context
 from kvstore.api.cluster import ClusterService
 from kvstore.api.maintenance import MaintenanceService
 from kvstore.state import Store, open_state
 from kvstore.state.resumable import finish
-from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header, members
+from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, etcd_methods, header, members
 from tests.state.helpers import batch, compact, entry, put
 
 PUBLISH = PublishMember(node_id=1, name="one", client_urls=["http://c:1"], peer_urls=["http://p:1"])

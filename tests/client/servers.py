@@ -14,9 +14,8 @@ import grpc.aio
 import pytest
 from kvclient import DeadlineExceeded, KvError, Unavailable
 
-from kvstore.api import etcd_methods
 from kvstore.frontend import Frontend
-from tests.api.fake_replica import FakeReplica
+from tests.api.fake_replica import FakeReplica, etcd_methods
 from tests.waiting import WAIT_S
 
 

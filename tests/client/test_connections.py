@@ -10,11 +10,11 @@ from contextlib import AsyncExitStack
 import pytest
 from kvclient import AsyncClient, Client, KvError, _grpc
 
-from kvstore.api import etcd_methods
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.frontend import Frontend
 from kvstore.net.ports import free_base_port
 from kvstore.testing.cluster import InProcessCluster
+from tests.api.fake_replica import etcd_methods
 from tests.client.etcd import etcd
 from tests.client.servers import api_server, scripted_server, unused_endpoint
 from tests.client.test_faults import NO_LEADER

@@ -10,11 +10,12 @@ from dataclasses import dataclass
 import grpc
 import grpc.aio
 from google.protobuf.message import Message
+from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
-from kvstore.api import Method, etcd_methods
+from kvstore.api import Method, Policy
 from kvstore.frontend import Frontend
 from kvstore.net.http2.frames import END_HEADERS, HEADERS, PREFACE, SETTINGS, frame
-from tests.api.fake_replica import CLUSTER_ID, FakeReplica
+from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
 from tests.net.http2.helpers import header_block
 from tests.state.helpers import get
 
@@ -55,6 +56,11 @@ async def serve(*, extra_methods: tuple[Method, ...] = (), tls=None, **options) 
             yield Server(frontend, replica, channel, port, methods)
     finally:
         await frontend.stop(grace_s=0)
+
+
+def fake_method(name: str, **handlers) -> Method:
+    """Describe a method, named like `KV/Put`, that uses the messages of Range."""
+    return Method(f"/etcdserverpb.{name}", RangeRequest, RangeResponse, policy=Policy.PUBLIC, **handlers)
 
 
 async def rpc_error(call) -> tuple[grpc.StatusCode, str]:

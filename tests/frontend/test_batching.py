@@ -14,11 +14,11 @@ from kvproto.etcd.lock_pb2 import LockRequest
 from kvproto.etcd.rpc_pb2 import AlarmRequest, PutResponse, RangeResponse
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Context, etcd_methods
+from kvstore.api import ApiError, Context
 from kvstore.frontend.admission import Quota, QuotaShare
 from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
 from kvstore.sim.workloads.actions import expand_entries
-from tests.api.fake_replica import CLUSTER_ID, FakeReplica
+from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
 from tests.frontend.helpers import Server, connect, serve
 from tests.net.http2.helpers import REQUEST_HEADERS, ClientServerPair
 from tests.state.helpers import delete, entry, get, grant, put, revoke, txn

@@ -12,17 +12,17 @@ import subprocess
 import threading
 
 import pytest
-from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
+from kvproto.etcd.rpc_pb2 import RangeResponse
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Method, Policy, etcd_methods
+from kvstore.api import ApiError
 from kvstore.frontend import admission
 from kvstore.frontend.gateway import connection as gateway
 from kvstore.frontend.gateway import json_codec
 from kvstore.frontend.gateway.connection import PREFIXES, ROUTES
 from kvstore.net.http2 import limits
-from tests.api.fake_replica import CLUSTER_ID, FakeReplica
-from tests.frontend.helpers import exchange, http_request, serve
+from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
+from tests.frontend.helpers import exchange, fake_method, http_request, serve
 from tests.state.helpers import put
 from tests.waiting import until
 
@@ -145,9 +145,7 @@ async def test_stream_error_is_last_object():
         yield RangeResponse(count=1)
         raise ApiError(Code.UNAVAILABLE, "no more")
 
-    method = Method(
-        "/etcdserverpb.Watch/Watch", None, RangeRequest, RangeResponse, stream_handler=fail, policy=Policy.PUBLIC
-    )
+    method = fake_method("Watch/Watch", stream_handler=fail)
     async with serve(extra_methods=(method,)) as server:
         status, text = await asyncio.to_thread(read_watch_lines, server.port)
         assert status == 200

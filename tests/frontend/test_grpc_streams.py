@@ -6,9 +6,9 @@ import grpc
 import pytest
 from kvproto.etcd.rpc_pb2 import PutRequest, RangeRequest, RangeResponse
 
-from kvstore.api import Method, Policy
+from kvstore.api import Method
 from kvstore.net.http2.frames import ACK, DATA, PING, WINDOW_UPDATE, frame
-from tests.frontend.helpers import HTTP2_HANDSHAKE, Server, headers_frame, rpc_error, serve
+from tests.frontend.helpers import HTTP2_HANDSHAKE, Server, fake_method, headers_frame, rpc_error, serve
 from tests.waiting import WAIT_S, until
 
 LARGE_BYTES = 1_500_000
@@ -33,14 +33,7 @@ class Echo:
 
     @property
     def method(self) -> Method:
-        return Method(
-            "/etcdserverpb.Test/Echo",
-            None,
-            RangeRequest,
-            RangeResponse,
-            stream_handler=self.handle,
-            policy=Policy.PUBLIC,
-        )
+        return fake_method("Test/Echo", stream_handler=self.handle)
 
 
 def start_echo(server: Server, **options):

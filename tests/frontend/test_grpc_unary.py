@@ -11,19 +11,18 @@ from kvproto.etcd.rpc_pb2 import (
     DeleteRangeResponse,
     MemberListRequest,
     PutResponse,
-    RangeRequest,
     RangeResponse,
     StatusRequest,
 )
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Method, Policy
+from kvstore.api import ApiError
 from kvstore.frontend import MESSAGE_BYTES_MAX, Frontend
 from kvstore.net.http2.frames import ACK, PING, frame
 from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import header
-from tests.frontend.helpers import HTTP2_HANDSHAKE, Server, assert_serving, connect, rpc_error, serve
+from tests.frontend.helpers import HTTP2_HANDSHAKE, Server, assert_serving, connect, fake_method, rpc_error, serve
 from tests.state.helpers import delete, get, put, txn
 from tests.waiting import start_task, until
 
@@ -58,7 +57,7 @@ async def test_api_error_becomes_grpc_status(code):
     async def reject(request, context):
         raise ApiError(code, "text: byte for byte ü")
 
-    method = Method("/etcdserverpb.Test/Reject", reject, RangeRequest, RangeResponse, policy=Policy.PUBLIC)
+    method = fake_method("Test/Reject", handler=reject)
     async with serve(extra_methods=(method,)) as server:
         assert await rpc_error(server.call("Test/Reject", get(b"a"))) == (
             grpc.StatusCode[code.name],
@@ -75,8 +74,8 @@ async def test_handler_bug_is_logged_but_not_disclosed(caplog):
         return None
 
     methods = (
-        Method("/etcdserverpb.Test/Fail", fail, RangeRequest, RangeResponse, policy=Policy.PUBLIC),
-        Method("/etcdserverpb.Test/ReturnNone", return_none, RangeRequest, RangeResponse, policy=Policy.PUBLIC),
+        fake_method("Test/Fail", handler=fail),
+        fake_method("Test/ReturnNone", handler=return_none),
     )
     async with serve(extra_methods=methods) as server:
         for name in ("Test/Fail", "Test/ReturnNone"):
@@ -97,7 +96,7 @@ async def test_metadata_and_timeout_reach_handler():
         contexts.append((context.requires_leader, context.timeout_s))
         return RangeResponse()
 
-    method = Method("/etcdserverpb.Test/Watch", record_context, RangeRequest, RangeResponse, policy=Policy.PUBLIC)
+    method = fake_method("Test/Watch", handler=record_context)
     async with serve(extra_methods=(method,)) as server:
         await server.call("Test/Watch", get(b"a"), metadata=(("hasleader", "true"),), timeout=60)
         await server.call("Test/Watch", get(b"a"))
@@ -232,7 +231,7 @@ async def test_error_raised_on_cancellation_is_ignored(caplog):
             cancelled.set()
             raise ApiError(Code.UNAVAILABLE, "gave up") from None
 
-    method = Method("/etcdserverpb.Test/Block", handler, RangeRequest, RangeResponse, policy=Policy.PUBLIC)
+    method = fake_method("Test/Block", handler=handler)
     async with serve(extra_methods=(method,), in_flight_max=1) as server:
         call = server.call("Test/Block", get(b"a"))
         await entered.wait()

@@ -26,7 +26,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "rejects a resume before catching up",
-        Edit(SessionService._authorize_resume, "await self.confirm_reads()", "pass"),
+        Edit(SessionService._authorize_resume, "await self.wait_for_read_index(Context())", "pass"),
         test=f"{_OWNERSHIP}::test_lagging_node_catches_up_before_it_rejects_a_resume",
     ),
     Mutant(

@@ -17,10 +17,9 @@ from kvproto.status import Code
 from kvstore.api.auth.audit import AuditLog, Event
 from kvstore.api.auth.tokens import TokenProvider, find_token
 from kvstore.api.backend import Backend
-from kvstore.api.base import Context, Service
-from kvstore.api.batch import BatchResponses
+from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
-from kvstore.api.method import Method, Policy
+from kvstore.api.method import BatchResponses, Context, Method, Policy
 from kvstore.state.auth import ANONYMOUS, DENIAL_MESSAGES, INTERNAL, AccessDenied, InvalidToken, PermissionDenied
 
 

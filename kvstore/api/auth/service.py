@@ -19,8 +19,9 @@ from kvproto.status import Code
 from kvstore.api.auth.passwords import PasswordChecker
 from kvstore.api.auth.tokens import TokenProvider
 from kvstore.api.backend import Backend
-from kvstore.api.base import Context, Service
+from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
+from kvstore.api.method import Context
 from kvstore.paxos.types import CLUSTER_VERSION_WITH_AUTH
 from kvstore.state.auth import ROOT, Auth, AuthRejected, InvalidToken, User
 from kvstore.state.errors import RequestRejected, RequestTooLarge

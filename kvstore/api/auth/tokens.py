@@ -20,8 +20,9 @@ from kvproto.command_pb2 import AuthCommand, Entry, StoreToken
 from kvproto.etcd.rpc_pb2 import AuthStatusResponse
 
 from kvstore.api.backend import Backend
-from kvstore.api.base import Context, Service
+from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
+from kvstore.api.method import Context
 
 TOKEN_TTL_S: Final = 300
 

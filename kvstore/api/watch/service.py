@@ -13,8 +13,9 @@ from kvproto.etcd.rpc_pb2 import WatchCreateRequest, WatchRequest
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend
-from kvstore.api.base import Context, Service
+from kvstore.api.base import Service
 from kvstore.api.errors import ApiError, NoLeader
+from kvstore.api.method import Context
 from kvstore.api.watch.hub import WatchHub
 from kvstore.state.auth import AccessDenied, PermissionDenied
 
@@ -63,7 +64,9 @@ class WatchService(Service):
         self._calls[call] = None
         reader = asyncio.ensure_future(call.read(requests, context.stopping))
         reader.add_done_callback(call.on_reader_done)
-        unsubscribe = self._on_no_leader(lambda: call.fail(NoLeader())) if context.requires_leader else None
+        unsubscribe = None
+        if context.requires_leader:
+            unsubscribe = self._require_leader_monitor.subscribe(lambda: call.fail(NoLeader()))
         try:
             while (responses := await call.next_responses()) is not None:
                 yield tuple(responses)

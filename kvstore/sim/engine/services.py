@@ -19,11 +19,11 @@ from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseKeepAliveRequest, Leas
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend, HeaderFields, NodeLimits
-from kvstore.api.base import Context
 from kvstore.api.concurrency import LockService, WaitQueues
 from kvstore.api.errors import ApiError
 from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
+from kvstore.api.method import Context
 from kvstore.api.watch import WatchService
 from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.replica.config import Overloaded

@@ -1,0 +1,126 @@
+"""Bounds on the time and memory that long reads take away from other requests.
+
+A long read is a generator (`Work`) that yields the cost of each step in *work units*. One unit is about the cost of
+writing one small row; see `kvstore.state.resumable`.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import closing, suppress
+from itertools import accumulate
+from typing import Final, TypeVar
+
+from kvstore.state.errors import LimitExceeded, RequestRejected
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Work
+
+_SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_WORK_UNIT  # a read up to this size is never restarted
+_READ_MEMORY_UNITS_MAX: Final = (64 << 20) // BYTES_PER_WORK_UNIT  # the memory allowance of all unfinished reads
+_UNPACED_UNITS: Final = 64  # a read this cheap, like any ordinary request, does not count towards WORK_PER_ITERATION
+_YIELD_PASSES: Final = 16  # a pass is one iteration of the event loop
+_YIELD_MAX_S: Final = 0.05
+
+T = TypeVar("T")
+
+
+class _ReadMemoryFull(Exception):
+    """Unfinished reads hold too much memory for this one to continue."""
+
+
+async def yield_to_requests() -> None:
+    """Let the event loop run several passes between two slices of long work.
+
+    A request needs about a dozen passes to get from its socket to its response. With one pass per slice, a lease
+    renewal would wait for a dozen slices on every node that it visits.
+    """
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + _YIELD_MAX_S
+    for _ in range(_YIELD_PASSES):
+        await asyncio.sleep(0)
+        if loop.time() >= deadline:
+            return
+
+
+def is_cheap(dry_run: Work[None]) -> bool:
+    """Return whether a dry run ends almost immediately and without exceeding a limit."""
+    with closing(dry_run), suppress(RequestRejected):
+        try:
+            return all(total <= _UNPACED_UNITS for total in accumulate(dry_run))
+        except LimitExceeded:
+            return False
+    return True
+
+
+class ReadPacer:
+    """Runs the reads of one service within a shared budget of time and memory."""
+
+    def __init__(self) -> None:
+        self._units_since_yield = 0
+        self._shared_read_units = 0
+        self._has_large_read = False
+        self._large_read_queue = asyncio.Lock()
+        self._work_queue = asyncio.Lock()
+
+    async def run_with_memory_limit(self, start: Callable[[], Work[T]]) -> T:
+        """Run a read whose response may be large, with a bound on the memory of all such reads.
+
+        Unfinished reads share an allowance. The first one to outgrow it carries on. Any other discards its partial
+        response and queues to start again, so at most two large responses are being built at a time.
+
+        Returns:
+            The result of the attempt that finished.
+        """
+        with suppress(_ReadMemoryFull):
+            return await self.run(self._within_allowance(start()))
+        async with self._large_read_queue:
+            return await self.run(start())
+
+    def _within_allowance(self, work: Work[T]) -> Work[T]:
+        """Charge `work` to the shared allowance. The units that it has spent bound the memory that it holds."""
+        units = 0
+        try:
+            while True:
+                cost = next(work)
+                units += cost
+                self._shared_read_units += cost
+                if units > _SMALL_READ_UNITS and self._shared_read_units > _READ_MEMORY_UNITS_MAX:
+                    break
+                yield cost
+        except StopIteration as done:
+            result: T = done.value
+            return result
+        finally:
+            self._shared_read_units -= units
+        self._units_since_yield += cost
+        if self._has_large_read:
+            raise _ReadMemoryFull
+        self._has_large_read = True
+        try:
+            return (yield from work)
+        finally:
+            self._has_large_read = False
+
+    async def run(self, work: Work[T]) -> T:
+        """Run a resumable read to its end.
+
+        All reads share one budget per event loop iteration and queue once it is spent, so the
+        length of an iteration does not depend on how many run at once.
+
+        Returns:
+            The value that `work` returns.
+        """
+        total = 0
+        with closing(work):
+            try:
+                while True:
+                    if self._units_since_yield >= WORK_PER_ITERATION:
+                        async with self._work_queue:
+                            if self._units_since_yield >= WORK_PER_ITERATION:
+                                await yield_to_requests()
+                                self._units_since_yield = 0
+                    cost = next(work)
+                    total += cost
+                    if total > _UNPACED_UNITS:
+                        self._units_since_yield += cost
+            except StopIteration as done:
+                result: T = done.value
+                return result

@@ -28,6 +28,13 @@ _CODE_LABELS: Final[dict[int, str]] = {
 }
 _SERVER_STREAMS: Final = ("KV/RangeStream", "Maintenance/Snapshot", "Election/Observe", "Health/Watch")
 _WAITS_FOR_OTHER_CLIENTS: Final = ("Lock", "Campaign")
+_PATH_BY_REQUEST_KIND: Final[dict[str | None, str]] = {
+    "range": "/etcdserverpb.KV/Range",
+    "put": "/etcdserverpb.KV/Put",
+    "put_batch": "/etcdserverpb.KV/Put",
+    "delete_range": "/etcdserverpb.KV/DeleteRange",
+    "txn": "/etcdserverpb.KV/Txn",
+}
 
 
 class _MethodStats:
@@ -152,3 +159,15 @@ class RequestMetrics(Collector):
             if stats.latency is not None and stats.started:
                 latency.add_metric(stats.labels, stats.latency.buckets(), stats.latency.sum_s)
         yield from (started, handled, latency)
+
+
+class BatchMeasurements(dict[str | None, Measurement]):
+    """The measurements of one batch from kvclient, by kind of request. Each starts on first use, with a count of 0."""
+
+    def __init__(self, metrics: RequestMetrics, context: Context) -> None:
+        self._metrics = metrics
+        self._context = context
+
+    def __missing__(self, kind: str | None) -> Measurement:
+        measurement = self[kind] = self._metrics.measure(_PATH_BY_REQUEST_KIND.get(kind, ""), self._context, 0)
+        return measurement

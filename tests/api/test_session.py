@@ -14,7 +14,9 @@ from kvproto.session_pb2 import ClientBatch, Read
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
-from kvstore.api.session import PUT_BATCH_MAX, READ_BYTES_MAX, REQUESTS_MAX, SessionService
+from kvstore.api.session import SessionService
+from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX
+from kvstore.api.session.stream import IN_FLIGHT_REQUESTS_MAX, PUT_BATCH_MAX
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import FakeReplica, header
 from tests.api.session_client import SessionClient, session_client
@@ -27,7 +29,7 @@ async def test_open_reports_limits_and_leader():
     async with session_client(replica) as client:
         batch = await client.open()
         assert batch.opened.session in replica.store._sessions
-        assert (batch.opened.requests_max, batch.leader.is_this_node) == (REQUESTS_MAX, True)
+        assert (batch.opened.requests_max, batch.leader.is_this_node) == (IN_FLIGHT_REQUESTS_MAX, True)
         assert list(batch.leader.client_urls) == replica.leader_urls
         assert batch.header == header(revision=1)
 
@@ -272,7 +274,7 @@ async def test_in_flight_request_limit(excess):
     async with session_client(replica) as client:
         await client.open()
         replica.lose_quorum()
-        client.send(*(client.entry(n, put=put(b"a")) for n in range(1, REQUESTS_MAX + 1 + excess)))
+        client.send(*(client.entry(n, put=put(b"a")) for n in range(1, IN_FLIGHT_REQUESTS_MAX + 1 + excess)))
         if excess:
             with pytest.raises(ApiError) as caught:
                 await client.receive()
@@ -281,11 +283,11 @@ async def test_in_flight_request_limit(excess):
         else:
             await replica.has_blocked_calls.wait()
             replica.regain_quorum()
-            assert len((await client.receive()).put_sequences) == REQUESTS_MAX
+            assert len((await client.receive()).put_sequences) == IN_FLIGHT_REQUESTS_MAX
 
 
 async def test_large_write_responses_are_dropped_when_buffer_is_full(monkeypatch):
-    monkeypatch.setattr("kvstore.api.session.WRITE_BYTES_MAX", 2_000_000)
+    monkeypatch.setattr("kvstore.api.session.responses.UNSENT_WRITE_BYTES_MAX", 2_000_000)
     replica = FakeReplica()
     replica.apply(Entry(put=put(b"large", bytes(1_000_000))))
     request = txn(success=[put(b"a"), get(b"large")])
@@ -298,7 +300,7 @@ async def test_large_write_responses_are_dropped_when_buffer_is_full(monkeypatch
 
 
 async def test_writes_wait_while_responses_are_unread(monkeypatch):
-    monkeypatch.setattr("kvstore.api.session.WRITE_BYTES_MAX", 1)
+    monkeypatch.setattr("kvstore.api.session.responses.UNSENT_WRITE_BYTES_MAX", 1)
     replica = FakeReplica()
     async with session_client(replica) as client:
         await client.open()
@@ -356,7 +358,7 @@ async def test_get_results_are_bounded_per_batch():
         numbers = []
         while len(numbers) < 10:
             results = (await client.receive()).get_results
-            assert sum(map(len, results.values)) <= READ_BYTES_MAX + (1 << 20)
+            assert sum(map(len, results.values)) <= UNSENT_READ_BYTES_MAX + (1 << 20)
             assert len(results.numbers) < 10
             numbers += results.numbers
         assert numbers == list(range(1, 11))

@@ -9,7 +9,8 @@ A *put batch* is one log entry with several independent puts.
 from typing import Final
 
 from kvstore.api.cluster import ClusterService
-from kvstore.api.session import SessionService, _Stream
+from kvstore.api.session import SessionService
+from kvstore.api.session.stream import SessionStream
 from kvstore.api.watch.hub import WatchStream
 from kvstore.state.apply import Executor
 from kvstore.state.auth import Auth
@@ -59,7 +60,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "believes the identity in a client's entry",
-        Edit(_Stream._admit, "entry.credential = ", "entry.credential = entry.credential or "),
+        Edit(SessionStream._admit, "entry.credential = ", "entry.credential = entry.credential or "),
         test=f"{_API}::test_session_ignores_a_claimed_identity",
     ),
     Mutant(

@@ -1,0 +1,208 @@
+"""The reads of a session stream, which is kvclient's RPC for pipelined requests.
+
+The linearizable reads of a batch share one ReadIndex request. *Gets* are single-key reads in a compact encoding. The
+client gives each read a `number`, by which it recognizes the response.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, TypeVar
+
+from google.protobuf.message import Message
+from kvproto.session_pb2 import ClientBatch, Read
+from kvproto.status import Code
+
+from kvstore.api.backend import Backend
+from kvstore.api.base import NoLeaderMonitor, Service
+from kvstore.api.errors import ApiError
+from kvstore.api.method import Context
+from kvstore.api.metrics import BatchMeasurements, Measurement, RequestMetrics
+from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX, ResponseBuffer
+from kvstore.state import Rejection, txn_is_readonly
+from kvstore.state.errors import RequestRejected
+from kvstore.state.resumable import Work
+from kvstore.state.validation import check_txn
+
+_GET_OVERHEAD_BYTES: Final = 32  # approximate size of a response without keys and values
+
+T = TypeVar("T")
+
+
+class _ReadWouldWrite(RequestRejected):
+    message = "kvstore: a read must not write"
+
+
+class _EmptyRead(RequestRejected):
+    message = "kvstore: read has no range or txn"
+
+
+class SessionReads:
+    """Executes the reads of one stream, each batch in its own task, and adds their responses to `buffer`."""
+
+    def __init__(
+        self,
+        backend: Backend,
+        service: Service,
+        buffer: ResponseBuffer,
+        context: Context,
+        *,
+        leader_monitor: NoLeaderMonitor,
+        metrics: RequestMetrics,
+    ) -> None:
+        self._context = context
+        self._backend = backend
+        self._service = service
+        self._buffer = buffer
+        self._leader_monitor = leader_monitor
+        self._metrics = metrics
+        self.in_flight = 0  # reads whose response is not in the buffer yet
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.failure: BaseException | None = None
+        """An unexpected exception of a read. The stream must end with it, or reads would stay unanswered."""
+
+    def start(self, batch: ClientBatch) -> None:
+        """Start serving the reads and gets of `batch`."""
+        self.in_flight += len(batch.reads) + len(batch.gets.keys)
+        task = asyncio.get_running_loop().create_task(self._serve_with_metrics(batch))
+        self._tasks.add(task)
+        task.add_done_callback(self._on_task_done)
+
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self.failure = self.failure or error
+            self._buffer.wake()
+
+    async def close(self) -> None:
+        """Cancel the reads in progress and wait until they have ended."""
+        tasks = tuple(self._tasks)
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _serve_with_metrics(self, batch: ClientBatch) -> None:
+        context = Context(caller=self._context.caller, user=self._context.user)
+        measurements = BatchMeasurements(self._metrics, context)
+        try:
+            await self._serve_batch(batch, context, measurements)
+        except BaseException as error:
+            for measurement in measurements.values():
+                measurement.abort(error)
+            raise
+
+    async def _serve_batch(self, batch: ClientBatch, context: Context, measurements: BatchMeasurements) -> None:
+        """Serve serializable ranges immediately, and all other reads after one shared ReadIndex request."""
+        gets, range_measurement = batch.gets, measurements["range"]
+        range_measurement.add(len(gets.numbers))
+        linearizable = []
+        for read in batch.reads:
+            kind = read.WhichOneof("request")
+            measurement = measurements[kind]
+            measurement.add(1)
+            if kind == "range" and read.range.serializable:
+                await self._serve_read(read, measurement)
+            else:
+                linearizable.append((read, measurement))
+        if not (linearizable or gets.numbers):
+            return
+        try:
+            with self._leader_monitor.fail_if_leaderless():
+                await self._service.wait_for_read_index(context)
+        except ApiError as error:
+            rejection = Rejection(error.code, error.message)
+            self._reject(range_measurement, gets.numbers, rejection)
+            for read, measurement in linearizable:
+                self._reject(measurement, [read.number], rejection)
+            return
+        if gets.numbers:
+            await self._serve_gets(zip(gets.numbers, gets.keys, strict=True), range_measurement)
+        for read, measurement in linearizable:
+            await self._serve_read(read, measurement)
+
+    async def _serve_gets(self, gets: Iterator[tuple[int, bytes]], measurement: Measurement) -> None:
+        await self._buffer.wait_for_read_capacity()
+        self._buffer_gets(gets, measurement)
+        while self._buffer.is_full_for_reads:
+            await self._buffer.wait_for_read_capacity()
+            self._buffer_gets(gets, measurement)
+
+    def _buffer_gets(self, gets: Iterator[tuple[int, bytes]], measurement: Measurement) -> None:
+        """Consume `gets` until it ends or the results exceed `UNSENT_READ_BYTES_MAX`."""
+        get, buffer = self._backend.store.get, self._buffer
+        results = buffer.batch.get_results
+        count = size = 0
+        auth = self._backend.store.auth
+        for number, key in gets:
+            try:
+                if auth.is_enabled:
+                    auth.check_get(self._context.credential, key)
+                value, create_revision, mod_revision, version, lease = get(key)
+            except RequestRejected as error:
+                self._reject(measurement, [number], Rejection.from_error(error))
+                continue
+            results.numbers.append(number)
+            results.values.append(value)
+            results.create_revisions.append(create_revision)
+            results.mod_revisions.append(mod_revision)
+            results.versions.append(version)
+            results.leases.append(lease)
+            count += 1
+            size += len(value) + _GET_OVERHEAD_BYTES
+            if size > UNSENT_READ_BYTES_MAX:
+                break
+        buffer.read_bytes += size
+        self._complete(measurement, count)
+
+    async def _serve_read(self, read: Read, measurement: Measurement) -> None:
+        await self._buffer.wait_for_read_capacity()
+        store, buffer = self._backend.store, self._buffer
+        try:
+            match read.WhichOneof("request"):
+                case "range":
+                    parts, range_response = await self._read(
+                        read.range, lambda: store.encoded_range_in_steps(read.range)
+                    )
+                    if parts:
+                        buffer.add_encoded_range(read.number, [*parts, range_response.SerializeToString()])
+                        self._complete(measurement)
+                        return
+                    response = buffer.batch.reads.add()
+                    response.range.CopyFrom(range_response)
+                case "txn":
+                    operations_max = self._backend.limits.txn_operations_max
+                    check_txn(read.txn, store.limits, operations_max=operations_max)
+                    if not txn_is_readonly(read.txn):
+                        raise _ReadWouldWrite
+                    txn_response = await self._read(read.txn, lambda: store.read_txn_in_steps(read.txn, operations_max))
+                    response = buffer.batch.reads.add()
+                    response.txn.CopyFrom(txn_response)
+                case _:
+                    raise _EmptyRead
+        except RequestRejected as error:
+            self._reject(measurement, [read.number], Rejection.from_error(error))
+            return
+        response.number = read.number
+        buffer.read_bytes += response.ByteSize()
+        self._complete(measurement)
+
+    async def _read(self, request: Message, start: Callable[[], Work[T]]) -> T:
+        """Run a read. It may have to queue, so permissions and the buffer's capacity are checked when it starts."""
+
+        def start_unless_full() -> Work[T | None]:
+            if self._buffer.is_full_for_reads:
+                return None
+            return (yield from self._service.authorized_read(request, start(), self._context))
+
+        while (response := await self._service.pacer.run_with_memory_limit(start_unless_full)) is None:
+            await self._buffer.wait_for_read_capacity()
+        return response
+
+    def _reject(self, measurement: Measurement, numbers: Iterable[int], rejection: Rejection) -> None:
+        for number in numbers:
+            self._buffer.add_read_error(number, rejection)
+            self._complete(measurement, code=rejection.code)
+
+    def _complete(self, measurement: Measurement, count: int = 1, code: Code = Code.OK) -> None:
+        measurement.end(count, code)
+        self.in_flight -= count
+        self._buffer.wake()

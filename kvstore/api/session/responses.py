@@ -1,0 +1,136 @@
+"""The unsent responses of a session stream, which is kvclient's RPC for pipelined requests.
+
+Responses accumulate in a single `ServerBatch` until the client is ready for it. The client matches the result of a
+write by its sequence number, and that of a read by its request number.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from google.protobuf.message import Message
+from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutResponse, TxnResponse
+from kvproto.session_pb2 import Error, ReadResponse, ServerBatch
+
+from kvstore.state import PutBatchResult, Rejection, Result
+from kvstore.state.auth import DENIAL_MESSAGES
+from kvstore.state.errors import ResponseDropped
+from kvstore.state.limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
+from kvstore.state.mvcc.encoding import varint
+
+UNSENT_READ_BYTES_MAX: Final = 8 << 20
+"""With this many bytes of unsent responses to reads, further reads wait."""
+UNSENT_WRITE_BYTES_MAX: Final = 128 << 20
+"""With this many bytes of unsent responses to writes, a stream takes no more writes and drops large responses."""
+
+_WRITE_OVERHEAD_BYTES: Final = 256  # approximate size of a response without keys and values
+
+
+class ResponseBuffer:
+    """A stream's unsent responses. Producers add to `batch`, update the byte counts and call `wake`."""
+
+    def __init__(self, audit_denial: Callable[[str], None]) -> None:
+        self._audit_denial = audit_denial
+        self.batch = ServerBatch()
+        self._encoded_ranges: list[bytes] = []  # large range responses, encoded as further fields of `batch`
+        self.read_bytes = self.write_bytes = 0
+        self._wakeup = asyncio.Event()
+        self._drained = asyncio.Event()
+
+    def wake(self) -> None:
+        """Wake the task that sends the responses."""
+        self._wakeup.set()
+
+    async def wait_for_wakeup(self) -> None:
+        """Wait for the next call of `wake`, unless there has been one since the last wait."""
+        await self._wakeup.wait()
+        self._wakeup.clear()
+
+    def add_encoded_range(self, number: int, parts: list[bytes]) -> None:
+        """Add the response to a read without copying its encoded `parts`."""
+        size = sum(map(len, parts))
+        prefix = ReadResponse(number=number).SerializeToString() + _field_prefix(ReadResponse.RANGE_FIELD_NUMBER, size)
+        self._encoded_ranges += (_field_prefix(ServerBatch.READS_FIELD_NUMBER, len(prefix) + size) + prefix, *parts)
+        self.read_bytes += size
+
+    def add_read_error(self, number: int, rejection: Rejection) -> None:
+        """Add the error response to a read."""
+        self._fill_error(self.batch.reads.add(number=number).error, rejection)
+
+    def take(self) -> tuple[ServerBatch, list[bytes]]:
+        """Empty the buffer. Return the batch, and encoded fields to append to its encoding."""
+        taken = self.batch, self._encoded_ranges
+        self.batch, self._encoded_ranges = ServerBatch(), []
+        self.read_bytes = self.write_bytes = 0
+        self._drained.set()
+        return taken
+
+    @property
+    def is_full_for_reads(self) -> bool:
+        """Whether further reads must wait."""
+        return self.read_bytes > UNSENT_READ_BYTES_MAX
+
+    async def wait_for_write_capacity(self) -> None:
+        """Wait until the stream may take more writes."""
+        while self.write_bytes > UNSENT_WRITE_BYTES_MAX:
+            self._drained.clear()
+            await self._drained.wait()
+
+    async def wait_for_read_capacity(self) -> None:
+        """Wait until the stream may execute more reads."""
+        while self.is_full_for_reads:
+            self._drained.clear()
+            await self._drained.wait()
+
+    def add_write_result(self, sequence: int, result: Result) -> None:
+        """Add the result of a write. Results of plain puts are run-length encoded."""
+        if type(result) is PutBatchResult:
+            revisions = result.revisions
+            if type(revisions) is range:  # all succeeded, with consecutive revisions
+                self._add_puts(sequence, revisions.start, len(revisions))
+            else:
+                for offset, put_result in enumerate(result.results()):
+                    self.add_write_result(sequence + offset, put_result)
+        elif type(result) is PutResponse and not result.HasField("prev_kv"):
+            self._add_puts(sequence, result.header.revision, 1)
+        else:
+            self._add_full_response(sequence, result)
+
+    def _add_puts(self, sequence: int, revision: int, count: int) -> None:
+        batch = self.batch
+        batch.put_sequences.append(sequence)
+        batch.put_revisions.append(revision)
+        batch.put_counts.append(count)
+        self.write_bytes += ITEM_OVERHEAD_BYTES
+
+    def _add_full_response(self, sequence: int, result: Result) -> None:
+        size = result.ByteSize() if isinstance(result, Message) else 0
+        if size > SMALL_COMMAND_BYTES and self.write_bytes > UNSENT_WRITE_BYTES_MAX:
+            result, size = Rejection.from_error(ResponseDropped()), 0
+        self.write_bytes += size + _WRITE_OVERHEAD_BYTES
+        response = self.batch.writes.add()
+        response.sequence = sequence
+        match result:
+            case PutResponse():
+                response.put.CopyFrom(result)
+            case DeleteRangeResponse():
+                response.delete_range.CopyFrom(result)
+            case TxnResponse():
+                response.txn.CopyFrom(result)
+            case Rejection():
+                self._fill_error(response.error, result)
+            case _:
+                raise AssertionError(f"unexpected result of a client write: {result}")
+
+    def _fill_error(self, error: Error, rejection: Rejection) -> None:
+        if rejection.message in DENIAL_MESSAGES:
+            self._audit_denial(rejection.message)
+        error.code = rejection.code
+        error.message = rejection.message
+        error.session_expired = rejection.session_expired
+        error.outcome_unknown = rejection.outcome_unknown
+
+
+def _field_prefix(field_number: int, size: int) -> bytes:
+    """Encode the protobuf tag and length that precede an embedded message."""
+    return varint(field_number << 3 | 2) + varint(size)

@@ -1,0 +1,131 @@
+"""Opens and resumes sessions, in which the state machine deduplicates the retried writes of one kvclient.
+
+Session ids are sequential and repeat after a restore, so resuming a session also takes the cluster id and a random
+token. Only the token's hash is replicated: logs and backups do not reveal it. The sessions that a node opens for the
+writes of plain etcd clients have no token and cannot be resumed. A token ends in the id of the user who opened the
+session, and no other user can resume it.
+"""
+
+import asyncio
+import hashlib
+import secrets
+from collections.abc import AsyncIterator
+from typing import Final
+
+from kvproto.session_pb2 import ClientBatch, Open, ServerBatch
+from kvproto.status import Code
+
+from kvstore.api.backend import Backend
+from kvstore.api.base import NoLeaderMonitor, Service
+from kvstore.api.errors import ApiError, NoLeader, TimedOut
+from kvstore.api.method import Context
+from kvstore.api.metrics import RequestMetrics
+from kvstore.api.session.stream import SessionStream
+
+_OPEN_TIMEOUT_S: Final = 1.0
+_TOKEN_BYTES: Final = 16
+
+
+class SessionService(Service):
+    """Handler of `kvstore.session.v1.Session`. Create it on the event loop that will run it."""
+
+    def __init__(self, backend: Backend, metrics: RequestMetrics | None = None) -> None:
+        super().__init__(backend)
+        self._metrics = metrics or RequestMetrics()
+        self.leader_monitor = NoLeaderMonitor(backend)
+        self._readers: dict[int, asyncio.Task[None]] = {}
+        """The task that reads each session's newest stream on this node."""
+
+    async def stream(
+        self, batches: AsyncIterator[ClientBatch], context: Context
+    ) -> AsyncIterator[ServerBatch | list[bytes]]:
+        """Open or resume a session and serve its requests.
+
+        Yields:
+            The response that opens the session, then batches of results, as messages or already encoded.
+
+        Raises:
+            ApiError: If the client violates the protocol, or the session cannot be opened or resumed.
+        """
+        await self._enforce_metadata(context)
+        first = await anext(batches, None)
+        if first is None:
+            return
+        if not first.HasField("open") or first.entries or first.reads or first.HasField("gets"):
+            raise ApiError(Code.INVALID_ARGUMENT, "kvstore: the first batch of a session stream must contain only open")
+        if first.open.session:
+            await self._authorize_resume(first.open, context)
+            session, token = first.open.session, first.open.token
+        else:
+            token = secrets.token_bytes(_TOKEN_BYTES) + self._user_id(context)
+            session = await self._open_session(token, context)
+        if session in self._readers:
+            self._readers[session].cancel()
+        stream = SessionStream(
+            self._backend, session, self, context, leader_monitor=self.leader_monitor, metrics=self._metrics
+        )
+        self._backend.attach_session(session, stream.on_results)
+        stop_watching = self._backend.add_leader_listener(stream.on_leadership_change)
+        unsubscribe = self.leader_monitor.subscribe(stream.reject_unproposed)
+        reader = self._readers[session] = asyncio.get_running_loop().create_task(stream.receive(batches))
+        reader.add_done_callback(lambda _: stream.buffer.wake())
+        try:
+            yield stream.first_response(token)
+            async for responses in stream.responses(reader):
+                yield responses
+        finally:
+            reader.cancel()
+            if self._readers.get(session) is reader:
+                del self._readers[session]
+            stop_watching()
+            unsubscribe()
+            self._backend.detach_session(session, stream.on_results)
+            stream.abandon_writes()
+            await asyncio.gather(reader, stream.reads.close(), return_exceptions=True)
+
+    async def _authorize_resume(self, request: Open, context: Context) -> None:
+        """Raise ApiError unless the request proves that its client owns the session."""
+        if self._owns_session(request, context):
+            return
+        # A rejection makes the client abandon the session, so it must not come from a node that has yet to apply the
+        # opening, or from a leftover node of a replaced cluster.
+        with self.leader_monitor.fail_if_leaderless():
+            await self.wait_for_read_index(Context())
+        if request.cluster_id:
+            self._check_cluster_id(request.cluster_id)
+        # This raises if the login was revoked, so that the client logs in again instead of abandoning the session.
+        self._backend.store.auth.permissions(context.credential)
+        if not self._owns_session(request, context):
+            raise ApiError(
+                Code.NOT_FOUND,
+                f"kvstore: cannot resume session {request.session}: it has expired, or the cluster id, token or user "
+                "is missing or wrong; open a new session",
+            )
+
+    def _user_id(self, context: Context) -> bytes:
+        user = self._backend.store.auth.owner(context.credential)
+        return b"" if user is None else user.id.to_bytes(8)
+
+    def _owns_session(self, request: Open, context: Context) -> bool:
+        # A session from before authentication was enabled has no user, and belongs to whoever has its token.
+        if self._backend.store.auth.is_enabled and request.token[_TOKEN_BYTES:] not in (b"", self._user_id(context)):
+            return False
+        return request.cluster_id == self._backend.header_fields().cluster_id and secrets.compare_digest(
+            _hash_token(request.token), self._backend.store.session_token_hash(request.session)
+        )
+
+    async def _open_session(self, token: bytes, context: Context) -> int:
+        """Open a session with a short timeout, so that the client of a leaderless node can soon try another."""
+        if self.leader_monitor.is_leaderless:
+            raise NoLeader  # otherwise abandoned openings would pile up until there is a leader
+        opening = self._backend.open_session(_hash_token(token))
+        try:
+            return await self._with_deadline(opening, Context(timeout_s=min(context.timeout_s, _OPEN_TIMEOUT_S)))
+        except TimedOut:
+            if self._backend.status().leader is None:
+                raise NoLeader from None
+            raise
+
+
+def _hash_token(token: bytes) -> bytes:
+    return hashlib.sha256(token).digest()

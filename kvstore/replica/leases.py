@@ -28,6 +28,7 @@ from kvstore.replica.steps import LeaseTtlResult
 from kvstore.state import Store
 
 _NO_LEASE = -1  # the remaining time reported for a lease that does not exist
+_CANCELLED_MAX = 1024  # leases of cancelled requests tolerated in the queue before it is purged
 _RETRIED_MAX = 64  # retried messages whose late replies still count
 # A longer gap between loop iterations is a stall. A lease with the minimum TTL of 2 s that is renewed after a third of
 # it survives any shorter gap.
@@ -58,6 +59,7 @@ class LeaseRequests:
         self._next_message_id = config.first_message_id
         self._pending: dict[int, _ClientRequest] = {}
         self._pending_count = 0
+        self._cancelled_count = 0  # since the queue was last purged
         self._queued: dict[bool, dict[int, list[int]]] = {True: {}, False: {}}
         """Request ids by lease id, for renewals (True) and time-to-live queries (False)."""
         self._in_flight: dict[int, _InFlight] = {}
@@ -82,8 +84,12 @@ class LeaseRequests:
     def cancel(self, request_id: int) -> None:
         """Drop a request without producing a result."""
         client_request = self._pending.pop(request_id, None)
-        if client_request is not None:
-            self._pending_count -= client_request.lease_count
+        if client_request is None:
+            return
+        self._pending_count -= client_request.lease_count
+        self._cancelled_count += client_request.lease_count
+        if self._cancelled_count > self._pending_count + _CANCELLED_MAX:
+            self._purge_cancelled()
 
     @property
     def has_queued(self) -> bool:
@@ -125,7 +131,7 @@ class LeaseRequests:
                 if client_request is not None:
                     client_request.remaining_s[lease_id] = remaining_s
                     if len(client_request.remaining_s) == client_request.lease_count:
-                        self.cancel(request_id)
+                        self._pending_count -= self._pending.pop(request_id).lease_count
                         self._results.append(LeaseTtlResult(request_id, client_request.remaining_s))
         if not in_flight.request_ids:
             self._in_flight.pop(reply.message_id, None)
@@ -139,6 +145,16 @@ class LeaseRequests:
         """Return the requests completed since the last call."""
         results, self._results = self._results, []
         return results
+
+    def _purge_cancelled(self) -> None:
+        """Keep the queue bounded while clients time out and retry without a leader."""
+        self._cancelled_count = 0
+        for renew, queued in self._queued.items():
+            self._queued[renew] = {
+                lease_id: waiting
+                for lease_id, request_ids in queued.items()
+                if (waiting := [request_id for request_id in request_ids if request_id in self._pending])
+            }
 
     def _requeue(self, message_id: int) -> None:
         in_flight = self._retried[message_id] = self._in_flight.pop(message_id)

@@ -270,3 +270,14 @@ def test_reply_from_a_slow_leader_counts_after_a_retry() -> None:
     assert renewals.take_results() == [LeaseTtlResult(request_id, {LEASE_ID: TTL_S})]
     renewals.on_reply(LeaseTtlReply(retry.message_id, {LEASE_ID: TTL_S}))
     assert renewals.take_results() == []
+
+
+def test_cancelled_renewals_do_not_accumulate_without_leader() -> None:
+    renewals = LeaseRequests(replica_config())
+    waiting = renewals.add([LEASE_ID], renew=True)
+    for other_id in range(100, 10_000):
+        renewals.cancel(renewals.add([LEASE_ID, other_id], renew=True))
+    assert sum(len(ids) for queued in renewals._queued.values() for ids in queued.values()) < 2_000
+    (message,) = renewals.take_messages(0.0)
+    renewals.on_reply(LeaseTtlReply(message.message_id, {LEASE_ID: TTL_S}))
+    assert renewals.take_results() == [LeaseTtlResult(waiting, {LEASE_ID: TTL_S})]

@@ -1,248 +1,150 @@
-"""A deterministic cluster whose nodes come and go. Every message passes the real handshake check and codec.
+"""Blocking helpers for membership changes in a simulated cluster, whose invariant checkers stay active.
 
-A *node id* is its member id. Its *acceptor id* identifies it in Paxos, and changes when the node is replaced. A
-*storage id* identifies a node's log, and the *incarnation* counts its starts. A replica yields its I/O as *steps*,
-which this cluster performs.
+Node n runs on machine n, at the address "node<n>:2380", unless a test puts it on another machine.
 """
 
-import sqlite3
-from collections import deque
-from collections.abc import Callable
-from random import Random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import count
 from typing import Any
 
+from kvproto import paxos_pb2 as pb
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
-from kvstore.membership.join import Joiner, make_join_reply, parse_join_request
-from kvstore.paxos.effects import Role
-from kvstore.paxos.membership import Change, ChangeOutcome, Join, exit_reason
-from kvstore.paxos.types import LATEST_CLUSTER_VERSION, Configuration, NodeId, PaxosConfig, node_id_of
-from kvstore.recovery import SnapshotNeeded, recover_replica
-from kvstore.replica import steps
-from kvstore.replica.config import ReplicaConfig
-from kvstore.state import Store
-from kvstore.state.results import Result
-from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
-from kvstore.storage.types import ClusterInfo
+from kvstore.membership.join import Joiner
+from kvstore.paxos.membership import Change, ChangeOutcome
+from kvstore.paxos.types import Configuration, NodeId, node_id_of
+from kvstore.sim import World, WorldConfig
+from kvstore.sim.engine.events import Call, ProcessExited, Reply
+from kvstore.sim.engine.handshake import address_of
+from kvstore.sim.engine.machine import Machine
+from kvstore.sim.engine.startup import JoinOptions
+from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.codec import PeerMessage, decode, encode
-from kvstore.transport.handshake import Channel, Handshake, HandshakeContext, verify_handshake
-
-CLUSTER_ID = b"cluster1"
+from tests.sim.helpers import collect_events, wait
 
 
-class VolatileStore(Store):
-    """Starts from the database image `durable`, and updates the image only at checkpoints."""
-
-    def __init__(self, durable: bytes = b"") -> None:
-        self.durable = durable
-        self.blocks_checkpoints = False
-        self.connection = sqlite3.connect(":memory:")
-        if durable:
-            self.connection.deserialize(durable)
-        super().__init__(self.connection)
-
-    def checkpoint(self) -> None:
-        if not self.blocks_checkpoints:
-            super().checkpoint()
-            self.durable = self.connection.serialize()
+def configuration_of(machine: Machine) -> Configuration:
+    """Return the newest member list that the running node has stored."""
+    return machine.incarnation.log.cluster_info.configuration
 
 
-class Node:
-    def __init__(self, node_id: int, rng: Random) -> None:
-        self.node_id = NodeId(node_id)
-        self.disk = MemoryDisk()
-        self.log = MemoryAcceptorLog.open(self.disk, node_id=self.node_id, rng=rng)
-        self.store = VolatileStore()
-        self.exit_reason: str | None = None
-        self.version = LATEST_CLUSTER_VERSION
-
-    @property
-    def configuration(self) -> Configuration:
-        return self.log.cluster_info.configuration
-
-    def load_state(self, image: bytes) -> None:
-        self.store.close()
-        self.store = VolatileStore(image)
-
-    def recover(self, rng: Random, now: float) -> None:
-        self.outcomes: dict[int, ChangeOutcome] = {}
-        self.results: dict[int, Result] = {}
-        self.replica = recover_replica(
-            self.log,
-            self.store,
-            paxos_config=PaxosConfig(acceptor_id=self.node_id, inflight_slots_max=4, version=self.version),
-            replica_config=ReplicaConfig(acceptor_id=self.node_id, incarnation=1),
-            rng=rng,
-            now=now,
-        )
+@contextmanager
+def opened_log(machine: Machine) -> Iterator[MemoryAcceptorLog]:
+    """Open the log of a node that is not running."""
+    try:
+        yield machine.disk.open()
+    finally:
+        machine.disk.crash()
 
 
-class Cluster:
-    """Starts nodes 1 to `size`, with node 1 as the leader. `drop` selects messages to lose, by node ids."""
+class Cluster(World):
+    """Five machines. The first `size` are members, led by node 1. `drop_if(sender, to, message)` loses messages."""
 
-    def __init__(self, size: int = 3, *, read_lease_ms: int = 0) -> None:
-        self.rng = Random(0)
-        self.now = 0.0
-        self.drop: Callable[[int, int, PeerMessage], bool] = lambda *_: False
-        self.running: dict[NodeId, Node] = {}
-        self._network: deque[tuple[Node, NodeId, PeerMessage]] = deque()
-        self.nodes = {node_id: Node(node_id, self.rng) for node_id in range(1, size + 1)}
-        initial_members = ClusterInfo(
-            cluster_id=CLUSTER_ID,
-            storage_ids={node.node_id: node.log.identity.storage_id for node in self.nodes.values()},
-            peers={node.node_id: f"node{node.node_id}:1" for node in self.nodes.values()},
+    def __init__(self, size: int = 3, *, read_lease_ms: int = 0, start: bool = True) -> None:
+        config = WorldConfig(
+            nodes=5,
+            initial_members=size,
             reconfig_delay_slots=8,
-            read_lease_ms=read_lease_ms,  # duration of the leader's read lease
+            inflight_slots_max=4,
+            state_checkpoint_chance=0.0,
+            read_lease_ms=read_lease_ms,
         )
-        for node in self.nodes.values():
-            node.log.store_cluster_info(initial_members)
-            self.start(node)
-        self.elect(1)
+        super().__init__(seed=1, config=config)
+        self.drop_if: Callable[[int, int, PeerMessage], bool] = lambda *_: False
+        self._exits = collect_events(self, ProcessExited)
+        self._unique_ids = count(1)
+        self._send, self.network.send = self.network.send, self._send_through_codec
+        if start:
+            self.start()
+            self.transfer_leadership(to=self[1])
 
-    def __getitem__(self, node_id: int) -> Node:
-        return self.nodes[node_id]
+    def __getitem__(self, machine_id: int) -> Machine:
+        return self.machines[machine_id]
+
+    def _send_through_codec(self, sender: int, to: int, message: PeerMessage, **options: Any) -> None:
+        if not self.drop_if(sender, to, message):
+            self._send(sender, to, decode(encode(message)), **options)
 
     # Nodes
 
-    def start(self, node: Node) -> None:
-        """Start or restart a node as after a power failure."""
-        node.log = MemoryAcceptorLog.open(node.disk, node_id=node.node_id, rng=self.rng)
-        node.load_state(node.store.durable)
-        try:
-            node.recover(self.rng, self.now)
-        except SnapshotNeeded:
-            source = self.leader().store
-            source.commit_to_sqlite()
-            node.load_state(source.connection.serialize())
-            node.recover(self.rng, self.now)
-        for other in self.running.values():
-            other.replica.link_up(node.log.acceptor_id)
-            node.replica.link_up(other.log.acceptor_id)
-        self.running[node.log.acceptor_id] = node
+    def power_off(self, machine_id: int, *, erase_state_db: bool = False) -> Machine:
+        self.crash(machine_id, power_lost=True)
+        if erase_state_db:
+            self[machine_id]._state_file.erase()
+        return self[machine_id]
 
-    def stop(self, node_id: int) -> Node:
-        return self.running.pop(self[node_id].log.acceptor_id)
+    def reset_log(self, machine: Machine) -> Machine:
+        """Replace the log of a stopped node with an empty one, as the node does when it finds corruption."""
+        machine.disk.corrupt(lambda files, rng: files.reset(rng) or True, self.rng(f"reset {next(self._unique_ids)}"))
+        return machine
 
-    def admit(self, node: Node, **options: Any) -> None:
-        """Run the join protocol without starting the node."""
-        joiner = Joiner(node.log, address=f"node{node.node_id}:1", seeds=["seed:1"], **options)
-        cluster = self.leader().log.cluster_info
-        request = parse_join_request(joiner.request, cluster)
-        assert joiner.on_reply(make_join_reply(cluster, self.change(request)) if isinstance(request, Join) else request)
-        self.nodes[node.node_id] = node
+    def empty_node(self, node_id: int, *, machine_id: int | None = None) -> Machine:
+        """Give a machine an empty data directory for this node id."""
+        machine = self[machine_id or node_id]
+        machine.provision(NodeId(node_id), JoinOptions())
+        return machine
 
-    def join(self, node_id: int, **options: Any) -> Node:
-        node = Node(node_id, self.rng)
-        self.admit(node, **options)
-        self.start(node)
-        self.run(1.0)
-        return node
+    def admit(self, machine: Machine, **options: Any) -> None:
+        """Run the join protocol, with these options of `Joiner`, but do not start the node."""
+        with opened_log(machine) as log:
+            joiner = Joiner(log, address=address_of(machine.id), seeds=["seed:2380"], **options)
+            attempts = 2 if options.get("auto_join") else 1  # it asks to be added, and then to replace the member
+            assert any(joiner.on_reply(self.answer_join(joiner.request)) for _ in range(attempts))
 
-    def leader(self) -> Node:
-        def leaders() -> list[Node]:
-            return [node for node in self.running.values() if node.replica.status().role is Role.LEADER]
+    def admit_and_start(self, machine: Machine, **options: Any) -> Machine:
+        """Let the node join, and wait until it runs and, unless it is to stay a learner, votes."""
+        self.admit(machine, **options)
+        machine.start()
+        wait(self, lambda: not self.unfinished_membership_changes())
+        return machine
 
-        self.run_until(lambda: len(leaders()) == 1)
-        return leaders()[0]
+    def add_node(self, node_id: int, **options: Any) -> Machine:
+        return self.admit_and_start(self.empty_node(node_id), **options)
 
-    def elect(self, node_id: int) -> None:
-        if (leader := self.leader()) is not self[node_id]:
-            leader.replica.transfer_leadership(self.now, to=self[node_id].log.acceptor_id)
-        self.run(0.3)
-        assert self.leader() is self[node_id]
+    def wait_for_leader(self) -> Machine:
+        wait(self, lambda: len(self.leaders()) == 1)
+        return self[self.leader()]
+
+    def transfer_leadership(self, *, to: Machine) -> None:
+        self.wait_for_leader()
+        self.run_for(0.3)  # lets all peers connect
+        if (leader := self.wait_for_leader()) is not to:
+            leader.run_on_replica(lambda replica, now: replica.transfer_leadership(now, to=to.acceptor_id))
+            self.run_for(0.3)
+        assert self.wait_for_leader() is to
+
+    def wait_for_exit(self, machine_id: int) -> str:
+        """Wait until the node stops by itself, and return its reason."""
+        wait(self, lambda: not self[machine_id].is_in_service)
+        return next(event.reason for event in self._exits if event.node == machine_id)
 
     def voters(self) -> list[int]:
-        """Return the numbers of the voters in effect."""
-        return sorted(map(node_id_of, self.leader().replica.configurations()[0].configuration.voters))
+        """Return the node ids of the voters in effect."""
+        return sorted(map(node_id_of, self.wait_for_leader().replica.configurations()[0].configuration.voters))
 
     # Requests
 
+    def wait_for_reply(self, replies: list[Any]) -> Any:
+        wait(self, lambda: bool(replies))
+        return replies[0]
+
+    def answer_join(self, request: pb.JoinRequest) -> pb.JoinReply:
+        replies: list[object] = []
+        self.wait_for_leader().serve_peer(request, replies.append)
+        return self.wait_for_reply(replies)
+
     def change(self, change: Change, *, via: int | None = None) -> ChangeOutcome:
-        node = self[via] if via else self.leader()
-        return self.outcome(node, node.replica.membership.request(change))
+        return self.wait_for_reply(self.change_membership(via or self.wait_for_leader().id, change))
 
-    def outcome(self, node: Node, request_id: int) -> ChangeOutcome:
-        self.run_until(lambda: request_id in node.outcomes)
-        return node.outcomes[request_id]
+    def start_write(self, entry: Entry) -> list[Reply]:
+        leader, replies = self.wait_for_leader(), []
+        leader.call(Call(next(self._unique_ids), "client", leader.id, entry, replies.append))
+        return replies
 
-    def write(self, entry: Entry) -> Result:
-        node = self.leader()
-        request_id = node.replica.write(entry)
-        self.run_until(lambda: request_id in node.results)
-        return node.results[request_id]
+    def write(self, entry: Entry) -> Reply:
+        return self.wait_for_reply(self.start_write(entry))
 
-    def put(self, key: bytes = b"key") -> Result:
-        return self.write(Entry(put=PutRequest(key=key, value=b"value")))
-
-    # Time
-
-    def run(self, seconds: float) -> None:
-        end = self.now + seconds
-        self.run_until(lambda: self.now >= end)
-
-    def run_until(self, done: Callable[[], object]) -> None:
-        for _ in range(2000):
-            if done():
-                return
-            self.now += 0.001 if self._network else 0.05
-            while self._network:
-                self._deliver(*self._network.popleft())
-            for node in list(self.running.values()):
-                for step in node.replica.run_iteration(self.now):
-                    self._perform(node, step)
-        raise AssertionError("the condition never became true")
-
-    def _deliver(self, sender: Node, to: NodeId, message: PeerMessage) -> None:
-        receiver = self.running.get(to)
-        if (
-            not receiver
-            or to not in sender.configuration.members
-            or self.drop(sender.node_id, receiver.node_id, message)
-        ):
-            return
-        handshake = Handshake(
-            cluster_id=CLUSTER_ID,
-            acceptor_id=sender.log.acceptor_id,
-            storage_id=sender.log.identity.storage_id,
-            incarnation=1,
-            configuration=sender.configuration,
-            log_sequence=0,
-            to_acceptor_id=to,
-            channel=Channel.CONSENSUS,
-            version=sender.version,
-        )
-        context = HandshakeContext(
-            acceptor_id=to,
-            cluster_id=CLUSTER_ID,
-            configuration=receiver.configuration,
-            incarnation_seen=0,
-            log_sequence_seen=0,
-            version=receiver.version,
-        )
-        if rejection := verify_handshake(handshake, context):
-            sender.replica.membership.learn(rejection.configuration)
-        else:
-            receiver.replica.membership.learn(handshake.configuration)
-            receiver.replica.receive(handshake.acceptor_id, decode(encode(message)), self.now)
-
-    def _perform(self, node: Node, step: steps.Step) -> None:
-        match step:
-            case steps.Send(messages):
-                self._network += [(node, envelope.to, envelope.message) for envelope in messages]
-            case steps.AppendLog(write):
-                node.log.append(write)
-                node.replica.on_persisted(write.write_id, self.now)
-            case steps.ReadLog(read):
-                page = node.replica.catch_up_reply(read, node.log.read_decided(read.start, read.end, bytes_max=1 << 20))
-                self._network.append((node, page.to, page.message))
-            case steps.Respond(responses):
-                node.outcomes |= {r.request_id: r.outcome for r in responses if isinstance(r, steps.MembershipResult)}
-                node.results |= {r.request_id: r.result for r in responses if isinstance(r, steps.WriteApplied)}
-            case steps.MembershipChanged(configuration):
-                node.log.store_configuration(configuration)
-                node.exit_reason = exit_reason(configuration, node.log.acceptor_id, version=node.version)
-                if node.exit_reason:
-                    del self.running[node.log.acceptor_id]
-            case steps.StateQuarantined(reason):
-                raise reason
+    def put(self) -> Reply:
+        return self.write(Entry(put=PutRequest(key=b"key", value=b"value")))

@@ -1,9 +1,11 @@
 """Adding, promoting, moving and removing members, and raising the cluster version.
 
-A *node id* is its member id. A configuration's *epoch* increases by one with each change. *Padding* is the no-ops
-that advance the log to the slot where a decided configuration takes effect. A *checkpoint* makes a node's applied state
-durable. `via` is the node that receives a request.
+A configuration's *epoch* increases by one with each change. *Padding* is the no-ops that advance the log to the slot
+where a decided configuration takes effect. `via` is the node that receives a request.
 """
+
+from dataclasses import replace
+from functools import partial
 
 import pytest
 from kvproto.command_pb2 import Entry, PublishMember
@@ -26,10 +28,12 @@ from kvstore.paxos.messages import Accept, Decided
 from kvstore.paxos.types import LATEST_CLUSTER_VERSION, NODE_ID_MAX, Configuration, Noop, Slot
 from kvstore.replica.messages import ChangeReply, ChangeRequest
 from kvstore.replica.reconfiguration import PROMOTION_LAG_SLOTS_MAX
+from kvstore.sim.engine.machine import Machine
 from kvstore.state.database.schema import FORMAT_VERSION
 from kvstore.state.limits import COST_LIMITS_VERSION
 from kvstore.state.results import Rejection
-from tests.membership.cluster import Cluster
+from kvstore.storage.types import ClusterInfo
+from tests.membership.cluster import Cluster, configuration_of
 
 
 def is_padding(_sender: int, _to: int, message: object) -> bool:
@@ -45,28 +49,28 @@ def raise_alarm(cluster: Cluster, node_id: int, alarm: int) -> None:
 @pytest.mark.parametrize("size", [1, 3])
 def test_change_is_in_effect_when_an_idle_cluster_acknowledges_it(size: int) -> None:
     cluster = Cluster(size)
-    outcome = cluster.change(UpdateMember(1, "moved:1"), via=size)
-    assert outcome.configuration.addresses[1] == "moved:1"
+    outcome = cluster.change(UpdateMember(1, "node1:9999"), via=size)
+    assert outcome.configuration.addresses[1] == "node1:9999"
     assert cluster[1].replica.status().configuration_epoch == outcome.configuration.epoch == 2
 
 
 def test_next_leader_finishes_a_removal() -> None:
     cluster = Cluster(5)
-    cluster.drop = is_padding
-    request = cluster[2].replica.membership.request(RemoveMember(5))
-    cluster.run(0.5)
-    assert cluster[2].configuration.leaving == (5,)
-    assert not cluster[2].outcomes
-    cluster.stop(1)
-    cluster.drop = lambda *_: False
-    outcome = cluster.outcome(cluster[2], request)
+    cluster.drop_if = is_padding
+    replies = cluster.change_membership(2, RemoveMember(5))
+    cluster.run_for(0.5)
+    assert configuration_of(cluster[2]).leaving == (5,)
+    assert not replies
+    cluster.power_off(1)
+    cluster.drop_if = lambda *_: False
+    outcome = cluster.wait_for_reply(replies)
     assert (outcome.refusal, outcome.configuration.members) == (None, (1, 2, 3, 4))
 
 
 def test_member_that_never_starts_does_not_count_towards_the_quorum() -> None:
     cluster = Cluster(1)
-    cluster.change(AddMember("typo:1"))
-    cluster.run(3.0)
+    cluster.change(AddMember("typo:2380"))
+    cluster.run_for(3.0)
     assert isinstance(cluster.put(), PutResponse)
     assert cluster.change(PromoteMember(2)).refusal.reason is RefusalReason.LEARNER_NOT_READY
     assert cluster.change(RemoveMember(2)).configuration.members == (1,)
@@ -75,21 +79,21 @@ def test_member_that_never_starts_does_not_count_towards_the_quorum() -> None:
 def test_cluster_assigns_node_ids_that_were_never_used() -> None:
     cluster = Cluster()
     cluster.change(RemoveMember(3))
-    assert cluster.change(AddMember("new:1")).configuration.find_address("new:1") == 4
-    assert cluster.change(AddMember("highest:1", node_id=NODE_ID_MAX)).refusal is None
+    assert cluster.change(AddMember("new:2380")).configuration.find_address("new:2380") == 4
+    assert cluster.change(AddMember("highest:2380", node_id=NODE_ID_MAX)).refusal is None
     cluster.change(RemoveMember(NODE_ID_MAX))
-    assert cluster.change(AddMember("next:1")).configuration.find_address("next:1") == 5
+    assert cluster.change(AddMember("next:2380")).configuration.find_address("next:2380") == 5
 
 
 @pytest.mark.parametrize(
     ("size", "change", "reason"),
     [
-        (3, AddMember("new:1", node_id=2), RefusalReason.ID_EXISTS),
-        (3, AddMember("node2:1"), RefusalReason.ADDRESS_EXISTS),
+        (3, AddMember("new:2380", node_id=2), RefusalReason.ID_EXISTS),
+        (3, AddMember("node2:2380"), RefusalReason.ADDRESS_EXISTS),
         (3, AddMember(""), RefusalReason.INVALID),
-        (3, AddMember("new:1", node_id=2**40), RefusalReason.INVALID),
-        (3, UpdateMember(1, "node2:1"), RefusalReason.ADDRESS_EXISTS),
-        (3, UpdateMember(9, "new:1"), RefusalReason.NOT_FOUND),
+        (3, AddMember("new:2380", node_id=2**40), RefusalReason.INVALID),
+        (3, UpdateMember(1, "node2:2380"), RefusalReason.ADDRESS_EXISTS),
+        (3, UpdateMember(9, "new:2380"), RefusalReason.NOT_FOUND),
         (3, RemoveMember(2**64 - 1), RefusalReason.NOT_FOUND),
         (3, PromoteMember(2), RefusalReason.NOT_LEARNER),
         (1, RemoveMember(1), RefusalReason.LAST_VOTER),
@@ -98,120 +102,123 @@ def test_cluster_assigns_node_ids_that_were_never_used() -> None:
 def test_invalid_change_is_refused(size: int, change: Change, reason: RefusalReason) -> None:
     cluster = Cluster(size)
     assert cluster.change(change, via=size).refusal.reason is reason
-    cluster.run(0.5)
-    assert cluster[1].configuration.epoch == 1
+    cluster.run_for(0.5)
+    assert configuration_of(cluster[1]).epoch == 1
 
 
 def test_change_that_relies_on_a_node_stopped_just_before_is_refused() -> None:
     cluster = Cluster()
-    cluster.stop(3)
+    cluster.power_off(3)
     assert cluster.change(RemoveMember(2)).refusal.reason is RefusalReason.NO_QUORUM
     assert cluster.change(RemoveMember(3)).refusal is None
 
 
 def test_second_change_in_flight_is_refused() -> None:
     cluster = Cluster()
-    cluster.drop = is_padding
-    cluster[1].replica.membership.request(AddMember("first:1"))
-    assert cluster.change(AddMember("second:1"), via=2).refusal.reason is RefusalReason.IN_PROGRESS
+    cluster.drop_if = is_padding
+    cluster.change_membership(1, AddMember("first:2380"))
+    assert cluster.change(AddMember("second:2380"), via=2).refusal.reason is RefusalReason.IN_PROGRESS
 
 
 def test_lagging_learner_is_listed_as_such_and_not_promoted() -> None:
     cluster = Cluster()
-    cluster.join(4, is_learner=True)
-    cluster.stop(3)
-    cluster.drop = lambda _sender, to, message: to == 4 and isinstance(message, Accept | Decided)
+    cluster.add_node(4, is_learner=True)
+    cluster.power_off(3)
+    cluster.drop_if = lambda _sender, to, message: to == 4 and isinstance(message, Accept | Decided)
     for _ in range(PROMOTION_LAG_SLOTS_MAX + 1):
         cluster.put()
     assert cluster.change(PromoteMember(4)).refusal.reason is RefusalReason.LEARNER_NOT_READY
     progress = cluster.change(ListMembers(), via=2).progress
     assert [member.is_reachable for member in progress] == [True, True, False, True]
     assert [member.lag_slots > 0 for member in progress] == [False, False, True, True]
-    cluster.drop = lambda *_: False
-    cluster.run(1.0)
+    cluster.drop_if = lambda *_: False
+    cluster.run_for(1.0)
     assert cluster.change(PromoteMember(4)).configuration.voters == (1, 2, 3, 4)
 
 
 def test_retry_after_a_lost_reply_succeeds_without_a_second_change() -> None:
     cluster = Cluster()
-    cluster.drop = lambda sender, _to, message: sender == 1 and isinstance(message, ChangeReply)
-    request = cluster[3].replica.membership.request(AddMember("new:1"))
-    cluster.run(1.0)
-    cluster.elect(2)
-    outcome = cluster.outcome(cluster[3], request)
+    cluster.drop_if = lambda sender, _to, message: sender == 1 and isinstance(message, ChangeReply)
+    replies = cluster.change_membership(3, AddMember("new:2380"))
+    cluster.run_for(1.0)
+    cluster.transfer_leadership(to=cluster[2])
+    outcome = cluster.wait_for_reply(replies)
     assert (outcome.refusal, outcome.configuration.epoch) == (None, 2)
 
 
 @pytest.mark.parametrize("later_changes", [1, CHANGE_IDS_MAX - 1, CHANGE_IDS_MAX])
 def test_delayed_duplicate_does_not_undo_later_changes(later_changes: int) -> None:
     cluster = Cluster(2)
-    request = ChangeRequest("delayed", epoch=1, change=UpdateMember(2, "old:1"))
-    cluster[1].replica.receive(2, request, cluster.now)
-    cluster.run(0.5)
+    request = ChangeRequest("delayed", epoch=1, change=UpdateMember(2, "node2:9999"))
+    cluster[1].run_on_replica(lambda replica, now: replica.receive(2, request, now))
+    cluster.run_for(0.5)
     for port in range(later_changes):
-        cluster.change(UpdateMember(2, f"new:{port}"))
-    cluster[1].replica.receive(2, request, cluster.now)
-    cluster.run(0.5)
-    assert cluster[1].configuration.epoch == 2 + later_changes
+        cluster.change(UpdateMember(2, f"node2:{port}"))
+    cluster[1].run_on_replica(lambda replica, now: replica.receive(2, request, now))
+    cluster.run_for(0.5)
+    assert configuration_of(cluster[1]).epoch == 2 + later_changes
 
 
 def test_recovered_proposal_of_a_deposed_leader_does_not_undo_a_change() -> None:
     cluster = Cluster()
     cluster.put()
     # Node 1 alone accepts a write and, in the next slot, a configuration.
-    cluster.drop = lambda _sender, _to, message: isinstance(message, Accept)
-    cluster[1].replica.write(Entry(publish_member=PublishMember(node_id=1)))
-    cluster[1].replica.membership.request(AddMember("lost:1"))
-    cluster.run(0.3)
-    cluster.stop(1)
+    cluster.drop_if = lambda _sender, _to, message: isinstance(message, Accept)
+    cluster.start_write(Entry(publish_member=PublishMember(node_id=1)))
+    cluster.change_membership(1, AddMember("lost:2380"))
+    cluster.run_for(0.3)
+    cluster.power_off(1)
     # The others decide another configuration in the write's slot, and nothing after it.
-    cluster.drop = is_padding
-    leader = cluster.leader()
-    leader.replica.membership.request(AddMember("kept:1"))
-    cluster.run(0.5)
-    cluster.stop(leader.node_id)
-    cluster.drop = lambda *_: False
-    cluster.start(cluster[1])
+    cluster.drop_if = is_padding
+    leader = cluster.wait_for_leader()
+    cluster.change_membership(leader.id, AddMember("kept:2380"))
+    cluster.run_for(0.5)
+    cluster.power_off(leader.id)
+    cluster.drop_if = lambda *_: False
+    cluster[1].start()
     cluster.put()
-    cluster.run(1.0)
-    for node in cluster.running.values():
-        values = [entry.value for entry in node.log.read_decided(Slot(0), Slot(20), bytes_max=1 << 20)]
-        assert [value.addresses[4] for value in values if isinstance(value, Configuration)] == ["kept:1", "lost:1"]
-        assert node.replica.configurations()[-1].configuration.addresses[4] == "kept:1"
+    cluster.run_for(1.0)
+    for node in map(cluster.machines.get, cluster.up_nodes):
+        values = [entry.value for entry in node.incarnation.log.read_decided(Slot(0), Slot(20), bytes_max=1 << 20)]
+        assert [value.addresses[4] for value in values if isinstance(value, Configuration)] == [
+            "kept:2380",
+            "lost:2380",
+        ]
+        assert node.replica.configurations()[-1].configuration.addresses[4] == "kept:2380"
         _from_slot, encoded = node.store.configurations()[-1]
-        assert b"kept:1" in encoded
+        assert b"kept:2380" in encoded
 
 
 @pytest.mark.parametrize("via", [1, 2])
 def test_removed_leader_transfers_leadership_without_an_election_timeout_and_exits(via: int) -> None:
     cluster = Cluster()
-    started_at = cluster.now
+    started_at = cluster.scheduler.now
     assert cluster.change(RemoveMember(1), via=via).refusal is None
-    assert cluster.leader() is not cluster[1]
-    assert cluster.now - started_at < 1.0
-    cluster.run_until(lambda: cluster[1].exit_reason)
+    assert cluster.wait_for_leader() is not cluster[1]
+    assert cluster.scheduler.now - started_at < 1.0
+    cluster.wait_for_exit(1)
 
 
 def test_node_removed_while_offline_exits_when_it_returns() -> None:
     cluster = Cluster()
-    node = cluster.stop(3)
+    node = cluster.power_off(3)
     cluster.change(RemoveMember(3))
-    cluster.start(node)
-    cluster.run_until(lambda: node.exit_reason)
-    assert "removed" in node.exit_reason
+    node.start()
+    assert "removed" in cluster.wait_for_exit(3)
 
 
-def test_voter_stays_until_the_others_can_restart_without_it() -> None:
+def test_voter_stays_until_the_others_can_restart_without_it(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(2)
     cluster.put()
-    cluster[1].store.blocks_checkpoints = True
-    request = cluster[1].replica.membership.request(RemoveMember(2))
-    cluster.run(3.0)
-    assert (cluster[1].outcomes, cluster[2].exit_reason) == ({}, None)
-    cluster[1].store.blocks_checkpoints = False
-    cluster.outcome(cluster[1], request)
-    cluster.run_until(lambda: cluster[2].exit_reason)
-    cluster.start(cluster.stop(1))
+    monkeypatch.setattr(cluster[1].store, "checkpoint", lambda: None)  # its state cannot be synced to disk
+    replies = cluster.change_membership(1, RemoveMember(2))
+    cluster.run_for(3.0)
+    assert not replies
+    assert cluster[2].is_up
+    monkeypatch.undo()
+    cluster.wait_for_reply(replies)
+    cluster.wait_for_exit(2)
+    cluster.power_off(1).start()
     assert cluster.put().header.revision == 3
 
 
@@ -219,8 +226,8 @@ def test_last_voter_rebuilds_its_state_from_the_log() -> None:
     cluster = Cluster(2)
     cluster.put()
     cluster.change(RemoveMember(2))
-    cluster.stop(1).load_state(b"")  # an empty state database
-    cluster.start(cluster[1])
+    cluster.power_off(1, erase_state_db=True)
+    cluster[1].start()
     assert cluster.put().header.revision == 3
 
 
@@ -237,27 +244,37 @@ def test_removal_deletes_the_published_member_and_its_alarms() -> None:
 def test_replacement_does_not_inherit_alarms() -> None:
     cluster = Cluster()
     raise_alarm(cluster, 3, NOSPACE)
-    cluster.stop(3)
-    assert cluster.join(3, replace=True).store.alarms() == []
+    cluster.power_off(3)
+    assert cluster.add_node(3, replace=True).store.alarms() == []
 
 
 def test_only_corrupt_voters_block_writes() -> None:
     cluster = Cluster(1)
-    cluster.change(AddMember("learner:1", is_learner=True))
+    cluster.change(AddMember("learner:2380", is_learner=True))
     raise_alarm(cluster, 2, CORRUPT)
     assert isinstance(cluster.put(), PutResponse)
 
 
-def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes() -> None:
-    cluster = Cluster()
-    for node_id in (1, 2, 3):
-        assert cluster.leader().configuration.version == LATEST_CLUSTER_VERSION
-        cluster.stop(node_id).version = LATEST_CLUSTER_VERSION + 1
-        cluster.start(cluster[node_id])
-        cluster.run(3.0)
-    assert [node.configuration.version for node in cluster.running.values()] == [LATEST_CLUSTER_VERSION + 1] * 3
-    with pytest.raises(JoinFailed, match=f"version {LATEST_CLUSTER_VERSION}, .* version {LATEST_CLUSTER_VERSION + 1}"):
-        cluster.join(4)
+def set_supported_version(node: Machine, version: int) -> None:
+    node._settings = replace(node._settings, paxos=replace(node._settings.paxos, version=version))
+
+
+def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    old, new = LATEST_CLUSTER_VERSION - 1, LATEST_CLUSTER_VERSION
+    monkeypatch.setattr("kvstore.sim.engine.handshake.ClusterInfo", partial(ClusterInfo, version=old))
+    cluster = Cluster(start=False)
+    nodes = [cluster[1], cluster[2], cluster[3]]
+    for node in nodes:
+        set_supported_version(node, old)
+    cluster.start()
+    for node in nodes:
+        assert configuration_of(cluster.wait_for_leader()).version == old
+        set_supported_version(cluster.power_off(node.id), new)
+        node.start()
+        cluster.run_for(3.0)
+    assert [configuration_of(node).version for node in nodes] == [new] * 3
+    with pytest.raises(JoinFailed, match=f"version {old}, .* version {new}"):
+        cluster.add_node(4, version=old)
 
 
 def test_formats_change_only_with_the_cluster_version() -> None:

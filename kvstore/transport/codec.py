@@ -407,13 +407,13 @@ def _encode_change_reply(out: pb.ChangeReply, message: ChangeReply) -> None:
     out.configuration.CopyFrom(configuration_to_wire(message.outcome.configuration))
     if message.outcome.refusal is not None:
         out.refusal.CopyFrom(refusal_to_wire(message.outcome.refusal))
-    for member in message.outcome.record_progress:
-        out.record_progress.add(**_fields_of(member))
+    for member in message.outcome.progress:
+        out.progress.add(**_fields_of(member))
 
 
 def _decode_change_reply(wire: pb.ChangeReply) -> ChangeReply:
     refusal = refusal_from_wire(wire.refusal) if wire.HasField("refusal") else None
-    progress = tuple(MemberProgress(**_fields_of(member, MemberProgress)) for member in wire.record_progress)
+    progress = tuple(MemberProgress(**_fields_of(member, MemberProgress)) for member in wire.progress)
     return ChangeReply(wire.change_id, ChangeOutcome(configuration_from_wire(wire.configuration), refusal, progress))
 
 

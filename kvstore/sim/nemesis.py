@@ -29,7 +29,7 @@ _CORRUPTORS: Final[Mapping[FaultKind, Callable[[LogFiles, Random], bool]]] = {
     FaultKind.LOST_WRITE: LogFiles.lose_synced_records,
     FaultKind.LOG_ROLLBACK: LogFiles.roll_back_log,
 }
-"""The method that injects each kind of log corruption. `Nemesis._corrupt` handles directory rollback itself."""
+"""The method that injects each kind of log corruption. `Nemesis._corrupt_log` handles directory rollback itself."""
 
 
 class Nemesis:
@@ -83,15 +83,15 @@ class Nemesis:
         amount = fault.amount
         match fault.kind:
             case FaultKind.LOSS:
-                return self._degrade(fault, node, LinkFault(loss=amount))
+                return self._degrade_links(fault, node, LinkFault(loss=amount))
             case FaultKind.DUPLICATION:
-                return self._degrade(fault, node, LinkFault(duplicate=amount))
+                return self._degrade_links(fault, node, LinkFault(duplicate=amount))
             case FaultKind.REORDERING:
-                return self._degrade(fault, node, LinkFault(reorder=amount))
+                return self._degrade_links(fault, node, LinkFault(reorder=amount))
             case FaultKind.DELAY:
-                return self._degrade(fault, node, LinkFault(delay_s=amount))
+                return self._degrade_links(fault, node, LinkFault(delay_s=amount))
             case FaultKind.LINK_STALL:
-                return self._degrade(fault, node, LinkFault(stalled=True))
+                return self._degrade_links(fault, node, LinkFault(stalled=True))
             case (
                 FaultKind.ONE_WAY_PARTITION
                 | FaultKind.ISOLATION
@@ -100,11 +100,11 @@ class Nemesis:
                 | FaultKind.QUORUM_LOSS
                 | FaultKind.CHAIN_PARTITION
             ):
-                return self._cut(fault, node)
+                return self._cut_links(fault, node)
             case FaultKind.FLAPPING:
-                return self._flap(fault, node)
+                return self._flap_links(fault, node)
             case FaultKind.RESET:
-                return self._reset(fault, node)
+                return self._reset_connections(fault, node)
             case FaultKind.STREAM_RESET | FaultKind.HALF_CLOSE | FaultKind.STREAM_STALL | FaultKind.BLACK_HOLE:
                 return self._fail_connections(fault, node)
             case FaultKind.CLIENT_LOSS:
@@ -133,7 +133,7 @@ class Nemesis:
             case FaultKind.MEMBERSHIP:
                 return _no_undo if self._administrator.change_membership(machine, self._rng(fault)) else None
             case FaultKind.REPLACEMENT:
-                return self._replace(fault, machine)
+                return self._replace_node(fault, machine)
             case FaultKind.LOST_DISK:
                 return self._lose_disk(machine)
             case (
@@ -144,7 +144,7 @@ class Nemesis:
                 | FaultKind.LOG_ROLLBACK
                 | FaultKind.DIRECTORY_ROLLBACK
             ):
-                return self._corrupt(fault, machine)
+                return self._corrupt_log(fault, machine)
             case FaultKind.SLOW_DISK:
                 machine.disk.slowdowns[fault.id] = amount
                 return lambda: machine.disk.slowdowns.pop(fault.id, None)
@@ -172,7 +172,7 @@ class Nemesis:
             return fault.links
         return tuple(link for link in self._world.network.links if node in link)
 
-    def _degrade(self, fault: Fault, node: MachineId, link_fault: LinkFault) -> _Undo | None:
+    def _degrade_links(self, fault: Fault, node: MachineId, link_fault: LinkFault) -> _Undo | None:
         links = self._links(fault, node)
         if not links:
             return None
@@ -180,15 +180,15 @@ class Nemesis:
             self._world.network.add_fault(fault.id, sender, to, link_fault)
         return lambda: self._world.network.clear_fault(fault.id)
 
-    def _cut(self, fault: Fault, node: MachineId) -> _Undo | None:
+    def _cut_links(self, fault: Fault, node: MachineId) -> _Undo | None:
         """Drop all messages on the links. Unless `fault.detected_after_s` is set, their connections seem open."""
-        undo = self._degrade(fault, node, LinkFault(cut=True))
+        undo = self._degrade_links(fault, node, LinkFault(cut=True))
         if undo is not None and fault.detected_after_s is not None:
             for one, other in dict.fromkeys((min(link), max(link)) for link in self._links(fault, node)):
                 self._world.network.break_connection(one, other, detected_after_s=fault.detected_after_s)
         return undo
 
-    def _flap(self, fault: Fault, node: MachineId) -> _Undo | None:
+    def _flap_links(self, fault: Fault, node: MachineId) -> _Undo | None:
         if not self._links(fault, node):
             return None
 
@@ -196,7 +196,7 @@ class Nemesis:
             if fault.id not in self._active and self._world.scheduler.now > fault.at:
                 return
             if cut:
-                self._cut(fault, node)
+                self._cut_links(fault, node)
             else:
                 self._world.network.clear_fault(fault.id)
             self._world.scheduler.after(fault.amount, lambda: flap(cut=not cut))
@@ -204,7 +204,7 @@ class Nemesis:
         flap(cut=True)
         return lambda: self._world.network.clear_fault(fault.id)
 
-    def _reset(self, fault: Fault, node: MachineId) -> _Undo | None:
+    def _reset_connections(self, fault: Fault, node: MachineId) -> _Undo | None:
         pairs = dict.fromkeys((min(link), max(link)) for link in self._links(fault, node))
         connected = [(a, b) for a, b in pairs if self._world.network.is_connected(a, b)]
         for one, other in connected:
@@ -236,17 +236,15 @@ class Nemesis:
         machine.kill(reason, power_lost=power_lost)
         return lambda: _ensure_started(machine)
 
-    def _corrupt(self, fault: Fault, machine: Machine) -> _Undo | None:
+    def _corrupt_log(self, fault: Fault, machine: Machine) -> _Undo | None:
         """Corrupt a log, unless the remaining nodes could not form the quorum needed to replace the node."""
         if machine.acceptor_id is None or not self._administrator.can_lose_log(machine):
             return None
         others = [other for other in self._world.machines.values() if other is not machine and other.is_in_service]
-        lost = (
-            self._world.consensus_checker.identity.acceptors_with_lost_log
-        )  # the acceptors whose log was corrupted or destroyed
-        # How far every peer knows this node's log to have reached. Only a rollback below that is detectable.
+        lost = self._world.consensus_checker.identity.acceptors_with_lost_log
+        # A rollback is detectable only if it removes a log record that every peer has heard of.
         peer_log_sequence = min(
-            0 if o.acceptor_id in lost else o.disk.peer_log_sequence(machine.acceptor_id) for o in others
+            0 if other.acceptor_id in lost else other.disk.peer_log_sequence(machine.acceptor_id) for other in others
         )
         corruptor = _CORRUPTORS.get(fault.kind) or partial(
             LogFiles.roll_back_directory, peer_log_sequence=peer_log_sequence
@@ -307,7 +305,7 @@ class Nemesis:
         machine.provision(node_id_of(machine.acceptor_id), JoinOptions(replace=True))
         return lambda: _ensure_started(machine)
 
-    def _replace(self, fault: Fault, machine: Machine) -> _Undo | None:
+    def _replace_node(self, fault: Fault, machine: Machine) -> _Undo | None:
         """Replace a node that only seems dead, and that returns with its old disk when the fault ends."""
         rng = self._rng(fault)
         if not self._administrator.replace_elsewhere(machine, rng):

@@ -8,11 +8,11 @@ new write and resolve all earlier requests. Every join, replacement and removal 
 operator. Some runs then wait for the clients' leases to expire. Finally the client histories are checked.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final
 
 from kvstore.paxos.effects import Role
-from kvstore.paxos.types import ZERO_BALLOT, Ballot
+from kvstore.paxos.types import Ballot
 from kvstore.sim.engine.events import Event, LeadershipChanged, MachineId, PhaseBegan
 from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.engine.startup import RPC_TIMEOUT_IN_ELECTION_TIMEOUTS
@@ -26,8 +26,8 @@ from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Worker, write_unti
 from kvstore.sim.workloads.locks import LEASE_TTL_S, LeaseHolder
 from kvstore.sim.world import World
 
-_MINORITY_FAULT: Final = -1
-"""Identifies the link cuts around the unhealed minority. The faults of the plan have positive numbers."""
+_MINORITY_FAULT_ID: Final = -1
+"""Identifies the link cuts around the unhealed minority. The faults of the plan have positive ids."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,7 +38,6 @@ class Report:
         events: Number of message deliveries, log writes and timers.
         event_counts: Number of trace events by type.
         completed_operations: Number of client operations that got a response.
-        decided_slots: Number of decided slots.
         membership_changes: Number of decided membership changes by kind.
         checks: Number of checks by invariant.
         read_lease_ms: Duration of the read lease; 0 if disabled.
@@ -64,23 +63,6 @@ class Report:
     recovery_s: float
 
 
-@dataclass(slots=True)
-class _LeaderHistory:
-    """The ballots that won an election, and the time of the latest win."""
-
-    ballots: list[Ballot] = field(default_factory=lambda: [ZERO_BALLOT])
-    newest_at: float = 0.0
-
-    def on_event(self, event: Event) -> None:
-        if isinstance(event, LeadershipChanged) and event.role is Role.LEADER and event.ballot not in self.ballots:
-            self.ballots.append(event.ballot)
-            self.newest_at = event.at
-
-    @property
-    def changes(self) -> int:
-        return max(0, len(self.ballots) - 2)  # Neither ZERO_BALLOT nor the first leader is a change.
-
-
 class Simulation:
     """A run that is determined by `seed` and `config`. By default `config` is drawn from the seed."""
 
@@ -94,9 +76,9 @@ class Simulation:
         """Empty during the safety phase."""
         self._rng = self.world.rng("simulation")
         self._workers: list[Client] = []
-        self._probes: list[Client] = []  # one for each healed node, to show that it accepts a write
-        self._leaders = _LeaderHistory()
-        self.trace.subscribe(self._leaders.on_event)
+        self._probe_clients: list[Client] = []  # one for each healed node, to show that it accepts a write
+        self._elected_at: dict[Ballot, float] = {}
+        self.trace.subscribe(self._record_election)
         self._recovery_timeout_s = self.config.world.recovery_timeout_s
         if any(fault.kind in MEMBERSHIP_FAULTS + CORRUPTION_FAULTS for fault in self.config.plan):
             # A joining node may have to wait for a lost RPC to time out, which takes several election timeouts.
@@ -120,7 +102,7 @@ class Simulation:
             self._start()
             return True
         if not self.healed_nodes:
-            if self._next_at() > self.config.safety_phase_s:
+            if self.world.scheduler.next_at > self.config.safety_phase_s:
                 self.world.scheduler.now = self.config.safety_phase_s
                 self._heal()
             else:
@@ -144,16 +126,20 @@ class Simulation:
         self.world.step()
         return True
 
+    def _record_election(self, event: Event) -> None:
+        if isinstance(event, LeadershipChanged) and event.role is Role.LEADER:
+            self._elected_at.setdefault(event.ballot, event.at)
+
     def _leases_done(self) -> bool:
         return not (self.config.await_lease_expiry and self.world.state_checker.leases.active)
 
     def _check_progress(self) -> None:
         """Check the deadlines for recovery and lease expiry. Each election restarts all lease TTLs."""
-        bounds, next_at = self.config.world, self._next_at()
+        config, next_at = self.config.world, self.world.scheduler.next_at
         leases_until = self._healed_at
         if self._recovery_s is not None:
-            since = max(self._leaders.newest_at, self._healed_at + self._recovery_s)
-            leases_until = since + bounds.lease_expiry_timeout_s(LEASE_TTL_S)
+            since = max(self._healed_at + self._recovery_s, *self._elected_at.values())
+            leases_until = since + config.lease_expiry_timeout_s(LEASE_TTL_S)
             if (active := self.world.state_checker.leases.active) and next_at > leases_until:
                 self.world.tracker.fail(
                     "Lease lifetime", f"leases {list(active)} did not expire; idle since {since:.6f} s"
@@ -165,7 +151,7 @@ class Simulation:
         """Return the statistics of a finished run."""
         assert self._recovery_s is not None, "the run has not ended"
         counts = dict(self.trace.counts)
-        workers = [client for client in self.world.clients if client not in self._probes]
+        workers = [client for client in self.world.clients if client not in self._probe_clients]
         return Report(
             seed=self.seed,
             nodes=self.config.world.nodes,
@@ -176,7 +162,7 @@ class Simulation:
             completed_operations=sum(client.completed_operations for client in workers)
             + len(self.world.serializable_reads),
             decided_slots=self.world.consensus_checker.decided_end,
-            leader_changes=self._leaders.changes,
+            leader_changes=max(0, len(self._elected_at) - 1),
             faults=self.nemesis.fired,
             membership_changes=self.world.reconfiguration_checker.completed,
             checks=self.world.tracker.checks,
@@ -211,7 +197,7 @@ class Simulation:
                 self.world.add_client,
                 self.world.lock_checker,
                 keys=self.config.keys,
-                lifetime_s=self.config.world.lease_lifetime_s(LEASE_TTL_S),
+                lease_lifetime_s=self.config.world.lease_lifetime_s(LEASE_TTL_S),
                 timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
             )
             self._workers += holder.clients
@@ -244,7 +230,7 @@ class Simulation:
             self._isolate_minority(minority)
             for machine_id in self.healed_nodes:
                 client = self.world.add_client(f"probe{machine_id}")
-                self._probes.append(client)
+                self._probe_clients.append(client)
                 client.run(write_until_success(client, machine_id, timeout_s=self.config.world.election_timeout_s))
 
     def _isolate_minority(self, minority: tuple[MachineId, ...]) -> None:
@@ -257,16 +243,16 @@ class Simulation:
                 machine.pause()
             for member in self.healed_nodes:
                 if mode != "receive only":
-                    self.world.network.add_fault(_MINORITY_FAULT, member, machine_id, LinkFault(cut=True))
+                    self.world.network.add_fault(_MINORITY_FAULT_ID, member, machine_id, LinkFault(cut=True))
                 if mode != "send only":
-                    self.world.network.add_fault(_MINORITY_FAULT, machine_id, member, LinkFault(cut=True))
+                    self.world.network.add_fault(_MINORITY_FAULT_ID, machine_id, member, LinkFault(cut=True))
 
     def _has_recovered(self) -> bool:
         members = self._healed_members()
         return (
             all(
                 client.done
-                for client, machine_id in zip(self._probes, self.healed_nodes, strict=True)
+                for client, machine_id in zip(self._probe_clients, self.healed_nodes, strict=True)
                 if machine_id in members
             )
             and self.world.caught_up(members)
@@ -294,7 +280,7 @@ class Simulation:
             )
             for machine_id, machine in self.world.machines.items()
         )
-        waiting = [client.name for client in self._probes if not client.done]
+        waiting = [client.name for client in self._probe_clients if not client.done]
         pending = {
             machine_id: machine.pending_requests
             for machine_id, machine in self.world.machines.items()
@@ -306,9 +292,5 @@ class Simulation:
             f"unfinished probes: {waiting}, "
             f"unfinished changes: {self.world.unfinished_membership_changes()}, "
             f"pending requests: {pending}, watchers behind: {self._watchers_behind()}, "
-            f"chosen below {consensus.chosen_end}, decided below {consensus.decided_end}; {states}"
+            f"accepted by a quorum below {consensus.chosen_end}, decided below {consensus.decided_end}; {states}"
         )
-
-    def _next_at(self) -> float:
-        next_at = self.world.scheduler.next_at
-        return float("inf") if next_at is None else next_at

@@ -12,13 +12,14 @@ from functools import partial
 from random import Random
 from typing import Final
 
+from kvstore.sim.engine.scheduler import seeded_rng
 from kvstore.sim.faults import CORRUPTION_FAULTS, MEMBERSHIP_FAULTS, Fault, FaultKind, draw_fixed_count, draw_plan
 from kvstore.sim.world import WorldConfig
 from kvstore.state.limits import StateLimits
 
 _READ_LEASE_CHANCE: Final = 0.25
-_SHORT_LOG_CHANCE: Final = 0.5  # that nodes truncate their logs to a few dozen slots
-_THRIFTY_LEADER_CHANCE: Final = 0.5  # that a busy leader delays messages to its slower followers
+_LOG_TRUNCATION_CHANCE: Final = 0.5
+_THRIFTY_LEADER_CHANCE: Final = 0.5  # A thrifty leader, when busy, delays messages to its slower followers.
 _COMPACTIONS_CHANCE: Final = 0.5
 _LEASE_EXPIRY_CHANCE: Final = 0.5
 _MEMBERSHIP_CHANGES_CHANCE: Final = 0.3
@@ -27,14 +28,19 @@ _CLOCK_DRIFT: Final = 0.1
 """Relative drift between two clocks in runs with read leases: the most that the nodes tolerate."""
 
 _LEASE_HOLDERS: Final = 2
-"""The number of clients that use leases and locks."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SimulationConfig:
     """The cluster, faults and workload of a run.
 
-    `safety_phase_s` is the length of the safety phase, and `think_time_s` a client's mean pause between operations.
+    Attributes:
+        plan: The faults to inject.
+        safety_phase_s: How long faults occur, before the cluster is healed and must recover.
+        clients: Number of clients, including the `lease_holders`, which use leases and locks.
+        think_time_s: A client's mean pause between operations.
+        heal_majority_only: Whether a minority may stay faulty after the safety phase.
+        await_lease_expiry: Whether the run lasts until all leases have expired.
     """
 
     world: WorldConfig
@@ -67,7 +73,7 @@ class SimulationConfig:
         Returns:
             The cluster's settings, its workload and its fault plan.
         """
-        rng = Random(f"{seed} configuration")  # noqa: S311
+        rng = seeded_rng(seed, "configuration")
         allowed = tuple(kinds)
         kinds = tuple(kind for kind in FaultKind if kind in allowed)  # The caller's order must not matter.
         changes = tuple(kind for kind in kinds if kind in MEMBERSHIP_FAULTS)
@@ -79,17 +85,10 @@ class SimulationConfig:
         world = _draw_world(
             rng, rng.choice(list(nodes)), changes_members=changes_members, membership_profile=membership_profile
         )
-        # Read leases rule out clock jumps, which would leave a run of only clock jumps without faults.
-        if kinds != (FaultKind.CLOCK_JUMP,) and Random(f"{seed} leases").random() < _READ_LEASE_CHANCE:  # noqa: S311
+        # Read leases rule out clock jumps, so a run whose only faults are clock jumps must not use them.
+        world = _draw_features(seed, world, allow_read_leases=kinds != (FaultKind.CLOCK_JUMP,))
+        if world.read_lease_ms:
             kinds = tuple(kind for kind in kinds if kind is not FaultKind.CLOCK_JUMP)
-            world = replace(world, read_lease_ms=_read_lease_ms(world), clock_drift=_CLOCK_DRIFT)
-        option_rng = Random(f"{seed} retention")  # noqa: S311
-        if world.blocks_on_log_writes and option_rng.random() < _SHORT_LOG_CHANCE:
-            world = replace(world, log_slots_max=option_rng.choice((32, 48, 96)))
-        if Random(f"{seed} history").random() < _COMPACTIONS_CHANCE:  # noqa: S311
-            world = replace(world, compaction_retention_s=2 * world.election_timeout_s)
-        if Random(f"{seed} thrifty").random() < _THRIFTY_LEADER_CHANCE:  # noqa: S311
-            world = replace(world, thrifty_leader=True)
         safety_phase_s = world.election_timeout_s * rng.uniform(16.0, 24.0) * (0.6 if membership_profile else 1.0)
         clients = rng.randint(4, 10)
         machine_ids = tuple(range(1, world.nodes + 1))
@@ -111,34 +110,42 @@ class SimulationConfig:
             # The divisor is roughly the number of operations in the run.
             think_time_s=(clients - _LEASE_HOLDERS) * safety_phase_s / rng.choice((350.0, 500.0, 750.0)),
             heal_majority_only=world.blocks_on_log_writes and not changes_members and rng.random() < 0.3,
-            await_lease_expiry=Random(f"{seed} end").random() < _LEASE_EXPIRY_CHANCE,  # noqa: S311
+            await_lease_expiry=seeded_rng(seed, "end").random() < _LEASE_EXPIRY_CHANCE,
         )
         if membership_profile:
             config = replace(config, clients=2, lease_holders=0, think_time_s=safety_phase_s / 20)
-        option_rng = Random(f"{seed} changes")  # noqa: S311
+        change_rng = seeded_rng(seed, "changes")
         draw = partial(
             draw_fixed_count,
-            option_rng,
+            change_rng,
             nodes=machine_ids,
             end_s=safety_phase_s,
             election_timeout_s=world.election_timeout_s,
         )
         if changes_members:
-            plan += draw(kinds=changes, count=option_rng.randint(5, 10), first_id=len(plan) + 1)
-        if corruptions and (membership_profile or not kinds or option_rng.random() < _CORRUPTION_CHANCE):
-            count = option_rng.randint(1, 4) if membership_profile else option_rng.randint(3, 9)
+            plan += draw(kinds=changes, count=change_rng.randint(5, 10), first_id=len(plan) + 1)
+        if corruptions and (membership_profile or not kinds or change_rng.random() < _CORRUPTION_CHANCE):
+            count = change_rng.randint(1, 4) if membership_profile else change_rng.randint(3, 9)
             plan += draw(kinds=corruptions, count=count, first_id=len(plan) + 1)
+        # A membership change or a corrupt log may need every node to recover.
         return config if plan == config.plan else replace(config, plan=plan, heal_majority_only=False)
 
 
-def _read_lease_ms(world: WorldConfig) -> int:
-    """Return the read lease duration that the server would choose."""
-    return round(world.election_timeout_s * 1000) // 2
+def _draw_features(seed: int, world: WorldConfig, *, allow_read_leases: bool) -> WorldConfig:
+    """Enable optional features at random. Each has its own generator, so that adding one changes no other draw."""
+    if allow_read_leases and seeded_rng(seed, "leases").random() < _READ_LEASE_CHANCE:
+        # As in the server, the lease lasts for half the election timeout.
+        world = replace(world, read_lease_ms=round(world.election_timeout_s * 1000) // 2, clock_drift=_CLOCK_DRIFT)
+    retention_rng = seeded_rng(seed, "retention")
+    if world.blocks_on_log_writes and retention_rng.random() < _LOG_TRUNCATION_CHANCE:
+        world = replace(world, log_slots_max=retention_rng.choice((32, 48, 96)))
+    if seeded_rng(seed, "history").random() < _COMPACTIONS_CHANCE:
+        world = replace(world, compaction_retention_s=2 * world.election_timeout_s)
+    return replace(world, thrifty_leader=seeded_rng(seed, "thrifty").random() < _THRIFTY_LEADER_CHANCE)
 
 
 def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_profile: bool) -> WorldConfig:
     election_timeout_s = rng.choice((0.3, 0.5, 1.0))
-    # The number of slots after which a decided membership change takes effect.
     reconfig_delay_slots = rng.choice((2, 2, 3, 4) if membership_profile else (2, 4, 16, 64))
     world = WorldConfig(
         nodes=nodes,
@@ -166,6 +173,6 @@ def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_pr
     )
     if 1 in (world.page_entries_max, world.inflight_slots_max):
         # If all nodes lose their databases, some 200 slots are recovered and proposed again at two round trips each.
-        # On a slower network that cannot finish within the liveness bound.
+        # On a slower network that cannot finish within the recovery timeout.
         return replace(world, latency_s=min(world.latency_s, election_timeout_s / 300))
     return world

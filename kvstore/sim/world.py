@@ -27,7 +27,7 @@ from kvstore.sim.engine.handshake import bootstrapped_cluster, machine_of
 from kvstore.sim.engine.incarnation import NodeSettings
 from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.engine.network import LinkFault, Network
-from kvstore.sim.engine.scheduler import Scheduler, vary_clock_rate
+from kvstore.sim.engine.scheduler import Scheduler, seeded_rng, vary_clock_rate
 from kvstore.sim.engine.startup import JoinOptions
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.linearizability.history import History, Recorder
@@ -36,7 +36,7 @@ from kvstore.sim.workloads.watchers import Watcher
 from kvstore.state.limits import StateLimits
 
 _SCRIPTED_FAULT_ID: Final = 0
-"""The fault number of scripted link cuts. Faults of a plan are numbered from 1."""
+"""Identifies the link cuts that a scenario makes. The faults of a plan have positive ids."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,8 +45,7 @@ class WorldConfig:
 
     Attributes:
         nodes: Number of machines.
-        initial_members: Number of founding members; None for all. The other machines are empty until a node joins on
-            them.
+        initial_members: Number of machines that form the cluster, or None for all. Nodes can join on the others later.
         reconfig_delay_slots: Number of slots after which a decided membership change takes effect.
         page_entries_max: Limit on the log entries in one Promise or catch-up message.
         apply_work_max: How much a node applies per loop iteration, in units of about one small row write.
@@ -194,12 +193,12 @@ class World:
 
     def rng(self, purpose: str) -> Random:
         """Return an independent random generator. Changing the `purpose` label changes the run of every seed."""
-        return Random(f"{self.seed} {purpose}")  # noqa: S311
+        return seeded_rng(self.seed, purpose)
 
     # Control
 
     def start(self) -> None:
-        """Start the founding members."""
+        """Start the initial members."""
         drift, period_s = self.config.clock_drift / 2, self.config.election_timeout_s
         with self.reporting_violations():
             for machine_id, machine in self.machines.items():
@@ -223,8 +222,7 @@ class World:
         end = self.scheduler.now + within_s
         with self.reporting_violations():
             while not done():
-                next_at = self.scheduler.next_at
-                if next_at is None or next_at > end:
+                if self.scheduler.next_at > end:
                     self.scheduler.now = end
                     return done()
                 self.scheduler.step()
@@ -269,16 +267,9 @@ class World:
         """Drop messages from `sender` to `to`, in that direction only."""
         self.network.add_fault(_SCRIPTED_FAULT_ID, sender, to, LinkFault(cut=True))
 
-    def cut_both(self, one: int, other: int) -> None:
-        """Drop messages between two nodes in both directions."""
-        self.cut(one, other)
-        self.cut(other, one)
-
     def isolate(self, machine_id: int) -> None:
         """Cut all links of a node."""
-        for other in self.machine_ids:
-            if other != machine_id:
-                self.cut_both(machine_id, other)
+        self.partition([machine_id], [other for other in self.machine_ids if other != machine_id])
 
     def partition(self, *groups: Iterable[int]) -> None:
         """Cut all links between different groups."""
@@ -385,7 +376,7 @@ class World:
                 remaining.append(f"node {machine_id} is starting")
             elif member is None:
                 # A removed node can find out only if it still knows the address of a member.
-                if machine.is_up and any(peer in members for peer in machine.incarnation.routes.values()):
+                if machine.is_up and any(peer in members for peer in machine.incarnation.peer_machines.values()):
                     remaining.append(f"node {machine_id} has not exited")
             elif member != machine.acceptor_id or member in self.consensus_checker.identity.acceptors_with_lost_log:
                 remaining.append(f"node {machine_id} is not replaced")
@@ -406,8 +397,7 @@ class World:
         return max(self.leaders(), key=lambda n: self.machines[n].status().ballot, default=None)
 
     def caught_up(self, nodes: Iterable[MachineId]) -> bool:
-        """Return whether all `nodes` are running and have applied every chosen slot."""
-        # A slot is chosen once a quorum has accepted it, and decided once a node knows that. Both ends are exclusive.
+        """Return whether all `nodes` are running and have applied every slot that a quorum has accepted."""
         end = self.consensus_checker.chosen_end
         return end == self.consensus_checker.decided_end and all(
             self.machines[machine_id].state is ProcessState.RUNNING
@@ -471,7 +461,7 @@ def _settings(config: WorldConfig) -> NodeSettings:
         ),
         replica=ReplicaConfig(
             acceptor_id=placeholder_id,
-            incarnation=1,  # The node's number of starts; also replaced at start-up.
+            incarnation=1,  # This is replaced at start-up too.
             retry_s=3 * config.heartbeat_s,
             session_ttl_s=config.session_ttl_s,
             pending_requests_max=config.pending_requests_max,

@@ -6,14 +6,14 @@ from dataclasses import dataclass, field
 from kvproto.etcd.rpc_pb2 import RangeResponse
 
 from kvstore.sim import World, WorldConfig
-from kvstore.sim.engine.events import Consistency, Event, LeaseOrLockRequest, Reply
+from kvstore.sim.engine.events import Attempt, Event, LeaseOrLockRequest, Reply
 from kvstore.sim.linearizability.model import Action, Put, Range
-from kvstore.sim.workloads.clients import Attempt, Script, outcome_of
+from kvstore.sim.workloads.clients import Script
 
 
 @dataclass
 class PendingRequest:
-    """`replies` is empty until the request completes."""
+    """A request that a client has sent. `replies` is empty until the request completes."""
 
     replies: list[Reply] = field(default_factory=list)
 
@@ -49,10 +49,7 @@ def collect_events(world: World, *kinds: type[Event]) -> list[Event]:
 
 
 def wait_for_election(world: World) -> int:
-    """Wait for a leader that all live members follow.
-
-    Nodes name their leader by its acceptor id, which unlike its node id changes when its disk is replaced.
-    """
+    """Wait for a leader that all live members follow, and return its machine id."""
 
     def has_leader() -> bool:
         leader = world.leader()
@@ -78,15 +75,11 @@ def send(
     """Send one request to one node without waiting for the reply."""
     request = PendingRequest()
     client = world.add_client(f"client{len(world.clients) + 1}")
-    consistency = Consistency.SERIALIZABLE if serializable else Consistency.LINEARIZABLE
 
     def script() -> Script:
-        operation = client.record_invocation(action) if isinstance(action, Action) and not serializable else None
-        reply = yield Attempt(node_id, action, timeout_s, consistency=consistency)
+        reply = yield from client.perform(Attempt(node_id, action, timeout_s, serializable=serializable))
         assert reply is not None
         request.replies.append(reply)
-        if operation is not None:
-            client.record_return(operation, outcome_of(reply))
 
     client.run(script())
     return request

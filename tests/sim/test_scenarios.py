@@ -135,7 +135,7 @@ def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
     world.machines[old].disk.slowdowns[1] = 1e6  # all disk writes stay pending; 1 is an arbitrary fault id
     for number in range(10):
         assert isinstance(write(world, old, b"k", b"%d" % number), PutResponse)
-    world.machines[old].commit_state()  # to SQLite, so that the applied slots survive the crash
+    world.machines[old].store.commit_to_sqlite()  # to SQLite, so that the applied slots survive the crash
     world.crash(old)
     world.machines[old].disk.slowdowns.clear()
     other, lagging = (n for n in world.machine_ids if n != old)
@@ -178,8 +178,8 @@ def test_batched_puts_expire_with_their_lease_after_a_failover() -> None:
     leader = wait_for_election(world)
     node, replies = any_follower(world), []
     puts = {"keys": [b"leased", b"permanent"], "values": [b"1", b"2"], "leases": [7, 0]}
-    for number, entry in enumerate((Entry(lease_grant={"ID": 7, "TTL": 2}), Entry(put_batch=puts)), start=1):
-        world.machines[node].call(Call(number, "client", node, entry, replies.append))
+    for call_id, entry in enumerate((Entry(lease_grant={"ID": 7, "TTL": 2}), Entry(put_batch=puts)), start=1):
+        world.machines[node].call(Call(call_id, node, entry, respond=replies.append))
     wait(world, lambda: len(replies) == 2)
     assert world.machines[node].store.key_index.key_count == 2
     world.crash(leader)
@@ -204,9 +204,9 @@ def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
         (Entry(alarm=alarm), 2, []),
         (Entry(alarm=alarm, allows_member_zero=True), 2, [AlarmMember(alarm="NOSPACE")]),
     )
-    for number, (entry, revision, alarms) in enumerate(steps, start=1):
+    for call_id, (entry, revision, alarms) in enumerate(steps, start=1):
         replies.clear()
-        world.machines[node].call(Call(number, "client", node, entry, replies.append))
+        world.machines[node].call(Call(call_id, node, entry, respond=replies.append))
         wait(world, lambda: bool(replies))
         wait_until_caught_up(world)
         for machine in world.machines.values():

@@ -130,7 +130,7 @@ def test_committed_state_survives_process_crash() -> None:
     leader = wait_for_election(world)
     write(world, leader, b"k", b"1")
     applied_end = world.state_checker.applied_end(leader)
-    assert world.run_until(lambda: world.state_checker.state_committed_end(leader) == applied_end, within_s=0.2)
+    assert world.run_until(lambda: world.machines[leader].store.sqlite_committed_end == applied_end, within_s=0.2)
     world.crash(leader)
     world.restart(leader)
     assert world.state_checker.applied_end(leader) == applied_end
@@ -227,7 +227,7 @@ def test_both_ends_detect_reset_and_reconnect() -> None:
     world = start_world()
     leader = wait_for_election(world)
     other = any_follower(world)
-    up, lost = world.trace.counts["LinkUp"], world.trace.counts.get("LinkLost", 0)
+    up, lost = world.trace.counts["LinkUp"], world.trace.counts["LinkLost"]
     world.network.break_connection(leader, other, detected_after_s=0.001)
     assert not world.network.is_connected(leader, other)
     world.run_for(0.2)

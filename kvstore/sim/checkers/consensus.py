@@ -1,19 +1,17 @@
 """Checks of the consensus invariants against an independent model of the cluster.
 
 The checker observes durable writes and the messages that nodes send and receive. From these alone, never from a node's
-internal state, it computes which values are chosen, and validates each message, decision and read index.
+internal state, it computes which values are *chosen*: durably accepted by a quorum in one ballot, perhaps without any
+node knowing. It validates each message, decision and read index against them.
 
-A value is *chosen* once a quorum has durably accepted it in one ballot (Raft: term). A node's *decided end* is the
-first slot (log position) whose chosen value it has not learned.
-
-A *vote* is an acceptance in phase 2. A node that catches up instead stores values as *learned*, which is not a vote. A
-long promise is sent in several *pages*. A *read lease* lets a leader serve reads without a heartbeat round, because a
-quorum has agreed not to elect another leader for some time.
+A *vote* is an acceptance in phase 2. A `LearnRecord` is not a vote, but a decided value copied from a peer. A long
+promise is sent in several *pages*. A *read lease* lets a leader serve reads without a heartbeat round, because a quorum
+has agreed not to elect another leader for some time.
 """
 
-from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from kvstore.paxos.durability import AcceptRecord, EffectiveConfiguration, LearnRecord, LogWrite, PromiseRecord
 from kvstore.paxos.effects import DecidedValue, ReadReady
@@ -45,10 +43,6 @@ class _PromisePages:
     start_slot: Slot = Slot(0)
     """The acceptor reported all lower slots as decided or truncated."""
 
-    @property
-    def is_complete(self) -> bool:
-        return self.next_page_start is None
-
     def add_page(self, page: Promise) -> bool:
         """Return whether `page` completes the promise. Duplicate and out-of-order pages are ignored."""
         if self.next_page_start != page.page_start:
@@ -56,11 +50,11 @@ class _PromisePages:
         self.next_page_start = page.next_page_start
         self.accepted.update({entry.slot: entry for entry in page.accepted})
         self.start_slot = max(self.start_slot, page.decided_end, page.first_slot)
-        return self.is_complete
+        return self.next_page_start is None
 
 
 def _is_quorum(configuration: Configuration, nodes: Collection[AcceptorId]) -> bool:
-    """Deliberately independent of the production quorum code."""
+    """Count a majority without the production quorum code, which is under test."""
     return 2 * sum(voter in nodes for voter in configuration.voters) > len(configuration.voters)
 
 
@@ -68,22 +62,31 @@ def _describe(value: Value | None) -> str:
     return "nothing" if value is None else describe_value(value)
 
 
+class _HeartbeatRound(NamedTuple):
+    ballot: Ballot
+    heartbeat_number: int
+
+
 @dataclass(slots=True)
 class _Node:
-    """The model of one node. The first four fields are durable state."""
+    """The model of one node. The fields before `recovered_ballot` are on its disk."""
 
+    id: AcceptorId
     promised: Ballot = ZERO_BALLOT
     votes: dict[tuple[Slot, Ballot], Value] = field(default_factory=dict)
     records: dict[Slot, AcceptRecord | LearnRecord] = field(default_factory=dict)
     learned: dict[tuple[Slot, Ballot], Value] = field(default_factory=dict)
     recovered_ballot: Ballot = ZERO_BALLOT
     decided_end: Slot = Slot(0)
-    acked_rounds: dict[AcceptorId, tuple[Ballot, int]] = field(default_factory=dict)
+    acked_rounds: dict[AcceptorId, _HeartbeatRound] = field(default_factory=dict)
     """This node's latest heartbeat round that each peer has acknowledged."""
-    reads: dict[ReadId, tuple[tuple[Ballot, int], Slot]] = field(default_factory=dict)
-    """Pending reads: the newest heartbeat round and the cluster-wide decided end when each arrived."""
-    newest_round: tuple[Ballot, int] = (ZERO_BALLOT, 0)
+    reads: dict[ReadId, tuple[_HeartbeatRound, Slot]] = field(default_factory=dict)
+    """Pending reads: the newest heartbeat round and the cluster-wide `decided_end` when each arrived."""
+    newest_round: _HeartbeatRound = field(default=_HeartbeatRound(ZERO_BALLOT, heartbeat_number=0))
     """The latest heartbeat round that this node has sent."""
+
+    def __str__(self) -> str:
+        return f"node {self.id}"
 
 
 class ConsensusChecker:
@@ -112,10 +115,10 @@ class ConsensusChecker:
         self._checks = tracker.checks
         self._reconfig_delay_slots = reconfig_delay_slots
         self._inflight_slots_max = inflight_slots_max
-        self._nodes = defaultdict(_Node, {acceptor_id: _Node() for acceptor_id in nodes})
+        self._nodes = {acceptor_id: _Node(acceptor_id) for acceptor_id in nodes}
         self.proposals: dict[tuple[Slot, Ballot], Value] = {}
         self._ballots_of: dict[Slot, list[Ballot]] = {}
-        self._voters: dict[tuple[Slot, Ballot], dict[AcceptorId, None]] = {}
+        self._voters: dict[tuple[Slot, Ballot], set[AcceptorId]] = {}
         self._promises: dict[Ballot, dict[AcceptorId, _PromisePages]] = {}
         self._promised_by: dict[Ballot, list[AcceptorId]] = {}
         """The senders of complete promises for each ballot, in order of completion."""
@@ -125,12 +128,11 @@ class ConsensusChecker:
         """All lower slots are chosen."""
         self.decided: dict[Slot, Value] = {}
         self.decided_end = Slot(0)
-        """The highest decided end that any node has reached."""
+        """The highest `decided_end` that any node has reached."""
         self.logs: dict[AcceptorId, dict[Slot, Value]] = {acceptor_id: {} for acceptor_id in self._nodes}
         """The values that each node has decided, across restarts."""
         self.read_leases = ReadLeaseChecker(tracker, elapsed_s=elapsed_s)
         self.identity = IdentityChecker(tracker)
-        """Its `lost` set holds the acceptors whose log was corrupted or destroyed."""
 
     def decided_end_of(self, acceptor_id: AcceptorId) -> Slot:
         """Return the first slot that the node has not decided."""
@@ -147,10 +149,10 @@ class ConsensusChecker:
 
     def on_start(self, acceptor_id: AcceptorId, *, promised: Ballot, decided_end: Slot) -> None:
         """Check that a starting process recovered its durable promise."""
-        node = self._nodes[acceptor_id]
+        node = self._nodes.setdefault(acceptor_id, _Node(acceptor_id))
         self._checks["Persist before send"] += 1
         if promised != node.promised and acceptor_id not in self.identity.acceptors_with_lost_log:
-            self._fail("Persist before send", f"node {acceptor_id} recovered promise {promised}, not {node.promised}")
+            self._fail("Persist before send", f"{node} recovered promise {promised}, not {node.promised}")
         if acceptor_id not in self.logs:
             self.logs[acceptor_id] = {slot: value for slot, value in self.decided.items() if slot < decided_end}
         node.recovered_ballot = promised
@@ -175,19 +177,17 @@ class ConsensusChecker:
             match record:
                 case PromiseRecord(ballot):
                     if ballot <= node.promised:
-                        self._fail("Promise", f"node {acceptor_id} promised {ballot} after {node.promised}")
+                        self._fail("Promise", f"{node} promised {ballot} after {node.promised}")
                     node.promised = ballot
                 case AcceptRecord(slot, ballot, value):
                     if ballot < node.promised:
-                        self._fail(
-                            "Promise", f"node {acceptor_id} accepted at {ballot} below its promise {node.promised}"
-                        )
+                        self._fail("Promise", f"{node} accepted at {ballot} below its promise {node.promised}")
                     if node.votes.setdefault((slot, ballot), value) != value:
-                        self._fail("Unique ballots", f"node {acceptor_id} voted twice in slot {slot} at {ballot}")
+                        self._fail("Unique ballots", f"{node} voted twice in slot {slot} at {ballot}")
                     node.promised = ballot
                     node.records[slot] = record
-                    self._count_vote(acceptor_id, record)
-                    self._check_overwrite(acceptor_id, node, slot, value)
+                    self._count_vote(node, record)
+                    self._check_overwrite(node, slot, value)
                 case LearnRecord(slot, ballot, value):
                     node.learned[slot, ballot] = value
                     node.records[slot] = record
@@ -195,17 +195,15 @@ class ConsensusChecker:
                     if chosen != value:
                         self._fail(
                             "Agreement",
-                            f"node {acceptor_id} learned {_describe(value)} in slot {slot}; "
-                            f"chosen: {_describe(chosen)}",
+                            f"{node} learned {_describe(value)} in slot {slot}; chosen: {_describe(chosen)}",
                         )
-                    self._check_overwrite(acceptor_id, node, slot, value)
+                    self._check_overwrite(node, slot, value)
 
-    def _check_overwrite(self, acceptor_id: AcceptorId, node: _Node, slot: Slot, value: Value) -> None:
+    def _check_overwrite(self, node: _Node, slot: Slot, value: Value) -> None:
         decided = self.decided.get(slot, value)
         if slot < node.decided_end and decided != value:
             self._fail(
-                "Agreement",
-                f"node {acceptor_id} overwrites {_describe(decided)}, decided in slot {slot}, with {_describe(value)}",
+                "Agreement", f"{node} overwrites {_describe(decided)}, decided in slot {slot}, with {_describe(value)}"
             )
 
     def on_decide(self, acceptor_id: AcceptorId, decided: DecidedValue) -> None:
@@ -215,16 +213,9 @@ class ConsensusChecker:
         self._checks["Apply order"] += 1
         self._checks["Agreement"] += 1
         if slot != node.decided_end:
-            self._fail("Apply order", f"node {acceptor_id} decides slot {slot} instead of {node.decided_end}")
-        if slot not in self.chosen:
-            self._fail(
-                "Agreement", f"node {acceptor_id} decides slot {slot}, in which nothing is chosen: {_describe(value)}"
-            )
-        if self.chosen[slot] != value:
-            self._fail(
-                "Agreement",
-                f"node {acceptor_id} decides {_describe(value)} in slot {slot}, not {_describe(self.chosen[slot])}",
-            )
+            self._fail("Apply order", f"{node} decides slot {slot} instead of {node.decided_end}")
+        if (chosen := self.chosen.get(slot)) != value:
+            self._fail("Agreement", f"{node} decides {_describe(value)} in slot {slot}; chosen: {_describe(chosen)}")
         if self.decided.setdefault(slot, value) != value:
             self._fail(
                 "Agreement", f"slot {slot} is decided twice: {_describe(self.decided[slot])} and {_describe(value)}"
@@ -232,15 +223,9 @@ class ConsensusChecker:
         record = node.records.get(slot)
         if record is not None and record.value != value:
             self._fail(
-                "Agreement",
-                f"node {acceptor_id} decides {_describe(value)} in slot {slot}; its log has {_describe(record.value)}",
+                "Agreement", f"{node} decides {_describe(value)} in slot {slot}; its log has {_describe(record.value)}"
             )
-        before = self.logs[acceptor_id].setdefault(slot, value)
-        if before != value:
-            self._fail(
-                "Agreement",
-                f"node {acceptor_id} decides {_describe(value)} in slot {slot}, earlier {_describe(before)}",
-            )
+        self.logs[acceptor_id][slot] = value
         node.decided_end = Slot(slot + 1)
         self.decided_end = max(self.decided_end, node.decided_end)
 
@@ -259,8 +244,8 @@ class ConsensusChecker:
     def on_read_ready(self, acceptor_id: AcceptorId, ready: ReadReady, *, previous_decided_end: Slot) -> None:
         """Check a read index, and that a heartbeat round begun after the read or a read lease confirms it.
 
-        `previous_decided_end` is the node's decided end before the decisions reported together with this read. A quorum
-        of any configuration in effect from there to the node's current decided end suffices.
+        `previous_decided_end` is the node's `decided_end` before the decisions reported together with this read. A
+        quorum of any configuration in effect from there to the node's current `decided_end` suffices.
 
         The leader's own acceptor counts unless it has promised another node's ballot.
         """
@@ -268,32 +253,32 @@ class ConsensusChecker:
         arrival_round, required = node.reads.pop(ready.read_id)
         self._checks["Linearizable reads"] += 1
         if ready.index < required:
-            self._fail("Linearizable reads", f"node {acceptor_id} returns read index {ready.index}, below {required}")
+            self._fail("Linearizable reads", f"{node} returns read index {ready.index}, below {required}")
         intermediate = (
             entry.configuration
             for entry in self.configurations
             if previous_decided_end < entry.from_slot <= node.decided_end
         )
         configurations = (self.configuration_at(previous_decided_end), *intermediate)
-        confirmed_by = dict.fromkeys(n for n, acked_round in node.acked_rounds.items() if acked_round > arrival_round)
+        confirmed_by = {peer for peer, acked_round in node.acked_rounds.items() if acked_round > arrival_round}
         if node.promised.acceptor_id == acceptor_id:
-            confirmed_by[acceptor_id] = None
+            confirmed_by.add(acceptor_id)
 
         def is_quorum(nodes: Collection[AcceptorId]) -> bool:
             return any(_is_quorum(configuration, nodes) for configuration in configurations)
 
         if is_quorum(confirmed_by):
             return
-        ballot, _ = node.newest_round
+        ballot = node.newest_round.ballot
         if not self.read_leases.has_grants(ballot):
-            self._fail("Linearizable reads", f"node {acceptor_id} confirms a read with only {sorted(confirmed_by)}")
+            self._fail("Linearizable reads", f"{node} confirms a read with only {sorted(confirmed_by)}")
         self.read_leases.on_read_ready(acceptor_id, ballot, is_quorum=is_quorum)
 
     def on_receive(self, acceptor_id: AcceptorId, sender: AcceptorId, message: AnyMessage) -> None:
         """Record a promise or heartbeat acknowledgement that a node takes from its inbox."""
         if isinstance(message, HeartbeatReply):
             node = self._nodes[acceptor_id]
-            acked_round = (message.ballot, message.heartbeat_number)
+            acked_round = _HeartbeatRound(message.ballot, message.heartbeat_number)
             node.acked_rounds[sender] = max(acked_round, node.acked_rounds.get(sender, acked_round))
             self.read_leases.on_receive(sender, message)
             return
@@ -310,66 +295,53 @@ class ConsensusChecker:
         self.identity.on_send(acceptor_id, message)
         match message:
             case Accept():
-                self._check_accept(acceptor_id, node, message)
+                self._check_accept(node, message)
             case Accepted(ballot, start, end):
                 self._checks["Persist before send"] += 1
                 for slot in range(start, end):
                     if (Slot(slot), ballot) not in node.votes:
-                        self._fail(
-                            "Persist before send", f"node {acceptor_id} sends an unsynced vote: slot {slot}, {ballot}"
-                        )
+                        self._fail("Persist before send", f"{node} sends an unsynced vote: slot {slot}, {ballot}")
             case Heartbeat(ballot=ballot):
-                self._check_ballot(acceptor_id, node, ballot)
-                self._check_decided_end(acceptor_id, message.decided_end)
-                node.newest_round = max(node.newest_round, (ballot, message.heartbeat_number))
+                self._check_ballot(node, ballot)
+                self._check_decided_end(node, message.decided_end)
+                node.newest_round = max(node.newest_round, _HeartbeatRound(ballot, message.heartbeat_number))
             case HeartbeatReply() | PreVoteReply():
-                self._check_decided_end(acceptor_id, message.decided_end)
+                self._check_decided_end(node, message.decided_end)
             case Prepare(ballot=ballot):
-                self._check_ballot(acceptor_id, node, ballot)
+                self._check_ballot(node, ballot)
             case Promise():
-                self._check_promise(acceptor_id, node, message)
+                self._check_promise(node, message)
             case Decided(entries, decided_end):
-                self._check_decided_end(acceptor_id, decided_end)
+                self._check_decided_end(node, decided_end)
                 for entry in entries:
                     self._checks["Agreement"] += 1
                     chosen = self.chosen.get(entry.slot)
                     if chosen != entry.value:
                         self._fail(
                             "Agreement",
-                            f"node {acceptor_id} sends {_describe(entry.value)} as decided in slot {entry.slot}; "
+                            f"{node} sends {_describe(entry.value)} as decided in slot {entry.slot}; "
                             f"chosen is {_describe(chosen)}",
                         )
-            case _:
-                pass
 
-    def _check_ballot(self, acceptor_id: AcceptorId, node: _Node, ballot: Ballot) -> None:
+    def _check_ballot(self, node: _Node, ballot: Ballot) -> None:
         self._checks["Unique ballots"] += 1
-        if ballot.acceptor_id != acceptor_id:
-            self._fail("Unique ballots", f"node {acceptor_id} uses another node's ballot {ballot}")
+        if ballot.acceptor_id != node.id:
+            self._fail("Unique ballots", f"{node} uses another node's ballot {ballot}")
         if ballot <= node.recovered_ballot:
-            self._fail(
-                "Unique ballots", f"node {acceptor_id} uses ballot {ballot}; it recovered {node.recovered_ballot}"
-            )
+            self._fail("Unique ballots", f"{node} uses ballot {ballot}; it recovered {node.recovered_ballot}")
         self._checks["Persist before send"] += 1
         if node.promised < ballot:
-            self._fail(
-                "Persist before send", f"node {acceptor_id} uses ballot {ballot}; durable promise is {node.promised}"
-            )
+            self._fail("Persist before send", f"{node} uses ballot {ballot}; durable promise is {node.promised}")
 
-    def _check_decided_end(self, acceptor_id: AcceptorId, decided_end: Slot) -> None:
+    def _check_decided_end(self, node: _Node, decided_end: Slot) -> None:
         self._checks["Agreement"] += 1
         if decided_end > self.chosen_end:
-            self._fail(
-                "Agreement", f"node {acceptor_id} claims decided_end {decided_end}; chosen_end is {self.chosen_end}"
-            )
+            self._fail("Agreement", f"{node} claims decided_end {decided_end}; chosen_end is {self.chosen_end}")
 
-    def _check_promise(self, acceptor_id: AcceptorId, node: _Node, promise: Promise) -> None:
+    def _check_promise(self, node: _Node, promise: Promise) -> None:
         self._checks["Persist before send"] += 1
         if node.promised < promise.ballot:
-            self._fail(
-                "Persist before send",
-                f"node {acceptor_id} promises {promise.ballot}; durable promise is {node.promised}",
-            )
+            self._fail("Persist before send", f"{node} promises {promise.ballot}; durable promise is {node.promised}")
         for entry in promise.accepted:
             if (
                 node.votes.get((entry.slot, entry.ballot)) != entry.value
@@ -377,15 +349,15 @@ class ConsensusChecker:
             ):
                 self._fail(
                     "Persist before send",
-                    f"node {acceptor_id} reports {_describe(entry.value)} in slot {entry.slot} at {entry.ballot}; "
+                    f"{node} reports {_describe(entry.value)} in slot {entry.slot} at {entry.ballot}; "
                     "it is not durable",
                 )
-        self._check_decided_end(acceptor_id, promise.decided_end)
+        self._check_decided_end(node, promise.decided_end)
 
-    def _check_accept(self, acceptor_id: AcceptorId, node: _Node, accept: Accept) -> None:
+    def _check_accept(self, node: _Node, accept: Accept) -> None:
         slot, ballot, value = accept.slot, accept.ballot, accept.value
-        self._check_ballot(acceptor_id, node, ballot)
-        self._check_decided_end(acceptor_id, accept.decided_end)
+        self._check_ballot(node, ballot)
+        self._check_decided_end(node, accept.decided_end)
         proposed = self.proposals.get((slot, ballot))
         if proposed is not None:
             if proposed != value:
@@ -396,14 +368,12 @@ class ConsensusChecker:
             return
         self._checks["Bounded resources"] += 1
         if slot >= node.decided_end + self._inflight_slots_max:
-            self._fail(
-                "Bounded resources", f"node {acceptor_id} proposes in slot {slot} at decided_end {node.decided_end}"
-            )
-        self._check_value_selection(acceptor_id, node, accept)
+            self._fail("Bounded resources", f"{node} proposes in slot {slot} at decided_end {node.decided_end}")
+        self._check_value_selection(node, accept)
         self.proposals[slot, ballot] = value
         self._check_lower_ballots(accept)
 
-    def _check_value_selection(self, acceptor_id: AcceptorId, node: _Node, accept: Accept) -> None:
+    def _check_value_selection(self, node: _Node, accept: Accept) -> None:
         """Check that a quorum of complete promises permits this slot and value.
 
         Every prefix of the promises is tried, because the leader may have proposed before the later ones arrived.
@@ -423,7 +393,7 @@ class ConsensusChecker:
                 entry = promise.accepted.get(slot)
                 if entry is not None and (highest is None or entry.ballot > highest.ballot):
                     highest = entry
-            if not _is_quorum(self.configuration_at(slot), (acceptor_id, *promised_by[:count])):
+            if not _is_quorum(self.configuration_at(slot), (node.id, *promised_by[:count])):
                 continue
             if slot >= start_slot and (highest is None or highest.value == value):
                 return
@@ -442,9 +412,9 @@ class ConsensusChecker:
             if self.proposals[slot, other] == accept.value:
                 continue
             low, high = sorted((other, ballot))
-            low_voters = self._voters.get((slot, low), {})
+            low_voters = self._voters.get((slot, low), set())
             possible_voters = {
-                acceptor_id: None
+                acceptor_id
                 for acceptor_id, node in self._nodes.items()
                 if acceptor_id in low_voters
                 or (node.promised <= low and acceptor_id not in self.identity.acceptors_with_lost_log)
@@ -457,24 +427,26 @@ class ConsensusChecker:
                 )
         ballots.append(ballot)
 
-    def _count_vote(self, acceptor_id: AcceptorId, vote: AcceptRecord) -> None:
+    def _count_vote(self, node: _Node, vote: AcceptRecord) -> None:
         slot, ballot, value = vote.slot, vote.ballot, vote.value
-        if vote.ballot.acceptor_id != acceptor_id or (slot, ballot) in self.proposals:
+        if vote.ballot.acceptor_id != node.id or (slot, ballot) in self.proposals:
             proposed = self.proposals.get((slot, ballot))
-            if proposed is None or proposed != value:
+            if proposed != value:
                 self._fail(
                     "Unique ballots",
-                    f"node {acceptor_id} accepted {_describe(value)} in slot {slot} at {ballot}; "
-                    f"proposed: {_describe(proposed)}",
+                    f"{node} accepted {_describe(value)} in slot {slot} at {ballot}; proposed: {_describe(proposed)}",
                 )
-        voters = self._voters.setdefault((slot, ballot), {})
-        voters[acceptor_id] = None
+        voters = self._voters.setdefault((slot, ballot), set())
+        voters.add(node.id)
         if not _is_quorum(self.configuration_at(slot), voters):
             return
         self._checks["Agreement"] += 1
-        known = self.chosen.setdefault(slot, value)
-        if known != value:
-            self._fail("Agreement", f"slot {slot}: both {_describe(known)} and {_describe(value)} are chosen")
+        earlier = self.chosen.setdefault(slot, value)
+        if earlier != value:
+            self._fail("Agreement", f"slot {slot}: both {_describe(earlier)} and {_describe(value)} are chosen")
+        self._advance_chosen_end()
+
+    def _advance_chosen_end(self) -> None:
         while self.chosen_end in self.chosen:
             chosen = self.chosen[self.chosen_end]
             # A configuration whose epoch (sequence number) is outdated acts as a no-op.

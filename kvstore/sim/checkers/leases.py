@@ -52,7 +52,7 @@ class LeaseChecker:
         """The latest lease with each id, including expired ones."""
         self.active: dict[int, None] = {}
         self._requests: dict[int, tuple[int, ClockReadings, _Lease | None]] = {}
-        """By call number: the lease id, the arrival time, and the lease if it was active then."""
+        """By call id: the lease id, the arrival time, and the lease if it was active then."""
 
     def on_apply(self, machine_id: MachineId, entry: Entry, result: CommandResult) -> None:
         """Record the first application of an entry proposed by `machine_id`."""
@@ -71,24 +71,24 @@ class LeaseChecker:
                     for requested_at in lease.renewals:
                         self._check(lease_id, lease, requested_at)
 
-    def on_request(self, call: int, lease_id: int) -> None:
+    def on_request(self, call_id: int, lease_id: int) -> None:
         """Record the arrival of a grant or renewal."""
-        known = self._leases.get(lease_id) if lease_id in self.active else None
-        self._requests[call] = lease_id, self._read_clocks(), known
+        lease_at_arrival = self._leases.get(lease_id) if lease_id in self.active else None
+        self._requests[call_id] = lease_id, self._read_clocks(), lease_at_arrival
 
-    def on_success(self, call: int) -> None:
+    def on_success(self, call_id: int) -> None:
         """Check a successful response, which may leave a node after the lease has expired."""
-        lease_id, requested_at, _ = self._requests.pop(call)
+        lease_id, requested_at, _ = self._requests.pop(call_id)
         lease = self._leases.get(lease_id)
         if lease is not None:  # else it was revoked meanwhile
             lease.renewals.append(requested_at)
             self._check(lease_id, lease, requested_at)
 
-    def on_not_found(self, call: int) -> None:
+    def on_not_found(self, call_id: int) -> None:
         """Check that a lease reported as missing was not active throughout the call."""
-        lease_id, _, known = self._requests.pop(call)
+        lease_id, _, lease_at_arrival = self._requests.pop(call_id)
         self._tracker.checks["Lease lifetime"] += 1
-        if known is not None and lease_id in self.active and self._leases[lease_id] is known:
+        if lease_at_arrival is not None and lease_id in self.active and self._leases[lease_id] is lease_at_arrival:
             self._tracker.fail("Lease lifetime", f"active lease {lease_id} was reported as not found")
 
     def _check(self, lease_id: int, lease: _Lease, requested_at: ClockReadings) -> None:

@@ -1,8 +1,9 @@
 """Checks of the Stable identity, Log integrity and Reconfiguration invariants (see `invariants`).
 
-A *configuration* is a member list, numbered by its *epoch*. It binds each acceptor to a *storage id*, the random id of
-that acceptor's log. The simulated disk reports every loss when it is injected, and numbers each log that it creates, so
-the checks rely neither on a node detecting the loss nor on storage ids being unique.
+A *configuration* is a member list, numbered by its *epoch*. It is *chosen* once a quorum has accepted it, even if no
+node knows that yet. It binds each acceptor to the storage id of its log. The simulated disk reports every loss when it
+is injected, and numbers each log that it creates, so the checks rely neither on a node detecting the loss nor on
+storage ids being unique.
 """
 
 from collections.abc import Sequence
@@ -92,9 +93,8 @@ class ReconfigurationChecker:
 
     def is_durably_in_effect(self, configuration: Configuration) -> bool:
         """Return whether a chosen configuration stays in effect on a majority of its voters after a power loss."""
-        return 2 * sum(self._is_durable(configuration, voter) for voter in configuration.voters) > len(
-            configuration.voters
-        )
+        durable_on = [voter for voter in configuration.voters if self._is_durable(configuration, voter)]
+        return 2 * len(durable_on) > len(configuration.voters)
 
     def on_event(self, event: Event) -> None:
         """Check newly chosen configurations, and replies that report a membership change as complete."""

@@ -33,7 +33,7 @@ class ReadLeaseChecker:
         self._replies: dict[tuple[AcceptorId, Ballot, int], float] = {}
         """Expiry time of the grant in a node's first reply to each heartbeat."""
         self._received_grants: dict[Ballot, dict[AcceptorId, float]] = {}
-        self._transferred: dict[Ballot, None] = {}
+        self._transferred: set[Ballot] = set()
         self.reads_served = 0
         """Number of reads confirmed by a lease alone."""
 
@@ -45,11 +45,9 @@ class ReadLeaseChecker:
                 self._replies.setdefault((acceptor_id, ballot, heartbeat_number), until)
                 self._grants.setdefault(acceptor_id, {})[ballot] = until
             case Transfer(ballot):
-                self._transferred[ballot] = None
+                self._transferred.add(ballot)
             case Promise(ballot=ballot) | Prepare(ballot=ballot):
                 self._check_no_active_grant(acceptor_id, ballot)
-            case _:
-                pass
 
     def on_receive(self, sender: AcceptorId, reply: HeartbeatReply) -> None:
         """Record that the leader received a heartbeat reply."""

@@ -29,7 +29,7 @@ class _Session:
     evicted_for_size_through: int = 0
     """The highest sequence evicted because of the size limit."""
     sizes: dict[int, int] = field(default_factory=dict)
-    """Sizes of the responses above the floor, by sequence."""
+    """Sizes of the responses that are still cached, by sequence."""
 
 
 class SessionModel:

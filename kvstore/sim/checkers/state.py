@@ -3,7 +3,6 @@
 The checker observes every applied slot, every commit and the state that each starting process finds, and compares them
 across replicas and with the values that Paxos decided. A *commit* is always a SQLite commit of a node's state.
 
-A node's *applied end* and *decided end* are the first slots (log positions) that it has not applied and not decided.
 
 A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
 their responses, so that a retry is not applied twice. A *leadership confirmation* is the heartbeat round behind a read
@@ -26,18 +25,19 @@ from kvstore.state.limits import StateLimits
 from kvstore.state.response_cache import encode_result
 from kvstore.state.results import CommandResult, Rejection, Result, SessionOpened
 
-_EncodedResponse = tuple[str, int, bytes]
+_EncodedResponse = object  # Responses are only compared with each other.
+_WriteId = tuple[int, int]  # (session, sequence)
 
 
 @dataclass(slots=True)
 class _Node:
     applied_end: int = 0
     committed: dict[int, bytes] = field(default_factory=dict)
-    """The hash of every state that this node committed, by applied end."""
-    state_committed_end: int = 0
+    """The hash of every state that this node committed, by `applied_end`."""
+    sqlite_committed_end: int = 0
     reads: dict[int, tuple[Slot, int]] = field(default_factory=dict)
-    """Pending reads: the decided end and the number of confirmations started when each arrived."""
-    confirming: dict[ReadId, int] = field(default_factory=dict)
+    """Pending reads: the `decided_end` and the number of confirmations started when each arrived."""
+    pending_confirmations: dict[ReadId, int] = field(default_factory=dict)
     """Pending leadership confirmations, numbered cluster-wide in starting order."""
 
 
@@ -61,19 +61,18 @@ class StateChecker:
         self._consensus = consensus
         self._nodes = {machine_id: _Node() for machine_id in nodes}
         self._hashes: dict[int, tuple[bytes, MachineId]] = {}
-        self._responses: dict[tuple[int, int], tuple[Slot, _EncodedResponse]] = {}
-        self._cancelled: dict[tuple[int, int], MachineId] = {}
+        self._responses: dict[_WriteId, tuple[Slot, _EncodedResponse]] = {}
+        self._cancelled: dict[_WriteId, MachineId] = {}
         """Requests that a node reported as never proposed."""
         self._sessions = SessionModel(limits)
         self.leases = LeaseChecker(tracker, read_clocks)
         self._renewals: dict[int, int] = {}
-        """Pending renewals by call: the number of confirmations started when each arrived."""
-        self._confirmations = 0
-        self._confirmed = 0
-        """The number of the latest successful leadership confirmation on any node."""
-        self._node_sessions: dict[int, None] = {}
-        self._client_sessions: dict[int, None] = {}
-        self._first_positions: dict[tuple[int, int], tuple[Slot, int]] = {}
+        """Pending renewals by call id: the number of confirmations started when each arrived."""
+        self._confirmations_started = 0
+        self._latest_successful_confirmation = 0
+        self._node_sessions: set[int] = set()
+        self._client_sessions: set[int] = set()
+        self._first_positions: dict[_WriteId, tuple[Slot, int]] = {}
         self.results: dict[Slot, list[CommandResult]] = {}
         """The results of each slot's requests on the first replica to apply it."""
         self._encoded: dict[Slot, list[_EncodedResponse]] = {}
@@ -101,10 +100,10 @@ class StateChecker:
             self._fail("Atomic apply", f"node {machine_id} found a state at {applied_end} that it never committed")
         if applied_end in node.committed and node.committed[applied_end] != state_hash:
             self._fail("Atomic apply", f"node {machine_id} found an altered state at {applied_end}")
-        if not power_lost and applied_end != node.state_committed_end:
+        if not power_lost and applied_end != node.sqlite_committed_end:
             self._fail(
                 "Atomic apply",
-                f"node {machine_id} committed up to {node.state_committed_end} but restarted at {applied_end}",
+                f"node {machine_id} committed up to {node.sqlite_committed_end} but restarted at {applied_end}",
             )
         if uncommitted_rows:
             self._fail(
@@ -113,9 +112,9 @@ class StateChecker:
         self._checks["Bounded resources"] += 1
         if exceeded_limits:
             self._fail("Bounded resources", f"node {machine_id} exceeds limits at {applied_end}: {exceeded_limits}")
-        node.applied_end = node.state_committed_end = applied_end
+        node.applied_end = node.sqlite_committed_end = applied_end
         node.reads.clear()
-        node.confirming.clear()
+        node.pending_confirmations.clear()
 
     def on_disk_destroyed(self, machine_id: MachineId) -> None:
         """Record that the machine's next process starts without a state."""
@@ -160,32 +159,32 @@ class StateChecker:
     def _check_responses(self, machine_id: MachineId, slot: Slot, batch: CommandBatch, results: list[Result]) -> None:
         responses = list(expand_results(results))
         encoded = [encode_result(response) for response in responses]
-        known = self._encoded.get(slot)
+        expected = self._encoded.get(slot)
         self._checks["Determinism"] += 1
-        if known is not None:
-            if known != encoded:
-                self._fail("Determinism", f"node {machine_id} returns {encoded} for slot {slot}; others return {known}")
+        if expected is not None:
+            if expected != encoded:
+                self._fail(
+                    "Determinism", f"node {machine_id} returns {encoded} for slot {slot}; others return {expected}"
+                )
             return
         self._encoded[slot] = encoded
         self.results[slot] = responses
-        for index, (entry, result, response) in enumerate(
-            zip(expand_entries(batch.entries), responses, encoded, strict=True)
-        ):
+        proposer = self._consensus.identity.machine_of(AcceptorId(batch.origin.acceptor_id))
+        entries = expand_entries(batch.entries)
+        for index, (entry, result, response) in enumerate(zip(entries, responses, encoded, strict=True)):
             if isinstance(result, SessionOpened) and entry.open_session.acceptor_id:
-                self._node_sessions[result.session] = None
+                self._node_sessions.add(result.session)
             if (entry.session, entry.sequence) not in self._responses:
-                self.leases.on_apply(
-                    self._consensus.identity.machine_of(AcceptorId(batch.origin.acceptor_id)), entry, result
-                )
+                self.leases.on_apply(proposer, entry, result)
             error = self._sessions.apply(slot, entry, result)
             if error is not None:
                 self._fail("Exactly once", f"slot {slot}: {error}; node {machine_id} returned {response}")
             if not entry.session:
                 continue
-            identity = (entry.session, entry.sequence)
-            self._first_positions.setdefault(identity, (slot, index))
-            if identity in self._cancelled:
-                self._fail("Exactly once", f"slot {slot} has {identity}, cancelled by node {self._cancelled[identity]}")
+            write_id = (entry.session, entry.sequence)
+            self._first_positions.setdefault(write_id, (slot, index))
+            if write_id in self._cancelled:
+                self._fail("Exactly once", f"slot {slot} has {write_id}, cancelled by node {self._cancelled[write_id]}")
             self._check_same_response(slot, entry, result, response)
 
     def is_node_session(self, session: int) -> bool:
@@ -194,7 +193,7 @@ class StateChecker:
 
     def on_client_session(self, session: int) -> None:
         """Record that a session was opened at a client's request."""
-        self._client_sessions[session] = None
+        self._client_sessions.add(session)
 
     def is_duplicate(self, slot: Slot, index: int, entry: Entry) -> bool:
         """Return whether the same request appears earlier in the log."""
@@ -204,32 +203,32 @@ class StateChecker:
         self._checks["Exactly once"] += 1
         if isinstance(result, Rejection) and (result.session_expired or result.outcome_unknown):
             return
-        identity = (entry.session, entry.sequence)
-        first_slot, first = self._responses.setdefault(identity, (slot, response))
-        if first != response:
+        write_id = (entry.session, entry.sequence)
+        earlier_slot, earlier = self._responses.setdefault(write_id, (slot, response))
+        if earlier != response:
             self._fail(
                 "Exactly once",
-                f"request {identity} returned {first} in slot {first_slot} and {response} in slot {slot}",
+                f"request {write_id} returned {earlier} in slot {earlier_slot} and {response} in slot {slot}",
             )
 
     def on_iteration_end(self, machine_id: MachineId, *, applied_end: int, state_hash: bytes) -> None:
         """After an iteration of a node's main loop, compare its state hash with other replicas' at the same slot."""
         self._checks["Determinism"] += 1
-        known, other = self._hashes.setdefault(applied_end, (state_hash, machine_id))
-        if known != state_hash:
+        expected, other = self._hashes.setdefault(applied_end, (state_hash, machine_id))
+        if expected != state_hash:
             self._fail(
                 "Determinism",
-                f"nodes {other} and {machine_id} differ at slot {applied_end}: {known.hex()}, {state_hash.hex()}",
+                f"nodes {other} and {machine_id} differ at slot {applied_end}: {expected.hex()}, {state_hash.hex()}",
             )
 
-    def on_state_commit(self, machine_id: MachineId, *, applied_end: int, state_hash: bytes) -> None:
+    def on_state_commit(self, machine_id: MachineId, applied_end: int, state_hash: bytes) -> None:
         """Check that a commit covers exactly the applied slots."""
         node = self._nodes[machine_id]
         self._checks["Atomic apply"] += 1
         if applied_end != node.applied_end:
             self._fail("Atomic apply", f"node {machine_id} applied up to {node.applied_end}, committed {applied_end}")
         node.committed[applied_end] = state_hash
-        node.state_committed_end = applied_end
+        node.sqlite_committed_end = applied_end
 
     def applied_end(self, machine_id: MachineId) -> int:
         """Return the node's `applied_end`, even if it is down."""
@@ -240,24 +239,22 @@ class StateChecker:
         """The first slot that no node has applied."""
         return max(node.applied_end for node in self._nodes.values())
 
-    def state_committed_end(self, machine_id: MachineId) -> int:
-        """Return the applied end of the node's last commit."""
-        return self._nodes[machine_id].state_committed_end
-
     # Clients
 
     def on_read_request(self, machine_id: MachineId, request_id: int) -> None:
         """Record the arrival of a linearizable read, which must see every slot decided so far."""
-        self._nodes[machine_id].reads[request_id] = (self._consensus.decided_end, self._confirmations)
+        self._nodes[machine_id].reads[request_id] = (self._consensus.decided_end, self._confirmations_started)
 
     def on_read_index_requested(self, machine_id: MachineId, read_id: ReadId) -> None:
         """Record the start of a leadership confirmation."""
-        self._confirmations += 1
-        self._nodes[machine_id].confirming[read_id] = self._confirmations
+        self._confirmations_started += 1
+        self._nodes[machine_id].pending_confirmations[read_id] = self._confirmations_started
 
     def on_read_index_confirmed(self, machine_id: MachineId, read_id: ReadId) -> None:
         """Record a successful leadership confirmation, which `ConsensusChecker` validates."""
-        self._confirmed = max(self._confirmed, self._nodes[machine_id].confirming.pop(read_id))
+        self._latest_successful_confirmation = max(
+            self._latest_successful_confirmation, self._nodes[machine_id].pending_confirmations.pop(read_id)
+        )
 
     def on_read_allowed(self, machine_id: MachineId, request_id: int, *, applied_end: int) -> None:
         """Check that a read sees a recent enough state, and that leadership was confirmed after it arrived."""
@@ -268,22 +265,26 @@ class StateChecker:
         decided_end, confirmations = read
         if applied_end < decided_end:
             self._fail("Linearizable reads", f"node {machine_id} allows a read at {applied_end}, below {decided_end}")
-        if self._confirmed <= confirmations:
-            self._fail("Linearizable reads", f"node {machine_id} allows a read without confirming leadership")
+        if self._latest_successful_confirmation <= confirmations:
+            self._fail(
+                "Linearizable reads", f"node {machine_id} allows a read without pending_confirmations leadership"
+            )
 
-    def on_renewal_request(self, call: int, lease_id: int) -> None:
-        """Record the arrival of a lease renewal. The number `call` pairs it with its response."""
-        self._renewals[call] = self._confirmations
-        self.leases.on_request(call, lease_id)
+    def on_renewal_request(self, call_id: int, lease_id: int) -> None:
+        """Record the arrival of a lease renewal."""
+        self._renewals[call_id] = self._confirmations_started
+        self.leases.on_request(call_id, lease_id)
 
-    def on_renewal_response(self, machine_id: MachineId, call: int, *, found: bool) -> None:
+    def on_renewal_response(self, machine_id: MachineId, call_id: int, *, found: bool) -> None:
         """Check a renewal's response, and that leadership was confirmed after the request arrived."""
-        if self._confirmed <= self._renewals.pop(call):
-            self._fail("Lease lifetime", f"node {machine_id} responds to a renewal without confirming leadership")
+        if self._latest_successful_confirmation <= self._renewals.pop(call_id):
+            self._fail(
+                "Lease lifetime", f"node {machine_id} responds to a renewal without pending_confirmations leadership"
+            )
         if found:
-            self.leases.on_success(call)
+            self.leases.on_success(call_id)
         else:
-            self.leases.on_not_found(call)
+            self.leases.on_not_found(call_id)
 
     def on_unknown_outcome(self, machine_id: MachineId, entry: Entry) -> None:
         """Check that a node reports an unknown outcome only if the write's session or cached response is gone."""

@@ -1,4 +1,4 @@
-"""A simulated cluster with a recording attached, and the steps from which `kv-sim` scenarios are scripted."""
+"""A simulated cluster that records its messages, and the steps from which `kv-sim` scenarios are scripted."""
 
 import sys
 from collections.abc import Callable, Iterable, Sequence
@@ -12,11 +12,10 @@ from kvstore.paxos.types import AcceptorId, Ballot
 from kvstore.sim import InvariantViolation, World, WorldConfig
 from kvstore.sim.diagrams.recording import Recording
 from kvstore.sim.diagrams.text import TextTrace
-from kvstore.sim.engine.events import Event, FaultBegan, FaultEnded, MachineId
+from kvstore.sim.engine.events import Attempt, Event, FaultBegan, FaultEnded, MachineId
 from kvstore.sim.engine.machine import ProcessState
-from kvstore.sim.linearizability import Failed, Put, Response, Unknown
-from kvstore.sim.workloads.actions import response_of
-from kvstore.sim.workloads.clients import Attempt, Client, Script, Sleep
+from kvstore.sim.linearizability import Failed, Put
+from kvstore.sim.workloads.clients import Client, Script, Sleep, outcome_of
 
 
 def make_trace_config(nodes: int) -> WorldConfig:
@@ -26,9 +25,9 @@ def make_trace_config(nodes: int) -> WorldConfig:
         heartbeat_s=0.1,
         election_timeout_s=0.5,
         latency_s=0.005,
-        log_write_s=0.002,  # duration of a log write
+        log_write_s=0.002,
         blocks_on_log_writes=False,
-        state_checkpoint_chance=0.0,  # no random syncs of the key-value database
+        state_checkpoint_chance=0.0,
     )
 
 
@@ -57,7 +56,7 @@ class ScriptedCluster:
         self._in_setup = True
         self.world.start()
         links = len(self.world.initial_members) * (len(self.world.initial_members) - 1)
-        self.wait_for("all nodes to connect", lambda: self.world.trace.counts.get("LinkUp", 0) == links)
+        self.wait_for("all nodes to connect", lambda: self.world.trace.counts["LinkUp"] == links)
         self.campaign(leader)
         self.settle(f"node {leader} to become leader", lambda: self.role(leader) is Role.LEADER)
         for node in self.world.initial_members:
@@ -65,8 +64,8 @@ class ScriptedCluster:
 
     def start_trace(self, note: str) -> None:
         """End the setup: persist every node's state, clear the recording and open the trace with `note`."""
-        for machine in self.world.machines.values():
-            machine.commit_state()
+        for machine_id in self.world.up_nodes:
+            self.world.machines[machine_id].store.commit_to_sqlite()
         self._setup_slots = self.world.consensus_checker.decided_end
         self._in_setup = False
         self.recording.reset_timeline()
@@ -163,10 +162,8 @@ def _put_with_failover(client: Client, nodes: Sequence[int], put: Put, timeout_s
     operation = client.record_invocation(put)
     for node in nodes:
         reply = yield Attempt(node, put, timeout_s)
-        if isinstance(reply, Failed):
-            yield Sleep(timeout_s / 20)
-            continue
-        response = None if reply is None or isinstance(reply, Unknown) else response_of(reply)
-        client.record_return(operation, response if isinstance(response, Response) else Unknown(str(reply)))
-        return
+        if not isinstance(reply, Failed):
+            client.record_return(operation, outcome_of(reply))
+            return
+        yield Sleep(timeout_s / 20)
     client.record_return(operation, Failed("rejected by every node"))

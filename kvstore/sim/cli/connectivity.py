@@ -2,8 +2,8 @@
 
 Each check starts a healthy cluster led by node 1, then silently blocks all links that are not in a given graph. A node
 is *quorum-connected* if it has links in both directions to a majority, counting itself. If there is such a node, a
-write must succeed within the liveness bound of four maximum election timeouts. If there is none, no write may succeed.
-Election timeouts are randomized, and the maximum is twice the configured value.
+write must succeed within the recovery timeout of four maximum election timeouts. If there is none, no write may
+succeed. Election timeouts are randomized, and the maximum is twice the configured value.
 """
 
 import itertools
@@ -152,7 +152,7 @@ def _write_while_isolated(cluster: ScriptedCluster, isolated_nodes: tuple[int, .
 
 
 def _try_write(world: World, client_prefix: str, nodes: Iterable[int]) -> bool:
-    """Write through each of `nodes` and return whether any write succeeds within the liveness bound."""
+    """Write through each of `nodes` and return whether any write succeeds within the recovery timeout."""
     clients = []
     for node in nodes:
         client = world.add_client(f"{client_prefix}{node}")
@@ -222,7 +222,7 @@ def _print_table(results: list[GraphResult]) -> None:
     columns = ("graph", "quorum-connected nodes", "graphs", "writable", "median wait", "max wait", "max elections")
     table = Table(*columns, title="Wait for the first write, in maximum election timeouts", title_justify="left")
     for (_, name, quorum_nodes), group in sorted(groups.items()):
-        # The liveness bound is four maximum election timeouts.
+        # The recovery timeout is four maximum election timeouts.
         waits = [4 * r.first_write_s / r.recovery_timeout_s for r in group if r.first_write_s is not None]
         table.add_row(
             name,

@@ -37,9 +37,9 @@ from kvstore.replica.messages import (
     StateDigest,
 )
 from kvstore.sim.engine.event_text import describe_message
-from kvstore.sim.engine.events import AnyMessage, LeaseOrLockRequest, Reply
+from kvstore.sim.engine.events import AnyMessage, Reply
 from kvstore.sim.linearizability.history import Failed, Outcome, Unknown
-from kvstore.sim.linearizability.model import Action, Put, Response
+from kvstore.sim.linearizability.model import Put, Response
 
 
 class MessageKind(enum.Enum):
@@ -94,8 +94,6 @@ def format_message(message: AnyMessage) -> str:
             return "PreVote"
         case PreVoteReply():
             return "PreVoteReply: " + ("rejected" if message.has_live_leader else "granted")
-        case Prepare(ballot, page_start):
-            return f"Prepare {ballot} from slot {page_start}"
         case Promise():
             more = "" if message.next_page_start is None else ", and more"
             return f"Promise {message.ballot}: accepted {_format_entries(message.accepted)}{more}"
@@ -109,8 +107,6 @@ def format_message(message: AnyMessage) -> str:
             return f"Heartbeat {message.ballot}: decided below {message.decided_end}"
         case HeartbeatReply():
             return f"HeartbeatReply {message.ballot}: decided below {message.decided_end}"
-        case CatchUp(page_start):
-            return f"CatchUp from slot {page_start}"
         case Decided(entries):
             return f"Decided: {_format_entries(entries)}"
         case Forward():
@@ -134,7 +130,7 @@ def format_value(value: Value) -> str:
             assert_never(value)
 
 
-def format_action(action: Action | LeaseOrLockRequest | None) -> str:
+def format_action(action: object) -> str:
     """Return a label for a client request. `kv-sim run` only issues puts, so other requests show just their type."""
     return _format_put(action.key, action.value) if isinstance(action, Put) else type(action).__name__
 

@@ -207,7 +207,7 @@ class Recording:
             case events.ClientCalled():
                 if event.client not in self.clients:
                     self.clients.append(event.client)
-                self._add_client_arrow(event.client, str(event.node), format_action(event.action))
+                self._add_client_arrow(event.client, str(event.attempt.node), format_action(event.attempt.action))
             case events.ClientReturned():
                 self._add_client_arrow(str(event.node), event.client, format_outcome(event.outcome))
             case _:

@@ -55,7 +55,7 @@ class SimulatedDisk:
         self._pending: deque[tuple[LogWrite, Callable[[], None]]] = deque()
         self._busy_until = 0.0
         self.slowdowns: dict[int, float] = {}
-        """The latency factor of each active fault, by its number in the fault plan. The largest applies."""
+        """The latency factor of each active fault, by fault id. The largest applies."""
         self.next_write_fails = False
         self.next_write_stalls_s = 0.0
         self._stale_reason = ""
@@ -100,11 +100,11 @@ class SimulatedDisk:
         if self.acceptor_id is not None:
             self._checker.identity.acceptors_with_lost_log.add(self.acceptor_id)
 
-    def start_write(self, write: LogWrite, *, then: Callable[[], None]) -> bool:
-        """Start a write and call `then` once it is durable. Return False on an I/O error, which is fatal."""
+    def start_write(self, write: LogWrite, *, on_durable: Callable[[], None]) -> bool:
+        """Start a write and call `on_durable` once it is durable. Return False on an I/O error, which is fatal."""
         now = self._scheduler.now
         self._trace.emit(LogWriteStarted(now, self._machine_id, write))
-        self._pending.append((write, then))
+        self._pending.append((write, on_durable))
         if self.next_write_fails:
             self.next_write_fails = False
             return False
@@ -174,9 +174,9 @@ class SimulatedDisk:
         if log is not self._log or not self._pending:
             return  # The process has crashed since.
         assert log is not None
-        durable, then = self._pending.popleft()
+        durable, on_durable = self._pending.popleft()
         assert durable is write, "writes must complete in order"
         self._files.append(log, write)
         self._trace.emit(LogWritePersisted(self._scheduler.now, self._machine_id, write, during_crash=False))
         self._checker.on_durable(log.acceptor_id, write)
-        then()
+        on_durable()

@@ -1,15 +1,14 @@
 """Formats trace events as single lines of text that are identical on every machine.
 
 A ballot is written ROUND.NODE and a batch of commands NODE.INCARNATION.NUMBER, where the incarnation counts the node's
-starts. The pair (session, sequence) identifies a client's write across its retries. The `Commit...` events are about
-disk writes to the acceptor log, not about consensus.
+starts. The pair (session, sequence) identifies a client's write across its retries.
 """
 
 from collections.abc import Sequence
 from typing import assert_never
 
 from google.protobuf.message import DecodeError
-from kvproto.command_pb2 import CommandBatch, Entry
+from kvproto.command_pb2 import CommandBatch, Entry, OpenSession
 from kvproto.etcd.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
 from kvproto.etcd.rpc_pb2 import (
     LeaseGrantRequest,
@@ -75,7 +74,7 @@ def _describe_event(event: events.Event) -> str:
                 f"decided below {event.decided_end}"
             )
         case events.ProcessCrashed():
-            return f"{event.node} crashes ({event.reason}); its state is at {event.applied_end}"
+            return f"{event.node} crashes ({event.reason}); applied below {event.applied_end} on disk"
         case events.ProcessExited():
             return f"{event.node} exits: {event.reason}"
         case events.StateCheckpointed():
@@ -96,10 +95,10 @@ def _describe_event(event: events.Event) -> str:
             return f"fault {event.fault_id} {event.kind}: {event.text}"
         case events.FaultEnded():
             return f"fault {event.fault_id} {event.kind} ends"
-        case events.ClientCalled():
-            action = "open a session" if event.action is None else describe_action(event.action)
-            session = f" ({event.session}, {event.sequence})" if event.session else ""
-            return f"{event.client} → {event.node} call {event.call_id}{session} {action} {event.consistency.value}"
+        case events.ClientCalled(attempt=attempt):
+            session = f" ({attempt.session}, {attempt.sequence})" if attempt.session else ""
+            action = describe_action(attempt.action) + (" (serializable)" if attempt.serializable else "")
+            return f"{event.client} → {attempt.node} call {event.call_id}{session} {action}"
         case events.ClientReturned():
             return f"{event.client} ← {event.node} call {event.call_id} {_outcome(event.outcome)}"
         case events.PhaseBegan():
@@ -216,9 +215,11 @@ def describe_change_outcome(outcome: membership.ChangeOutcome) -> str:
     return f"refused: {outcome.refusal.message}" if outcome.refusal else f"OK, {describe_value(outcome.configuration)}"
 
 
-def describe_action(action: Action | events.LeaseOrLockRequest) -> str:
+def describe_action(action: Action | events.LeaseOrLockRequest | OpenSession) -> str:
     """Format a client request."""
     match action:
+        case OpenSession():
+            return "open a session"
         case Put(key, value, lease):
             return f"put {key!r} {value!r}" + _with_lease(lease)
         case Range(key, range_end):
@@ -281,7 +282,7 @@ def _record(record: Record) -> str:
             return f"promise {ballot}"
         case AcceptRecord(slot, ballot):
             return f"accept slot {slot} {ballot}"
-        case LearnRecord(slot, ballot):  # a value known to be decided, as opposed to a vote
+        case LearnRecord(slot, ballot):  # a decided value copied from a peer, as opposed to a vote
             return f"learn slot {slot} {ballot}"
         case _:
             assert_never(record)

@@ -5,12 +5,12 @@ pass of a node's main loop, which handles everything in its inbox.
 """
 
 import enum
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from kvproto.command_pb2 import Entry
+from kvproto.command_pb2 import Entry, OpenSession
 from kvproto.etcd.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
 from kvproto.etcd.rpc_pb2 import (
     LeaseGrantRequest,
@@ -50,12 +50,27 @@ Reply = Result | RangeResponse | LeaseKeepAliveResponse | LockResponse | UnlockR
 """`Failed` means that the request will never take effect; `Unknown` that it may have, or still may."""
 
 
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """A request that a client sends to one node, without retries.
+
+    `session` and `sequence` identify a write across its attempts, or are 0. `OpenSession` asks for a new session id.
+    """
+
+    node: MachineId
+    action: Action | LeaseOrLockRequest | OpenSession
+    timeout_s: float
+    session: int = 0
+    sequence: int = 0
+    serializable: bool = False
+    prev_kv: bool = True
+
+
 @dataclass(eq=False, slots=True)
 class Call:
-    """One attempt of a client request at one node. `respond` is called at most once."""
+    """An `Attempt` as its node receives it. `respond` is called at most once."""
 
     id: int
-    client: str
     node: MachineId
     request: Entry | RangeRequest | LeaseKeepAliveRequest | LockRequest | UnlockRequest
     respond: Callable[[Reply], None]
@@ -72,162 +87,126 @@ class DropCause(enum.Enum):
     QUEUE_FULL = "the receiver's queue is full"
 
 
-class Consistency(enum.Enum):
-    """The consistency level of a read, as in etcd."""
-
-    LINEARIZABLE = "linearizable"
-    SERIALIZABLE = "serializable"
+@dataclass(frozen=True, slots=True)
+class _Event:
+    at: float  # simulated time in seconds
 
 
 @dataclass(frozen=True, slots=True)
-class MessageSent:
-    """A message left a node. `causes` lists the messages that the node received in the same iteration."""
+class _NodeEvent(_Event):
+    node: MachineId
 
-    at: float
+
+@dataclass(frozen=True, slots=True)
+class _MessageEvent(_Event):
     message_id: int
     sender: MachineId
     to: MachineId
     message: AnyMessage
+
+
+@dataclass(frozen=True, slots=True)
+class MessageSent(_MessageEvent):
+    """A message left a node. `causes` has the ids of the messages that the node received in the same iteration."""
+
     causes: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class MessageDelivered:
+class MessageDelivered(_MessageEvent):
     """A message reached the receiver's inbox."""
 
-    at: float
-    message_id: int
-    sender: MachineId
-    to: MachineId
-    message: AnyMessage
     sent_at: float
 
 
 @dataclass(frozen=True, slots=True)
-class MessageDropped:
+class MessageDropped(_MessageEvent):
     """A message was lost."""
 
-    at: float
-    message_id: int
-    sender: MachineId
-    to: MachineId
-    message: AnyMessage
     sent_at: float
     cause: DropCause
 
 
 @dataclass(frozen=True, slots=True)
-class MessageDuplicated:
+class MessageDuplicated(_MessageEvent):
     """The network will also deliver a copy of a message, under the id `copy_id`."""
 
-    at: float
-    message_id: int
     copy_id: int
-    sender: MachineId
-    to: MachineId
-    message: AnyMessage
 
 
 @dataclass(frozen=True, slots=True)
-class LogWriteStarted:
+class LogWriteStarted(_NodeEvent):
     """A node began a write to its acceptor log."""
 
-    at: float
-    node: MachineId
     write: LogWrite
 
 
 @dataclass(frozen=True, slots=True)
-class LogWritePersisted:
+class LogWritePersisted(_NodeEvent):
     """A write became durable. With `during_crash`, the process crashed before it could find that out."""
 
-    at: float
-    node: MachineId
     write: LogWrite
     during_crash: bool
 
 
 @dataclass(frozen=True, slots=True)
-class LogWriteLost:
+class LogWriteLost(_NodeEvent):
     """A crash lost a write. With `reached_disk`, the write was complete but an earlier one was not."""
 
-    at: float
-    node: MachineId
     write: LogWrite
     reached_disk: bool
 
 
 @dataclass(frozen=True, slots=True)
-class LogReset:
+class LogReset(_NodeEvent):
     """A node discarded a corrupt or stale acceptor log."""
 
-    at: float
-    node: MachineId
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class TimerFired:
+class TimerFired(_NodeEvent):
     """A node ran an iteration with an empty inbox."""
-
-    at: float
-    node: MachineId
 
 
 @dataclass(frozen=True, slots=True)
-class Decided:
-    """A node learned that `value` is chosen in `slot`."""
+class Decided(_NodeEvent):
+    """A node decided `value` in `slot`."""
 
-    at: float
-    node: MachineId
     slot: Slot
     value: Value
 
 
 @dataclass(frozen=True, slots=True)
-class SlotsApplied:
+class SlotsApplied(_NodeEvent):
     """A node applied the slots [start, end), resulting in `state_hash`."""
 
-    at: float
-    node: MachineId
     start: Slot
     end: Slot
     state_hash: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotInstalled:
+class SnapshotInstalled(_NodeEvent):
     """A node installed a snapshot from `source` that contains all slots below `end`."""
 
-    at: float
-    node: MachineId
     source: MachineId
     end: Slot
 
 
 @dataclass(frozen=True, slots=True)
-class LeadershipChanged:
+class LeadershipChanged(_NodeEvent):
     """A node's role or its view of the leader changed."""
 
-    at: float
-    node: MachineId
     role: Role
     leader: MachineId | None
     ballot: Ballot
 
 
 @dataclass(frozen=True, slots=True)
-class ProcessStarted:
-    """A process started.
+class ProcessStarted(_NodeEvent):
+    """A process started, and recovered `promised` and `decided_end` from disk. The first `incarnation` is 1."""
 
-    Attributes:
-        incarnation: How often the node has started, including this time.
-        promised: The promise recovered from disk.
-        decided_end: The first slot that the node does not know to be decided.
-    """
-
-    at: float
-    node: MachineId
     acceptor: AcceptorId
     incarnation: int
     promised: Ballot
@@ -235,130 +214,98 @@ class ProcessStarted:
 
 
 @dataclass(frozen=True, slots=True)
-class ProcessCrashed:
+class ProcessCrashed(_NodeEvent):
     """A process crashed. The database that survived on disk contains the slots below `applied_end`."""
 
-    at: float
-    node: MachineId
     reason: str
     applied_end: Slot
 
 
 @dataclass(frozen=True, slots=True)
-class ProcessExited:
+class ProcessExited(_NodeEvent):
     """A process stopped for good, because it was removed or replaced, or the cluster refused to admit it."""
 
-    at: float
-    node: MachineId
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class StateCheckpointed:
+class StateCheckpointed(_NodeEvent):
     """A node's state below the slot `end` will survive a power loss."""
 
-    at: float
-    node: MachineId
     acceptor: AcceptorId
     end: Slot
 
 
 @dataclass(frozen=True, slots=True)
-class MembershipChangeRequested:
+class MembershipChangeRequested(_NodeEvent):
     """A node received a membership request from the administrator or from a joining node."""
 
-    at: float
-    node: MachineId
     change: Change
 
 
 @dataclass(frozen=True, slots=True)
-class MembershipChangeAnswered:
+class MembershipChangeAnswered(_NodeEvent):
     """A node acknowledged or refused a membership request."""
 
-    at: float
-    node: MachineId
     acceptor: AcceptorId
     change: Change
     outcome: ChangeOutcome
 
 
 @dataclass(frozen=True, slots=True)
-class ProcessPaused:
+class ProcessPaused(_NodeEvent):
     """A process was suspended."""
 
-    at: float
-    node: MachineId
-
 
 @dataclass(frozen=True, slots=True)
-class ProcessResumed:
+class ProcessResumed(_NodeEvent):
     """A suspended process continued."""
 
-    at: float
-    node: MachineId
-
 
 @dataclass(frozen=True, slots=True)
-class LinkUp:
+class LinkUp(_NodeEvent):
     """A node was notified that it is connected to `peer`."""
 
-    at: float
-    node: MachineId
     peer: MachineId
 
 
 @dataclass(frozen=True, slots=True)
-class LinkLost:
+class LinkLost(_NodeEvent):
     """A node was notified that its connection to `peer` broke."""
 
-    at: float
-    node: MachineId
     peer: MachineId
 
 
 @dataclass(frozen=True, slots=True)
-class FaultBegan:
+class FaultBegan(_Event):
     """An injected fault took effect."""
 
-    at: float
     fault_id: int
     kind: str
     text: str
 
 
 @dataclass(frozen=True, slots=True)
-class FaultEnded:
+class FaultEnded(_Event):
     """A fault was reverted."""
 
-    at: float
     fault_id: int
     kind: str
 
 
 @dataclass(frozen=True, slots=True)
-class ClientCalled:
-    """A client sent a request.
+class ClientCalled(_Event):
+    """A client sent a request."""
 
-    `session` and `sequence` identify a write across its retries, or are 0. An `action` of None asks for a new session
-    id.
-    """
-
-    at: float
     client: str
     call_id: int
-    node: MachineId
-    action: Action | LeaseOrLockRequest | None
-    consistency: Consistency
-    session: int
-    sequence: int
+    attempt: Attempt
 
 
 @dataclass(frozen=True, slots=True)
-class ClientReturned:
+class ClientReturned(_Event):
     """A call completed or timed out. Session, lease and lock calls carry the raw reply."""
 
-    at: float
     client: str
     call_id: int
     node: MachineId
@@ -366,10 +313,9 @@ class ClientReturned:
 
 
 @dataclass(frozen=True, slots=True)
-class PhaseBegan:
+class PhaseBegan(_Event):
     """The "safety" phase (with faults) or the "liveness" phase (without) of a simulation began."""
 
-    at: float
     phase: str
 
 
@@ -409,7 +355,7 @@ class Trace:
     """Publishes events, counts them by type name and keeps the most recent ones."""
 
     def __init__(self) -> None:
-        self.counts: dict[str, int] = {}
+        self.counts: Counter[str] = Counter()
         self.recent: deque[Event] = deque(maxlen=_RECENT_EVENTS_MAX)
         self._subscribers: list[Callable[[Event], None]] = []
 
@@ -419,8 +365,7 @@ class Trace:
 
     def emit(self, event: Event) -> None:
         """Publish an event."""
-        name = type(event).__name__
-        self.counts[name] = self.counts.get(name, 0) + 1
+        self.counts[type(event).__name__] += 1
         self.recent.append(event)
         for listener in self._subscribers:
             listener(event)

@@ -67,7 +67,7 @@ class Handshaker:
         assert self._log.cluster_info is not None, "the node has not joined"
         return self._log.cluster_info
 
-    def routes(self) -> dict[AcceptorId, MachineId]:
+    def peer_machines(self) -> dict[AcceptorId, MachineId]:
         """Return the machine of each acceptor that this node dials: the other members that have ever started."""
         configuration = self.cluster.configuration
         return {

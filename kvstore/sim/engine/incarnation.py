@@ -10,6 +10,7 @@ Everything that survives a crash belongs to the `Machine`.
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Final, NamedTuple, assert_never
 
@@ -142,22 +143,18 @@ class Incarnation:
         self._intercept = intercept
         self._shut_down = shut_down
         self._state_file = state_file
-        self._durable_end = 0
+        self._traced_durable_end = 0
         self.log = log
         self._acceptor_id = log.acceptor_id
         self.store = InstrumentedStore(
             state_file,
             settings.limits,
             after_slot=lambda: self._hit_failpoint("apply.middle"),
-            on_apply=lambda slot, batch, results: state_checker.on_apply(
-                machine_id, Slot(slot), batch, results, acceptor_id=self._acceptor_id
-            ),
-            on_iteration_end=self._on_applied,
-            on_state_commit=lambda end, digest: state_checker.on_state_commit(
-                machine_id, applied_end=end, state_hash=digest
-            ),
+            on_apply=partial(state_checker.on_apply, machine_id, acceptor_id=self._acceptor_id),
+            on_iteration_end=self._on_slots_applied,
+            on_state_commit=partial(state_checker.on_state_commit, machine_id),
         )
-        self._applied_from = Slot(self.store.applied_end)
+        self._traced_applied_end = Slot(self.store.applied_end)
         self.replica = recover_replica(
             self.log,
             self.store,
@@ -172,8 +169,8 @@ class Incarnation:
         loop = SimulatedEventLoop(scheduler, clock, self.post)
         self.locks = LockHandler(machine_id, self.store, self.handler, loop, self.post)
         self.handshaker = Handshaker(self.log)
-        self.routes = self.handshaker.routes()  # machine ids by acceptor id
-        self.acceptors: dict[MachineId, AcceptorId] = {}
+        self.peer_machines = self.handshaker.peer_machines()
+        self.peer_acceptors: dict[MachineId, AcceptorId] = {}
         """The acceptor that was last connected on each machine."""
         self.failpoint = Failpoint()
         self._ended = False
@@ -181,10 +178,10 @@ class Incarnation:
         self._inbox: deque[ReceivedMessage | Callable[[float], object]] = deque()
         self._steps: Iterator[Step] | None = None
         self._continuation: Callable[[], None] | None = None
-        self._blocked = False
+        self._awaits_log_write = False
         self._iteration_scheduled = False
         self._timer_id = 0
-        self._causes: tuple[int, ...] = ()  # numbers of the messages received in this iteration, for the trace
+        self._causes: tuple[int, ...] = ()  # ids of the messages received in this iteration, for the trace
 
     def _make_paxos(
         self, config: PaxosConfig, durable: RecoveredState, *, rng: Random, now: float
@@ -226,13 +223,13 @@ class Incarnation:
         self._ended = True
         self.locks.end()
 
-    def install(self, source: MachineId, content: bytes, now: float) -> None:
+    def install_snapshot(self, source: MachineId, content: bytes, now: float) -> None:
         """Install a snapshot, unless it is outdated or decided slots are waiting to be applied."""
         store = self.store
         if self.replica.has_unapplied_slots or applied_end_of(content) <= store.applied_end:
             return
         store.install(content)
-        end = self._applied_from = Slot(store.applied_end)
+        end = self._traced_applied_end = Slot(store.applied_end)
         self._consensus.on_snapshot_installed(self._acceptor_id, end)
         self._state_checker.on_snapshot_installed(self._machine_id, applied_end=end, state_hash=store.state_hash)
         self._trace.emit(SnapshotInstalled(self._scheduler.now, self._machine_id, source, end))
@@ -240,27 +237,27 @@ class Incarnation:
 
     # Membership
 
-    def admit(self, handshake: Handshake) -> HandshakeRejection | None:
+    def accept_handshake(self, handshake: Handshake) -> HandshakeRejection | None:
         """Verify a peer's handshake, and learn its configuration if it is accepted."""
         rejection = self.handshaker.verify(handshake)
         if rejection is None:
-            self.learn(handshake.configuration)
+            self.learn_configuration(handshake.configuration)
         return rejection
 
-    def learn(self, configuration: Configuration | None) -> None:
+    def learn_configuration(self, configuration: Configuration | None) -> None:
         """Pass the configuration from a handshake or a rejection to the replica, if it differs from the known one."""
         if configuration != self.replica.membership.configuration:
             self.post(lambda _now: self.replica.membership.learn(configuration))
 
-    def _adopt(self, configuration: Configuration) -> None:
+    def _adopt_configuration(self, configuration: Configuration) -> None:
         self._hit_failpoint("log_write.before")
         self.log.store_configuration(configuration)
         if reason := exit_reason(configuration, self._acceptor_id):
             self._shut_down(reason)
             return
-        previous, self.routes = self.routes, self.handshaker.routes()
+        previous, self.peer_machines = self.peer_machines, self.handshaker.peer_machines()
         for member, machine_id in previous.items():
-            if member not in self.routes:
+            if member not in self.peer_machines:
                 self._network.break_connection(self._machine_id, machine_id, detected_after_s=0.0)
         self._network.reconnect()
 
@@ -280,7 +277,7 @@ class Incarnation:
 
     @property
     def _can_run(self) -> bool:
-        return not (self._ended or self.is_paused or self._blocked)
+        return not (self._ended or self.is_paused or self._awaits_log_write)
 
     def _set_timer(self, deadline: float) -> None:
         self._timer_id += 1
@@ -298,8 +295,8 @@ class Incarnation:
         self._iteration_scheduled = False
         self._timer_id += 1
         now = self._clock.now()
-        if self._durable_end != self._state_file.durable_end:
-            end = self._durable_end = Slot(self._state_file.durable_end)
+        if self._traced_durable_end != self._state_file.durable_end:
+            end = self._traced_durable_end = Slot(self._state_file.durable_end)
             self._trace.emit(StateCheckpointed(self._scheduler.now, self._machine_id, self._acceptor_id, end))
         if not self._inbox:
             self._trace.emit(TimerFired(self._scheduler.now, self._machine_id))
@@ -325,7 +322,7 @@ class Incarnation:
             for step in self._steps:
                 if not self._intercept(step):
                     self._perform(step)
-                if self._blocked or self._ended:
+                if self._awaits_log_write or self._ended:
                     return
             if self._thrifty and self._clock.now() >= self._thrifty.deadline:
                 self._send(())
@@ -365,10 +362,10 @@ class Incarnation:
                 self._hit_failpoint("truncate.before")
                 self._disk.truncate(first_slot)
             case FetchSnapshot(source):
-                if source in self.routes:
-                    self._fetch_snapshot(self.routes[source])
+                if source in self.peer_machines:
+                    self._fetch_snapshot(self.peer_machines[source])
             case MembershipChanged(configuration):
-                self._adopt(configuration)
+                self._adopt_configuration(configuration)
             case StateQuarantined(reason):
                 raise AssertionError(f"the node reports a corrupt database, which no fault causes: {reason}")
             case _:
@@ -381,25 +378,27 @@ class Incarnation:
         if self._thrifty:  # The checker treats a message that waits here like one that the network delays.
             messages = self._thrifty.select(messages, self._clock.now())
         for envelope in messages:
-            if envelope.to in self.routes:
-                self._network.send(self._machine_id, self.routes[envelope.to], envelope.message, causes=self._causes)
+            if envelope.to in self.peer_machines:
+                self._network.send(
+                    self._machine_id, self.peer_machines[envelope.to], envelope.message, causes=self._causes
+                )
             self._hit_failpoint("send.middle")
         self._hit_failpoint("send.after")
 
     def _write_log(self, write: LogWrite) -> None:
         self._hit_failpoint("log_write.before")
-        self._blocked = self._blocks_on_log_writes
-        if not self._disk.start_write(write, then=lambda: self._on_persisted(write)):
+        self._awaits_log_write = self._blocks_on_log_writes
+        if not self._disk.start_write(write, on_durable=lambda: self._on_persisted(write)):
             self._kill("disk error")
 
     def _on_persisted(self, write: LogWrite) -> None:
-        if not self._blocked:
+        if not self._awaits_log_write:
             self.post(lambda now: self.replica.on_persisted(write.write_id, now))
             return
         if self.is_paused:
             self._continuation = lambda: self._on_persisted(write)
             return
-        self._blocked = False
+        self._awaits_log_write = False
         try:
             self._hit_failpoint("log_write.after")
         except _Killed:
@@ -429,8 +428,8 @@ class Incarnation:
         self._consensus.on_read_index_requested(self._acceptor_id, read_id)
         self._state_checker.on_read_index_requested(self._machine_id, read_id)
 
-    def _on_applied(self, applied_end: int, state_hash: bytes) -> None:
+    def _on_slots_applied(self, applied_end: int, state_hash: bytes) -> None:
         self._state_checker.on_iteration_end(self._machine_id, applied_end=applied_end, state_hash=state_hash)
-        start, self._applied_from = self._applied_from, Slot(applied_end)
+        start, self._traced_applied_end = self._traced_applied_end, Slot(applied_end)
         if start < applied_end:
             self._trace.emit(SlotsApplied(self._scheduler.now, self._machine_id, start, Slot(applied_end), state_hash))

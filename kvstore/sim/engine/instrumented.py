@@ -8,7 +8,7 @@ from kvproto.command_pb2 import CommandBatch
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import RecoveredState
 from kvstore.paxos.effects import Effects
-from kvstore.paxos.types import PaxosConfig, ProposalId, ReadId, Value
+from kvstore.paxos.types import PaxosConfig, ProposalId, ReadId, Slot, Value
 from kvstore.sim.engine.state_file import StateFile
 from kvstore.state.limits import StateLimits
 from kvstore.state.members import MemberSet
@@ -73,7 +73,7 @@ class InstrumentedStore(Store):
         limits: StateLimits,
         *,
         after_slot: Callable[[], None],
-        on_apply: Callable[[int, CommandBatch | None, list[Result]], None],
+        on_apply: Callable[[Slot, CommandBatch | None, list[Result]], None],
         on_iteration_end: Callable[[int, bytes], None],
         on_state_commit: Callable[[int, bytes], None],
     ) -> None:
@@ -94,7 +94,7 @@ class InstrumentedStore(Store):
     ) -> Work[list[Result]]:
         """Apply a slot, yielding wherever the node may pause the work, and report its results."""
         results = yield from super().apply_in_steps(slot, batch, configuration=configuration, members=members)
-        self._on_apply(slot, batch, results)
+        self._on_apply(Slot(slot), batch, results)
         self._after_slot()
         return results
 
@@ -110,12 +110,12 @@ class InstrumentedStore(Store):
         self.attach(self._file.connection)
 
     def end_applying(self) -> None:
-        """Report the first unapplied slot and the state hash at the end of a pass of the node's main loop."""
+        """Report `applied_end` and the state hash at the end of a pass of the node's main loop."""
         super().end_applying()
         self._on_iteration_end(self.applied_end, self.state_hash)
 
     def commit_to_sqlite(self) -> None:
-        """Commit to SQLite and report the first unapplied slot and the state hash, unless a slot is partly applied."""
+        """Commit to SQLite and report `applied_end` and the state hash, unless a slot is partly applied."""
         super().commit_to_sqlite()
         if self.is_slot_partly_applied:
             return

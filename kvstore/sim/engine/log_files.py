@@ -98,7 +98,7 @@ class LogFiles:
         return 0 if self._disk.meta is None else self._meta.peer_log_sequences.get(peer, 0)
 
     def bootstrap(self, cluster: ClusterInfo) -> None:
-        """Create the log of a founding member."""
+        """Create the log of an initial member."""
         node_id, storage_id = self._node_id, cluster.storage_ids[self._node_id]
         self._disk.meta = LogMetadata(
             identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0, cluster_id=cluster.cluster_id),
@@ -116,7 +116,7 @@ class LogFiles:
         return log
 
     def reset(self, rng: Random) -> None:
-        """Replace the log with an empty one that has a new storage id (the random id by which peers know a log)."""
+        """Replace the log with an empty one that has a new storage id."""
         self._disk.reset_log(self._node_id, rng=rng)
         self._backups.clear()
 
@@ -156,7 +156,7 @@ class LogFiles:
 
     def flip_bit(self, rng: Random) -> bool:
         """Flip one bit of a record."""
-        if not (sequences := self._marked_sequences()):
+        if not (sequences := self._sequences_up_to_mark()):
             return False
         sequence = rng.choice(sequences)
         if self._is_in_wal(sequence):
@@ -167,14 +167,14 @@ class LogFiles:
 
     def lose_tail(self, rng: Random) -> bool:
         """Drop the end of the log."""
-        if not (sequences := self._marked_sequences()):
+        if not (sequences := self._sequences_up_to_mark()):
             return False
         self._lose_from(rng.choice(sequences))
         return True
 
     def lose_synced_records(self, rng: Random) -> bool:
         """Drop records that the drive reported as synced, possibly keeping later ones."""
-        if not (sequences := self._marked_sequences()):
+        if not (sequences := self._sequences_up_to_mark()):
             return False
         start = rng.randrange(len(sequences))
         if self._is_in_wal(sequences[start]):
@@ -214,10 +214,10 @@ class LogFiles:
     def _lose_from(self, sequence: int) -> None:
         """Drop the commit that contains `sequence` and all later ones."""
         first = max((begin for begin in self._wal if begin <= sequence), default=sequence)
-        for lost in [known for known in self._disk.records if known >= first]:
+        for lost in [stored for stored in self._disk.records if stored >= first]:
             del self._disk.records[lost]
 
-    def _marked_sequences(self) -> list[int]:
+    def _sequences_up_to_mark(self) -> list[int]:
         mark = self._high_water.mark
         return [] if mark is None else [sequence for sequence in self._disk.records if sequence <= mark.sequence]
 

@@ -103,10 +103,8 @@ class Machine:
         self.clock = Clock(scheduler)
         self._settings = settings
         self._machines = machines
-        self._options = JoinOptions()
-        self._startup: StartupSteps | None = (
-            None  # a generator that yields calls to peers, or None to wait before a retry
-        )
+        self._join_options = JoinOptions()
+        self._startup: StartupSteps | None = None
         self.is_in_service = False
         self._scheduler = scheduler
         self._network = network
@@ -146,7 +144,7 @@ class Machine:
         self.disk.erase(node_id)
         self._state_file.erase()
         self._state_checker.on_disk_destroyed(self.id)
-        self._options = options
+        self._join_options = options
         self.is_in_service = True
 
     def destroy(self) -> None:
@@ -156,7 +154,7 @@ class Machine:
 
     def _start_up(self, log: MemoryAcceptorLog) -> StartupSteps:
         if log.cluster_info is None:
-            options = replace(self._options, seeds=(*self._options.seeds, *self._machines))
+            options = replace(self._join_options, seeds=(*self._join_options.seeds, *self._machines))
             yield from join(log, Store(self._state_file.connection, self._settings.limits), self.id, options)
         assert log.cluster_info is not None
         while not (reason := exit_reason(log.cluster_info.configuration, log.acceptor_id)):
@@ -182,9 +180,9 @@ class Machine:
             if call is None:
                 self._scheduler.after(self._settings.paxos.heartbeat_s / 2, partial(self._continue_startup, startup))
             else:
-                self._call_peer(call, partial(self._continue_startup, startup))
+                self._send_rpc(call, partial(self._continue_startup, startup))
 
-    def _call_peer(self, call: PeerRpc, then: Callable[[object], None]) -> None:
+    def _send_rpc(self, call: PeerRpc, then: Callable[[object], None]) -> None:
         waiting = [then]
 
         def finish(reply: object = None) -> None:
@@ -379,7 +377,7 @@ class Machine:
         incarnation = self.incarnation
         if incarnation.inbox_size >= _INBOX_MAX:
             return False
-        sender = incarnation.acceptors[packet.sender]
+        sender = incarnation.peer_acceptors[packet.sender]
         incarnation.post(ReceivedMessage(packet.message_id, sender, packet.message))
         return True
 
@@ -387,8 +385,8 @@ class Machine:
         """Let two nodes dial each other, and return whether both were accepted."""
         accepted = [self.dial(other), other.dial(self)]
         if all(accepted):
-            self.incarnation.acceptors[other.id] = other.incarnation.log.acceptor_id
-            other.incarnation.acceptors[self.id] = self.incarnation.log.acceptor_id
+            self.incarnation.peer_acceptors[other.id] = other.incarnation.log.acceptor_id
+            other.incarnation.peer_acceptors[self.id] = self.incarnation.log.acceptor_id
         return all(accepted)
 
     def dial(self, listener: "Machine") -> bool:
@@ -396,14 +394,14 @@ class Machine:
         if not (self.is_up and listener.is_up):
             return False
         member = next(
-            (member for member, machine_id in self.incarnation.routes.items() if machine_id == listener.id), None
+            (member for member, machine_id in self.incarnation.peer_machines.items() if machine_id == listener.id), None
         )
         if member is None:
             return False
-        rejection = listener.incarnation.admit(self.incarnation.handshaker.create(member))
+        rejection = listener.incarnation.accept_handshake(self.incarnation.handshaker.create(member))
         if rejection is None:
             return True
-        self.incarnation.learn(rejection.configuration)
+        self.incarnation.learn_configuration(rejection.configuration)
         # The peer has seen a longer log or a later start of this node, so its disk was restored from an old copy.
         if rejection.log_sequence_seen or rejection.incarnation_seen:
             self.kill(f"handshake rejected by node {listener.id}")
@@ -416,7 +414,7 @@ class Machine:
         if self.state is not ProcessState.RUNNING:
             respond(None)
         elif isinstance(request, Handshake):
-            is_available = self.incarnation.admit(request) is None and not self.store.is_slot_partly_applied
+            is_available = self.incarnation.accept_handshake(request) is None and not self.store.is_slot_partly_applied
             respond(self.take_snapshot() if is_available else None)
         else:
             cluster = self.incarnation.handshaker.cluster
@@ -430,31 +428,26 @@ class Machine:
         """Notify the replica that `peer` is connected."""
         if self.is_up:
             self._trace.emit(LinkUp(self._scheduler.now, self.id, peer))
-            acceptor = self.incarnation.acceptors[peer]
+            acceptor = self.incarnation.peer_acceptors[peer]
             self.run_on_replica(lambda replica, _now: replica.link_up(acceptor))
 
     def link_lost(self, peer: MachineId) -> None:
         """Notify the replica that `peer` is disconnected."""
         if self.is_up:
             self._trace.emit(LinkLost(self._scheduler.now, self.id, peer))
-            acceptor = self.incarnation.acceptors[peer]
+            acceptor = self.incarnation.peer_acceptors[peer]
             self.run_on_replica(lambda replica, now: replica.link_lost(acceptor, now))
-
-    def commit_state(self) -> None:
-        """Commit all applied slots to SQLite, so that they survive a process crash."""
-        if self._incarnation is not None:
-            self._incarnation.store.commit_to_sqlite()
 
     def take_snapshot(self) -> bytes:
         """Commit and return a snapshot of the state."""
-        self.commit_state()
+        self.store.commit_to_sqlite()
         return self._state_file.connection.serialize()
 
     def receive_snapshot(self, source: MachineId, content: bytes) -> None:
         """Queue a snapshot from `source` for installation."""
         incarnation = self._incarnation
         if incarnation is not None:
-            incarnation.post(lambda now: incarnation.install(source, content, now))
+            incarnation.post(lambda now: incarnation.install_snapshot(source, content, now))
 
     def transfer_leadership(self) -> None:
         """Start a leadership transfer if this node is the leader."""
@@ -479,8 +472,7 @@ class Machine:
         """Call `action(replica, now)` in the next iteration."""
         incarnation = self._incarnation
         if incarnation is not None:
-            replica = incarnation.replica
-            incarnation.post(lambda now: action(replica, now))
+            incarnation.post(partial(action, incarnation.replica))
 
     def call(self, call: Call) -> None:
         """Receive a client request."""

@@ -10,7 +10,7 @@ notifications a replica gets. Keepalives are not simulated: a stall is detected 
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count
 from math import inf
@@ -28,7 +28,7 @@ from kvstore.sim.engine.events import (
     Trace,
 )
 from kvstore.sim.engine.scheduler import Scheduler
-from kvstore.transport import handshake
+from kvstore.transport.handshake import Channel
 from kvstore.transport.link_state import BULK_MESSAGES, Direction, LinkState
 
 _STALL_POLL_S: Final = 0.05
@@ -52,24 +52,23 @@ class LinkFault:
 
 @dataclass(frozen=True, slots=True)
 class Packet:
-    """A message in flight. It is lost if its connection breaks, after which `connection_resets` no longer matches."""
+    """A message in flight. It is lost if `connection.resets` has grown beyond `resets_when_sent` when it arrives."""
 
     message_id: int
     sender: MachineId
     to: MachineId
     message: AnyMessage
     sent_at: float
-    connection_resets: int
+    connection: "Connection"
+    resets_when_sent: int
 
 
 @dataclass(slots=True)
 class Link:
-    """One direction between two nodes, with its active faults by number and their combined `effect`."""
+    """One direction between two nodes, with its active faults by id and their combined `effect`."""
 
     faults: dict[int, LinkFault] = field(default_factory=dict)
     effect: LinkFault = field(default_factory=LinkFault)
-    last_arrival: dict[bool, float] = field(default_factory=dict)
-    """The latest scheduled arrival, which keeps messages in order. The key is True for the bulk connection."""
     held: list[Packet] = field(default_factory=list)
     """Messages delayed by a stall, in order."""
 
@@ -92,9 +91,11 @@ class Connection:
 
     sender: MachineId
     to: MachineId
-    channel: handshake.Channel
+    channel: Channel
     up: bool = False
     resets: int = 0
+    last_arrival: float = 0.0
+    """The latest scheduled arrival, which keeps messages in order."""
     stalled: bool = False
     held: list[Packet] = field(default_factory=list)
     """Messages delayed by a stall, in order."""
@@ -139,22 +140,18 @@ class Network:
         self._redialing: set[tuple[MachineId, MachineId]] = set()
         self._message_ids = count(1)
         self.links = {(a, b): Link() for a in nodes for b in nodes if a != b}
-        self._connections = {
-            (a, b, channel is handshake.Channel.BULK): Connection(a, b, channel)
-            for a, b in self.links
-            for channel in handshake.Channel
-        }
+        self._connections = {(a, b, channel): Connection(a, b, channel) for a, b in self.links for channel in Channel}
 
     # Messages
 
     def send(self, sender: MachineId, to: MachineId, message: AnyMessage, *, causes: tuple[int, ...]) -> None:
-        """Send a message. `causes`, used only in the trace, has the numbers of the messages `sender` just received."""
+        """Send a message. `causes`, used only in the trace, has the ids of the messages `sender` just received."""
         now = self._scheduler.now
         message_id = next(self._message_ids)
         self._trace.emit(MessageSent(now, message_id, sender, to, message, causes))
         link = self.links[sender, to]
-        connection = self._connections[sender, to, isinstance(message, BULK_MESSAGES)]
-        packet = Packet(message_id, sender, to, message, now, connection.resets)
+        connection = self.connection(sender, to, bulk=isinstance(message, BULK_MESSAGES))
+        packet = Packet(message_id, sender, to, message, now, connection, connection.resets)
         if not connection.up:
             self._drop(packet, DropCause.NOT_CONNECTED)
         elif link.effect.cut:
@@ -164,8 +161,8 @@ class Network:
         else:
             self._dispatch(link, packet)
             if link.effect.duplicate and self._rng.random() < link.effect.duplicate:
-                copy = Packet(next(self._message_ids), sender, to, message, now, connection.resets)
-                self._trace.emit(MessageDuplicated(now, message_id, copy.message_id, sender, to, message))
+                copy = replace(packet, message_id=next(self._message_ids))
+                self._trace.emit(MessageDuplicated(now, message_id, sender, to, message, copy_id=copy.message_id))
                 self._scheduler.after(self._latency() * 10 * self._rng.random(), lambda: self._arrive(link, copy))
 
     def send_rpc_message(
@@ -184,13 +181,12 @@ class Network:
         if link.effect.reorder and self._rng.random() < link.effect.reorder:
             arrival += self._latency() * 20 * self._rng.random()
         else:
-            bulk = isinstance(packet.message, BULK_MESSAGES)
-            link.last_arrival[bulk] = arrival = max(arrival, link.last_arrival.get(bulk, 0.0))
+            packet.connection.last_arrival = arrival = max(arrival, packet.connection.last_arrival)
         self._scheduler.at(arrival, lambda: self._arrive(link, packet))
 
     def _arrive(self, link: Link, packet: Packet) -> None:
-        connection = self._connections[packet.sender, packet.to, isinstance(packet.message, BULK_MESSAGES)]
-        if packet.connection_resets != connection.resets:
+        connection = packet.connection
+        if packet.resets_when_sent != connection.resets:
             self._drop(packet, DropCause.RESET)
         elif link.effect.cut:
             self._drop(packet, DropCause.CUT)
@@ -248,11 +244,11 @@ class Network:
 
     def connection(self, sender: MachineId, to: MachineId, *, bulk: bool) -> Connection:
         """Return the bulk or consensus connection that carries messages from `sender` to `to`."""
-        return self._connections[sender, to, bulk]
+        return self._connections[sender, to, Channel.BULK if bulk else Channel.CONSENSUS]
 
     def connections(self, one: MachineId, other: MachineId) -> list[Connection]:
         """Return the four connections of a pair."""
-        return [self._connections[a, b, bulk] for a, b in ((one, other), (other, one)) for bulk in (False, True)]
+        return [self.connection(a, b, bulk=bulk) for a, b in ((one, other), (other, one)) for bulk in (False, True)]
 
     def is_connected(self, one: MachineId, other: MachineId) -> bool:
         """Return whether all four connections of a pair are up."""

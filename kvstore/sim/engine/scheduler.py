@@ -5,6 +5,7 @@
 
 import asyncio
 import heapq
+import math
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
@@ -13,6 +14,11 @@ from typing import Any, cast
 
 PostCallback = Callable[[Callable[[float], None]], None]
 """Queues a callback, which takes the node's time, for the next iteration of the node's main loop."""
+
+
+def seeded_rng(seed: int, label: str) -> Random:
+    """Return a random generator that is independent of those with other labels. Saved seeds depend on the labels."""
+    return Random(f"{seed} {label}")  # noqa: S311
 
 
 class Scheduler:
@@ -42,9 +48,9 @@ class Scheduler:
         return True
 
     @property
-    def next_at(self) -> float | None:
-        """The time of the next callback, if any."""
-        return self._queue[0][0] if self._queue else None
+    def next_at(self) -> float:
+        """The time of the next callback, or infinity if there is none."""
+        return self._queue[0][0] if self._queue else math.inf
 
 
 class Clock:

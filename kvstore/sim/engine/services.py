@@ -3,7 +3,7 @@
 A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
 their responses, so that a retry is not applied twice.
 
-A `Call` is one attempt of a client's request, identified by its `number`. A *request id* is assigned by the replica,
+A `Call` is one attempt of a client's request, with an id of its own. A *request id* is assigned by the replica,
 which repeats it in its response.
 """
 
@@ -88,28 +88,27 @@ class RequestHandler:
     def handle(self, call: Call) -> None:
         """Submit a registered call to the replica."""
         try:
-            if isinstance(call.request, Entry) and call.request.session:
-                self._submit(call, call.request)
-            elif isinstance(call.request, Entry) and call.request.HasField("open_session"):
-                self._session_opens[self._replica.writes.open_session()] = call
-            elif isinstance(call.request, Entry):
-                request_id = self._replica.write(call.request)
-                self._waiting[call] = request_id
-                self._writes[request_id] = call
-                if call.request.HasField("lease_grant"):
-                    self._checker.leases.on_request(call.id, call.request.lease_grant.ID)
-            elif isinstance(call.request, LeaseKeepAliveRequest):
-                request_id = self._replica.keep_alive([call.request.ID])
-                self._checker.on_renewal_request(call.id, call.request.ID)
-                self._renewals[request_id] = call
-            elif not isinstance(call.request, RangeRequest):
-                raise AssertionError(f"lock requests belong to LockHandler: {call.request}")
-            elif call.request.serializable:
-                self._respond_to_range(call, call.request)
-            else:
-                request_id = self._replica.read()
-                self._checker.on_read_request(self._machine_id, request_id)
-                self._reads[request_id] = call
+            match request := call.request:
+                case Entry() if request.session:
+                    self._submit(call, request)
+                case Entry() if request.HasField("open_session"):
+                    self._session_opens[self._replica.writes.open_session()] = call
+                case Entry():
+                    request_id = self._waiting[call] = self._replica.write(request)
+                    self._writes[request_id] = call
+                    if request.HasField("lease_grant"):
+                        self._checker.leases.on_request(call.id, request.lease_grant.ID)
+                case LeaseKeepAliveRequest():
+                    self._renewals[self._replica.keep_alive([request.ID])] = call
+                    self._checker.on_renewal_request(call.id, request.ID)
+                case RangeRequest(serializable=True):
+                    self._respond_to_range(call, request)
+                case RangeRequest():
+                    request_id = self._replica.read()
+                    self._checker.on_read_request(self._machine_id, request_id)
+                    self._reads[request_id] = call
+                case _:
+                    raise AssertionError(f"lock requests belong to LockHandler: {request}")
         except Overloaded:
             self._respond(call, Failed("overloaded"))
 
@@ -141,20 +140,17 @@ class RequestHandler:
             case SessionResults(session, results):
                 for sequence, result in results:
                     for call in self._session_writes.pop((session, sequence), []):
-                        if call in self._waiting:
-                            self._respond(call, result)
+                        self._respond(call, result)
             case SessionReady(request_id, session):
                 self._checker.on_client_session(session)
                 call = self._session_opens.pop(request_id)
-                if call in self._waiting:
-                    self._respond(call, SessionOpened(session))
+                self._respond(call, SessionOpened(session))
             case LeaseTtlResult(request_id, left_s):
                 call = self._renewals.pop(request_id)
                 ((lease_id, ttl_s),) = left_s.items()
                 # As in etcd, a TTL of -1 means that the lease does not exist.
                 self._checker.on_renewal_response(self._machine_id, call.id, found=ttl_s >= 0)
-                if call in self._waiting:
-                    self._respond(call, LeaseKeepAliveResponse(ID=lease_id, TTL=max(ttl_s, 0)))
+                self._respond(call, LeaseKeepAliveResponse(ID=lease_id, TTL=max(ttl_s, 0)))
             case MembershipResult(request_id, outcome):
                 if request_id in self._changes:
                     self._changes.pop(request_id)(outcome)
@@ -199,6 +195,8 @@ class RequestHandler:
             self._respond(call, Failed(error.message))
 
     def _respond(self, call: Call, reply: Reply) -> None:
+        if call not in self._waiting:
+            return  # The client has abandoned the call.
         request_id = self._waiting.pop(call)
         if request_id is not None:
             del self._writes[request_id]
@@ -276,7 +274,7 @@ class _Backend:
         self._handler = handler
         self._loop = loop
         self._post = post
-        self._call_ids = count(-1, -1)  # Negative, to avoid the call numbers of clients.
+        self._call_ids = count(-1, -1)  # Negative, to avoid the call ids of clients.
         self._listeners: list[Callable[[], None]] = []
 
     async def write(self, entry: Entry) -> Message:
@@ -311,7 +309,6 @@ class _Backend:
         future: asyncio.Future[Reply] = self._loop.create_future()
         call = Call(
             id=next(self._call_ids),
-            client="",
             node=self._machine_id,
             request=request,
             respond=lambda reply: None if future.done() else future.set_result(reply),

@@ -61,12 +61,12 @@ def join(log: MemoryAcceptorLog, store: Store, machine_id: MachineId, options: J
 def fetch_state(log: MemoryAcceptorLog, install: Callable[[MachineId, bytes], bool]) -> StartupSteps:
     """Ask each member for a snapshot until `install` takes one. If none has any, refresh the member list."""
     handshaker = Handshaker(log)
-    routes = handshaker.routes()
-    for member, machine_id in routes.items():
+    peer_machines = handshaker.peer_machines()
+    for member, machine_id in peer_machines.items():
         content = yield PeerRpc(machine_id, handshaker.create(member))
         if content is not None and install(machine_id, content):
             return
-    for machine_id in routes.values():
+    for machine_id in peer_machines.values():
         # An empty join request only asks for the member list.
         if (reply := (yield PeerRpc(machine_id, pb.JoinRequest()))) is not None:
             store_reported_membership(log, reply)

@@ -14,7 +14,7 @@ from kvstore.state.database.schema import mark_as_installed_snapshot
 from kvstore.state.limits import StateLimits
 from kvstore.state.store import Store
 
-_CHECKPOINTS_MAX = 2
+_CHECKPOINTS_KEPT = 2
 
 
 class StateFile:
@@ -38,11 +38,11 @@ class StateFile:
         """Possibly take a background checkpoint."""
         if self._rng.random() < self._checkpoint_chance:
             self._checkpoints.append(self.connection.serialize())
-            del self._checkpoints[:-_CHECKPOINTS_MAX]
+            del self._checkpoints[:-_CHECKPOINTS_KEPT]
 
     def on_checkpoint(self) -> None:
         """Make all commits so far survive a power loss."""
-        self._checkpoints = [self.connection.serialize()] * _CHECKPOINTS_MAX
+        self._checkpoints = [self.connection.serialize()] * _CHECKPOINTS_KEPT
         (self.durable_end,) = self.connection.execute("SELECT applied_end FROM progress").fetchone()
 
     def replace(self, content: bytes) -> None:
@@ -64,7 +64,7 @@ class StateFile:
         else:
             # Until there are enough checkpoints, the empty database (None) counts as one.
             survivors = (
-                [None, *self._checkpoints] if len(self._checkpoints) < _CHECKPOINTS_MAX else [*self._checkpoints]
+                [None, *self._checkpoints] if len(self._checkpoints) < _CHECKPOINTS_KEPT else [*self._checkpoints]
             )
             self._reopen(self._rng.choice(survivors))
 
@@ -74,7 +74,7 @@ class StateFile:
 
     def rows_ahead_of_progress(self) -> list[str]:
         """Describe the rows that are newer than the `progress` row, although both must be committed together."""
-        applied_end, rows_end, opened = self.connection.execute(
+        applied_end, rows_end, sessions_opened = self.connection.execute(
             "SELECT applied_end, rows_end, sessions_opened FROM progress"
         ).fetchone()
         return [
@@ -82,7 +82,7 @@ class StateFile:
             for label, query, end in (
                 ("revisions row", "SELECT max(id) FROM revisions", rows_end),
                 ("session used in slot", "SELECT max(last_slot) FROM sessions", applied_end),
-                ("session", "SELECT max(id) FROM sessions", opened + 1),
+                ("session", "SELECT max(id) FROM sessions", sessions_opened + 1),
             )
             if (newest := self.connection.execute(query).fetchone()[0]) is not None and newest >= end
         ]
@@ -108,7 +108,7 @@ class StateFile:
         ]
 
     def read_progress(self, limits: StateLimits) -> tuple[int, bytes]:
-        """Return the first unapplied slot and state hash that a starting process would find."""
+        """Return the `applied_end` and state hash that a starting process would find."""
         store = Store(self.connection, limits)
         return store.applied_end, store.state_hash
 

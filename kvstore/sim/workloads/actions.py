@@ -98,14 +98,11 @@ def range_request(action: Range, *, serializable: bool) -> RangeRequest:
     return RangeRequest(key=action.key, range_end=action.range_end, limit=action.limit, serializable=serializable)
 
 
-def range_response(response: RangeResponse) -> Response:
-    """Convert an etcd range response to a model response."""
-    return Response(response.header.revision, _key_values(response.kvs), response.count)
-
-
-def response_of(result: Reply, *, prev_kv: bool = True) -> Response | None:
-    """Convert the result of a successful write to a model response. Return None for any other reply."""
+def response_of(result: Reply | None, *, prev_kv: bool = True) -> Response | None:
+    """Convert the result of a successful read or write of keys to a model response. Return None for any other reply."""
     match result:
+        case RangeResponse():
+            return Response(result.header.revision, _key_values(result.kvs), result.count)
         case PutResponse() if not prev_kv and not result.HasField("prev_kv"):
             return Response(result.header.revision)
         case PutResponse():

@@ -13,28 +13,24 @@ number at any node, and sometimes resends a completed write to check that it is 
 
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
+from itertools import count
 from random import Random
 from typing import Final
 
 from kvproto.command_pb2 import Entry, OpenSession
-from kvproto.etcd.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
+from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvproto.etcd.rpc_pb2 import (
     LeaseGrantRequest,
-    LeaseGrantResponse,
     LeaseKeepAliveRequest,
-    LeaseKeepAliveResponse,
     LeaseRevokeRequest,
-    LeaseRevokeResponse,
     RangeRequest,
-    RangeResponse,
 )
 
 from kvstore.sim.engine.events import (
+    Attempt,
     Call,
     ClientCalled,
     ClientReturned,
-    Consistency,
-    LeaseOrLockRequest,
     MachineId,
     Reply,
     Trace,
@@ -42,21 +38,11 @@ from kvstore.sim.engine.events import (
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.sim.linearizability.history import Failed, Outcome, Recorder, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response, Write, prefix_end
-from kvstore.sim.workloads.actions import entry_of, range_request, range_response, response_of
+from kvstore.sim.workloads.actions import entry_of, range_request, response_of
 from kvstore.state.results import Rejection, SessionOpened
 
 KEY_PREFIX: Final = b"k/"
-_TRIES_MAX: Final = 6
-_UNMODELED_REPLIES: Final = (
-    SessionOpened,
-    Rejection,
-    LeaseGrantResponse,
-    LeaseRevokeResponse,
-    LeaseKeepAliveResponse,
-    LockResponse,
-    UnlockResponse,
-)
-"""Replies that have no counterpart in the linearizability model."""
+_ATTEMPTS_MAX: Final = 6
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,19 +50,6 @@ class Sleep:
     """A script step that sleeps."""
 
     seconds: float
-
-
-@dataclass(frozen=True, slots=True)
-class Attempt:
-    """A script step that sends one request to one node. An `action` of None opens a session."""
-
-    node: MachineId
-    action: Action | LeaseOrLockRequest | None
-    timeout_s: float
-    session: int = 0
-    sequence: int = 0
-    consistency: Consistency = Consistency.LINEARIZABLE
-    prev_kv: bool = True
 
 
 Script = Generator[Sleep | Attempt, Reply | None, None]
@@ -99,7 +72,7 @@ class ClientLink:
         self._rng = rng
         self._latency_s = latency_s
         self.loss: dict[int, float] = {}
-        """The loss probability of each active fault, by its number in the fault plan."""
+        """The loss probability of each active fault, by fault id."""
 
     def send(self, deliver: Callable[[], None]) -> None:
         """Call `deliver` after a delay, unless the message is lost."""
@@ -120,7 +93,6 @@ class Client:
     recorder: Recorder
     link: ClientLink
     next_call_id: Callable[[], int]
-    """Returns an unused number for a `Call`."""
     deliver: Callable[[Call], None]
     cancel: Callable[[Call], None]
     serializable_reads: list[SerializableRead]
@@ -147,6 +119,19 @@ class Client:
         self.completed_operations += isinstance(outcome, Response)
         self.recorder.record_return(operation, outcome, at=self.scheduler.now)
 
+    def perform(self, attempt: Attempt) -> Generator[Attempt, Reply | None, Reply | None]:
+        """Send a request once, record it for the checkers if it reads or writes keys, and return the reply."""
+        action = attempt.action
+        if isinstance(action, Action) and not attempt.serializable:
+            operation = self.record_invocation(action, session=attempt.session, sequence=attempt.sequence)
+            reply = yield attempt
+            self.record_return(operation, outcome_of(reply, prev_kv=attempt.prev_kv))
+        else:
+            reply = yield attempt
+            if isinstance(action, Range) and (response := response_of(reply)):
+                self.serializable_reads.append(SerializableRead(attempt.node, action, response))
+        return reply
+
     def _advance(self, reply: Reply | None) -> None:
         assert self._script is not None
         try:
@@ -162,24 +147,12 @@ class Client:
     def _attempt(self, attempt: Attempt) -> None:
         call = Call(
             self.next_call_id(),
-            self.name,
             attempt.node,
             _request(attempt),
             lambda reply: self.link.send(lambda: self._on_reply(call, attempt, reply)),
         )
         self._call = call
-        self.trace.emit(
-            ClientCalled(
-                self.scheduler.now,
-                self.name,
-                call.id,
-                attempt.node,
-                attempt.action,
-                attempt.consistency,
-                attempt.session,
-                attempt.sequence,
-            )
-        )
+        self.trace.emit(ClientCalled(self.scheduler.now, self.name, call.id, attempt))
         self.link.send(lambda: self.deliver(call))
         self.scheduler.after(attempt.timeout_s, lambda: self._on_timeout(call, attempt))
 
@@ -187,7 +160,7 @@ class Client:
         if self._call is not call:
             return
         self._call = None
-        outcome = reply if isinstance(reply, _UNMODELED_REPLIES) else outcome_of(reply, prev_kv=attempt.prev_kv)
+        outcome = response_of(reply, prev_kv=attempt.prev_kv) or reply
         self.trace.emit(ClientReturned(self.scheduler.now, self.name, call.id, attempt.node, outcome))
         self._advance(reply)
 
@@ -200,18 +173,10 @@ class Client:
 
 def write_until_success(client: Client, node: MachineId, *, timeout_s: float) -> Script:
     """Write through `node` until one write succeeds."""
-    number = 0
-    while True:
-        number += 1
+    for number in count(1):
         action = Put(KEY_PREFIX + b"probe", f"{client.name}.{number}".encode())
-        operation = client.record_invocation(action)
-        attempt = Attempt(node, action, timeout_s)
-        reply = yield attempt
-        response = _response(reply, attempt)
-        if response is not None:
-            client.record_return(operation, response)
+        if response_of((yield from client.perform(Attempt(node, action, timeout_s)))):
             return
-        client.record_return(operation, reply if isinstance(reply, Failed) else Unknown(str(reply)))
         yield Sleep(timeout_s / 10)
 
 
@@ -238,13 +203,13 @@ class Worker:
             if self._client.stopping:
                 return
             if self._uses_session and not self._session:
-                reply = yield Attempt(self._node, None, self._timeout_s)
+                reply = yield Attempt(self._node, OpenSession(), self._timeout_s)
                 if isinstance(reply, SessionOpened):
                     self._session, self._sequence = reply.session, 0
                 else:
                     self._switch_node()
                 continue
-            action = self._choose()
+            action = self._choose_action()
             if isinstance(action, Range):
                 yield from self._read(action)
             elif self._session:
@@ -254,12 +219,12 @@ class Worker:
             if self._rng.random() < 0.1:
                 self._switch_node()
 
-    def _choose(self) -> Action:
+    def _choose_action(self) -> Action:
         rng = self._rng
         key = KEY_PREFIX + b"%d" % rng.randrange(self._keys)
         draw = rng.random()
         if draw < 0.35:
-            return Put(key, self._value())
+            return Put(key, self._unique_value())
         if draw < 0.60:
             return Range(key)
         if draw < 0.66:
@@ -272,7 +237,7 @@ class Worker:
 
     def _compare_and_swap(self, key: bytes) -> CompareAndSwap:
         """Compare with the last read of the key, so that the comparison often succeeds."""
-        value = None if self._rng.random() < 0.1 else self._value()
+        value = None if self._rng.random() < 0.1 else self._unique_value()
         last_read = self._last_reads.get(key)
         entry = last_read.entries[0] if last_read is not None and last_read.entries else None
         compare = self._rng.choice(("mod_revision", "version", "value"))
@@ -280,7 +245,7 @@ class Worker:
             return CompareAndSwap(key, "create_revision", 0, value)
         return CompareAndSwap(key, compare, getattr(entry, compare), value)  # type: ignore[arg-type]
 
-    def _value(self) -> bytes:
+    def _unique_value(self) -> bytes:
         self._values_written += 1
         return f"{self._client.name}.{self._values_written}".encode()
 
@@ -289,21 +254,12 @@ class Worker:
 
     def _read(self, action: Range) -> Script:
         serializable = self._rng.random() < 0.2
-        for _ in range(_TRIES_MAX):
-            operation = None if serializable else self._client.record_invocation(action)
-            consistency = Consistency.SERIALIZABLE if serializable else Consistency.LINEARIZABLE
-            reply = yield Attempt(self._node, action, self._timeout_s, consistency=consistency)
-            if isinstance(reply, RangeResponse):
-                response = range_response(reply)
-                if operation is None:
-                    self._client.serializable_reads.append(SerializableRead(self._node, action, response))
-                else:
-                    self._client.record_return(operation, response)
+        for _ in range(_ATTEMPTS_MAX):
+            attempt = Attempt(self._node, action, self._timeout_s, serializable=serializable)
+            if response := response_of((yield from self._client.perform(attempt))):
                 if not action.range_end:
                     self._last_reads[action.key] = response
                 return
-            if operation is not None:
-                self._client.record_return(operation, reply if isinstance(reply, Failed) else Unknown(str(reply)))
             self._switch_node()
             if self._client.stopping or self._rng.random() < 0.3:
                 return
@@ -311,11 +267,10 @@ class Worker:
 
     def _write(self, action: Write) -> Script:
         operation = self._client.record_invocation(action)
-        for _ in range(_TRIES_MAX):
+        for _ in range(_ATTEMPTS_MAX):
             attempt = self._write_attempt(action)
             reply = yield attempt
-            response = _response(reply, attempt)
-            if response is not None:
+            if response := response_of(reply, prev_kv=attempt.prev_kv):
                 self._client.record_return(operation, response)
                 return
             self._switch_node()
@@ -330,14 +285,14 @@ class Worker:
         session, sequence = self._session, self._sequence
         never_proposed = True
         operation = self._client.record_invocation(action, session=session, sequence=sequence)
-        for _ in range(_TRIES_MAX):
+        for _ in range(_ATTEMPTS_MAX):
             attempt = self._write_attempt(action, session, sequence)
             reply = yield attempt
-            response = _response(reply, attempt)
-            if response is not None:
+            if response := response_of(reply, prev_kv=attempt.prev_kv):
                 self._client.record_return(operation, response)
-                if self._rng.random() < 0.1:
-                    yield from self._repeat(action, session, sequence)
+                if self._rng.random() < 0.1:  # Resend the completed write, which must get the same response.
+                    self._switch_node()
+                    yield from self._client.perform(self._write_attempt(action, session, sequence))
                 return
             self._switch_node()
             never_proposed = never_proposed and isinstance(reply, Failed)
@@ -350,14 +305,6 @@ class Worker:
             operation, Failed("never proposed") if never_proposed else Unknown("retries exhausted")
         )
 
-    def _repeat(self, action: Write, session: int, sequence: int) -> Script:
-        """Resend a completed write, which must get the same response."""
-        self._switch_node()
-        operation = self._client.record_invocation(action, session=session, sequence=sequence)
-        attempt = self._write_attempt(action, session, sequence)
-        reply = yield attempt
-        self._client.record_return(operation, _response(reply, attempt) or Unknown(str(reply)))
-
     def _write_attempt(self, action: Write, session: int = 0, sequence: int = 0) -> Attempt:
         """Omit `prev_kv` from every second put, to also cover responses that are cached as a bare revision."""
         prev_kv = not (isinstance(action, Put) and action.value.endswith((b"0", b"2", b"4", b"6", b"8")))
@@ -366,10 +313,10 @@ class Worker:
 
 def _request(attempt: Attempt) -> Entry | RangeRequest | LeaseKeepAliveRequest | LockRequest | UnlockRequest:
     match attempt.action:
-        case None:
-            return Entry(open_session=OpenSession())
+        case OpenSession() as open_session:
+            return Entry(open_session=open_session)
         case Range() as action:
-            return range_request(action, serializable=attempt.consistency is Consistency.SERIALIZABLE)
+            return range_request(action, serializable=attempt.serializable)
         case LeaseGrantRequest() as grant:
             return Entry(lease_grant=grant)
         case LeaseRevokeRequest() as revoke:
@@ -380,14 +327,8 @@ def _request(attempt: Attempt) -> Entry | RangeRequest | LeaseKeepAliveRequest |
             return entry_of(action, session=attempt.session, sequence=attempt.sequence, prev_kv=attempt.prev_kv)
 
 
-def _response(reply: Reply | None, attempt: Attempt) -> Response | None:
-    return None if reply is None else response_of(reply, prev_kv=attempt.prev_kv)
-
-
-def outcome_of(reply: Reply, *, prev_kv: bool = True) -> Outcome:
+def outcome_of(reply: Reply | None, *, prev_kv: bool = True) -> Outcome:
     """Convert a reply to an outcome for the history."""
-    if isinstance(reply, RangeResponse):
-        return range_response(reply)
     if isinstance(reply, Failed | Unknown):
         return reply
     return response_of(reply, prev_kv=prev_kv) or Unknown(str(reply))

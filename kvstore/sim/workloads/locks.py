@@ -5,7 +5,7 @@ abandons the lease. The other sends keep-alives, some timed to race with the lea
 
 A revoke or unlock with an unknown outcome may still take effect, so the holder then switches to new lease ids.
 
-A client runs a `Script`: a generator that yields a `Sleep` to sleep, or an `Attempt` to send one request and get its
+A client runs a `Script`: a generator that yields a `Sleep` to wait, or an `Attempt` to send one request and get its
 reply.
 """
 
@@ -22,10 +22,10 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.sim.checkers.leases import LockChecker
-from kvstore.sim.engine.events import LOCK_NAME, MachineId
+from kvstore.sim.engine.events import LOCK_NAME, Attempt, MachineId
 from kvstore.sim.linearizability.history import Unknown
 from kvstore.sim.linearizability.model import Put
-from kvstore.sim.workloads.clients import KEY_PREFIX, Attempt, Client, Script, Sleep, outcome_of
+from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Script, Sleep
 
 LEASE_TTL_S: Final = 2
 """The minimum lease TTL."""
@@ -38,34 +38,34 @@ class LeaseHolder:
     """One user of leases and of the lock.
 
     Args:
-        number: Distinguishes this holder's client names, keys and lease ids.
-        client: Creates a client, given its name.
-        lock: Is told when the holder acquires and releases the lock.
+        holder_id: Distinguishes this holder's client names, keys and lease ids.
+        add_client: Creates a client, given its name.
+        lock_checker: Is told when the holder acquires and releases the lock.
         keys: Number of keys to choose from.
-        lifetime_s: How long a leader keeps an unrenewed lease: the TTL plus a margin for clock drift.
+        lease_lifetime_s: How long a leader keeps an unrenewed lease: the TTL plus a margin for clock drift.
         timeout_s: Time limit of a request.
     """
 
     def __init__(
         self,
-        number: int,
-        client: Callable[[str], Client],
-        lock: LockChecker,
+        holder_id: int,
+        add_client: Callable[[str], Client],
+        lock_checker: LockChecker,
         *,
         keys: int,
-        lifetime_s: float,
+        lease_lifetime_s: float,
         timeout_s: float,
     ) -> None:
-        self._number = number
-        self._owner = client(f"holder{number}")
-        self._renewer = client(f"keeper{number}")
+        self._holder_id = holder_id
+        self._owner = add_client(f"holder{holder_id}")
+        self._renewer = add_client(f"keeper{holder_id}")
         self.clients = self._owner, self._renewer
-        self._lock = lock
+        self._lock_checker = lock_checker
         self._rng = self._owner.rng
         self._keys = keys
-        self._lifetime_s = lifetime_s
+        self._lease_lifetime_s = lease_lifetime_s
         self._timeout_s = timeout_s
-        self._first_id = 1000 * number
+        self._first_id = 1000 * holder_id
         self._lease = 0
         """The current lease id, or 0."""
         self._renewed_at = 0.0
@@ -95,7 +95,7 @@ class LeaseHolder:
                 if self._owner.stopping:
                     return
             lease, self._lease = self._lease, 0
-            self._lock.on_release(self._owner.name)
+            self._lock_checker.on_release(self._owner.name)
             if lease and self._rng.random() < 0.3:
                 reply = yield Attempt(self._any_node(self._owner), LeaseRevokeRequest(ID=lease), self._timeout_s)
                 if isinstance(reply, Unknown):
@@ -107,12 +107,12 @@ class LeaseHolder:
         response = yield Attempt(self._any_node(self._owner), request, LEASE_TTL_S)
         if not isinstance(response, LockResponse):
             return
-        self._lock.on_acquire(
+        self._lock_checker.on_acquire(
             self._owner.name, response, now=self._owner.scheduler.now, until=self._renewed_at + LEASE_TTL_S
         )
         yield Sleep(self._rng.expovariate(1 / _MEAN_PAUSE_S))
         if self._rng.random() < 0.7:
-            self._lock.on_release(self._owner.name)
+            self._lock_checker.on_release(self._owner.name)
             reply = yield Attempt(self._any_node(self._owner), UnlockRequest(key=response.key), self._timeout_s)
             if isinstance(reply, Unknown):
                 self._lease = 0
@@ -125,13 +125,10 @@ class LeaseHolder:
         """Put a key with the lease: either one that has this holder's number as a suffix, or one that all share."""
         key = b"%d" % self._rng.randrange(self._keys)
         if self._rng.random() < 0.7:
-            key += b"/of%d" % self._number
+            key += b"/of%d" % self._holder_id
         self._values_written += 1
         action = Put(KEY_PREFIX + key, f"{self._owner.name}.{self._values_written}".encode(), self._lease)
-        operation = self._owner.record_invocation(action)
-        reply = yield Attempt(self._any_node(self._owner), action, self._timeout_s)
-        assert reply is not None, "an attempt has a reply"
-        self._owner.record_return(operation, outcome_of(reply))
+        yield from self._owner.perform(Attempt(self._any_node(self._owner), action, self._timeout_s))
 
     def _keep_alive(self) -> Script:
         while True:
@@ -146,13 +143,15 @@ class LeaseHolder:
                 continue
             if reply.TTL:
                 self._renewed_at = requested_at
-                self._lock.on_renew(self._owner.name, now=self._renewer.scheduler.now, until=requested_at + LEASE_TTL_S)
+                self._lock_checker.on_renew(
+                    self._owner.name, now=self._renewer.scheduler.now, until=requested_at + LEASE_TTL_S
+                )
             else:
                 self._lease = 0
 
     def _until_renewal_s(self) -> float:
         rng, now = self._renewer.rng, self._renewer.scheduler.now
-        last_moment = self._renewed_at + self._lifetime_s + rng.uniform(-0.005, 0.01)
+        last_moment = self._renewed_at + self._lease_lifetime_s + rng.uniform(-0.005, 0.01)
         if self._lease and last_moment > now and rng.random() < 0.5:
             return last_moment - now
         return rng.uniform(0.1, 0.6) * LEASE_TTL_S

@@ -143,7 +143,7 @@ def test_detects_decision_of_unchosen_value(harness: CheckerHarness) -> None:
         )
     harness.elect(LOW_BALLOT)
     harness.choose(SLOT_0, LOW_BALLOT, VALUE)
-    with pytest.raises(CheckFailed, match=r"Agreement: .* not batch "):
+    with pytest.raises(CheckFailed, match=r"Agreement: .* chosen: batch "):
         harness.consensus.on_decide(NODE_1, DecidedValue(SLOT_0, OTHER_VALUE, proposal_id=None))
     with pytest.raises(CheckFailed, match="Agreement"):
         harness.persist(NODE_3, LearnRecord(SLOT_0, LOW_BALLOT, OTHER_VALUE))

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
 
 from kvstore.sim.linearizability import EndLease, Model, Put, Range, Response, prefix_end
-from kvstore.sim.workloads.actions import entry_of, range_request, range_response, response_of
+from kvstore.sim.workloads.actions import entry_of, range_request, response_of
 from tests.sim.linearizability.histories import make_action
 from tests.state.helpers import apply_batches, batch, new_store, run
 
@@ -17,7 +17,7 @@ LEASE_ID, NO_LEASE = 7, 0
 
 def execute_on_store(store, action) -> Response | None:
     if isinstance(action, Range):
-        return range_response(store.range(range_request(action, serializable=False)))
+        return response_of(store.range(range_request(action, serializable=False)))
     (result,) = apply_batches(store, batch(entry_of(action, session=0, sequence=0)))
     return response_of(result)
 

@@ -22,13 +22,13 @@ FORMAT_VERSION = 2  # same tables as version 1; keeps out older releases, which 
 PAGE_BYTES = 16384
 # WAL size that triggers a checkpoint. Frequent checkpoints cost three syncs each; rare ones delay an append longer.
 CHECKPOINT_BYTES = 4 << 20
-FREE_PAGES_MAX = 512  # free pages kept for reuse after truncation
 # SQLite's error messages can quote corrupt bytes, which the sqlite3 module then fails to decode.
 SQLITE_READ_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
 
 # A flipped bit in the schema shows up as SQLITE_ERROR ("no such column").
 _CORRUPTION_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
-_VACUUM_PAGES = 256
+_RESERVED_FREE_PAGES_MIN = 512
+_VACUUM_PAGES_MAX = 256  # per truncation
 _WAL_INITIAL_BYTES = 1280 << 10  # preallocated at startup; commits then grow the file to about CHECKPOINT_BYTES
 _BUSY_TIMEOUT_S = 1.0
 
@@ -107,12 +107,12 @@ def allocate_wal(connection: sqlite3.Connection, wal: Path) -> None:
             raise
 
 
-def release_free_pages(connection: sqlite3.Connection) -> bool:
-    """Release a bounded number of the free pages beyond `FREE_PAGES_MAX`, and return whether there were any."""
+def count_pages_to_release(connection: sqlite3.Connection) -> int:
+    """Return how many free pages to release now. Up to half of the file stays free, since appends will reuse it."""
     (free,) = connection.execute("PRAGMA freelist_count").fetchone()
-    if free > FREE_PAGES_MAX:
-        connection.execute(f"PRAGMA incremental_vacuum({min(free - FREE_PAGES_MAX, _VACUUM_PAGES)})").fetchall()
-    return bool(free > FREE_PAGES_MAX)
+    (total,) = connection.execute("PRAGMA page_count").fetchone()
+    excess: int = free - max(total - free, _RESERVED_FREE_PAGES_MIN)
+    return max(0, min(excess, _VACUUM_PAGES_MAX))
 
 
 def _version(connection: sqlite3.Connection) -> int:

@@ -160,9 +160,13 @@ class SqliteAcceptorLog(AcceptorLog):
         self._meta = replace(self._meta, truncated_prefix=truncated_prefix)
         self._write_high_water_mark()
         with translate_errors(self.directory.database):
-            has_shrunk = schema.release_free_pages(self._connection)
+            pages_to_release = schema.count_pages_to_release(connection)
+        if pages_to_release:
+            with suppress(DiskFull), self._transaction():  # the next truncation tries again
+                for _ in range(pages_to_release):
+                    connection.execute("PRAGMA incremental_vacuum(1)")  # sqlite3 releases only one page per call
         self._wal_bytes += _TRUNCATION_PAGES * schema.PAGE_BYTES
-        if has_shrunk or self._wal_bytes >= schema.CHECKPOINT_BYTES:
+        if pages_to_release or self._wal_bytes >= schema.CHECKPOINT_BYTES:
             self._checkpoint()
 
     def stats(self) -> LogStats:

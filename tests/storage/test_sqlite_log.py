@@ -373,3 +373,17 @@ def test_wal_is_checkpointed_and_reused(tmp_path: Path) -> None:
     assert wal.stat().st_size < 1.25 * schema.CHECKPOINT_BYTES
     assert (tmp_path / "data" / "acceptor.db").stat().st_size > 160 * 30_000
     log.close()
+
+
+def test_truncation_shrinks_a_mostly_empty_file(tmp_path: Path) -> None:
+    log = open_sqlite(tmp_path)
+    log.append(write(*(accept(slot=slot, round_=1, data=bytes(1 << 20)) for slot in range(16))))
+    log.close()  # syncs the high-water mark, beyond which nothing is truncated
+    log = open_sqlite(tmp_path)
+    log.truncate(first_slot=Slot(15))
+    assert (tmp_path / "acceptor.db").stat().st_size < 14 << 20
+    log.close()
+
+    log = open_sqlite(tmp_path)
+    assert list(log.recover(from_slot=Slot(0)).accepted) == [15]
+    log.close()

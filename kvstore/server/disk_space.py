@@ -62,7 +62,7 @@ class DiskSpaceMonitor:
         return True
 
     async def run(self, node: Node, *, node_id: int, is_within_quota: bool) -> None:
-        """Raise and clear the alarm until cancelled. An alarm caused by the backend quota is left to the operator.
+        """Raise and clear the alarm until cancelled. An alarm caused by the backend quota is only logged.
 
         Args:
             node: The running node.
@@ -70,10 +70,19 @@ class DiskSpaceMonitor:
             is_within_quota: Whether the database is within its quota, so that an existing alarm is due to the disk.
         """
         alarm = AlarmMember(memberID=node_id, alarm=NOSPACE)
-        is_disk_alarm = is_within_quota
+        is_disk_alarm, was_raised = is_within_quota, False
         while True:
             free_bytes, is_raised = self.free_bytes, alarm in node.store.alarms()
             is_disk_alarm = is_disk_alarm and is_raised  # the next alarm may be due to the quota
+            if is_raised and not (was_raised or is_disk_alarm):
+                logger.warning(
+                    "NOSPACE alarm is active; check --quota-backend-bytes and --quota-index-bytes",
+                    extra={
+                        "database_bytes": node.store.size_in_use_bytes(),
+                        "index_bytes": node.store.key_index.memory_bytes,
+                    },
+                )
+            was_raised = is_raised
             if free_bytes < self._free_min_bytes and not is_raised:
                 logger.warning("low disk space; raising the NOSPACE alarm", extra={"free_bytes": free_bytes})
                 is_disk_alarm = True

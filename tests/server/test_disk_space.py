@@ -13,7 +13,9 @@ from tests.api.fake_replica import FakeReplica
 from tests.waiting import until
 
 
-async def test_only_disk_alarm_is_cleared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disk_alarm_is_cleared_and_quota_alarm_is_logged_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr(disk_space, "_POLL_INTERVAL_S", 0)
 
     replica = FakeReplica()
@@ -29,5 +31,6 @@ async def test_only_disk_alarm_is_cleared(tmp_path: Path, monkeypatch: pytest.Mo
     for _ in range(100):
         await asyncio.sleep(0)  # lets the monitor poll
     assert replica.store.alarms()
+    assert caplog.text.count("--quota-backend-bytes") == 1
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)

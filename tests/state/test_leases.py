@@ -1,7 +1,7 @@
 """Lease grants, key attachment, revocation and expiry in the state machine.
 
 `grant(7)` grants lease 7 for 60 s. An entry with the `session` and `sequence` of an earlier one is a retry. A ballot is
-written as (round, node id).
+written as (round, acceptor id).
 """
 
 import pytest

@@ -18,7 +18,7 @@ from typing import Final
 
 import psutil
 
-from kvstore.admin.restore import AdminError
+from kvstore.admin.errors import AdminError, require_file
 from kvstore.state.database.schema import check_format, read_progress
 from kvstore.state.database.verification import Verification, count_steps, find_page_error
 from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, translate_open_error
@@ -54,8 +54,7 @@ def copy_and_verify_log(data_dir: Path) -> Iterator[tuple[Path, LogMetadata | Ad
     Raises:
         AdminError: If `data_dir` has no acceptor log.
     """
-    if not (data_dir / "acceptor.db").exists():
-        raise AdminError(f"{data_dir} has no acceptor.db; is it a node's data directory?")
+    require_file(data_dir, "acceptor.db")
     with tempfile.TemporaryDirectory(prefix="kv-admin-") as scratch:
         for attempt in range(1, _COPY_ATTEMPTS + 1):
             copy = Path(scratch) / str(attempt)

@@ -18,7 +18,8 @@ from typing import Final
 from kvclient import Client, Compacted, KeyValue, RangeResult, Watch
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvstore.admin.restore import AdminError, write_backup
+from kvstore.admin.errors import AdminError
+from kvstore.admin.restore import write_backup
 from kvstore.state import Store, open_state
 from kvstore.state.errors import StateUnusable
 from kvstore.state.leases import TTL_MIN_S, Lease

@@ -11,20 +11,28 @@ renaming that to `DataDirectory.new_cluster` commits the swap: from then on the 
 import itertools
 import os
 import shutil
+import sqlite3
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 
 from kvstore.admin.check import open_verified_log
-from kvstore.admin.restore import AdminError, RestoreSummary, replay_log, restore, save_state
-from kvstore.paxos.types import Configuration, NodeId, PaxosConfig
-from kvstore.recovery import load_configurations
+from kvstore.admin.errors import AdminError, require_file
+from kvstore.admin.restore import RestoreSummary, restore, verify_rows, write_backup
+from kvstore.paxos.types import DEFAULT_RECONFIG_DELAY_SLOTS, Configuration, NodeId, Payload
+from kvstore.recovery import is_state_marked_corrupt, load_configurations
+from kvstore.replica.applier import member_set
+from kvstore.snapshot.create import copy_state
 from kvstore.state import Store, open_state
+from kvstore.state.apply import decode_batch
+from kvstore.state.errors import StateCorrupt
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory, sync_directory
 from kvstore.storage.errors import StorageError
+from kvstore.storage.records import decode_value, encode_value
 from kvstore.storage.recovery import read_node_id
 from kvstore.storage.types import ClusterInfo
 
@@ -37,7 +45,7 @@ class SalvageSummary:
     """What was read from a survivor.
 
     Attributes:
-        replayed_slots: Number of log positions that were applied from its acceptor log (its WAL).
+        replayed_slots: Number of slots that were applied from its acceptor log.
         log_error: Why the log was unusable, or None.
         configurations: The memberships that the node knew, oldest first.
     """
@@ -55,24 +63,69 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
         backup: The file to create.
 
     Returns:
-        What could be read.
+        How much of the log was applied, and which memberships the node knew.
 
     Raises:
         AdminError: If the state database is missing or corrupt, or `backup` exists.
         StorageError: If it cannot be copied.
     """
+    state_db = require_file(data_dir, "state.db")
+    if backup.exists():
+        raise AdminError(f"{backup} already exists; choose another file")
+    if is_state_marked_corrupt(data_dir):
+        raise AdminError(f"{state_db} was quarantined as corrupt; use another node's directory or an earlier backup")
+    with TemporaryDirectory(prefix="kv-admin-", dir=backup.parent) as scratch:
+        copy = Path(scratch) / state_db.name
+        copy_state(state_db, copy)
+        try:
+            summary = _update_from_log(copy, data_dir)
+            verify_rows(copy)
+        except StateCorrupt as error:
+            raise AdminError(f"{state_db} is corrupt ({error}); use another node's directory or a backup") from error
+        write_backup(copy, backup)
+    return summary
 
-    def apply_log(state_db: Path) -> SalvageSummary:
-        with closing(open_state(state_db)) as connection:
-            known = tuple(entry.configuration for entry in load_configurations(Store(connection)))
+
+def _update_from_log(copy: Path, data_dir: Path) -> SalvageSummary:
+    """Apply the rest of a node's log to a private copy of its state database, provided that the log is intact."""
+    with closing(open_state(copy)) as connection:
+        store = Store(connection)
+        configurations = tuple(entry.configuration for entry in load_configurations(store))
         try:
             with open_verified_log(data_dir) as (log, meta):
-                known += () if meta.cluster_info is None else (meta.cluster_info.configuration,)
-                return SalvageSummary(replayed_slots=replay_log(log, state_db), log_error=None, configurations=known)
+                if meta.cluster_info is not None:
+                    configurations += (meta.cluster_info.configuration,)
+                replayed_slots = _replay_log(log, store)
         except (AdminError, StorageError) as error:
-            return SalvageSummary(replayed_slots=0, log_error=str(error), configurations=known)
+            return SalvageSummary(replayed_slots=0, log_error=str(error), configurations=configurations)
+        is_detached = store.detach()  # This commits and checkpoints the database.
+        assert is_detached, "the private copy has another reader"
+    return SalvageSummary(replayed_slots=replayed_slots, log_error=None, configurations=configurations)
 
-    return save_state(data_dir, backup, update_copy=apply_log)
+
+def _replay_log(log: sqlite3.Connection, store: Store) -> int:
+    """Apply the log's last value for each unapplied slot, up to the first gap.
+
+    No quorum is left to determine which values were decided, so the result has all the writes
+    that this node accepted, including some that may never have been acknowledged.
+
+    Returns:
+        The number of slots applied.
+    """
+    first = store.applied_end
+    values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
+    # A configuration whose epoch (sequence number) is not above the current one is a no-op.
+    epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
+    store.begin_applying()
+    while (encoded := values.get(store.applied_end)) is not None:
+        value = decode_value(encoded)
+        if isinstance(value, Configuration) and value.epoch > epoch:
+            epoch = value.epoch
+            store.apply(store.applied_end, None, configuration=encode_value(value), members=member_set(value))
+        else:
+            store.apply(store.applied_end, decode_batch(value.data) if isinstance(value, Payload) else None)
+    store.end_applying()
+    return store.applied_end - first
 
 
 def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSummary, RestoreSummary], None]) -> None:
@@ -125,8 +178,8 @@ def _create_log(directory: Path, node_id: NodeId, configurations: tuple[Configur
             cluster_id=os.urandom(_CLUSTER_ID_BYTES),
             storage_ids={node_id: log.identity.storage_id},  # the random id of this data directory
             peers={node_id: old.addresses[member]},
-            reconfig_delay_slots=PaxosConfig(acceptor_id=member).reconfig_delay_slots,
-            read_lease_ms=old.read_lease_ms,  # the leader's read lease, if any
+            reconfig_delay_slots=DEFAULT_RECONFIG_DELAY_SLOTS,
+            read_lease_ms=old.read_lease_ms,
         )
         log.store_cluster_info(cluster)
 

@@ -1,4 +1,4 @@
-"""Disaster recovery: restore a backup, create one from a node's files, or reset a node's databases.
+"""Backup files: writing one, and restoring it into a new data directory.
 
 A backup is a complete `state.db`, optionally followed by its SHA-256, as written by `etcdctl snapshot save`. Every
 node of a new cluster is restored from the same backup, and the cluster gets a new id when it bootstraps.
@@ -12,23 +12,16 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
-from typing import BinaryIO, Final, TypeVar
+from typing import BinaryIO, Final
 
 from kvstore import platform
-from kvstore.paxos.types import Configuration, Payload, node_id_of
-from kvstore.recovery import is_state_marked_corrupt, load_configurations
-from kvstore.replica.applier import member_set
-from kvstore.snapshot.create import copy_state
+from kvstore.admin.errors import AdminError
 from kvstore.state import Store, open_state
-from kvstore.state.apply import decode_batch
 from kvstore.state.database.verification import Verification, find_page_error
-from kvstore.state.errors import StateCorrupt, StateUnusable
+from kvstore.state.errors import StateUnusable
 from kvstore.state.restore import prepare_for_restore
 from kvstore.state.validation import Interval
 from kvstore.storage.directory import DataDirectory, sync_directory
-from kvstore.storage.records import decode_value, encode_value
-from kvstore.storage.recovery import reset_log, try_read_meta
 
 _DIGEST_BYTES: Final = 32
 _PAGE_BYTES: Final = 512  # the size of every SQLite file is a multiple of this
@@ -36,12 +29,6 @@ _BBOLT_MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")  # identifies etcd's da
 _BBOLT_MAGIC_OFFSET: Final = 16
 _CHUNK_BYTES: Final = 1 << 20
 _REVISION_MAX: Final = 1 << 62  # after a bump; leaves half of the int64 range for later writes
-
-T = TypeVar("T")
-
-
-class AdminError(Exception):
-    """An operation failed. The one-line message gives the cause and the remedy."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,21 +77,12 @@ def restore(
             if (page_error := find_page_error(connection, with_indexes=True)) is not None:
                 raise AdminError(f"{backup} is corrupt: {page_error}")
             store = Store(connection)
-            _verify_rows(incoming)
+            verify_rows(incoming)
             keys = store.key_index.count(Interval(b"", None))
             summary = RestoreSummary(revision=store.revision, keys=keys, digest_prefix=digest_prefix)
-            # Nodes compare this text at bootstrap, to check that they restored the same backup with the same options.
-            origin = digest_prefix
-            if bump_revision is not None:
-                origin += f" --bump-revision {bump_revision}"
-                if bump_revision > (bump_max := _REVISION_MAX - store.revision):
-                    raise AdminError(f"--bump-revision {bump_revision} is too large; use at most {bump_max}")
-                if bump_revision or mark_compacted:
-                    origin += " --mark-compacted"
-                    store.bump_revision(store.revision + bump_revision)
-            else:
-                origin += " with the default revision bump"
-            prepare_for_restore(connection, origin=origin, bump_at_start=bump_revision is None)
+            options = _apply_revision_options(store, bump_revision, mark_compacted=mark_compacted)
+            # Nodes compare `origin` at bootstrap, to check that they restored the same backup with the same options.
+            prepare_for_restore(connection, origin=f"{digest_prefix} {options}", bump_at_start=bump_revision is None)
         with incoming.open("rb") as file:
             platform.fsync(file.fileno())
         incoming.rename(directory.state)
@@ -119,73 +97,20 @@ def restore(
     return summary
 
 
-def save_state(data_dir: Path, backup: Path, *, update_copy: Callable[[Path], T]) -> T:
-    """Write a backup directly from the data directory of a running or stopped node.
-
-    Args:
-        data_dir: The node's data directory.
-        backup: The file to create.
-        update_copy: May modify a temporary copy of the database before it is verified and saved.
-
-    Returns:
-        The result of `update_copy`.
-
-    Raises:
-        AdminError: If the database is missing or corrupt, or `backup` exists.
-        StorageError: If the database cannot be copied.
-    """
-    state_db = data_dir / "state.db"
-    if not state_db.exists():
-        raise AdminError(f"{data_dir} has no state.db; is it a node's data directory?")
-    if backup.exists():
-        raise AdminError(f"{backup} already exists; choose another file")
-    if is_state_marked_corrupt(data_dir):
-        raise AdminError(f"{state_db} was quarantined as corrupt; use another node's directory or an earlier backup")
-    with TemporaryDirectory(prefix="kv-admin-", dir=backup.parent) as scratch:
-        copy = Path(scratch) / state_db.name
-        copy_state(state_db, copy)
-        try:
-            result = update_copy(copy)
-            _verify_rows(copy)
-        except StateCorrupt as error:
-            raise AdminError(f"{state_db} is corrupt ({error}); use another node's directory or a backup") from error
-        write_backup(copy, backup)
-    return result
+def _apply_revision_options(store: Store, bump_revision: int | None, *, mark_compacted: bool) -> str:
+    """Bump the revision if the operator gave an amount. Return the effective options as text."""
+    if bump_revision is None:
+        return "with the default revision bump"
+    if bump_revision > (bump_max := _REVISION_MAX - store.revision):
+        raise AdminError(f"--bump-revision {bump_revision} is too large; use at most {bump_max}")
+    if not (bump_revision or mark_compacted):
+        return "--bump-revision 0"
+    store.bump_revision(store.revision + bump_revision)
+    return f"--bump-revision {bump_revision} --mark-compacted"
 
 
-def replay_log(log: sqlite3.Connection, state_db: Path) -> int:
-    """Apply the log's last value for each unapplied slot, up to the first gap.
-
-    Only for disaster recovery, when no quorum is left to determine which values were chosen. The result has the
-    writes that this node accepted, including some that may never have been acknowledged.
-
-    Args:
-        log: Connection to a verified acceptor log.
-        state_db: A private copy of the same node's state database.
-
-    Returns:
-        The number of slots applied.
-    """
-    store = Store(open_state(state_db))
-    first = store.applied_end  # the first slot that has not been applied
-    values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first,)))
-    # The epoch numbers the memberships. A configuration that is not newer than the current one is a no-op.
-    epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
-    store.begin_applying()
-    while (encoded := values.get(store.applied_end)) is not None:
-        value = decode_value(encoded)
-        if isinstance(value, Configuration) and value.epoch > epoch:
-            epoch = value.epoch
-            store.apply(store.applied_end, None, configuration=encode_value(value), members=member_set(value))
-        else:
-            store.apply(store.applied_end, decode_batch(value.data) if isinstance(value, Payload) else None)
-    store.end_applying()  # ends the run of `apply` calls that `begin` started, without committing
-    is_detached = store.detach()  # commits and closes the database
-    assert is_detached, "the private copy has another reader"
-    return store.applied_end - first
-
-
-def _verify_rows(state_db: Path) -> None:
+def verify_rows(state_db: Path) -> None:
+    """Check a state database's row checksums and cross-table references, or raise `StateCorrupt`."""
     with closing(sqlite3.connect(state_db, isolation_level=None)) as connection:
         verification = Verification()
         while not verification.step(connection, rows_max=10_000):
@@ -221,41 +146,3 @@ def _extract_database(source: BinaryIO, target: BinaryIO, backup: Path, progress
     if has_digest and (expected := source.read()) != digest.digest():
         raise AdminError(f"{backup} is corrupt: its SHA-256 is {digest.hexdigest()}, expected {expected.hex()}")
     return digest.hexdigest()[:16]
-
-
-def reset_acceptor_log(data_dir: Path) -> None:
-    """Reset a stopped node's log. Having forgotten its votes, it must then join again as a new acceptor.
-
-    Raises:
-        AdminError: If the other voters are not a quorum, or the node's identity is unreadable.
-    """
-    meta = try_read_meta(data_dir / "acceptor.db")
-    if meta is not None and meta.cluster_info is not None:
-        configuration = meta.cluster_info.configuration
-        others = [voter for voter in configuration.voters if node_id_of(voter) != meta.identity.node_id]
-        if len(others) < configuration.quorum_size:
-            raise AdminError(
-                f"cannot reset the log in {data_dir}: without this node there is no quorum to admit it again; "
-                "see kv-admin force-new-cluster"
-            )
-    if not reset_log(data_dir):
-        raise AdminError(f"cannot reset the log in {data_dir}: the node's identity is unreadable; run kv-admin check")
-
-
-def delete_state(data_dir: Path) -> None:
-    """Delete a stopped node's state database, so that the next start rebuilds it from the log or a snapshot.
-
-    Raises:
-        AdminError: If `data_dir` has no acceptor log.
-        StorageError: If the node is running or the directory is unusable.
-    """
-    if not (data_dir / "acceptor.db").exists():
-        raise AdminError(f"{data_dir} has no acceptor.db; is it a node's data directory?")
-    directory = DataDirectory(data_dir)
-    directory.lock()
-    try:
-        for file in (directory.state, *data_dir.glob("state.db-*")):
-            file.unlink(missing_ok=True)
-        sync_directory(data_dir)
-    finally:
-        directory.unlock()

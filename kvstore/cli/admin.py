@@ -21,10 +21,12 @@ from rich.progress import Progress
 from rich.table import Table
 
 from kvstore.admin.check import check_log, check_state, copy_and_verify_log
+from kvstore.admin.errors import AdminError, require_file
 from kvstore.admin.import_etcd import NOT_IMPORTED, import_etcd
 from kvstore.admin.log_dump import dump_records
 from kvstore.admin.quorum_loss import SalvageSummary, force_new_cluster, salvage
-from kvstore.admin.restore import AdminError, RestoreSummary, delete_state, reset_acceptor_log, restore
+from kvstore.admin.rebuild import delete_state, reset_acceptor_log
+from kvstore.admin.restore import RestoreSummary, restore
 from kvstore.admin.retention import prepare_backup_path, prune_backups
 from kvstore.api.auth.recovery import request_root_password
 from kvstore.cli.certs import certs
@@ -134,9 +136,7 @@ def sql(*, directory: Path, query: str | None, output: Literal["text", "json"]) 
     Without QUERY, open the sqlite3 shell. Start with the views current_keys and history, and the table leases. The
     node may be running.
     """  # noqa: DOC501 - help text
-    state = directory / "state.db"
-    if not state.exists():
-        raise AdminError(f"{directory} has no state.db; is it a node's data directory?")
+    state = require_file(directory, "state.db")
     if query is None:
         shell = shutil.which("sqlite3")
         if shell is None:
@@ -295,8 +295,7 @@ def reset_root_password(*, directory: Path, password_file: TextIO | None) -> Non
     The node sets the password for the whole cluster at its next start. The other nodes keep running, and
     authentication stays enabled. Without --password-file, the command prompts for the password.
     """  # noqa: DOC501 - help text
-    if not (directory / "state.db").exists():
-        raise AdminError(f"{directory} has no state.db; is it a node's data directory?")
+    require_file(directory, "state.db")
     if password_file is None:
         password = click.prompt("New root password", hide_input=True, confirmation_prompt=True, err=True)
     elif not (password := password_file.readline().rstrip("\r\n")):

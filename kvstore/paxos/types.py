@@ -25,6 +25,7 @@ WriteId = NewType("WriteId", int)
 ProposalId = NewType("ProposalId", int)
 ReadId = NewType("ReadId", int)
 
+DEFAULT_RECONFIG_DELAY_SLOTS: Final = 64
 NODE_ID_MAX: Final = 2**31 - 1
 _GENERATION_SHIFT: Final = 32
 
@@ -176,7 +177,7 @@ class PaxosConfig:
     election_timeout_s: float = 1.0
     announce_delay_s: float = 0.005
     clock_drift_max: float = 0.1
-    reconfig_delay_slots: int = 64
+    reconfig_delay_slots: int = DEFAULT_RECONFIG_DELAY_SLOTS
     inflight_slots_max: int = 16
     page_entries_max: int = 256
     page_bytes_max: int = 1 << 20

@@ -28,7 +28,14 @@ from kvstore.frontend import Frontend
 from kvstore.membership.initial_cluster import BootstrapFailure, ClusterBootstrap, bootstrap_cluster
 from kvstore.membership.join import Joiner, JoinFailed, must_rejoin, store_reported_membership
 from kvstore.paxos.membership import RefusalReason, exit_reason
-from kvstore.paxos.types import AcceptorId, Configuration, NodeId, PaxosConfig, Slot, node_id_of
+from kvstore.paxos.types import (
+    DEFAULT_RECONFIG_DELAY_SLOTS,
+    AcceptorId,
+    Configuration,
+    NodeId,
+    Slot,
+    node_id_of,
+)
 from kvstore.recovery import load_configurations
 from kvstore.server.config import Address, ServerConfig
 from kvstore.server.tls import NodeTls
@@ -43,7 +50,6 @@ from kvstore.transport.wire import JOIN_METHOD, MalformedMessage
 
 logger = logging.getLogger(__name__)
 
-_RECONFIG_DELAY_SLOTS: Final = PaxosConfig(acceptor_id=AcceptorId(1)).reconfig_delay_slots
 _MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"
 _QUERY_TIMEOUT_S: Final = 2.0
 # The leader needs one election timeout to see that the node to replace is down.
@@ -128,7 +134,7 @@ class Startup:
             cluster_id=outcome.cluster_id,
             storage_ids=outcome.storage_ids,
             peers=bootstrap.peers,
-            reconfig_delay_slots=_RECONFIG_DELAY_SLOTS,
+            reconfig_delay_slots=DEFAULT_RECONFIG_DELAY_SLOTS,
             read_lease_ms=self._config.read_lease_ms,
         )
         self._log.store_cluster_info(cluster)

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 from kvclient import Client, Compacted, KvError
 
+from kvstore.admin.errors import AdminError
 from kvstore.admin.import_etcd import import_etcd
-from kvstore.admin.restore import AdminError, restore
+from kvstore.admin.restore import restore
 from kvstore.state import Store, open_state
 from tests.client.etcd import etcd
 from tests.e2e.clusters import kv_admin

@@ -9,7 +9,8 @@ from random import Random
 import pytest
 from kvproto.command_pb2 import CommandBatch, Entry
 
-from kvstore.admin.restore import AdminError, restore
+from kvstore.admin.errors import AdminError
+from kvstore.admin.restore import restore
 from kvstore.state import Store, open_state
 from tests.fuzzing import mutate
 from tests.state.accounts import enable_auth

@@ -19,7 +19,8 @@ from google.protobuf.message import Message
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.session_pb2 import ClientBatch
 
-from kvstore.admin.restore import AdminError, save_state
+from kvstore.admin.errors import AdminError
+from kvstore.admin.quorum_loss import salvage
 from kvstore.api.errors import Quarantined
 from kvstore.net.ports import free_base_port
 from kvstore.recovery import is_state_marked_corrupt, mark_state_corrupt
@@ -187,7 +188,7 @@ def test_offline_backup_refuses_bad_state(
 ) -> None:
     inject(config)
     with pytest.raises(AdminError, match="corrupt"):
-        save_state(config.data_dir, tmp_path / "backup.db", update_copy=lambda _copy: None)
+        salvage(config.data_dir, tmp_path / "backup.db")
     assert not (tmp_path / "backup.db").exists()
 
 

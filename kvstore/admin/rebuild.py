@@ -1,0 +1,45 @@
+"""`kv-admin rebuild`: discards a stopped node's databases, so that it gets their contents from its peers again."""
+
+from pathlib import Path
+
+from kvstore.admin.errors import AdminError, require_file
+from kvstore.paxos.types import node_id_of
+from kvstore.storage.directory import DataDirectory, sync_directory
+from kvstore.storage.recovery import reset_log, try_read_meta
+
+
+def reset_acceptor_log(data_dir: Path) -> None:
+    """Reset a stopped node's log. Having forgotten its votes, it must then join again as a new acceptor.
+
+    Raises:
+        AdminError: If the other voters are not a quorum, or the node's identity is unreadable.
+    """
+    meta = try_read_meta(data_dir / "acceptor.db")
+    if meta is not None and meta.cluster_info is not None:
+        configuration = meta.cluster_info.configuration
+        others = [voter for voter in configuration.voters if node_id_of(voter) != meta.identity.node_id]
+        if len(others) < configuration.quorum_size:
+            raise AdminError(
+                f"cannot reset the log in {data_dir}: without this node there is no quorum to admit it again; "
+                "see kv-admin force-new-cluster"
+            )
+    if not reset_log(data_dir):
+        raise AdminError(f"cannot reset the log in {data_dir}: the node's identity is unreadable; run kv-admin check")
+
+
+def delete_state(data_dir: Path) -> None:
+    """Delete a stopped node's state database, so that the next start rebuilds it from the log or a snapshot.
+
+    Raises:
+        AdminError: If `data_dir` has no acceptor log.
+        StorageError: If the node is running or the directory is unusable.
+    """
+    require_file(data_dir, "acceptor.db")
+    directory = DataDirectory(data_dir)
+    directory.lock()
+    try:
+        for file in (directory.state, *data_dir.glob("state.db-*")):
+            file.unlink(missing_ok=True)
+        sync_directory(data_dir)
+    finally:
+        directory.unlock()

@@ -212,16 +212,15 @@ def handshake_from_wire(frame: pb.Frame | pb.SnapshotRequest) -> Handshake:
     if not frame.HasField("handshake"):
         raise MalformedMessage("the stream does not start with a handshake")
     wire = frame.handshake
+    peer = node_id_of(AcceptorId(wire.acceptor_id))
     channel = _CHANNEL_FROM_WIRE.get(wire.channel)
     if channel is None:
-        raise MalformedMessage(f"node {wire.acceptor_id} requested unknown channel {wire.channel}")
+        raise MalformedMessage(f"node {peer} requested unknown channel {wire.channel}")
     if wire.acceptor_id == 0:
         raise MalformedMessage("handshake has the invalid node id 0")
     for name in ("acceptor_id", "incarnation", "log_sequence"):
         if getattr(wire, name) > SQLITE_INTEGER_MAX:
-            raise MalformedMessage(
-                f"node {wire.acceptor_id} has {name} {getattr(wire, name)}, above {SQLITE_INTEGER_MAX}"
-            )
+            raise MalformedMessage(f"node {peer} has {name} {getattr(wire, name)}, above {SQLITE_INTEGER_MAX}")
     return Handshake(
         version=wire.protocol_version,
         cluster_id=wire.cluster_id,

@@ -257,13 +257,13 @@ class PeerLink:
     def start(self, spawn: Spawn = asyncio.create_task) -> None:
         """Start dialing in a background task."""
         assert self._task is None, "the link is already started"
-        self._task = spawn(self._run(), name=f"{self._channel.value} link to {self.peer}")
+        self._task = spawn(self._run(), name=f"{self._channel.value} link to {node_id_of(self.peer)}")
 
     def send(self, encoded: bytes) -> None:
         """Queue a result of `codec.encode` for the next `flush`. Never blocks, but may drop messages."""
         if len(encoded) > FRAME_BYTES_MAX - _OVERHEAD_BYTES:
             self._oversized += 1
-            logger.error("dropped oversized peer message", extra={"peer": self.peer, "size_bytes": len(encoded)})
+            logger.error("dropped oversized peer message", extra=self._log_fields | {"size_bytes": len(encoded)})
             return
         self._queue.push(encoded)
 
@@ -386,8 +386,9 @@ class PeerLink:
         if rejection is not None:
             return self._handle_rejection(rejection)
         if reply.acceptor_id != self.peer:
+            expected, found = node_id_of(self.peer), node_id_of(AcceptorId(reply.acceptor_id))
             return self._handle_rejection(
-                HandshakeRejection(f"{self.address} should be node {self.peer}, but is node {reply.acceptor_id}")
+                HandshakeRejection(f"{self.address} should be node {expected}, but is node {found}")
             )
         return await self._serve(call, handshake)
 

@@ -27,7 +27,7 @@ from kvproto.status import Code
 from kvstore.net import Listener, Spawn, connection_limits
 from kvstore.net.http2 import BufferQuota, CallRejected
 from kvstore.net.tls import Certificate, TlsCredentials
-from kvstore.paxos.types import AcceptorId
+from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.transport import wire
 from kvstore.transport.codec import PeerMessage, decode_messages
 from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_from_wire, rejection_to_wire
@@ -270,7 +270,7 @@ class _LinkHandler:
         try:
             self.on_frame(self, message)
         except MalformedMessage as error:
-            peer = None if self.handshake is None else self.handshake.acceptor_id
+            peer = None if self.handshake is None else node_id_of(self.handshake.acceptor_id)
             fields = {"peer": peer, "address": str(self.reply.connection), "reason": str(error)[:1000]}
             logger.error("closing malformed peer stream", extra=fields)
             raise CallRejected(Code.INVALID_ARGUMENT, str(error)) from error

@@ -14,6 +14,7 @@ import grpc
 import pytest
 from kvproto import paxos_pb2 as pb
 
+from kvstore.paxos.types import NodeId, make_acceptor_id
 from kvstore.transport import link as link_module
 from kvstore.transport.codec import encode
 from kvstore.transport.handshake import Channel
@@ -132,7 +133,7 @@ async def test_dialer_rejects_wrong_node_id() -> None:
 
     async def node_5(context: Any) -> None:
         await context.read()
-        await context.write(handshake_accepted_reply(5))
+        await context.write(handshake_accepted_reply(make_acceptor_id(NodeId(5), generation=1)))
         frames.append(await context.read())
 
     async with fake_peer(node_5) as address, running_link(address) as dialer:

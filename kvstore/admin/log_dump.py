@@ -4,7 +4,7 @@ A corrupt log is dumped as far as it is readable. Each record is verified agains
 chain hash, a running hash of all records so far. The chain check is skipped after a corrupt record, so that one error
 is reported only once.
 
-The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. A slot is a position in the replicated log.
+The acceptor log holds a node's Paxos promises and votes, like etcd's WAL.
 """
 
 import sqlite3
@@ -24,6 +24,7 @@ from kvstore.storage.records import (
     PROMISE,
     RECOVERY_DONE,
     LogRow,
+    TruncatedPrefix,
     decode_value,
     verify_checksum,
     verify_row,
@@ -37,6 +38,8 @@ _KINDS: Final = {PROMISE: "promise", ACCEPT: "accept", LEARN: "learn", RECOVERY_
 _SELECT: Final = "SELECT sequence, kind, slot, round, node, value, checksum, chain FROM records WHERE sequence"
 _NEXT: Final = f"{_SELECT} > ? ORDER BY sequence LIMIT 1"
 _PREVIOUS: Final = f"{_SELECT} < ? ORDER BY sequence DESC LIMIT 1"
+# Output keys stay the same when a protobuf field is renamed.
+_OUTPUT_KEYS: Final = {"acceptor_id": "node_id", "allows_alarm_without_member": "allows_member_zero"}
 _SEQUENCE_MAX: Final = (1 << 63) - 1
 
 
@@ -47,26 +50,26 @@ def dump_records(log: Path, *, from_slot: int | None, to_slot: int | None) -> It
     is the item's only field.
     """
     meta = try_read_meta(log)
-    # The sequence number and chain hash of the preceding record.
-    previous = None if meta is None else (meta.truncated_prefix.sequence, meta.truncated_prefix.chain_hash)
+    # The preceding record, or None if it is corrupt or unknown.
+    previous: LogRow | TruncatedPrefix | None = None if meta is None else meta.truncated_prefix
     for row in _read_rows(log):
         if isinstance(row, str):
             yield {"corruption": row}
             previous = None
             continue
-        if previous is not None and row.sequence != previous[0] + 1:
-            yield {"corruption": _summarize(MissingRecord(previous[0] + 1, found=row.sequence))}
+        if previous is not None and row.sequence != previous.sequence + 1:
+            yield {"corruption": _summarize(MissingRecord(previous.sequence + 1, found=row.sequence))}
             previous = None
         try:
             if previous is None:
                 verify_checksum(row)
             else:
-                verify_row(row, sequence=previous[0], chain_hash=previous[1])
+                verify_row(row, sequence=previous.sequence, chain_hash=previous.chain_hash)
         except StorageError as error:
             yield _format_header(row) | _format_corrupt_value(row) | {"corruption": _summarize(error)}
             previous = None
             continue
-        previous = row.sequence, row.chain_hash
+        previous = row
         if row.slot is None or row.value is None:
             if from_slot is None and to_slot is None:
                 yield _format_header(row)
@@ -136,9 +139,10 @@ def _format_value(value: Value) -> dict[str, Any]:
 
 def _to_json(content: Any) -> Any:
     if isinstance(content, Message):
+        fields = {_OUTPUT_KEYS.get(field.name, field.name): value for field, value in content.ListFields()}
         return {
-            field.name: "redacted" if "password" in field.name.lower() and isinstance(value, str) else _to_json(value)
-            for field, value in content.ListFields()
+            key: "redacted" if "password" in key.lower() and isinstance(value, str) else _to_json(value)
+            for key, value in fields.items()
         }
     if isinstance(content, bytes):
         text = content.decode("utf-8", errors="replace")

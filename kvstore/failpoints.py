@@ -8,7 +8,7 @@ import os
 import signal
 
 FAILPOINT_NAMES = (
-    "log_write.before",  # a durable write to the local Paxos log
+    "log_write.before",  # appending to the acceptor log and syncing it
     "log_write.after",
     "send.before",  # sending messages to peers
     "send.after",

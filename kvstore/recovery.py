@@ -5,10 +5,8 @@
 server, the simulator and the tests all run the same recovery.
 
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *state* is the key-value database built
-from it. A slot is a position in the replicated log. The state's `applied_end`, `durable_end` and
-`installed_snapshot_end` are the first slot that it has not applied, not synced to disk and not received in a snapshot.
-To *reset* a log is to replace it with an empty one under a new *storage id*; a member list has such an id for each
-member that has ever started.
+from it. To *reset* a log is to replace it with an empty one. Each log has a random *storage id*, which the
+configuration records for every member that has ever started.
 """
 
 import logging
@@ -47,27 +45,30 @@ from kvstore.timing import StageTimers
 
 logger = logging.getLogger(__name__)
 
-_PAGE_BYTES: Final = 1 << 20
+_LOG_READ_BYTES: Final = 1 << 20
 # Marker files that make the next start replace a database. Their names are part of the on-disk format.
 _CORRUPT_STATE_MARKER: Final = "state-damaged"
 _LOG_ROLLBACK_MARKER: Final = "log-put-back"
 
 
 class SnapshotNeeded(Exception):
-    """The state ends before the log begins, so only a peer has the slots in between."""
+    """The node cannot start until it has installed a peer's snapshot with all slots below `min_applied_end`."""
 
-    def __init__(self, *, applied_end: Slot, first_slot: Slot) -> None:
-        gap = f"state.db ends at slot {applied_end}, but the log starts at slot {first_slot}"
-        # A node that has just joined asks for a snapshot with at least one slot, although its log starts at 0.
-        super().__init__(gap if first_slot > 1 else "state.db is empty")
-        self.first_slot = first_slot
+    def __init__(self, reason: str, *, min_applied_end: Slot) -> None:
+        super().__init__(reason)
+        self.min_applied_end = min_applied_end
 
 
 def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, read_lease_ms: int | None) -> SqliteAcceptorLog:
     """Open the acceptor log, resetting it if it is corrupt or was rolled back.
 
-    A node with a reset log must join the cluster again as a new acceptor (the Log integrity invariant). `has_peers`
-    says whether the command line names other nodes, which matters only if the log's member list is unreadable.
+    A node with a reset log must join the cluster again as a new acceptor (the Log integrity invariant).
+
+    Args:
+        directory: The data directory.
+        node_id: The node that must own the log.
+        has_peers: Whether the command line names other nodes. This matters only if the log's member list is unreadable.
+        read_lease_ms: The configured read lease, which must match the cluster's. None skips that check.
 
     Returns:
         The verified log, or an empty one after a reset.
@@ -91,7 +92,7 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, read_lease_ms
             raise
         _check_replaceable(directory, error, has_peers=has_peers)
         if not reset_log(directory, node_id=node_id):
-            reason, remedy = "the node's identity is lost too", "use --join and --replace with an empty one"
+            reason, remedy = "the node's identity is lost too", "use --join and --replace with an empty directory"
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
         with translate_os_errors(marker):
             marker.unlink(missing_ok=True)
@@ -121,10 +122,12 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
     if meta is not None and meta.cluster_info is not None:
         configuration = meta.cluster_info.configuration
         has_peers = len(configuration.storage_ids) > 1
-        # Count learners that await promotion as voters: it may have happened without this node's knowledge.
+        # Count learners that await promotion as voters: this node may not know that they were promoted.
         voters = len(configuration.voters + configuration.promoting)
-        is_needed = configuration.find(meta.identity.node_id) in configuration.voters and voters - 1 <= voters // 2
-        if has_peers and is_needed:
+        is_needed_for_quorum = (
+            configuration.find(meta.identity.node_id) in configuration.voters and voters - 1 <= voters // 2
+        )
+        if has_peers and is_needed_for_quorum:
             reason, remedy = "there is no quorum without it", "run kv-admin force-new-cluster on another node"
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
     elif not has_peers:  # a cluster that grew from one node may still have no peers on its command line
@@ -164,7 +167,10 @@ def open_store(
 ) -> tuple[sqlite3.Connection, Store]:
     """Open the state database. If it is corrupt, replace it with an empty one for the log or a snapshot to fill.
 
-    With `after_crash`, a second thread checks the file's pages while the key index loads.
+    Args:
+        log: The open acceptor log in the same data directory.
+        timers: Measure the store's SQLite commits.
+        after_crash: Check the file's pages in a second thread while the key index loads.
 
     Returns:
         The writing connection and the store that uses it.
@@ -246,7 +252,7 @@ def recover_replica(
     recovered = _reconcile(log, store)
     if not store.configurations():
         if not cluster.is_initial_member(identity):  # only the initial members may start from an empty state
-            raise SnapshotNeeded(applied_end=Slot(store.applied_end), first_slot=Slot(store.applied_end + 1))
+            raise SnapshotNeeded("state.db is empty", min_applied_end=Slot(store.applied_end + 1))
         first = EffectiveConfiguration(Slot(0), cluster.initial_configuration)
         store.begin_applying()
         store.set_configurations(_encode_configurations([first]))
@@ -289,7 +295,8 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     applied_end = Slot(store.applied_end)
     recovered = log.recover(from_slot=applied_end)
     if recovered.first_slot > applied_end:
-        raise SnapshotNeeded(applied_end=applied_end, first_slot=recovered.first_slot)
+        gap = f"state.db ends at slot {applied_end}, but the log starts at slot {recovered.first_slot}"
+        raise SnapshotNeeded(gap, min_applied_end=recovered.first_slot)
     # The Agreement invariant: a value accepted here in a slot that a snapshot supplied may never have been decided.
     first_slot = max(recovered.first_slot, store.installed_snapshot_end)
     if _has_gap(log, Slot(first_slot), applied_end):  # a restored backup, or a replaced log
@@ -304,7 +311,7 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
 def _has_gap(log: AcceptorLog, start: Slot, end: Slot) -> bool:
     """Return whether a slot in [start, end) has no record. A peer that needs it must be offered a snapshot."""
     while start < end:
-        page = log.read_decided(start, end, bytes_max=_PAGE_BYTES)
+        page = log.read_decided(start, end, bytes_max=_LOG_READ_BYTES)
         if not page:
             return True
         start = Slot(page[-1].slot + 1)

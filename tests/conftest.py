@@ -63,9 +63,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     by_path: dict[Path, list[pytest.Item]] = defaultdict(list)
     for item in items:
         by_path[item.path].append(item)
-    files = sorted(by_path.values(), key=lambda file: (file[0].path.stem not in LONGEST_FILES, -_count(file, "slow")))
-    waiting = [file for file in files if _count(file, "e2e")]
-    computing = [file for file in files if not _count(file, "e2e")]
+    files = sorted(
+        by_path.values(), key=lambda file: (file[0].path.stem not in LONGEST_FILES, -_count_marked(file, "slow"))
+    )
+    waiting = [file for file in files if _count_marked(file, "e2e")]
+    computing = [file for file in files if not _count_marked(file, "e2e")]
     items[:] = [item for pair in zip_longest(waiting, computing, fillvalue=()) for file in pair for item in file]
 
 
@@ -91,5 +93,5 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
         session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED
 
 
-def _count(items: list[pytest.Item], marker: str) -> int:
+def _count_marked(items: list[pytest.Item], marker: str) -> int:
     return sum(item.get_closest_marker(marker) is not None for item in items)

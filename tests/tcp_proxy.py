@@ -43,7 +43,7 @@ class ProxiedConnection:
             writer.transport.abort()
 
     def black_hole(self) -> None:
-        """Pass on nothing, not even a close, until ``resume``."""
+        """Pass on nothing, not even a close, until `resume`."""
         self.upstream.clear()
         self.downstream.clear()
 
@@ -64,7 +64,7 @@ class ProxiedConnection:
 
 
 class TcpProxy:
-    """Forwards to ``target``. The next ``black_hole_next`` connections are black holes from their first byte."""
+    """Forwards to `target`. The next `black_hole_next` connections are black holes from their first byte."""
 
     def __init__(self, target: str, *, bytes_per_s: float = inf) -> None:
         self.connections: list[ProxiedConnection] = []

@@ -12,8 +12,8 @@ PROGRAM = """
 import sys
 from kvstore.failpoints import arm, failpoint
 arm(sys.argv[1])
-for number in range(1, 6):
-    print(number, flush=True)
+for hit in range(1, 6):
+    print(hit, flush=True)
     failpoint("log_write.after")
     failpoint("send.before")
 """
@@ -40,7 +40,7 @@ def test_unreached_failpoint_has_no_effect(setting: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["commit", "log_write.after", "log_write.after=", "log_write.after=x", "log_write.after=0", "=1", "x=1"]
+    "text", ["log_write", "log_write.after", "log_write.after=", "log_write.after=x", "log_write.after=0", "=1", "x=1"]
 )
 def test_invalid_setting_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=f"KV_FAILPOINTS: '{text}' is not NAME=COUNT"):

@@ -10,35 +10,28 @@ import pytest
 
 from kvstore import integrity
 from kvstore.integrity import consume_shutdown_marker, mark_clean_shutdown, verify_state
-from kvstore.recovery import open_store
+from kvstore.state import Store, open_state
 from kvstore.state.errors import StateCorrupt
 from tests.storage.helpers import open_sqlite
 from tests.waiting import until
 
 
-def test_descriptor_exhaustion_is_not_corruption(
+async def test_descriptor_exhaustion_is_not_corruption(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(integrity, "_OPEN_RETRY_S", 0.01)
-    log = open_sqlite(tmp_path / "data")
-    state_db = log.directory.state
-    connection, _ = open_store(log)
-    connection.close()
+    state_db = tmp_path / "state.db"
+    Store(open_state(state_db)).close()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-
-    async def scenario() -> None:
-        await asyncio.to_thread(int)  # triggers lazy imports while files can still be opened
-        resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))  # only stdin, stdout and stderr
-        try:
-            task = asyncio.create_task(verify_state(state_db))
-            await until(lambda: "cannot open state.db" in caplog.text)
-            assert not task.done()
-        finally:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-        await task
-
-    asyncio.run(scenario())
-    log.close()
+    await asyncio.to_thread(int)  # triggers lazy imports while files can still be opened
+    resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))  # only stdin, stdout and stderr
+    try:
+        task = asyncio.create_task(verify_state(state_db))
+        await until(lambda: "cannot open state.db" in caplog.text)
+        assert not task.done()
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    await task
 
 
 def test_failed_attempts_do_not_count_as_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:

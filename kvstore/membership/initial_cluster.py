@@ -75,9 +75,14 @@ class ClusterBootstrap:
     """The sans-I/O state machine of cluster bootstrap, driven by `bootstrap_cluster`.
 
     Args:
+        node_id: This node.
+        storage_id: The id of this node's acceptor log.
         peers: Addresses of all initial members, including this node.
         settings: Description of further settings that must be equal on all members.
         identity: The persisted result of an earlier bootstrap, if any.
+
+    Attributes:
+        outcome: The agreed identity or the failure, or None while the bootstrap is in progress.
     """
 
     def __init__(

@@ -8,8 +8,7 @@ A node that has *reset* its corrupt log, that is, replaced it with an empty one,
 acceptor, so the promises that it has lost belong to an id that never votes again (the Stable identity invariant).
 
 A *storage id* identifies one acceptor log (a node's WAL) and changes if that log is recreated. An *acceptor id* is the
-id under which that log votes: it combines the *node id* (the operator's `--id`, stored as `identity.node_id`) with
-a count of that node's earlier logs.
+id under which that log votes: it combines the node id with a *generation*, which counts that node's earlier logs.
 """
 
 import itertools
@@ -58,7 +57,7 @@ class Joiner:
         seeds: Peer addresses of members. Those that the data directory remembers are tried too.
         stored_configurations: The member lists in the node's state database, as a further source of addresses.
         has_applied_entries: Whether the state database has applied any log entry.
-        is_learner: Stay a learner.
+        is_learner: Remain a learner instead of being promoted after catching up.
         replace: Take over from the member with the same node id.
         auto_join: Replace that member if there is one, and otherwise be added, even after a removal.
         version: Highest cluster version that the node supports.
@@ -158,7 +157,7 @@ class Joiner:
                 reconfig_delay_slots=reply.reconfig_delay_slots,
                 read_lease_ms=initial.read_lease_ms,
                 version=initial.version,
-                generation=generation_of(member),  # the count of this node's earlier logs
+                generation=generation_of(member),
                 latest_configuration=configuration,
             )
         )
@@ -170,15 +169,13 @@ class Joiner:
             self._add_seeds(_started_addresses(configuration))
             return
         join = self.request.join
-        if self._may_add_or_replace and refusal.reason is (
-            RefusalReason.NOT_FOUND if join.replace else RefusalReason.ID_EXISTS
-        ):
+        wrong_guess = RefusalReason.NOT_FOUND if join.replace else RefusalReason.ID_EXISTS
+        if self._may_add_or_replace and refusal.reason is wrong_guess:
             join.replace = not join.replace
             self.waiting_for = f"asking to {'replace' if join.replace else 'add'} member {join.node_id}"
             return
-        if (
-            refusal.reason is RefusalReason.WRONG_CLUSTER
-        ):  # Another cluster may have taken over a former member's address.
+        if refusal.reason is RefusalReason.WRONG_CLUSTER:
+            # Another cluster may have taken over a former member's address.
             self._foreign_seeds.add(self._current_seed)
             if len(self._foreign_seeds) < len(self._seeds):
                 return

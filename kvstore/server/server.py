@@ -404,7 +404,7 @@ class Server:
             replica = recover(now=monotonic_clock())
         except SnapshotNeeded as gap:
             logger.info("waiting for a snapshot from a peer", extra={"reason": gap})
-            await startup.fetch_state(transport, min_applied_end=gap.first_slot)
+            await startup.fetch_state(transport, min_applied_end=gap.min_applied_end)
             self._is_verified = True  # the sender verified the snapshot, and its digest matched
             replica = recover(now=monotonic_clock())
         logger.info(

@@ -5,7 +5,7 @@ while the node keeps writing. That connection never checkpoints, because SQLite 
 database that two connections write and checkpoint. SQLite releases the GIL during the copy. The WAL cannot be reset
 until the copy is finished, so it grows by whatever is written meanwhile.
 
-"Committed" refers to SQLite transactions here, not to consensus. A slot is a position in the replicated log.
+"Committed" refers to SQLite transactions here, not to consensus.
 """
 
 import asyncio
@@ -124,7 +124,7 @@ class SnapshotProvider(Protocol):
 
 
 class CachedSnapshot:
-    """An open snapshot with at least the log positions below `end`. Implements the transport's `SnapshotSource`."""
+    """An open snapshot with at least the slots below `end`. Implements the transport's `SnapshotSource`."""
 
     def __init__(self, file: BufferedReader, header: SnapshotHeader, *, end: Slot) -> None:
         self._file = file

@@ -176,7 +176,7 @@ class SnapshotFetcher:
         await asyncio.to_thread(unused_index.release)
 
     def _prepare(self) -> tuple[int, KeyIndex]:
-        """Verify the download and migrate it if needed. Return its first unapplied log position and its key index."""
+        """Verify the download and migrate it if needed. Return its `applied_end` and its key index."""
         self._incoming.verify()
         with closing(open_state(self._incoming.path)) as connection:
             store = Store(connection, self._store.limits, in_background=True)

@@ -69,20 +69,20 @@ def test_restored_node_continues_where_etcd_stopped(source: Client, tmp_path: Pa
 
 
 def test_source_is_written_and_compacted_after_every_page(source: Client, tmp_path: Path) -> None:
-    numbers, keys_by_revision = count(), {}
+    steps, keys_by_revision = count(), {}
     source.put("ends meanwhile", "", lease=source.leases.grant(900, lease_id=9).lease_id)
 
-    def disturb(stage: str, done: int, _total: int) -> None:
-        number = next(numbers)
+    def write_during_import(stage: str, done: int, _total: int) -> None:
+        step = next(steps)
         if (stage, done) == ("copying leases", 1):
             source.leases.revoke(9)
-        source.delete(f"key/{number:02}")
-        for key in (f"early/{number}", f"late/{number}", "\0"):
-            revision = source.put(key, str(number)).revision
+        source.delete(f"key/{step:02}")
+        for key in (f"early/{step}", f"late/{step}", "\0"):
+            revision = source.put(key, str(step)).revision
         source.maintenance.compact(revision)
         keys_by_revision[revision] = fields(source.get_prefix(""))
 
-    summary = import_etcd(source, tmp_path / "etcd.db", progress=disturb)
+    summary = import_etcd(source, tmp_path / "etcd.db", progress=write_during_import)
 
     assert summary.source_changed
     with restored(tmp_path / "etcd.db") as store:
@@ -99,7 +99,7 @@ def test_comparison_finds_lost_events(source: Client, tmp_path: Path, monkeypatc
     )
     source.put(b"\xff\xff\xff", "")
 
-    def disturb(stage: str, done: int, total: int) -> None:
+    def write_during_import(stage: str, done: int, total: int) -> None:
         if stage == "copying" and done == total:
             source.put("other", "")
             source.delete(b"\xff\xff\xff")
@@ -107,7 +107,7 @@ def test_comparison_finds_lost_events(source: Client, tmp_path: Path, monkeypatc
                 source.put("other", "")
 
     with pytest.raises(AdminError, match="differs from etcd"):
-        import_etcd(source, tmp_path / "etcd.db", progress=disturb)
+        import_etcd(source, tmp_path / "etcd.db", progress=write_during_import)
     assert not list(tmp_path.iterdir())
 
 

@@ -44,7 +44,7 @@ def test_damaged_backup(tmp_path, count):
     expected = contents(tmp_path / "state.db")
     nonzero_offsets = [offset for offset, byte in enumerate(database) if byte]
     samples = [b"", b"x", database[:512], database]
-    for number in range(count):
+    for attempt in range(count):
         damaged = bytearray(database)
         damaged[rng.choice(nonzero_offsets)] ^= 1 << rng.randrange(8)
         data = samples.pop() if samples else rng.choice([damaged] * 9 + [mutate(database, rng)])
@@ -56,5 +56,5 @@ def test_damaged_backup(tmp_path, count):
             assert data != database
             assert not (target / "state.db").exists()
         else:
-            assert contents(target / "state.db") == expected, number
+            assert contents(target / "state.db") == expected, attempt
         shutil.rmtree(target)

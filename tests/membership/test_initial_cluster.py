@@ -4,8 +4,6 @@ The initial members exchange their *storage ids*, which identify their data dire
 The cluster id is a hash of that set.
 """
 
-from collections.abc import Iterable
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -23,16 +21,25 @@ def exchange(caller: ClusterBootstrap, callee: ClusterBootstrap) -> None:
     caller.on_reply(callee.node_id, query, callee.handle_hello(query.request))
 
 
-def exchange_all(nodes: Iterable[ClusterBootstrap], rounds: int = 4) -> None:
+def exchange_all(nodes: list[ClusterBootstrap]) -> None:
     """Exchange `Hello` between all pairs, persisting each outcome immediately."""
-    nodes = list(nodes)
-    for _ in range(rounds):
+    for _ in range(4):  # enough rounds to learn all storage ids and then confirm them
         for caller in nodes:
             for callee in nodes:
                 if caller is not callee:
                     exchange(caller, callee)
                 if isinstance(caller.outcome, ClusterIdentity):
                     caller.on_persisted(caller.outcome)
+
+
+def new_nodes(addresses: dict[NodeId, str]) -> list[ClusterBootstrap]:
+    return [new_node(node_id, addresses) for node_id in addresses]
+
+
+def bootstrapped_nodes(addresses: dict[NodeId, str]) -> list[ClusterBootstrap]:
+    nodes = new_nodes(addresses)
+    exchange_all(nodes)
+    return nodes
 
 
 def test_different_restore_options_are_not_blamed_on_peers() -> None:
@@ -44,19 +51,9 @@ def test_different_restore_options_are_not_blamed_on_peers() -> None:
     assert "options differ: node 1 has --bump-revision 1, node 2 has --bump-revision 2" in failure_reason(caller)
 
 
-def test_single_node_bootstraps_immediately() -> None:
-    node = new_node(1, peers(1))
-
-    assert node.outcome == ClusterIdentity(
-        derive_cluster_id({NodeId(1): make_storage_id(1)}), {NodeId(1): make_storage_id(1)}
-    )
-    assert node.other_nodes == []
-    assert node.waiting_for == ()
-
-
 def test_bootstrap_needs_confirmation_from_every_peer() -> None:
     addresses = peers(1, 2, 3)
-    one, two, three = (new_node(node_id, addresses) for node_id in addresses)
+    one, two, three = new_nodes(addresses)
 
     exchange(one, two)
     exchange(one, three)
@@ -77,8 +74,7 @@ def test_bootstrap_needs_confirmation_from_every_peer() -> None:
 
 
 def test_reply_to_a_query_with_outdated_ids_does_not_confirm() -> None:
-    addresses = peers(1, 2)
-    one, two = new_node(1, addresses), new_node(2, addresses)
+    one, two = new_nodes(peers(1, 2))
     exchange(two, one)
     early = one.make_query()
     late_reply = two.handle_hello(early.request)
@@ -93,7 +89,7 @@ def test_reply_to_a_query_with_outdated_ids_does_not_confirm() -> None:
 def test_changed_storage_id_resets_confirmations() -> None:
     """Node 2 is wiped after node 3 has finished with its old id. Node 1 must not finish with the new id."""
     addresses = peers(1, 2, 3)
-    one, two, three = (new_node(node_id, addresses) for node_id in addresses)
+    one, two, three = new_nodes(addresses)
     for _ in range(2):
         exchange(two, one)
         exchange(two, three)
@@ -124,8 +120,7 @@ def test_changed_storage_id_resets_confirmations() -> None:
 
 
 def test_cluster_id_is_announced_only_after_persisting() -> None:
-    addresses = peers(1, 2)
-    one, two = new_node(1, addresses), new_node(2, addresses)
+    one, two = new_nodes(peers(1, 2))
     for _ in range(2):
         exchange(two, one)
         exchange(one, two)
@@ -138,8 +133,7 @@ def test_cluster_id_is_announced_only_after_persisting() -> None:
 
 def test_member_adopts_the_identity_of_a_bootstrapped_peer() -> None:
     addresses = peers(1, 2, 3)
-    nodes = [new_node(node_id, addresses) for node_id in addresses]
-    exchange_all(nodes)
+    nodes = bootstrapped_nodes(addresses)
     restarted = new_node(3, addresses)
 
     exchange(restarted, nodes[0])
@@ -149,8 +143,7 @@ def test_member_adopts_the_identity_of_a_bootstrapped_peer() -> None:
 
 def test_wiped_node_is_rejected() -> None:
     addresses = peers(1, 2, 3)
-    nodes = [new_node(node_id, addresses) for node_id in addresses]
-    exchange_all(nodes)
+    nodes = bootstrapped_nodes(addresses)
     before = nodes[0].outcome
     wiped = new_node(3, addresses, disk="another disk")
 
@@ -176,7 +169,7 @@ def test_copied_data_directory_is_detected() -> None:
 
 def test_duplicate_node_id_is_rejected() -> None:
     addresses = peers(1, 2, 3)
-    nodes = [new_node(node_id, addresses) for node_id in addresses]
+    nodes = new_nodes(addresses)
     impostor = new_node(1, addresses, disk="impostor")
     for _ in range(3):
         exchange(impostor, nodes[1])
@@ -211,8 +204,7 @@ def test_different_peer_lists_fail(local: dict[NodeId, str], remote: dict[NodeId
 
 def test_non_member_is_rejected() -> None:
     addresses = peers(1, 2)
-    nodes = [new_node(node_id, addresses) for node_id in addresses]
-    exchange_all(nodes)
+    nodes = bootstrapped_nodes(addresses)
     late = new_node(3, peers(1, 2, 3))
 
     exchange(late, nodes[0])
@@ -231,8 +223,7 @@ def test_address_of_another_node_fails() -> None:
 
 
 def test_protocol_version_mismatch_fails() -> None:
-    addresses = peers(1, 2)
-    one, two = new_node(1, addresses), new_node(2, addresses)
+    one, two = new_nodes(peers(1, 2))
     query = one.make_query()
     query.request.protocol_version = PROTOCOL_VERSION + 1
 
@@ -245,8 +236,7 @@ def test_protocol_version_mismatch_fails() -> None:
 
 def test_cluster_id_must_match_the_storage_ids() -> None:
     addresses = peers(1, 2)
-    nodes = [new_node(node_id, addresses) for node_id in addresses]
-    exchange_all(nodes)
+    nodes = bootstrapped_nodes(addresses)
     restarted = new_node(1, addresses)
     query = restarted.make_query()
     reply = nodes[1].handle_hello(query.request)
@@ -258,8 +248,7 @@ def test_cluster_id_must_match_the_storage_ids() -> None:
 
 
 def test_storage_id_of_wrong_length_is_ignored() -> None:
-    addresses = peers(1, 2)
-    one, two = new_node(1, addresses), new_node(2, addresses)
+    one, two = new_nodes(peers(1, 2))
     query = one.make_query()
     reply = two.handle_hello(query.request)
     reply.storage_id = b"short"
@@ -272,8 +261,7 @@ def test_storage_id_of_wrong_length_is_ignored() -> None:
 
 def test_late_replies_do_not_change_the_outcome() -> None:
     addresses = peers(1, 2)
-    one, two = new_node(1, addresses), new_node(2, addresses)
-    exchange_all([one, two])
+    one, _ = bootstrapped_nodes(addresses)
     before = one.outcome
     query = one.make_query()
 

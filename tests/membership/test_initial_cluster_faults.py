@@ -66,7 +66,7 @@ class World:
         if self.running[caller.node_id] is caller:  # otherwise the process has restarted
             caller.on_reply(node_id, query, reply)
 
-    def store(self, node_id: NodeId) -> None:
+    def persist_outcome(self, node_id: NodeId) -> None:
         running, disk = self.running[node_id], self.disks[node_id]
         if isinstance(running.outcome, ClusterIdentity) and disk.identity is None:
             disk.identity = running.outcome
@@ -74,7 +74,7 @@ class World:
 
     def step(self, *, wipes: bool) -> None:
         node_id = NodeId(self.rng.randint(1, self.size))
-        weights = {"query": 8, "request": 18, "reply": 18, "store": 2, "lose": 2, "restart": 1, "wipe": 1}
+        weights = {"query": 8, "request": 18, "reply": 18, "persist": 2, "lose": 2, "restart": 1, "wipe": 1}
         match self.rng.choices(list(weights), list(weights.values()))[0]:
             case "query":
                 self.send_queries(node_id, chance=0.7)
@@ -82,8 +82,8 @@ class World:
                 self.deliver_request()
             case "reply" if self.replies:
                 self.deliver_reply()
-            case "store":
-                self.store(node_id)
+            case "persist":
+                self.persist_outcome(node_id)
             case "lose":
                 in_flight = self.rng.choice((self.requests, self.replies))
                 if in_flight:
@@ -93,7 +93,7 @@ class World:
             case "wipe" if wipes:
                 self.wipe(node_id)
 
-    def settle(self) -> None:
+    def run_without_faults(self) -> None:
         """Let all nodes poll each other without faults, for enough rounds that each reaches an outcome."""
         for _ in range(6):
             for node_id in self.running:
@@ -103,12 +103,12 @@ class World:
             while self.replies:
                 self.deliver_reply()
             for node_id in self.running:
-                self.store(node_id)
+                self.persist_outcome(node_id)
 
-    def clusters(self) -> set[bytes]:
+    def cluster_ids(self) -> set[bytes]:
         stored = [disk.identity for disk in self.disks.values() if disk.identity]
-        decided = [node.outcome for node in self.running.values() if isinstance(node.outcome, ClusterIdentity)]
-        return {identity.cluster_id for identity in stored + decided}
+        in_memory = [node.outcome for node in self.running.values() if isinstance(node.outcome, ClusterIdentity)]
+        return {identity.cluster_id for identity in stored + in_memory}
 
 
 @HYPOTHESIS_SETTINGS
@@ -118,8 +118,8 @@ def test_bootstrap_completes_despite_loss_and_restarts(seed: int, size: int) -> 
 
     for _ in range(150):
         world.step(wipes=False)
-        assert len(world.clusters()) <= 1
-    world.settle()
+        assert len(world.cluster_ids()) <= 1
+    world.run_without_faults()
 
     storage_ids = {node_id: disk.storage_id for node_id, disk in world.disks.items()}
     identity = ClusterIdentity(derive_cluster_id(storage_ids), storage_ids)
@@ -135,10 +135,10 @@ def test_wiped_disks_never_cause_a_second_cluster(seed: int, size: int) -> None:
         world = World(rng, size)
         for _ in range(80):
             world.step(wipes=True)
-            assert len(world.clusters()) <= 1
-        world.settle()
+            assert len(world.cluster_ids()) <= 1
+        world.run_without_faults()
 
-        assert len(world.clusters()) <= 1
+        assert len(world.cluster_ids()) <= 1
         for node_id, disk in world.disks.items():
             for other in world.disks.values():
                 if other.identity is not None and other.identity.storage_ids[node_id] != disk.storage_id:

@@ -16,10 +16,10 @@ from tests.waiting import start_task
 KEYS = 50
 
 
-def put_all(store: Store, number: int) -> None:
+def put_all(store: Store, digit: int) -> None:
     """Set every key to the same value in one commit, so that a torn snapshot would show two values."""
     batch = CommandBatch()
-    batch.entries.extend(Entry(put=PutRequest(key=b"%d" % key, value=b"%d" % number * 500)) for key in range(KEYS))
+    batch.entries.extend(Entry(put=PutRequest(key=b"%d" % key, value=b"%d" % digit * 500)) for key in range(KEYS))
     store.begin_applying()
     store.apply(store.applied_end, batch)
     store.commit_to_sqlite()
@@ -35,16 +35,15 @@ async def save_snapshot(snapshotter: Snapshotter, path: Path) -> Path:
 
 
 async def test_snapshot_is_consistent_under_writes(tmp_path: Path) -> None:
-
     connection = open_state(tmp_path / "state.db")
     store = Store(connection)
     put_all(store, 0)
     snapshotter = Snapshotter(tmp_path / "state.db")
     hashes = {store.applied_end: store.state_hash}
-    for number in range(1, 6):
-        task = asyncio.ensure_future(save_snapshot(snapshotter, tmp_path / f"{number}.db"))
+    for digit in range(1, 6):
+        task = asyncio.ensure_future(save_snapshot(snapshotter, tmp_path / f"{digit}.db"))
         while not task.done():
-            put_all(store, number)
+            put_all(store, digit)
             hashes[store.applied_end] = store.state_hash
             await asyncio.wait((task,), timeout=0.005)
         copy = open_state(await task)

@@ -14,7 +14,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
-from kvstore.devcluster.processes import is_alive, reap, send_signal, wait_until
+from kvstore.devcluster.processes import describe_exit, is_alive, reap, send_signal, wait_until
 from kvstore.devcluster.state import ClusterError
 from kvstore.net.tls import TlsConfigError
 
@@ -87,8 +87,8 @@ def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags
     are not restarted automatically. Data and membership are kept for the next `up`.
     """
     cluster = LocalCluster(data_dir, nodes=nodes, base_port=base_port, secure=secure, server_flags=server_flags)
-    for number in _STOP_SIGNALS:
-        signal.signal(number, signal.default_int_handler)
+    for stop_signal in _STOP_SIGNALS:
+        signal.signal(stop_signal, signal.default_int_handler)
     with _defer_stop_signals():
         cluster.start()
     try:
@@ -238,28 +238,21 @@ def _report_changes(cluster: LocalCluster) -> None:
     previous = {node_id: (cluster.process(node_id), True) for node_id in cluster.node_ids}
     while True:
         time.sleep(_POLL_INTERVAL_S)
-        cluster.refresh()
+        cluster.reload_nodes()
         for node_id in previous.keys() - cluster.node_ids:
             if (process := previous.pop(node_id)[0]) is not None:
                 reap(process)
             _console.print(f"node {node_id} was removed")
         for node_id in cluster.node_ids:
-            current = process, is_running = cluster.process(node_id), cluster.is_alive(node_id)
+            process, is_running = cluster.process(node_id), cluster.is_alive(node_id)
             if node_id not in previous:
                 _console.print(f"node {node_id} was added on {cluster.endpoint(node_id)}")
-            if current == previous.setdefault(node_id, current):
-                continue
-            previous[node_id] = current
-            if is_running and process is not None:
-                _console.print(f"node {node_id} was restarted (process {process.pid})")
-            else:
-                _console.print(f"node {node_id} is dead{_describe_exit(cluster.exit_code(node_id))}")
-
-
-def _describe_exit(exit_code: int | None) -> str:
-    if exit_code is None:
-        return ""
-    return f": killed by {signal.Signals(-exit_code).name}" if exit_code < 0 else f": it exited with code {exit_code}"
+            elif previous[node_id] != (process, is_running):
+                if is_running and process is not None:
+                    _console.print(f"node {node_id} was restarted (process {process.pid})")
+                else:
+                    _console.print(f"node {node_id} {describe_exit(cluster.exit_code(node_id))}")
+            previous[node_id] = process, is_running
 
 
 @contextmanager

@@ -23,18 +23,12 @@ from kvstore.api import ETCD_API_VERSION
 from kvstore.cli.etcd_flags import IGNORED, REFUSED, check_refused, read_config_file
 from kvstore.cli.node_command import (
     HELP_SETTINGS,
-    METRICS_URLS_HELP,
     RETENTION_HELP,
     WATCH_PROGRESS_HELP,
-    audit_log_option,
     compaction_mode_option,
-    host_whitelist_option,
-    index_quota_option,
-    request_limit_options,
     run_command,
     run_node,
-    slow_log_options,
-    token_ttl_option,
+    shared_options,
 )
 from kvstore.cli.tls_flags import TlsFlags, tls_options
 from kvstore.net import is_wildcard
@@ -83,7 +77,6 @@ def build_config(
     data_dir: str | None,
     listen_client_urls: str,
     listen_client_http_urls: str | None,
-    listen_metrics_urls: str | None,
     advertise_client_urls: str,
     listen_peer_urls: str,
     initial_advertise_peer_urls: str | None,
@@ -92,21 +85,13 @@ def build_config(
     initial_cluster_state: str,
     heartbeat_interval: int,
     election_timeout: int,
-    auto_compaction_mode: str,
     auto_compaction_retention: str,
     quota_backend_bytes: int,
-    quota_index_bytes: int,
-    max_request_bytes: int,
-    max_txn_ops: int,
-    auth_token_ttl: int,
-    audit_log: Path | None,
-    host_whitelist: str | None,
     watch_progress_notify_interval: str,
-    warning_apply_duration: str,
-    warning_unary_request_duration: str,
     tls: TlsFlags,
+    **shared_flags: Any,
 ) -> ServerConfig:
-    """Translate etcd's flags to a `ServerConfig`.
+    """Translate etcd's flags to a `ServerConfig`. `shared_flags` are those that `kv-server` has too.
 
     The initial members are numbered in the order of their names. A later member asks its peers for the id that
     MemberAdd assigned. After the first start, the id comes from the data directory.
@@ -161,21 +146,12 @@ def build_config(
         data_dir=str(directory),
         heartbeat_ms=heartbeat_interval,
         election_timeout_ms=election_timeout,
-        auto_compaction_mode=auto_compaction_mode,
         auto_compaction_retention=auto_compaction_retention or "0",
         quota_backend_bytes=quota_backend_bytes or QUOTA_BYTES,
         watch_progress_interval=watch_progress_notify_interval,
-        listen_metrics_urls=listen_metrics_urls,
-        quota_index_bytes=quota_index_bytes,
-        max_request_bytes=max_request_bytes,
-        max_txn_ops=max_txn_ops,
-        auth_token_ttl=auth_token_ttl,
-        audit_log=audit_log,
-        host_whitelist=host_whitelist,
-        warning_apply_duration=warning_apply_duration,
-        warning_unary_request_duration=warning_unary_request_duration,
         client_tls=client_tls,
         peer_tls=peer_tls,
+        **shared_flags,
     )
     return replace(
         config,
@@ -236,7 +212,6 @@ def _parse_url(url: str, flag: str) -> Address:
 @click.option("--data-dir", metavar="DIR", help="Data directory.  [default: NAME.etcd]")
 @click.option("--listen-client-urls", metavar="URL,…", default=_CLIENT_URL, help="URLs to listen on for clients.")
 @click.option("--listen-client-http-urls", metavar="URL,…", help="More client URLs. All of them serve gRPC and JSON.")
-@click.option("--listen-metrics-urls", metavar="URL,…", help=METRICS_URLS_HELP)
 @click.option("--advertise-client-urls", metavar="URL,…", default=_CLIENT_URL, help="Client URLs in the member list.")
 @click.option("--listen-peer-urls", metavar="URL,…", default=_PEER_URL, help="URLs to listen on for peers.")
 @click.option("--initial-advertise-peer-urls", metavar="URL", help=f"URL that peers dial.  [default: {_PEER_URL}]")
@@ -253,13 +228,8 @@ def _parse_url(url: str, flag: str) -> Address:
 @compaction_mode_option
 @click.option("--auto-compaction-retention", metavar="DURATION|N", default="0", help=RETENTION_HELP)
 @click.option("--quota-backend-bytes", default=0, help=f"Size limit in bytes. 0: {QUOTA_BYTES >> 30} GiB; -1: none.")
-@index_quota_option
 @tls_options
-@request_limit_options
-@token_ttl_option
-@audit_log_option
-@host_whitelist_option
-@slow_log_options
+@shared_options
 @click.option(
     "--watch-progress-notify-interval", metavar="DURATION", default=WATCH_PROGRESS_INTERVAL, help=WATCH_PROGRESS_HELP
 )

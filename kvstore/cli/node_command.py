@@ -27,7 +27,7 @@ from kvstore.state.errors import StateUnusable
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_NESTED_OPERATIONS_MAX, TXN_OPERATIONS_MAX
 from kvstore.storage.errors import StorageError
 
-EXIT_CANNOT_START: Final = 2
+_EXIT_CANNOT_START: Final = 2
 _OPEN_FILES_MIN: Final = 128  # a node with eight peers keeps about 70 files open
 _REQUEST_BYTES_CEILING: Final = 32 << 20  # half of the largest message between peers
 HELP_SETTINGS: Final = {"help_option_names": ["-h", "--help"], "show_default": True}
@@ -36,31 +36,7 @@ RETENTION_HELP: Final = (
     "revisions. 0 disables auto-compaction."
 )
 WATCH_PROGRESS_HELP: Final = "Interval between progress notifications on idle watches, such as 5s. At least 100ms."
-METRICS_URLS_HELP: Final = "Further URLs that serve only /metrics, /health, /livez, /readyz and /version."
-token_ttl_option = click.option(
-    "--auth-token-ttl",
-    type=click.IntRange(1, 10**9),
-    default=TOKEN_TTL_S,
-    metavar="SECONDS",
-    help="How long an auth token stays valid without being used.",
-)
-audit_log_option = click.option(
-    "--audit-log",
-    type=click.Path(path_type=Path, dir_okay=False),
-    show_default="audit.log in the data directory",
-    help="File that records logins, denials and administrative calls, or - for standard error.",
-)
-host_whitelist_option = click.option(
-    "--host-whitelist",
-    metavar="HOST,…",
-    help="Names under which browsers may call the API without TLS, or * for any. IP addresses, localhost and the "
-    "advertised names always work. Other clients are not checked.",
-)
-index_quota_option = click.option(
-    "--quota-index-bytes",
-    default=INDEX_QUOTA_BYTES,
-    help="Memory of the key index (210 bytes per key plus its length) that raises the NOSPACE alarm. 0: no quota.",
-)
+
 compaction_mode_option = click.option(
     "--auto-compaction-mode",
     type=click.Choice(list(DEFAULT_RETENTION)),
@@ -69,38 +45,68 @@ compaction_mode_option = click.option(
 )
 
 
-def request_limit_options(function: Callable[..., None]) -> Callable[..., None]:
-    """Add `--max-request-bytes` and `--max-txn-ops` to a command."""
-    size = click.option(
+_SHARED_OPTIONS: Final = (
+    click.option(
+        "--quota-index-bytes",
+        default=INDEX_QUOTA_BYTES,
+        help="Memory of the key index (210 bytes per key plus its length) that raises the NOSPACE alarm. 0: no quota.",
+    ),
+    click.option(
         "--max-request-bytes",
         type=click.IntRange(1, _REQUEST_BYTES_CEILING),
         default=REQUEST_BYTES_MAX,
         help="Size of the largest write that this node accepts.",
-    )
-    operations = click.option(
+    ),
+    click.option(
         "--max-txn-ops",
         type=click.IntRange(1, TXN_NESTED_OPERATIONS_MAX),
         default=TXN_OPERATIONS_MAX,
-        help="Most compares, or operations per branch, in a transaction that this node accepts.",
-    )
-    return size(operations(function))
-
-
-def slow_log_options(function: Callable[..., None]) -> Callable[..., None]:
-    """Add `--warning-unary-request-duration` and `--warning-apply-duration` to a command."""
-    request = click.option(
+        help="Maximum number of compares, and of operations per branch, in a transaction sent to this node.",
+    ),
+    click.option(
+        "--auth-token-ttl",
+        type=click.IntRange(1, 10**9),
+        default=TOKEN_TTL_S,
+        metavar="SECONDS",
+        help="How long an auth token stays valid without being used.",
+    ),
+    click.option(
+        "--audit-log",
+        type=click.Path(path_type=Path, dir_okay=False),
+        show_default="audit.log in the data directory",
+        help="File that records logins, denials and administrative calls, or - for standard error.",
+    ),
+    click.option(
+        "--host-whitelist",
+        metavar="HOST,…",
+        help="Names under which browsers may call the API without TLS, or * for any. IP addresses, localhost and the "
+        "advertised names always work. Other clients are not checked.",
+    ),
+    click.option(
         "--warning-unary-request-duration",
         metavar="DURATION",
         default=WARNING_REQUEST_DURATION,
         help="Log requests that take longer than this, with the time per stage. 0: never.",
-    )
-    apply = click.option(
+    ),
+    click.option(
         "--warning-apply-duration",
         metavar="DURATION",
         default=WARNING_APPLY_DURATION,
-        help="Log when applying committed writes blocks the node for longer than this. 0: never.",
-    )
-    return request(apply(function))
+        help="Log when applying decided writes blocks the node for longer than this. 0: never.",
+    ),
+    click.option(
+        "--listen-metrics-urls",
+        metavar="URL,…",
+        help="Further URLs that serve only /metrics, /health, /livez, /readyz and /version.",
+    ),
+)
+
+
+def shared_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the flags for limits, access control and monitoring. `ServerConfig.build` takes their values by name."""
+    for option in reversed(_SHARED_OPTIONS):
+        command = option(command)
+    return command
 
 
 def run_command(command: click.Command, name: str, arguments: Sequence[str] | None = None) -> NoReturn:
@@ -143,4 +149,4 @@ def _describe_source(error: click.ClickException) -> str:
 
 def _exit_with_error(name: str, line: str) -> NoReturn:
     click.echo(f"{name}: {line}", err=True)
-    sys.exit(EXIT_CANNOT_START)
+    sys.exit(_EXIT_CANNOT_START)

@@ -11,18 +11,12 @@ import click
 from kvstore import failpoints
 from kvstore.cli.node_command import (
     HELP_SETTINGS,
-    METRICS_URLS_HELP,
     RETENTION_HELP,
     WATCH_PROGRESS_HELP,
-    audit_log_option,
     compaction_mode_option,
-    host_whitelist_option,
-    index_quota_option,
-    request_limit_options,
     run_command,
     run_node,
-    slow_log_options,
-    token_ttl_option,
+    shared_options,
 )
 from kvstore.cli.tls_flags import TlsFlags, tls_options
 from kvstore.net.tls import CertsDirectory
@@ -139,7 +133,6 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     help="Client URLs in the member list. A host such as 0.0.0.0 is replaced by this machine's address.  "
     "[default: from --listen-client]",
 )
-@click.option("--listen-metrics-urls", metavar="URL,…", help=METRICS_URLS_HELP)
 @click.option("--data-dir", metavar="DIR", help="Data directory, created with mode 0700.  [default: kv-data/ID]")
 @click.option(
     "--certs-dir",
@@ -176,12 +169,7 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     default=QUOTA_BYTES,
     help="Database size in bytes above which writes that add data are rejected (NOSPACE alarm). 0 disables the quota.",
 )
-@index_quota_option
-@request_limit_options
-@token_ttl_option
-@audit_log_option
-@host_whitelist_option
-@slow_log_options
+@shared_options
 @click.option(
     "--watch-progress-interval", metavar="DURATION", default=WATCH_PROGRESS_INTERVAL, help=WATCH_PROGRESS_HELP
 )

@@ -26,10 +26,11 @@ from kvstore.devcluster.members import (
     has_joined,
     next_node_id,
     remove_member,
-    root_options,
+    root_client_options,
 )
 from kvstore.devcluster.processes import (
     Process,
+    describe_exit,
     find_process,
     is_alive,
     is_paused,
@@ -43,7 +44,7 @@ from kvstore.net.ports import HOST, PORTS_PER_NODE, is_free
 from kvstore.net.tls import CertsDirectory
 from kvstore.net.tls.authority import ensure_certificates
 
-READY: Final = b"ready to serve client requests on "  # logged by kv-server, followed by the address
+READY_LINE: Final = b"ready to serve client requests on "  # logged by kv-server, followed by the address
 _KV_SERVER: Final = (sys.executable, "-m", "kvstore.cli.server")
 _TIMEOUT_S: Final = 60.0  # starting or stopping takes a second or two, but far longer on a busy machine
 _REMOVED_EXIT_TIMEOUT_S: Final = 10.0
@@ -120,8 +121,8 @@ class LocalCluster:
         self._exit_codes: dict[Process, int] = {}
         node_ids = range(1, nodes + 1)
         peers = ",".join(f"{i}={HOST}:{self._client_port(i) + 1}" for i in node_ids)
-        self._layout = Layout(int(base_port), {i: ["--peers", peers] for i in node_ids}, secure)
-        self._must_enable_auth = False
+        self._layout = Layout(int(base_port), {i: ["--peers", peers] for i in node_ids}, is_secure=secure)
+        self._needs_auth_setup = False
 
     @classmethod
     def attach(cls, data_dir: Path) -> Self:
@@ -138,10 +139,10 @@ class LocalCluster:
             environment=next(iter(state.nodes.values())).environment,
             server_command=state.server_command,
         )
-        cluster.refresh()
+        cluster.reload_nodes()
         return cluster
 
-    def refresh(self) -> None:
+    def reload_nodes(self) -> None:
         """Take note of the nodes that other processes have added or removed."""
         self._layout = self._file.read_layout() or self._layout
 
@@ -163,11 +164,15 @@ class LocalCluster:
     @property
     def client_options(self) -> dict[str, Any]:
         """The keyword arguments with which a `Client` connects as root. Empty unless the cluster is secured."""
-        return root_options(self.certs)
+        return root_client_options(self.certs)
 
     def endpoint(self, node_id: int) -> str:
         """Return a node's client address as `HOST:PORT`."""
         return self._node(node_id).client
+
+    def peer_address(self, node_id: int) -> str:
+        """Return the address at which other nodes reach a node, as `HOST:PORT`."""
+        return self._node(node_id).peer
 
     def log_path(self, node_id: int) -> Path:
         """Return the file that collects a node's output across restarts."""
@@ -206,21 +211,11 @@ class LocalCluster:
         """Start all nodes without waiting for them to become ready."""
         self.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         with self._file.locked():
-            state = self._file.read()
-            if state is not None:
-                live_ids = [
-                    str(i) for i, node in state.nodes.items() if node.process and self._poll_alive(node.process)
-                ]
-                if live_ids or (is_alive(state.supervisor) and state.supervisor != _this_process()):
-                    detail = f"nodes {', '.join(live_ids)}" if live_ids else f"process {state.supervisor.pid}"
-                    raise ClusterError(
-                        f"a cluster is already running in {self.data_dir} ({detail}): "
-                        f"stop it with kv-cluster down --data-dir {self.data_dir}"
-                    )
+            self._check_not_running()
             self._load_layout()
             if self.certs is not None:
                 ensure_certificates(self.certs.path, nodes=self.node_ids)
-                self._must_enable_auth = True
+                self._needs_auth_setup = True
             nodes = {i: self._node(i) for i in self.node_ids}
             for node in nodes.values():
                 _check_ports_free(node)
@@ -243,13 +238,7 @@ class LocalCluster:
             if state is None:
                 return ()
             processes = {i: node.process for i, node in state.nodes.items() if node.process is not None}
-            for process in processes.values():
-                send_signal(process, signal.SIGTERM)
-                send_signal(process, signal.SIGCONT)
-            wait_until(lambda: not any(map(self._poll_alive, processes.values())), timeout_s=timeout_s)
-            killed_ids = tuple(i for i, process in processes.items() if send_signal(process, signal.SIGKILL))
-            for i in killed_ids:
-                self._wait_killed(processes[i])
+            killed_ids = self._stop_processes(processes, timeout_s=timeout_s)
             self._file.remove()
             return killed_ids
 
@@ -270,7 +259,7 @@ class LocalCluster:
     def add(self, *, learner: bool = False) -> int:
         """Start a node that joins as a voter or as a learner, and return its id. `wait_joined` waits for it."""
         with self._file.locked():
-            self.refresh()
+            self.reload_nodes()
             node_id = next_node_id(self.node_ids)
             self._start_joiner(node_id, ["--learner"] if learner else [], environment=None)
         return node_id
@@ -284,18 +273,17 @@ class LocalCluster:
         """
         with self._lock_node(node_id) as node:
             check_replaceable(node_id, {i: self.endpoint(i) for i in self.node_ids if self.is_alive(i)}, self.certs)
-            self._destroy(node)
+            self._kill_and_delete_data(node)
             self._start_joiner(node_id, ["--replace"], environment=environment)
 
     def remove(self, node_id: int) -> None:
         """Remove a running or dead node from the cluster, and delete its data."""
-        own = self.endpoint(node_id)
-        # Ask the other nodes first, because this one exits when it is removed.
-        remove_member(node_id, sorted(self.endpoints, key=lambda endpoint: endpoint == own), self.certs)
+        self._node(node_id)  # raises for an unknown id
+        remove_member(node_id, {i: self.endpoint(i) for i in self.node_ids}, self.certs)
         with self._lock_node(node_id) as node:
             if (process := node.process) is not None and not is_paused(process):
                 wait_until(lambda: not self._poll_alive(process), timeout_s=_REMOVED_EXIT_TIMEOUT_S)
-            self._destroy(node)
+            self._kill_and_delete_data(node)
             self._save_layout({i: flags for i, flags in self._layout.flags.items() if i != node_id})
             state = self._state()
             self._file.write(replace(state, nodes={i: other for i, other in state.nodes.items() if i != node_id}))
@@ -324,12 +312,8 @@ class LocalCluster:
     def restart(self, node_id: int, *, environment: Mapping[str, str] | None = None) -> None:
         """Stop a node if it is running, and start it again. `environment` adds variables for this start only."""
         with self._lock_node(node_id) as node:
-            if node.process is not None and send_signal(node.process, signal.SIGTERM):
-                process = node.process
-                send_signal(process, signal.SIGCONT)
-                if not wait_until(lambda: not self._poll_alive(process), timeout_s=_TIMEOUT_S):
-                    send_signal(process, signal.SIGKILL)
-                    self._wait_killed(process)
+            if node.process is not None:
+                self._stop_processes({node_id: node.process}, timeout_s=_TIMEOUT_S)
             _check_ports_free(node)
             self._file.write(self._state().with_node(_spawn_node(node, environment)))
 
@@ -366,9 +350,9 @@ class LocalCluster:
 
         for node_id in node_ids or self.node_ids:
             self._wait(node_id, is_serving, "is not serving", timeout_s=timeout_s)
-        if self._must_enable_auth and self.certs is not None:
+        if self._needs_auth_setup and self.certs is not None:
             enable_auth(self.endpoints, self.certs)
-            self._must_enable_auth = False
+            self._needs_auth_setup = False
 
     def health(self, node_id: int, *, timeout_s: float = 1.0) -> Health:
         """Query a node's gRPC health service."""
@@ -411,6 +395,17 @@ class LocalCluster:
         if state is None:
             raise ClusterError(f"no cluster is running in {self.data_dir}: start one with kv-cluster up")
         return state
+
+    def _check_not_running(self) -> None:
+        if (state := self._file.read()) is None:
+            return
+        live_ids = [str(i) for i, node in state.nodes.items() if node.process and self._poll_alive(node.process)]
+        if live_ids or (is_alive(state.supervisor) and state.supervisor != _this_process()):
+            detail = f"nodes {', '.join(live_ids)}" if live_ids else f"process {state.supervisor.pid}"
+            raise ClusterError(
+                f"a cluster is already running in {self.data_dir} ({detail}): "
+                f"stop it with kv-cluster down --data-dir {self.data_dir}"
+            )
 
     def _channel(self, endpoint: str) -> grpc.Channel:
         if self.certs is None:
@@ -468,7 +463,18 @@ class LocalCluster:
         self._file.write(state.with_node(_spawn_node(node, environment)))
         self._save_layout({**self._layout.flags, node_id: flags})
 
-    def _destroy(self, node: NodeState) -> None:
+    def _stop_processes(self, processes: Mapping[int, Process], *, timeout_s: float) -> tuple[int, ...]:
+        """Stop running or paused nodes with SIGTERM. Kill those that outlast `timeout_s`, and return their ids."""
+        for process in processes.values():
+            send_signal(process, signal.SIGTERM)
+            send_signal(process, signal.SIGCONT)
+        wait_until(lambda: not any(map(self._poll_alive, processes.values())), timeout_s=timeout_s)
+        killed_ids = tuple(i for i, process in processes.items() if send_signal(process, signal.SIGKILL))
+        for node_id in killed_ids:
+            self._wait_killed(processes[node_id])
+        return killed_ids
+
+    def _kill_and_delete_data(self, node: NodeState) -> None:
         if node.process is not None:
             send_signal(node.process, signal.SIGKILL)
             self._wait_killed(node.process)
@@ -478,12 +484,12 @@ class LocalCluster:
     @contextlib.contextmanager
     def _lock_node(self, node_id: int) -> Iterator[NodeState]:
         with self._file.locked():
-            self.refresh()
+            self.reload_nodes()
             self._node(node_id)  # raises for an unknown id
             yield self._state().nodes[node_id]
 
-    def _signal(self, node: NodeState, number: signal.Signals) -> Process:
-        if node.process is None or not send_signal(node.process, number):
+    def _signal(self, node: NodeState, signal_number: signal.Signals) -> Process:
+        if node.process is None or not send_signal(node.process, signal_number):
             raise ClusterError(f"node {node.node_id} is already dead: kv-cluster restart {node.node_id} starts it")
         return node.process
 
@@ -501,7 +507,7 @@ class LocalCluster:
             raise ClusterError(f"process {process.pid} is alive {_TIMEOUT_S:g} s after SIGKILL")
 
     def _is_ready(self, node_id: int) -> bool:
-        return READY in self._read_log(node_id)
+        return READY_LINE in self._read_log(node_id)
 
     def _read_log(self, node_id: int) -> bytes:
         node = self._state().nodes[node_id]
@@ -516,10 +522,7 @@ class LocalCluster:
                 f"node {node_id} {problem} after {timeout_s:g} s; its log ends:\n{self.log_tail(node_id)}"
             )
         if not self.is_alive(node_id):
-            code = self.exit_code(node_id)
-            outcome = (
-                "died" if code is None else f"exited with code {code}" if code >= 0 else f"was killed by signal {-code}"
-            )
+            outcome = describe_exit(self.exit_code(node_id))
             raise ClusterError(f"node {node_id} {outcome}; its log ends:\n{self.log_tail(node_id)}")
 
 

@@ -1,10 +1,9 @@
 """The client calls with which local clusters change their membership and enable authentication.
 
-Failures raise `ClusterError`. `certs` holds the certificates of a secured cluster, and is None for any other. Clients
-pass `pipelined=False` to use plain unary RPCs: opening kvclient's stream for batched calls would cost an extra write.
+Failures raise `ClusterError`. `certs` holds the certificates of a secured cluster, and is None for any other.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -19,7 +18,7 @@ _POLL_TIMEOUT_S: Final = 2.0
 _VOTING_ROLES: Final = ("leader", "voter")
 
 
-def root_options(certs: CertsDirectory | None) -> dict[str, Any]:
+def root_client_options(certs: CertsDirectory | None) -> dict[str, Any]:
     """Return the keyword arguments with which a `Client` connects as the user root."""
     if certs is None:
         return {}
@@ -27,11 +26,16 @@ def root_options(certs: CertsDirectory | None) -> dict[str, Any]:
     return {"ca_cert": str(certs.ca.cert), "cert": str(root.cert), "key": str(root.key)}
 
 
+def _connect(endpoints: Iterable[str], certs: CertsDirectory | None, *, timeout_s: float = _TIMEOUT_S) -> Client:
+    # Use unary RPCs, because opening the client's stream for batched calls would cost an extra write.
+    return Client(endpoints, timeout=timeout_s, pipelined=False, **root_client_options(certs))
+
+
 def enable_auth(endpoints: Sequence[str], certs: CertsDirectory) -> None:
     """Enable authentication, with a user root that has a certificate and no password. Idempotent."""
     for attempts_left in reversed(range(3)):  # a leader change can leave the outcome of a step unknown
         try:
-            with Client(endpoints, timeout=_TIMEOUT_S, pipelined=False, **root_options(certs)) as client:
+            with _connect(endpoints, certs) as client:
                 if "root" not in client.auth.users():
                     client.auth.add_user("root", None)
                 if "root" not in client.auth.roles():
@@ -54,18 +58,17 @@ def next_node_id(node_ids: Collection[int]) -> int:
 
 def has_joined(node_id: int, endpoint: str, certs: CertsDirectory | None) -> bool:
     """Return whether the node is now a voter (or learner, if added as one) and has published its client address."""
-    with Client(endpoint, timeout=_POLL_TIMEOUT_S, pipelined=False, **root_options(certs)) as client, suppress(KvError):
+    with _connect([endpoint], certs, timeout_s=_POLL_TIMEOUT_S) as client, suppress(KvError):
         return any(m.member_id == node_id and m.role != "joining" and m.client_urls for m in client.members())
     return False
 
 
-def remove_member(node_id: int, endpoints: Sequence[str], certs: CertsDirectory | None) -> None:
-    """Remove a node from the member list, if it is listed."""
+def remove_member(node_id: int, endpoints: Mapping[int, str], certs: CertsDirectory | None) -> None:
+    """Remove a node from the member list, if it is listed. `endpoints` has the client addresses by node id."""
+    # Ask the other nodes first, because this one exits when it is removed.
+    node_ids = sorted(endpoints, key=lambda i: i == node_id)
     try:
-        with (
-            Client(endpoints, timeout=_TIMEOUT_S, pipelined=False, **root_options(certs)) as client,
-            suppress(NotFound),
-        ):
+        with _connect((endpoints[i] for i in node_ids), certs) as client, suppress(NotFound):
             client.membership.remove(node_id)
     except KvError as error:
         raise ClusterError(f"cannot remove node {node_id}: {error}") from error
@@ -77,7 +80,7 @@ def check_replaceable(node_id: int, live_endpoints: Mapping[int, str], certs: Ce
     if not others:
         raise ClusterError(f"cannot replace node {node_id}: no other node is running")
     try:
-        with Client(others.values(), timeout=_TIMEOUT_S, pipelined=False, **root_options(certs)) as client:
+        with _connect(others.values(), certs) as client:
             voters = {m.member_id for m in client.members(serializable=True) if m.role in _VOTING_ROLES}
     except KvError as error:
         raise ClusterError(f"cannot replace node {node_id}: {error}") from error

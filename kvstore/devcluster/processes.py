@@ -65,12 +65,12 @@ def is_paused(process: Process) -> bool:
     return _status(process) in {psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP}
 
 
-def send_signal(process: Process, number: signal.Signals) -> bool:
+def send_signal(process: Process, signal_number: signal.Signals) -> bool:
     """Send a signal, and return False if the process had already exited."""
     if not is_alive(process):
         return False
     try:
-        os.kill(process.pid, number)
+        os.kill(process.pid, signal_number)
     except ProcessLookupError:
         return False
     return True
@@ -83,6 +83,16 @@ def reap(process: Process) -> int | None:
     except ChildProcessError:
         return None
     return os.waitstatus_to_exitcode(status) if pid == process.pid else None
+
+
+def describe_exit(exit_code: int | None) -> str:
+    """Put a result of `reap` into words, such as "was killed by SIGKILL"."""
+    if exit_code is None:
+        return "died"
+    if exit_code >= 0:
+        return f"exited with code {exit_code}"
+    names = {member.value: member.name for member in signal.Signals}  # real-time signals have no name
+    return f"was killed by {names.get(-exit_code, f'signal {-exit_code}')}"
 
 
 def wait_until(condition: Callable[[], bool], *, timeout_s: float) -> bool:

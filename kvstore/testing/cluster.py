@@ -26,7 +26,7 @@ from kvstore.devcluster.members import (
     has_joined,
     next_node_id,
     remove_member,
-    root_options,
+    root_client_options,
 )
 from kvstore.devcluster.processes import wait_until
 from kvstore.devcluster.state import ClusterError
@@ -98,7 +98,12 @@ class NodeFailed(ClusterError):
 @dataclass(slots=True)
 class _Member:
     config: ServerConfig
-    server: Server | None = None
+    server: Server | None = None  # None while the node is dead
+
+    async def stop(self, *, gracefully: bool) -> None:
+        server, self.server = self.server, None
+        if server is not None:
+            await (server.stop() if gracefully else server.crash())
 
 
 class InProcessCluster:
@@ -195,7 +200,7 @@ class InProcessCluster:
     @property
     def client_options(self) -> dict[str, Any]:
         """The keyword arguments with which a `Client` connects as root. Empty unless the cluster is secured."""
-        return root_options(self.certs)
+        return root_client_options(self.certs)
 
     def endpoint(self, node_id: int) -> str:
         """Look up a node's client address.
@@ -262,7 +267,7 @@ class InProcessCluster:
         """
         member = self._member(node_id)
         check_replaceable(node_id, {i: self.endpoint(i) for i in self.node_ids if self.is_alive(i)}, self.certs)
-        self._run(self._destroy(member, gracefully=False))
+        self._run(self._stop_and_delete_data(member, gracefully=False))
         self._join(NodeId(node_id), replace=True)
 
     def remove(self, node_id: int) -> None:
@@ -274,10 +279,9 @@ class InProcessCluster:
         Raises:
             ClusterError: If the node is the last voter, or the running nodes would not be a quorum.
         """
-        member, own = self._member(node_id), self.endpoint(node_id)
-        # Ask the other nodes first, because this one exits when it is removed.
-        remove_member(node_id, sorted(self.endpoints, key=lambda endpoint: endpoint == own), self.certs)
-        self._run(self._destroy(member, gracefully=True))
+        member = self._member(node_id)
+        remove_member(node_id, {i: self.endpoint(i) for i in self.node_ids}, self.certs)
+        self._run(self._stop_and_delete_data(member, gracefully=True))
         self._set_members({i: other for i, other in self._members.items() if i != node_id})
 
     def _join(self, node_id: NodeId, **flags: bool) -> None:
@@ -307,15 +311,9 @@ class InProcessCluster:
         Raises:
             ClusterError: If the node is unknown or already dead.
         """
-        member = self._member(node_id)
-
-        async def kill() -> None:
-            server, member.server = member.server, None
-            if server is None:
-                raise ClusterError(f"node {node_id} is already dead: restart it first")
-            await server.crash()
-
-        self._run(kill())
+        if not self.is_alive(node_id):
+            raise ClusterError(f"node {node_id} is already dead: restart it first")
+        self._run(self._member(node_id).stop(gracefully=False))
 
     def restart(self, node_id: int) -> None:
         """Start a node from its data directory, first stopping it gracefully if it is running.
@@ -329,14 +327,8 @@ class InProcessCluster:
             ClusterError: If there is no such node.
         """
         member = self._member(node_id)
-
-        async def restart() -> None:
-            server, member.server = member.server, None
-            if server is not None:
-                await server.stop()
-            await self._start_one(member)
-
-        self._run(restart())
+        self._run(member.stop(gracefully=True))
+        self._run(self._start_one(member))
 
     def partition(self, *groups: int | Iterable[int], one_way: bool = False) -> None:
         """Silently drop peer messages between groups of nodes, until `heal`. Repeated calls accumulate.
@@ -405,8 +397,8 @@ class InProcessCluster:
                 raise ClusterError(f"node {node_id} is dead: restart it first")
 
         def all_have_leader() -> bool:
-            members = {NodeId(node_id): self._members[NodeId(node_id)] for node_id in node_ids} or self._members
-            return all(_knows_leader(member.server) for member in members.values() if member.server is not None)
+            members = [self._member(node_id) for node_id in node_ids or self.node_ids]
+            return all(_knows_leader(member.server) for member in members if member.server is not None)
 
         self._run(self._wait_for(all_have_leader, timeout_s, "not every node knows a leader"))
 
@@ -452,10 +444,8 @@ class InProcessCluster:
         )
         return _Member(config)
 
-    async def _destroy(self, member: _Member, *, gracefully: bool) -> None:
-        server, member.server = member.server, None
-        if server is not None:
-            await (server.stop() if gracefully else server.crash())
+    async def _stop_and_delete_data(self, member: _Member, *, gracefully: bool) -> None:
+        await member.stop(gracefully=gracefully)
         await asyncio.gather(*self._exit_tasks)
         shutil.rmtree(member.config.data_dir, ignore_errors=True)
 
@@ -510,10 +500,7 @@ class InProcessCluster:
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _crash_all(self) -> None:
-        servers = [member.server for member in self._members.values() if member.server is not None]
-        for member in self._members.values():
-            member.server = None
-        await asyncio.gather(*self._exit_tasks, *(server.crash() for server in servers))
+        await asyncio.gather(*self._exit_tasks, *(member.stop(gracefully=False) for member in self._members.values()))
 
     # Helpers
 

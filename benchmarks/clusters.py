@@ -1,5 +1,6 @@
 """Local clusters of kvstore and etcd processes behind one interface."""
 
+import os
 import shutil
 import ssl
 import subprocess
@@ -11,14 +12,14 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import psutil
 from kvclient import Client, KvError
 
 from benchmarks import ROOT, BenchmarkError, Json
-from kvstore.devcluster.cluster import LocalCluster
-from kvstore.devcluster.members import next_node_id
+from kvstore.devcluster.cluster import READY_LINE
+from kvstore.devcluster.members import has_joined, next_node_id
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 from kvstore.net.tls.authority import ensure_certificates
 
@@ -43,6 +44,12 @@ class Cluster(ABC):
 
     Per-node measurements are keyed by the node id as a string, as they are in the JSON results.
 
+    Args:
+        directory: Parent of the nodes' data directories and logs.
+        nodes: Initial number of nodes.
+        flags: Extra flags for every node.
+        round_trip_ms: If not 0, a proxy delays the traffic between nodes by this much.
+
     Attributes:
         name: The store's name in the results.
         async_library: The store's asyncio client, a key of `benchmarks.load.clients.ASYNC_CLIENTS`.
@@ -54,40 +61,90 @@ class Cluster(ABC):
     async_library: str
     tls_context: ssl.SSLContext | None = None
 
-    def __init__(self, directory: Path, *, nodes: int = 3) -> None:
+    def __init__(self, directory: Path, *, nodes: int = 3, flags: tuple[str, ...] = (), round_trip_ms: int = 0) -> None:
         self.node_ids = tuple(range(1, nodes + 1))
         self.key_counts: Counter[bytes] = Counter()
         self._credentials: Json = {}
         self._directory = directory
         self._base_port = free_base_port(nodes=nodes)
+        self._flags = flags
+        self._round_trip_ms = round_trip_ms
+        self._proxy: subprocess.Popen[bytes] | None = None
+        self._processes: dict[int, subprocess.Popen[bytes]] = {}
 
     @abstractmethod
+    def _command(self, node_id: int) -> list[str]:
+        """Return a node's command line."""
+
+    @abstractmethod
+    def add(self) -> None:
+        """Add a node, and wait until it votes and serves reads."""
+
+    @abstractmethod
+    def replace(self, node_id: int) -> None:
+        """Replace a dead node with an empty one, and wait until that votes and serves reads."""
+
+    def remove(self, node_id: int) -> None:
+        """Remove a node and delete its data."""
+        self.node_ids = tuple(i for i in self.node_ids if i != node_id)
+        with self._connect(self.node_ids, _STOP_TIMEOUT_S) as client:
+            (member,) = (member for member in client.members() if self._peer_url(node_id) in member.peer_urls)
+            client.membership.remove(member.member_id)
+        self._wait_for_exit(node_id)
+        shutil.rmtree(self.node_dir(node_id))
+
     def start(self) -> None:
         """Start all nodes without waiting for them."""
+        if self._round_trip_ms:
+            # Counted from a node's client port, +1 is its peer port and +2 is the proxy in front of that.
+            routes = (f"{self._port(i) + 2}:{self._port(i) + 1}" for i in self.node_ids)
+            command = [sys.executable, "-m", "benchmarks.delay_proxy", str(self._round_trip_ms), *routes]
+            self._proxy = subprocess.Popen(command, cwd=ROOT, stderr=subprocess.DEVNULL)
+        for node_id in self.node_ids:
+            self.restart(node_id)
 
-    @abstractmethod
     def stop(self) -> None:
-        """Stop all running nodes."""
+        """Kill all processes."""
+        for process in filter(None, (*self._processes.values(), self._proxy)):
+            process.kill()
+            process.wait()
 
-    @abstractmethod
     def kill(self, node_id: int) -> None:
         """Kill a node with SIGKILL and wait for it to exit."""
+        self._processes[node_id].kill()
+        self._processes[node_id].wait()
 
-    @abstractmethod
     def restart(self, node_id: int) -> None:
-        """Start a node on its existing data without waiting for it."""
+        """Stop a node gracefully if it is running, and start it on its existing data without waiting for it."""
+        if node_id in self._processes:
+            self._processes[node_id].terminate()
+            self._wait_for_exit(node_id)
+        command = self._command(node_id)
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(("KV_", "ETCD_"))}
+        with self._log_path(node_id).open("ab") as log:
+            self._processes[node_id] = subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                cwd=ROOT,
+                env=environment,
+                start_new_session=True,
+            )
 
-    @abstractmethod
     def check_alive(self, node_id: int) -> None:
         """Raise `BenchmarkError` with the end of a node's log if the node has exited."""
+        if self._processes[node_id].poll() is not None:
+            tail = self._log_path(node_id).read_text(errors="replace")[-2000:]
+            raise BenchmarkError(f"{self.name} node {node_id} exited; end of its log:\n{tail}")
 
-    @abstractmethod
     def pid(self, node_id: int) -> int:
         """Return a node's process id."""
+        return self._processes[node_id].pid
 
-    @abstractmethod
     def node_dir(self, node_id: int) -> Path:
         """Return a node's data directory."""
+        return self._directory.absolute() / str(node_id)
 
     def endpoint(self, node_id: int) -> str:
         """Return a node's client address as `HOST:PORT`."""
@@ -106,22 +163,18 @@ class Cluster(ABC):
         """Return the id of a node other than the leader."""
         return min(set(self.node_ids) - {self.find_leader()})
 
-    def is_serving(self, node_id: int, *, timeout_s: float = 1.0) -> bool:
-        """Return whether a linearizable read through a node succeeds."""
-        with self._connect([node_id], timeout_s) as client, suppress(KvError):
-            client.get("key-000000000")
-            return True
-        return False
+    def wait_serving(self, *node_ids: int, read_timeout_s: float = 1.0) -> None:
+        """Wait until the given nodes (default: all) serve linearizable reads."""
 
-    def wait_serving(self) -> None:
-        """Wait until every node serves requests."""
-
-        def poll(node_id: int) -> bool:
+        def try_read(node_id: int) -> bool:
             self.check_alive(node_id)
-            return self.is_serving(node_id)
+            with self._connect([node_id], read_timeout_s) as client, suppress(KvError):
+                client.get("key-000000000")
+                return True
+            return False
 
-        for node_id in self.node_ids:
-            wait_until(partial(poll, node_id), f"{self.name} node {node_id} to serve")
+        for node_id in node_ids or self.node_ids:
+            wait_until(partial(try_read, node_id), f"{self.name} node {node_id} to serve")
 
     def read_revision(self, node_id: int, *, timeout_s: float = 5.0) -> int:
         """Return a node's current revision. Raise `KvError` if the node is unavailable."""
@@ -159,6 +212,20 @@ class Cluster(ABC):
     def _port(self, node_id: int) -> int:
         return self._base_port + PORTS_PER_NODE * (node_id - 1)
 
+    def _peer_address(self, node_id: int) -> str:
+        return f"{HOST}:{self._port(node_id) + (2 if self._round_trip_ms else 1)}"
+
+    def _peer_url(self, node_id: int) -> str:
+        return f"http://{self._peer_address(node_id)}"
+
+    def _log_path(self, node_id: int) -> Path:
+        return self._directory / f"{node_id}.log"
+
+    def _wait_for_exit(self, node_id: int) -> None:
+        with suppress(subprocess.TimeoutExpired):
+            self._processes[node_id].wait(_STOP_TIMEOUT_S)
+        self.kill(node_id)
+
     def _poll_leader(self) -> int | None:
         with self._connect(self.node_ids, timeout_s=1.0) as client:
             statuses = zip(self.node_ids, client.status(), strict=True)
@@ -173,56 +240,40 @@ class KvStoreCluster(Cluster):
     name = "kvstore"
     async_library = "kvclient"
 
-    def __init__(
-        self, directory: Path, *, nodes: int = 3, module: str = "kvstore.cli.server", flags: tuple[str, ...] = ()
-    ) -> None:
-        super().__init__(directory, nodes=nodes)
-        self._cluster = LocalCluster(
-            directory,
-            nodes=nodes,
-            base_port=self._base_port,
-            server_command=(sys.executable, "-m", module),
-            server_flags=flags,
-        )
-
-    def start(self) -> None:
-        self._cluster.start()
-
-    def stop(self) -> None:
-        self._cluster.stop()
-
-    def kill(self, node_id: int) -> None:
-        self._cluster.kill(node_id)
-
-    def restart(self, node_id: int) -> None:
-        self._cluster.restart(node_id)
-
-    def check_alive(self, node_id: int) -> None:
-        if not self._cluster.is_alive(node_id):
-            raise BenchmarkError(f"kvstore node {node_id} exited; end of its log:\n{self._cluster.log_tail(node_id)}")
-
-    def pid(self, node_id: int) -> int:
-        process = self._cluster.process(node_id)
-        assert process is not None, f"node {node_id} was never started"
-        return process.pid
-
-    def node_dir(self, node_id: int) -> Path:
-        return self._cluster.node_dir(node_id)
+    def __init__(self, directory: Path, *, module: str = "kvstore.cli.server", **options: Any) -> None:
+        super().__init__(directory, **options)
+        self._module = module
+        peers = ",".join(f"{i}={self._peer_address(i)}" for i in self.node_ids)
+        self._membership_flags = {i: ["--peers", peers] for i in self.node_ids}
 
     def add(self) -> None:
-        """Add a node, and wait until it votes and serves reads."""
-        self._cluster.wait_joined(self._cluster.add(), timeout_s=_START_TIMEOUT_S)
-        self.node_ids = self._cluster.node_ids
-
-    def remove(self, node_id: int) -> None:
-        """Remove a node and delete its data."""
-        self._cluster.remove(node_id)
-        self.node_ids = self._cluster.node_ids
+        self._join(next_node_id(self.node_ids))
 
     def replace(self, node_id: int) -> None:
-        """Replace a dead node with an empty one, and wait until that votes and serves reads."""
-        self._cluster.replace(node_id)
-        self._cluster.wait_joined(node_id, timeout_s=_START_TIMEOUT_S)
+        shutil.rmtree(self.node_dir(node_id))
+        self._join(node_id, "--replace")
+
+    def _join(self, node_id: int, *flags: str) -> None:
+        def is_voter() -> bool:
+            self.check_alive(node_id)
+            # Connecting earlier would add the client's reconnection delay to the measured time.
+            is_ready = READY_LINE in self._log_path(node_id).read_bytes()
+            return is_ready and has_joined(node_id, self.endpoint(node_id), certs=None)
+
+        others = ",".join(self.endpoint(i) for i in self.node_ids if i != node_id)
+        self._membership_flags[node_id] = ["--join", others, *flags]
+        self._log_path(node_id).unlink(missing_ok=True)
+        self.restart(node_id)
+        wait_until(is_voter, f"kvstore node {node_id} to join")
+        self.node_ids = tuple(sorted({*self.node_ids, node_id}))
+
+    def _command(self, node_id: int) -> list[str]:
+        return [
+            *(sys.executable, "-m", self._module, "--id", str(node_id), "--data-dir", str(self.node_dir(node_id))),
+            *("--listen-client", self.endpoint(node_id), "--listen-peer", f"{HOST}:{self._port(node_id) + 1}"),
+            *self._membership_flags[node_id],
+            *self._flags,
+        ]
 
 
 class SecureKvStoreCluster(KvStoreCluster):
@@ -251,74 +302,15 @@ class SecureKvStoreCluster(KvStoreCluster):
             client.auth.enable()
 
 
-class _SubprocessCluster(Cluster):
-    """A cluster with one subprocess per node. With `round_trip_ms`, a proxy delays the traffic between nodes."""
-
-    def __init__(self, directory: Path, *, round_trip_ms: int = 0) -> None:
-        super().__init__(directory)
-        self._round_trip_ms = round_trip_ms
-        self._proxy: subprocess.Popen[bytes] | None = None
-        self._processes: dict[int, subprocess.Popen[bytes]] = {}
-
-    @abstractmethod
-    def _command(self, node_id: int) -> list[str]:
-        """Return a node's command line."""
-
-    def start(self) -> None:
-        if self._round_trip_ms:
-            # Counted from a node's client port, +1 is its peer port and +2 is the proxy in front of that.
-            routes = (f"{self._port(i) + 2}:{self._port(i) + 1}" for i in self.node_ids)
-            command = [sys.executable, "-m", "benchmarks.delay_proxy", str(self._round_trip_ms), *routes]
-            self._proxy = subprocess.Popen(command, cwd=ROOT, stderr=subprocess.DEVNULL)
-        for node_id in self.node_ids:
-            self.restart(node_id)
-
-    def stop(self) -> None:
-        for process in filter(None, (*self._processes.values(), self._proxy)):
-            process.kill()
-            process.wait()
-
-    def kill(self, node_id: int) -> None:
-        self._processes[node_id].kill()
-        self._processes[node_id].wait()
-
-    def restart(self, node_id: int) -> None:
-        if node_id in self._processes:
-            self.kill(node_id)
-        command = self._command(node_id)
-        with self._log_path(node_id).open("ab") as log:
-            self._processes[node_id] = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=ROOT, start_new_session=True
-            )
-
-    def check_alive(self, node_id: int) -> None:
-        if self._processes[node_id].poll() is not None:
-            tail = self._log_path(node_id).read_text(errors="replace")[-2000:]
-            raise BenchmarkError(f"{self.name} node {node_id} exited; end of its log:\n{tail}")
-
-    def pid(self, node_id: int) -> int:
-        return self._processes[node_id].pid
-
-    def node_dir(self, node_id: int) -> Path:
-        return self._directory.absolute() / str(node_id)
-
-    def _peer_address(self, node_id: int) -> str:
-        return f"{HOST}:{self._port(node_id) + (2 if self._round_trip_ms else 1)}"
-
-    def _log_path(self, node_id: int) -> Path:
-        return self._directory / f"{node_id}.log"
-
-
-class EtcdCluster(_SubprocessCluster):
+class EtcdCluster(Cluster):
     """etcd with default settings, except for a quota that fits the uncompacted history."""
 
     name = "etcd"
     async_library = "aetcd"
 
-    def __init__(self, directory: Path, *, program: str, flags: tuple[str, ...] = (), round_trip_ms: int = 0) -> None:
-        super().__init__(directory, round_trip_ms=round_trip_ms)
+    def __init__(self, directory: Path, *, program: str, **options: Any) -> None:
+        super().__init__(directory, **options)
         self._program = program
-        self._flags = flags
         self._cluster_state = "new"
 
     def add(self, node_id: int | None = None) -> None:
@@ -334,33 +326,12 @@ class EtcdCluster(_SubprocessCluster):
             wait_until(try_add, f"etcd to add node {node_id}")
         self.node_ids, self._cluster_state = tuple(sorted((*self.node_ids, node_id))), "existing"
         self.restart(node_id)
-
-        def try_read() -> bool:
-            self.check_alive(node_id)
-            with Client(self.endpoint(node_id), timeout=0.25, pipelined=False) as joiner, suppress(KvError):
-                return joiner.get("missing") is None
-            return False
-
-        wait_until(try_read, f"etcd node {node_id} to serve")
-
-    def remove(self, node_id: int) -> None:
-        """Remove a node and delete its data."""
-        self.node_ids = tuple(i for i in self.node_ids if i != node_id)
-        with Client(map(self.endpoint, self.node_ids), timeout=_STOP_TIMEOUT_S, pipelined=False) as client:
-            (member,) = (member for member in client.members() if self._peer_url(node_id) in member.peer_urls)
-            client.membership.remove(member.member_id)
-        with suppress(subprocess.TimeoutExpired):
-            self._processes[node_id].wait(_STOP_TIMEOUT_S)
-        self.kill(node_id)
-        shutil.rmtree(self.node_dir(node_id))
+        self.wait_serving(node_id, read_timeout_s=0.25)
 
     def replace(self, node_id: int) -> None:
         """Replace a dead node as etcd's guide describes: remove it, then add it again."""
         self.remove(node_id)
         self.add(node_id)
-
-    def _peer_url(self, node_id: int) -> str:
-        return f"http://{self._peer_address(node_id)}"
 
     def _command(self, node_id: int) -> list[str]:
         client_url = f"http://{self.endpoint(node_id)}"
@@ -375,19 +346,4 @@ class EtcdCluster(_SubprocessCluster):
             *("--initial-cluster", ",".join(f"n{i}={url}" for i, url in peer_urls.items())),
             *("--quota-backend-bytes", str(8 << 30)),
             *("--initial-cluster-state", self._cluster_state, *self._flags),
-        ]
-
-
-class DelayedKvStore(_SubprocessCluster):
-    """kvstore with peer addresses that lead through the proxy, which `LocalCluster` cannot configure."""
-
-    name = "kvstore"
-    async_library = "kvclient"
-
-    def _command(self, node_id: int) -> list[str]:
-        return [
-            *(sys.executable, "-m", "kvstore.cli.server"),
-            *("--id", str(node_id), "--data-dir", str(self.node_dir(node_id))),
-            *("--listen-client", self.endpoint(node_id), "--listen-peer", f"{HOST}:{self._port(node_id) + 1}"),
-            *("--peers", ",".join(f"{i}={self._peer_address(i)}" for i in self.node_ids)),
         ]

@@ -1,12 +1,13 @@
 """Control of load generator subprocesses. Each client library gets its own, so that none competes for a GIL."""
 
 import json
+import math
 import select
 import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -46,9 +47,17 @@ class LoadGenerator:
     def run(self, workload: LibraryWorkload) -> Json:
         """Run a workload and return its throughput, latencies and errors."""
         timeout_s = workload.warmup_s + workload.seconds + _RESPONSE_TIMEOUT_S
-        return dict(self.call("run", timeout_s=timeout_s, **asdict(workload)))
+        return dict(self._call("run", timeout_s=timeout_s, **asdict(workload)))
 
-    def call(self, method: str, *, timeout_s: float = _RESPONSE_TIMEOUT_S, **arguments: object) -> Any:
+    def start(self, workload: LibraryWorkload) -> None:
+        """Run a workload in the background until `stop`, without a warm-up. This needs an asyncio library."""
+        self._call("start", **asdict(replace(workload, seconds=math.inf, warmup_s=0.0)))
+
+    def stop(self) -> Json:
+        """End the background workload and return its result."""
+        return dict(self._call("stop"))
+
+    def _call(self, method: str, *, timeout_s: float = _RESPONSE_TIMEOUT_S, **arguments: object) -> Any:
         """Call a method of the worker and return its result."""
         try:
             print(json.dumps([method, arguments]), file=self._requests, flush=True)

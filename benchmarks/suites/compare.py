@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final, Literal
 
 from benchmarks import BenchmarkError, Json
-from benchmarks.clusters import Cluster, DelayedKvStore, EtcdCluster, KvStoreCluster
+from benchmarks.clusters import Cluster, EtcdCluster, KvStoreCluster
 from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_rounds
 from benchmarks.load import workloads
 from benchmarks.load.generator import LoadGenerator
@@ -74,7 +74,7 @@ def _compare_failover(label: str, fault: signal.Signals, target_ratio_max: float
 
 def _compare_with_delay(round_trip_ms: int) -> Benchmark:
     def measure(harness: Harness) -> Json:
-        stores = {s.name: harness.start_cluster(s, round_trip_ms=round_trip_ms) for s in (DelayedKvStore, EtcdCluster)}
+        stores = {s.name: harness.start_cluster(s, round_trip_ms=round_trip_ms) for s in (KvStoreCluster, EtcdCluster)}
         return {label: harness.compare_clusters(stores, load) for label, (load, _) in _NETWORK_WORKLOADS.items()}
 
     def summarize(data: Json) -> Iterator[Row]:

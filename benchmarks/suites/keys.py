@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final
 
 from benchmarks import Json
-from benchmarks.clusters import Cluster, KvStoreCluster, wait_until
+from benchmarks.clusters import Cluster, KvStoreCluster
 from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_rounds, compare_samples
 from benchmarks.load import workloads
 from benchmarks.suites.compare import compare_workload
@@ -28,16 +28,11 @@ def _measure_footprint(harness: Harness) -> Json:
 
 def _restart_follower(cluster: Cluster) -> Json:
     """Kill a follower, and measure the time from its restart until it serves a linearizable read."""
-
-    def poll() -> bool:
-        cluster.check_alive(node_id)
-        return cluster.is_serving(node_id, timeout_s=0.1)  # This timeout limits the result's resolution.
-
     node_id = cluster.find_follower()
     cluster.kill(node_id)
     start = time.monotonic()
     cluster.restart(node_id)
-    wait_until(poll, f"{cluster.name} node {node_id} to serve a read")
+    cluster.wait_serving(node_id, read_timeout_s=0.1)  # This timeout limits the result's resolution.
     return {"restart_ms": (time.monotonic() - start) * 1000}
 
 

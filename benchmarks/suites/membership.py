@@ -14,7 +14,7 @@ from typing import Final
 from kvclient import Client
 
 from benchmarks import Json
-from benchmarks.clusters import EtcdCluster, KvStoreCluster
+from benchmarks.clusters import Cluster, EtcdCluster, KvStoreCluster
 from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_samples
 from benchmarks.settings import Settings
 from kvstore.snapshot.create import SNAPSHOT_CACHE_TTL_S
@@ -29,14 +29,11 @@ _JOINER_MB_MAX: Final = 400
 _CHANGES: Final = {"add": "adding a voter", "follower": "removing a follower", "leader": "removing the leader"}
 
 
-def _start_clusters(harness: Harness, *, etcd_flags: tuple[str, ...] = ()) -> tuple[KvStoreCluster, EtcdCluster]:
-    kvstore, etcd = harness.start_cluster(), harness.start_cluster(EtcdCluster, flags=etcd_flags)
-    assert isinstance(kvstore, KvStoreCluster)
-    assert isinstance(etcd, EtcdCluster)
-    return kvstore, etcd
+def _start_clusters(harness: Harness, *, etcd_flags: tuple[str, ...] = ()) -> list[Cluster]:
+    return [harness.start_cluster(), harness.start_cluster(EtcdCluster, flags=etcd_flags)]
 
 
-def _settle(cluster: KvStoreCluster | EtcdCluster, settings: Settings) -> None:
+def _settle(cluster: Cluster, settings: Settings) -> None:
     time.sleep(_ETCD_SETTLE_S if isinstance(cluster, EtcdCluster) else settings.settle_s)
 
 
@@ -45,7 +42,7 @@ def _measure_changes(harness: Harness) -> Json:
     return harness.run_alternating(variants, rounds=min(harness.settings.rounds, _ROUNDS_MAX))
 
 
-def _grow_and_shrink(cluster: KvStoreCluster | EtcdCluster, settings: Settings) -> Json:
+def _grow_and_shrink(cluster: Cluster, settings: Settings) -> Json:
     """Go from three nodes to five and back."""
     results = {"add": _put_during(cluster.add, cluster, settings)}
     cluster.add()
@@ -54,7 +51,7 @@ def _grow_and_shrink(cluster: KvStoreCluster | EtcdCluster, settings: Settings) 
     return results
 
 
-def _put_during(change: Callable[[], None], cluster: KvStoreCluster | EtcdCluster, settings: Settings) -> Json:
+def _put_during(change: Callable[[], None], cluster: Cluster, settings: Settings) -> Json:
     """Send open-loop unary puts through every node in turn, and return their errors and their longest pause."""
     _settle(cluster, settings)
     endpoints, value = cluster.endpoints_leader_first(), b"v" * settings.value_bytes
@@ -101,7 +98,7 @@ def _measure_replacement(harness: Harness) -> Json:
     return {"keys": settings.large_keys, **harness.run_alternating(variants, rounds=min(settings.rounds, _ROUNDS_MAX))}
 
 
-def _replace_follower(cluster: KvStoreCluster | EtcdCluster, settings: Settings) -> Json:
+def _replace_follower(cluster: Cluster, settings: Settings) -> Json:
     """Measure the time from the first command until the replacement of a dead node votes and serves reads."""
     if isinstance(cluster, KvStoreCluster) and settings.rounds > 1:
         time.sleep(SNAPSHOT_CACHE_TTL_S)  # or a peer would reuse the snapshot that it made for the previous round

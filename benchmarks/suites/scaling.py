@@ -1,21 +1,18 @@
 """Benchmarks of kvstore's resource usage, and of its throughput with more nodes and clients."""
 
-import re
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import closing
 from dataclasses import replace
-from http.client import HTTPConnection
 from typing import Final
 
-from benchmarks import BenchmarkError, Json
+from benchmarks import Json
 from benchmarks.clusters import Cluster
 from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_rounds, compare_samples
 from benchmarks.settings import Settings
+from tests.metrics import scrape
 
 _OVERLOAD_IN_FLIGHT_PER_CLIENT: Final = 32
-_COMMITS_METRIC: Final = "kvstore_log_commits_total"
 
 
 def _measure_nodes(harness: Harness) -> Json:
@@ -71,17 +68,8 @@ def _measure_commits(harness: Harness) -> Json:
     return {
         "in_flight": workload.in_flight,
         "puts": cluster.read_revision(cluster.find_leader()) - 1,  # an empty store is at revision 1
-        "commits": {str(i): _read_commit_count(cluster.endpoint(i)) for i in cluster.node_ids},
+        "commits": {str(i): scrape(cluster.endpoint(i))("kvstore_log_commits_total") for i in cluster.node_ids},
     }
-
-
-def _read_commit_count(endpoint: str) -> float:
-    with closing(HTTPConnection(endpoint, timeout=10)) as connection:
-        connection.request("GET", "/metrics")
-        sample = re.search(rf"^{_COMMITS_METRIC} (\S+)", connection.getresponse().read().decode(), re.MULTILINE)
-    if sample is None:
-        raise BenchmarkError(f"{endpoint} does not export {_COMMITS_METRIC}")
-    return float(sample[1])
 
 
 def _summarize_commits(data: Json) -> Iterator[Row]:

@@ -3,11 +3,10 @@
 Each node has two SQLite files: acceptor.db, the Paxos log, and state.db, the key-value database.
 """
 
-import math
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Final
 
 from kvclient import Client, KvError
@@ -70,9 +69,9 @@ def _record_put_p99(generator: LoadGenerator, settings: Settings, data: Json) ->
     """Run a light put load before and during the block, and add both p99 latencies to `data`."""
     workload = settings.library_workload("put", in_flight=4, keys=settings.large_keys)
     data["before_p99_ms"] = generator.run(replace(workload, seconds=4 * settings.seconds))["p99_ms"]
-    generator.call("start", **asdict(replace(workload, seconds=math.inf, warmup_s=0.0)))
+    generator.start(workload)
     yield
-    data["during_p99_ms"] = generator.call("stop")["p99_ms"]
+    data["during_p99_ms"] = generator.stop()["p99_ms"]
 
 
 def _measure_snapshot(harness: Harness) -> Json:

@@ -1,10 +1,9 @@
 """Helpers that wait for a condition rather than a fixed time, with a timeout long enough for a busy machine."""
 
 import asyncio
+import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
-
-from kvstore.devcluster.processes import wait_until
 
 T = TypeVar("T")
 
@@ -31,6 +30,10 @@ async def start_task(call: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
     return task
 
 
-def until_blocking(condition: Callable[[], bool]) -> None:
-    """Poll `condition` until it is true, without an event loop."""
-    assert wait_until(condition, timeout_s=WAIT_S), "timed out waiting for the condition"
+def until_blocking(condition: Callable[[], T]) -> T:
+    """Poll `condition` without an event loop, and return its first true value."""
+    deadline = time.monotonic() + WAIT_S
+    while not (value := condition()):
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
+        time.sleep(0.02)
+    return value

@@ -26,6 +26,12 @@ def sqlite_copy(state: Path) -> bytes:
         return connection.serialize()
 
 
+def replace_state(directory: Path, content: bytes) -> None:
+    for file in directory.glob("state.db*"):
+        file.unlink()
+    (directory / "state.db").write_bytes(content)
+
+
 @pytest.fixture(scope="module")
 def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create the data directory of a stopped node with two live keys and a deleted one."""
@@ -143,9 +149,7 @@ def test_log_with_an_oversized_txn_from_before_the_limits_is_replayed(tmp_path: 
             client.txn().then(Put("marker", "1"), *[Get("big/", prefix=True)] * 127).commit()
         cluster.kill(1)
         monkeypatch.undo()
-        for file in (data / "1").glob("state.db*"):
-            file.unlink()
-        (data / "1" / "state.db").write_bytes(old_state)
+        replace_state(data / "1", old_state)
         assert admin("recover", data / "1", tmp_path / "last.db", "--accept-data-loss").exit_code == 0
         assert "9 keys" in admin("restore", tmp_path / "last.db", "--data-dir", tmp_path / "new").output
         cluster.restart(1)
@@ -160,9 +164,7 @@ def test_recover_replays_unapplied_log(tmp_path: Path) -> None:
         old_state = sqlite_copy(data / "1" / "state.db")
         for number in range(10):
             client.put("in the log", str(number))
-    for file in (data / "1").glob("state.db*"):
-        file.unlink()
-    (data / "1" / "state.db").write_bytes(old_state)
+    replace_state(data / "1", old_state)
     result = admin("recover", data / "1", tmp_path / "last.db", "--accept-data-loss")
     assert result.exit_code == 0, result.output
     assert " 0 slots" not in result.output

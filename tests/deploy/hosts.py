@@ -11,14 +11,13 @@ import shlex
 import subprocess
 import sys
 import threading
-import urllib.error
-import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
+from tests.http_client import fetch_status_and_body
 from tests.waiting import WAIT_S
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -66,15 +65,7 @@ class Host:
 
     def http(self, port: int, path: str) -> str:
         """Return the status code and body of a GET request, or an empty string if nothing answers."""
-        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        try:
-            response = opener.open(f"http://{self.address}:{port}{path}", timeout=WAIT_S)
-        except urllib.error.HTTPError as error:
-            response = error
-        except OSError:
-            return ""
-        with response:
-            return f"{response.status} {response.read().decode()}"
+        return fetch_status_and_body(f"http://{self.address}:{port}{path}")
 
     def _inside(self, command: Sequence[str]) -> list[str]:
         env = {"PATH": f"{sys.prefix}/bin:/usr/bin", "KV_TIMEOUT": str(WAIT_S)} | self.env

@@ -125,8 +125,7 @@ def test_kv_variables_are_not_inherited(tmp_path: Path, monkeypatch: pytest.Monk
     cluster = LocalCluster(tmp_path / "data", nodes=1, base_port=free_base_port(nodes=1), server_command=FAKE_SERVER)
     cluster.start()
     try:
-        log = cluster.log_path(1)
-        assert wait_until(lambda: log.exists() and "KV_FAKE is None" in log.read_text(), timeout_s=10)
+        until_blocking(lambda: "KV_FAKE is None" in cluster.log_tail(1))
     finally:
         cluster.stop()
 

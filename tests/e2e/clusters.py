@@ -1,10 +1,11 @@
 """Helpers that start, query and write to clusters of real `kv-server` processes."""
 
 import os
+import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -14,7 +15,9 @@ import grpc
 from kvclient import Client, KvError
 from kvproto.etcd import rpc_pb2 as rpc
 
+from kvstore import failpoints
 from kvstore.devcluster.cluster import LocalCluster
+from kvstore.devcluster.processes import send_signal
 from kvstore.net.ports import free_base_port
 from tests.waiting import WAIT_S, until_blocking
 
@@ -138,14 +141,8 @@ def statuses(cluster: LocalCluster) -> dict[int, rpc.StatusResponse]:
 
 def leader_of(cluster: LocalCluster) -> int:
     """Wait for a leader and return its id. If several nodes claim to lead, the highest ballot wins."""
-    leaders: list[tuple[int, int]] = []
-
-    def has_leader() -> bool:
-        leaders.extend((status.raftTerm, i) for i, status in statuses(cluster).items() if status.leader == i)
-        return bool(leaders)
-
-    until_blocking(has_leader)
-    return max(leaders)[1]
+    ballots = until_blocking(lambda: {i: s.raftTerm for i, s in statuses(cluster).items() if s.leader == i})
+    return max(ballots, key=lambda node_id: (ballots[node_id], node_id))
 
 
 def peers_of(cluster: LocalCluster, node_id: int) -> list[int]:
@@ -154,6 +151,18 @@ def peers_of(cluster: LocalCluster, node_id: int) -> list[int]:
 
 def followers_of(cluster: LocalCluster) -> list[int]:
     return peers_of(cluster, leader_of(cluster))
+
+
+def crash_at_failpoint(name: str, *, hit: int = 1) -> dict[str, str]:
+    """Return an environment in which a node kills itself the `hit`-th time it reaches a named place in the code."""
+    return {failpoints.FAILPOINTS_ENV_VAR: f"{name}={hit}"}
+
+
+def kill_at_once(cluster: LocalCluster, node_ids: Sequence[int]) -> None:
+    """Send SIGKILL to all of the nodes before waiting for any of them."""
+    for process in [cluster.process(node_id) for node_id in node_ids]:
+        send_signal(process, signal.SIGKILL)
+    until_blocking(lambda: not any(map(cluster.is_alive, node_ids)))
 
 
 def set_test_keys_to(cluster: LocalCluster, *values: int) -> None:

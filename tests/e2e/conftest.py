@@ -1,4 +1,4 @@
-"""Fixtures that run three-node clusters of real `kv-server` processes."""
+"""Fixtures that run real `kv-server` processes. Each cluster has three nodes."""
 
 import subprocess
 from collections.abc import Iterator, Mapping
@@ -9,6 +9,7 @@ from kvclient import Client
 
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import LONG_ELECTION_TIMEOUT, SHORT_LOG_RETENTION, client_per_node, run_cluster
+from tests.e2e.nodes import Node, unstarted_nodes
 
 
 @pytest.fixture
@@ -44,7 +45,15 @@ def shared_clients(shared_cluster: LocalCluster) -> Iterator[Mapping[int, Client
 
 
 @pytest.fixture
+def nodes(tmp_path: Path) -> Iterator[dict[int, Node]]:
+    """Six nodes, numbered from 1, that the test starts as it needs them."""
+    with unstarted_nodes(tmp_path) as nodes:
+        yield nodes
+
+
+@pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
+    """The mount point of an empty file system of 48 MiB."""
     disk = tmp_path / "disk"
     disk.mkdir()
     result = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=48m", "tmpfs", disk], capture_output=True, check=False)

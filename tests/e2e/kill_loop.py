@@ -24,12 +24,12 @@ from pathlib import Path
 from random import Random
 
 from kvstore.devcluster.cluster import Health, LocalCluster
-from kvstore.devcluster.processes import send_signal, wait_until
-from kvstore.failpoints import FAILPOINT_NAMES, FAILPOINTS_ENV_VAR
-from tests.e2e.clusters import leader_of, peers_of, run_cluster
+from kvstore.devcluster.processes import wait_until
+from kvstore.failpoints import FAILPOINT_NAMES
+from tests.e2e.clusters import crash_at_failpoint, kill_at_once, leader_of, peers_of, run_cluster
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_writes_and_disks
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S
 
 # Join, truncation and snapshot failpoints are left out: no node joins, and the logs are never truncated.
 FAILPOINTS = tuple(point for point in FAILPOINT_NAMES if point.split(".")[0] in {"log_write", "send", "apply"})
@@ -101,11 +101,7 @@ class _KillLoop:
         self._wait_for_failpoints()
 
     def _kill_all(self) -> None:
-        for node_id in self._cluster.node_ids:
-            process = self._cluster.process(node_id)
-            assert process is not None
-            send_signal(process, signal.SIGKILL)
-        until_blocking(lambda: not any(map(self._cluster.is_alive, self._cluster.node_ids)))
+        kill_at_once(self._cluster, self._cluster.node_ids)
         self.report.whole_cluster_kills += 1
         self._record_kill("the whole cluster", was_leader=True)
         armed = self._rng.choice(self._cluster.node_ids)
@@ -114,7 +110,7 @@ class _KillLoop:
         self._wait_for_failpoints()
 
     def _kill(self, node_id: int) -> None:
-        if node_id in self._armed and self._reap(node_id):
+        if node_id in self._armed and self._record_failpoint_crash(node_id):
             return  # it has already crashed at its failpoint
         assert self._load.in_flight >= IN_FLIGHT_MIN, f"only {self._load.in_flight} writes in flight"
         self._cluster.kill(node_id)
@@ -128,7 +124,7 @@ class _KillLoop:
         environment = {}
         if crash_at_hit is not None:
             point = next(self._points)
-            environment[FAILPOINTS_ENV_VAR] = f"{point}={crash_at_hit}"
+            environment = crash_at_failpoint(point, hit=crash_at_hit)
             self._armed[node_id] = point
         self._log(f"starting node {node_id} {environment or ''}")
         self._cluster.restart(node_id, environment=environment)
@@ -140,7 +136,7 @@ class _KillLoop:
         deadline = time.monotonic() + _FAILPOINT_TIMEOUT_S
         while self._armed:
             for node_id in list(self._armed):
-                if self._reap(node_id):
+                if self._record_failpoint_crash(node_id):
                     self._start(node_id, crash_at_hit=None, wait=False)
                 elif time.monotonic() > deadline:
                     self._kill(node_id)
@@ -148,7 +144,7 @@ class _KillLoop:
             wait_until(lambda: any(map(self._has_crashed, self._armed)), timeout_s=0.2)
         self._wait_for_writes(*self._cluster.node_ids)
 
-    def _reap(self, node_id: int) -> bool:
+    def _record_failpoint_crash(self, node_id: int) -> bool:
         """Return whether an armed node has crashed, and if so, record the kill."""
         if self._cluster.is_alive(node_id):
             return False

@@ -17,7 +17,7 @@ class RunningCluster:
 
     data_dir: Path
     base_port: int
-    up: "subprocess.Popen[bytes]"
+    up_process: "subprocess.Popen[bytes]"
     output: Path
 
     @property
@@ -27,20 +27,20 @@ class RunningCluster:
 
     def run(self, *arguments: str) -> str:
         """Run a `kv-cluster` command that must succeed, and return its output."""
-        result = self.attempt(*arguments)
+        result = self.run_unchecked(*arguments)
         assert result.returncode == 0, result.stderr
         return result.stdout
 
-    def attempt(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
+    def run_unchecked(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
         return execute("kv-cluster", *arguments, "--data-dir", str(self.data_dir))
 
-    def client(self, *arguments: str) -> str:
+    def kv_client(self, *arguments: str) -> str:
         result = execute("kv-client", "--endpoints", ",".join(self.endpoints), "--timeout", "30", *arguments)
         assert result.returncode == 0, result.stderr
         return result.stdout
 
-    def wait_for_output(self, line: str) -> bool:
-        return wait_until(lambda: line in self.output.read_text(), timeout_s=WAIT_S)
+    def wait_for_output(self, line: str) -> None:
+        assert wait_until(lambda: line in self.output.read_text(), timeout_s=WAIT_S), self.output.read_text()
 
     def status_row(self, node_id: int) -> str:
         return next(line for line in self.run("status").splitlines() if line.startswith(f"│ {node_id} "))
@@ -61,7 +61,7 @@ def cluster_up(directory: Path, base_port: int, *flags: str) -> Iterator[Running
         )
     try:
         cluster = RunningCluster(data_dir, base_port, up, output)
-        assert cluster.wait_for_output("Ctrl-C stops them."), output.read_text()
+        cluster.wait_for_output("Ctrl-C stops them.")
         yield cluster
     finally:
         up.terminate()

@@ -64,9 +64,11 @@ class Load(abc.ABC):
     def acknowledged(self) -> int:
         return self.acknowledged_by_node.total()
 
-    def wait_for_progress(self, requests: int = 200) -> None:
+    def wait_for_progress(self, *, requests: int = 200) -> None:
+        """Wait until this many more requests have been acknowledged."""
         target = self.acknowledged + requests
-        until_blocking(lambda: self.acknowledged >= target)
+        until_blocking(lambda: self.acknowledged >= target or self._future.done())
+        assert not self._future.done(), self._future.result()  # raises the error that has ended the load
 
     def _connect(self, node_id: int) -> AsyncClient:
         node_ids = [node_id, *peers_of(self._cluster, node_id)]
@@ -78,17 +80,24 @@ class Load(abc.ABC):
 
 
 class WriteLoad(Load):
-    """Writers that each keep one write in flight. `verify.check_writes_and_disks` checks the recorded `writes`."""
+    """Writers that each keep one write in flight, to the keys `load/0000` and up. `writes` records every outcome."""
 
-    def __init__(self, cluster: LocalCluster, *, writers_per_node: int = 24, timeout_s: float = 5.0) -> None:
+    def __init__(
+        self, cluster: LocalCluster, *, writers_per_node: int = 24, key_count: int = 4096, timeout_s: float = 5.0
+    ) -> None:
         super().__init__(cluster, timeout_s=timeout_s)
         self._writers_per_node = writers_per_node
-        self._keys = [b"load/%04d" % number for number in range(4096)]
+        self._keys = [b"load/%04d" % number for number in range(key_count)]
         self._clients: dict[int, AsyncClient] = {}
         self._exit_stack = AsyncExitStack()
         self.writes: list[Write] = []
         self.in_flight = 0
         self.errors: Counter[str] = Counter()
+
+    def acknowledged_puts(self) -> list[tuple[int, bytes, bytes]]:
+        """Return the (revision, key, value) of each acknowledged put, in the order in which a watch reports them."""
+        writes = sorted((write for write in self.writes if write.revision), key=lambda write: write.revision)
+        return [(write.revision, key, write.value) for write in writes for key in write.keys]
 
     def reconnect(self, node_id: int) -> None:
         """Move a restarted node's writers back to it. Their old client stays open for the writes in flight."""

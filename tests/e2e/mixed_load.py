@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 import time
-from collections.abc import Mapping
 from random import Random
 
 from kvclient import AsyncClient, Compare, KvError, UnknownOutcome
@@ -38,40 +37,48 @@ class MixedLoad(Load):
                     group.create_task(self._run_client(node_id, f"{node_id}.{number}"))
 
     async def _run_client(self, node_id: int, name: str) -> None:
-        rng, numbers = Random(name), itertools.count(1)
+        rng, operations = Random(f"pauses of {name}"), RandomOperations(self.recorder, name)
         while not self._stop.is_set():
             # Reconnect regularly, so that a restarted node receives requests again.
             async with self._connect(node_id) as client:
-                last_read: dict[bytes, bytes | None] = {}
                 for _ in range(100):
                     if self._stop.is_set():
                         break
                     await asyncio.sleep(rng.uniform(0, 2 * self._pause_s))
-                    action = choose_action(rng, f"{name}.{next(numbers)}".encode(), last_read)
-                    outcome = await execute(self.recorder, client, name, action)
-                    if isinstance(outcome, Response):
+                    if isinstance(await operations.send_next(client), Response):
                         self.acknowledged_by_node[node_id] += 1
-                        if isinstance(action, Range) and not action.range_end:
-                            last_read[action.key] = outcome.entries[0].value if outcome.entries else None
 
 
-def choose_action(rng: Random, value: bytes, last_read: Mapping[bytes, bytes | None]) -> Action:
-    """Return a random operation. A compare-and-swap expects the value that `last_read` has for its key."""
-    key = rng.choice(_KEYS)
-    kind = rng.random()
-    if kind < 0.4:
-        return Range(key) if kind < 0.3 else Range(_KEYS[0], _KEYS[-1] + b"\0")
-    if kind < 0.7:
-        return Put(key, value)
-    if kind < 0.75:
-        return Delete(key)
-    expected = last_read.get(key)
-    if expected is None:
-        return CompareAndSwap(key, "version", 0, value)
-    return CompareAndSwap(key, "value", expected, value)
+class RandomOperations:
+    """The operations of the client called `name`. Every value that it writes is unique, and padded to `value_bytes`."""
+
+    def __init__(self, recorder: linearizability.Recorder, name: str, *, value_bytes: int = 0) -> None:
+        self._recorder = recorder
+        self._name = name
+        self._rng = Random(name)
+        self._values = (f"{name}.{number}".encode().ljust(value_bytes) for number in itertools.count())
+        self._last_read: dict[bytes, bytes] = {}  # the values that compare-and-swaps expect
+
+    async def send_next(self, client: AsyncClient) -> linearizability.Outcome:
+        action = self._choose_action()
+        outcome = await send_and_record(self._recorder, client, self._name, action)
+        if isinstance(action, Range) and isinstance(outcome, Response):
+            self._last_read.pop(action.key, None)
+            self._last_read.update((entry.key, entry.value) for entry in outcome.entries)
+        return outcome
+
+    def _choose_action(self) -> Action:
+        key, value = self._rng.choice(_KEYS), next(self._values)
+        if key in self._last_read:
+            swap = CompareAndSwap(key, "value", self._last_read[key], value)
+        else:
+            swap = CompareAndSwap(key, "version", 0, value)
+        read_all = Range(_KEYS[0], _KEYS[-1] + b"\0")
+        actions = (Range(key), read_all, Put(key, value), Delete(key), swap)
+        return self._rng.choices(actions, weights=(30, 10, 30, 5, 25))[0]
 
 
-async def execute(
+async def send_and_record(
     recorder: linearizability.Recorder, client: AsyncClient, name: str, action: Action, *, lease: int = 0
 ) -> linearizability.Outcome:
     """Run and record an operation of the client called `name`. A put attaches its key to `lease`."""
@@ -109,7 +116,7 @@ async def _send(client: AsyncClient, action: Action, lease: int) -> Response:
 
 
 def to_logged_slots(decided: list[Value]) -> list[linearizability.LoggedSlot]:
-    """Convert a node's committed log entries to the checker's log format.
+    """Convert a node's decided log entries to the checker's log format.
 
     A retried request can appear in the log more than once. Nodes recognize the copies by the client's session id and
     the request's sequence number. The checker does not know those, so every copy after the first becomes an `Opaque`

@@ -2,8 +2,7 @@
 
 import shutil
 import subprocess
-import urllib.error
-import urllib.request
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,7 +13,10 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 from tests.e2e.clusters import KV_SERVER, call_rpc, environment_without_kv_settings
+from tests.http_client import fetch_status_and_body
 from tests.waiting import WAIT_S, until_blocking
+
+KVSTORE_ETCD = (sys.executable, "-m", "kvstore.cli.etcd")  # kvstore with etcd's command line
 
 
 class Node:
@@ -29,6 +31,12 @@ class Node:
 
     def start(self, *flags: object, **environment: str) -> "Node":
         return self.run((*KV_SERVER, f"--data-dir={self.directory}", *map(str, flags)), **environment)
+
+    def start_with_etcd_flags(self, command: Sequence[str], **environment: str) -> "Node":
+        """Run etcd or `KVSTORE_ETCD`, adding the flags for this node's directory and addresses."""
+        url, peer_url = f"http://{self.client_address}", f"http://{self.peer_address}"
+        flags = (f"--listen-client-urls={url}", f"--advertise-client-urls={url}", f"--listen-peer-urls={peer_url}")
+        return self.run((*command, f"--data-dir={self.directory}", *flags), **environment)
 
     def join(self, *flags: str, node_id: int, via: "Node", **environment: str) -> "Node":
         return self.start(
@@ -83,14 +91,7 @@ class Node:
 
     def http(self, path: str, body: str | None = None) -> str:
         """Return the status code and the body of an HTTP request, or an empty string if nothing listens."""
-        try:
-            response = urllib.request.urlopen(f"http://{self.client_address}{path}", body and body.encode(), WAIT_S)
-        except urllib.error.HTTPError as error:
-            response = error
-        except OSError:
-            return ""
-        with response:
-            return f"{response.status} {response.read().decode()}"
+        return fetch_status_and_body(f"http://{self.client_address}{path}", body)
 
     def call_rpc(self, method: str, request: Any) -> Any:
         with grpc.insecure_channel(self.client_address, options=[("grpc.use_local_subchannel_pool", 1)]) as channel:
@@ -109,6 +110,11 @@ class Node:
 
     def get_test_key(self) -> str:
         return self.call_rpc("KV/Range", rpc.RangeRequest(key=b"key")).kvs[0].value.decode()
+
+
+def peer_list(*members: Node) -> str:
+    """Return the value of `--peers` that gives the nodes the ids 1, 2 and so on."""
+    return ",".join(f"{node_id}={node.peer_address}" for node_id, node in enumerate(members, 1))
 
 
 @contextmanager

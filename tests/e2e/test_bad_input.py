@@ -24,7 +24,6 @@ from tests.waiting import WAIT_S
 pytestmark = pytest.mark.e2e
 
 INVALID = grpc.StatusCode.INVALID_ARGUMENT
-PORT_OFFSETS = {"client": 0, "peer": 1}  # from a node's client port
 
 
 @pytest.fixture(autouse=True)
@@ -150,8 +149,8 @@ def test_binary_keys_and_values(channel: grpc.Channel) -> None:
 )
 def test_wrong_protocol(shared_cluster: LocalCluster, port: str, data: bytes) -> None:
     for node_id in shared_cluster.node_ids:
-        host, _, number = shared_cluster.endpoint(node_id).rpartition(":")
-        connection = socket.create_connection((host, int(number) + PORT_OFFSETS[port]), timeout=30)
+        address = shared_cluster.endpoint(node_id) if port == "client" else shared_cluster.peer_address(node_id)
+        connection = socket.create_connection(address.split(":"), timeout=30)
         with connection, contextlib.suppress(OSError):  # the server may close the connection at any point
             connection.sendall(data)
             connection.shutdown(socket.SHUT_WR)
@@ -161,8 +160,7 @@ def test_wrong_protocol(shared_cluster: LocalCluster, port: str, data: bytes) ->
 
 @pytest.fixture(params=[1, 2, 3], ids="node {}".format)
 def peer_channel(request: pytest.FixtureRequest, shared_cluster: LocalCluster) -> Iterator[tuple[int, grpc.Channel]]:
-    host, _, number = shared_cluster.endpoint(request.param).rpartition(":")
-    with grpc.insecure_channel(f"{host}:{int(number) + PORT_OFFSETS['peer']}") as channel:
+    with grpc.insecure_channel(shared_cluster.peer_address(request.param)) as channel:
         yield request.param, channel
 
 

@@ -2,12 +2,15 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from itertools import takewhile
 
 import pytest
-from kvclient import Event, LeaseLost, Lock, Put
+from kvclient import LeaseLost, Lock
 
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import connect, followers_of, leader_of
+from tests.e2e.load import WriteLoad
+from tests.e2e.verify import check_writes_and_disks
 from tests.waiting import WAIT_S, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -17,53 +20,28 @@ KILLS = 2
 
 def kill_leaders(cluster: LocalCluster, progress) -> None:
     """Kill and restart successive leaders. The counter `progress()` must grow before and after each kill."""
+
+    def wait_for_progress() -> None:
+        target = progress() + 3
+        until_blocking(lambda: progress() > target)
+
     for _ in range(KILLS):
-        before = progress()
-        until_blocking(lambda before=before: progress() > before + 3)
+        wait_for_progress()
         leader = leader_of(cluster)
         cluster.kill(leader)
-        now = progress()
-        until_blocking(lambda now=now: progress() > now + 3)
+        wait_for_progress()
         cluster.restart(leader)
         cluster.wait_serving()
 
 
 def test_watch_delivers_each_event_once_across_leader_kills(cluster):
-    stop = threading.Event()
-    received: list[Event] = []
-
-    def write() -> None:
-        with connect(cluster) as client:
-            number = 0
-            while not stop.is_set():
-                client.put(f"n/{number % 7}", str(number))
-                number += 1
-            client.put("n/end", "")
-
-    def watch() -> None:
-        with connect(cluster) as client, client.watch("n/", prefix=True) as events:
-            watch_started.set()
-            for event in events:
-                received.append(event)
-                if event.key == b"n/end":
-                    return
-
-    watch_started = threading.Event()
-    with ThreadPoolExecutor(2) as pool:
-        watcher = pool.submit(watch)
-        assert watch_started.wait(WAIT_S)
-        writer = pool.submit(write)
-        try:
-            kill_leaders(cluster, progress=lambda: len(received))
-        finally:
-            stop.set()
-        writer.result(WAIT_S)
-        watcher.result(WAIT_S)
-
-    with connect(cluster) as client, client.watch("n/", prefix=True, start_revision=1) as events:
-        history = [next(events) for _ in received]
-    assert received == history
-    assert [event.value for event in received[:-1]] == [b"%d" % number for number in range(len(received) - 1)]
+    with ThreadPoolExecutor(1) as pool, connect(cluster) as client, client.watch("load/", prefix=True) as events:
+        reader = pool.submit(list, takewhile(lambda event: event.key != b"load/end", events))
+        with WriteLoad(cluster, writers_per_node=1, timeout_s=WAIT_S) as load:
+            kill_leaders(cluster, progress=lambda: load.acknowledged)
+        client.put("load/end", "")
+        received = reader.result(WAIT_S)
+    assert [(event.revision, event.key, event.value) for event in received] == load.acknowledged_puts()
 
 
 def test_watch_fails_over_from_paused_node(cluster):
@@ -105,39 +83,14 @@ def test_lock_stays_exclusive_across_leader_kills(cluster):
 
 
 @pytest.mark.parametrize("kills", [6, pytest.param(20, marks=pytest.mark.long)])
-def test_writes_apply_exactly_once_across_leader_kills(cluster, clients, kills):
-    """The puts are unconditional, so a retry that was applied twice would show in the keys' versions."""
-    stop = threading.Event()
-    counts = [0] * 16  # acknowledged writes per writer
-
-    def write(writer: int) -> list[int]:
-        revisions = []
-        with connect(cluster) as client:
-            while not stop.is_set():
-                value = f"{writer}.{counts[writer]}"
-                result = client.txn().then(Put("total", value), Put(f"writer/{writer:02}", value)).commit()
-                revisions.append(result.revision)
-                counts[writer] += 1
-        return revisions
-
-    def wait_for_all_writers() -> None:
-        targets = [count + 10 for count in counts]
-        until_blocking(lambda: all(count >= target for count, target in zip(counts, targets, strict=True)))
-
-    with ThreadPoolExecutor(len(counts)) as pool:
-        futures = [pool.submit(write, writer) for writer in range(len(counts))]
-        try:
-            for _ in range(kills):
-                wait_for_all_writers()
-                leader = leader_of(cluster)
-                cluster.kill(leader)
-                cluster.restart(leader)
-                cluster.wait_serving()
-        finally:
-            stop.set()
-        revisions = [revision for future in futures for revision in future.result()]
-
-    assert len(set(revisions)) == len(revisions) == sum(counts)
-    for client in clients.values():
-        assert client.get("total").version == sum(counts)
-        assert [kv.version for kv in client.get_prefix("writer/")] == counts
+def test_writes_apply_exactly_once_across_leader_kills(cluster, kills):
+    """Each write has a unique value, so a retry that was applied twice would appear twice in the nodes' histories."""
+    with WriteLoad(cluster, writers_per_node=5, timeout_s=WAIT_S) as load:
+        for _ in range(kills):
+            load.wait_for_progress()
+            leader = leader_of(cluster)
+            cluster.kill(leader)
+            cluster.restart(leader)
+            cluster.wait_serving()
+    assert not load.errors
+    check_writes_and_disks(cluster, load.writes)

@@ -51,8 +51,8 @@ def stable_cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 def test_write_is_immediately_visible_on_every_node(clients: Clients) -> None:
     revisions = []
     for round_ in range(3):
-        for number, writer in clients.items():
-            written = f"{round_} through {number}"
+        for node_id, writer in clients.items():
+            written = f"{round_} through {node_id}"
             revisions.append(writer.put("key", written).revision)
             for reader in clients.values():
                 assert get_value(reader, "key") == written.encode()
@@ -84,7 +84,7 @@ def test_five_nodes_tolerate_two_failures(tmp_path: Path) -> None:
 
 def test_full_restart_keeps_data_revisions_and_ballots(cluster: LocalCluster, clients: Clients) -> None:
     last = [client.put(f"key {number}", f"value {number}").revision for number, client in clients.items()][-1]
-    rounds = {node_id: status.raftTerm for node_id, status in statuses(cluster).items()}
+    ballot_rounds = {node_id: status.raftTerm for node_id, status in statuses(cluster).items()}
 
     assert cluster.stop() == (), "these nodes did not stop gracefully and were killed"
     cluster.start()
@@ -94,7 +94,7 @@ def test_full_restart_keeps_data_revisions_and_ballots(cluster: LocalCluster, cl
         for number in clients:
             assert get_value(client, f"key {number}") == f"value {number}".encode()
     for node_id, status in statuses(cluster).items():
-        assert status.raftTerm >= rounds[node_id]
+        assert status.raftTerm >= ballot_rounds[node_id]
     assert clients[1].put("after", "the stop").revision == last + 1
 
 

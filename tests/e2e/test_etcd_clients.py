@@ -15,9 +15,10 @@ from pathlib import Path
 import pytest
 
 from kvstore.devcluster.cluster import LocalCluster
-from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
+from kvstore.net.ports import HOST, free_base_port
 from tests.e2e.clusters import leader_of, peers_of
 from tests.e2e.etcdctl import Etcdctl
+from tests.e2e.nodes import KVSTORE_ETCD, Node
 from tests.waiting import WAIT_S, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -108,18 +109,16 @@ def run_rounds(*program: str, **environment: str) -> Iterator[Callable[[], None]
         text=True,
         env={**os.environ, **environment},
     ) as process:
-        assert process.stdout is not None
-        assert process.stderr is not None
-        readline = process.stdout.readline
 
         def next_round() -> None:
-            assert readline().strip().isdigit(), process.communicate()[1]
+            assert process.stdout.readline().strip().isdigit(), process.communicate()[1]
 
         yield next_round
         _, stderr = process.communicate()
         assert process.returncode == 0, stderr
 
 
+@pytest.mark.needs("etcdctl")
 def test_etcd3_and_etcdctl_survive_leader_kill(cluster: LocalCluster) -> None:
     """An election and a lock that etcdctl holds before the failover are still held after it."""
     leader = leader_of(cluster)
@@ -129,16 +128,13 @@ def test_etcd3_and_etcdctl_survive_leader_kill(cluster: LocalCluster) -> None:
         sys.executable, str(etcd3), others[0], PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION="python"
     ) as next_round:
         next_round()
-        if shutil.which("etcdctl") is None:
+        etcdctl = Etcdctl(*others)
+        with etcdctl.stream("elect", "job", "me") as read_election, etcdctl.stream("lock", "tool") as read_lock:
+            owner_keys = {read_election().strip(), read_lock().strip()}
             cluster.kill(leader)
-        else:
-            etcdctl = Etcdctl(*others)
-            with etcdctl.stream("elect", "job", "me") as read_election, etcdctl.stream("lock", "tool") as read_lock:
-                owner_keys = {read_election().strip(), read_lock().strip()}
-                cluster.kill(leader)
-                for check in (check_keys, check_leases, check_locks_and_elections):
-                    check(etcdctl)
-                assert owner_keys <= set(etcdctl("get", "", "--prefix", "--keys-only").split())
+            for check in (check_keys, check_leases, check_locks_and_elections):
+                check(etcdctl)
+            assert owner_keys <= set(etcdctl("get", "", "--prefix", "--keys-only").split())
         next_round()
         next_round()
 
@@ -163,33 +159,19 @@ def test_go_client_survives_leader_kill(cluster: LocalCluster, tmp_path: Path) -
 
 
 @pytest.mark.needs("etcdctl")
-def test_cluster_starts_from_etcd_command_line(tmp_path: Path) -> None:
-    wrapper = tmp_path / "etcd"
-    wrapper.write_text(f'#!/bin/sh\nexec {sys.executable} -m kvstore.cli.etcd "$@"\n', encoding="utf-8")
-    wrapper.chmod(0o755)
-    base = free_base_port()
-    ports = {name: base + PORTS_PER_NODE * number for number, name in enumerate("abc")}
-    cluster = ",".join(f"{name}=http://{HOST}:{port + 1}" for name, port in ports.items())
-    etcdctl = Etcdctl(*(f"{HOST}:{port}" for port in ports.values()))
-    with ExitStack() as stack:
-        for name, port in ports.items():
-            client, peer = f"http://{HOST}:{port}", f"http://{HOST}:{port + 1}"
-            command = [
-                *(str(wrapper), "--name", name, "--data-dir", str(tmp_path / f"{name}.etcd")),
-                *("--listen-client-urls", client, "--advertise-client-urls", client),
-                *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
-                *("--initial-cluster", cluster, "--initial-cluster-token", "t", "--initial-cluster-state", "new"),
-            ]
-            log = stack.enter_context((tmp_path / f"{name}.log").open("wb"))
-            process = subprocess.Popen(command, stderr=log)
-            stack.callback(process.wait)
-            stack.callback(process.terminate)
-        until_blocking(lambda: etcdctl.run("put", "key", "value").returncode == 0)
-
-        assert etcdctl("get", "key", "--print-value-only") == "value\n"
-        members = json.loads(etcdctl("member", "list", "-w", "json"))["members"]
-        assert [member["name"] for member in members] == ["a", "b", "c"]
-        etcdctl("endpoint", "health")
+def test_cluster_starts_from_etcd_command_line(nodes: dict[int, Node]) -> None:
+    members = {"a": nodes[1], "b": nodes[2], "c": nodes[3]}
+    peers = ",".join(f"{name}=http://{node.peer_address}" for name, node in members.items())
+    cluster_flags = ("--initial-cluster", peers, "--initial-cluster-token", "t", "--initial-cluster-state", "new")
+    for name, node in members.items():
+        own_flags = ("--name", name, "--initial-advertise-peer-urls", f"http://{node.peer_address}")
+        node.start_with_etcd_flags((*KVSTORE_ETCD, *own_flags, *cluster_flags))
+    etcdctl = Etcdctl(*(node.wait_voting().client_address for node in members.values()))
+    etcdctl("put", "key", "value")
+    assert etcdctl("get", "key", "--print-value-only") == "value\n"
+    listed = json.loads(etcdctl("member", "list", "-w", "json"))["members"]
+    assert [member["name"] for member in listed] == ["a", "b", "c"]
+    etcdctl("endpoint", "health")
 
 
 def test_etcd_service_notifies_systemd_and_honours_host_whitelist(tmp_path: Path) -> None:
@@ -205,7 +187,7 @@ def test_etcd_service_notifies_systemd_and_honours_host_whitelist(tmp_path: Path
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd, ExitStack() as stack:
         systemd.bind(environment["NOTIFY_SOCKET"])
         systemd.settimeout(WAIT_S)
-        process = stack.enter_context(subprocess.Popen([sys.executable, "-m", "kvstore.cli.etcd"], env=environment))
+        process = stack.enter_context(subprocess.Popen(KVSTORE_ETCD, env=environment))
         stack.callback(process.terminate)
         assert systemd.recv(100) == b"READY=1"
         for host, status in (("advertised", 200), ("second", 200), ("evil", 403)):

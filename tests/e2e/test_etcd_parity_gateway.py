@@ -1,7 +1,6 @@
 """Differential test of the JSON gateway: a real etcd and a kvstore node return the same statuses and bodies."""
 
 import base64
-import http.client
 import json
 from urllib.request import urlopen
 
@@ -9,6 +8,7 @@ import pytest
 
 from kvstore.testing.cluster import InProcessCluster
 from tests.client.etcd import etcd
+from tests.http_client import fetch_status_and_body
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
 
@@ -93,12 +93,8 @@ def _get_lines(endpoint: str, path: str) -> set[bytes]:
 
 
 def _post(endpoint: str, path: str, body: object) -> tuple[int, object]:
-    connection = http.client.HTTPConnection(endpoint, timeout=60)
-    connection.request("POST", f"/v3/{path}", json.dumps(body))
-    response = connection.getresponse()
-    document = json.loads(response.read())
-    connection.close()
-    return response.status, _normalize(document)
+    status, _, text = fetch_status_and_body(f"http://{endpoint}/v3/{path}", json.dumps(body)).partition(" ")
+    return int(status), _normalize(json.loads(text))
 
 
 def _normalize(document: object) -> object:

@@ -2,7 +2,6 @@
 
 import json
 import re
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -12,29 +11,19 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from tests.e2e.etcdctl import Etcdctl
-from tests.e2e.nodes import Node, unstarted_nodes
+from tests.e2e.nodes import KVSTORE_ETCD, Node, unstarted_nodes
 from tests.waiting import until_blocking
 
 pytestmark = pytest.mark.e2e
 
-KVSTORE_ETCD = (sys.executable, "-m", "kvstore.cli.etcd")  # kvstore with etcd's command line
 UNKNOWN_ID = 99
-
-
-def start(program: Sequence[str], node: Node, **environment: str) -> Node:
-    flags = (
-        f"--listen-client-urls=http://{node.client_address}",
-        f"--advertise-client-urls=http://{node.client_address}",
-    )
-    return node.run(
-        (*program, f"--data-dir={node.directory}", f"--listen-peer-urls=http://{node.peer_address}", *flags),
-        **environment,
-    )
 
 
 def start_first_member(program: Sequence[str], node: Node) -> None:
     url = f"http://{node.peer_address}"
-    start(program, node, ETCD_NAME="b", ETCD_INITIAL_CLUSTER=f"b={url}", ETCD_INITIAL_ADVERTISE_PEER_URLS=url)
+    node.start_with_etcd_flags(
+        program, ETCD_NAME="b", ETCD_INITIAL_CLUSTER=f"b={url}", ETCD_INITIAL_ADVERTISE_PEER_URLS=url
+    )
     wait_started(node, "b")
 
 
@@ -131,7 +120,7 @@ def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> 
         # `etcdctl member list` is linearizable, and etcd has no quorum now.
         unstarted = [(m.peerURLs, m.clientURLs, m.isLearner) for m in one.member_rpc("List").members if not m.name]
         assert unstarted == [([f"http://{two.peer_address}"], [], False)]
-        wait_started(start(program, two, **environment), "a", "b")
+        wait_started(two.start_with_etcd_flags(program, **environment), "a", "b")
         assert two.get_test_key() == "value"
 
         one.restart(
@@ -157,7 +146,7 @@ def test_mistyped_url_and_wiped_member(tmp_path: Path) -> None:
             key: text.replace(mistyped.peer_address, two.peer_address)
             for key, text in add_member(one, "a", mistyped).items()
         }
-        log = start(KVSTORE_ETCD, two, **environment).wait_exit(status=2)
+        log = two.start_with_etcd_flags(KVSTORE_ETCD, **environment).wait_exit(status=2)
         assert f"no member has the peer URL http://{two.peer_address}" in log
         one.put_test_key("value")
 

@@ -14,7 +14,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from tests.client.etcd import etcd
 from tests.e2e.clusters import call_rpc, run_cluster
 from tests.state.helpers import delete, put, txn
-from tests.waiting import until
+from tests.waiting import WAIT_S, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcd")]
 
@@ -22,17 +22,18 @@ KEYS = [b"a", b"aa", b"b", b"\xff", b"\0"]
 RANGE_ENDS = [b"", b"", b"\0", b"aa", b"b", b"c", b"a", b"\xff\xff"]
 NOPUT, NODELETE = rpc.WatchCreateRequest.NOPUT, rpc.WatchCreateRequest.NODELETE
 
+ALL_WATCHES = -1  # the watch id in the response to a progress request
 CANCELS = [rpc.WatchRequest(cancel_request=rpc.WatchCancelRequest(watch_id=watch_id)) for watch_id in range(10)]
 
 WRITES = {
-    rpc.PutRequest: "/etcdserverpb.KV/Put",
-    rpc.DeleteRangeRequest: "/etcdserverpb.KV/DeleteRange",
-    rpc.TxnRequest: "/etcdserverpb.KV/Txn",
-    rpc.CompactionRequest: "/etcdserverpb.KV/Compact",
+    rpc.PutRequest: "KV/Put",
+    rpc.DeleteRangeRequest: "KV/DeleteRange",
+    rpc.TxnRequest: "KV/Txn",
+    rpc.CompactionRequest: "KV/Compact",
 }
 
 
-class Server:
+class WatchStream:
     """One watch stream to a server. Records events per watch id, and all other responses in arrival order."""
 
     def __init__(self, endpoint: str) -> None:
@@ -44,12 +45,16 @@ class Server:
         self._request_count = 0
         self.reader = asyncio.create_task(self._read())
 
+    @property
+    def first_progress(self) -> rpc.WatchResponse | None:
+        return next((response for response in self.control_responses if response.watch_id == ALL_WATCHES), None)
+
     async def revision(self) -> int:
         return (await call_rpc(self.channel, "KV/Range", rpc.RangeRequest(key=b"a"))).header.revision
 
     async def write(self, request: Message) -> None:
         with contextlib.suppress(grpc.RpcError):  # a compaction's revision may be out of range
-            await self.channel.unary_unary(WRITES[type(request)])(request.SerializeToString())
+            await call_rpc(self.channel, WRITES[type(request)], request)
 
     async def send(self, request: rpc.WatchRequest) -> None:
         """Send a request and wait until it is processed. Some get no response, so a marker watch follows each."""
@@ -108,7 +113,7 @@ def random_requests(rng: Random, *, revision: int) -> list[Message]:
 
 async def compare(endpoints: list[str], *, seeds: int) -> None:
     for seed in range(seeds):
-        theirs, ours = servers = [Server(endpoint) for endpoint in endpoints]
+        theirs, ours = servers = [WatchStream(endpoint) for endpoint in endpoints]
         for request in random_requests(Random(seed), revision=await theirs.revision()):
             if isinstance(request, rpc.CompactionRequest) or request in CANCELS:
                 await wait_for_same_events(ours, theirs)  # events in flight would make the result depend on timing
@@ -129,7 +134,7 @@ def watch_id_of(request: rpc.WatchRequest) -> int:
     return request.cancel_request.watch_id or request.create_request.watch_id
 
 
-async def wait_for_same_events(ours: Server, theirs: Server) -> None:
+async def wait_for_same_events(ours: WatchStream, theirs: WatchStream) -> None:
     try:
         await until(lambda: (ours.events, ours.compacted) == (theirs.events, theirs.compacted))
     except TimeoutError:
@@ -138,16 +143,16 @@ async def wait_for_same_events(ours: Server, theirs: Server) -> None:
 
 async def check_requested_progress(endpoint: str) -> None:
     """Kubernetes serves a list from its cache once a progress response has reached the current revision."""
-    server = Server(endpoint)
+    server = WatchStream(endpoint)
     start = await server.revision() + 1
     for key in (b"watched", b"watched", b"other"):
         await server.write(put(key))
     await server.send(rpc.WatchRequest(create_request={"key": b"watched", "start_revision": start}))
-    # A progress response has watch id -1.
-    while server.control_responses[-1].watch_id != -1:  # etcd drops the request while a watch is catching up
-        await server.call.write(rpc.WatchRequest(progress_request={}).SerializeToString())
-        await asyncio.sleep(0.02)
-    assert server.control_responses[-1] == rpc.WatchResponse(header={"revision": start + 2}, watch_id=-1)
+    # etcd drops the request while a watch is catching up, so repeat it.
+    async with asyncio.timeout(WAIT_S):
+        while server.first_progress is None:
+            await server.send(rpc.WatchRequest(progress_request={}))
+    assert server.first_progress == rpc.WatchResponse(header={"revision": start + 2}, watch_id=ALL_WATCHES)
     assert len(server.events[0]) == 2
     await server.close()
 

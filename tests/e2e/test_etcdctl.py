@@ -196,11 +196,9 @@ def test_endpoint_health(etcdctl: Etcdctl, shared_cluster: LocalCluster) -> None
 
 
 def test_member_list(etcdctl: Etcdctl, shared_cluster: LocalCluster) -> None:
-    ports = [int(endpoint.rpartition(":")[2]) for endpoint in shared_cluster.endpoints]
-
     assert etcdctl("member", "list").splitlines() == [
-        f"{i}, started, node{i}, http://127.0.0.1:{port + 1}, http://127.0.0.1:{port}, false"
-        for i, port in enumerate(ports, start=1)
+        f"{i}, started, node{i}, http://{shared_cluster.peer_address(i)}, http://{shared_cluster.endpoint(i)}, false"
+        for i in shared_cluster.node_ids
     ]
     assert "STATUS" in etcdctl("member", "list", "-w", "table")
     members = json.loads(etcdctl("member", "list", "-w", "json"))["members"]

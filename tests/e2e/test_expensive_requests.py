@@ -1,8 +1,6 @@
 """Three real nodes reject small requests that would cost gigabytes, and keep serving."""
 
 import json
-from contextlib import closing
-from http.client import HTTPConnection
 from pathlib import Path
 
 import grpc
@@ -14,6 +12,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import LONG_ELECTION_TIMEOUT, call_rpc, connect, leader_of, run_cluster
+from tests.http_client import fetch_status_and_body
 from tests.state.helpers import get, put, txn
 from tests.waiting import WAIT_S
 
@@ -29,10 +28,8 @@ def check_rejected(endpoint: str, prefix: bytes, limit: str) -> None:
     with grpc.insecure_channel(endpoint) as channel, pytest.raises(grpc.RpcError, match=limit) as caught:
         call_rpc(channel, "KV/Txn", request)
     assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-    with closing(HTTPConnection(endpoint, timeout=WAIT_S)) as http:
-        http.request("POST", "/v3/kv/txn", MessageToJson(request))
-        response = http.getresponse()
-        assert (response.status, json.load(response)["message"]) == (429, caught.value.details())
+    status, _, body = fetch_status_and_body(f"http://{endpoint}/v3/kv/txn", MessageToJson(request)).partition(" ")
+    assert (status, json.loads(body)["message"]) == ("429", caught.value.details())
     with Client(endpoint, timeout=WAIT_S) as client:
         for writes in ([Put("marker", "")], []):
             with pytest.raises(ResourceExhausted, match=f"{limit}.*paginated"):
@@ -61,9 +58,7 @@ def test_cluster_survives_expensive_requests(tmp_path: Path) -> None:
                 request = put(b"deep").SerializeToString() + b"\x7b" * depth + b"\x7c" * depth
                 channel.unary_unary("/etcdserverpb.KV/Put")(request, timeout=WAIT_S)
 
-        process = cluster.process(leader)
-        assert process is not None
-        node = psutil.Process(process.pid)
+        node = psutil.Process(cluster.process(leader).pid)
         for node_id, prefix, limit in ((leader, b"big/", "16 MiB"), (follower, b"small/", "100000 keys")):
             before_s = node.cpu_times().user
             check_rejected(cluster.endpoint(node_id), prefix, limit)

@@ -25,11 +25,11 @@ def test_failover_and_rejoin_while_idle_connections_fill_both_ports(tmp_path: Pa
     command = server_with_prelude("import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (128, 128))")
     with run_cluster(tmp_path, server_command=command) as cluster, ExitStack() as sockets:
         leader = leader_of(cluster)
-        for endpoint in cluster.endpoints:
-            host, client_port = endpoint.split(":")
-            # The peer port follows the client port. Each gets more connections than the node has file descriptors.
-            for port in [int(client_port), int(client_port) + 1] * 140:
-                sockets.enter_context(socket.create_connection((host, port))).sendall(PREFACE + frame(SETTINGS, 0, 0))
+        for node_id in cluster.node_ids:
+            # Each port gets more connections than the node has file descriptors.
+            for address in [cluster.endpoint(node_id), cluster.peer_address(node_id)] * 140:
+                connection = sockets.enter_context(socket.create_connection(address.split(":")))
+                connection.sendall(PREFACE + frame(SETTINGS, 0, 0))
 
         cluster.kill(leader)
         with connect(cluster) as client:

@@ -1,6 +1,5 @@
 """Three real nodes keep their leader and their clients' locks while they read and delete 200,000 keys."""
 
-import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
@@ -12,6 +11,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import call_rpc, client_per_node, leader_of, status_of
+from tests.e2e.etcdctl import Etcdctl
 from tests.state.helpers import compact, delete, get, grant, put, revoke, txn
 
 pytestmark = pytest.mark.e2e
@@ -68,15 +68,9 @@ def test_leader_and_locks_survive(cluster: LocalCluster, method: str, command: A
         leader, follower = channels[leader_id], channels[leader_id % 3 + 1]
         clients = stack.enter_context(client_per_node(cluster))
         locks = [stack.enter_context(client.lock(f"lock{n}", ttl=5)) for n, client in clients.items()]
-        holder = stack.enter_context(
-            subprocess.Popen(
-                ["etcdctl", f"--endpoints={cluster.endpoint(leader_id % 3 + 1)}", "lock", "--ttl=5", "etcdctl"],
-                stdout=subprocess.PIPE,
-            )
-        )
-        stack.callback(holder.kill)
-        assert holder.stdout is not None
-        lock_keys = [holder.stdout.readline().strip(), *(lock.key for lock in locks)]
+        etcdctl = Etcdctl(cluster.endpoint(leader_id % 3 + 1))
+        read_line = stack.enter_context(etcdctl.stream("lock", "--ttl=5", "etcdctl"))
+        lock_keys = [read_line().strip().encode(), *(lock.key for lock in locks)]
 
         if lease:
             request = rpc.LeaseTimeToLiveRequest(ID=lease, keys=True)

@@ -3,7 +3,6 @@
 import shlex
 import shutil
 import signal
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -13,23 +12,13 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 import kvstore
 from kvstore.paxos.types import LATEST_CLUSTER_VERSION
-from tests.e2e.clusters import KV_SERVER
-from tests.e2e.nodes import Node, unstarted_nodes
+from tests.e2e.clusters import KV_SERVER, crash_at_failpoint
+from tests.e2e.nodes import Node, peer_list
 from tests.waiting import until_blocking
 
 pytestmark = pytest.mark.e2e
 
 Nodes = dict[int, Node]
-
-
-@pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[Nodes]:
-    with unstarted_nodes(tmp_path) as nodes:
-        yield nodes
-
-
-def peer_list(*members: Node) -> str:
-    return ",".join(f"{node_id}={node.peer_address}" for node_id, node in enumerate(members, 1))
 
 
 def bootstrap(*members: Node) -> None:
@@ -72,13 +61,14 @@ def test_joined_node_outlives_the_initial_member(nodes: Nodes) -> None:
 
 @pytest.mark.slow
 def test_join_survives_a_crash_at_every_step(nodes: Nodes) -> None:
-    """`KV_FAILPOINTS=NAME=1` makes a node kill itself when it first reaches the named place in the code."""
     one, two = nodes[1], nodes[2]
-    two.join(node_id=2, via=one, KV_FAILPOINTS="join.replied=1").wait_probe(f"--join to answer: {one.client_address}")
+    two.join(node_id=2, via=one, **crash_at_failpoint("join.replied")).wait_probe(
+        f"--join to answer: {one.client_address}"
+    )
     bootstrap(one)
     two.wait_exit(status=-signal.SIGKILL)
     for point in ("snapshot.fetched", "install.before", "install.after"):
-        two.restart(KV_FAILPOINTS=f"{point}=1").wait_exit(status=-signal.SIGKILL)
+        two.restart(**crash_at_failpoint(point)).wait_exit(status=-signal.SIGKILL)
         one.put_test_key(point)  # an unfinished join does not count towards the quorum
 
     assert two.restart().wait_voting().get_test_key() == "install.after"

@@ -13,17 +13,25 @@ import pytest
 from kvclient import AsyncClient, Client
 
 from kvstore.devcluster.cluster import LocalCluster
-from kvstore.devcluster.processes import send_signal, wait_until
+from kvstore.devcluster.processes import wait_until
 from kvstore.sim.linearizability import Put, Response, check
-from tests.e2e.clusters import connect, leader_of, peers_of, read_output, run_cluster, wait_converged
+from tests.e2e.clusters import (
+    connect,
+    crash_at_failpoint,
+    kill_at_once,
+    leader_of,
+    peers_of,
+    read_output,
+    run_cluster,
+    wait_converged,
+)
 from tests.e2e.mixed_load import MixedLoad
 from tests.waiting import WAIT_S, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 FAST_FAILOVER = ("--heartbeat-ms", "50", "--election-timeout-ms", "400")
-# A node with `KV_FAILPOINTS=NAME=N` kills itself on reaching that place in the code for the Nth time.
-# The values are the highest N to use.
+# For each failpoint, the most times that the new node may reach it before it crashes there.
 FAILPOINTS = {
     "join.replied": 1,
     "snapshot.fetched": 1,
@@ -117,7 +125,7 @@ def replace_with_kill(cluster: LocalCluster, node_id: int, victim: str, rng: Ran
     """Replace a node, kill `victim` at a random point of the replacement, and return where the kill landed."""
     if victim == "failpoint":
         point = rng.choice(list(FAILPOINTS))
-        cluster.replace(node_id, environment={"KV_FAILPOINTS": f"{point}={rng.randint(1, FAILPOINTS[point])}"})
+        cluster.replace(node_id, environment=crash_at_failpoint(point, hit=rng.randint(1, FAILPOINTS[point])))
         killed = [node_id]
     else:
         offset = len(read_output(cluster, node_id))
@@ -127,9 +135,8 @@ def replace_with_kill(cluster: LocalCluster, node_id: int, victim: str, rng: Ran
         until_blocking((cluster.node_dir(node_id) / "acceptor.db").exists)  # skip the interpreter's start-up
         milestone = rng.choice(MILESTONES)
         until_blocking(lambda: milestone in read_output(cluster, node_id)[offset:])
-        time.sleep(rng.uniform(0, 0.15))
-        for process in [cluster.process(i) for i in killed]:
-            send_signal(process, signal.SIGKILL)
+        time.sleep(rng.uniform(0, 0.15))  # varies the moment of the kill
+        kill_at_once(cluster, killed)
         point = f"{victim} after {milestone or 'start'}"
     assert wait_until(lambda: not any(map(cluster.is_alive, killed)), timeout_s=WAIT_S), f"{point} was not reached"
     for i in killed:
@@ -146,7 +153,7 @@ def test_replacements_survive_kills(tmp_path: Path, count: int) -> None:
     with run_cluster(tmp_path, flags=FAST_FAILOVER) as cluster:
         with MembershipAwareLoad(cluster, pause_s=0.1) as load:
             for number in range(count):
-                load.wait_for_progress(30)
+                load.wait_for_progress(requests=30)
                 node_id = rng.choice(cluster.node_ids)
                 kills[replace_with_kill(cluster, node_id, VICTIMS[number % len(VICTIMS)], rng)] += 1
             load.wait_for_progress()

@@ -78,7 +78,7 @@ def test_acknowledged_writes_survive_power_loss(tmp_path: Path, outages: int, se
     blocks_lost = 0
     with run_cluster(tmp_path / "cluster", environment=environment) as cluster:
         with WriteLoad(cluster, writers_per_node=3) as load:
-            load.wait_for_progress(100)
+            load.wait_for_progress(requests=100)
             for number in range(outages):
                 node_ids = cluster.node_ids if number % 4 == 3 else (rng.choice(cluster.node_ids),)
                 blocks_lost += power_cycle(cluster, node_ids, load, synced, rng)

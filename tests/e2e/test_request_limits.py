@@ -11,7 +11,7 @@ from kvclient import AsyncClient, Client, Get, InvalidArgument, Put, PutResult
 from kvproto.etcd import rpc_pb2 as rpc
 
 from tests.e2e.clusters import LONG_ELECTION_TIMEOUT
-from tests.e2e.nodes import Node, unstarted_nodes
+from tests.e2e.nodes import Node, peer_list, unstarted_nodes
 from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -27,7 +27,7 @@ FLAGS = {
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, Node]]:
     with unstarted_nodes(tmp_path_factory.mktemp("limits"), count=3) as nodes:
-        peers = ",".join(f"{node_id}={node.peer_address}" for node_id, node in nodes.items())
+        peers = peer_list(*nodes.values())
         for node_id, node in nodes.items():
             node.start("--id", node_id, "--peers", peers, *LONG_ELECTION_TIMEOUT, *FLAGS[node_id])
         yield {node_id: node.wait_voting() for node_id, node in nodes.items()}

@@ -12,6 +12,7 @@ from tests.e2e.clusters import (
     check_test_keys_on_all_nodes,
     connect,
     count_installed_snapshots,
+    crash_at_failpoint,
     followers_of,
     kill_followers_and_truncate_log,
     kv_admin,
@@ -95,9 +96,9 @@ def test_repeated_snapshot_installs_under_load(cluster: LocalCluster) -> None:
             lagging = rng.choice(cluster.node_ids)
             installs = count_installed_snapshots(cluster, lagging)
             cluster.kill(lagging)
-            load.wait_for_progress(600)  # at most three writes per slot, so this exceeds the log retention
+            load.wait_for_progress(requests=600)  # at most three writes per slot, so this exceeds the log retention
             restart_to_drop_send_queues(cluster)
-            load.wait_for_progress(600)
+            load.wait_for_progress(requests=600)
             cluster.restart(lagging)
             wait_for_output(cluster, lagging, "installed snapshot", count=installs + 1)
             load.reconnect(lagging)
@@ -111,7 +112,7 @@ def test_repeated_snapshot_installs_under_load(cluster: LocalCluster) -> None:
 @pytest.mark.parametrize("point", ["snapshot.fetched", "install.before", "install.after"])
 def test_crash_during_snapshot_install(cluster: LocalCluster, point: str) -> None:
     (lagging,) = kill_followers_and_truncate_log(cluster, last_value=6)
-    cluster.restart(lagging, environment={"KV_FAILPOINTS": f"{point}=1"})
+    cluster.restart(lagging, environment=crash_at_failpoint(point))
     until_blocking(lambda: not cluster.is_alive(lagging))
     cluster.restart(lagging)
     check_test_keys_on_all_nodes(cluster, value=6)
@@ -122,7 +123,7 @@ def test_crash_during_snapshot_install(cluster: LocalCluster, point: str) -> Non
 def test_crash_during_log_truncation(cluster: LocalCluster, point: str) -> None:
     victim = followers_of(cluster)[0]
     cluster.kill(victim)
-    cluster.restart(victim, environment={"KV_FAILPOINTS": f"{point}=2"})
+    cluster.restart(victim, environment=crash_at_failpoint(point, hit=2))
     cluster.wait_serving(victim)  # otherwise it catches up in one batch and truncates only once
 
     def crashes_after_writes() -> bool:

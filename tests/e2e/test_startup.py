@@ -1,8 +1,7 @@
 """`kv-server` exits with status 2 and a one-line error if it cannot start safely, and with status 0 on a signal.
 
 In a data directory, acceptor.db is the Paxos log and high-water is a separate record of where that log ends. Both carry
-the node's identity: its id and the directory's random *storage id*. A peer port is the client port plus 1, and
-the ports of consecutive nodes are 10 apart.
+the node's identity: its id and the directory's random *storage id*. A peer port is the client port plus 1.
 """
 
 import hashlib
@@ -13,8 +12,7 @@ import socket
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -22,6 +20,7 @@ import pytest
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
 from tests.e2e.clusters import KV_SERVER, connect, environment_without_kv_settings, run_cluster, set_test_keys_to
+from tests.e2e.nodes import Node, peer_list
 from tests.waiting import WAIT_S, until_blocking
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -63,23 +62,12 @@ def data_dir_error(directory: Path, peers: str, *flags: str) -> str:
     return line
 
 
-@contextmanager
-def start_server(*arguments: str, log: Path) -> Iterator["subprocess.Popen[bytes]"]:
-    with log.open("wb") as output:
-        process = subprocess.Popen([*KV_SERVER, *arguments], stderr=output, env=environment_without_kv_settings())
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.wait()
-
-
 def single_node_flags(base_port: int) -> tuple[str, ...]:
     return ("--id", "1", "--peers", f"1=127.0.0.1:{base_port + 1}")
 
 
 def peers_flag(cluster: LocalCluster) -> str:
-    return ",".join(f"{i}=127.0.0.1:{int(cluster.endpoint(i).split(':')[1]) + 1}" for i in cluster.node_ids)
+    return ",".join(f"{i}={cluster.peer_address(i)}" for i in cluster.node_ids)
 
 
 def create_stopped_cluster(directory: Path, *, nodes: int) -> LocalCluster:
@@ -211,51 +199,34 @@ def test_data_dir_of_another_cluster_with_same_peers(cluster: LocalCluster, tmp_
         client.put("key", "value")  # needs both remaining nodes
 
 
-def test_peers_differ_between_nodes(tmp_path: Path) -> None:
+def test_peers_differ_between_nodes(nodes: dict[int, Node]) -> None:
     """The cluster does not bootstrap, and the first node to notice the mismatch exits."""
-    base = free_base_port(nodes=3)
-    two_peers = f"1=127.0.0.1:{base + 1},2=127.0.0.1:{base + 11}"
-    three_peers = f"1=127.0.0.1:{base + 1},2=127.0.0.1:{base + 11},3=127.0.0.1:{base + 21}"
-    logs = [tmp_path / "1.log", tmp_path / "2.log"]
-    with (
-        start_server("--id", "1", "--peers", two_peers, "--data-dir", str(tmp_path / "1"), log=logs[0]) as first,
-        start_server("--id", "2", "--peers", three_peers, "--data-dir", str(tmp_path / "2"), log=logs[1]) as second,
-    ):
-        until_blocking(lambda: first.poll() is not None or second.poll() is not None)
-        exited_logs = [log for log, process in zip(logs, (first, second), strict=True) if process.poll() is not None]
-        assert {process.poll() for process in (first, second)} <= {None, 2}
-
-    for log in exited_logs:
-        last = log.read_text().splitlines()[-1]
+    one, two, three, *_ = nodes.values()
+    one.start("--id=1", "--peers", peer_list(one, two))
+    two.start("--id=2", "--peers", peer_list(one, two, three))
+    exited = until_blocking(lambda: [node for node in (one, two) if node.process.poll() is not None])
+    for node in exited:
+        last = node.wait_exit(status=2).splitlines()[-1]
         assert last.startswith("kv-server: --peers differ: ")
-        assert two_peers in last
-        assert three_peers in last
-    assert not any("ready to serve" in log.read_text() for log in logs)
+        assert peer_list(one, two) in last
+        assert peer_list(one, two, three) in last
+    assert "ready to serve" not in one.output + two.output
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_signal_stops_serving_node(tmp_path: Path, number: signal.Signals) -> None:
-    log = tmp_path / "log"
-    base = free_base_port(nodes=1)
-    with start_server(*single_node_flags(base), "--data-dir", str(tmp_path / "data"), log=log) as process:
-        until_blocking(lambda: f"ready to serve client requests on 127.0.0.1:{base}" in log.read_text())
-        process.send_signal(number)
-
-        assert process.wait(timeout=WAIT_S) == 0
+@pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])
+def test_signal_stops_serving_node(nodes: dict[int, Node], stop_signal: signal.Signals) -> None:
+    node = nodes[1].start("--id=1", "--peers", peer_list(nodes[1]))
+    until_blocking(lambda: f"ready to serve client requests on {node.client_address}" in node.output)
+    node.process.send_signal(stop_signal)
+    node.wait_exit(status=0)
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_signal_stops_bootstrapping_node(tmp_path: Path, number: signal.Signals) -> None:
-    log = tmp_path / "log"
-    base = free_base_port(nodes=2)
-    peers = f"1=127.0.0.1:{base + 1},2=127.0.0.1:{base + 11}"
-    flags = ("--id", "1", "--peers", peers, "--data-dir", str(tmp_path / "data"), "--log-level", "debug")
-    with start_server(*flags, log=log) as process:
-        until_blocking(lambda: "peer did not answer" in log.read_text())
-        process.send_signal(number)
-
-        assert process.wait(timeout=WAIT_S) == 0
-        assert re.search(f"peer did not answer.*127.0.0.1:{base + 11}", log.read_text())
+@pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])
+def test_signal_stops_bootstrapping_node(nodes: dict[int, Node], stop_signal: signal.Signals) -> None:
+    node = nodes[1].start("--id=1", "--peers", peer_list(nodes[1], nodes[2]), "--log-level=debug")
+    until_blocking(lambda: re.search(f"peer did not answer.*{nodes[2].peer_address}", node.output))
+    node.process.send_signal(stop_signal)
+    node.wait_exit(status=0)
 
 
 def test_open_file_limit_too_low(tmp_path: Path) -> None:

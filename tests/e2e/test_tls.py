@@ -36,33 +36,31 @@ ETCD3_PUT = "import etcd3, sys; etcd3.client('127.0.0.1', *sys.argv[1:]).put('et
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory):
-    with cluster_up(tmp_path_factory.mktemp("secure"), free_base_port(nodes=4), "--secure") as running:
-        assert running.wait_for_output("Ctrl-C")
-        yield running
+def secure_cluster(tmp_path_factory):
+    with cluster_up(tmp_path_factory.mktemp("secure"), free_base_port(nodes=4), "--secure") as secure_cluster:
+        yield secure_cluster
 
 
-def run(running, *command: str, **variables: str) -> str:
+def run_with_exports(secure_cluster, *command: str, **variables: str) -> str:
     """Run a command with the variables that `kv-cluster up` has printed."""
-    exports = dict(re.findall(r"export (\w+)=(.*)", running.output.read_text()))
+    exports = dict(re.findall(r"export (\w+)=(.*)", secure_cluster.output.read_text()))
     return subprocess.check_output(
         command, env=environment_without_kv_settings() | exports | variables, text=True, timeout=WAIT_S
     )
 
 
-def test_handshake_flood_causes_no_election_and_spares_connected_clients(running):
-    cluster, hello = LocalCluster.attach(running.data_dir), ssl.MemoryBIO()
+def test_handshake_flood_causes_no_election_and_spares_connected_clients(secure_cluster):
+    cluster, hello = LocalCluster.attach(secure_cluster.data_dir), ssl.MemoryBIO()
     with contextlib.suppress(ssl.SSLWantReadError):
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), hello, server_hostname="a").do_handshake()
     client_hello = hello.read()
     with Client(cluster.endpoints, timeout=WAIT_S, **cluster.client_options) as client, contextlib.ExitStack() as stack:
         client.put("flood", "start")
         leader = next(member.member_id for member in client.members() if member.role == "leader")
-        port, log = running.base_port + 10 * (leader - 1), cluster.log_path(leader)
+        addresses, log = (cluster.endpoint(leader), cluster.peer_address(leader)), cluster.log_path(leader)
         log_offset = len(log.read_text())
         for number in range(800):
-            # Alternate between the client port and the peer port.
-            sock = stack.enter_context(socket.create_connection(("127.0.0.1", port + number % 2)))
+            sock = stack.enter_context(socket.create_connection(addresses[number % 2].split(":")))
             with contextlib.suppress(ConnectionError):
                 sock.sendall(client_hello)
             if number % 20 == 0:
@@ -73,17 +71,19 @@ def test_handshake_flood_causes_no_election_and_spares_connected_clients(running
 
 
 @pytest.mark.needs("etcdctl", "curl")
-def test_clients_work_through_ca_rotation_and_leader_kill(running, tmp_path):
-    cluster = LocalCluster.attach(running.data_dir)
+def test_clients_work_through_ca_rotation_and_leader_kill(secure_cluster, tmp_path):
+    cluster = LocalCluster.attach(secure_cluster.data_dir)
     certs, new = cluster.certs, ensure_certificates(tmp_path, nodes=[1, 2, 3])
     ca, cert, key = cluster.client_options.values()
     curl = ("curl", "-fsS", "--cacert", ca, "--cert", cert, "--key", key)
 
     def use_clients(endpoint: str) -> None:
-        assert run(running, "etcdctl", "--command-timeout=30s", "put", "a", "b") == "OK\n"
-        assert '"Yg=="' in run(running, *curl, f"https://{endpoint}/v3/kv/range", "-d", '{"key": "YQ=="}')
+        assert run_with_exports(secure_cluster, "etcdctl", "--command-timeout=30s", "put", "a", "b") == "OK\n"
+        assert '"Yg=="' in run_with_exports(
+            secure_cluster, *curl, f"https://{endpoint}/v3/kv/range", "-d", '{"key": "YQ=="}'
+        )
         etcd3 = (sys.executable, "-c", ETCD3_PUT, endpoint.partition(":")[2], ca, key, cert)
-        run(running, *etcd3, PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION="python")
+        run_with_exports(secure_cluster, *etcd3, PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION="python")
 
     def wait_for_reloads(count: int) -> None:
         """Wait until both ports of all nodes have reloaded their files `count` times."""
@@ -104,9 +104,9 @@ def test_clients_work_through_ca_rotation_and_leader_kill(running, tmp_path):
         cluster.kill(leader)
         client.put("after", "failover")
     use_clients(cluster.endpoint(leader % 3 + 1))
-    running.run("replace", str(leader))
-    assert "failover" in run(running, script_path("kv-client"), "get", "after")
-    metrics = run(running, *curl, f"https://{cluster.endpoint(leader)}/metrics")
+    secure_cluster.run("replace", str(leader))
+    assert "failover" in run_with_exports(secure_cluster, script_path("kv-client"), "get", "after")
+    metrics = run_with_exports(secure_cluster, *curl, f"https://{cluster.endpoint(leader)}/metrics")
     # a certificate and a CA for each port
     assert metrics.count("kvstore_tls_certificate_expiry_timestamp_seconds{") == 4
 

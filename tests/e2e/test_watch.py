@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 import grpc.aio
 import pytest
-from kvclient import AsyncClient, Put
 from kvproto.etcd.rpc_pb2 import Event, WatchCreateRequest, WatchRequest, WatchResponse
 
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import leader_of
+from tests.e2e.load import WriteLoad
 from tests.waiting import WAIT_S, until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -29,15 +29,12 @@ class ResumingWatcher:
         self.revision = 0
         self.streams = 0
         self._endpoints = itertools.cycle(endpoints)
-        self._prefix = prefix
+        self.prefix = prefix
         self._task = asyncio.create_task(self._run())
 
-    def has_reached(self, revision: int) -> bool:
-        if self._task.done():
-            self._task.result()  # propagate its exception
-        return self.revision >= revision
-
-    async def stop(self) -> None:
+    async def stop_at(self, *, revision: int) -> None:
+        await until(lambda: self.revision >= revision or self._task.done())
+        assert not self._task.done(), self._task.result()  # raises the error that has ended the watch
         self._task.cancel()
         await asyncio.gather(self._task, return_exceptions=True)
 
@@ -54,9 +51,9 @@ class ResumingWatcher:
                     await asyncio.sleep(_RETRY_DELAY_S)
 
     def _request(self) -> WatchRequest:
-        end = self._prefix[:-1] + bytes([self._prefix[-1] + 1])
+        end = self.prefix[:-1] + bytes([self.prefix[-1] + 1])
         create = WatchCreateRequest(
-            key=self._prefix, range_end=end, start_revision=self.revision + 1, progress_notify=True, prev_kv=True
+            key=self.prefix, range_end=end, start_revision=self.revision + 1, progress_notify=True, prev_kv=True
         )
         return WatchRequest(create_request=create)
 
@@ -73,61 +70,32 @@ class ResumingWatcher:
 
 
 async def test_resumed_watches_have_no_gaps_or_duplicates(cluster: LocalCluster) -> None:
-    written: dict[int, list[tuple[bytes, bytes]]] = {}
-    stop = asyncio.Event()
-
-    async def write_until_stopped(client: AsyncClient, writer: int) -> None:
-        number = 0
-        while not stop.is_set():
-            number += 1
-            pairs = [(b"%s/%d" % (name, writer), b"%d" % number) for name in (b"one", b"two")]
-            if number % 3:
-                written[(await client.put(*pairs[0])).revision] = pairs[:1]
-            else:
-                result = await client.txn().then(*(Put(key, value) for key, value in pairs)).commit()
-                written[result.revision] = pairs
-
     endpoints = cluster.endpoints
-    watchers = {
-        prefix: [ResumingWatcher(endpoints[first:] + endpoints[:first], prefix) for first in range(len(endpoints))]
-        for prefix in (b"one/", b"two/1", b"o", b"t")
-    }
-    all_watchers = [watcher for group in watchers.values() for watcher in group]
-    async with AsyncClient(endpoints, timeout=WAIT_S) as client:
-        writers = [asyncio.create_task(write_until_stopped(client, writer)) for writer in range(4)]
-        for fault in (kill, pause, terminate):
-            await wait_for_writes(written)
-            await asyncio.to_thread(fault, cluster, leader_of(cluster))
-        await wait_for_writes(written)
-        stop.set()
-        await asyncio.gather(*writers)
-        last = (await client.txn().then(Put("one/1", "end"), Put("two/1", "end")).commit()).revision
-        written[last] = [(b"one/1", b"end"), (b"two/1", b"end")]
-    await until(lambda: all(watcher.has_reached(last) for watcher in all_watchers))
-
-    for prefix, group in watchers.items():
-        expected = [
-            (r, key, value) for r, pairs in sorted(written.items()) for key, value in pairs if key.startswith(prefix)
-        ]
-        for watcher in group:
-            assert watcher.events == expected
-    assert sum(watcher.streams for watcher in all_watchers) > len(all_watchers), "no watcher had to resume"
-    for watcher in all_watchers:
-        await watcher.stop()
+    watchers = [
+        ResumingWatcher(endpoints[first:] + endpoints[:first], prefix)
+        for first in range(len(endpoints))
+        for prefix in (b"l", b"load/", b"load/000", b"load/0001")
+    ]
+    puts = await asyncio.to_thread(write_during_leader_faults, cluster)
+    for watcher in watchers:
+        expected = [(revision, key, value) for revision, key, value in puts if key.startswith(watcher.prefix)]
+        await watcher.stop_at(revision=expected[-1][0])
+        assert watcher.events == expected
+    assert sum(watcher.streams for watcher in watchers) > len(watchers), "no watcher had to resume"
 
 
-async def wait_for_writes(written: dict[int, object]) -> None:
-    target = len(written) + 100
-    await until(lambda: len(written) >= target)
+def write_during_leader_faults(cluster: LocalCluster) -> list[tuple[int, bytes, bytes]]:
+    """Write the keys `load/0000` to `load/0011`, and return every put as (revision, key, value)."""
+    with WriteLoad(cluster, writers_per_node=2, key_count=12, timeout_s=WAIT_S) as load:
+        for fault in (kill_and_restart, pause, LocalCluster.restart):
+            load.wait_for_progress()
+            fault(cluster, leader_of(cluster))
+        load.wait_for_progress()
+    return load.acknowledged_puts()
 
 
-def kill(cluster: LocalCluster, node_id: int) -> None:
+def kill_and_restart(cluster: LocalCluster, node_id: int) -> None:
     cluster.kill(node_id)
-    cluster.restart(node_id)
-
-
-def terminate(cluster: LocalCluster, node_id: int) -> None:
-    cluster.terminate(node_id)
     cluster.restart(node_id)
 
 

@@ -6,8 +6,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from types import ModuleType
-from urllib.error import HTTPError
-from urllib.request import urlopen
 
 import pytest
 from kvclient import Client, KeyValue
@@ -15,6 +13,7 @@ from kvclient import Client, KeyValue
 from examples import demo, fibonacci, leader_election
 from examples.leader_election import ELECTION, JOURNAL, append_entry, verify_journal
 from kvstore.testing.cluster import InProcessCluster
+from tests.http_client import fetch_status_and_body
 from tests.waiting import until_blocking
 
 
@@ -124,26 +123,18 @@ def test_journal_verification_detects_stale_and_shared_tokens() -> None:
 def test_web_application_follows_its_configuration(
     kv_cluster: InProcessCluster, kv_client: Client, monkeypatch
 ) -> None:
-    def fetch(path: str) -> tuple[int, bytes]:
-        try:
-            response = urlopen(url + path)
-        except HTTPError as error:
-            response = error
-        with response:
-            return response.status, response.read()
-
     monkeypatch.setenv("KV_ENDPOINTS", kv_cluster.endpoint(1))
     command = [sys.executable, demo.__file__.replace("demo.py", "live_config.py"), "--port", "0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as server:
         try:
             url = server.stdout.readline().split()[-1]
-            assert fetch("/") == (200, b"Hello, world!\n")
+            assert fetch_status_and_body(url) == "200 Hello, world!\n"
             kv_client.put("shop/config/greeting", "Hej")
-            until_blocking(lambda: fetch("/") == (200, b"Hej, world!\n"))
+            until_blocking(lambda: fetch_status_and_body(url) == "200 Hej, world!\n")
             kv_cluster.kill(1)
-            until_blocking(lambda: fetch("/health")[0] == 503)
-            assert fetch("/") == (200, b"Hej, world!\n")
+            until_blocking(lambda: fetch_status_and_body(f"{url}/health").startswith("503"))
+            assert fetch_status_and_body(url) == "200 Hej, world!\n"
             kv_cluster.restart(1)
-            until_blocking(lambda: fetch("/health")[0] == 200)
+            until_blocking(lambda: fetch_status_and_body(f"{url}/health").startswith("200"))
         finally:
             server.kill()

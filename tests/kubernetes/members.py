@@ -114,14 +114,12 @@ class KubeadmMembers:
 
     def leader(self) -> str:
         """Wait for a leader and return its name."""
-        urls = []
 
-        def has_leader() -> bool:
+        def leader_urls() -> list[str]:
             rows = json.loads(self.etcdctl("endpoint", "status", "-wjson").stdout)
-            urls.extend(r["Endpoint"] for r in rows if r["Status"].get("leader") == r["Status"]["header"]["member_id"])
-            return bool(urls)
+            return [r["Endpoint"] for r in rows if r["Status"].get("leader") == r["Status"]["header"]["member_id"]]
 
-        until_blocking(has_leader)
+        urls = until_blocking(leader_urls)
         return next(name for name, url in self.urls.items() if url in urls)
 
     def etcdctl(self, *arguments: str) -> subprocess.CompletedProcess[str]:

@@ -57,17 +57,8 @@ def test_kubeadm_init_then_join_as_a_learner(tmp_path: Path) -> None:
             return run("curl", "--silent", "--fail", "--noproxy", "*", *ca, *arguments)
 
         def etcdctl(host: str, *arguments: str) -> str:
-            return run(
-                "env",
-                "NO_PROXY=*",
-                "etcdctl",
-                f"--endpoints=https://{host}:2379",
-                "--dial-timeout=30s",
-                "--command-timeout=30s",
-                *ca,
-                *identity,
-                *arguments,
-            )
+            flags = (f"--endpoints=https://{host}:2379", "--dial-timeout=30s", "--command-timeout=30s", *ca, *identity)
+            return run("env", "NO_PROXY=*", "etcdctl", *flags, *arguments)
 
         nodes[1].run((*inside, script_path("kvstore-etcd"), *first["command"][1:]))
         for probe in ("startupProbe", "livenessProbe", "readinessProbe"):

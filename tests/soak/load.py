@@ -16,7 +16,7 @@ from random import Random
 from kvclient import AsyncClient, DeadlineExceeded, Event, KvError, ResourceExhausted, Unavailable
 
 from kvstore.sim.linearizability import Action, Delete, KeyValue, Put, Range, Recorder, Response
-from tests.e2e.mixed_load import choose_action, execute
+from tests.e2e.mixed_load import RandomOperations, send_and_record
 from tests.soak.cluster import NODE_IDS, PASSWORD, SoakCluster, retry_until_true
 from tests.waiting import WAIT_S
 
@@ -69,23 +69,19 @@ class SoakLoad:
         with a password, and stays with its node even while that is partitioned.
         """
         name = f"{'pipelined' if pipelined else 'unary'}{node_id}"
-        rng, numbers = Random(name), itertools.count()
-        last_read: dict[bytes, bytes | None] = {}
+        rng, operations = Random(name), RandomOperations(self.recorder, name, value_bytes=256)
         while not self._is_stopping:
             async with (
                 self._connect(node_id)
                 if pipelined
                 else self._cluster.connect("app", [node_id], pipelined=False, user="app", password=PASSWORD)
             ) as client:
-                for number in itertools.islice(numbers, rng.randrange(100, 400)):
+                for _ in range(rng.randrange(100, 400)):
                     await asyncio.sleep(_TICK_S - time.monotonic() % _TICK_S)
                     if self._is_stopping:
                         return
-                    action = choose_action(rng, f"{name}.{number}".encode().ljust(256), last_read)
-                    outcome = await execute(self.recorder, client, name, action)
+                    outcome = await operations.send_next(client)
                     self.counts["ok" if isinstance(outcome, Response) else type(outcome).__name__.lower()] += 1
-                    if isinstance(outcome, Response):
-                        last_read.update((entry.key, entry.value) for entry in outcome.entries or ())
 
     async def _use_leases(self) -> None:
         """Attach a new key to each lease and renew it once. Revoke every other lease, and let the rest expire."""
@@ -98,7 +94,7 @@ class SoakLoad:
                 with suppress(KvError):
                     self._earliest_deletes[key] = time.monotonic() + _LEASE_TTL_S
                     lease_id = (await client.leases.grant(_LEASE_TTL_S)).lease_id
-                    await execute(self.recorder, client, "leases", Put(key, b""), lease=lease_id)
+                    await send_and_record(self.recorder, client, "leases", Put(key, b""), lease=lease_id)
                     await asyncio.sleep(1)
                     renewed_at = time.monotonic()
                     if await client.leases.keep_alive(lease_id):

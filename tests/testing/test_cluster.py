@@ -6,6 +6,7 @@ import sqlite3
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
@@ -191,21 +192,10 @@ def test_data_survives_crash_of_all_nodes(cluster: InProcessCluster) -> None:
 def test_pending_write_fails_when_node_crashes(cluster: InProcessCluster) -> None:
     leader = cluster.leader()
     cluster.partition(leader, set(cluster.node_ids) - {leader})
-    outcomes: list[KvError] = []
-
-    def write(client: Client) -> None:
-        try:
-            client.put("key", "value")
-        except KvError as error:
-            outcomes.append(error)
-
-    with client_of(cluster, leader, timeout=2.0) as client:
-        writer = threading.Thread(target=write, args=(client,))
-        writer.start()
+    with ThreadPoolExecutor(1) as pool, client_of(cluster, leader, timeout=2.0) as client:
+        write = pool.submit(client.put, "key", "value")
         cluster.kill(leader)
-        writer.join(WAIT_S)
-    assert not writer.is_alive()
-    assert len(outcomes) == 1
+        assert isinstance(write.exception(WAIT_S), KvError)
 
 
 def test_writes_apply_once_across_failover(cluster: InProcessCluster) -> None:

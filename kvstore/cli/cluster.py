@@ -89,9 +89,11 @@ def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags
     cluster = LocalCluster(data_dir, nodes=nodes, base_port=base_port, secure=secure, server_flags=server_flags)
     for stop_signal in _STOP_SIGNALS:
         signal.signal(stop_signal, signal.default_int_handler)
-    with _defer_stop_signals():
-        cluster.start()
+    has_started = False  # if `start` fails, running nodes may belong to another `up`
     try:
+        with _defer_stop_signals():
+            cluster.start()
+            has_started = True
         cluster.wait_serving()
         _console.print(f"{len(cluster.node_ids)} nodes are up; their logs are in {escape(str(data_dir))}")
         for node_id in cluster.node_ids:
@@ -104,7 +106,7 @@ def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags
         _console.print("stopping")
     finally:
         with _defer_stop_signals():
-            killed_ids = cluster.stop()
+            killed_ids = cluster.stop() if has_started else ()
         for node_id in killed_ids:
             _console.print(f"node {node_id} did not stop in time and was killed")
 

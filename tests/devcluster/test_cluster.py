@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import asdict
@@ -15,7 +16,7 @@ from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
 from kvstore.devcluster.processes import Process, find_process, is_alive, reap, send_signal, spawn, wait_until
 from kvstore.devcluster.state import ClusterError
 from kvstore.net.ports import free_base_port, is_free
-from tests.waiting import until_blocking
+from tests.waiting import WAIT_S, until_blocking
 
 FAKE_SERVER = (sys.executable, "-SE", str(Path(__file__).with_name("fake_node.py")))
 
@@ -263,6 +264,27 @@ def test_free_base_port_covers_all_nodes() -> None:
 
     # Client ports are 10 apart, and each peer port is one above its client port.
     assert all(is_free(f"127.0.0.1:{base + 10 * i + offset}") for i in range(5) for offset in (0, 1))
+
+
+INTERRUPTED_UP_PROGRAM = """
+import os, signal
+from kvstore.cli.cluster import LocalCluster, main
+start = LocalCluster.start
+LocalCluster.start = lambda cluster: (os.kill(os.getpid(), signal.SIGINT), start(cluster))
+main()
+"""
+
+
+def test_ctrl_c_while_up_starts_nodes_leaves_none_running(tmp_path: Path) -> None:
+    port = free_base_port(nodes=1)
+    arguments = ("up", "--nodes=1", f"--base-port={port}", f"--data-dir={tmp_path}")
+    try:
+        subprocess.run([sys.executable, "-c", INTERRUPTED_UP_PROGRAM, *arguments], timeout=WAIT_S, check=False)
+        assert (tmp_path / "1.log").exists(), "no node was started"
+        with pytest.raises(ClusterError, match="no cluster is running"):
+            LocalCluster.attach(tmp_path)
+    finally:
+        LocalCluster(tmp_path).stop()
 
 
 EXIT_MAIN_THREAD_PROGRAM = """

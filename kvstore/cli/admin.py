@@ -34,8 +34,8 @@ from kvstore.net.tls import TlsConfigError
 from kvstore.paxos.membership import format_nodes
 from kvstore.storage.errors import StorageError
 
-_console: Final = Console(highlight=False, soft_wrap=True)
-_errors: Final = Console(stderr=True, highlight=False)
+_console: Final = Console(highlight=False, emoji=False, soft_wrap=True)
+_errors: Final = Console(stderr=True, highlight=False, emoji=False)
 
 
 class _Cli(click.Group):
@@ -150,7 +150,7 @@ def sql(*, directory: Path, query: str | None, output: Literal["text", "json"]) 
     if output == "json":
         click.echo(json.dumps(rows, default=lambda value: f"0x{value.hex()}"))
         return
-    table = Table(*(rows[0] if rows else ()), box=None)
+    table = Table(*map(escape, rows[0] if rows else ()), box=None)
     for row in rows:
         table.add_row(*(escape(f"0x{cell.hex()}" if isinstance(cell, bytes) else str(cell)) for cell in row.values()))
     _console.print(table)

@@ -97,7 +97,7 @@ def list_command(*, certs_dir: Path, output: str) -> None:
     table = Table("file", "name", "hosts", "expires", box=None)
     for row in rows:
         table.add_row(*map(escape, (row["file"], row["name"], " ".join(row["hosts"]), row["expires"][:10])))
-    Console(highlight=False).print(table)
+    Console(highlight=False, emoji=False).print(table)
 
 
 def _parse_nodes(arguments: tuple[str, ...]) -> dict[int, list[str]]:

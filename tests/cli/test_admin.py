@@ -109,6 +109,11 @@ def test_sql_is_read_only(directory: Path) -> None:
     assert "readonly" in result.output
 
 
+def test_sql_prints_emoji_codes_and_markup_verbatim(directory: Path) -> None:
+    result = admin("sql", directory, """select 'user:100:name' as "[/key]" """)
+    assert result.output.split() == ["[/key]", "user:100:name"]
+
+
 def test_recover_requires_confirmation(directory: Path, tmp_path: Path) -> None:
     assert admin("recover", directory, tmp_path / "last.db").exit_code == 2
     assert not (tmp_path / "last.db").exists()

@@ -89,7 +89,8 @@ def test_certs_commands(tmp_path):
 
     assert "certs init" in run("node", "1").output
     assert "omit any scheme and port" in run("init", "1=db1:2380").output
-    assert run("init", "1=db1,10.0.0.1").exit_code == 0
+    assert run("init", "1=db1,10.0.0.1,fd00:ab::1").exit_code == 0
+    assert "fd00:ab::1" in run("list").output  # :ab: is also an emoji code
     assert "already has a CA" in run("init").output
     assert "cannot name a certificate" in run("client", "../a").output
     before = (tmp_path / "node1.crt").read_bytes()

@@ -1,10 +1,7 @@
 """The interface between the API handlers and the replica. `kvstore.server.node.Node` implements it.
 
-All methods are called on the event loop that owns the store, between replica iterations.
-
-An *iteration* is one pass of the replica's loop, like raft's Ready cycle. A slot is a position in the replicated log. A
-*session* deduplicates a client's writes by sequence number. *Decided* is Raft's *committed*; a *commit* here is always
-SQLite's.
+All methods are called on the event loop that owns the store, between two iterations of the node's main loop. A
+*session* deduplicates a client's writes by sequence number.
 """
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -22,7 +19,7 @@ from kvstore.state import Result, Store
 from kvstore.state.limits import REQUEST_BYTES_MAX, TXN_OPERATIONS_MAX
 
 SessionResultsCallback = Callable[[Sequence[tuple[int, Result]]], None]
-"""Receives a session's (sequence, result) pairs, once per replica iteration. Must not raise or block."""
+"""Receives a session's (sequence, result) pairs, once per iteration. It must not raise or block."""
 
 
 class HeaderFields(NamedTuple):
@@ -58,7 +55,7 @@ class NodeStatus:
 
 
 class SnapshotData(Protocol):
-    """A SQLite file that holds the state machine as of one commit."""
+    """A SQLite file that holds the state machine as of one SQLite commit."""
 
     @property
     def size_bytes(self) -> int:

@@ -47,7 +47,7 @@ class Deadlines:
     def __init__(self, is_busy: Callable[[], bool] = lambda: False) -> None:
         self._is_busy = is_busy
         self._busy_until = 0.0
-        self._deadlines: dict[asyncio.Task[object], tuple[float, float]] = {}
+        self._deadlines: dict[asyncio.Task[object], tuple[float, float]] = {}  # (usual, while busy)
         self._is_scheduled = False
 
     async def wait(self, awaitable: Awaitable[T], timeout_s: float, *, busy_timeout_s: float = 0.0) -> T:
@@ -85,10 +85,13 @@ class Deadlines:
         now = loop.time()
         if self._is_busy():
             self._busy_until = now + _BUSY_GRACE_S
-        extended = now < self._busy_until
-        for task in [
-            task for task, deadlines in self._deadlines.items() if (max(deadlines) if extended else deadlines[0]) <= now
-        ]:
+        is_extended = now < self._busy_until
+        expired = [
+            task
+            for task, (usual, while_busy) in self._deadlines.items()
+            if usual <= now and (not is_extended or while_busy <= now)
+        ]
+        for task in expired:
             del self._deadlines[task]
             task.cancel()
         if self._deadlines:
@@ -231,7 +234,7 @@ class Service:
         return self._fill_header(response)
 
     def replicated_txn_operations_max(self) -> int:
-        """Return the value for `Entry.txn_operations_max`: this node's limit, once every member can read that field."""
+        """Return this node's `--max-txn-ops` for `Entry.txn_operations_max`, once every member can read that field."""
         limit = self._backend.limits.txn_operations_max
         if (
             limit == TXN_OPERATIONS_MAX
@@ -254,7 +257,7 @@ class Service:
 
         Raises:
             LimitExceeded: If the write exceeds a limit on up-to-date state.
-            ApiError: If the read barrier fails.
+            ApiError: If this node cannot catch up with the leader.
         """
         if entry.HasField("txn"):
             request = entry.txn
@@ -279,7 +282,7 @@ class Service:
             pass
 
     def authorized_read(self, request: Message, read: Work[T], context: Context) -> Work[T]:
-        """Run `read` if the state at which it starts permits the caller's `request`, or raise `AccessDenied`."""
+        """Check the permissions for `request` at the moment when `read` starts, and run it or raise `AccessDenied`."""
         self._backend.store.auth.check(context.credential, request)
         return (yield from read)
 
@@ -289,13 +292,13 @@ class Service:
         Raises:
             ApiError: If access is denied, or catching up fails.
         """  # noqa: DOC501 - ruff takes the factory function for an exception class
-        for is_final in (False, True):
+        for is_last_attempt in (False, True):
             try:
                 if (steps := check()) is not None:
                     await self.pacer.run(steps)
                 return
             except RequestRejected as error:
-                if is_final or self._backend.status().leader is None:
+                if is_last_attempt or self._backend.status().leader is None:
                     raise ApiError.from_rejection(error) from None
             await self.wait_for_read_index(context)
 
@@ -305,11 +308,11 @@ class Service:
 
     async def _with_deadline(self, awaitable: Awaitable[T], context: Context) -> T:
         """Await `awaitable`, raising `TimedOut` at the server's timeout or just before the client's."""
-        client_s = context.timeout_s * _CLIENT_TIMEOUT_FRACTION
+        client_timeout_s = context.timeout_s * _CLIENT_TIMEOUT_FRACTION
         started_at = time.perf_counter()
         try:
             return await self._deadlines.wait(
-                awaitable, min(client_s, self._request_timeout_s), busy_timeout_s=client_s
+                awaitable, min(client_timeout_s, self._request_timeout_s), busy_timeout_s=client_timeout_s
             )
         except TimeoutError:
             raise TimedOut from None

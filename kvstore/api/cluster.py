@@ -79,7 +79,7 @@ class ClusterService(Service):
         """List members by id. One that has published nothing yet has no name; etcdctl shows it as unstarted."""
         await self._enforce_metadata(context)
         if request.linearizable:
-            await self.wait_for_read_index(context)  # etcd's ReadIndex wait
+            await self.wait_for_read_index(context)
         if request.with_details:
             members = await self._detailed_members(context)
         else:

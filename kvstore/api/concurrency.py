@@ -63,7 +63,6 @@ WAITERS_MAX: Final = 1024
 _IMPLICIT_LEASE_TTL_S: Final = 60
 _RENEW_EVERY_S: Final = 20.0
 _DEQUEUE_RETRY_S: Final = 0.1
-_NOPUT: Final = WatchCreateRequest.NOPUT
 
 
 async def _watch_events(
@@ -97,7 +96,7 @@ class KeyDeleted(ApiError):
 class _QueueEntry(NamedTuple):
     """A waiter's key with the revision and version of its put. Another call with the same lease overwrites the key."""
 
-    key: LeaderKey
+    leader_key: LeaderKey  # etcd's message for a key with its queue name, create revision and lease
     revision: int
     version: int
 
@@ -115,14 +114,14 @@ class WaitQueues(Service):
         self._leases = leases
         self._watches = watches
         self._waiters = 0
-        self._untimed_kv = KvService(backend, request_timeout_s=math.inf)
+        self._kv_without_timeout = KvService(backend, request_timeout_s=math.inf)
         self._cleanups: set[asyncio.Task[None]] = set()
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
         """Key, create revision and version of the entries whose deletion is in flight."""
         self._blocked: dict[asyncio.Timeout, tuple[int, bytes]] = {}
         """The credential (user identity) and key of each waiting call, by the timeout that can interrupt it."""
         self._auth_version = (False, 0)  # (is enabled, auth revision) when the waiters were last checked
-        backend.add_apply_listener(self._interrupt_unauthorized)  # called whenever log entries have been applied
+        backend.add_apply_listener(self._interrupt_unauthorized)
 
     async def wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
         """Enqueue a key and wait until it is the oldest in its queue.
@@ -192,11 +191,11 @@ class WaitQueues(Service):
             raise
         try:
             while True:
-                header, predecessor = await self._find_predecessor(entry.key, context)
-                await self._require_permission(PutRequest(key=entry.key.key), context)
+                header, predecessor = await self._find_predecessor(entry.leader_key, context)
+                await self._require_permission(PutRequest(key=entry.leader_key.key), context)
                 if predecessor is None:
-                    return entry.key, header
-                await self._wait_for_delete(predecessor, entry.key.key, after=header.revision, context=context)
+                    return entry.leader_key, header
+                await self._wait_for_delete(predecessor, entry.leader_key.key, after=header.revision, context=context)
         except BaseException:
             with suppress(ApiError):
                 await self._with_deadline(asyncio.shield(self._clean_up(self._dequeue(entry))), Context())
@@ -205,7 +204,7 @@ class WaitQueues(Service):
     async def _enqueue(self, name: bytes, lease: int, value: bytes, context: Context) -> _QueueEntry:
         key = name + f"/{lease:x}".encode()
         put = RequestOp(request_put=PutRequest(key=key, value=value, lease=lease))
-        response = await self._untimed_kv.txn(TxnRequest(success=[put, _range(RangeRequest(key=key))]), context)
+        response = await self._kv_without_timeout.txn(TxnRequest(success=[put, _range(RangeRequest(key=key))]), context)
         (kv,) = response.responses[1].response_range.kvs
         return _QueueEntry(
             LeaderKey(name=name, key=key, rev=kv.create_revision, lease=lease), kv.mod_revision, kv.version
@@ -226,7 +225,8 @@ class WaitQueues(Service):
     async def _wait_for_delete(self, predecessor: bytes, own: bytes, *, after: int, context: Context) -> None:
         """Wait until either key is deleted, a compaction may have hidden that, or the caller loses a permission."""
         creates = [
-            WatchCreateRequest(key=key, start_revision=after + 1, filters=[_NOPUT]) for key in (predecessor, own)
+            WatchCreateRequest(key=key, start_revision=after + 1, filters=[WatchCreateRequest.NOPUT])
+            for key in (predecessor, own)
         ]
         deletions = _watch_events(self._watches, creates, context)
         with suppress(TimeoutError):
@@ -260,15 +260,18 @@ class WaitQueues(Service):
         """
         with suppress(ApiError):
             entry = await enqueue
-            if entry.version == 1 or (entry.key.key, entry.key.rev, entry.version - 1) in self._pending_deletes:
+            if (
+                entry.version == 1
+                or (entry.leader_key.key, entry.leader_key.rev, entry.version - 1) in self._pending_deletes
+            ):
                 await self._dequeue(entry)
 
     async def _dequeue(self, entry: _QueueEntry) -> None:
         """Delete the entry's key unless another call has overwritten it, even if its user has lost access."""
-        key = entry.key.key
+        key = entry.leader_key.key
         unchanged = Compare(target=Compare.MOD, key=key, mod_revision=entry.revision)
         delete = RequestOp(request_delete_range=DeleteRangeRequest(key=key))
-        pending_delete = (key, entry.key.rev, entry.version)
+        pending_delete = (key, entry.leader_key.rev, entry.version)
         self._pending_deletes.add(pending_delete)
         try:
             with suppress(ApiError):  # if the node cannot write at all, the key ends with its lease

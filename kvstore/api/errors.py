@@ -32,7 +32,7 @@ class TimedOut(ApiError):
 
 
 class NoLeader(ApiError):
-    """The node knows no leader, and the call requires one: it has `hasleader` metadata or is kvclient's batch RPC."""
+    """The node knows no leader, and the call requires one: it has `hasleader` metadata or is kvclient's stream."""
 
     def __init__(self) -> None:
         super().__init__(Code.UNAVAILABLE, "etcdserver: no leader")

@@ -1,12 +1,11 @@
 """etcd's KV service.
 
-Requests are validated before they are proposed, so an invalid one uses no log slot. Ranges and read-only transactions
-never use one: they wait for a read barrier, unless they are serializable, and then read the local state. A long read
-is a generator (`Work`) that pauses for other requests, and sees only the revision at which it started.
+Requests are validated before they are proposed, so an invalid one never enters the log. Nor do ranges and read-only
+transactions: they wait for the leader's read index, unless they are serializable, and then read the local state. A long
+read is a generator (`Work`) that pauses for other requests, and sees only the revision at which it started.
 
-Over gRPC, most small requests are served by `kvstore.api.batch` instead, with the same responses.
-
-A *read barrier* waits until the local state has reached the leader's read index. Handlers raise `ApiError`.
+Handlers raise `ApiError`. Over gRPC, most small requests are served by `kvstore.api.batch` instead, with the same
+responses.
 """
 
 from collections.abc import AsyncIterator, Callable, Iterator

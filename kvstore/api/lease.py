@@ -3,8 +3,7 @@
 Grants and revocations are replicated writes. Keep-alive and time-to-live requests bypass the log and are forwarded to
 the leader, which owns the lease timers (`kvstore.replica.leases`).
 
-A *read barrier* is etcd's ReadIndex wait. `Work` is a generator that yields its cost so that it can be paused.
-`_with_leader` ends a wait with an error if the leader is lost and the client set etcd's require-leader option.
+`Work` is a generator that yields the cost of each step, so that it can be paused for other requests.
 """
 
 import asyncio
@@ -111,10 +110,10 @@ class LeaseService(Service):
 
     async def _renew(self, lease_ids: list[int], context: Context) -> Mapping[int, int]:
         if self._backend.store.auth.is_enabled:
-            await self._authorize(lambda: self._check_leases(lease_ids, context), context)
+            await self._authorize(lambda: self._check_lease_permissions(lease_ids, context), context)
         return await self._with_deadline(self._backend.keep_alive(lease_ids), context)
 
-    def _check_leases(self, lease_ids: list[int], context: Context, *, read: bool = False) -> Work[None]:
+    def _check_lease_permissions(self, lease_ids: list[int], context: Context, *, read: bool = False) -> Work[None]:
         """Deny access unless the caller may write all keys of the leases, or read them if `read` is set."""
         if not self._backend.store.auth.permissions(context.credential).is_root:
             for lease_id in lease_ids:
@@ -159,7 +158,7 @@ class LeaseService(Service):
         response.header.revision = store.revision
         if store.auth.is_enabled:
             lease_ids = [lease.ID for lease in response.leases]
-            await self._authorize(lambda: self._check_leases(lease_ids, context, read=True), context)
+            await self._authorize(lambda: self._check_lease_permissions(lease_ids, context, read=True), context)
         return self._fill_header(response)
 
     def _keep_alive_response(self, lease_id: int, ttl_s: int) -> LeaseKeepAliveResponse:

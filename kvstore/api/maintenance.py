@@ -1,9 +1,4 @@
-"""etcd's Maintenance service: status, alarms, hashes, backups and leadership transfer.
-
-A *slot* is a position in the Paxos log. `decided_end` and `applied_end` count the decided and the applied slots. A
-*read barrier* is etcd's ReadIndex wait. A large slot is applied in several steps; at a *slot boundary*, none is partly
-applied.
-"""
+"""etcd's Maintenance service: status, alarms, hashes, backups and leadership transfer."""
 
 import asyncio
 import re
@@ -48,7 +43,7 @@ class MaintenanceService(Service):
     """Handlers of `etcdserverpb.Maintenance`."""
 
     async def status(self, request: StatusRequest, context: Context) -> StatusResponse:
-        """Return the local status, which needs no leader. Paxos log positions (slots) are reported as Raft indexes."""
+        """Return the local status, which needs no leader. Paxos slots are reported as Raft indexes."""
         await self._enforce_metadata(context)
         status = self._backend.status()
         store = self._backend.store
@@ -183,7 +178,7 @@ class MaintenanceService(Service):
         if self._backend.status().leader is None:
             return
         try:
-            await self.wait_for_read_index(Context(context.timeout_s / 2))
+            await self.wait_for_read_index(Context(timeout_s=context.timeout_s / 2))
         except TimedOut:
             if self._backend.status().leader is not None:
                 raise SnapshotFailed("this node did not catch up with the leader; retry, or use another node") from None

@@ -53,7 +53,7 @@ class Measurement:
     As a context manager, it ends those that are still `pending` on exit: as OK, unless there is an exception.
     """
 
-    __slots__ = ("_context", "_slow_s", "_stages_before", "_started_at", "_stats", "_timers", "pending")
+    __slots__ = ("_context", "_slow_s", "_started_at", "_stats", "_storage_times_at_start", "_timers", "pending")
 
     def __init__(self, stats: _MethodStats, context: Context, count: int, timers: StageTimers, slow_s: float) -> None:
         self._stats = stats
@@ -61,7 +61,7 @@ class Measurement:
         self._timers = timers
         self._slow_s = slow_s
         self._started_at = timers.clock()
-        self._stages_before = (timers.log_sync.sum_s, timers.apply.sum_s, timers.state_commit.sum_s)
+        self._storage_times_at_start = (timers.log_sync.sum_s, timers.apply.sum_s, timers.state_commit.sum_s)
         self.pending = count
         stats.started += count
 
@@ -102,7 +102,7 @@ class Measurement:
         and committing the key-value state to SQLite.
         """
         context, timers = self._context, self._timers
-        log_sync_s, apply_s, state_commit_s = self._stages_before
+        log_sync_s, apply_s, state_commit_s = self._storage_times_at_start
         consensus_s = min(context.consensus_s, duration_s)
         fields = {
             "method": self._stats.name,

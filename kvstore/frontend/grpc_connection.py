@@ -37,7 +37,7 @@ UNSENT_BYTES_MAX: Final = 64 << 20
 """A connection with more unsent response bytes than this has its key-value reads rejected."""
 STALL_CHECK_S: Final = 30.0
 """A preface, frame, header block or message that is incomplete at two checks in a row ends its connection."""
-_LARGE_BYTES: Final = 64 << 10  # a larger response is flushed at once
+_FLUSH_THRESHOLD_BYTES: Final = 64 << 10  # a larger response is flushed at once
 
 
 class _CallTasks:
@@ -353,7 +353,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                         self._send_error(stream_id, response)
                     else:
                         self._calls.respond(stream_id, response)
-                        if len(response) > _LARGE_BYTES:
+                        if len(response) > _FLUSH_THRESHOLD_BYTES:
                             self._flush()  # so that `_can_buffer_response` counts it before the next one is built
                     completed += 1
                 self._flush()  # now, because the node may be about to block on its disk
@@ -405,7 +405,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         headers = stream.headers
         if method.stream_handler is None:  # a unary call that arrived in pieces
             context = self._context(headers)
-        else:  # a stream waits for its reader instead of failing
+        else:  # a stream needs no `can_buffer_response`, because unread responses block its handler
             context = Context(headers.timeout_s, headers.metadata, self._dispatcher.stopping, caller=self._caller)
         with self._dispatcher.metrics.measure(method.path, context) as measurement:
             try:
@@ -426,7 +426,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def _send_response(self, stream_id: int, data: bytes | list[bytes]) -> None:
         self._calls.respond(stream_id, data)
-        if isinstance(data, list) or len(data) > _LARGE_BYTES:
+        if isinstance(data, list) or len(data) > _FLUSH_THRESHOLD_BYTES:
             self._flush()  # so that `_can_buffer_response` counts it before the next one is built
         else:
             self._flush_soon()

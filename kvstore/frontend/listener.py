@@ -72,8 +72,6 @@ class _ProtocolSniffer(asyncio.Protocol):
         self._connections = connections
         self._buffer = b""
         self._release = release
-        self._timer: asyncio.TimerHandle | None = None
-        self._transport: asyncio.Transport | None = None
 
     def connection_made(self, base_transport: asyncio.BaseTransport) -> None:
         transport = self._transport = cast("asyncio.Transport", base_transport)  # duck-typed under uvloop
@@ -85,7 +83,6 @@ class _ProtocolSniffer(asyncio.Protocol):
         if len(self._buffer) < len(PREFACE) and PREFACE.startswith(self._buffer):
             return  # may still be either protocol
         transport = self._transport
-        assert transport is not None
         warn_if_tls(self._buffer, transport)
         connections = self._connections
         is_http2 = self._buffer.startswith(PREFACE)
@@ -113,12 +110,9 @@ class _ProtocolSniffer(asyncio.Protocol):
 
     def evict(self) -> None:
         """Close the connection at once."""
-        assert self._transport is not None
         self._transport.abort()
 
     def _stop_sniffing(self) -> None:
-        assert self._timer is not None
-        assert self._transport is not None
         self._timer.cancel()
         self._connections.sniffing.discard(self._transport)
 
@@ -165,7 +159,7 @@ class Frontend:
         make_http = partial(HttpConnection, dispatcher, probes, converter, trusted_hosts=trusted_hosts)
         make_probe = partial(make_http, probes_only=True)
         metrics.register(FrontendMetrics(dispatcher, lambda: self.connections))
-        # With a connection limit of its own, so that clients cannot crowd out a liveness probe.
+        # Probes have their own connection limit, so that clients cannot crowd out a liveness probe.
         self._probe_listener = Listener(
             partial(_ProtocolSniffer, self._connections, make_grpc=make_probe, make_http=make_probe),
             limit=_PROBE_CONNECTIONS_MAX,
@@ -270,7 +264,7 @@ class Frontend:
         await self._disconnect(linger_s=min(_LINGER_S, max(0.0, deadline - loop.time())))
 
     async def disable(self, reason: str) -> None:
-        """End all calls at once and reject new ones with `reason` for good. Probes and metrics stay available."""
+        """End all calls at once and reject new ones with `reason` permanently. Probes and metrics stay available."""
         self.suspend(reason)
         self._begin_stopping()
         await self._disconnect(linger_s=0)

@@ -17,7 +17,8 @@ from kvproto.etcd.rpc_pb2 import (
 from kvproto.status import Code
 
 from kvstore.api import ApiError
-from kvstore.frontend import MESSAGE_BYTES_MAX, Frontend
+from kvstore.frontend import Frontend
+from kvstore.frontend.admission import MESSAGE_BYTES_MAX
 from kvstore.net.http2.frames import ACK, PING, frame
 from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.limits import REQUEST_BYTES_MAX

@@ -88,7 +88,7 @@ MUTANTS: Final = (
         Edit(
             WaitQueues._wait,
             "after=header.revision, context=context)",
-            "after=header.revision, context=context)\n            return entry.key, header",
+            "after=header.revision, context=context)\n            return entry.leader_key, header",
         ),
     ),
     Mutant(

@@ -26,7 +26,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "sends a progress notification ahead of pending events",
-        Edit(WatchStream._is_synced, "watch in watch.feed.waiting and ", ""),
+        Edit(WatchStream._is_synced, "watch in watch.feed.synced_watches and ", ""),
     ),
     Mutant(
         "evicts cached events without advancing the start revision",

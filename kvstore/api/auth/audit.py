@@ -20,8 +20,8 @@ Event = Literal["login", "login_failed", "denied", "admin"]
 EVENTS_PER_MINUTE_MAX: Final = {"login": 6000, "login_failed": 600, "denied": 600}
 _FILE_BYTES_MAX: Final = 16 << 20
 _OLD_FILES_MAX: Final = 4
-_TEXT_MAX: Final = 256
-_ITEMS_MAX: Final = 4
+_TEXT_LENGTH_MAX: Final = 256
+_LIST_ITEMS_MAX: Final = 4
 _FIELDS: Final = frozenset(
     {"name", "user", "role", "perm", "permType", "key", "range_end", "options", "no_password", "revision", "version"}
     | {"ID", "peerURLs", "isLearner", "targetID", "action", "alarm", "memberID"}
@@ -54,7 +54,7 @@ class AuditLog:
         self._suppressed: Counter[Event] = Counter()
 
     def record(self, event: Event, request: Message | None = None, **fields: str) -> None:
-        """Write a record, unless its kind is over the limit. The next one then has the count in `suppressed`."""
+        """Write a record, unless its kind is over the rate limit. The next record reports how many were suppressed."""
         if (now := time.monotonic()) >= self._minute_ends_at:
             self._minute_ends_at = now + 60
             self._recorded.clear()
@@ -63,7 +63,7 @@ class AuditLog:
             return
         self._recorded[event] += 1
         line: dict[str, object] = {"time": datetime.now(UTC).isoformat(timespec="milliseconds"), "event": event}
-        line |= {name: text[:_TEXT_MAX] for name, text in fields.items()}
+        line |= {name: text[:_TEXT_LENGTH_MAX] for name, text in fields.items()}
         if request is not None:
             line["request"] = _describe(request)
         if event in self._suppressed:
@@ -84,14 +84,14 @@ def _describe(value: Any) -> object:
             fields = {field.name: _describe(item) for field, item in value.ListFields() if field.name in _FIELDS}
             for field in value.DESCRIPTOR.fields:  # `ListFields` omits zero enum values, such as the permission READ
                 if field.name in _FIELDS and field.enum_type is not None:
-                    known = field.enum_type.values_by_number.get(getattr(value, field.name))
-                    fields[field.name] = known and known.name
+                    enum_value = field.enum_type.values_by_number.get(getattr(value, field.name))
+                    fields[field.name] = enum_value and enum_value.name
             return fields
         case bytes():
-            return value[:_TEXT_MAX].decode(errors="backslashreplace")
+            return value[:_TEXT_LENGTH_MAX].decode(errors="backslashreplace")
         case str():
-            return value[:_TEXT_MAX]
+            return value[:_TEXT_LENGTH_MAX]
         case int():
             return value
         case _:
-            return [_describe(item) for item in value[:_ITEMS_MAX]]
+            return [_describe(item) for item in value[:_LIST_ITEMS_MAX]]

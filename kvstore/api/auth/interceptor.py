@@ -36,12 +36,12 @@ class AuthInterceptor(Service):
         batch = method.batch_handler
         return replace(
             method,
-            handler=None if method.handler is None else partial(self._unary, method),
-            stream_handler=None if method.stream_handler is None else partial(self._stream, method),
-            batch_handler=None if batch is None else replace(batch, handle=partial(self._batch, method)),
+            handler=None if method.handler is None else partial(self._call_unary, method),
+            stream_handler=None if method.stream_handler is None else partial(self._call_stream, method),
+            batch_handler=None if batch is None else replace(batch, handle=partial(self._call_batch, method)),
         )
 
-    async def _unary(self, method: Method, request: Message, context: Context) -> Message | list[bytes]:
+    async def _call_unary(self, method: Method, request: Message, context: Context) -> Message | list[bytes]:
         assert method.handler is not None
         policy = method.policy
         # Any user may list alarms, but only root may change them.
@@ -49,7 +49,7 @@ class AuthInterceptor(Service):
             policy = Policy.ROOT
         is_audited = False
         try:
-            await self._admit(policy, context)
+            await self._enforce_policy(policy, context)
             is_audited = policy is Policy.ROOT or type(request) is rpc.AuthenticateRequest
             response = await method.handler(request, context)
         except BaseException as error:
@@ -60,10 +60,10 @@ class AuthInterceptor(Service):
             self._record(method, context, "ok", request)
         return response
 
-    async def _batch(self, method: Method, requests: Sequence[Message], context: Context) -> BatchResponses:
+    async def _call_batch(self, method: Method, requests: Sequence[Message], context: Context) -> BatchResponses:
         assert method.batch_handler is not None
         try:
-            await self._admit(method.policy, context)
+            await self._enforce_policy(method.policy, context)
             responses = await method.batch_handler.handle(requests, context)
         except ApiError as error:
             responses = iter([error] * len(requests))
@@ -76,12 +76,12 @@ class AuthInterceptor(Service):
 
         return audited() if self._backend.store.auth.is_enabled else responses
 
-    async def _stream(self, method: Method, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
+    async def _call_stream(self, method: Method, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
         assert method.stream_handler is not None
         context = replace(context, audit_denial=lambda reason: self._record(method, context, reason))
         needs_root = method.policy is Policy.ROOT
         try:
-            await self._admit(method.policy, context)
+            await self._enforce_policy(method.policy, context)
             if needs_root:
                 self._record(method, context, "started")
             responses = method.stream_handler(self._while_authenticated(requests, context), context)
@@ -111,7 +111,7 @@ class AuthInterceptor(Service):
                         raise ApiError(Code.UNAVAILABLE, InvalidToken.message)
             yield request
 
-    async def _admit(self, policy: Policy, context: Context) -> None:
+    async def _enforce_policy(self, policy: Policy, context: Context) -> None:
         """Set the context's credential, and raise `ApiError` unless it satisfies the policy."""
         if policy is Policy.PUBLIC or context.credential == INTERNAL:  # INTERNAL: the node's own calls
             return

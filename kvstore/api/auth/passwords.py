@@ -22,7 +22,7 @@ from kvstore.api.errors import TooManyLogins
 
 WAITING_MAX: Final = 1024  # a quarter of the node's limit on unary calls
 WAITING_PER_CONNECTION_MAX: Final = 16
-_VERIFIED_MAX: Final = 1024
+_REMEMBERED_PASSWORDS_MAX: Final = 1024
 
 # Of the equally strong settings in OWASP's Password Storage Cheat Sheet, this one needs the least memory: 7 MiB.
 _HASHER: Final = PasswordHasher(time_cost=5, memory_cost=7168, parallelism=1)
@@ -41,7 +41,7 @@ class PasswordChecker:
         self._waiting: Counter[tuple[str, ...]] = Counter()
         self._locks: defaultdict[tuple[str, ...], asyncio.Lock] = defaultdict(asyncio.Lock)
         # etcd's clients log in again for every stream, so correct passwords are remembered, as keyed digests.
-        self._key = secrets.token_bytes()
+        self._digest_key = secrets.token_bytes()
         self._verified: set[tuple[str | None, bytes]] = set()
 
     @asynccontextmanager
@@ -81,14 +81,14 @@ class PasswordChecker:
 
     def _verify(self, password_hash: str | None, password: str) -> bool:
         # Even a remembered password waits its turn. A quicker answer would let guesses bypass the queue.
-        pair = password_hash, hmac.digest(self._key, password.encode(), "sha256")
+        pair = password_hash, hmac.digest(self._digest_key, password.encode(), "sha256")
         if pair in self._verified:
             return True
         started_s = time.thread_time()
         if password_hash:
             with suppress(VerificationError):
                 _HASHER.verify(password_hash, password)
-                if len(self._verified) >= _VERIFIED_MAX:
+                if len(self._verified) >= _REMEMBERED_PASSWORDS_MAX:
                     self._verified.clear()
                 self._verified.add(pair)
                 return True

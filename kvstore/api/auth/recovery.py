@@ -52,7 +52,7 @@ async def apply_root_password(data_dir: Path, backend: Backend, audit: AuditLog)
         return
     while True:
         try:
-            await backend.wait_for_read_index()  # catch up with the leader
+            await backend.wait_for_read_index()
             if ROOT in backend.store.auth.users:
                 await backend.write(Entry(auth=AuthCommand(reset_root_password=password_hash), credential=INTERNAL))
                 audit.record("admin", method="ResetRootPassword", outcome="ok")

@@ -2,8 +2,6 @@
 
 Changes go through the log, with passwords replaced by their hashes. Queries are linearizable reads. Handlers raise
 `ApiError`.
-
-A *credential* is the number that identifies a logged-in user. A *read barrier* is etcd's ReadIndex wait.
 """
 
 from collections.abc import AsyncIterator
@@ -47,7 +45,7 @@ class AuthService(Service):
         await self._enforce_metadata(context)
         user = await self._with_deadline(self._verify_login(request, context), context)
         try:
-            # Each password has its own credential, so changing the password invalidates its tokens.
+            # The token stands for the password's id rather than the user's, so a new password invalidates it.
             token = await self._tokens.issue(replace(context, credential=user.password_id))
         except ApiError as error:
             if error.message == InvalidToken.message:  # the password has changed meanwhile
@@ -56,8 +54,8 @@ class AuthService(Service):
         return rpc.AuthenticateResponse(header=self._header(), token=token)
 
     async def _verify_login(self, request: rpc.AuthenticateRequest, context: Context) -> User:
-        # Wait in the bounded queue for password hashing first, so that a flood of logins causes no flood of read
-        # barriers and cannot exhaust the node's limit on concurrent calls.
+        # Wait in the bounded queue for password hashing first, so that a flood of logins causes no flood of
+        # ReadIndex requests and cannot exhaust the node's limit on concurrent calls.
         async with self._passwords.wait_in_queue(context.caller.address, request.name):
             await self._backend.wait_for_read_index()
             auth = self._backend.store.auth

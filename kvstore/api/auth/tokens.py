@@ -26,7 +26,7 @@ from kvstore.api.method import Context
 
 TOKEN_TTL_S: Final = 300
 
-_FORMAT: Final = re.compile(r"[0-9a-f]{32}\.([0-9]{1,20})")
+_TOKEN_FORMAT: Final = re.compile(r"[0-9a-f]{32}\.([0-9]{1,20})")
 
 
 class TokenProvider(Service):
@@ -40,8 +40,8 @@ class TokenProvider(Service):
     async def issue(self, context: Context) -> str:
         """Replicate a new token for the context's credential and return it, or raise `ApiError`."""
         secret = secrets.token_hex(16)
-        await self._store(_digest(secret), context)
-        return f"{secret}.{self._backend.store.applied_end}"  # the number of applied log positions
+        await self._replicate(_digest(secret), context)
+        return f"{secret}.{self._backend.store.applied_end}"
 
     def validate_and_renew(self, token: str) -> int | None:
         """Return the token's credential and keep the token alive, or return None if it is not valid on this node."""
@@ -55,15 +55,15 @@ class TokenProvider(Service):
 
     def is_newer_than_local_state(self, token: str) -> bool:
         """Return whether the token claims to be newer than this node's state."""
-        match = _FORMAT.fullmatch(token)
+        match = _TOKEN_FORMAT.fullmatch(token)
         return match is not None and int(match[1]) > self._backend.store.applied_end
 
     async def _renew(self, digest: str, credential: int) -> None:
         with suppress(ApiError):  # the next use tries again
-            await self._store(digest, Context(credential=credential))
+            await self._replicate(digest, Context(credential=credential))
         del self._renewals[digest]
 
-    async def _store(self, digest: str, context: Context) -> None:
+    async def _replicate(self, digest: str, context: Context) -> None:
         now_s = math.floor(time.time())
         token = StoreToken(token_hash=bytes.fromhex(digest), now_s=now_s, expires_at_s=now_s + 2 * self._ttl_s)
         await self._write(Entry(auth=AuthCommand(store_token=token)), AuthStatusResponse, context)

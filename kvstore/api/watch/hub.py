@@ -47,6 +47,7 @@ _INGEST_ROWS_MAX: Final = 8192
 _STEP_BYTES_MAX: Final = 1 << 20
 _PAGE_COST: Final = 16  # fetching a history page counts as this many responses, plus its rows
 _ROWS_PER_RESPONSE: Final = 4  # reading this many history rows counts as one response
+_COMPACTED_TRIM_DIVISOR: Final = 32  # feeds with compacted events are trimmed at this fraction of their memory limit
 
 _NO_WATCH: Final = -1  # etcd's watch id for rejected creations and stream-wide progress responses
 _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
@@ -63,7 +64,7 @@ class Feed:
         "oversized_revision",
         "selection",
         "start_revision",
-        "waiting",
+        "synced_watches",
         "watch_count",
     )
 
@@ -71,7 +72,7 @@ class Feed:
         self.selection = selection
         self.start_revision = start_revision
         self.watch_count = 0
-        self.waiting: dict[Watch, None] = {}  # ordered set of the watches that have read every event
+        self.synced_watches: dict[Watch, None] = {}  # ordered set of the watches that have read every event
         self._revisions: list[int] = []
         self._encoded: list[bytes] = []
         self._newest_bytes = 0  # size of the newest revision's events
@@ -108,9 +109,9 @@ class Feed:
         return self._encoded[start:end], None
 
     def wake(self, *, revision: int) -> list["Watch"]:
-        """Remove and return the waiting watches, advancing them to `revision`, the first that they have not seen."""
-        woken = list(self.waiting)
-        self.waiting.clear()
+        """Remove and return the synced watches, advancing them to `revision`, the first that they have not seen."""
+        woken = list(self.synced_watches)
+        self.synced_watches.clear()
         for watch in woken:
             if watch.next_revision < revision:  # noqa: PLR1730 - several times faster than max()
                 watch.next_revision = revision
@@ -135,7 +136,7 @@ class Watch:
     feed: Feed
     next_revision: int  # the first revision that has not been sent
     fragment: bool
-    partial: PartialRevision = field(default_factory=PartialRevision)  # a revision only partly read from the history
+    partial_revision: PartialRevision = field(default_factory=PartialRevision)  # only partly read from the history
     is_closed: bool = False
     is_idle: bool = True  # no event was sent in the current progress interval
     progress_due: bool = False
@@ -256,24 +257,24 @@ class WatchStream:
         self._is_queued = False
         responses, self._control_responses = self._control_responses, []
         hub, scheduled, size = self._hub, self._scheduled_watches, 0
-        while scheduled and size < self._limits.response_bytes_max and hub.budget > 0:
+        while scheduled and size < self._limits.response_bytes_max and hub.response_budget > 0:
             watch = scheduled.popleft()
             if watch.is_closed:
                 continue
             shared = hub.shared_responses.get((watch.feed, watch.next_revision))
-            if shared is None or watch.partial.next_row:
+            if shared is None or watch.partial_revision.next_row:
                 encoded = self._next_responses(watch)
                 responses += encoded
                 size += sum(map(len, encoded))
                 continue
             responses.append(shared + watch.encoded_id)
             size += len(shared)
-            hub.budget -= 1
+            hub.response_budget -= 1
             watch.next_revision = hub.revision + 1
             watch.is_idle = watch.progress_due = False
-            watch.feed.waiting[watch] = None
+            watch.feed.synced_watches[watch] = None
         if responses:
-            self._hub.charge(size_bytes=size)
+            self._hub.charge_budget(size_bytes=size)
             self._is_ready = False
             self._deliver(responses)
         else:
@@ -291,14 +292,20 @@ class WatchStream:
     def _next_responses(self, watch: Watch) -> list[bytes]:
         """Advance a watch and return its next response, if any. The list has several items only for fragments."""
         feed, start = watch.feed, watch.next_revision
-        if watch in feed.waiting:  # scheduled only for a progress notification
+        if watch in feed.synced_watches:  # scheduled only for a progress notification
             watch.next_revision = max(watch.next_revision, self._hub.revision + 1)
-        if watch.next_revision == feed.oversized_revision or watch.partial.size_bytes > self._limits.revision_bytes_max:
+        if (
+            watch.next_revision == feed.oversized_revision
+            or watch.partial_revision.size_bytes > self._limits.revision_bytes_max
+        ):
             return [self._cancel_oversized(watch)]
-        if watch.next_revision < feed.start_revision or watch.partial.next_row:
+        if watch.next_revision < feed.start_revision or watch.partial_revision.next_row:
             try:
                 encoded, next_revision = self._hub.read_history(
-                    feed.selection, watch.next_revision, watch.partial, bytes_max=self._limits.response_bytes_max
+                    feed.selection,
+                    watch.next_revision,
+                    watch.partial_revision,
+                    bytes_max=self._limits.response_bytes_max,
                 )
             except Compacted as compacted:
                 self._remove(watch)
@@ -313,7 +320,7 @@ class WatchStream:
             )
             if continue_from is None:
                 next_revision = max(watch.next_revision, self._hub.revision + 1)
-                feed.waiting[watch] = None
+                feed.synced_watches[watch] = None
             else:
                 next_revision = continue_from
                 self._scheduled_watches.append(watch)
@@ -325,7 +332,7 @@ class WatchStream:
         watch.progress_due = False
         header = self._hub.encode_header(next_revision - 1)
         if sum(map(len, encoded)) <= self._limits.fragment_bytes_max:
-            if encoded and feed.watch_count > 1 and watch in feed.waiting:
+            if encoded and feed.watch_count > 1 and watch in feed.synced_watches:
                 self._hub.shared_responses[feed, start] = b"".join((header, *encoded))
         elif watch.fragment:
             return _fragments(header + watch.encoded_id, encoded, bytes_max=self._limits.fragment_bytes_max)
@@ -343,7 +350,7 @@ class WatchStream:
 
     def _is_synced(self, watch: Watch) -> bool:
         """Return whether the watch has received all events and does not start at a future revision."""
-        return watch in watch.feed.waiting and watch.next_revision <= self._hub.revision + 1
+        return watch in watch.feed.synced_watches and watch.next_revision <= self._hub.revision + 1
 
     def _remove(self, watch: Watch) -> None:
         watch.is_closed = True
@@ -401,9 +408,9 @@ class WatchHub:
         self._backend = backend
         self.revision = backend.store.revision  # the feeds are complete up to this revision
         self._ingest_revision = self.revision + 1  # the first revision that is not fully ingested
-        self._ingest_row = 0  # where to continue inside revision `_ingest_revision`; 0: at its start
+        self._ingest_row = 0  # where to continue inside revision `_ingest_revision`, or 0 for its start
         self._matched_revision = self.revision  # the newest revision of which the feeds may have some events
-        self._feeds_to_wake: dict[Feed, int] = {}  # feeds that are yet to be woken, with their first new revision
+        self._feeds_to_wake: dict[Feed, int] = {}  # with the first new revision of each
         self._pin: RevisionPin | None = None  # while referenced, keeps compaction from deleting unread history
         self._pinned_until = 0  # the revision at which the pin is dropped
         self._inbox: deque[Change] = deque()
@@ -415,7 +422,7 @@ class WatchHub:
         self._ready_streams: deque[WatchStream] = deque()
         self._progress_requests: dict[WatchStream, int] = {}
         self._history = HistoryCache(backend, limits)
-        self.budget = 0  # how many more responses the current step may build
+        self.response_budget = 0  # how many more responses the current step may build
         # Responses that other watches can reuse in this step, encoded without a watch id, by (feed, first revision).
         self.shared_responses: dict[tuple[Feed, int], bytes] = {}
         self._cached_header = (0, b"")  # (revision, encoded header)
@@ -449,7 +456,7 @@ class WatchHub:
 
     def step(self) -> bool:
         """Do a bounded amount of matching and delivery. Return whether work remains."""
-        self.budget = self.limits.step_responses_max
+        self.response_budget = self.limits.step_responses_max
         self._cached_header = (0, b"")
         if self._has_changes_to_ingest and self._inbox_bytes < self.limits.inbox_bytes_max:
             self._ingest_page()
@@ -460,7 +467,7 @@ class WatchHub:
             watch = self._watches_to_schedule.popleft()
             if not watch.is_closed:
                 watch.stream.schedule(watch)
-        while self._ready_streams and self.budget > 0:
+        while self._ready_streams and self.response_budget > 0:
             self._ready_streams.popleft().serve()
         self.shared_responses.clear()
         if self._progress_requests:
@@ -492,9 +499,9 @@ class WatchHub:
         """Whether the node has reached its limit on watches."""
         return self._watch_count >= self.limits.watches_max
 
-    def charge(self, *, size_bytes: int) -> None:
+    def charge_budget(self, *, size_bytes: int) -> None:
         """Count the assembly of large responses against this step."""
-        self.budget -= size_bytes // _BYTES_PER_RESPONSE
+        self.response_budget -= size_bytes // _BYTES_PER_RESPONSE
 
     def enqueue(self, stream: WatchStream) -> None:
         """Queue a stream to be served by `step`."""
@@ -524,7 +531,7 @@ class WatchHub:
         self._watch_count -= 1
         self._progress_watches.pop(watch, None)
         feed = watch.feed
-        feed.waiting.pop(watch, None)
+        feed.synced_watches.pop(watch, None)
         feed.watch_count -= 1
         if not feed.watch_count:
             feeds = self._feeds.get(feed.selection.keys)
@@ -572,15 +579,15 @@ class WatchHub:
             event = encode_event(change, store.encoded_prev_kv(change) if prev_kv else b"")
             encoded.append(event)
             size += len(event)
-        self.budget -= _PAGE_COST + len(changes) // _ROWS_PER_RESPONSE
-        self.charge(size_bytes=size)
+        self.response_budget -= _PAGE_COST + len(changes) // _ROWS_PER_RESPONSE
+        self.charge_budget(size_bytes=size)
         partial.size_bytes += size
         next_revision, partial.next_row = end
         return partial.take(complete if next_revision == revision else len(encoded)), next_revision
 
     def encode_header(self, revision: int) -> bytes:
         """Return an encoded `WatchResponse` with only a header, and charge one response to this step."""
-        self.budget -= 1
+        self.response_budget -= 1
         if self._cached_header[0] != revision:
             cluster_id, member_id, raft_term = self._backend.header_fields()
             header = ResponseHeader(cluster_id=cluster_id, member_id=member_id, raft_term=raft_term, revision=revision)
@@ -647,8 +654,8 @@ class WatchHub:
             self._watches_to_schedule += feed.wake(revision=first)
         self._recent_feeds.update(dict.fromkeys(feeds_to_wake))
         # Drop compacted events sooner, but not at once: a watch that is only just behind must survive a compaction.
-        is_old_compacted = self._recent_start <= store.compacted_revision
-        if self._recent_bytes > self.limits.feed_bytes_max // (32 if is_old_compacted else 2):
+        has_compacted_events = self._recent_start <= store.compacted_revision
+        if self._recent_bytes > self.limits.feed_bytes_max // (_COMPACTED_TRIM_DIVISOR if has_compacted_events else 2):
             self._trim_feeds()
 
     def _trim_feeds(self) -> None:

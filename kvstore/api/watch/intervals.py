@@ -24,9 +24,6 @@ class IntervalTree(Generic[T]):
         self._keys: dict[bytes, T] = {}
         self._ranges: _Node[T] | None = None
 
-    def __len__(self) -> int:
-        return len(self._items)
-
     def __iter__(self) -> Iterator[T]:
         return iter(self._items.values())
 

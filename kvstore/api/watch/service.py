@@ -21,7 +21,7 @@ from kvstore.state.auth import AccessDenied, PermissionDenied
 
 PROGRESS_INTERVAL_S: Final = 600.0
 _CONTENTION_S: Final = 0.1  # how long steps are followed by pauses after a write that found the hub busy
-_DELAY_MIN_S: Final = 0.0005  # the loop's timers are no finer than a millisecond
+_PAUSE_MIN_S: Final = 0.0005  # the loop's timers are no finer than a millisecond
 _DENIED_REASON: Final = f"rpc error: code = PermissionDenied desc = {PermissionDenied.message}"  # etcd's cancel reason
 _REQUESTS_PER_YIELD: Final = 4
 
@@ -57,9 +57,7 @@ class WatchService(Service):
         """Yield tuples of encoded `WatchResponse` messages. A half-closed stream continues while it has watches."""
         await self._enforce_metadata(context)
         if self._progress_timer is None:
-            self._progress_timer = asyncio.get_running_loop().call_later(
-                self._progress_interval_s, self._notify_progress
-            )
+            self._schedule_progress()
         call = _WatchCall(self, self._hub, context)
         self._calls[call] = None
         reader = asyncio.ensure_future(call.read(requests, context.stopping))
@@ -128,7 +126,7 @@ class WatchService(Service):
 
     def _pause(self, cpu_start_s: float) -> None:
         loop, step_cpu_s = asyncio.get_running_loop(), self._cpu_clock() - cpu_start_s
-        if step_cpu_s >= _DELAY_MIN_S and loop.time() < self._contended_until:
+        if step_cpu_s >= _PAUSE_MIN_S and loop.time() < self._contended_until:
             self._step_handle = loop.call_later(step_cpu_s, self._resume)
         else:
             self._resume()
@@ -137,12 +135,13 @@ class WatchService(Service):
         self._step_handle = None
         self.wake()
 
+    def _schedule_progress(self) -> None:
+        self._progress_timer = asyncio.get_running_loop().call_later(self._progress_interval_s, self._notify_progress)
+
     def _notify_progress(self) -> None:
         self._progress_timer = None
         if self._calls:
-            self._progress_timer = asyncio.get_running_loop().call_later(
-                self._progress_interval_s, self._notify_progress
-            )
+            self._schedule_progress()
             self._hub.notify_progress()
             self.wake()
 

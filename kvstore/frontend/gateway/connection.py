@@ -19,7 +19,7 @@ import h11
 from google.protobuf.message import Message
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Caller, Context, Method
+from kvstore.api import ApiError, Context, Method
 from kvstore.api.errors import TooManyLogins
 from kvstore.frontend.admission import ConnectionAdmission, Dispatcher, identify_caller
 from kvstore.frontend.gateway.console import console_responses
@@ -92,13 +92,13 @@ _TEXT: Final = "text/plain; charset=utf-8"
 _NOT_FOUND: Final = HttpResponse(404, _TEXT, b"Not Found\n")
 _POST_ONLY: Final = HttpResponse(405, _TEXT, b"Method Not Allowed\n")
 _HEAD_TOO_LARGE: Final = HttpResponse(431, _TEXT, b"Request Header Fields Too Large\n")
-_TOO_LARGE: Final = HttpResponse(413, _TEXT, b"etcdserver: request is too large\n")
+_BODY_TOO_LARGE: Final = HttpResponse(413, _TEXT, b"etcdserver: request is too large\n")
 _INTERNAL_ERROR: Final = HttpResponse(500, _TEXT, b"Internal Server Error; see the server's log\n")
 _CROSS_ORIGIN: Final = HttpResponse(403, _TEXT, b"Web pages of other origins may not call this API\n")
 _UNTRUSTED_HOST: Final = ApiError(
     Code.PERMISSION_DENIED, "untrusted host name; use the node's IP address or TLS, or add the name to --host-whitelist"
 )
-_AMBIGUOUS: Final = HttpResponse(400, _TEXT, b"Content-Length and Transfer-Encoding exclude each other\n")
+_AMBIGUOUS_FRAMING: Final = HttpResponse(400, _TEXT, b"Content-Length and Transfer-Encoding exclude each other\n")
 
 ROUTES: Final = {prefix + path: f"/{name}" for name, paths in _PATHS.items() for path in paths for prefix in PREFIXES}
 """The gRPC path for each of the gateway's URL paths."""
@@ -110,6 +110,8 @@ class HttpConnection(asyncio.Protocol):
     With `probes_only`, it serves monitoring endpoints such as /health and /metrics, but no API.
     `trusted_hosts` are the lower-case DNS names, or `*`, under which browsers may call the API without TLS.
     """
+
+    _transport: asyncio.Transport  # the listener calls `connection_made` right after the constructor
 
     def __init__(
         self,
@@ -123,7 +125,7 @@ class HttpConnection(asyncio.Protocol):
     ) -> None:
         self._trusted_hosts = trusted_hosts
         self._routes = {} if probes_only else ROUTES
-        self._console = {} if probes_only else console_responses()  # the web UI's files, by URL path
+        self._console_files = {} if probes_only else console_responses()  # the web UI's files, by URL path
         self._body_bytes_max = 2 * dispatcher.message_bytes_max  # allows for base64 and field names
         self._dispatcher = dispatcher
         self._admission = ConnectionAdmission(dispatcher)
@@ -132,7 +134,6 @@ class HttpConnection(asyncio.Protocol):
         self._on_closed = on_closed
         self._loop = asyncio.get_running_loop()
         self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
-        self._transport: asyncio.Transport | None = None
         self._request: h11.Request | None = None
         self._body = bytearray()
         self._request_buffer_quota = BufferQuota(dispatcher.request_buffer_quota)
@@ -150,30 +151,27 @@ class HttpConnection(asyncio.Protocol):
 
     def close(self) -> None:
         """Close an idle connection for shutdown. A busy one closes itself after its response."""
-        if self._handler_task is None and self._transport is not None:
+        if self._handler_task is None:
             self._transport.close()
 
     async def wait_closed(self, *, timeout_s: float) -> None:
         """Wait until the connection and its handler have ended, aborting them after `timeout_s`."""
         await asyncio.wait((self._closed,), timeout=timeout_s)
-        if self._transport is not None:
-            self._transport.abort()
+        self._transport.abort()
         await asyncio.wait((self._closed, *((self._handler_task,) if self._handler_task else ())))
 
     def abort(self) -> None:
         """Close the connection and discard its buffers."""
-        assert self._transport is not None
         self._transport.abort()
 
     evict = abort  # how the listener frees a connection for a new client
 
     def idle_since(self) -> float | None:
         """Return the loop time of the last request, or None while one is in progress."""
-        assert self._transport is not None
         return None if self._handler_task or self._transport.get_write_buffer_size() else self._last_request_at
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Store the transport."""
+        """Store the transport and identify the client."""
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass it
         self._caller = identify_caller(transport)
 
@@ -183,7 +181,6 @@ class HttpConnection(asyncio.Protocol):
             self.abort()
             return
         self._report_buffered()
-        assert self._transport is not None
         if self._transport.is_closing():
             return
         if self._is_between_requests:  # one deadline covers the head and the body, from the first byte
@@ -191,12 +188,12 @@ class HttpConnection(asyncio.Protocol):
             self._last_request_at = self._loop.time()
             self._set_timeout(REQUEST_TIMEOUT_S)
         self._http.receive_data(data)
-        self._read()
+        self._parse_request()
 
     def eof_received(self) -> bool:
         """Stay open after a half-close only to send a unary response. A stream might never end."""
         self._http.receive_data(b"")
-        self._read()
+        self._parse_request()
         return self._handler_task is not None and not self._is_streaming
 
     def pause_writing(self) -> None:
@@ -221,7 +218,6 @@ class HttpConnection(asyncio.Protocol):
 
     def _report_buffered(self) -> None:
         """Update the server-wide count of buffered bytes. Above its limit, the largest connections are aborted."""
-        assert self._transport is not None
         unsent_bytes = 0 if self._can_write.is_set() else self._transport.get_write_buffer_size()
         self._dispatcher.buffers.update(self, self._request_buffer_quota.bytes + unsent_bytes)
 
@@ -229,7 +225,7 @@ class HttpConnection(asyncio.Protocol):
         self._timer.cancel()
         self._timer = self._loop.call_later(seconds, self.abort)
 
-    def _read(self) -> None:
+    def _parse_request(self) -> None:
         """Process parser events until a request is complete or more input is needed."""
         while self._handler_task is None:
             try:
@@ -240,19 +236,13 @@ class HttpConnection(asyncio.Protocol):
             match event:
                 case h11.Request():
                     self._request = event
-                    # h11 limits only the size of an incomplete head.
-                    header_bytes = sum(len(name) + len(value) for name, value in event.headers)
-                    if len(event.target) + header_bytes > HEAD_BYTES_MAX:
-                        self._reject_and_close(_HEAD_TOO_LARGE)
-                        return
-                    names = {name for name, _ in event.headers}
-                    if {b"content-length", b"transfer-encoding"} <= names:
-                        self._reject_and_close(_AMBIGUOUS)
+                    if (rejection := _check_head(event)) is not None:
+                        self._reject_and_close(rejection)
                         return
                 case h11.Data():
                     self._body += event.data
                     if len(self._body) > self._body_bytes_max:
-                        self._reject_and_close(_TOO_LARGE)
+                        self._reject_and_close(_BODY_TOO_LARGE)
                         return
                 case h11.EndOfMessage():
                     self._timer.cancel()
@@ -274,7 +264,6 @@ class HttpConnection(asyncio.Protocol):
 
     def _close_transport(self) -> None:
         self._timer.cancel()
-        assert self._transport is not None
         self._transport.close()
 
     async def _handle_request(self, request: h11.Request, body: bytes) -> None:
@@ -283,7 +272,7 @@ class HttpConnection(asyncio.Protocol):
         method = None if route is None else self._dispatcher.find(route)
         try:
             if request.method in (b"GET", b"HEAD"):
-                response = self._console.get(target) or await self._handle_get(target, query)
+                response = self._console_files.get(target) or await self._handle_get(target, query)
                 self._send_response(response or (_NOT_FOUND if method is None else _POST_ONLY))
             elif method is None:
                 self._send_response(_NOT_FOUND)
@@ -294,15 +283,9 @@ class HttpConnection(asyncio.Protocol):
             elif _may_be_dns_rebinding(request, self._trusted_hosts):
                 self._send_response(HttpResponse(403, _JSON, encode_error(_UNTRUSTED_HOST)))
             elif method.handler is not None:
-                self._send_response(
-                    await self._handle_unary(
-                        method, body, _context(request, self._dispatcher, self._converter, self._caller)
-                    )
-                )
+                self._send_response(await self._handle_unary(method, body, self._context(request)))
             else:
-                await self._handle_stream(
-                    method, body, _context(request, self._dispatcher, self._converter, self._caller)
-                )
+                await self._handle_stream(method, body, self._context(request))
             await self._can_write.wait()
         except Exception:
             logger.exception("HTTP request failed", extra={"path": target[:200]})
@@ -311,6 +294,20 @@ class HttpConnection(asyncio.Protocol):
         finally:
             self._handler_task, self._is_streaming = None, False
         self._start_next_request()
+
+    def _context(self, request: h11.Request) -> Context:
+        """Build a call context. As in etcd, `Grpc-Metadata-*` and `Authorization` headers become metadata."""
+        metadata = []
+        for name, value in request.headers:
+            key = name.decode("ascii").removeprefix("grpc-metadata-")
+            if key == "authorization" or key != name.decode("ascii"):
+                metadata.append((key, value.decode("latin-1")))
+        return Context(
+            metadata=metadata,
+            stopping=self._dispatcher.stopping,
+            can_buffer_response=self._converter.can_buffer_response,
+            caller=self._caller,
+        )
 
     def _start_next_request(self) -> None:
         if self._dispatcher.stopping.done() or self._http.our_state is not h11.DONE:
@@ -323,7 +320,7 @@ class HttpConnection(asyncio.Protocol):
         self._last_request_at = self._loop.time()
         self._is_between_requests = not self._request_buffer_quota.bytes
         self._set_timeout(IDLE_TIMEOUT_S if self._is_between_requests else REQUEST_TIMEOUT_S)
-        self._read()
+        self._parse_request()
 
     async def _handle_get(self, path: str, query: str) -> HttpResponse | None:
         try:
@@ -389,7 +386,6 @@ class HttpConnection(asyncio.Protocol):
             self._send(head, h11.Data(data=response.body), h11.EndOfMessage())
 
     def _send(self, *events: h11.Event) -> None:
-        assert self._transport is not None
         data = b"".join(self._http.send(event) or b"" for event in events)
         if not self._transport.is_closing():  # uvloop raises otherwise
             self._transport.write(data)
@@ -404,6 +400,15 @@ def _head(
     if length is not None:
         headers.append(("Content-Length", str(length)))
     return h11.Response(status_code=status, headers=headers, reason=HTTPStatus(status).phrase)
+
+
+def _check_head(request: h11.Request) -> HttpResponse | None:
+    """Return the error response if the request's head is too large or its framing is ambiguous."""
+    # h11 limits only the size of an incomplete head.
+    if len(request.target) + sum(len(name) + len(value) for name, value in request.headers) > HEAD_BYTES_MAX:
+        return _HEAD_TOO_LARGE
+    names = {name for name, _ in request.headers}
+    return _AMBIGUOUS_FRAMING if {b"content-length", b"transfer-encoding"} <= names else None
 
 
 def _is_cross_origin(request: h11.Request) -> bool:
@@ -439,18 +444,3 @@ def _may_be_dns_rebinding(request: h11.Request, trusted_hosts: Collection[str]) 
 async def _async_iter(requests: Iterable[Message]) -> AsyncIterator[Message]:
     for request in requests:
         yield request
-
-
-def _context(request: h11.Request, dispatcher: Dispatcher, converter: JsonConverter, caller: Caller) -> Context:
-    """Build a call context. As in etcd's gateway, `Grpc-Metadata-*` and `Authorization` headers become metadata."""
-    metadata = []
-    for name, value in request.headers:
-        key = name.decode("ascii").removeprefix("grpc-metadata-")
-        if key == "authorization" or key != name.decode("ascii"):
-            metadata.append((key, value.decode("latin-1")))
-    return Context(
-        metadata=metadata,
-        stopping=dispatcher.stopping,
-        can_buffer_response=converter.can_buffer_response,
-        caller=caller,
-    )

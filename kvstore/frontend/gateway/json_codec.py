@@ -37,7 +37,7 @@ _HTTP_STATUS: Final = {
     Code.UNAUTHENTICATED: 401,
 }
 
-VALUES_MAX: Final = 1024  # JSON values in one request body
+REQUESTS_PER_BODY_MAX: Final = 1024
 _LARGE_BYTES: Final = 16 << 10  # messages of this size or more are converted in the worker thread
 _QUEUED_BYTES_MAX: Final = 128 << 20
 
@@ -45,7 +45,7 @@ _NON_WHITESPACE: Final = re.compile(r"[^ \t\r\n]")
 _BASE64: Final = re.compile(r"[\w+/\r\n-]*+=*+[\r\n]*+", re.ASCII)  # standard or URL-safe; etcd allows line breaks
 _decoder: Final = json.JSONDecoder()
 
-Result = TypeVar("Result")
+T = TypeVar("T")
 
 
 def encode_message(message: Message) -> bytes:
@@ -70,16 +70,16 @@ def decode_requests(body: bytes, method: Method) -> list[Message]:
         At least one request: an empty body counts as an empty request.
 
     Raises:
-        ApiError: If the body is invalid or has more than `VALUES_MAX` values.
+        ApiError: If the body is invalid or has more than `REQUESTS_PER_BODY_MAX` values.
     """
     requests: list[Message] = []
     try:
         text, position = body.decode("utf-8"), 0
         while (start := _NON_WHITESPACE.search(text, position)) is not None:
-            if len(requests) == VALUES_MAX:
-                raise ApiError(Code.INVALID_ARGUMENT, f"more than {VALUES_MAX} values in the body")
+            if len(requests) == REQUESTS_PER_BODY_MAX:
+                raise ApiError(Code.INVALID_ARGUMENT, f"more than {REQUESTS_PER_BODY_MAX} values in the body")
             value, position = _decoder.raw_decode(text, start.start())
-            _check(value, method.request_class.DESCRIPTOR)
+            _check_and_normalize(value, method.request_class.DESCRIPTOR)
             requests.append(json_format.ParseDict(value, method.request_class(), ignore_unknown_fields=True))
     except (json_format.ParseError, AttributeError, TypeError, ValueError, RecursionError) as error:
         name = method.request_class.__name__
@@ -87,7 +87,7 @@ def decode_requests(body: bytes, method: Method) -> list[Message]:
     return requests or [method.request_class()]
 
 
-def _check(value: object, descriptor: Any) -> None:
+def _check_and_normalize(value: object, descriptor: Any) -> None:
     """Reject enum names and base64 text that protobuf's parser would silently drop.
 
     Also convert base64 to the URL-safe alphabet. Protobuf uses that decoder, and Python 3.15 deprecates "+" and "/"
@@ -106,7 +106,7 @@ def _check(value: object, descriptor: Any) -> None:
             continue
         for item in field_value if isinstance(field_value, list) else (field_value,):
             if not isinstance(expected, re.Pattern):
-                _check(item, expected)
+                _check_and_normalize(item, expected)
             elif isinstance(item, str) and not expected.fullmatch(item):
                 raise ValueError(f"{name} cannot be {item[:40]!r}")
             elif isinstance(item, bool | float):
@@ -174,7 +174,7 @@ class JsonConverter:
             return await self._run(sum(map(len, message)), lambda: _encode_range_parts(message))
         return await self._run(message.ByteSize(), lambda: encode_message(message))
 
-    async def _run(self, size: int, work: Callable[[], Result]) -> Result:
+    async def _run(self, size: int, work: Callable[[], T]) -> T:
         if size < _LARGE_BYTES:
             return work()
         self._queued_bytes += size

@@ -132,7 +132,7 @@ class Probes:
         assert method is not None, f"{name} is not served"
         assert method.handler is not None, f"{name} is unary"
         # INTERNAL is the node's own identity, which passes every permission check.
-        return await method.handler(request, Context(_PROBE_TIMEOUT_S, credential=INTERNAL))
+        return await method.handler(request, Context(timeout_s=_PROBE_TIMEOUT_S, credential=INTERNAL))
 
 
 async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> HttpResponse:

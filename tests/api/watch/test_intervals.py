@@ -41,7 +41,7 @@ def test_sorted_insertions_keep_tree_balanced():
     random.Random(1).shuffle(spans)
     for span in spans:
         intervals.remove(span)
-    assert (len(intervals), intervals.containing(b"05000")) == (0, [])
+    assert (list(intervals), intervals.containing(b"05000")) == ([], [])
 
 
 def _depth(tree) -> int:

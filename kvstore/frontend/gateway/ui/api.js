@@ -39,14 +39,14 @@ export async function call(path, request, signal, { bytesMax = Infinity, timeout
 }
 
 /** Read the keys in [start, end) from this node's own copy, which needs no quorum. */
-export async function range(keys, options, signal) {
-  const response = await call("kv/range", { ...encodeRange(keys), serializable: true, ...options }, signal);
+export async function range(keyRange, options, signal) {
+  const response = await call("kv/range", { ...encodeRange(keyRange), serializable: true, ...options }, signal);
   return { pairs: (response.kvs ?? []).map(decodePair), count: Number(response.count ?? 0), more: response.more };
 }
 
 /** Yield the events of each watch response. Throws `TooLarge` if they exceed `bytesPerSecondMax`. */
 export async function* watch(ranges, bytesPerSecondMax, signal) {
-  const response = await post("watch", ranges.map(keys => ({ create_request: encodeRange(keys) })), signal);
+  const response = await post("watch", ranges.map(keyRange => ({ create_request: encodeRange(keyRange) })), signal);
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let partialLine = "", bytes = 0, since = performance.now();
   try {

@@ -4,11 +4,11 @@ import { element, muted, render } from "./view.js";
 
 const WINDOW_S = { min: 30, max: 300 };
 const PLOT = { left: 42, right: 352, top: 8, bottom: 118 }; // the plot area, in SVG units
-// Status and MemberList are the console's own polls. Lock and Campaign block until another client lets go.
+// Status and MemberList are the console's own polls. Lock and Campaign wait for other clients.
 const IGNORED_METHODS = /grpc_method="(Status|MemberList|Lock|Campaign)"/;
 const NUMBER = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 
-let previous; // the last reading
+let lastReading;
 let points = [];
 
 /** Add a point to each chart. `revision` is the store's revision at `revisionAt`, in milliseconds. */
@@ -17,8 +17,8 @@ export async function updateCharts(revision, revisionAt) {
     .then(response => (response.ok ? response.text() : null))
     .catch(() => null);
   const reading = { revision: BigInt(revision ?? 0), revisionAt, at: performance.now(), ...parseMetrics(text) };
-  if (previous) points.push(difference(previous, reading));
-  previous = reading;
+  if (lastReading) points.push(difference(lastReading, reading));
+  lastReading = reading;
   points = points.filter(point => reading.at - point.at <= WINDOW_S.max * 1000);
   render("charts",
     chart("Writes", "whole cluster", [{ field: "writes", unit: "revisions/s", tone: "good" }]),
@@ -73,7 +73,7 @@ function chart(title, scope, series) {
   const peak = Math.max(0, ...series.flatMap(({ field }) => points.map(point => point[field] || 0)));
   const magnitude = 10 ** Math.floor(Math.log10(peak || 1));
   const top = [1, 2, 4, 6, 8, 10].find(step => step * magnitude >= peak) * magnitude;
-  const ageS = point => (previous.at - point.at) / 1000;
+  const ageS = point => (lastReading.at - point.at) / 1000;
   const windowS = Math.ceil(Math.max(WINDOW_S.min, ...points.map(ageS)));
   const x = point => PLOT.right - ((PLOT.right - PLOT.left) * ageS(point)) / windowS;
   const y = value => PLOT.bottom - ((PLOT.bottom - PLOT.top) * value) / top;

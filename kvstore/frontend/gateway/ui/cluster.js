@@ -1,6 +1,6 @@
 // Shows the failure tolerance, the alarms and the members.
 //
-// Reachability and lag are the leader's view, which any node fetches for us. If no leader answers, they are absent,
+// Reachability and lag are the leader's view, which this node fetches. If no leader answers, they are absent,
 // and all that this node knows is which peers it is connected to.
 
 import { badge, banner, element, formatInteger, formatSize, muted, plural, render, table } from "./view.js";

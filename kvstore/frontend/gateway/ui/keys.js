@@ -45,7 +45,7 @@ function renderBreadcrumbs(prefix) {
 async function refreshList(view, ranges, signal) {
   const { prefix, from = "" } = view;
   let count = 0;
-  for (const keys of ranges) count += (await range(keys, { count_only: true }, signal)).count;
+  for (const keyRange of ranges) count += (await range(keyRange, { count_only: true }, signal)).count;
   const entries = await listEntries(prefix, from, ranges, signal);
   const rows = entries.slice(0, PAGE_ROWS).map(({ key, isFolder, version, mod_revision }) => {
     const name = code(key.slice(prefix.lastIndexOf("/") + 1) || key);
@@ -63,13 +63,13 @@ async function refreshList(view, ranges, signal) {
       entries.length > PAGE_ROWS && link("keys", { prefix, from: entries[PAGE_ROWS].key }, "Next page")));
 }
 
-/** Return keys and folders from `from` on: more than a page if there are more. A folder's contents are skipped. */
+/** Return a page of keys and folders that starts at `from`, and the first entry of the next page if there is one. */
 async function listEntries(prefix, from, ranges, signal) {
   const entries = [];
   while (entries.length <= PAGE_ROWS) {
-    const [keys] = intersect(ranges, from, prefixEnd(prefix));
-    if (!keys) break;
-    const { pairs, more } = await range(keys, { keys_only: true, limit: PAGE_ROWS + 1 - entries.length }, signal);
+    const [keyRange] = intersect(ranges, from, prefixEnd(prefix));
+    if (!keyRange) break;
+    const { pairs, more } = await range(keyRange, { keys_only: true, limit: PAGE_ROWS + 1 - entries.length }, signal);
     for (const pair of pairs) {
       if (pair.key < from) continue;
       // Searching from 1 or later keeps a leading "/" from becoming a folder of its own.
@@ -77,7 +77,7 @@ async function listEntries(prefix, from, ranges, signal) {
       entries.push(folder ? { key: folder, isFolder: true } : pair);
       from = folder ? prefixEnd(folder) : `${pair.key}\0`;
     }
-    if (!more && from < keys[1]) from = keys[1];
+    if (!more && from < keyRange[1]) from = keyRange[1];
   }
   return entries;
 }
@@ -140,7 +140,7 @@ function describeVersion({ value, version, mod_revision, lease }) {
     value.length > PREVIEW_BYTES && note(`Only the first ${formatSize(PREVIEW_BYTES)} are shown.`));
 }
 
-/** Watch `ranges`. If changes come too fast, drop the watch and start a new one later: it never falls behind. */
+/** Watch `ranges`. If changes come too fast, drop the watch and start a new one later instead of lagging. */
 async function followChanges(view, ranges, signal) {
   const timer = setInterval(() => renderChanges(view), 300);
   signal.addEventListener("abort", () => clearInterval(timer));

@@ -52,9 +52,9 @@ async function refresh(view, readable, oversized, signal) {
 async function findLeases({ prefix, from }, readable, signal) {
   if (!prefix && covers(readable, "\0", END)) return { found: (await call("lease/leases", {}, signal)).leases ?? [] };
   const pairs = [];
-  for (const keys of intersect(readable, from ?? prefix, prefixEnd(prefix))) {
+  for (const keyRange of intersect(readable, from ?? prefix, prefixEnd(prefix))) {
     const limit = SCANNED_KEYS_MAX + 1 - pairs.length;
-    if (limit > 0) pairs.push(...(await range(keys, { keys_only: true, limit }, signal)).pairs);
+    if (limit > 0) pairs.push(...(await range(keyRange, { keys_only: true, limit }, signal)).pairs);
   }
   const byLease = Map.groupBy(pairs.slice(0, SCANNED_KEYS_MAX).filter(pair => pair.lease), pair => pair.lease);
   const found = [...byLease].map(([ID, attached]) => ({ ID, keys: attached.map(pair => pair.key) }));
@@ -78,11 +78,11 @@ async function describeLease({ ID, keys }, oversized, signal) {
 
 /** Return the table row for the lock whose keys start with `queue`, or nothing if it was released meanwhile. */
 async function lockRow(queue, readable, signal) {
-  const keys = [queue, prefixEnd(queue)];
+  const keyRange = [queue, prefixEnd(queue)];
   const name = link("keys", { prefix: queue }, code(queue.slice(0, -1)));
-  if (!covers(readable, ...keys)) return [name, muted("you may not read all contenders"), "", "", ""];
+  if (!covers(readable, ...keyRange)) return [name, muted("you may not read all contenders"), "", "", ""];
   const oldest = { sort_target: "CREATE", sort_order: "ASCEND", limit: 1 };
-  const { pairs: [holder], count } = await range(keys, oldest, signal);
+  const { pairs: [holder], count } = await range(keyRange, oldest, signal);
   if (!holder) return undefined;
   return [name, code(hex(holder.lease ?? 0)), code(holder.value, 40), holder.create_revision, formatInteger(count - 1)];
 }

@@ -5,7 +5,7 @@ import { updateCharts } from "./charts.js";
 import { renderCluster } from "./cluster.js";
 import { openKeys } from "./keys.js";
 import { openLeases } from "./leases.js";
-import { address, banner, byId, escapeBytes, render, unescapeBytes } from "./view.js";
+import { banner, byId, escapeBytes, pageFragment, render, unescapeBytes } from "./view.js";
 
 const PAGES = ["cluster", "keys", "leases"];
 /** The errors that lead to the sign-in form, and the explanation shown there. */
@@ -17,15 +17,15 @@ const LOGIN_REASONS = {
 const NO_LEADER = "This node has no leader, so the cluster has probably lost its quorum. Signing in with a password "
   + "needs one. Restart the stopped members, try another node, or use a client certificate.";
 
-const session = new AbortController(); // aborted on signing out
-let page = new AbortController(); // aborted on leaving the current page
+const sessionController = new AbortController(); // aborted on signing out
+let pageController = new AbortController(); // aborted on leaving the current page
 let caller; // the user and the key ranges that it may read, as reported by the node
 
 async function refresh() {
   const limits = { timeoutMs: 5000 };
-  const status = await call("maintenance/status", { with_caller: true }, session.signal, limits);
+  const status = await call("maintenance/status", { with_caller: true }, sessionController.signal, limits);
   const receivedAt = performance.now();
-  const { members } = await call("cluster/member/list", { with_details: true }, session.signal, limits);
+  const { members } = await call("cluster/member/list", { with_details: true }, sessionController.signal, limits);
   byId("content").hidden = false;
   byId("cluster-page").classList.remove("stale");
   renderCluster(status, members);
@@ -54,10 +54,10 @@ function renderIdentity() {
 }
 
 function openPage() {
-  page.abort();
+  pageController.abort();
   // A hidden tab gives up its watch: browsers allow only six connections to a node, for all tabs together.
-  if (!caller || document.hidden || session.signal.aborted) return;
-  page = new AbortController();
+  if (!caller || document.hidden || sessionController.signal.aborted) return;
+  pageController = new AbortController();
   const [requested, query] = location.hash.slice(1).split("?");
   const name = PAGES.includes(requested) ? requested : "cluster";
   for (const other of PAGES) {
@@ -67,14 +67,14 @@ function openPage() {
   const parameters = { prefix: "", ...Object.fromEntries(new URLSearchParams(query)) };
   for (const input of document.getElementsByName("prefix")) input.value = escapeBytes(parameters.prefix);
   const readable = (caller.readable ?? []).map(decodeRange);
-  if (name === "keys") openKeys(parameters, readable, page.signal);
-  if (name === "leases") openLeases(parameters, readable, page.signal);
+  if (name === "keys") openKeys(parameters, readable, pageController.signal);
+  if (name === "leases") openLeases(parameters, readable, pageController.signal);
 }
 
 /** Discard the session and its data. Signing in reloads the page, so nothing carries over to the next user. */
 async function showLogin(reason) {
-  session.abort();
-  page.abort();
+  sessionController.abort();
+  pageController.abort();
   sessionStorage.removeItem("token");
   for (const id of ["identity", "keys", "history", "changes", "leases"]) render(id);
   byId("content").hidden = byId("switch-user").hidden = true;
@@ -101,7 +101,7 @@ byId("login").addEventListener("submit", async event => {
 for (const [form, name] of [["key-search", "keys"], ["lease-search", "leases"]]) {
   byId(form).addEventListener("submit", event => {
     event.preventDefault();
-    location.hash = address(name, { prefix: unescapeBytes(event.target.elements.prefix.value) });
+    location.hash = pageFragment(name, { prefix: unescapeBytes(event.target.elements.prefix.value) });
   });
 }
 
@@ -109,4 +109,4 @@ byId("switch-user").addEventListener("click", () => showLogin(""));
 byId("pause").addEventListener("change", openPage);
 window.addEventListener("hashchange", openPage);
 document.addEventListener("visibilitychange", openPage);
-poll(1000, session.signal, refresh, onRefreshError);
+poll(1000, sessionController.signal, refresh, onRefreshError);

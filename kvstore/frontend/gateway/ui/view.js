@@ -60,11 +60,11 @@ export function table(headings, rows) {
 }
 
 /** Return the URL fragment of one of the console's pages. */
-export function address(page, parameters) {
+export function pageFragment(page, parameters) {
   return `#${page}?${new URLSearchParams(Object.entries(parameters).filter(([, value]) => value))}`;
 }
 
-export const link = (page, parameters, content) => element("a", { href: address(page, parameters) }, content);
+export const link = (page, parameters, content) => element("a", { href: pageFragment(page, parameters) }, content);
 
 export const formatInteger = value => BigInt(value ?? 0).toLocaleString("en");
 export const plural = (count, one, many = `${one}s`) => `${formatInteger(count)} ${Number(count) === 1 ? one : many}`;

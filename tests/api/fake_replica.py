@@ -157,7 +157,9 @@ class FakeReplica:
         self.read_index_requests += 1
         await self._wait_for_quorum()
 
-    def notify_leadership(self) -> None:
+    def change_leadership(self, *, has_leader: bool) -> None:
+        """Set `has_leader` and notify the listeners."""
+        self.has_leader = has_leader
         for callback in list(self.leader_listeners):
             callback()
 

@@ -21,9 +21,9 @@ class SessionClient:
     """The client's end of one stream."""
 
     def __init__(self, stream: Callable[..., AsyncIterator[ServerBatch]], *, resume: Open | None = None) -> None:
-        self._in: asyncio.Queue[ClientBatch | None] = asyncio.Queue()
-        self._in.put_nowait(ClientBatch(open=resume or Open()))
-        self._out = stream(self._incoming(), Context())
+        self._requests: asyncio.Queue[ClientBatch | None] = asyncio.Queue()
+        self._requests.put_nowait(ClientBatch(open=resume or Open()))
+        self._responses = stream(self._incoming(), Context())
         self.session = 0
         self.resume_request = Open()
 
@@ -34,21 +34,21 @@ class SessionClient:
         return batch
 
     def send(self, *entries: Entry, reads: tuple[Read, ...] = (), **fields: int) -> None:
-        self._in.put_nowait(ClientBatch(entries=entries, reads=reads, **fields))
+        self._requests.put_nowait(ClientBatch(entries=entries, reads=reads, **fields))
 
     def send_gets(self, numbers: Sequence[int], keys: Sequence[bytes]) -> None:
-        self._in.put_nowait(ClientBatch(gets=Gets(numbers=numbers, keys=keys)))
+        self._requests.put_nowait(ClientBatch(gets=Gets(numbers=numbers, keys=keys)))
 
     def entry(self, sequence: int, **command) -> Entry:
         """Build a write for `send`."""
         return Entry(session=self.session, sequence=sequence, **command)
 
     def half_close(self) -> None:
-        self._in.put_nowait(None)
+        self._requests.put_nowait(None)
 
     async def receive(self) -> ServerBatch:
         async with asyncio.timeout(WAIT_S):
-            batch = await anext(self._out)
+            batch = await anext(self._responses)
         return ServerBatch.FromString(b"".join(batch)) if isinstance(batch, list) else batch
 
     async def receive_write(self) -> WriteResponse:
@@ -59,13 +59,13 @@ class SessionClient:
 
     async def at_eof(self) -> bool:
         async with asyncio.timeout(WAIT_S):
-            return await anext(self._out, None) is None
+            return await anext(self._responses, None) is None
 
     async def close(self) -> None:
-        await self._out.aclose()
+        await self._responses.aclose()
 
     async def _incoming(self) -> AsyncIterator[ClientBatch]:
-        while (batch := await self._in.get()) is not None:
+        while (batch := await self._requests.get()) is not None:
             yield batch
 
 
@@ -76,3 +76,10 @@ async def session_client(replica: FakeReplica, *, resume: Open | None = None) ->
         yield client
     finally:
         await client.close()
+
+
+@asynccontextmanager
+async def open_session(replica: FakeReplica) -> AsyncIterator[SessionClient]:
+    async with session_client(replica) as client:
+        await client.open()
+        yield client

@@ -20,7 +20,7 @@ from kvstore.api.watch import WatchService
 from kvstore.state.mvcc import ranges
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT
 from tests.api.fake_replica import FakeReplica
-from tests.api.session_client import session_client
+from tests.api.session_client import open_session
 from tests.state.helpers import entry, get, put, txn
 from tests.waiting import start_task
 
@@ -87,15 +87,14 @@ async def test_calls_and_streams_outlast_an_election(monkeypatch):
     watches, creates = WatchService(replica), [WatchCreateRequest(key=b"a", start_revision=1)]
     streams = [_watch_events(watches, creates, context) for _ in range(2)]
     old_watch = await start_task(anext(streams[0]))
-    replica.has_leader, replica.election_grace_s = False, 600
-    replica.notify_leadership()
+    replica.election_grace_s = 600
+    replica.change_leadership(has_leader=False)
     new_watch = await start_task(anext(streams[1]))
     call = await start_task(KvService(replica).put(put(b"a"), context))
     done, _ = await asyncio.wait((old_watch, new_watch, call), timeout=0.02)
     assert not done
 
-    replica.has_leader = True
-    replica.notify_leadership()
+    replica.change_leadership(has_leader=True)
 
     assert (await call).header.revision == 2
     assert (await old_watch).events == (await new_watch).events
@@ -112,16 +111,14 @@ async def test_calls_and_streams_outlast_an_election(monkeypatch):
     ],
     ids=["grace period", "deadline", "fail fast"],
 )
-def test_wait_for_a_leader_is_bounded(grace_s, context):
-    replica = FakeReplica()
+def test_wait_for_a_leader_is_bounded(grace_s, context, replica):
     replica.has_leader, replica.election_grace_s = False, grace_s
     with pytest.raises(NoLeader):
         asyncio.run(asyncio.wait_for(KvService(replica).put(put(b"a"), context), 60))
     assert (replica.proposed, replica.leader_listeners) == ([], [])
 
 
-async def test_concurrent_reads_share_one_budget_per_iteration():
-    replica = FakeReplica()
+async def test_concurrent_reads_share_one_budget_per_iteration(replica):
     replica.apply_all([entry(put(b"k%d" % n)) for n in range(900)])
     kv, request = KvService(replica), get(b"k", b"l", serializable=True)
     reads = [asyncio.create_task(kv.range(request, Context())) for _ in range(20)]
@@ -175,8 +172,7 @@ async def test_concurrent_large_ranges_use_bounded_memory(monkeypatch):
 
 async def test_queued_session_reads_all_complete(monkeypatch):
     monkeypatch.setattr(pacing, "_READ_MEMORY_UNITS_MAX", MB // BYTES_PER_WORK_UNIT)
-    async with session_client(replica_with_data(9)) as client:
-        await client.open()
+    async with open_session(replica_with_data(9)) as client:
         for number in range(6):
             client.send(reads=(Read(number=number, range=get(b"k", b"l")),))
         counts = []

@@ -1,5 +1,6 @@
 """Membership changes through etcd's Cluster service: validation, errors and the member list."""
 
+import asyncio
 from dataclasses import replace
 from unittest.mock import AsyncMock
 
@@ -11,8 +12,10 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Context
 from kvstore.api.cluster import ClusterService
 from kvstore.paxos.membership import ChangeOutcome, Refusal, RefusalReason
-from tests.api.fake_replica import FakeReplica, members
+from tests.api.fake_replica import FakeReplica, header, members
+from tests.api.helpers import api_error
 
+PUBLISH = PublishMember(node_id=1, name="one", client_urls=["http://c:1"], peer_urls=["http://p:1"])
 DETAILED = rpc.MemberListRequest(with_details=True)
 
 
@@ -38,22 +41,21 @@ async def test_invalid_peer_urls_are_rejected(urls):
 
 @pytest.mark.parametrize("member_id", [0, 3, 2**32 + 1, 2**64 - 1])
 async def test_unknown_member_is_not_found(member_id):
-    with pytest.raises(ApiError) as caught:
-        await ClusterService(FakeReplica()).member_remove(rpc.MemberRemoveRequest(ID=member_id), Context())
-    assert (caught.value.code, caught.value.message) == (Code.NOT_FOUND, "etcdserver: member not found")
+    error = await api_error(
+        ClusterService(FakeReplica()).member_remove(rpc.MemberRemoveRequest(ID=member_id), Context())
+    )
+    assert error == (Code.NOT_FOUND, "etcdserver: member not found")
 
 
 @pytest.mark.parametrize("reason", RefusalReason)
-async def test_every_refusal_is_explained_on_request(reason):
-    replica = FakeReplica()
+async def test_every_refusal_is_explained_on_request(reason, replica):
     replica.change_members = AsyncMock(return_value=ChangeOutcome(replica.members, Refusal(reason, "because")))
     context = Context(metadata=[("kvstore-error-details", "true")])
     with pytest.raises(ApiError, match=r": because$"):
         await ClusterService(replica).member_promote(rpc.MemberPromoteRequest(ID=1), context)
 
 
-async def test_joining_member_is_an_unstarted_voter_to_etcd_clients():
-    replica = FakeReplica()
+async def test_joining_member_is_an_unstarted_voter_to_etcd_clients(replica):
     replica.members = replace(members(1, learners=(2,)), promoting=(2,))  # added as a voter, still catching up
     replica.apply(Entry(publish_member=PublishMember(node_id=2, name="two", client_urls=["http://c:1"])))
     service = ClusterService(replica)
@@ -66,8 +68,36 @@ async def test_joining_member_is_an_unstarted_voter_to_etcd_clients():
     assert detailed.details == rpc.MemberDetails(role="JOINING", is_reachable=True, lag_slots=0)
 
 
-async def test_details_have_only_roles_if_the_leader_does_not_answer():
-    replica = FakeReplica()
+async def test_details_have_only_roles_if_the_leader_does_not_answer(replica):
     replica.lose_quorum()
     (member,) = (await ClusterService(replica).member_list(DETAILED, Context(timeout_s=0.02))).members
     assert member.details == rpc.MemberDetails(role="LEADER")
+
+
+async def test_member_list_follows_configuration(replica):
+    """Member 2 has published nothing yet. Node 3 has, but is not in the configuration."""
+    replica.members = members(1, learners=(2,))
+    replica.apply(Entry(publish_member=PUBLISH))
+    replica.apply(Entry(publish_member=PublishMember(node_id=3, name="gone")))
+
+    response = await ClusterService(replica).member_list(rpc.MemberListRequest(), Context())
+
+    assert response.header == header(revision=1)
+    assert list(response.members) == [
+        rpc.Member(ID=1, name="one", clientURLs=["http://c:1"], peerURLs=["http://127.0.0.1:2380"]),
+        rpc.Member(ID=2, peerURLs=["http://127.0.0.1:2390"], isLearner=True),
+    ]
+    assert replica.read_index_requests == 0
+
+
+async def test_linearizable_member_list_waits_for_read_index(replica):
+    replica.lose_quorum()
+    task = asyncio.create_task(ClusterService(replica).member_list(rpc.MemberListRequest(linearizable=True), Context()))
+    await replica.has_blocked_calls.wait()
+    replica.apply(Entry(publish_member=PUBLISH))
+    replica.regain_quorum()
+
+    response = await task
+
+    assert response.members[0].name == "one"
+    assert replica.read_index_requests == 1

@@ -1,8 +1,4 @@
-"""The Lock and Election services.
-
-Contenders for "x" own the keys `x/<lease id in hex>`. While `node.quorum` is cleared, writes and linearizable reads
-block. `node.read_index_requests` counts the waits that precede linearizable reads (etcd's ReadIndex).
-"""
+"""The Lock and Election services. Contenders for "x" own the keys `x/<lease id in hex>`."""
 
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
@@ -23,6 +19,7 @@ from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, concurrency
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
+from tests.api.helpers import api_error, stream_of
 from tests.state.helpers import delete, get, grant, put, revoke
 from tests.waiting import until
 
@@ -48,29 +45,22 @@ class Node(FakeReplica):
 
     async def enqueue(self, call: Coroutine) -> asyncio.Task:
         """Start a Lock or Campaign call, and wait until it has proposed its key and, if possible, read the queue."""
-        proposed, barriers = len(self.proposed), self.read_index_requests
+        proposed, reads = len(self.proposed), self.read_index_requests
         task = asyncio.create_task(call)
-        await until(
-            lambda: self.read_index_requests > barriers if self.quorum.is_set() else len(self.proposed) > proposed
-        )
+        await until(lambda: self.read_index_requests > reads if self.quorum.is_set() else len(self.proposed) > proposed)
         return task
 
     async def election(self, method: str, request: Message) -> Message:
         return await self.call(f"/v3electionpb.Election/{method}", request)
 
     def observe(self) -> AsyncIterator[LeaderResponse]:
-        async def requests() -> AsyncIterator[LeaderRequest]:
-            yield LeaderRequest(name=b"x")
-
-        return self.methods["/v3electionpb.Election/Observe"].stream_handler(requests(), Context())
+        return self.methods["/v3electionpb.Election/Observe"].stream_handler(
+            stream_of(LeaderRequest(name=b"x")), Context()
+        )
 
     @property
     def queue(self) -> list[bytes]:
         return [kv.key for kv in self.store.range(get(b"x/", b"x0")).kvs]
-
-
-def status_of(caught: "pytest.ExceptionInfo[ApiError]") -> tuple[Code, str]:
-    return caught.value.code, caught.value.message
 
 
 async def test_lock_is_fifo_with_increasing_fencing_tokens():
@@ -129,10 +119,9 @@ async def test_waiter_fails_when_its_lease_ends():
     assert caught.value.code is Code.FAILED_PRECONDITION
 
 
-def test_lock_with_unknown_lease_is_rejected():
-    with pytest.raises(ApiError) as caught:
-        asyncio.run(Node().lock(0xD))
-    assert status_of(caught) == (Code.NOT_FOUND, "etcdserver: requested lease not found")
+async def test_lock_with_unknown_lease_is_rejected():
+    error = await api_error(Node().lock(0xD))
+    assert error == (Code.NOT_FOUND, "etcdserver: requested lease not found")
 
 
 async def test_implicit_lease_is_renewed_while_waiting(monkeypatch):
@@ -176,24 +165,21 @@ async def test_campaign_proclaim_and_resign():
 
     await node.election("Resign", ResignRequest(leader=leader))
     assert (await successor).key == b"x/b"
-    with pytest.raises(ApiError) as caught:
-        await node.election("Proclaim", ProclaimRequest(leader=leader, value=b"still here"))
-    assert status_of(caught) == (Code.FAILED_PRECONDITION, "election: not leader")
+    error = await api_error(node.election("Proclaim", ProclaimRequest(leader=leader, value=b"still here")))
+    assert error == (Code.FAILED_PRECONDITION, "election: not leader")
     await node.election("Resign", ResignRequest(leader=leader))
     assert (await node.election("Leader", LeaderRequest(name=b"x"))).kv.value == b"two"
 
 
-def test_election_without_candidates_has_no_leader():
-    with pytest.raises(ApiError) as caught:
-        asyncio.run(Node().election("Leader", LeaderRequest(name=b"x")))
-    assert status_of(caught) == (Code.NOT_FOUND, "election: no leader")
+async def test_election_without_candidates_has_no_leader():
+    error = await api_error(Node().election("Leader", LeaderRequest(name=b"x")))
+    assert error == (Code.NOT_FOUND, "election: no leader")
 
 
 @pytest.mark.parametrize(("method", "request_class"), [("Proclaim", ProclaimRequest), ("Resign", ResignRequest)])
-def test_leader_key_is_required(method, request_class):
-    with pytest.raises(ApiError) as caught:
-        asyncio.run(Node().election(method, request_class()))
-    assert status_of(caught) == (Code.INVALID_ARGUMENT, '"leader" field must be provided')
+async def test_leader_key_is_required(method, request_class):
+    error = await api_error(Node().election(method, request_class()))
+    assert error == (Code.INVALID_ARGUMENT, '"leader" field must be provided')
 
 
 async def test_observe_reports_only_leader_values():
@@ -215,7 +201,7 @@ async def test_observe_reports_only_leader_values():
     assert [response.header.revision for response in responses] == [5, 7, 9]
 
 
-class CommittingNode(Node):
+class NodeWithIrrevocableWrites(Node):
     """Applies a proposed write even if its caller is cancelled, as a real cluster does."""
 
     async def write_all(self, entries):
@@ -225,7 +211,7 @@ class CommittingNode(Node):
 @pytest.mark.parametrize("attempts", [1, 3])
 @pytest.mark.parametrize("kind", ["lock", "campaign", "deadline"])
 async def test_call_abandoned_while_enqueuing_leaves_no_key(kind, attempts):
-    node = CommittingNode()
+    node = NodeWithIrrevocableWrites()
     node.lose_quorum()
     for _ in range(attempts):
         if kind == "deadline":
@@ -244,7 +230,7 @@ async def test_call_abandoned_while_enqueuing_leaves_no_key(kind, attempts):
 
 
 async def test_late_put_of_an_abandoned_call_does_not_release_the_lock_of_its_retry():
-    node = CommittingNode()
+    node = NodeWithIrrevocableWrites()
     node.lose_quorum()
     (await node.enqueue(node.lock(0xA))).cancel()
     node.apply(Entry(put=put(b"x/a", lease=0xA)))  # the retry, through another node

@@ -1,8 +1,4 @@
-"""The KV service: proposals, read barriers, validation and timeouts.
-
-A *read barrier* is etcd's ReadIndex wait. It blocks, as writes do, while `replica.quorum` is cleared. `header(n)` is
-the response header at revision n.
-"""
+"""The KV service: proposals, linearizable reads, validation and timeouts."""
 
 import asyncio
 from dataclasses import replace
@@ -12,25 +8,18 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import CompactionRequest, Compare, KeyValue, ResponseHeader
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Context, NodeLimits
+from kvstore.api import Context, NodeLimits
 from kvstore.api.kv import KvService
 from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header
+from tests.api.helpers import api_error
 from tests.state.helpers import compact, delete, get, put, txn
 
 FUTURE_REVISION = "etcdserver: mvcc: required revision is a future revision"
 
 
-def api_error(coroutine) -> tuple[Code, str]:
-    with pytest.raises(ApiError) as caught:
-        asyncio.run(coroutine)
-    assert str(caught.value) == caught.value.message
-    return caught.value.code, caught.value.message
-
-
-async def test_put_then_range():
-    replica = FakeReplica()
+async def test_put_then_range(replica):
     kv = KvService(replica)
 
     put_response = await kv.put(put(b"a", b"1"), Context())
@@ -43,8 +32,7 @@ async def test_put_then_range():
     assert list(range_response.kvs) == [KeyValue(key=b"a", value=b"1", create_revision=2, mod_revision=2, version=1)]
 
 
-async def test_delete_range_returns_count():
-    replica = FakeReplica()
+async def test_delete_range_returns_count(replica):
     kv = KvService(replica)
     await kv.put(put(b"a"), Context())
     await kv.put(put(b"b"), Context())
@@ -55,9 +43,8 @@ async def test_delete_range_returns_count():
     assert (deleted.header, deleted.deleted) == (header(revision=4), 2)
 
 
-async def test_physical_compaction_deletes_old_rows():
+async def test_physical_compaction_deletes_old_rows(replica):
     """`collect_garbage` returns whether compacted rows remain to be deleted."""
-    replica = FakeReplica()
     kv = KvService(replica)
     for value in range(5):
         await kv.put(put(b"a", b"%d" % value), Context())
@@ -70,8 +57,11 @@ async def test_physical_compaction_deletes_old_rows():
     assert replica.proposed[-1] == Entry(compaction=physical)
 
 
-def test_compaction_of_future_revision_is_rejected():
-    assert api_error(KvService(FakeReplica()).compact(compact(2), Context())) == (Code.OUT_OF_RANGE, FUTURE_REVISION)
+async def test_compaction_of_future_revision_is_rejected():
+    assert await api_error(KvService(FakeReplica()).compact(compact(2), Context())) == (
+        Code.OUT_OF_RANGE,
+        FUTURE_REVISION,
+    )
 
 
 async def test_nested_txn_headers_carry_only_a_revision():
@@ -87,8 +77,7 @@ async def test_nested_txn_headers_carry_only_a_revision():
     assert nested_range.response_range.kvs[0].value == b"1"
 
 
-async def test_linearizable_read_sees_writes_applied_during_barrier():
-    replica = FakeReplica()
+async def test_linearizable_read_sees_writes_applied_while_it_waits(replica):
     replica.lose_quorum()
     task = asyncio.create_task(KvService(replica).range(get(b"a"), Context()))
     await replica.has_blocked_calls.wait()
@@ -101,8 +90,7 @@ async def test_linearizable_read_sees_writes_applied_during_barrier():
     assert (replica.read_index_requests, replica.proposed) == (1, [])
 
 
-async def test_serializable_read_needs_no_leader():
-    replica = FakeReplica()
+async def test_serializable_read_needs_no_leader(replica):
     replica.has_leader = False
     replica.lose_quorum()
 
@@ -113,7 +101,7 @@ async def test_serializable_read_needs_no_leader():
 
 
 @pytest.mark.parametrize(
-    ("request_", "barriers"),
+    ("request_", "read_index_requests"),
     [
         (txn(success=[get(b"a")]), 1),
         (txn(success=[get(b"a", serializable=True)], failure=[get(b"b")]), 1),
@@ -124,18 +112,15 @@ async def test_serializable_read_needs_no_leader():
         (txn(), 1),
     ],
 )
-async def test_read_only_txn_is_not_proposed(request_, barriers):
-    replica = FakeReplica()
-
+async def test_read_only_txn_is_not_proposed(request_, read_index_requests, replica):
     response = await KvService(replica).txn(request_, Context())
 
     assert response.header == header(revision=1)
     assert replica.proposed == []
-    assert replica.read_index_requests == barriers
+    assert replica.read_index_requests == read_index_requests
 
 
-async def test_txn_with_unused_write_branch_is_proposed():
-    replica = FakeReplica()
+async def test_txn_with_unused_write_branch_is_proposed(replica):
     request = txn(compare=[Compare(key=b"a", version=1)], success=[put(b"a")], failure=[get(b"a")])
 
     response = await KvService(replica).txn(request, Context())
@@ -159,21 +144,19 @@ async def test_txn_with_unused_write_branch_is_proposed():
         ("txn", txn(success=[put(b"a", b"x" * REQUEST_BYTES_MAX)]), "etcdserver: request is too large"),
     ],
 )
-def test_invalid_request_is_rejected_before_proposing(method, request_, text):
-    replica = FakeReplica()
-
-    assert api_error(getattr(KvService(replica), method)(request_, Context())) == (Code.INVALID_ARGUMENT, text)
+async def test_invalid_request_is_rejected_before_proposing(method, request_, text, replica):
+    assert await api_error(getattr(KvService(replica), method)(request_, Context())) == (Code.INVALID_ARGUMENT, text)
 
     assert replica.proposed == []
     assert replica.read_index_requests == 0
 
 
-def test_request_at_size_limit_is_accepted():
+async def test_request_at_size_limit_is_accepted():
     overhead = put(b"a", b"x" * REQUEST_BYTES_MAX).ByteSize() - REQUEST_BYTES_MAX
     request = put(b"a", b"x" * (REQUEST_BYTES_MAX - overhead))
     assert request.ByteSize() == REQUEST_BYTES_MAX
 
-    response = asyncio.run(KvService(FakeReplica()).put(request, Context()))
+    response = await KvService(FakeReplica()).put(request, Context())
 
     assert response.header == header(revision=2)
 
@@ -187,19 +170,18 @@ def test_request_at_size_limit_is_accepted():
         ("txn", txn(success=[get(b"a", revision=9)]), Code.OUT_OF_RANGE, FUTURE_REVISION),
     ],
 )
-def test_state_machine_rejection_keeps_code_and_message(method, request_, code, text):
-    assert api_error(getattr(KvService(FakeReplica()), method)(request_, Context())) == (code, text)
+async def test_state_machine_rejection_keeps_code_and_message(method, request_, code, text):
+    assert await api_error(getattr(KvService(FakeReplica()), method)(request_, Context())) == (code, text)
 
 
 ONE_OF_EACH = [("range", get(b"a")), ("put", put(b"a")), ("delete_range", delete(b"a")), ("txn", txn())]
 
 
 @pytest.mark.parametrize(("method", "request_"), ONE_OF_EACH)
-def test_require_leader_fails_without_leader(method, request_):
-    replica = FakeReplica()
+async def test_require_leader_fails_without_leader(method, request_, replica):
     replica.has_leader = False
 
-    assert api_error(getattr(KvService(replica), method)(request_, REQUIRE_LEADER)) == (
+    assert await api_error(getattr(KvService(replica), method)(request_, REQUIRE_LEADER)) == (
         Code.UNAVAILABLE,
         "etcdserver: no leader",
     )
@@ -220,20 +202,19 @@ def test_only_the_first_value_of_hasleader_counts(metadata):
 
 @pytest.mark.parametrize(("method", "request_"), [*ONE_OF_EACH, ("txn", txn(success=[put(b"a")]))])
 @pytest.mark.parametrize(("server_s", "client_s"), [(0.01, 3600), (3600, 0.01)])
-def test_request_ends_at_shorter_timeout(method, request_, server_s, client_s):
-    replica = FakeReplica()
+async def test_request_ends_at_shorter_timeout(method, request_, server_s, client_s, replica):
     replica.lose_quorum()
-    call = getattr(KvService(replica, request_timeout_s=server_s), method)(request_, Context(client_s))
+    call = getattr(KvService(replica, request_timeout_s=server_s), method)(request_, Context(timeout_s=client_s))
 
-    assert api_error(call) == (Code.UNAVAILABLE, "etcdserver: request timed out")
+    assert await api_error(call) == (Code.UNAVAILABLE, "etcdserver: request timed out")
     assert replica.blocked_calls == 0
 
 
-def test_raised_transaction_limit_waits_for_all_members_to_be_upgraded():
+async def test_raised_transaction_limit_waits_for_all_members_to_be_upgraded():
     """In older cluster versions, a log entry cannot carry `--max-txn-ops`."""
     replica, request = FakeReplica(), txn(success=[put(b"%d" % number) for number in range(200)])
     replica.limits = NodeLimits(txn_operations_max=200)
     replica.members = replace(replica.members, version=CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS - 1)
-    assert "too many operations" in api_error(KvService(replica).txn(request, Context()))[1]
+    assert "too many operations" in (await api_error(KvService(replica).txn(request, Context())))[1]
     replica.members = replace(replica.members, version=CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS)
-    assert asyncio.run(KvService(replica).txn(request, Context())).succeeded
+    assert (await KvService(replica).txn(request, Context())).succeeded

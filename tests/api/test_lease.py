@@ -1,7 +1,6 @@
 """The Lease service, including its keep-alive stream.
 
-`grant(id, ttl_s)` builds a request, by default for 60 s. The fake replica reports every lease as one second old, counts
-ReadIndex waits in `read_index_requests`, and blocks requests while its `quorum` is cleared.
+`grant(id, ttl_s)` builds a request, by default for 60 s. The fake replica reports every lease as one second old.
 """
 
 import asyncio
@@ -24,6 +23,7 @@ from kvstore.api import ApiError, Context
 from kvstore.api import lease as lease_service
 from kvstore.api.lease import LeaseService
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, header
+from tests.api.helpers import api_error
 from tests.state.helpers import grant, put, revoke
 from tests.waiting import start_task, until
 
@@ -45,8 +45,7 @@ def open_stream(*lease_ids: int) -> tuple[AsyncIterator[LeaseKeepAliveRequest], 
     return requests(), closed.set
 
 
-async def test_grant_and_revoke():
-    replica = FakeReplica()
+async def test_grant_and_revoke(replica):
     leases = LeaseService(replica)
 
     assert await leases.grant(grant(7), Context()) == LeaseGrantResponse(header=header(), ID=7, TTL=60)
@@ -54,8 +53,7 @@ async def test_grant_and_revoke():
     assert replica.store.leases() == []
 
 
-async def test_grant_assigns_missing_id():
-    replica = FakeReplica()
+async def test_grant_assigns_missing_id(replica):
     leases = LeaseService(replica)
 
     grants = [await leases.grant(grant(0), Context()) for _ in range(3)]
@@ -71,18 +69,14 @@ async def test_grant_assigns_missing_id():
         (9_000_000_001, Code.OUT_OF_RANGE, "etcdserver: too large lease TTL"),
     ],
 )
-def test_invalid_grant_is_rejected(ttl_s, code, text):
-    replica = FakeReplica()
+async def test_invalid_grant_is_rejected(ttl_s, code, text, replica):
     replica.apply(Entry(lease_grant=grant(7)))
 
-    with pytest.raises(ApiError) as caught:
-        asyncio.run(LeaseService(replica).grant(grant(7, ttl_s), Context()))
-
-    assert (caught.value.code, caught.value.message) == (code, text)
+    error = await api_error(LeaseService(replica).grant(grant(7, ttl_s), Context()))
+    assert error == (code, text)
 
 
-async def test_keep_alive_responses_keep_request_order():
-    replica = FakeReplica()
+async def test_keep_alive_responses_keep_request_order(replica):
     replica.apply_all([Entry(lease_grant=grant(7)), Entry(lease_grant=grant(8, 10))])
 
     responses = [item async for item in LeaseService(replica).keep_alive(renewals(8, 9, 7), Context())]
@@ -110,8 +104,7 @@ async def test_keep_alive_batches_are_bounded(monkeypatch):
     assert lease_ids == list(range(1, 9))
 
 
-async def test_leader_loss_ends_only_require_leader_streams():
-    replica = FakeReplica()
+async def test_leader_loss_ends_only_require_leader_streams(replica):
     replica.apply(Entry(lease_grant=grant(7)))
     leases = LeaseService(replica)
     requests, close = open_stream(7)
@@ -120,8 +113,7 @@ async def test_leader_loss_ends_only_require_leader_streams():
     assert (await anext(strict)).TTL == (await anext(lenient)).TTL == 60
 
     waiter = await start_task(anext(lenient, None))
-    replica.has_leader = False
-    replica.notify_leadership()
+    replica.change_leadership(has_leader=False)
     with pytest.raises(ApiError, match="etcdserver: no leader"):
         await anext(strict)
 
@@ -130,22 +122,19 @@ async def test_leader_loss_ends_only_require_leader_streams():
     assert await waiter is None
 
 
-async def test_require_leader_stream_is_rejected_without_leader():
-    replica = FakeReplica()
+async def test_require_leader_stream_is_rejected_without_leader(replica):
     replica.has_leader = False
     with pytest.raises(ApiError, match="etcdserver: no leader"):
         await anext(LeaseService(replica).keep_alive(renewals(7), REQUIRE_LEADER))
 
 
-async def test_renewal_timeout_ends_stream():
-    replica = FakeReplica()
+async def test_renewal_timeout_ends_stream(replica):
     replica.lose_quorum()
     with pytest.raises(ApiError, match="etcdserver: request timed out"):
         await anext(LeaseService(replica, request_timeout_s=0.01).keep_alive(renewals(7), Context()))
 
 
-async def test_time_to_live():
-    replica = FakeReplica()
+async def test_time_to_live(replica):
     replica.apply(Entry(lease_grant=grant(7)))
     replica.apply_all([Entry(put=put(key, lease=7)) for key in (b"b", b"a")])
     leases = LeaseService(replica)
@@ -162,8 +151,7 @@ async def test_time_to_live():
     assert absent == expected(ID=8, TTL=-1)
 
 
-async def test_listing_leases_is_linearizable():
-    replica = FakeReplica()
+async def test_listing_leases_is_linearizable(replica):
     replica.apply_all([Entry(lease_grant=grant(lease)) for lease in (9, 7)])
 
     response = await LeaseService(replica).leases(LeaseLeasesRequest(), Context())

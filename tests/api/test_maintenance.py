@@ -1,12 +1,6 @@
-"""The Maintenance and Cluster services.
-
-The fake replica is member 1 in term 7, and `header(n)` its response header at revision n. A *read barrier* is etcd's
-ReadIndex wait, which blocks while `replica.quorum` is cleared. A *slot* is a log position, which can hold several
-writes.
-"""
+"""The Maintenance service. The fake replica is member 1 in term 7."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from hashlib import sha256
 
 import pytest
@@ -16,8 +10,6 @@ from kvproto.etcd.rpc_pb2 import (
     AlarmRequest,
     HashKVRequest,
     HashRequest,
-    Member,
-    MemberListRequest,
     MoveLeaderRequest,
     SnapshotRequest,
     StatusRequest,
@@ -26,21 +18,18 @@ from kvproto.etcd.rpc_pb2 import (
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
-from kvstore.api.cluster import ClusterService
 from kvstore.api.maintenance import MaintenanceService
 from kvstore.state import Store, open_state
 from kvstore.state.resumable import finish
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, etcd_methods, header, members
+from tests.api.helpers import api_error, stream_of
 from tests.state.helpers import batch, compact, entry, put
 
-PUBLISH = PublishMember(node_id=1, name="one", client_urls=["http://c:1"], peer_urls=["http://p:1"])
 
-
-def test_status():
-    replica = FakeReplica()
+async def test_status(replica):
     replica.apply(Entry(put=put(b"a")))
 
-    response = asyncio.run(MaintenanceService(replica).status(StatusRequest(), Context()))
+    response = await MaintenanceService(replica).status(StatusRequest(), Context())
 
     assert response == StatusResponse(
         header=header(revision=2),
@@ -58,62 +47,26 @@ def test_status():
     assert response.dbSize > 0
 
 
-def test_status_reports_missing_leader():
-    replica = FakeReplica()
+async def test_status_reports_missing_leader(replica):
     replica.has_leader = False
     replica.lose_quorum()
     replica.is_learner = True
 
-    response = asyncio.run(MaintenanceService(replica).status(StatusRequest(), Context()))
+    response = await MaintenanceService(replica).status(StatusRequest(), Context())
 
     assert (response.leader, list(response.errors), response.isLearner) == (0, ["etcdserver: no leader"], True)
 
 
-def test_member_list_follows_configuration():
-    """Member 2 has published nothing yet. Node 3 has, but is not in the configuration."""
-    replica = FakeReplica()
-    replica.members = members(1, learners=(2,))
-    replica.apply(Entry(publish_member=PUBLISH))
-    replica.apply(Entry(publish_member=PublishMember(node_id=3, name="gone")))
-
-    response = asyncio.run(ClusterService(replica).member_list(MemberListRequest(), Context()))
-
-    assert response.header == header(revision=1)
-    assert list(response.members) == [
-        Member(ID=1, name="one", clientURLs=["http://c:1"], peerURLs=["http://127.0.0.1:2380"]),
-        Member(ID=2, peerURLs=["http://127.0.0.1:2390"], isLearner=True),
-    ]
-    assert replica.read_index_requests == 0
-
-
-async def test_linearizable_member_list_waits_for_barrier():
-    replica = FakeReplica()
-    replica.lose_quorum()
-    task = asyncio.create_task(ClusterService(replica).member_list(MemberListRequest(linearizable=True), Context()))
-    await replica.has_blocked_calls.wait()
-    replica.apply(Entry(publish_member=PUBLISH))
-    replica.regain_quorum()
-
-    response = await task
-
-    assert response.members[0].name == "one"
-    assert replica.read_index_requests == 1
-
-
 @pytest.mark.parametrize("path", ["/etcdserverpb.Maintenance/Status", "/etcdserverpb.Cluster/MemberList"])
-def test_require_leader_fails_without_leader(path):
-    replica = FakeReplica()
+async def test_require_leader_fails_without_leader(path, replica):
     method = etcd_methods(replica)[path]
     replica.has_leader = False
 
-    with pytest.raises(ApiError) as caught:
-        asyncio.run(method.handler(method.request_class(), REQUIRE_LEADER))
-
-    assert (caught.value.code, caught.value.message) == (Code.UNAVAILABLE, "etcdserver: no leader")
+    error = await api_error(method.handler(method.request_class(), REQUIRE_LEADER))
+    assert error == (Code.UNAVAILABLE, "etcdserver: no leader")
 
 
-def test_alarm_lifecycle():
-    replica = FakeReplica()
+def test_alarm_lifecycle(replica):
     replica.apply(Entry(publish_member=PublishMember(node_id=1)))
     maintenance = MaintenanceService(replica)
 
@@ -142,25 +95,20 @@ def test_hash_depends_on_applied_entries():
     assert hashes[2].header == header(revision=3)
 
 
-def test_hash_kv_after_compaction():
-    replica = FakeReplica()
+async def test_hash_kv_after_compaction(replica):
     for command in ({"put": put(b"a")}, {"put": put(b"a")}, {"compaction": compact(2)}):
         replica.apply(Entry(**command))
-    response = asyncio.run(MaintenanceService(replica).hash_kv(HashKVRequest(), Context()))
+    response = await MaintenanceService(replica).hash_kv(HashKVRequest(), Context())
 
     assert (response.header.revision, response.compact_revision, response.hash_revision) == (3, 2, 3)
     assert response.hash
     with pytest.raises(ApiError, match="has been compacted"):
-        asyncio.run(MaintenanceService(replica).hash_kv(HashKVRequest(revision=2), Context()))
+        await MaintenanceService(replica).hash_kv(HashKVRequest(revision=2), Context())
 
 
-async def test_snapshot_is_database_followed_by_sha256(tmp_path):
-    async def requests() -> AsyncIterator[SnapshotRequest]:
-        yield SnapshotRequest()
-
-    replica = FakeReplica()
+async def test_snapshot_is_database_followed_by_sha256(tmp_path, replica):
     replica.apply_all([Entry(put=put(b"%d" % number, bytes(1000))) for number in range(500)])
-    parts = [part async for part in MaintenanceService(replica).snapshot(requests(), Context())]
+    parts = [part async for part in MaintenanceService(replica).snapshot(stream_of(SnapshotRequest()), Context())]
 
     backup = b"".join(part.blob for part in parts)
     assert len(parts) > 2
@@ -191,15 +139,14 @@ async def test_snapshot_waits_for_acknowledged_writes_if_there_is_a_leader(case)
         assert {part.header.revision async for part in parts} == {2 if case == "catches up" else 1}
 
 
-def test_move_leader_requires_leader_and_voting_target():
-    replica = FakeReplica()
+def test_move_leader_requires_leader_and_voting_target(replica):
     replica.members = members(1, 2, learners=(3,))
 
     def move(target: int) -> None:
         asyncio.run(MaintenanceService(replica).move_leader(MoveLeaderRequest(targetID=target), Context()))
 
     move(1)
-    assert replica.transferee is None, "it leads already"
+    assert replica.transferee is None, "member 1 is already the leader"
     move(2)
     assert replica.transferee == 2
     for non_voter in (3, 4):
@@ -210,8 +157,7 @@ def test_move_leader_requires_leader_and_voting_target():
         move(2)
 
 
-async def test_hash_waits_for_the_end_of_a_slot():
-    replica = FakeReplica()
+async def test_hash_waits_for_the_end_of_a_slot(replica):
     store = replica.store
     store.begin_applying()
     work = store.apply_in_steps(store.applied_end, batch(entry(put(b"a")), entry(put(b"b"))))

@@ -1,12 +1,9 @@
 """The session stream: writes, reads, leader changes, protocol violations and flow control.
 
 This is kvclient's RPC for pipelined requests. `client.entry(n, ...)` builds the write with sequence number n, by which
-a retry is deduplicated. A *read barrier* is etcd's ReadIndex wait. It blocks, as writes do, while `replica.quorum` is
-cleared. Results of plain puts are run-length encoded: `put_counts[i]` consecutive sequence numbers from
+a retry is deduplicated. Results of plain puts are run-length encoded: `put_counts[i]` consecutive sequence numbers from
 `put_sequences[i]` got consecutive revisions from `put_revisions[i]`.
 """
-
-from collections.abc import AsyncIterator
 
 import pytest
 from kvproto.command_pb2 import Entry, ExpireSessions, OpenSession, PutBatch
@@ -19,13 +16,13 @@ from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX
 from kvstore.api.session.stream import IN_FLIGHT_REQUESTS_MAX, PUT_BATCH_MAX
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import FakeReplica, header
-from tests.api.session_client import SessionClient, session_client
+from tests.api.helpers import stream_of
+from tests.api.session_client import SessionClient, open_session, session_client
 from tests.state.helpers import delete, get, put, txn
 from tests.waiting import until
 
 
-async def test_open_reports_limits_and_leader():
-    replica = FakeReplica()
+async def test_open_reports_limits_and_leader(replica):
     async with session_client(replica) as client:
         batch = await client.open()
         assert batch.opened.session in replica.store._sessions
@@ -35,8 +32,7 @@ async def test_open_reports_limits_and_leader():
 
 
 async def test_plain_puts_use_compact_responses():
-    async with session_client(FakeReplica()) as client:
-        await client.open()
+    async with open_session(FakeReplica()) as client:
         client.send(*(client.entry(n, put=put(b"k%d" % n)) for n in (1, 2, 3)))
         responses = await client.receive()
         assert (list(responses.put_sequences), list(responses.put_revisions)) == ([1, 2, 3], [2, 3, 4])
@@ -52,8 +48,7 @@ def put_batch(client: SessionClient, sequence: int, *keys: bytes, values: int | 
 
 async def test_put_batch_results_are_run_length_encoded():
     """The second batch overlaps the first and contains an invalid put."""
-    async with session_client(FakeReplica()) as client:
-        await client.open()
+    async with open_session(FakeReplica()) as client:
         client.send(put_batch(client, 1, b"a", b"b", b"c"))
         first = await client.receive()
         assert (first.put_sequences, first.put_revisions, first.put_counts) == ([1], [2], [3])
@@ -66,24 +61,21 @@ async def test_put_batch_results_are_run_length_encoded():
 
 @pytest.mark.parametrize(("keys", "values"), [(0, 0), (1, 2), (2, 1), (PUT_BATCH_MAX + 1, PUT_BATCH_MAX + 1)])
 async def test_malformed_put_batch_ends_stream(keys, values):
-    async with session_client(FakeReplica()) as client:
-        await client.open()
+    async with open_session(FakeReplica()) as client:
         client.send(put_batch(client, 1, *(b"k" for _ in range(keys)), values=values))
         with pytest.raises(ApiError, match=f"{keys} keys and {values} values"):
             await client.receive()
 
 
 async def test_put_batch_with_leases_ends_stream():
-    async with session_client(FakeReplica()) as client:
-        await client.open()
+    async with open_session(FakeReplica()) as client:
         client.send(client.entry(1, put_batch=PutBatch(keys=[b"k"], values=[b"v"], leases=[7, 8])))
         with pytest.raises(ApiError, match="cannot have leases"):
             await client.receive()
 
 
 async def test_oversized_put_batch_rejects_every_put():
-    async with session_client(FakeReplica()) as client:
-        await client.open()
+    async with open_session(FakeReplica()) as client:
         large = PutBatch(keys=[b"a", b"b"], values=[b"v", bytes(REQUEST_BYTES_MAX)])
         client.send(client.entry(7, put_batch=large))
         responses = await client.receive()
@@ -94,8 +86,7 @@ async def test_oversized_put_batch_rejects_every_put():
 
 
 async def test_other_writes_get_full_responses():
-    async with session_client(FakeReplica()) as client:
-        await client.open()
+    async with open_session(FakeReplica()) as client:
         client.send(
             client.entry(1, put=put(b"a", b"1", prev_kv=True)),
             client.entry(2, put=put(b"a", b"2", prev_kv=True)),
@@ -110,8 +101,7 @@ async def test_other_writes_get_full_responses():
         assert (fourth.sequence, fourth.delete_range.deleted) == (4, 2)
 
 
-async def test_retry_on_resumed_session_is_applied_once():
-    replica = FakeReplica()
+async def test_retry_on_resumed_session_is_applied_once(replica):
     async with session_client(replica) as client:
         session = (await client.open()).opened.session
         client.send(client.entry(1, put=put(b"a")))
@@ -124,10 +114,8 @@ async def test_retry_on_resumed_session_is_applied_once():
     assert list(retry.put_revisions) == [2, 3]
 
 
-async def test_invalid_write_is_not_proposed():
-    replica = FakeReplica()
-    async with session_client(replica) as client:
-        await client.open()
+async def test_invalid_write_is_not_proposed(replica):
+    async with open_session(replica) as client:
         client.send(client.entry(1, put=put(b"")), client.entry(2, put=put(b"a")))
         responses = await client.receive()
         if not responses.put_sequences:
@@ -139,10 +127,8 @@ async def test_invalid_write_is_not_proposed():
         assert [entry.sequence for entry in replica.proposed] == [2]
 
 
-async def test_write_reports_expired_session():
-    replica = FakeReplica()
-    async with session_client(replica) as client:
-        await client.open()
+async def test_write_reports_expired_session(replica):
+    async with open_session(replica) as client:
         replica.apply(Entry(expire_sessions=ExpireSessions(unused_since_slot=100)))
         client.send(client.entry(1, put=put(b"a")))
         (response,) = (await client.receive()).writes
@@ -150,25 +136,20 @@ async def test_write_reports_expired_session():
         assert response.error.code == Code.FAILED_PRECONDITION
 
 
-async def test_leader_change_is_pushed_to_client():
-    replica = FakeReplica()
-    async with session_client(replica) as client:
-        await client.open()
+async def test_leader_change_is_pushed_to_client(replica):
+    async with open_session(replica) as client:
         replica.leader_urls = ["http://127.0.0.1:2389"]
-        replica.notify_leadership()
+        replica.change_leadership(has_leader=True)
         assert list((await client.receive()).leader.client_urls) == ["http://127.0.0.1:2389"]
     assert not replica.session_callbacks
 
 
-async def test_leader_loss_rejects_unproposed_write():
-    replica = FakeReplica()
-    async with session_client(replica) as client:
-        await client.open()
+async def test_leader_loss_rejects_unproposed_write(replica):
+    async with open_session(replica) as client:
         replica.lose_quorum()
-        replica.has_leader = False
         client.send(client.entry(1, put=put(b"a")))
         await replica.has_blocked_calls.wait()
-        replica.notify_leadership()
+        replica.change_leadership(has_leader=False)
         response = await client.receive_write()
         assert (response.sequence, response.error.code) == (1, Code.UNAVAILABLE)
         assert response.error.message == "etcdserver: no leader"
@@ -176,27 +157,22 @@ async def test_leader_loss_rejects_unproposed_write():
         assert replica.withdrawn == [(client.session, response.sequence)]
 
 
-async def test_leader_loss_rejects_waiting_read():
-    replica = FakeReplica()
-    async with session_client(replica) as client:
-        await client.open()
+async def test_leader_loss_rejects_waiting_read(replica):
+    async with open_session(replica) as client:
         replica.lose_quorum()
-        replica.has_leader = False
         client.send(reads=(Read(number=1, range=get(b"a")),))
         await replica.has_blocked_calls.wait()
-        replica.notify_leadership()
+        replica.change_leadership(has_leader=False)
         while not (batch := await client.receive()).reads:
             pass
         assert [(read.number, read.error.message) for read in batch.reads] == [(1, "etcdserver: no leader")]
 
 
-async def test_new_stream_on_leaderless_node_rejects_writes_immediately():
-    replica = FakeReplica()
+async def test_new_stream_on_leaderless_node_rejects_writes_immediately(replica):
     sessions = SessionService(replica)
     first = SessionClient(sessions.stream)
     await first.open()
-    replica.has_leader = False
-    replica.notify_leadership()
+    replica.change_leadership(has_leader=False)
     await until(lambda: sessions.leader_monitor.is_leaderless)
     await first.close()
 
@@ -207,8 +183,7 @@ async def test_new_stream_on_leaderless_node_rejects_writes_immediately():
     assert response.error.message == "etcdserver: no leader"
     assert not replica.proposed
 
-    replica.has_leader = True
-    replica.notify_leadership()
+    replica.change_leadership(has_leader=True)
     second.send(second.entry(1, put=put(b"a")))
     while not (batch := await second.receive()).put_sequences:
         pass
@@ -216,8 +191,7 @@ async def test_new_stream_on_leaderless_node_rejects_writes_immediately():
     await second.close()
 
 
-async def test_open_fails_without_leader():
-    replica = FakeReplica()
+async def test_open_fails_without_leader(replica):
     replica.lose_quorum()
     replica.has_leader = False
     async with session_client(replica) as client:
@@ -225,10 +199,8 @@ async def test_open_fails_without_leader():
             await client.open()
 
 
-async def test_pending_responses_are_sent_after_half_close():
-    replica = FakeReplica()
-    async with session_client(replica) as client:
-        await client.open()
+async def test_pending_responses_are_sent_after_half_close(replica):
+    async with open_session(replica) as client:
         replica.lose_quorum()
         client.send(client.entry(1, put=put(b"a")))
         client.half_close()
@@ -240,11 +212,8 @@ async def test_pending_responses_are_sent_after_half_close():
 
 @pytest.mark.parametrize("batch", [ClientBatch(), ClientBatch(entries=[Entry(session=1, sequence=1, put=put(b"a"))])])
 async def test_first_batch_must_be_open(batch):
-    async def batches() -> AsyncIterator[ClientBatch]:
-        yield batch
-
     with pytest.raises(ApiError) as caught:
-        await anext(SessionService(FakeReplica()).stream(batches(), Context()))
+        await anext(SessionService(FakeReplica()).stream(stream_of(batch), Context()))
     assert caught.value.code is Code.INVALID_ARGUMENT
 
 
@@ -269,10 +238,8 @@ async def test_protocol_violation_ends_stream(entry):
 
 
 @pytest.mark.parametrize("excess", [0, 1])
-async def test_in_flight_request_limit(excess):
-    replica = FakeReplica()
-    async with session_client(replica) as client:
-        await client.open()
+async def test_in_flight_request_limit(excess, replica):
+    async with open_session(replica) as client:
         replica.lose_quorum()
         client.send(*(client.entry(n, put=put(b"a")) for n in range(1, IN_FLIGHT_REQUESTS_MAX + 1 + excess)))
         if excess:
@@ -291,8 +258,7 @@ async def test_large_write_responses_are_dropped_when_buffer_is_full(monkeypatch
     replica = FakeReplica()
     replica.apply(Entry(put=put(b"large", bytes(1_000_000))))
     request = txn(success=[put(b"a"), get(b"large")])
-    async with session_client(replica) as client:
-        await client.open()
+    async with open_session(replica) as client:
         client.send(*(client.entry(n, txn=request) for n in range(1, 5)))
         assert [write.error.outcome_unknown for write in (await client.receive()).writes] == [False, False, True, True]
         client.send(client.entry(5, txn=request))
@@ -302,8 +268,7 @@ async def test_large_write_responses_are_dropped_when_buffer_is_full(monkeypatch
 async def test_writes_wait_while_responses_are_unread(monkeypatch):
     monkeypatch.setattr("kvstore.api.session.responses.UNSENT_WRITE_BYTES_MAX", 1)
     replica = FakeReplica()
-    async with session_client(replica) as client:
-        await client.open()
+    async with open_session(replica) as client:
         for sequence in (1, 2):
             client.send(client.entry(sequence, put=put(b"a")))
         await until(lambda: replica.proposed)
@@ -311,10 +276,8 @@ async def test_writes_wait_while_responses_are_unread(monkeypatch):
         assert [(await client.receive()).put_sequences for _ in range(2)] == [[1], [2]]
 
 
-async def test_reads_of_a_batch_share_one_barrier():
-    replica = FakeReplica()
-    async with session_client(replica) as client:
-        await client.open()
+async def test_reads_of_a_batch_share_one_read_index(replica):
+    async with open_session(replica) as client:
         client.send(client.entry(1, put=put(b"a", b"1")))
         await client.receive()
         before = replica.read_index_requests
@@ -327,10 +290,8 @@ async def test_reads_of_a_batch_share_one_barrier():
         assert responses.reads[50].txn.responses[0].response_range.kvs[0].value == b"1"
 
 
-async def test_gets_of_existing_deleted_invalid_and_missing_keys():
-    replica = FakeReplica()
-    async with session_client(replica) as client:
-        await client.open()
+async def test_gets_of_existing_deleted_invalid_and_missing_keys(replica):
+    async with open_session(replica) as client:
         for key, value in ((b"a", b"1"), (b"b", b"2"), (b"a", b"3")):
             replica.apply(Entry(put=put(key, value)))
         replica.apply(Entry(delete_range=delete(b"b")))
@@ -349,10 +310,8 @@ async def test_gets_of_existing_deleted_invalid_and_missing_keys():
         assert (failure.number, failure.error.message) == (3, "etcdserver: key is not provided")
 
 
-async def test_get_results_are_bounded_per_batch():
-    replica = FakeReplica()
-    async with session_client(replica) as client:
-        await client.open()
+async def test_get_results_are_bounded_per_batch(replica):
+    async with open_session(replica) as client:
         replica.apply(Entry(put=put(b"a", b"v" * (1 << 20))))
         client.send_gets(range(1, 11), [b"a"] * 10)
         numbers = []
@@ -365,17 +324,14 @@ async def test_get_results_are_bounded_per_batch():
 
 
 async def test_malformed_gets_end_stream():
-    async with session_client(FakeReplica()) as client:
-        await client.open()
+    async with open_session(FakeReplica()) as client:
         client.send_gets([1, 2], [b"a"])
         with pytest.raises(ApiError, match="1 keys but 2 request numbers"):
             await client.receive()
 
 
-async def test_serializable_read_overtakes_linearizable_read():
-    replica = FakeReplica()
-    async with session_client(replica) as client:
-        await client.open()
+async def test_serializable_read_overtakes_linearizable_read(replica):
+    async with open_session(replica) as client:
         replica.lose_quorum()
         client.send(reads=(Read(number=1, range=get(b"a")), Read(number=2, range=get(b"a", serializable=True))))
         (response,) = (await client.receive()).reads
@@ -394,17 +350,14 @@ async def test_serializable_read_overtakes_linearizable_read():
     ],
 )
 async def test_invalid_read_is_rejected(read, text):
-    async with session_client(FakeReplica()) as client:
-        await client.open()
+    async with open_session(FakeReplica()) as client:
         client.send(reads=(read,))
         (response,) = (await client.receive()).reads
         assert text in response.error.message
 
 
-async def test_result_that_arrives_during_a_send_is_delivered_after_half_close():
-    replica = FakeReplica()
-    async with session_client(replica) as client:
-        await client.open()
+async def test_result_that_arrives_during_a_send_is_delivered_after_half_close(replica):
+    async with open_session(replica) as client:
         client.send(client.entry(1, put=put(b"a")))
         await client.receive()  # the handler stays suspended in this send until the next `receive`
         client.send(client.entry(2, put=put(b"b")))

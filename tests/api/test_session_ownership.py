@@ -32,9 +32,8 @@ from tests.waiting import until
         ({"session": 2**64 - 1}, Code.NOT_FOUND),
     ],
 )
-async def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, code):
+async def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, code, replica):
     """Session 1 is the node's own and has no token. 2 and 3 are clients', and the request to resume 3 is altered."""
-    replica = FakeReplica()
     replica.apply(Entry(open_session=OpenSession()))
     sessions = SessionService(replica)
     owners = [SessionClient(sessions.stream), SessionClient(sessions.stream)]
@@ -52,8 +51,7 @@ async def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, co
         await owner.close()
 
 
-async def test_token_is_absent_from_backups_and_expires_with_its_session():
-    replica = FakeReplica()
+async def test_token_is_absent_from_backups_and_expires_with_its_session(replica):
     async with session_client(replica) as owner:
         token = (await owner.open()).opened.token
     async with replica.snapshot() as snapshot:
@@ -93,8 +91,7 @@ async def test_resume_ends_the_previous_stream():
 
 
 @pytest.mark.parametrize(("value", "error"), [("c2", "changed from c2 to c1"), ("xyz", "must be hexadecimal")])
-async def test_unary_write_for_another_cluster_is_not_proposed(value, error):
-    replica = FakeReplica()
+async def test_unary_write_for_another_cluster_is_not_proposed(value, error, replica):
     with pytest.raises(ApiError, match=error):
         await KvService(replica).put(put(b"key"), Context(metadata=[("kvstore-cluster-id", value)]))
     assert not replica.proposed

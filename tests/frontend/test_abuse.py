@@ -1,7 +1,7 @@
 """A misbehaving gRPC client may lose its connection, but must not affect other clients.
 
-Raw HTTP/2 is built with `frame(type, flags, stream id, payload)`. The server has a fake replica, whose calls block
-while its `quorum` event is cleared. A connection is *sniffing* until its first bytes reveal the HTTP version.
+Raw HTTP/2 is built with `frame(type, flags, stream id, payload)`. A connection is *sniffing* until its first bytes
+reveal the HTTP version.
 """
 
 import asyncio

@@ -1,7 +1,6 @@
 """Batching of unary calls that arrive in one socket read, and each connection's share of the request quota.
 
-A *read barrier* is etcd's ReadIndex wait. It blocks, as writes do, while `replica.quorum` is cleared. An *entry* is one
-proposed command, possibly a batch of puts. A log position can hold several entries.
+An *entry* is one proposed command, possibly a batch of puts. A log position can hold several entries.
 """
 
 import asyncio
@@ -56,7 +55,7 @@ def puts_proposed(server: Server) -> list[bytes]:
     return [proposal.put.key for proposal in expand_entries(server.replica.proposed)]
 
 
-async def test_batch_shares_one_entry_or_read_barrier():
+async def test_batch_shares_one_entry_or_read_index():
     async with serve() as server, http2_client(server) as client:
         puts = [client.call(put(b"k%d" % number, b"v").SerializeToString()) for number in range(5)]
         assert await client.statuses(*puts) == [Code.OK] * 5

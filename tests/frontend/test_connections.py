@@ -3,18 +3,21 @@
 import asyncio
 import socket
 from contextlib import AsyncExitStack, suppress
+from unittest.mock import create_autospec
 
 import pytest
 import uvloop
 
 from kvstore.frontend import Frontend, grpc_connection
 from kvstore.frontend.gateway import connection
+from kvstore.frontend.grpc_connection import GrpcConnection
 from kvstore.net import Listener
 from kvstore.net.http2.frames import CONTINUATION, DATA, HEADERS, PING, PREFACE, frame
 from kvstore.net.tls import TlsCredentials
 from kvstore.net.tls.authority import ensure_certificates
 from tests.frontend.helpers import HTTP2_HANDSHAKE, assert_serving, connect, headers_frame, serve, until_closed
 from tests.state.helpers import put
+from tests.waiting import until
 
 GET = b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n"
 OPEN_CALL = HTTP2_HANDSHAKE + headers_frame("KV/Range")  # starts a call, but sends no request message
@@ -38,12 +41,12 @@ async def test_new_client_replaces_an_idle_connection(sent):
         assert server.frontend.connections <= 3
 
 
-async def test_connection_in_use_is_never_evicted():
+async def test_connection_in_use_is_never_evicted(monkeypatch):
+    monkeypatch.setattr("kvstore.net.listener._IDLE_MIN_S", 0.0)  # so that only its call protects the connection
     async with serve(connections_max=1) as server:
         server.replica.lose_quorum()
         call = server.call("KV/Put", put(b"a"))
         await server.replica.has_blocked_calls.wait()
-        await asyncio.sleep(0.15)  # long enough to count as idle otherwise
         async with connect(server) as (reader, _):
             await until_closed(reader)
         server.replica.regain_quorum()
@@ -80,9 +83,11 @@ async def test_slow_sender_is_disconnected(monkeypatch, start, drip):
 
 async def test_quiet_http2_connection_stays_open(monkeypatch):
     monkeypatch.setattr(grpc_connection, "STALL_CHECK_S", 0.01)
+    check_stalled = create_autospec(GrpcConnection._check_stalled, side_effect=GrpcConnection._check_stalled)
+    monkeypatch.setattr(GrpcConnection, "_check_stalled", check_stalled)
     async with serve() as server, connect(server) as (reader, writer):
         writer.write(OPEN_CALL)
-        await asyncio.sleep(0.1)
+        await until(lambda: check_stalled.call_count >= 3)  # a stalled connection is closed by the second check
         writer.write(frame(PING, 0, 0, b"12345678"))
         await reader.readuntil(b"12345678")
 

@@ -31,6 +31,11 @@ def b64(data: bytes) -> str:
     return base64.b64encode(data).decode()
 
 
+def raw_post(path: bytes, request: object) -> bytes:
+    body = json.dumps(request).encode()
+    return b"POST %b HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%b" % (path, len(body), body)
+
+
 async def test_every_etcd_method_has_a_route():
     methods = etcd_methods(FakeReplica())
     reachable = set(ROUTES.values())
@@ -121,9 +126,8 @@ async def test_metrics_count_requests_by_method_and_code():
 
 async def test_stream_sends_one_object_per_chunk_until_disconnect():
     async with serve() as server:
-        body = json.dumps({"create_request": {"key": b64(b"a")}}).encode()
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
-        writer.write(b"POST /v3/watch HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+        writer.write(raw_post(b"/v3/watch", {"create_request": {"key": b64(b"a")}}))
         assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"HTTP/1.1 200 OK\r\n")
         assert (await read_chunk(reader))["result"]["created"]
         await http_request(server, "POST", "/v3/kv/put", {"key": b64(b"a"), "value": b64(b"1")})
@@ -189,8 +193,7 @@ async def test_unread_response_blocks_pipelined_requests():
     async with serve() as server:
         await http_request(server, "POST", "/v3/kv/put", {"key": b64(b"a"), "value": b64(bytes(1_000_000))})
         _, writer = await asyncio.open_connection("127.0.0.1", server.port)
-        body = json.dumps({"key": b64(b"a")}).encode()
-        request = b"POST /v3/kv/range HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+        request = raw_post(b"/v3/kv/range", {"key": b64(b"a")})
         writer.write(request * 10_000)
         await until(lambda: server.frontend._connections.clients)
         (client,) = server.frontend._connections.clients
@@ -267,7 +270,7 @@ async def test_ambiguous_or_oversized_request_closes_connection(sent, status):
 async def test_unterminated_head_is_rejected_at_limit():
     async with serve() as server:
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
-        writer.write(b"GET /" + bytes(gateway.HEAD_BYTES_MAX).replace(b"\0", b"a"))
+        writer.write(b"GET /" + b"a" * gateway.HEAD_BYTES_MAX)
         assert (await reader.readline()).startswith(b"HTTP/1.1 431 ")
         writer.close()
 
@@ -277,8 +280,7 @@ async def test_disconnect_releases_quota():
     async with serve(in_flight_max=1) as server:
         server.replica.lose_quorum()
         _, writer = await asyncio.open_connection("127.0.0.1", server.port)
-        body = json.dumps({"key": b64(b"a")}).encode()
-        writer.write(b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+        writer.write(raw_post(b"/v3/kv/put", {"key": b64(b"a")}))
         await server.replica.has_blocked_calls.wait()
         writer.transport.abort()
         await server.replica.has_no_blocked_calls.wait()

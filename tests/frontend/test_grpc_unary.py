@@ -1,7 +1,4 @@
-"""Unary gRPC calls over a real port: status codes, malformed requests, overload, cancellation and shutdown.
-
-Calls block while `replica.quorum` is cleared. `header(n)` is the response header at revision n.
-"""
+"""Unary gRPC calls over a real port: status codes, malformed requests, overload, cancellation and shutdown."""
 
 import asyncio
 
@@ -22,6 +19,7 @@ from kvstore.frontend.admission import MESSAGE_BYTES_MAX
 from kvstore.net.http2.frames import ACK, PING, frame
 from kvstore.sim.workloads.actions import expand_entries
 from kvstore.state.limits import REQUEST_BYTES_MAX
+from kvstore.state.mvcc.encoding import varint
 from tests.api.fake_replica import header
 from tests.frontend.helpers import HTTP2_HANDSHAKE, Server, assert_serving, connect, fake_method, rpc_error, serve
 from tests.state.helpers import delete, get, put, txn
@@ -137,10 +135,7 @@ async def test_deeply_nested_txn_is_rejected():
     data = b""
     for _ in range(500):
         for tag in (b"\x22", b"\x12"):
-            length, size = len(data), b""
-            while length > 127:  # varint encoding
-                size, length = size + bytes([length & 127 | 128]), length >> 7
-            data = tag + size + bytes([length]) + data
+            data = tag + varint(len(data)) + data
     async with serve() as server:
         code, _ = await rpc_error(server.call_raw("/etcdserverpb.KV/Txn", data))
         assert code is grpc.StatusCode.INTERNAL

@@ -6,13 +6,10 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvstore.api import Context
 from kvstore.frontend import health
+from tests.api.helpers import stream_of
 from tests.frontend.helpers import rpc_error, serve
 
 Response = health_pb2.HealthCheckResponse
-
-
-async def stream_of(item):
-    yield item
 
 
 def request(service: str = "") -> health_pb2.HealthCheckRequest:

@@ -1,7 +1,6 @@
 """Large ranges are encoded and sent in parts, and expensive writes are rejected before they enter the log.
 
-A *session* is kvclient's request stream. It numbers its writes, and those below `first_new_sequence` may be retries. A
-*read barrier* is etcd's ReadIndex wait.
+A *session* is kvclient's request stream. It numbers its writes, and those below `first_new_sequence` may be retries.
 """
 
 import asyncio
@@ -18,7 +17,7 @@ from kvstore.api.kv import KvService
 from kvstore.api.registry import all_methods
 from kvstore.net import Http2Socket
 from tests.api.fake_replica import FakeReplica, header
-from tests.api.session_client import session_client
+from tests.api.session_client import open_session, session_client
 from tests.frontend.helpers import http_request, serve
 from tests.net.http2.helpers import ClientServerPair
 from tests.state.helpers import delete, entry, get, put, txn
@@ -85,7 +84,7 @@ async def test_expensive_writes_are_not_proposed():
     assert replica.proposed == []
 
 
-async def test_cheap_transaction_needs_no_read_barrier():
+async def test_cheap_transaction_needs_no_read_index():
     replica = FakeReplica()
     await KvService(replica).txn(txn(success=[put(b"k"), get(b"k", b"l")]), Context())
     assert replica.read_index_requests == 0
@@ -101,8 +100,7 @@ async def test_write_is_not_rejected_because_of_stale_state():
 
 async def test_retry_of_an_applied_write_is_not_rejected():
     replica = FakeReplica()
-    async with session_client(replica) as client:
-        await client.open()
+    async with open_session(replica) as client:
         client.send(client.entry(1, txn=EXPENSIVE), first_new_sequence=1)
         applied = await client.receive_write()
         fill(replica)

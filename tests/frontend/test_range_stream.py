@@ -9,6 +9,7 @@ from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse, RangeStreamRespons
 from kvstore.api import ApiError, Context
 from kvstore.api.kv import KvService
 from tests.api.fake_replica import FakeReplica
+from tests.api.helpers import stream_of
 from tests.frontend.helpers import Server, rpc_error, serve
 from tests.state.helpers import compact, delete, entry, get, put
 
@@ -49,12 +50,9 @@ async def test_errors() -> None:
 
 
 async def test_stream_ignores_later_writes_until_they_are_compacted() -> None:
-    async def requests():
-        yield get(b"k", b"l")
-
     replica = FakeReplica()
     fill(replica)
-    fast, slow = (KvService(replica).range_stream(requests(), Context()) for _ in range(2))
+    fast, slow = (KvService(replica).range_stream(stream_of(get(b"k", b"l")), Context()) for _ in range(2))
     pages, _ = [await anext(fast)], await anext(slow)
     replica.apply(entry(delete(b"k", b"l")))
     pages += [page async for page in fast]

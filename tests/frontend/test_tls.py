@@ -59,14 +59,14 @@ def version(port: int, client_tls: ssl.SSLContext) -> str:
 
 
 @pytest.mark.parametrize(
-    ("offered", "chosen"), [(["h2"], "h2"), (["http/1.1"], "http/1.1"), (["h2", "http/1.1"], "http/1.1")]
+    ("offered", "selected"), [(["h2"], "h2"), (["http/1.1"], "http/1.1"), (["h2", "http/1.1"], "http/1.1")]
 )
-async def test_alpn_prefers_http1(authority, tls, offered, chosen):
+async def test_alpn_prefers_http1(authority, tls, offered, selected):
     async with serve(tls=tls) as server:
         client_tls = client_context(authority)
         client_tls.set_alpn_protocols(offered)
         _, writer = await asyncio.open_connection("localhost", server.port, ssl=client_tls)
-        assert writer.get_extra_info("ssl_object").selected_alpn_protocol() == chosen
+        assert writer.get_extra_info("ssl_object").selected_alpn_protocol() == selected
         writer.transport.abort()
 
 

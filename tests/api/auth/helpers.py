@@ -17,7 +17,7 @@ from tests.state.accounts import enable_auth
 from tests.waiting import WAIT_S
 
 
-class Node(FakeReplica):
+class SecuredNode(FakeReplica):
     """A node with the users "root", "alice", "bob" and "nobody", who has no permissions. The user "" is anonymous.
 
     A `name` argument is an RPC's name without its service, such as "Put".
@@ -32,7 +32,7 @@ class Node(FakeReplica):
         self.port = self.frontend.listen("127.0.0.1:0")
         self.channel = grpc.aio.insecure_channel(f"127.0.0.1:{self.port}")
         self.tokens = {"": ""}
-        self.unapplied_entries = []  # committed entries that this node applies only when it has to catch up
+        self.unapplied_entries = []  # decided entries that this node applies only when it has to catch up
 
     async def wait_for_read_index(self) -> None:
         if self.unapplied_entries:
@@ -90,9 +90,9 @@ async def outcome_of(response) -> str:
 
 
 @asynccontextmanager
-async def secured_node(audit_path: Path | None = None) -> AsyncIterator[Node]:
+async def secured_node(audit_path: Path | None = None) -> AsyncIterator[SecuredNode]:
     audit = AuditLog(audit_path)
-    node = Node(audit)
+    node = SecuredNode(audit)
     for user in node.store.auth.users:
         await node.log_in(user)
     await node.frontend.start()

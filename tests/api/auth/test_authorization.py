@@ -1,7 +1,7 @@
 """Permissions on every path to the data, and revocation while streams and calls are open.
 
 alice may read and write a/, read r/ and write w/. bob may read and write b/. The user "" is anonymous, and INTERNAL is
-the node's own identity. The node applies the entries in `unapplied` only when it catches up with the leader. A
+the node's own identity. The node applies its `unapplied_entries` only when it catches up with the leader. A
 *session* is kvclient's request stream (the method "Stream"), which deduplicates writes by sequence number.
 """
 
@@ -14,7 +14,7 @@ from kvproto.session_pb2 import ClientBatch, Open
 
 from kvstore.api import ApiError, Caller, Context
 from kvstore.state.auth import INTERNAL
-from tests.api.auth.helpers import Node, outcome_of, secured_node
+from tests.api.auth.helpers import SecuredNode, outcome_of, secured_node
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, REVOCATIONS, auth_entry, permit
 from tests.state.helpers import get, op, put, txn
 from tests.waiting import until
@@ -27,7 +27,7 @@ async def exchange(stream, request):
     return await stream.read()
 
 
-async def open_session(node: Node, user: str, resume: Open | None = None):
+async def open_session(node: SecuredNode, user: str, resume: Open | None = None):
     """Return the stream, and the request that resumes its session."""
     stream = node.stream(user, "Stream")
     batch = await exchange(stream, ClientBatch(open=resume or Open()))
@@ -210,7 +210,7 @@ async def test_user_attaches_keys_only_to_leases_without_foreign_keys():
 
 
 async def test_denied_transaction_does_not_reveal_a_comparison_by_its_delay():
-    """An expensive branch makes a node consult the leader first (a read barrier), which a client can notice."""
+    """An expensive branch makes a node consult the leader first (ReadIndex), which a client can notice."""
     async with secured_node() as node:
         node.apply_all([Entry(put=put(b"b/%d" % i, b"m" * 4000), credential=INTERNAL) for i in range(500)])
 

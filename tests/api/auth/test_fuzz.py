@@ -9,7 +9,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from kvstore.frontend.gateway.connection import ROUTES
-from tests.api.auth.helpers import Node, secured_node
+from tests.api.auth.helpers import SecuredNode, secured_node
 from tests.fuzzing import NUMBERS, TEXTS, mutate, randomize
 from tests.waiting import WAIT_S
 
@@ -38,7 +38,7 @@ def post(url: str, token: bytes, body: bytes) -> bytes:
     )
 
 
-async def status_of(node: Node, request: bytes, *, half_close: bool = False) -> int:
+async def status_of(node: SecuredNode, request: bytes, *, half_close: bool = False) -> int:
     """Return the status of the response, or 0 if the server closes the connection without one."""
     reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
     writer.write(request)

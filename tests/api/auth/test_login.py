@@ -104,7 +104,7 @@ async def test_flood_of_guesses_is_bounded_and_lets_others_log_in():
     checker, stored = passwords.PasswordChecker(), passwords.hash_password("right")
 
     async def log_in(password: str, address: str, user: str = "root") -> bool:
-        async with checker.wait_in_queue(address, user):  # wait in the queue for password checks
+        async with checker.wait_in_queue(address, user):
             return await checker.verify(stored, password)
 
     guesses = [asyncio.create_task(log_in("wrong", "attacker:1")) for _ in range(100)]

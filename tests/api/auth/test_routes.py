@@ -12,7 +12,7 @@ from kvstore.frontend.gateway.connection import ROUTES
 from kvstore.frontend.gateway.console import console_responses
 from kvstore.frontend.gateway.probes import PUBLIC_PATHS
 from kvstore.state.auth import INTERNAL
-from tests.api.auth.helpers import Node, secured_node
+from tests.api.auth.helpers import SecuredNode, secured_node
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER
 from tests.state.helpers import grant, put
 
@@ -40,7 +40,7 @@ PRIVILEGED = {
 REQUESTS = ANY_USER | PRIVILEGED
 
 
-def store_secret(node: Node) -> None:
+def store_secret(node: SecuredNode) -> None:
     node.apply(Entry(lease_grant=grant(7), credential=INTERNAL))
     node.apply(Entry(put=put(KEY["key"], b"secret", lease=7), credential=INTERNAL))
 

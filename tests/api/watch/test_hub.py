@@ -15,8 +15,17 @@ from tests.state.helpers import collect_garbage, compact, delete, put, txn
 NOPUT, NODELETE = WatchCreateRequest.NOPUT, WatchCreateRequest.NODELETE
 
 
-def test_watch_receives_puts_and_deletes():
-    harness = HubHarness()
+@pytest.fixture
+def harness() -> HubHarness:
+    return HubHarness()
+
+
+@pytest.fixture
+def client(harness):
+    return harness.client()
+
+
+def test_watch_receives_puts_and_deletes(harness):
     harness.write_and_deliver(put(b"a", b"0"))
     client = harness.client()
 
@@ -51,9 +60,7 @@ def test_watch_receives_puts_and_deletes():
     ],
 )
 @pytest.mark.parametrize("start", ["before", "after"])
-def test_live_and_replayed_events_match_selection(start, key, range_end, options, expected):
-    harness = HubHarness()
-    client = harness.client()
+def test_live_and_replayed_events_match_selection(start, key, range_end, options, expected, *, harness, client):
     if start == "before":
         client.watch(key, range_end, **options)
     harness.write_and_deliver(put(b"a", b"1"), put(b"b", b"2"), put(b"c", b"3"), put(b"b", b"4"), delete(b"\0", b"\0"))
@@ -64,9 +71,7 @@ def test_live_and_replayed_events_match_selection(start, key, range_end, options
     assert client.events() == expected
 
 
-def test_watches_of_one_stream_are_independent():
-    harness = HubHarness()
-    client = harness.client()
+def test_watches_of_one_stream_are_independent(harness, client):
     client.watch(b"a", watch_id=1)
     for key in (b"a", b"b", b"b"):
         client.watch(key)
@@ -84,9 +89,7 @@ def test_watches_of_one_stream_are_independent():
     assert [(r.watch_id, r.canceled) for r in client.take_responses()] == [(2, True), (3, False)]
 
 
-def test_canceled_watch_id_can_be_reused():
-    harness = HubHarness()
-    client = harness.client()
+def test_canceled_watch_id_can_be_reused(harness, client):
     client.watch(b"a", watch_id=5)
     harness.run_until_idle()
     harness.write(put(b"a", b"1"))
@@ -109,9 +112,7 @@ def test_canceled_watch_id_can_be_reused():
         ({"key": b"b", "start_revision": -1}, "etcdserver: mvcc: required revision has been compacted"),
     ],
 )
-def test_invalid_create_does_not_affect_other_watches(request_, reason):
-    harness = HubHarness()
-    client = harness.client()
+def test_invalid_create_does_not_affect_other_watches(request_, reason, harness, client):
     client.watch(b"a", watch_id=3)
     harness.run_until_idle()
     client.take_responses()
@@ -126,9 +127,7 @@ def test_invalid_create_does_not_affect_other_watches(request_, reason):
     assert (event.watch_id, format_event(event.events[0])) == (3, "2 a=1")
 
 
-def test_revision_is_delivered_in_one_response():
-    harness = HubHarness()
-    client = harness.client()
+def test_revision_is_delivered_in_one_response(harness, client):
     client.watch(b"", b"\0")
     client.watch(b"", b"\0", start_revision=1)
     harness.run_until_idle()
@@ -144,9 +143,7 @@ def test_revision_is_delivered_in_one_response():
     ]
 
 
-def test_events_of_one_slot_share_a_response():
-    harness = HubHarness()
-    client = harness.client()
+def test_events_of_one_slot_share_a_response(harness, client):
     client.watch(b"a")
     harness.run_until_idle()
     client.take_responses()
@@ -158,9 +155,7 @@ def test_events_of_one_slot_share_a_response():
     assert (list(map(format_event, response.events)), response.header.revision) == (["2 a=1", "4 a=2"], 5)
 
 
-def test_equal_watches_keep_their_own_ids_and_positions():
-    harness = HubHarness()
-    client = harness.client()
+def test_equal_watches_keep_their_own_ids_and_positions(harness, client):
     for start_revision in (2, 2, 3, 3, 2):
         client.watch(b"a", start_revision=start_revision)
     harness.write(put(b"a"), put(b"a"))
@@ -172,8 +167,7 @@ def test_equal_watches_keep_their_own_ids_and_positions():
     assert revisions == [[2, 3, 4], [2, 3, 4], [3, 4], [3, 4], [2, 3, 4]]
 
 
-def test_new_watch_skips_earlier_events_still_in_the_inbox():
-    harness = HubHarness()
+def test_new_watch_skips_earlier_events_still_in_the_inbox(harness):
     first = harness.client()
     first.watch(b"a")
     harness.run_until_idle()
@@ -188,10 +182,8 @@ def test_new_watch_skips_earlier_events_still_in_the_inbox():
     assert first.events() == ["2 a=before", "3 a=after"]
 
 
-def test_future_watch_gets_no_earlier_events_or_progress():
+def test_future_watch_gets_no_earlier_events_or_progress(harness, client):
     """After an early progress response, the client would resume from before its start revision."""
-    harness = HubHarness()
-    client = harness.client()
     client.watch(b"a", start_revision=4, progress_notify=True)
     harness.run_until_idle()
     client.take_responses()
@@ -211,9 +203,7 @@ def test_future_watch_gets_no_earlier_events_or_progress():
 # Progress
 
 
-def test_progress_notification_is_opt_in():
-    harness = HubHarness()
-    client = harness.client()
+def test_progress_notification_is_opt_in(harness, client):
     client.watch(b"a", progress_notify=True)
     client.watch(b"a")
     harness.write_and_deliver(put(b"b"), put(b"c"))
@@ -225,9 +215,7 @@ def test_progress_notification_is_opt_in():
     assert client.take_responses() == [WatchResponse(header=header(revision=3))]
 
 
-def test_event_suppresses_next_progress_notification():
-    harness = HubHarness()
-    client = harness.client()
+def test_event_suppresses_next_progress_notification(harness, client):
     client.watch(b"a", progress_notify=True)
     harness.write_and_deliver(put(b"a"))
     client.take_responses()
@@ -241,9 +229,7 @@ def test_event_suppresses_next_progress_notification():
     assert client.take_responses() == [WatchResponse(header=header(revision=2))]
 
 
-def test_progress_request_covers_all_watches():
-    harness = HubHarness()
-    client = harness.client()
+def test_progress_request_covers_all_watches(harness, client):
     client.watch(b"a")
     client.watch(b"b")
     harness.write_and_deliver(put(b"c"))
@@ -274,9 +260,7 @@ def test_progress_response_waits_for_unsynced_watch():
     assert progress == WatchResponse(header=header(revision=12), watch_id=-1)
 
 
-def test_progress_request_without_watches():
-    harness = HubHarness()
-    client = harness.client()
+def test_progress_request_without_watches(harness, client):
     harness.write_and_deliver(put(b"a"))
 
     client.stream.request_progress()
@@ -302,8 +286,7 @@ def test_replayed_response_has_revision_of_its_last_event():
 # Compaction
 
 
-def test_watch_from_compacted_revision_is_canceled():
-    harness = HubHarness()
+def test_watch_from_compacted_revision_is_canceled(harness):
     harness.write_and_deliver(put(b"a"), put(b"a"), put(b"a"), compact(4))
     client = harness.client()
 
@@ -317,9 +300,8 @@ def test_watch_from_compacted_revision_is_canceled():
     assert (event.watch_id, event.events[0].kv.mod_revision) == (0, 4)
 
 
-def test_deletion_at_compact_revision_is_delivered():
+def test_deletion_at_compact_revision_is_delivered(harness):
     """Older etcd releases lost this event."""
-    harness = HubHarness()
     harness.write_and_deliver(put(b"a"), put(b"b"), delete(b"a"), compact(4))
     collect_garbage(harness.replica.store)
     client = harness.client()
@@ -330,9 +312,7 @@ def test_deletion_at_compact_revision_is_delivered():
     assert client.events() == ["4 -a"]
 
 
-def test_compaction_in_same_slot_does_not_affect_synced_watch():
-    harness = HubHarness()
-    client = harness.client()
+def test_compaction_in_same_slot_does_not_affect_synced_watch(harness, client):
     client.watch(b"a")
     harness.run_until_idle()
 

@@ -5,7 +5,6 @@
 
 import asyncio
 import itertools
-import math
 from collections.abc import AsyncIterator
 
 import pytest
@@ -24,6 +23,7 @@ from kvstore.api.watch import WatchService
 from kvstore.api.watch.events import WatchLimits
 from kvstore.state.errors import StateCorrupt
 from tests.api.fake_replica import FakeReplica
+from tests.api.helpers import api_error
 from tests.api.watch.harness import format_event
 from tests.state.helpers import put
 from tests.waiting import until
@@ -74,7 +74,7 @@ class Node:
         self.stopping = asyncio.get_running_loop().create_future()
 
     def call(self, *, metadata=()) -> Call:
-        return Call(self.service, Context(math.inf, metadata, self.stopping))
+        return Call(self.service, Context(metadata=metadata, stopping=self.stopping))
 
     def put(self, key: bytes, value: bytes = b"") -> None:
         self.replica.apply(Entry(put=put(key, value)))
@@ -160,9 +160,8 @@ async def test_shutdown_ends_stream_with_unavailable():
     node.stopping.set_result(None)
     call.half_close()  # as the frontend does on shutdown
 
-    with pytest.raises(ApiError) as caught:
-        await call.receive()
-    assert (caught.value.code, caught.value.message) == (Code.UNAVAILABLE, "etcdserver: server stopped")
+    error = await api_error(call.receive())
+    assert error == (Code.UNAVAILABLE, "etcdserver: server stopped")
 
 
 async def test_leader_loss_ends_only_require_leader_streams():
@@ -172,8 +171,7 @@ async def test_leader_loss_ends_only_require_leader_streams():
         call.create(b"a")
         assert (await call.receive()).created
 
-    node.replica.has_leader = False
-    node.replica.notify_leadership()
+    node.replica.change_leadership(has_leader=False)
 
     for call in (strict, node.call(metadata=LEADER_METADATA)):
         with pytest.raises(ApiError) as caught:

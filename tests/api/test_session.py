@@ -365,3 +365,18 @@ async def test_result_that_arrives_during_a_send_is_delivered_after_half_close(r
         await until(lambda: len(replica.proposed) == 2)
         assert (await client.receive()).put_sequences == [2]
         assert await client.at_eof()
+
+
+async def test_stream_stops_reading_while_waiting_reads_hold_too_much_memory(replica):
+    async with open_session(replica) as client:
+        replica.lose_quorum()
+        for number in range(50):
+            client.send_gets([number], [bytes(1 << 20)])
+        await replica.has_blocked_calls.wait()
+        assert replica.blocked_calls < 40
+
+        replica.regain_quorum()
+        numbers = []
+        while len(numbers) < 50:
+            numbers += (await client.receive()).get_results.numbers
+        assert sorted(numbers) == list(range(50))

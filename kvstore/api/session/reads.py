@@ -23,6 +23,7 @@ from kvstore.state.errors import RequestRejected
 from kvstore.state.resumable import Work
 from kvstore.state.validation import check_txn
 
+_REQUEST_BYTES_MAX: Final = 32 << 20  # total size of the batches with unfinished reads at which a stream stops reading
 _GET_OVERHEAD_BYTES: Final = 32  # approximate size of a response without keys and values
 
 T = TypeVar("T")
@@ -56,7 +57,8 @@ class SessionReads:
         self._leader_monitor = leader_monitor
         self._metrics = metrics
         self.in_flight = 0  # reads whose response is not in the buffer yet
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], int] = {}  # with the size in bytes of the batch that each one holds
+        self._request_bytes = 0
         self.failure: BaseException | None = None
         """An unexpected exception of a read. The stream must end with it, or reads would stay unanswered."""
 
@@ -64,11 +66,17 @@ class SessionReads:
         """Start serving the reads and gets of `batch`."""
         self.in_flight += len(batch.reads) + len(batch.gets.keys)
         task = asyncio.get_running_loop().create_task(self._serve_with_metrics(batch))
-        self._tasks.add(task)
+        size = self._tasks[task] = batch.ByteSize()
+        self._request_bytes += size
         task.add_done_callback(self._on_task_done)
 
+    async def wait_for_capacity(self) -> None:
+        """Wait while the requests of unfinished reads hold too much memory."""
+        while self._request_bytes > _REQUEST_BYTES_MAX:
+            await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
+
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
+        self._request_bytes -= self._tasks.pop(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self.failure = self.failure or error
             self._buffer.wake()

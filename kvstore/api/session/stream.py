@@ -149,6 +149,7 @@ class SessionStream:
                 await self._submit_writes(batch)
             if batch.reads or batch.HasField("gets"):
                 self._start_reads(batch)
+                await self.reads.wait_for_capacity()
 
     async def _submit_writes(self, batch: ClientBatch) -> None:
         first_new_sequence = batch.first_new_sequence or _SEQUENCE_LIMIT  # writes with lower sequences may be retries

@@ -189,12 +189,12 @@ def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
     """Yield the traffic per peer. As in etcd, the labels are member ids in hexadecimal."""
     sent, received, failures = Counter[str](), Counter[str](), Counter[str]()
     round_trips = {}
-    for (member, channel), link in transport.stats().items():
-        peer = f"{node_id_of(member):x}"
+    for link in transport.links:
+        peer = f"{node_id_of(link.peer):x}"
         sent[peer] += link.bytes_sent
-        failures[peer] += link.failed_connections + link.dropped_messages
-        if channel is Channel.CONSENSUS:  # once per peer; its other link carries bulk data
-            received[peer] += transport.bytes_received(member)
+        failures[peer] += link.failed_connections + link.queue.dropped
+        if link.channel is Channel.CONSENSUS:  # once per peer; its other link carries bulk data
+            received[peer] += transport.bytes_received(link.peer)
             round_trips[peer] = link.round_trips
     for name, description, label, values in (
         ("etcd_network_peer_sent_bytes", "Bytes sent to a peer, without snapshots.", "To", sent),

@@ -72,7 +72,7 @@ from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import LogRollbackDetected
 from kvstore.timing import StageTimers
 from kvstore.transport.connector import Connector
-from kvstore.transport.handshake import Channel, Handshake, PeerHistory
+from kvstore.transport.handshake import Handshaker
 from kvstore.transport.identity import PeerCertificateChecker
 from kvstore.transport.snapshots import SnapshotSource
 from kvstore.transport.transport import MessageFilter, PeerTransport
@@ -306,26 +306,7 @@ class Server:
         assert self._snapshots is not None, "peers are accepted only once the node runs"
         return self._snapshots.acquire(snapshot_id)
 
-    def _make_handshake(self, log: SqliteAcceptorLog, peer: AcceptorId, channel: Channel) -> Handshake:
-        config, identity, cluster = self._config, log.identity, log.cluster_info
-        assert cluster is not None, "the cluster is not bootstrapped"
-        return Handshake(
-            cluster_id=cluster.cluster_id,
-            acceptor_id=log.acceptor_id,
-            storage_id=identity.storage_id,
-            incarnation=identity.incarnation,
-            configuration=cluster.configuration,
-            log_sequence=log.sequence,
-            to_acceptor_id=peer,
-            channel=channel,
-            address=str(config.advertise_peer),
-        )
-
     def _create_transport(self, log: SqliteAcceptorLog, store: Store, bootstrap: ClusterBootstrap) -> PeerTransport:
-        history = PeerHistory(
-            load_sequence=log.peer_log_sequence,
-            store_sequence=lambda peer, sequence: log.record_peer_log_sequence(peer, log_sequence=sequence),
-        )
         addresses = {node_id: str(address) for node_id, address in self._config.peer_addresses.items()}
         tls = self._config.peer_tls
         certificate_checker = PeerCertificateChecker(
@@ -335,15 +316,12 @@ class Server:
             is_unprivileged_user=partial(self._is_unprivileged_user, store),
         )
         return PeerTransport(
-            acceptor_id=log.acceptor_id,
-            incarnation=log.identity.incarnation,
-            listen=",".join(map(str, self._config.peer_listeners)),
+            handshaker=Handshaker(log, address=str(self._config.advertise_peer)),
+            listen_addresses=list(map(str, self._config.peer_listeners)),
             connector=Connector(self._tls.peer),
             certificate_checker=certificate_checker,
             address_overrides=addresses,
             rng=self._rng,
-            history=history,
-            make_handshake=partial(self._make_handshake, log),
             handle_hello=bootstrap.handle_hello,
             handle_join=partial(self._handle_join, log),
             on_configuration=lambda configuration: self._required_node().learn_configuration(configuration),

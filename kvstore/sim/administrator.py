@@ -10,8 +10,8 @@ from random import Random
 
 from kvstore.paxos.membership import AddMember, Change, ChangeOutcome, PromoteMember, RemoveMember
 from kvstore.paxos.types import AcceptorId, NodeId, node_id_of
+from kvstore.sim.engine.addresses import address_of
 from kvstore.sim.engine.events import MachineId
-from kvstore.sim.engine.handshake import address_of
 from kvstore.sim.engine.machine import Machine
 from kvstore.sim.world import World
 

@@ -21,9 +21,9 @@ from kvstore.sim.checkers.leases import LockChecker
 from kvstore.sim.checkers.membership import ReconfigurationChecker
 from kvstore.sim.checkers.post_run import PostRunChecker
 from kvstore.sim.checkers.state import StateChecker
+from kvstore.sim.engine.addresses import bootstrapped_cluster, machine_of
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import MachineId, Trace
-from kvstore.sim.engine.handshake import bootstrapped_cluster, machine_of
 from kvstore.sim.engine.incarnation import NodeSettings
 from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.engine.network import LinkFault, Network

@@ -9,12 +9,14 @@ from collections.abc import Callable
 from math import inf
 from typing import Final, Protocol, assert_never
 
+from google.protobuf.message import Message
 from kvproto.status import Code
 
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
     BufferQuota,
     CallRejected,
+    Calls,
     CallStarted,
     Cancelled,
     Drained,
@@ -46,14 +48,21 @@ class CallHandler(Protocol):
 class ReplyStream(StreamWriter):
     """The response stream of one call."""
 
-    def __init__(self, connection: "InboundConnection", stream_id: int) -> None:
-        super().__init__(stream_id, connection.calls, connection.flush_soon)
+    def __init__(
+        self, connection: "InboundConnection", stream_id: int, calls: Calls, flush_soon: Callable[[], None]
+    ) -> None:
+        super().__init__(stream_id, calls, flush_soon)
         self.connection = connection
 
     def send_nowait(self, message: bytes) -> None:
         """Buffer a small message without waiting for flow control. Use `send` for bulk data."""
         self._calls.send(self._stream_id, message)
         self._flush_soon()
+
+    def respond(self, message: Message) -> None:
+        """Send a small message, and end the call with status OK."""
+        self.send_nowait(message.SerializeToString())
+        self.end()
 
     def start_acknowledging(self) -> None:
         """Send an empty message whenever bytes arrive, at a limited rate.
@@ -90,8 +99,6 @@ class InboundConnection(Http2Socket[ReplyStream]):
     ) -> None:
         super().__init__(ServerConnection(message_bytes_max=FRAME_BYTES_MAX, quota=buffers), lambda: on_closed(self))
         self.certificate: Certificate | None = None
-        self.calls = self._calls
-        self.flush_soon = self._flush_soon
         self._open_call = open_call
         self._handshake_timeout_s = handshake_timeout_s
         self._handlers: dict[int, CallHandler] = {}
@@ -170,7 +177,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         super().connection_lost(error)
 
     def _start_call(self, stream_id: int, path: str) -> None:
-        reply = ReplyStream(self, stream_id)
+        reply = ReplyStream(self, stream_id, self._calls, self._flush_soon)
         handler = self._open_call(path, reply)
         if handler is None:
             self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {path}")

@@ -95,22 +95,6 @@ def backoff_s(attempt: int, rng: Random) -> float:
     return float(min(BACKOFF_MAX_S, BACKOFF_MIN_S * 2 ** min(attempt, 16)) * (0.5 + rng.random() / 2))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LinkStats:
-    """Current state and cumulative counters of a link."""
-
-    up: bool
-    queued_messages: int
-    queued_bytes: int
-    dropped_messages: int
-    frames_sent: int
-    messages_sent: int
-    dials: int
-    bytes_sent: int
-    failed_connections: int
-    round_trips: Histogram  # measured on the consensus channel only
-
-
 class _LinkCall(asyncio.Protocol):
     """The socket of one `Link` call, the streaming RPC that carries peer messages.
 
@@ -209,7 +193,12 @@ class PeerLink:
     """Keeps one stream to a peer open and sends queued messages on it.
 
     The callbacks run on the event loop and must not raise. `make_handshake` must report only durable state.
-    `on_rejected` is called when the rejection changes, not on every attempt. `address` is the one dialed last.
+    `on_rejected` is called when the rejection changes, not on every attempt.
+
+    Attributes:
+        address: The address that was dialed last.
+        failed_connections: Number of connections that could not be opened, or that broke later.
+        round_trips: Ping times in seconds. They are measured on the consensus channel only.
     """
 
     def __init__(
@@ -229,10 +218,10 @@ class PeerLink:
         self.peer = peer
         self.address = address
         self._addresses = deque([address])  # the first is dialed next
-        self._channel = channel
+        self.channel = channel
         self._log_fields = {"peer": node_id_of(peer), "address": address, "channel": channel.value}
         self._make_handshake = make_handshake
-        self._queue = queue
+        self.queue = queue
         self._rng = rng
         self._on_up = on_up
         self._on_lost = on_lost
@@ -245,9 +234,8 @@ class PeerLink:
         self._task: asyncio.Task[None] | None = None
         self._last_rejection: HandshakeRejection | None = None
         self._last_failure: dict[str, str] = {}  # by address
-        self._oversized = self._frames_sent = self._messages_sent = self._dials = 0
-        self._bytes_sent = self._failed_connections = 0
-        self._round_trips = Histogram(doubling_buckets(0.0001, 16))  # etcd's buckets
+        self.bytes_sent = self.failed_connections = 0
+        self.round_trips = Histogram(doubling_buckets(0.0001, 16))  # etcd's buckets
 
     @property
     def is_up(self) -> bool:
@@ -257,27 +245,25 @@ class PeerLink:
     def start(self, spawn: Spawn = asyncio.create_task) -> None:
         """Start dialing in a background task."""
         assert self._task is None, "the link is already started"
-        self._task = spawn(self._run(), name=f"{self._channel.value} link to {node_id_of(self.peer)}")
+        self._task = spawn(self._run(), name=f"{self.channel.value} link to {node_id_of(self.peer)}")
 
     def send(self, encoded: bytes) -> None:
         """Queue a result of `codec.encode` for the next `flush`. Never blocks, but may drop messages."""
         if len(encoded) > FRAME_BYTES_MAX - _OVERHEAD_BYTES:
-            self._oversized += 1
+            self.queue.dropped += 1
             logger.error("dropped oversized peer message", extra=self._log_fields | {"size_bytes": len(encoded)})
             return
-        self._queue.push(encoded)
+        self.queue.push(encoded)
 
     def flush(self) -> None:
         """Write queued messages to the socket. If the link is down or congested, they are written once it recovers."""
         if (stream := self._stream) is None:
             return
-        while self._queue and stream.call.is_writable:
-            batch = self._queue.take(bytes_max=_FRAME_BATCH_BYTES)
+        while self.queue and stream.call.is_writable:
+            batch = self.queue.take(bytes_max=_FRAME_BATCH_BYTES)
             frame = encode_frame(batch, handshake=self._refresh_handshake(stream))
             stream.call.send(frame)
-            self._bytes_sent += len(frame)
-            self._frames_sent += 1
-            self._messages_sent += len(batch)
+            self.bytes_sent += len(frame)
         if self._closing and stream.call.is_writable:
             stream.call.half_close()  # the peer ends the call once it has read everything
 
@@ -289,21 +275,6 @@ class PeerLink:
     def redial_now(self) -> None:
         """Skip the current backoff because the peer is known to be up. Takes effect once per `BACKOFF_MAX_S`."""
         self._redial.set()
-
-    def stats(self) -> LinkStats:
-        """Return the link's state and counters."""
-        return LinkStats(
-            up=self.is_up,
-            queued_messages=len(self._queue),
-            queued_bytes=self._queue.size_bytes,
-            dropped_messages=self._queue.dropped + self._oversized,
-            frames_sent=self._frames_sent,
-            messages_sent=self._messages_sent,
-            dials=self._dials,
-            bytes_sent=self._bytes_sent,
-            failed_connections=self._failed_connections,
-            round_trips=self._round_trips,
-        )
 
     async def close(self, grace_s: float) -> None:
         """Flush the queue for up to `grace_s` if the link is up, then close it. No callbacks follow."""
@@ -326,7 +297,7 @@ class PeerLink:
             failure = await self._connect()
             if self._closing:
                 return
-            self._failed_connections += 1
+            self.failed_connections += 1
             if failure != self._last_failure.get(self.address):
                 logger.info("peer link down", extra={**self._log_fields, "reason": failure})
             self._last_failure[self.address] = failure
@@ -345,12 +316,11 @@ class PeerLink:
 
     async def _connect(self) -> str:
         """Run one connection, and return why it ended."""
-        self._dials += 1
         self._log_fields["address"] = self._watchdog.address = self.address = self._addresses[0]
         self._addresses.rotate(-1)
         call = _LinkCall(
             ClientCall(LINK_METHOD, authority=self.address, scheme=self._connector.scheme),
-            self._round_trips,
+            self.round_trips,
             on_ack=self._watchdog.record_progress,
             on_writable=self.flush,
         )
@@ -418,13 +388,13 @@ class PeerLink:
 
     def _send_keepalive(self) -> None:
         if self._stream is not None and self._stream.call.is_writable:
-            if self._channel is Channel.CONSENSUS:
+            if self.channel is Channel.CONSENSUS:
                 self._stream.call.ping_if_due()
             self._stream.call.send(encode_frame(()))
 
     def _refresh_handshake(self, stream: _Stream) -> pb.Handshake | None:
         """Return a handshake if it is time to report the log sequence, so the peer can tell if this log shrinks."""
-        if self._channel is not Channel.CONSENSUS or time.monotonic() - stream.refreshed_at < _HANDSHAKE_REFRESH_S:
+        if self.channel is not Channel.CONSENSUS or time.monotonic() - stream.refreshed_at < _HANDSHAKE_REFRESH_S:
             return None
         # Report the sequence as of the previous refresh. The current one could overtake a slightly older handshake on
         # the bulk channel, which the peer would then mistake for a log restored from an old copy.

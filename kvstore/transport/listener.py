@@ -16,7 +16,7 @@ record. The handshake's `storage_id` is the random id of the peer's data directo
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -33,7 +33,7 @@ from kvstore.transport.codec import PeerMessage, decode_messages
 from kvstore.transport.handshake import Channel, Handshake, HandshakeRejection, handshake_from_wire, rejection_to_wire
 from kvstore.transport.identity import PeerCertificateChecker
 from kvstore.transport.inbound import CallHandler, InboundConnection, ReplyStream
-from kvstore.transport.snapshots import SnapshotHandler, SnapshotProvider, SnapshotSender
+from kvstore.transport.snapshots import SnapshotProvider, send_snapshot
 from kvstore.transport.wire import MalformedMessage, parse_frame
 
 logger = logging.getLogger(__name__)
@@ -55,10 +55,13 @@ _STILL_STARTING: Final = "the node is still starting"
 class PeerListener:
     """Accepts connections from peers. The callbacks run on the event loop and must not raise.
 
-    `verify` returns a handshake's rejection, or None to accept it. `on_handshake` receives every accepted or refreshed
-    handshake. `on_lost` reports a consensus stream that ended without being replaced. Only `handle_join` may raise:
-    `CallRejected` or `MalformedMessage`. With `tls`, a request has an effect only after `certificate_checker` has
-    matched the caller's certificate with the node that the request claims to come from.
+    Args:
+        certificate_checker: With `tls`, matches each caller's certificate with the node that it claims to be, before
+            its request has any effect.
+        verify: Returns a handshake's rejection, or None to accept it.
+        handle_join: Answers `Join`. Unlike the other callbacks, it may raise `CallRejected` or `MalformedMessage`.
+        on_handshake: Called with every accepted or refreshed handshake.
+        on_lost: Called when a peer's consensus stream ends without being replaced.
     """
 
     def __init__(
@@ -66,7 +69,7 @@ class PeerListener:
         *,
         acceptor_id: AcceptorId,
         incarnation: int,
-        address: str,
+        addresses: Sequence[str],
         tls: TlsCredentials | None,
         certificate_checker: PeerCertificateChecker,
         verify: Callable[[Handshake], HandshakeRejection | None],
@@ -79,7 +82,7 @@ class PeerListener:
         handshake_timeout_s: float = _HANDSHAKE_TIMEOUT_S,
     ) -> None:
         assert tls is None or (tls.config.trusted_ca_file and tls.config.require_certificate), "peer TLS is mutual"
-        self._address = address
+        self._addresses = addresses
         self._tls = tls
         self._certificate_checker = certificate_checker
         self._handle_hello = handle_hello
@@ -93,7 +96,8 @@ class PeerListener:
         self._on_lost = on_lost
         self._accepts_streams = self._closing = False
         self._streams: dict[tuple[AcceptorId, Channel], _LinkHandler] = {}
-        self._snapshots = SnapshotSender(open_snapshot, verify=self._check_handshake)
+        self._open_snapshot = open_snapshot
+        self._call_tasks: set[asyncio.Task[None]] = set()
         self.bytes_received: dict[AcceptorId, int] = defaultdict(int)
         self._buffers = BufferQuota()
         self._connections: set[InboundConnection] = set()
@@ -105,11 +109,11 @@ class PeerListener:
         )
 
     async def start(self, spawn: Spawn = asyncio.create_task) -> int:
-        """Listen on the comma-separated addresses and return the first port. Raises `OSError` if one is unavailable."""
+        """Listen on all addresses and return the first port. Raises `OSError` if one is unavailable."""
         try:
-            port, *_ = [self._listener.listen(address, tls=self._tls) for address in self._address.split(",")]
+            port, *_ = [self._listener.listen(address, tls=self._tls) for address in self._addresses]
         except OSError as error:
-            raise OSError(f"cannot listen for peers on {self._address}: {error}") from error
+            raise OSError(f"cannot listen for peers on {','.join(self._addresses)}: {error}") from error
         self._listener.start(spawn)
         return port
 
@@ -133,7 +137,7 @@ class PeerListener:
         for connection in connections:
             connection.close()
         await asyncio.gather(*(connection.wait_closed(timeout_s=grace_s) for connection in connections))
-        await self._snapshots.close()
+        await asyncio.gather(*self._call_tasks, return_exceptions=True)  # closing their connections cancelled them
 
     def _accept(self, release: Callable[[], None]) -> InboundConnection:
         def on_closed(connection: InboundConnection) -> None:
@@ -151,25 +155,31 @@ class PeerListener:
             case wire.LINK_METHOD:
                 return _LinkHandler(reply, self._on_frame, self._unregister)
             case wire.HELLO_METHOD:
-                return _UnaryHandler(pb.HelloRequest, self._hello, reply)
+                return _SingleRequestHandler(pb.HelloRequest, self._hello, reply, self._call_tasks)
             case wire.JOIN_METHOD:
-                return _UnaryHandler(pb.JoinRequest, self._join, reply)
+                return _SingleRequestHandler(pb.JoinRequest, self._join, reply, self._call_tasks)
             case wire.SNAPSHOT_METHOD:
-                return SnapshotHandler(self._snapshots, reply)
+                return _SingleRequestHandler(pb.SnapshotRequest, self._snapshot, reply, self._call_tasks)
             case _:
                 return None
 
-    async def _hello(self, request: pb.HelloRequest, certificate: Certificate | None) -> pb.HelloReply:
-        if certificate is not None:
+    async def _hello(self, request: pb.HelloRequest, reply: ReplyStream) -> None:
+        if (certificate := reply.connection.certificate) is not None:
             _deny_if(self._certificate_checker.check_hello(certificate, request))
-        return self._handle_hello(request)
+        reply.respond(self._handle_hello(request))
 
-    async def _join(self, request: pb.JoinRequest, certificate: Certificate | None) -> pb.JoinReply:
+    async def _join(self, request: pb.JoinRequest, reply: ReplyStream) -> None:
         if not self._accepts_streams:
             raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
-        if certificate is not None:
+        if (certificate := reply.connection.certificate) is not None:
             _deny_if(self._certificate_checker.check_join(certificate, request))
-        return await self._handle_join(request, certificate)
+        reply.respond(await self._handle_join(request, certificate))
+
+    async def _snapshot(self, request: pb.SnapshotRequest, reply: ReplyStream) -> None:
+        handshake = handshake_from_wire(request)
+        if (rejection := self._check_handshake(handshake, reply.connection.certificate)) is not None:
+            raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
+        await send_snapshot(self._open_snapshot, request, reply, peer=node_id_of(handshake.acceptor_id))
 
     def _check_handshake(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
         if self._closing:
@@ -211,8 +221,7 @@ class PeerListener:
             fields = {"address": str(reply.connection), "channel": handshake.channel.value, "reason": rejection.reason}
             logger.warning("rejected peer handshake", extra=fields)
             response.MergeFrom(rejection_to_wire(rejection))
-            reply.send_nowait(response.SerializeToString())
-            reply.end()
+            reply.respond(response)
             return
         self._register(stream, handshake)
         reply.connection.disable_flood_protection()
@@ -284,16 +293,21 @@ class _LinkHandler:
 
 
 @dataclass(slots=True, eq=False)
-class _UnaryHandler:
+class _SingleRequestHandler:
+    """Serves a call that has one request message. `handle` runs in a task, and must end the call."""
+
     request_class: type[Message]
-    handle: Callable[[Any, Certificate | None], Awaitable[Message]]
+    handle: Callable[[Any, ReplyStream], Awaitable[None]]
     reply: ReplyStream
+    running_tasks: set[asyncio.Task[None]]
     task: asyncio.Task[None] | None = None
 
     def on_message(self, message: bytes) -> None:
         if self.task is not None:
             raise CallRejected(Code.INVALID_ARGUMENT, f"a second {self.request_class.__name__} in one call")
         self.task = asyncio.create_task(self._respond(message))
+        self.running_tasks.add(self.task)
+        self.task.add_done_callback(self.running_tasks.discard)
 
     def on_half_close(self) -> None:
         if self.task is None:
@@ -305,12 +319,9 @@ class _UnaryHandler:
 
     async def _respond(self, message: bytes) -> None:
         try:
-            response = await self.handle(self.request_class.FromString(message), self.reply.connection.certificate)
+            await self.handle(self.request_class.FromString(message), self.reply)
         except (DecodeError, MalformedMessage) as error:
             logger.warning("malformed peer request", extra={"address": str(self.reply.connection), "reason": error})
             self.reply.end(Code.INVALID_ARGUMENT, f"malformed {self.request_class.__name__}")
         except CallRejected as rejection:
             self.reply.end(rejection.status, rejection.text)
-        else:
-            self.reply.send_nowait(response.SerializeToString())
-            self.reply.end()

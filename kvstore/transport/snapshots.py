@@ -17,14 +17,12 @@ from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
 from kvproto.status import Code
 
-from kvstore.net.http2 import CallRejected
-from kvstore.net.tls import Certificate
-from kvstore.paxos.types import NodeId, node_id_of
+from kvstore.paxos.types import NodeId
 from kvstore.transport.connector import Connector
-from kvstore.transport.handshake import Handshake, HandshakeRejection, handshake_from_wire, handshake_to_wire
+from kvstore.transport.handshake import Handshake, handshake_to_wire
 from kvstore.transport.inbound import ReplyStream
 from kvstore.transport.watchdog import ConnectionStalled, Watchdog
-from kvstore.transport.wire import EOF, KEEPALIVE_S, SNAPSHOT_METHOD, MalformedMessage
+from kvstore.transport.wire import EOF, KEEPALIVE_S, SNAPSHOT_METHOD
 
 logger = logging.getLogger(__name__)
 
@@ -97,113 +95,57 @@ class SnapshotTransferError(Exception):
     """A transfer failed. The destination keeps the data received so far."""
 
 
-class SnapshotSender:
-    """Streams snapshots to peers whose handshake `verify` accepts."""
-
-    def __init__(
-        self,
-        open_snapshot: SnapshotProvider,
-        *,
-        verify: Callable[[Handshake, Certificate | None], HandshakeRejection | None],
-    ) -> None:
-        self._open_snapshot = open_snapshot
-        self._verify = verify
-        self._tasks: set[asyncio.Task[None]] = set()
-
-    def start_transfer(self, raw: bytes, reply: ReplyStream) -> "asyncio.Task[None]":
-        """Start serving a serialized `SnapshotRequest`. Raises `CallRejected` if it is malformed or unauthorized."""
-        try:
-            request = pb.SnapshotRequest.FromString(raw)
-            peer = handshake_from_wire(request)
-        except (DecodeError, MalformedMessage) as error:
-            raise CallRejected(Code.INVALID_ARGUMENT, f"malformed SnapshotRequest: {error}") from error
-        rejection = self._verify(peer, reply.connection.certificate)
-        if rejection is not None:
-            raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
-        member_id = node_id_of(peer.acceptor_id)
-        task = asyncio.get_running_loop().create_task(self._serve(request, member_id, reply))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
-
-    async def close(self) -> None:
-        """Cancel all transfers."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    async def _serve(self, request: pb.SnapshotRequest, peer: NodeId, reply: ReplyStream) -> None:
-        keepalives = asyncio.create_task(_send_keepalives(reply))
-        try:
-            async with self._open_snapshot(request.snapshot_id) as source:
-                keepalives.cancel()
-                offset = request.offset if source.header.snapshot_id == request.snapshot_id else 0
-                fields = {"peer": peer, "size_bytes": source.header.size_bytes, "offset": offset}
-                logger.info("sending snapshot", extra=fields)
-                await self._send(source, reply, offset=offset)
-        except TimeoutError:
-            # Otherwise a black-holed transfer would keep the snapshot open and block log truncation for ever.
-            logger.warning("snapshot receiver stopped reading", extra={"peer": peer, "timeout_s": _CHUNK_TIMEOUT_S})
-            reply.connection.abort()
-        except Exception as error:
-            logger.exception("failed to send snapshot", extra={"peer": peer})
-            reply.end(Code.UNKNOWN, str(error))
-        else:
-            reply.end()
-        finally:
+async def send_snapshot(
+    open_snapshot: SnapshotProvider, request: pb.SnapshotRequest, reply: ReplyStream, *, peer: NodeId
+) -> None:
+    """Stream a snapshot to `peer`, whose handshake the caller has verified, and end the call."""
+    keepalives = asyncio.create_task(_send_keepalives(reply))
+    try:
+        async with open_snapshot(request.snapshot_id) as source:
             keepalives.cancel()
+            offset = request.offset if source.header.snapshot_id == request.snapshot_id else 0
+            fields = {"peer": peer, "size_bytes": source.header.size_bytes, "offset": offset}
+            logger.info("sending snapshot", extra=fields)
+            await _send_chunks(source, reply, offset=offset)
+    except TimeoutError:
+        # Otherwise a black-holed transfer would keep the snapshot open and block log truncation for ever.
+        logger.warning("snapshot receiver stopped reading", extra={"peer": peer, "timeout_s": _CHUNK_TIMEOUT_S})
+        reply.connection.abort()
+    except Exception as error:
+        logger.exception("failed to send snapshot", extra={"peer": peer})
+        reply.end(Code.UNKNOWN, str(error))
+    else:
+        reply.end()
+    finally:
+        keepalives.cancel()
 
-    async def _send(self, source: SnapshotSource, reply: ReplyStream, *, offset: int) -> None:
-        throttle = Throttle()
-        snapshot_id, size_bytes, digest = source.header
-        chunk_bytes = _FIRST_CHUNK_BYTES
-        while offset < size_bytes:
-            data = source.read(offset, chunk_bytes)
-            assert data, f"a snapshot of {size_bytes} bytes ends at {offset}"
-            chunk = pb.SnapshotChunk(
-                snapshot_id=snapshot_id,
-                size_bytes=size_bytes,
-                digest=digest,
-                offset=offset,
-                data=data,
-                crc32=zlib.crc32(data),
-            )
-            async with asyncio.timeout(_CHUNK_TIMEOUT_S):
-                await reply.send(chunk.SerializeToString())
-            chunk_bytes = min(2 * chunk_bytes, _CHUNK_BYTES)
-            offset += len(data)
-            await throttle.consume(len(data))
+
+async def _send_chunks(source: SnapshotSource, reply: ReplyStream, *, offset: int) -> None:
+    throttle = Throttle()
+    snapshot_id, size_bytes, digest = source.header
+    chunk_bytes = _FIRST_CHUNK_BYTES
+    while offset < size_bytes:
+        data = source.read(offset, chunk_bytes)
+        assert data, f"a snapshot of {size_bytes} bytes ends at {offset}"
+        chunk = pb.SnapshotChunk(
+            snapshot_id=snapshot_id,
+            size_bytes=size_bytes,
+            digest=digest,
+            offset=offset,
+            data=data,
+            crc32=zlib.crc32(data),
+        )
+        async with asyncio.timeout(_CHUNK_TIMEOUT_S):
+            await reply.send(chunk.SerializeToString())
+        chunk_bytes = min(2 * chunk_bytes, _CHUNK_BYTES)
+        offset += len(data)
+        await throttle.consume(len(data))
 
 
 async def _send_keepalives(reply: ReplyStream) -> None:
     while True:
         await asyncio.sleep(KEEPALIVE_S)
         reply.send_nowait(b"")
-
-
-class SnapshotHandler:
-    """The `CallHandler` of one `Snapshot` call."""
-
-    def __init__(self, sender: SnapshotSender, reply: ReplyStream) -> None:
-        self._sender = sender
-        self._reply = reply
-        self._task: asyncio.Task[None] | None = None
-
-    def on_message(self, message: bytes) -> None:
-        """Start the transfer, or raise `CallRejected` if the request is invalid or repeated."""
-        if self._task is not None:
-            raise CallRejected(Code.INVALID_ARGUMENT, "a second SnapshotRequest in one call")
-        self._task = self._sender.start_transfer(message, self._reply)
-
-    def on_half_close(self) -> None:
-        """Fail the call if it carried no request."""
-        if self._task is None:
-            self._reply.end(Code.INVALID_ARGUMENT, "missing SnapshotRequest")
-
-    def on_end(self) -> None:
-        """Cancel the transfer."""
-        if self._task is not None:
-            self._task.cancel()
 
 
 async def fetch_snapshot(

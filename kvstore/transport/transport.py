@@ -10,7 +10,7 @@ sequence* is the number of its last durable log record.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from random import Random
 from typing import Final, TypeAlias
 
@@ -21,16 +21,9 @@ from kvstore.net.tls import Certificate
 from kvstore.paxos.types import AcceptorId, Configuration, NodeId, node_id_of
 from kvstore.transport.codec import PeerMessage, encode
 from kvstore.transport.connector import Connector
-from kvstore.transport.handshake import (
-    Channel,
-    Handshake,
-    HandshakeContext,
-    HandshakeRejection,
-    PeerHistory,
-    verify_handshake,
-)
+from kvstore.transport.handshake import Channel, Handshake, Handshaker, HandshakeRejection
 from kvstore.transport.identity import PeerCertificateChecker
-from kvstore.transport.link import LinkStats, OutboundQueue, PeerLink
+from kvstore.transport.link import OutboundQueue, PeerLink
 from kvstore.transport.link_state import BULK_MESSAGES, Direction, LinkState
 from kvstore.transport.listener import PeerListener
 from kvstore.transport.snapshots import SnapshotDestination, SnapshotProvider, SnapshotTransferError, fetch_snapshot
@@ -49,12 +42,11 @@ class PeerTransport:
     """Sends messages to peers and delivers theirs. The callbacks run on the event loop and must not raise.
 
     Args:
-        listen: The comma-separated addresses of the peer port.
+        handshaker: Creates this node's handshakes and verifies those of its peers.
+        listen_addresses: The addresses of the peer port.
         connector: Opens outgoing connections. The listener uses the same TLS credentials.
         certificate_checker: Matches certificates with members. The transport keeps its member list current.
         address_overrides: Addresses to dial instead of the configured ones, by node id, until that peer has connected.
-        history: The highest incarnation and log sequence seen from each peer.
-        make_handshake: Builds this node's handshake for a peer and channel.
         handle_hello: Answers `Hello`, a request for this node's identity.
         handle_join: Answers `Join`, a request to become a member.
         on_configuration: Called with the newest configuration that a peer knows, which may be an old one.
@@ -73,15 +65,12 @@ class PeerTransport:
     def __init__(
         self,
         *,
-        acceptor_id: AcceptorId,
-        incarnation: int,
-        listen: str,
+        handshaker: Handshaker,
+        listen_addresses: Sequence[str],
         connector: Connector,
         certificate_checker: PeerCertificateChecker,
         address_overrides: Mapping[NodeId, str],
         rng: Random,
-        history: PeerHistory,
-        make_handshake: Callable[[AcceptorId, Channel], Handshake],
         handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
         handle_join: Callable[[pb.JoinRequest, Certificate | None], Awaitable[pb.JoinReply]],
         on_configuration: Callable[[Configuration], None],
@@ -95,13 +84,12 @@ class PeerTransport:
         message_filter: MessageFilter | None = None,
         spawn: Spawn = asyncio.create_task,
     ) -> None:
-        self._acceptor_id = acceptor_id
+        self._handshaker = handshaker
+        self._acceptor_id = handshaker.log.acceptor_id
         self._connector = connector
         self._certificate_checker = certificate_checker
         self._unflushed: dict[PeerLink, None] = {}
         self._rng = rng
-        self._history = history
-        self._make_handshake = make_handshake
         self._on_configuration = on_configuration
         self._on_messages = on_messages
         self._link_state = LinkState(on_up=on_up, on_lost=on_lost)
@@ -113,19 +101,19 @@ class PeerTransport:
         self._message_filter = message_filter
         self._spawn = spawn
         self._cluster_id: bytes | None = None
-        self._configuration = Configuration(epoch=0, voters=(acceptor_id,))
+        self._configuration = Configuration(epoch=0, voters=(self._acceptor_id,))
         self._address_overrides = dict(address_overrides)
         self._announced_addresses: dict[AcceptorId, str] = {}  # the address in each peer's latest handshake
         self._closing_links: set[asyncio.Task[None]] = set()
         self._links: dict[AcceptorId, dict[Channel, PeerLink]] = {}
         self._last_encoded: tuple[PeerMessage | None, bytes] = (None, b"")  # a broadcast is encoded once
         self._listener = PeerListener(
-            acceptor_id=acceptor_id,
-            incarnation=incarnation,
-            address=listen,
+            acceptor_id=self._acceptor_id,
+            incarnation=handshaker.log.identity.incarnation,
+            addresses=listen_addresses,
             tls=connector.tls,
             certificate_checker=self._certificate_checker,
-            verify=self._verify,
+            verify=lambda handshake: handshaker.verify(handshake, self._configuration),
             handle_hello=handle_hello,
             handle_join=handle_join,
             on_handshake=self._on_handshake,
@@ -203,9 +191,10 @@ class PeerTransport:
         handshake = self._handshake_for(source, Channel.BULK)
         await fetch_snapshot(self._connector_for(source), self.address_of(source), handshake, destination)
 
-    def stats(self) -> dict[tuple[AcceptorId, Channel], LinkStats]:
-        """Return the state and counters of every outbound link."""
-        return {(peer, channel): links[channel].stats() for peer, links in self._links.items() for channel in links}
+    @property
+    def links(self) -> list[PeerLink]:
+        """All outbound links."""
+        return [link for channels in self._links.values() for link in channels.values()]
 
     def bytes_received(self, peer: AcceptorId) -> int:
         """Return the total size of the messages that `peer` has sent to this process."""
@@ -213,8 +202,7 @@ class PeerTransport:
 
     async def close(self, grace_s: float) -> None:
         """Flush the links for up to `grace_s`, then close all connections."""
-        links = [link.close(grace_s) for channels in self._links.values() for link in channels.values()]
-        await asyncio.gather(*links, *self._closing_links)
+        await asyncio.gather(*(link.close(grace_s) for link in self.links), *self._closing_links)
         await self._listener.close(grace_s)
 
     def _connector_for(self, peer: AcceptorId) -> Connector:
@@ -254,7 +242,7 @@ class PeerTransport:
         return link
 
     def _handshake_for(self, peer: AcceptorId, channel: Channel) -> Handshake:
-        handshake = self._make_handshake(peer, channel)
+        handshake = self._handshaker.create(peer, channel)
         self._reported_log_sequences[peer] = max(self._reported_log_sequences.get(peer, 0), handshake.log_sequence)
         return handshake
 
@@ -291,7 +279,7 @@ class PeerTransport:
             self._on_messages(sender, messages)
 
     def _on_handshake(self, handshake: Handshake) -> None:
-        self._history.record(handshake)
+        self._handshaker.record_accepted(handshake)
         if handshake.configuration is not None:
             self._on_configuration(handshake.configuration)
         self._address_overrides.pop(node_id_of(handshake.acceptor_id), None)
@@ -301,15 +289,3 @@ class PeerTransport:
         for link in self._links.get(handshake.acceptor_id, {}).values():
             link.set_addresses(self._addresses_of(handshake.acceptor_id))
             link.redial_now()
-
-    def _verify(self, handshake: Handshake) -> HandshakeRejection | None:
-        assert self._cluster_id is not None, "streams are accepted only after joining"
-        peer = handshake.acceptor_id
-        context = HandshakeContext(
-            acceptor_id=self._acceptor_id,
-            cluster_id=self._cluster_id,
-            configuration=self._configuration,
-            incarnation_seen=self._history.incarnation(peer),
-            log_sequence_seen=self._history.log_sequence(peer),
-        )
-        return verify_handshake(handshake, context)

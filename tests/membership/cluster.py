@@ -16,8 +16,8 @@ from kvstore.membership.join import Joiner
 from kvstore.paxos.membership import Change, ChangeOutcome
 from kvstore.paxos.types import Configuration, NodeId, node_id_of
 from kvstore.sim import World, WorldConfig
+from kvstore.sim.engine.addresses import address_of
 from kvstore.sim.engine.events import Call, ProcessExited, Reply
-from kvstore.sim.engine.handshake import address_of
 from kvstore.sim.engine.machine import Machine
 from kvstore.sim.engine.startup import JoinOptions
 from kvstore.storage.memory_log import MemoryAcceptorLog

@@ -261,7 +261,7 @@ def set_supported_version(node: Machine, version: int) -> None:
 
 def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = LATEST_CLUSTER_VERSION - 1, LATEST_CLUSTER_VERSION
-    monkeypatch.setattr("kvstore.sim.engine.handshake.ClusterInfo", partial(ClusterInfo, version=old))
+    monkeypatch.setattr("kvstore.sim.engine.addresses.ClusterInfo", partial(ClusterInfo, version=old))
     cluster = Cluster(start=False)
     nodes = [cluster[1], cluster[2], cluster[3]]
     for node in nodes:

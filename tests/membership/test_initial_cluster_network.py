@@ -25,8 +25,8 @@ from kvstore.paxos.types import NodeId
 from kvstore.transport.connector import Connector
 from kvstore.transport.wire import SERVICE
 from tests.membership.helpers import make_storage_id
-from tests.transport.peers import DEADLINE_S, port_of, running_listener
-from tests.waiting import until
+from tests.transport.peers import port_of, running_listener
+from tests.waiting import WAIT_S, until
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 
@@ -48,7 +48,7 @@ async def serve_hello(node_id: NodeId, addresses: dict[NodeId, str]) -> AsyncIte
 
 
 async def run_bootstrap(bootstrap: ClusterBootstrap, *, persist: bool = True) -> ClusterIdentity | BootstrapFailure:
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(WAIT_S):
         result = await bootstrap_cluster(bootstrap, Connector(tls=None), rng=Random(bootstrap.node_id))
     if persist and isinstance(result, ClusterIdentity):
         bootstrap.on_persisted(result)

@@ -41,9 +41,9 @@ from kvstore.replica.steps import (
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.state import StateChecker
+from kvstore.sim.engine.addresses import bootstrapped_cluster
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import Trace
-from kvstore.sim.engine.handshake import bootstrapped_cluster
 from kvstore.sim.engine.incarnation import NodeSettings
 from kvstore.sim.engine.machine import Machine
 from kvstore.sim.engine.network import Network

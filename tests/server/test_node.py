@@ -280,7 +280,7 @@ def test_leader_sends_a_write_before_syncing_its_own_log(cluster: InProcessClust
         append, queued = leader._log.append, []
 
         def record_queues(write) -> None:
-            queued.append(sum(link.queued_messages for link in leader._transport.stats().values() if link.up))
+            queued.append(sum(len(link.queue) for link in leader._transport.links if link.is_up))
             append(write)
 
         monkeypatch.setattr(leader._log, "append", record_queues)

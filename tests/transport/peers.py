@@ -37,12 +37,12 @@ from kvstore.transport.identity import PeerCertificateChecker
 from kvstore.transport.link import OutboundQueue, PeerLink
 from kvstore.transport.listener import PeerListener
 from kvstore.transport.wire import GRPC_OPTIONS, LINK_METHOD, SERVICE, encode_frame
+from tests.waiting import WAIT_S
 
 LISTENER_ID, DIALER_ID, OTHER_PEER_ID = AcceptorId(1), AcceptorId(2), AcceptorId(3)
 CLUSTER_ID = b"\xc1" * 8
 STORAGE_IDS = {acceptor_id: bytes([acceptor_id]) * 16 for acceptor_id in (LISTENER_ID, DIALER_ID, OTHER_PEER_ID)}
 CONFIGURATION = Configuration(epoch=1, voters=tuple(STORAGE_IDS), storage_ids=STORAGE_IDS)
-DEADLINE_S = 20.0
 
 
 PeerScript = Callable[[Any], Awaitable[None]]
@@ -129,7 +129,7 @@ async def running_listener(
     receiver.listener = PeerListener(
         acceptor_id=LISTENER_ID,
         incarnation=1,
-        address=f"127.0.0.1:{port}",
+        addresses=[f"127.0.0.1:{port}"],
         tls=options.pop("tls", None),
         certificate_checker=options.pop("certificate_checker", PeerCertificateChecker({}, {})),
         verify=receiver.verify,
@@ -228,7 +228,7 @@ async def next_reply(call: Any) -> Any:
 
 async def final_status(call: Any) -> tuple[grpc.StatusCode, str]:
     """Wait for the call to end, and return its status code and details."""
-    async with asyncio.timeout(DEADLINE_S):
+    async with asyncio.timeout(WAIT_S):
         with contextlib.suppress(grpc.aio.AioRpcError):
             await next_reply(call)  # the status comes after any unread acknowledgements
         return await call.code(), await call.details()

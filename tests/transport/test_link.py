@@ -44,16 +44,14 @@ async def test_messages_arrive_once_in_order_and_batched(channel: Channel) -> No
         await until(lambda: len(receiver.messages) == 100)
         for number in range(100, 300, 10):
             dialer.send_numbered(*range(number, number + 10))
-            assert not dialer.link.stats().queued_messages, "flushing needs no pass of the event loop"
+            assert not dialer.link.queue, "flushing needs no pass of the event loop"
         await until(lambda: len(receiver.messages) == 300)
 
         assert receiver.messages == [(DIALER_ID, numbered_message(number)) for number in range(300)]
         assert receiver.handshakes == [make_handshake(channel=channel)]
         assert dialer.events == [("up", LISTENER_ID)]
-        stats = dialer.link.stats()
-        assert (stats.up, stats.queued_messages, stats.dropped_messages, stats.dials) == (True, 0, 0, 1)
-        assert stats.messages_sent == 300
-        assert stats.frames_sent == receiver.batches < 50
+        assert (dialer.link.queue.dropped, dialer.link.failed_connections) == (0, 0)
+        assert receiver.batches < 50
 
 
 async def test_link_reconnects_and_sends_queued_messages() -> None:
@@ -77,11 +75,11 @@ async def test_redial_now_skips_backoff(monkeypatch: pytest.MonkeyPatch) -> None
     async with running_listener() as (receiver, address):
         await receiver.listener.close(grace_s=0)
         async with running_link(address) as dialer:
-            await until(lambda: "refused" in str(dialer.link._last_failure))
+            await until(lambda: dialer.link.failed_connections)
             async with running_listener(port=port_of(address)):
                 dialer.link.redial_now()
                 await until(lambda: dialer.link.is_up)
-                assert dialer.link.stats().dials == 2
+                assert dialer.link.failed_connections == 1
 
 
 async def test_redial_now_is_rate_limited() -> None:
@@ -94,9 +92,9 @@ async def test_redial_now_is_rate_limited() -> None:
 
     async with fake_peer(hang_up) as address, running_link(address) as dialer:
         dialers.append(dialer)
-        await until(lambda: dialer.link.stats().dials >= 3)
-        dials_before, started_at = dialer.link.stats().dials, asyncio.get_running_loop().time()
-        await until(lambda: dialer.link.stats().dials >= dials_before + 6)
+        await until(lambda: dialer.link.failed_connections >= 2)
+        failures_before, started_at = dialer.link.failed_connections, asyncio.get_running_loop().time()
+        await until(lambda: dialer.link.failed_connections >= failures_before + 6)
         waits_s = asyncio.get_running_loop().time() - started_at
         assert waits_s > BACKOFF_MIN_S * 2**4, f"6 dials within {waits_s:.3f} s"
 
@@ -113,7 +111,7 @@ def test_backoff_is_exponential_bounded_and_jittered() -> None:
 
 async def test_rejection_is_reported_once_and_dialing_continues() -> None:
     async with running_listener() as (receiver, address), running_link(address, cluster_id=b"\xdd" * 8) as dialer:
-        await until(lambda: dialer.link.stats().dials >= 4)
+        await until(lambda: dialer.link.failed_connections >= 3)
         (reason,) = dialer.rejections
         assert "belongs to cluster dddddddddddddddd" in reason
 
@@ -141,7 +139,7 @@ async def test_dialer_rejects_wrong_node_id() -> None:
         await until(lambda: dialer.rejections)
         assert dialer.rejections == [f"{address} should be node 1, but is node 5"]
         assert dialer.events == []
-        assert dialer.link.stats().queued_messages == 1
+        assert len(dialer.link.queue) == 1
     assert [raw for raw in frames if raw is not EOF] == []
 
 
@@ -179,7 +177,7 @@ async def test_link_redials_after_protocol_violation(
 ) -> None:
     caplog.set_level(logging.INFO, logger="kvstore.transport.link")
     async with fake_peer(script) as address, running_link(address) as dialer:
-        await until(lambda: dialer.link.stats().dials >= 3)
+        await until(lambda: dialer.link.failed_connections >= 2)
         ups = [event for event in dialer.events if event == ("up", LISTENER_ID)]
         losses = [event for event in dialer.events if event == ("lost", LISTENER_ID)]
         assert len(ups) - len(losses) in (0, 1)
@@ -196,7 +194,7 @@ async def test_handshake_reply_times_out(monkeypatch: pytest.MonkeyPatch, caplog
 
     caplog.set_level(logging.INFO, logger="kvstore.transport.link")
     async with fake_peer(never_reply) as address, running_link(address) as dialer:
-        await until(lambda: dialer.link.stats().dials >= 3)
+        await until(lambda: dialer.link.failed_connections >= 2)
         assert dialer.events == []
     assert any("no handshake reply" in getattr(record, "reason", "") for record in caplog.records)
 
@@ -256,10 +254,10 @@ async def test_blocked_bulk_channel_does_not_delay_consensus_channel() -> None:
         for _ in range(10):
             bulk.link.send(encode(message_with_value(b"x" * 4_000_000)))
         bulk.link.flush()
-        await until(lambda: bulk.link.stats().queued_messages < 10)
+        await until(lambda: len(bulk.link.queue) < 10)
         consensus.send_numbered(1, 2, 3)
         await until(lambda: numbers == [1, 2, 3])
-        assert bulk.link.stats().queued_messages > 0
+        assert len(bulk.link.queue) > 0
         assert len(connections) == 2
         bulk_stopped.set()
 
@@ -298,11 +296,11 @@ async def test_close_is_immediate_when_link_is_down() -> None:
         await receiver.listener.close(grace_s=0)
         async with running_link(address) as dialer:
             dialer.send_numbered(1)
-            await until(lambda: dialer.link.stats().dials >= 2)
+            await until(lambda: dialer.link.failed_connections >= 1)
             async with asyncio.timeout(10):
                 await dialer.link.close(grace_s=3600)
             assert dialer.events == []
-            assert dialer.link.stats().queued_messages == 1
+            assert len(dialer.link.queue) == 1
 
 
 async def test_close_times_out_when_peer_does_not_read() -> None:
@@ -339,13 +337,12 @@ async def test_queue_overflow_is_dropped_and_counted(channel: Channel, expected:
         await receiver.listener.close(grace_s=0)
         async with running_link(address, channel=channel, messages_max=10) as dialer:
             dialer.send_numbered(*range(100))
-            stats = dialer.link.stats()
-            assert (stats.queued_messages, stats.dropped_messages) == (10, 90)
-            assert stats.queued_bytes == sum(len(encode(numbered_message(number))) for number in expected)
+            assert (len(dialer.link.queue), dialer.link.queue.dropped) == (10, 90)
+            assert dialer.link.queue.size_bytes == sum(len(encode(numbered_message(number))) for number in expected)
             async with running_listener(port=port_of(address)) as (restarted, _):
                 await until(lambda: len(restarted.messages) == 10)
                 assert restarted.received_numbers() == expected
-                assert dialer.link.stats().dropped_messages == 90
+                assert dialer.link.queue.dropped == 90
 
 
 async def test_slow_reader_keeps_queue_bounded() -> None:
@@ -365,17 +362,16 @@ async def test_slow_reader_keeps_queue_bounded() -> None:
             dialer.link.send(encode(message_with_value(number.to_bytes(4, "big") * 25_000)))
             if number == 0:
                 dialer.link.flush()
-                await until(lambda: not dialer.link.stats().queued_messages)  # sent, but not yet read
-            assert dialer.link.stats().queued_bytes <= 1_000_000
-        stats = dialer.link.stats()
-        assert stats.dropped_messages > 100
+                await until(lambda: not dialer.link.queue)  # sent, but not yet read
+            assert dialer.link.queue.size_bytes <= 1_000_000
+        assert dialer.link.queue.dropped > 100
         release.set()
         await dialer.link.close(grace_s=20.0)
         messages = [message for raw in frames for message in pb.Frame.FromString(raw).messages]
         numbers = [message.forward.batch.entries[0].put.value[:4] for message in messages]
         assert numbers == sorted(set(numbers))
         assert numbers[-1] == (199).to_bytes(4, "big"), "the newest message is never dropped"
-        assert len(numbers) + dialer.link.stats().dropped_messages == 200
+        assert len(numbers) + dialer.link.queue.dropped == 200
 
 
 async def test_oversized_message_is_dropped_and_link_stays_up(caplog: pytest.LogCaptureFixture) -> None:
@@ -384,7 +380,7 @@ async def test_oversized_message_is_dropped_and_link_stays_up(caplog: pytest.Log
         dialer.link.send(b"x" * FRAME_BYTES_MAX)
         dialer.send_numbered(1)
         await until(lambda: receiver.received_numbers() == [1])
-        assert dialer.link.stats().dropped_messages == 1
+        assert dialer.link.queue.dropped == 1
         assert dialer.events == [("up", LISTENER_ID)]
     assert "dropped oversized peer message" in caplog.text
 

@@ -72,7 +72,7 @@ async def test_streams_are_unavailable_before_bootstrap(caplog: pytest.LogCaptur
             assert await final_status(call) == (grpc.StatusCode.UNAVAILABLE, "the node is still starting")
         assert receiver.handshakes == []
         async with running_link(address) as dialer:
-            await until(lambda: dialer.link.stats().dials > 1)
+            await until(lambda: dialer.link.failed_connections > 0)
             receiver.listener.accept_streams()
             await until(lambda: dialer.link.is_up)
         assert dialer.rejections == []
@@ -206,7 +206,7 @@ async def test_connection_limit_protects_established_streams(
             async with running_link(
                 address, acceptor_id=OTHER_PEER_ID, storage_id=STORAGE_IDS[OTHER_PEER_ID]
             ) as other_peer:
-                await until(lambda: other_peer.link.stats().dials > 1)
+                await until(lambda: other_peer.link.failed_connections > 0)
                 assert receiver.lost_peers == []
                 await call.write(encode_frame([encode(numbered_message(1))]))
                 await until(lambda: receiver.received_numbers() == [1])

@@ -125,7 +125,7 @@ async def test_sender_stops_reading_when_receiver_stalls() -> None:
         await until(lambda: any(not stream._writable for stream in connection._streams.values()))
         assert source.reads[-1] < size_bytes // 4
         call.cancel()
-        await until(lambda: not sender.listener._snapshots._tasks)
+        await until(lambda: not sender.listener._call_tasks)
 
 
 async def test_throttle_limits_average_rate() -> None:

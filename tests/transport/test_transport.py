@@ -6,14 +6,13 @@ that has seen higher values rejects it. Each peer is dialed twice, once per chan
 
 from random import Random
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.types import AcceptorId, Configuration
 from kvstore.transport.connector import Connector
-from kvstore.transport.handshake import PeerHistory
 from kvstore.transport.identity import PeerCertificateChecker
 from kvstore.transport.transport import PeerTransport
 from tests.transport.peers import (
@@ -41,17 +40,17 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
             handshake_accepted_reply() if accepted_first and attempts[channel] == 1 else reply.SerializeToString()
         )
 
+    handshaker = Mock(
+        log=Mock(acceptor_id=DIALER_ID), create=lambda _peer, channel: make_handshake(channel=channel, log_sequence=7)
+    )
     async with fake_peer(script) as address:
         transport = PeerTransport(
             connector=Connector(tls=None),
             certificate_checker=PeerCertificateChecker({}, {}),
-            acceptor_id=DIALER_ID,
-            incarnation=1,
-            listen="127.0.0.1:0",
+            handshaker=handshaker,
+            listen_addresses=["127.0.0.1:0"],
             address_overrides={},
             rng=Random(7),
-            history=PeerHistory(load_sequence=lambda _peer: 0, store_sequence=lambda _peer, _sequence: None),
-            make_handshake=lambda _peer, channel: make_handshake(channel=channel, log_sequence=7),
             handle_hello=lambda _request: pb.HelloReply(),
             handle_join=AsyncMock(),
             on_configuration=lambda _configuration: events.append("configuration"),

@@ -35,6 +35,7 @@ from kvstore.replica.steps import (
 )
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.state import StateChecker
+from kvstore.sim.engine.addresses import machines_of_peers
 from kvstore.sim.engine.disk import SimulatedDisk
 from kvstore.sim.engine.events import (
     AnyMessage,
@@ -47,7 +48,6 @@ from kvstore.sim.engine.events import (
     TimerFired,
     Trace,
 )
-from kvstore.sim.engine.handshake import Handshaker
 from kvstore.sim.engine.instrumented import InstrumentedPaxos, InstrumentedStore
 from kvstore.sim.engine.network import Network
 from kvstore.sim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
@@ -57,7 +57,7 @@ from kvstore.sim.faults import Failpoint
 from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.state.limits import StateLimits
 from kvstore.storage.memory_log import MemoryAcceptorLog
-from kvstore.transport.handshake import Handshake, HandshakeRejection
+from kvstore.transport.handshake import Handshake, Handshaker, HandshakeRejection
 from kvstore.transport.thrifty import ThriftySender
 
 _LOG_PAGE_BYTES_MAX: Final = 1 << 20
@@ -169,7 +169,7 @@ class Incarnation:
         loop = SimulatedEventLoop(scheduler, clock, self.post)
         self.locks = LockHandler(machine_id, self.store, self.handler, loop, self.post)
         self.handshaker = Handshaker(self.log)
-        self.peer_machines = self.handshaker.peer_machines()
+        self.peer_machines = machines_of_peers(self.log)
         self.peer_acceptors: dict[MachineId, AcceptorId] = {}
         """The acceptor that was last connected on each machine."""
         self.failpoint = Failpoint()
@@ -239,8 +239,9 @@ class Incarnation:
 
     def accept_handshake(self, handshake: Handshake) -> HandshakeRejection | None:
         """Verify a peer's handshake, and learn its configuration if it is accepted."""
-        rejection = self.handshaker.verify(handshake)
+        rejection = self.handshaker.verify(handshake, self.handshaker.cluster.configuration)
         if rejection is None:
+            self.handshaker.record_accepted(handshake)
             self.learn_configuration(handshake.configuration)
         return rejection
 
@@ -255,7 +256,7 @@ class Incarnation:
         if reason := exit_reason(configuration, self._acceptor_id):
             self._shut_down(reason)
             return
-        previous, self.peer_machines = self.peer_machines, self.handshaker.peer_machines()
+        previous, self.peer_machines = self.peer_machines, machines_of_peers(self.log)
         for member, machine_id in previous.items():
             if member not in self.peer_machines:
                 self._network.break_connection(self._machine_id, machine_id, detected_after_s=0.0)

@@ -1,0 +1,49 @@
+"""The addresses of simulated machines, and the initial cluster that they form."""
+
+from collections.abc import Mapping
+from random import Random
+
+from kvstore.paxos.types import AcceptorId, NodeId
+from kvstore.sim.engine.events import MachineId
+from kvstore.storage.memory_log import MemoryAcceptorLog
+from kvstore.storage.types import STORAGE_ID_BYTES, ClusterInfo
+
+
+def address_of(machine_id: int) -> str:
+    """Return the peer address of a machine."""
+    return f"node{machine_id}:2380"
+
+
+def machine_of(address: str) -> MachineId:
+    """Return the machine that has a peer address."""
+    return int(address.removeprefix("node").partition(":")[0])
+
+
+def bootstrapped_cluster(
+    initial_members: Mapping[MachineId, Random], *, reconfig_delay_slots: int, read_lease_ms: int = 0
+) -> ClusterInfo:
+    """Return what the initial members agree on when they form a cluster.
+
+    Args:
+        initial_members: The initial members, each with the generator from which its storage id is drawn.
+        reconfig_delay_slots: Number of slots after which a decided membership change takes effect.
+        read_lease_ms: Duration of the leader's read lease; 0 disables it.
+    """
+    return ClusterInfo(
+        cluster_id=b"simulate",
+        storage_ids={NodeId(node_id): rng.randbytes(STORAGE_ID_BYTES) for node_id, rng in initial_members.items()},
+        peers={NodeId(node_id): address_of(node_id) for node_id in initial_members},
+        reconfig_delay_slots=reconfig_delay_slots,
+        read_lease_ms=read_lease_ms,
+    )
+
+
+def machines_of_peers(log: MemoryAcceptorLog) -> dict[AcceptorId, MachineId]:
+    """Return the machine of each acceptor that the owner of `log` dials: the other members that have ever started."""
+    assert log.cluster_info is not None, "the node has not joined"
+    configuration = log.cluster_info.configuration
+    return {
+        member: machine_of(configuration.addresses[member])
+        for member in configuration.members
+        if member != log.acceptor_id and member in configuration.storage_ids
+    }

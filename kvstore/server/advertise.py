@@ -21,8 +21,14 @@ _PUBLISH_RETRY_S: Final = 0.5
 _REACHABILITY_CHECK_S: Final = 2.0
 
 
-async def publish_member(member: PublishMember, node: Node) -> None:
+async def publish_member(config: ServerConfig, node: Node) -> None:
     """Replicate this node's name and URLs, retrying until the member list has them."""
+    member = PublishMember(
+        node_id=config.node_id,
+        name=config.name or f"node{config.node_id}",
+        client_urls=config.advertise_client.split(","),
+        peer_urls=[f"{config.peer_scheme}://{config.advertise_peer}"],
+    )
     while True:
         try:
             await node.wait_for_read_index()

@@ -182,7 +182,7 @@ class ServerConfig:
     extra_listen_peer: tuple[Address, ...] = ()
     client_tls: TlsConfig | None = None
     peer_tls: TlsConfig | None = None
-    plaintext_addresses: frozenset[Address] = frozenset()  # client and metrics addresses that do not use `client_tls`
+    plaintext_addresses: frozenset[Address] = frozenset()  # client and metrics addresses exempt from `client_tls`
     cluster_token: str = ""  # must be equal on all nodes
     read_lease_ms: int = 0  # duration of the leader's read lease; with 0, a quorum confirms every read
     log_retention_slots: int = LOG_SLOTS_MAX
@@ -208,6 +208,11 @@ class ServerConfig:
         return Address(_default_host(), own.port) if is_wildcard(own.host) else own
 
     @property
+    def client_listeners(self) -> tuple[Address, ...]:
+        """All addresses on which the node listens for clients."""
+        return self.listen_client, *self.extra_listen_client
+
+    @property
     def peer_listeners(self) -> tuple[Address, ...]:
         """All addresses on which the node listens for peers."""
         return self.listen_peer, *self.extra_listen_peer
@@ -225,7 +230,7 @@ class ServerConfig:
 
     def exposed_plaintext_addresses(self) -> list[Address]:
         """Return the client and peer addresses that other machines can reach without TLS."""
-        clients = (self.listen_client, *self.extra_listen_client)
+        clients = self.client_listeners
         plaintext = [address for address in clients if self.client_tls is None or address in self.plaintext_addresses]
         plaintext += self.peer_listeners if self.peer_tls is None else ()
         return [address for address in plaintext if not address.is_loopback]

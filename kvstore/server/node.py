@@ -90,6 +90,33 @@ class _Listeners:
             callback()
 
 
+class _WakeupTimer:
+    """Sets an event at a deadline in monotonic seconds, which can be moved cheaply."""
+
+    def __init__(self, event: asyncio.Event) -> None:
+        self._event = event
+        self._timer: asyncio.TimerHandle | None = None
+        self._deadline = self._timer_deadline = math.inf
+
+    def schedule(self, deadline: float) -> None:
+        """Set the event at `deadline`. An earlier timer is reused, since most iterations postpone the deadline."""
+        self._deadline = deadline
+        if deadline >= self._timer_deadline:
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_deadline = deadline
+        delay_s = max(deadline - monotonic_clock(), _TIMER_RESOLUTION_S)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer_deadline = math.inf
+        if monotonic_clock() >= self._deadline:
+            self._event.set()
+        else:
+            self.schedule(self._deadline)
+
+
 class Node(ClientRequests):
     """Runs a replica on the event loop. Implements `kvstore.api.backend.Backend`, which has the full contracts.
 
@@ -114,8 +141,8 @@ class Node(ClientRequests):
         transport: PeerTransport,
         *,
         release_disk_reserve: Callable[[], bool],
-        election_timeout_s: float = 1.0,
-        limits: NodeLimits = NodeLimits(),  # noqa: B008 - immutable
+        election_timeout_s: float,
+        limits: NodeLimits,
     ) -> None:
         assert log.cluster_info is not None, "the cluster is not bootstrapped"
         super().__init__(replica)
@@ -132,13 +159,12 @@ class Node(ClientRequests):
         self._election_grace_s = _ELECTION_GRACE_TIMEOUTS * election_timeout_s
         self._leaderless_since: float | None = monotonic_clock()
         self._backup_semaphore = asyncio.Semaphore(_BACKUPS_MAX)
-        self._inbox: deque[Callable[[float], None]] = deque()
+        self._inbox: deque[Callable[[float], None]] = deque()  # each action is called with the current time
         self.dropped_messages = self.leader_changes = 0
         self._leader_ballot: Ballot | None = None
         self._awaits_promotion = self.status().is_learner
-        self._timer: asyncio.TimerHandle | None = None
-        self._deadline = self._timer_deadline = math.inf
-        self._applied_end = replica.store.applied_end
+        self._wakeup_timer = _WakeupTimer(self._has_work)
+        self._notified_applied_end = replica.store.applied_end
         self._stopping = False
         self._leadership_changed = asyncio.Event()
         self._leader_listeners = _Listeners()
@@ -225,6 +251,44 @@ class Node(ClientRequests):
         """Call `callback` after each iteration that applies slots. Return a function that unsubscribes."""
         return self._apply_listeners.add(callback)
 
+    # Leadership
+
+    async def transfer_leadership(self, to: AcceptorId | None = None) -> None:
+        """Transfer leadership to `to` or to any suitable voter, and wait until this node has stepped down.
+
+        Returns immediately if this node is not the leader or there is no successor.
+        """
+        selection: asyncio.Future[AcceptorId | None] = asyncio.get_running_loop().create_future()
+
+        def start_transfer(now: float) -> None:
+            if not selection.done():  # the caller may have been cancelled
+                selection.set_result(self.replica.transfer_leadership(now, to=to))
+
+        self._add_to_inbox(start_transfer)
+        successor = await selection
+        if successor is None:
+            return
+        logger.info("transferring leadership", extra={"successor": node_id_of(successor)})
+        while self.is_leader:
+            await self._wait_leadership_change()
+
+    async def move_leader(self, target: int) -> None:
+        """Transfer leadership to `target`. Raise `LeaderTransferTimedOut` if a different node ends up as leader."""
+        await self.transfer_leadership(self.configuration().find(NodeId(target)))
+        while (leader := self.status().leader) is None:
+            await self._wait_leadership_change()
+        if leader != target:
+            raise LeaderTransferTimedOut
+
+    async def _wait_leadership_change(self) -> None:
+        self._leadership_changed.clear()
+        await self._leadership_changed.wait()
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this node considers itself the leader."""
+        return self.replica.status().role is Role.LEADER
+
     # Snapshots
 
     @asynccontextmanager
@@ -271,6 +335,25 @@ class Node(ClientRequests):
         self._snapshot_offer = asyncio.get_running_loop().create_future()
         return await self._snapshot_offer
 
+    async def replace_state(self, install: Callable[[], bool]) -> bool:
+        """Call `install` between two iterations, and resynchronize the replica with the store if it returns True.
+
+        Returns:
+            The result of `install`. False, without calling it, if the node is quarantined or has decided slots that
+            must first be applied to the current database.
+        """
+        outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+
+        def action(now: float) -> None:
+            done = self.corruption is None and not self.replica.has_unapplied_slots and install()
+            if done:
+                self.replica.on_snapshot_installed(load_configurations(self.store), now)
+            if not outcome.done():
+                outcome.set_result(done)
+
+        self._add_to_inbox(action)
+        return await outcome
+
     # Quarantine
 
     def quarantine(self, error: StateCorrupt) -> None:
@@ -300,12 +383,12 @@ class Node(ClientRequests):
 
     async def run(self) -> None:
         """Run iterations until `stop` is called. Any exception is fatal to the process."""
-        seen_count = 0
+        handled_request_count = 0
         while not self._stopping:
             await self._wait_for_work()
-            if self._request_count > seen_count + 1:  # a single new request is not delayed for batching
+            if self._request_count > handled_request_count + 1:  # a single new request is not delayed for batching
                 await self._gather_requests()
-            seen_count = self._request_count
+            handled_request_count = self._request_count
             self._has_work.clear()
             now = monotonic_clock()
             while self._inbox:
@@ -315,7 +398,7 @@ class Node(ClientRequests):
                 if type(step) is Respond:
                     await asyncio.sleep(0)
             if now >= self._thrifty_sender.deadline:
-                self._send(())  # sends only the delayed heartbeats
+                self._send(())  # sends only the delayed messages
             if not self.replica.is_quarantined:
                 self._notify_applied()
             if self._awaits_promotion and not self.status().is_learner:
@@ -326,61 +409,6 @@ class Node(ClientRequests):
         """Make `run` return after the current iteration."""
         self._stopping = True
         self._has_work.set()
-
-    async def transfer_leadership(self, to: AcceptorId | None = None) -> None:
-        """Transfer leadership to `to` or to any suitable voter, and wait until this node has stepped down.
-
-        Returns immediately if this node is not the leader or there is no successor.
-        """
-        selection: asyncio.Future[AcceptorId | None] = asyncio.get_running_loop().create_future()
-
-        def start_transfer(now: float) -> None:
-            if not selection.done():  # the caller may have been cancelled
-                selection.set_result(self.replica.transfer_leadership(now, to=to))
-
-        self._add_to_inbox(start_transfer)
-        successor = await selection
-        if successor is None:
-            return
-        logger.info("transferring leadership", extra={"successor": node_id_of(successor)})
-        while self.is_leader:
-            await self._wait_leadership_change()
-
-    async def move_leader(self, target: int) -> None:
-        """Transfer leadership to `target`. Raise `LeaderTransferTimedOut` if a different node ends up as leader."""
-        await self.transfer_leadership(self.configuration().find(NodeId(target)))
-        while (leader := self.status().leader) is None:
-            await self._wait_leadership_change()
-        if leader != target:
-            raise LeaderTransferTimedOut
-
-    async def _wait_leadership_change(self) -> None:
-        self._leadership_changed.clear()
-        await self._leadership_changed.wait()
-
-    async def replace_state(self, install: Callable[[], bool]) -> bool:
-        """Call `install` between two iterations, and resynchronize the replica with the store if it returns True.
-
-        Returns:
-            The result of `install`. False, without calling it, if the node is quarantined or has decided slots that
-            must first be applied to the current database.
-        """
-        outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-
-        def action(now: float) -> None:
-            done = self.corruption is None and not self.replica.has_unapplied_slots and install()
-            if done:
-                self.replica.on_snapshot_installed(load_configurations(self.store), now)
-            if not outcome.done():
-                outcome.set_result(done)
-
-        self._add_to_inbox(action)
-        return await outcome
-
-    @property
-    def is_leader(self) -> bool:
-        """Whether this node considers itself the leader."""
-        return self.replica.status().role is Role.LEADER
 
     def _add_to_inbox(self, action: Callable[[float], None]) -> None:
         self._inbox.append(action)
@@ -397,32 +425,14 @@ class Node(ClientRequests):
         if deadline <= monotonic_clock():
             await asyncio.sleep(0)
             return
-        self._schedule_wakeup(deadline)
+        self._wakeup_timer.schedule(deadline)
         await self._has_work.wait()
-
-    def _schedule_wakeup(self, deadline: float) -> None:
-        """Wake the loop at `deadline`. An earlier timer is reused, since most iterations postpone the deadline."""
-        self._deadline = deadline
-        if deadline >= self._timer_deadline:
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer_deadline = deadline
-        delay_s = max(deadline - monotonic_clock(), _TIMER_RESOLUTION_S)
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
-
-    def _on_timer(self) -> None:
-        self._timer_deadline = math.inf
-        if monotonic_clock() >= self._deadline:
-            self._has_work.set()
-        else:
-            self._schedule_wakeup(self._deadline)
 
     def _notify_applied(self) -> None:
         """Notify subscribers of newly applied slots. Runs before any client gets a response for them."""
         applied_end = self.store.applied_end
-        if applied_end != self._applied_end:
-            self._applied_end = applied_end
+        if applied_end != self._notified_applied_end:
+            self._notified_applied_end = applied_end
             failpoint("apply.after")
             try:
                 self._apply_listeners.notify()

@@ -43,12 +43,14 @@ class _PendingRequests(Generic[T]):
     def __init__(self) -> None:
         self._futures: dict[int, asyncio.Future[T]] = {}
 
-    async def wait(self, request_id: int) -> T:
+    async def wait(self, request_id: int, *, cleanup: Callable[[int], object]) -> T:
+        """Wait for a result, and call `cleanup` with the id however the wait ends."""
         self._futures[request_id] = asyncio.get_running_loop().create_future()
         try:
             return await self._futures[request_id]
         finally:
             del self._futures[request_id]
+            cleanup(request_id)
 
     async def wait_all(self, request_ids: Sequence[int]) -> list[T]:
         create_future = asyncio.get_running_loop().create_future
@@ -70,9 +72,6 @@ class _PendingRequests(Generic[T]):
             if not future.done():
                 future.set_exception(make_error())
 
-    def __len__(self) -> int:
-        return len(self._futures)
-
 
 class ClientRequests:
     """The request methods of `kvstore.api.backend.Backend`. The subclass `Node` runs the loop that answers them.
@@ -91,7 +90,7 @@ class ClientRequests:
         self._session_opens: _PendingRequests[int] = _PendingRequests()
         self._member_changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
         self._session_callbacks: dict[int, SessionResultsCallback] = {}
-        self._request_count = 0
+        self._request_count = 0  # only grows; the node loop uses it to see whether requests are still arriving
         self._may_have_write_capacity = asyncio.Event()
 
     async def write(self, entry: Entry) -> Response:
@@ -135,7 +134,8 @@ class ClientRequests:
         """Replicate a new session, which the holder of the hashed token can resume, and return its id."""
         request_id = self.replica.writes.open_session(token_hash)
         self._wake_for_requests(1)
-        return await self._session_opens.wait(request_id)
+        (session,) = await self._session_opens.wait_all([request_id])
+        return session
 
     def attach_session(self, session: int, callback: SessionResultsCallback) -> None:
         """Deliver the session's results to `callback`, replacing any earlier one."""
@@ -172,15 +172,7 @@ class ClientRequests:
             TooManyRequests: If the node is overloaded.
             ApiError: If the node is quarantined.
         """
-        try:
-            request_id = self.replica.read()
-        except Overloaded:
-            raise TooManyRequests from None
-        self._wake_for_requests(1)
-        try:
-            await self._reads.wait(request_id)
-        finally:
-            self.replica.cancel_read(request_id)
+        await self._reads.wait(self._start_request(self.replica.read), cleanup=self.replica.cancel_read)
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
         """Renew leases and return the TTL of each in seconds, or -1 if it does not exist."""
@@ -191,15 +183,7 @@ class ClientRequests:
         return (await self._request_lease_ttls(lambda: self.replica.time_to_live(lease_id)))[lease_id]
 
     async def _request_lease_ttls(self, start_request: Callable[[], int]) -> Mapping[int, int]:
-        try:
-            request_id = start_request()
-        except Overloaded:
-            raise TooManyRequests from None
-        self._wake_for_requests(1)
-        try:
-            return await self._leases.wait(request_id)
-        finally:
-            self.replica.cancel_lease_request(request_id)
+        return await self._leases.wait(self._start_request(start_request), cleanup=self.replica.cancel_lease_request)
 
     async def change_members(self, change: Change) -> ChangeOutcome:
         """Send `change` to the leader, and wait until it is in effect or refused.
@@ -210,24 +194,21 @@ class ClientRequests:
         Raises:
             TooManyRequests: If too many changes are pending.
         """
+        request_id = self._start_request(lambda: self.replica.membership.request(change))
+        return await self._member_changes.wait(request_id, cleanup=self.replica.membership.cancel)
+
+    def _start_request(self, start: Callable[[], int]) -> int:
+        """Return the request id from `start`, or raise `TooManyRequests` if the replica is overloaded."""
         try:
-            request_id = self.replica.membership.request(change)
+            request_id = start()
         except Overloaded:
             raise TooManyRequests from None
         self._wake_for_requests(1)
-        try:
-            return await self._member_changes.wait(request_id)
-        finally:
-            self.replica.membership.cancel(request_id)
+        return request_id
 
     def _wake_for_requests(self, requests: int) -> None:
         self._request_count += requests
         self._has_work.set()
-
-    @property
-    def has_pending_requests(self) -> bool:
-        """Whether a unary write, a read or a lease request is waiting for its result."""
-        return bool(self._writes or self._reads or self._leases)
 
     def _deliver(self, response: ClientResponse) -> None:
         match response:

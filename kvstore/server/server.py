@@ -9,15 +9,13 @@ Start-up order:
 
 A graceful stop transfers leadership, drains requests, and closes links and databases.
 
-A *quarantined* node has found its state corrupt: it still votes, but serves no clients. Peers identify a node by its
-*storage id*, the random id of its data directory, and its *incarnation*, which counts its starts. Its *acceptor id* is
-its identity in Paxos, which unlike its node id changes when the node is replaced.
+A *quarantined* node has found its state corrupt: it still votes, but serves no clients. A node's *storage id*
+is the random id of its data directory, and its *incarnation* counts its starts.
 """
 
 import asyncio
 import contextlib
 import logging
-import os
 import time
 from collections.abc import Coroutine, Iterator
 from functools import partial
@@ -25,7 +23,6 @@ from random import Random
 from typing import Any, Final
 
 from kvproto import paxos_pb2 as pb
-from kvproto.command_pb2 import PublishMember
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember
 from prometheus_client import CollectorRegistry, ProcessCollector
 
@@ -41,7 +38,7 @@ from kvstore.net.http2 import CallRejected
 from kvstore.net.ports import check_bind
 from kvstore.net.tls import Certificate
 from kvstore.paxos.effects import Status
-from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, make_acceptor_id
+from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig
 from kvstore.platform import monotonic_clock, notify_systemd_ready
 from kvstore.recovery import (
     SnapshotNeeded,
@@ -101,7 +98,7 @@ class Server:
     def __init__(self, config: ServerConfig, *, message_filter: MessageFilter | None = None) -> None:
         self._config = config
         self._message_filter = message_filter
-        self._rng = Random(int.from_bytes(os.urandom(16), "big"))  # noqa: S311  only used for jitter
+        self._rng = Random()  # noqa: S311  only used for jitter
         self._cleanup = contextlib.AsyncExitStack()
         self._audit = AuditLog(config.audit_log or config.data_dir / "audit.log")
         self._cleanup.callback(self._audit.close)
@@ -130,12 +127,7 @@ class Server:
     async def start(self) -> None:
         """Start the node and return once it serves clients. Call `stop` even if this raises; see `process.serve`."""
         config = self._config
-        clients = [("--listen-client", address) for address in (config.listen_client, *config.extra_listen_client)]
-        for flag, address in (*clients, ("--listen-peer", config.listen_peer)):
-            if problem := check_bind(str(address)):
-                raise ConfigError(f"{flag}: cannot listen on {address}; {problem}")
-        if exposed := config.exposed_plaintext_addresses():
-            logger.warning("listening without TLS; traffic can be read and forged", extra={"addresses": exposed})
+        _check_listen_addresses(config)
         self._run_until_stop(self._tls.watch(), name="certificates")
         peers = {node_id: str(address) for node_id, address in config.peers.items()}
         disk_monitor = DiskSpaceMonitor(DataDirectory(config.data_dir).path, free_min_bytes=config.disk_free_min_bytes)
@@ -150,21 +142,13 @@ class Server:
         self._cleanup.callback(store.close)
         self._cleanup.callback(self._commit_state, store)
 
-        metrics = ServerMetrics(config, self._timers, disk_monitor, lambda: (self._state(), self._node))
+        metrics = ServerMetrics(config, self._timers, disk_monitor, lambda: (self._node_state(), self._node))
         self._metrics.register(metrics)
         self._run_until_stop(metrics.sample_loop_lag(), name="event loop lag")
-        self._frontend.suspend("this node is starting")
-        self._cleanup.push_async_callback(self._frontend.stop, grace_s=0)
-        with _reporting_bind_errors("--listen-client"):
-            for _, address in clients:
-                self._frontend.listen(str(address), tls=self._tls.credentials_for(address))
-        with _reporting_bind_errors("--listen-metrics-urls"):
-            for address in config.listen_metrics:
-                self._frontend.listen(str(address), tls=self._tls.credentials_for(address), probes_only=True)
-        await self._frontend.start(self._spawn)
+        await self._open_client_ports()
 
         startup = Startup(config, log, store, self._frontend, self._tls)
-        is_new = log.cluster_info is None
+        is_first_start = log.cluster_info is None
         await startup.join_if_needed()
         cluster = log.cluster_info
         bootstrap = ClusterBootstrap(
@@ -179,10 +163,23 @@ class Server:
         with _reporting_bind_errors("--listen-peer"):
             await transport.listen()
         cluster = cluster or await startup.bootstrap(bootstrap, self._rng)
-        self.has_been_member = is_new  # a restarting node may have been removed while it was down
+        self.has_been_member = is_first_start  # a restarting node may have been removed while it was down
         finish_restore(connection, store, bootstrap_time_ms=cluster.created_at_ms)
         replica = await self._recover(log, store, startup, transport)
         await self._start_node(replica, log, transport, disk_monitor)
+
+    async def _open_client_ports(self) -> None:
+        """Serve probes and metrics. Clients get UNAVAILABLE until the node runs."""
+        config = self._config
+        self._frontend.suspend("this node is starting")
+        self._cleanup.push_async_callback(self._frontend.stop, grace_s=0)
+        with _reporting_bind_errors("--listen-client"):
+            for address in config.client_listeners:
+                self._frontend.listen(str(address), tls=self._tls.credentials_for(address))
+        with _reporting_bind_errors("--listen-metrics-urls"):
+            for address in config.listen_metrics:
+                self._frontend.listen(str(address), tls=self._tls.credentials_for(address), probes_only=True)
+        await self._frontend.start(self._spawn)
 
     async def _start_node(
         self, replica: Replica, log: SqliteAcceptorLog, transport: PeerTransport, disk_monitor: DiskSpaceMonitor
@@ -220,7 +217,7 @@ class Server:
         self._cleanup.push_async_callback(lambda: frontend.stop(grace_s=self._grace_s(_CLIENT_GRACE_S)))
         if not self._is_verified:
             frontend.suspend("this node is starting and verifying its data")
-            await self._verify(log, node)
+            await self._verify_state(log, node)
         self._node_task = self._spawn(node.run(), name="node")
         assert log.cluster_info is not None
         transport.connect(log.cluster_info.cluster_id, node.configuration())
@@ -234,7 +231,7 @@ class Server:
         logger.info("ready to serve client requests on %s", config.listen_client)
 
     async def stop(self) -> None:
-        """Transfer leadership, drain requests and release all resources. Idempotent."""
+        """Transfer leadership, drain requests and release all resources. Calling it again does nothing."""
         if self._node_task is not None and not self.failure.done():
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_TRANSFER_TIMEOUT_S):
@@ -256,7 +253,7 @@ class Server:
         """Return the newest membership that the node knows. Recovery must have finished."""
         return self._required_node().configuration()
 
-    def _state(self) -> NodeState:
+    def _node_state(self) -> NodeState:
         if self._node is None:
             return NodeState.STARTING
         if self._node.corruption is not None:
@@ -271,7 +268,7 @@ class Server:
         self, node: Node, log: SqliteAcceptorLog, store: Store, disk_monitor: DiskSpaceMonitor
     ) -> None:
         config = self._config
-        self._run_until_stop(publish_member(self._member(), node), name="publish")
+        self._run_until_stop(publish_member(config, node), name="publish")
         self._run_until_stop(publish_peer_address(config, node, log.acceptor_id), name="peer address")
         is_within_quota = store.is_within_quotas(
             database_bytes=config.quota_bytes, index_bytes=config.index_quota_bytes
@@ -362,12 +359,12 @@ class Server:
         """Recover the replica, first fetching a snapshot if the node is new or has lost its state."""
         config = self._config
         timing = PaxosConfig(
-            acceptor_id=make_acceptor_id(config.node_id, generation=0),  # The log supplies the real generation.
+            acceptor_id=log.acceptor_id,
             heartbeat_s=config.heartbeat_ms / 1000,
             election_timeout_s=config.election_timeout_ms / 1000,
         )
         settings = ReplicaConfig(
-            acceptor_id=make_acceptor_id(config.node_id, generation=0),  # The log supplies the real generation.
+            acceptor_id=log.acceptor_id,
             incarnation=log.identity.incarnation,
             retry_s=3 * timing.heartbeat_s,
             forward_timeout_s=timing.election_timeout_s,
@@ -396,7 +393,7 @@ class Server:
         )
         return replica
 
-    async def _verify(self, log: SqliteAcceptorLog, node: Node) -> None:
+    async def _verify_state(self, log: SqliteAcceptorLog, node: Node) -> None:
         """Verify the tables that loading the key index did not read, and quarantine the node on corruption.
 
         A corrupt page can hide rows without any read failing, so the tables must be checked before use. The node
@@ -410,15 +407,6 @@ class Server:
         else:
             self._is_verified = True
             logger.info("verified state.db")
-
-    def _member(self) -> PublishMember:
-        config = self._config
-        return PublishMember(
-            node_id=config.node_id,
-            name=config.name or f"node{config.node_id}",
-            client_urls=config.advertise_client.split(","),
-            peer_urls=[f"{config.peer_scheme}://{config.advertise_peer}"],
-        )
 
     # Failure and shutdown
 
@@ -459,7 +447,7 @@ class Server:
             # Requests must finish while peers still talk to this node, or their outcome would be unknown.
             self._frontend.suspend("this node is being removed from the cluster")
             self._is_leaving = True
-        elif self._is_leaving:  # it was promoted again
+        elif self._is_leaving:  # the node was promoted again before its removal finished
             self._frontend.resume({})  # with the same methods as before
             self._is_leaving = False
 
@@ -507,6 +495,16 @@ class Server:
         stats = log.stats()
         log.close()
         logger.info("stopped", extra={"commits": stats.commits, "log_records": stats.records})
+
+
+def _check_listen_addresses(config: ServerConfig) -> None:
+    """Raise `ConfigError` if a port cannot be bound, and warn about ports that expose plaintext."""
+    for flag, addresses in (("--listen-client", config.client_listeners), ("--listen-peer", config.peer_listeners)):
+        for address in addresses:
+            if problem := check_bind(str(address)):
+                raise ConfigError(f"{flag}: cannot listen on {address}; {problem}")
+    if exposed := config.exposed_plaintext_addresses():
+        logger.warning("listening without TLS; traffic can be read and forged", extra={"addresses": exposed})
 
 
 def _describe_shared_settings(config: ServerConfig, *, restored_from: str) -> str:

@@ -7,9 +7,7 @@ With `--auto-join`, an empty node tries to bootstrap, and joins instead as soon 
 that does not answer might belong to a cluster, so a bootstrap needs every node in `--peers` to answer and to be empty.
 A member that has discarded its corrupt log never bootstraps: it must *rejoin* its cluster.
 
-A *storage id* is the random id of a member's data directory. An *acceptor id* is a member's identity in Paxos, which
-changes when the member is replaced. The configuration with the highest *epoch*
-is the newest membership, and `applied_end` is the first slot that a store has not applied.
+A *storage id* is the random id of a member's data directory.
 """
 
 import asyncio
@@ -104,7 +102,8 @@ class Startup:
         self._log = log
         self._store = store
         self._frontend = frontend
-        self._reported: set[str] = set()  # since `_reported_at`; reasons alternate as members are tried in turn
+        # The reasons logged since `_reported_at`. Several alternate, because members are tried in turn.
+        self._reported: set[str] = set()
         self._reported_at = -math.inf
 
     async def join_if_needed(self) -> None:
@@ -240,9 +239,9 @@ class Startup:
         if len(clusters := {f"{response.header.cluster_id:016x}" for response in responses}) > 1:
             raise ClusterMismatch(f"--join lists endpoints of different clusters: {', '.join(sorted(clusters))}")
         # Members that have just answered come first. Others without a name have never started, or are still joining.
-        members = [(response.header.member_id != m.ID, m) for response in responses for m in response.members]
-        members = [(is_other, member) for is_other, member in members if member.name or not is_other]
-        urls = [url for _, member in sorted(members, key=lambda pair: pair[0]) for url in member.peerURLs]
+        answered = [m for response in responses for m in response.members if response.header.member_id == m.ID]
+        named = [m for response in responses for m in response.members if m.name]
+        urls = [url for member in answered + named for url in member.peerURLs]
         return list(dict.fromkeys([url.rpartition("://")[2] for url in urls] + seeds))
 
     def _report(self, reason: str) -> None:

@@ -3,10 +3,11 @@
 import asyncio
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from unittest.mock import AsyncMock
 
 import pytest
-from kvproto.command_pb2 import Entry, PublishMember
+from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse, RangeRequest
 
 from kvstore.api.errors import ApiError, NoLeader, NotProposed, SnapshotFailed, TooManyRequests
@@ -38,6 +39,10 @@ def run(cluster: InProcessCluster, coroutine):
     return cluster._run(asyncio.wait_for(coroutine, WAIT_S))
 
 
+def has_pending_requests(node: Node) -> bool:
+    return bool(node._writes._futures or node._reads._futures)
+
+
 def put(key: bytes, value: bytes = b"value") -> Entry:
     return Entry(put=PutRequest(key=key, value=value))
 
@@ -55,7 +60,7 @@ def cluster(request: pytest.FixtureRequest) -> Iterator[InProcessCluster]:
         nodes = nodes_of(cluster)
         run(
             cluster,
-            until(lambda: all(len(n.store.members()) == size and not n.has_pending_requests for n in nodes)),
+            until(lambda: all(len(n.store.members()) == size and not has_pending_requests(n) for n in nodes)),
         )
         yield cluster
 
@@ -133,7 +138,7 @@ def test_write_that_times_out_without_a_leader_fails_definitely(cluster: InProce
         with pytest.raises(NoLeader):
             async with asyncio.timeout(0.1):
                 await node.write(put(b"key"))
-        assert not node.has_pending_requests
+        assert not has_pending_requests(node)
 
     isolate_all(cluster)
     run(cluster, check(node_of(cluster, 1)))
@@ -152,7 +157,7 @@ def test_write_cancelled_after_forwarding_has_an_unknown_outcome(cluster: InProc
         task = asyncio.create_task(follower.write(put(b"key")))
         await asyncio.wait([task])
         assert task.cancelled()
-        assert not follower.has_pending_requests
+        assert not has_pending_requests(follower)
 
     run(cluster, check(follower_of(cluster)))
 
@@ -217,9 +222,8 @@ def test_publishing_an_unchanged_member_writes_nothing(cluster: InProcessCluster
     """A node publishes its name and URLs by writing them to the replicated member list."""
 
     async def check(node: Node) -> None:
-        (member,) = node.store.members()
         monkeypatch.setattr(node, "write_all", write_all := AsyncMock())
-        await publish_member(member, node)
+        await publish_member(cluster._member(1).config, node)
         write_all.assert_not_called()
 
     run(cluster, check(node_of(cluster, 1)))
@@ -230,12 +234,12 @@ def test_publishing_can_be_cancelled_without_a_leader(cluster: InProcessCluster,
 
     async def check(node: Node) -> None:
         monkeypatch.setattr(node, "wait_for_read_index", AsyncMock())  # as if the leader was lost just after the read
-        task = await start_task(publish_member(PublishMember(node_id=1, name="renamed"), node))
-        assert node.has_pending_requests
+        task = await start_task(publish_member(replace(cluster._member(1).config, name="renamed"), node))
+        assert has_pending_requests(node)
         task.cancel()
         await until(task.done)
         assert isinstance(task.exception(), NoLeader | NotProposed)
-        assert not node.has_pending_requests
+        assert not has_pending_requests(node)
 
     isolate_all(cluster)
     run(cluster, check(node_of(cluster, 1)))

@@ -13,10 +13,10 @@ Moraru, Andersen and Kaminsky, "There Is More Consensus in Egalitarian Parliamen
 from collections.abc import Collection, Sequence
 from itertools import chain
 from math import inf
-from typing import Final
+from typing import Final, TypeAlias
 
 from kvstore.paxos.messages import Accept, Accepted, Envelope, Heartbeat, HeartbeatReply
-from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot
+from kvstore.paxos.types import AcceptorId, Ballot
 from kvstore.replica.messages import Forward, ReadIndex
 from kvstore.transport.codec import PeerMessage
 
@@ -24,30 +24,34 @@ DELAY_MAX_S: Final = 0.005
 CLIENTS_IDLE_S: Final = 1.0
 """A follower gets every Accept at once for this long after it passed on a client's read or write."""
 
+_Position: TypeAlias = tuple[Ballot, int]
+"""A ballot, and a slot or heartbeat number within it."""
+
 
 class _FastestMajority:
-    """Tracks which voters were the first to answer the newest of a series of numbered messages."""
+    """Tracks the voters that are furthest ahead in answering the leader, and that form a majority with it."""
 
     def __init__(self) -> None:
-        self._newest = (ZERO_BALLOT, 0)  # the leader's ballot, and the number of the message within it
-        self._responders: set[AcceptorId] = set()  # the voters that have answered `_newest`
-        self._fastest: set[AcceptorId] = set()
+        self._answered: dict[AcceptorId, _Position] = {}
+        self._fastest: list[AcceptorId] = []
 
-    def on_reply(self, sender: AcceptorId, answered: tuple[Ballot, int], voters: Collection[AcceptorId]) -> None:
-        if sender not in voters or answered < self._newest:
+    def on_reply(self, sender: AcceptorId, answered: _Position, voters: Collection[AcceptorId]) -> None:
+        if sender not in voters:
             return
-        if answered > self._newest:
-            self._newest, self._responders = answered, set()
-        self._responders.add(sender)
-        if len(self._responders) == len(voters) // 2:  # the leader itself completes the majority
-            self._fastest = set(self._responders)
+        self._answered[sender] = answered
+        followers_needed = len(voters) // 2
+        if sender not in self._fastest:
+            self._fastest.append(sender)
+        if len(self._fastest) > followers_needed:
+            self._fastest.sort(key=self._answered.__getitem__, reverse=True)  # stable, so a tie displaces nobody
+            del self._fastest[followers_needed:]
 
     def excludes(self, member: AcceptorId) -> bool:
         return bool(self._fastest) and member not in self._fastest
 
 
 class ThriftySender:
-    """Filters a node's outgoing messages. Each peer's stay in order. Times are monotonic seconds.
+    """Filters a node's outgoing messages. The messages to each peer stay in order. Times are monotonic seconds.
 
     Attributes:
         deadline: When `select` must be called, with or without new messages.
@@ -56,11 +60,11 @@ class ThriftySender:
     def __init__(self) -> None:
         self.deadline = inf
         self._delayed: dict[AcceptorId, list[Envelope[PeerMessage]]] = {}
-        # The two can differ, because only writes wait for a disk.
+        # The majorities can differ, because only writes wait for a disk.
         self._read_majority = _FastestMajority()
         self._write_majority = _FastestMajority()
         self._last_heartbeat: dict[AcceptorId, Heartbeat] = {}  # the last one that each peer got without delay
-        self._last_accept_at: dict[AcceptorId, float] = {}  # likewise
+        self._last_accept_at: dict[AcceptorId, float] = {}  # when each peer last got one without delay
         self._has_clients_until: dict[AcceptorId, float] = {}
 
     def observe(self, sender: AcceptorId, message: PeerMessage, voters: Collection[AcceptorId], now: float) -> None:
@@ -79,7 +83,7 @@ class ThriftySender:
             to, message = envelope.to, envelope.message
             queue = self._delayed.pop(to, [])
             if queue and type(message) is Heartbeat and type(queue[-1].message) is Heartbeat:
-                queue.pop()
+                queue.pop()  # the new heartbeat supersedes it
             queue.append(envelope)
             if self._can_wait(to, message, now):
                 self._delayed[to] = queue

@@ -283,7 +283,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "keeps a stalled voter in the fastest majority",
-        Edit(_FastestMajority.on_reply, "set(self._responders)", "self._fastest or set(self._responders)"),
+        Edit(_FastestMajority.on_reply, "key=self._answered.__getitem__", "key=lambda _voter: 0"),
         test="tests/sim/test_thrifty_leader.py::test_stalled_voter_delays_one_read_briefly",
     ),
 )

@@ -57,6 +57,12 @@ def test_stalled_voter_is_replaced(thrifty: ThriftySender) -> None:
     assert recipients(thrifty, heartbeat(3)) == [3, 4]
 
 
+def test_stalled_voter_is_replaced_by_one_that_trails_the_fastest(thrifty: ThriftySender) -> None:
+    answer(thrifty, heartbeat_number=3, senders=[3])
+    answer(thrifty, heartbeat_number=2, senders=[4])
+    assert recipients(thrifty, heartbeat(4)) == [3, 4]
+
+
 @pytest.mark.parametrize(
     "message",
     [

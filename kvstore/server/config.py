@@ -75,7 +75,7 @@ def parse_peers(text: str, *, flag: str = "--peers") -> dict[NodeId, Address]:
     peers: dict[NodeId, Address] = {}
     for part in filter(None, (p.strip() for p in text.split(","))):
         number, equals, address = part.partition("=")
-        if not equals or not number.strip().isdigit() or not 0 < int(number) <= NODE_ID_MAX:
+        if not equals or not number.strip().isdecimal() or not 0 < int(number) <= NODE_ID_MAX:
             raise ConfigError(f"{flag}: {part!r} is not ID=HOST:PORT with an ID from 1 to {NODE_ID_MAX}")
         node_id = NodeId(int(number))
         if node_id in peers:
@@ -127,10 +127,10 @@ def parse_retention(mode: str, retention: str) -> HistoryRetention:
         ConfigError: If `retention` is invalid for the mode.
     """
     if mode == "revision":
-        if not retention.isdigit():
+        if not retention.isdecimal():
             raise ConfigError(f"--auto-compaction-retention: {retention!r} is not a number of revisions")
         return HistoryRetention(revisions=int(retention) or None)
-    if retention.isdigit():
+    if retention.isdecimal():
         return HistoryRetention(seconds=int(retention) * _SECONDS_PER_UNIT["h"] or None)
     return HistoryRetention(seconds=parse_duration(retention, flag="--auto-compaction-retention") or None)
 

@@ -91,6 +91,8 @@ def test_explicit_settings_override_defaults() -> None:
             {"node_id": 1, "peers": PEERS, "listen_client": "127.0.0.1:2380"},
             ["--listen-client and --listen-peer", "2380"],
         ),
+        ({"node_id": 1, "peers": "²=a:2"}, ["ID=HOST:PORT"]),
+        ({"auto_compaction_retention": "²"}, ["not a duration"]),
         ({"heartbeat_ms": 0}, ["--heartbeat-ms (0)"]),
         ({"watch_progress_interval": "10"}, ["--watch-progress-interval: '10' is not a duration"]),
         ({"watch_progress_interval": "50ms"}, ["--watch-progress-interval (50ms)", "100ms"]),

@@ -28,7 +28,6 @@ from kvstore.net.http2 import (
 from kvstore.net.tls import Certificate, warn_if_tls
 from kvstore.transport.wire import FRAME_BYTES_MAX, KEEPALIVE_S
 
-_REASON_CHARACTERS_MAX: Final = 1000  # the status text must fit into a header
 _ACK_INTERVAL_S: Final = KEEPALIVE_S / 2
 
 
@@ -128,7 +127,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
 
     def end(self, stream_id: int, status: Code, text: str) -> None:
         """End a call with a gRPC status."""
-        self._calls.end(stream_id, status, text[:_REASON_CHARACTERS_MAX])
+        self._calls.end(stream_id, status, text)
         self._flush_soon()
         self._remove_call(stream_id)
 

@@ -42,6 +42,7 @@ STREAMS_MAX: Final = 2048
 
 _WINDOW_HEADROOM_BYTES: Final = 64 << 10
 _CLOSED_LOCALLY_MAX: Final = 1024  # number of stream ids that `Calls._closed_locally` remembers
+_STATUS_CHARACTERS_MAX: Final = 1000  # even when percent-encoded, this many fit into one HEADERS frame
 _SMALL_FRAME_BYTES: Final = 1024  # shorter DATA frames count toward the flood limit
 _RESET_FLOOD_TOKENS: Final = 10
 _QUOTA_GRANULARITY_BYTES: Final = 1024
@@ -95,11 +96,11 @@ class Calls:
         return stream is None or self._sender.send(stream_id, stream, message)
 
     def end(self, stream_id: int, status: Code = Code.OK, text: str = "") -> None:
-        """End the call with a status, once its queued messages have been sent."""
+        """End the call with a status, once its queued messages have been sent. A long `text` is truncated."""
         stream = self.streams.get(stream_id)
         if stream is None or stream.trailers is not None:
             return
-        if self._sender.end(stream_id, stream, status, text):
+        if self._sender.end(stream_id, stream, status, text[:_STATUS_CHARACTERS_MAX]):
             self._remove(stream_id, stream)
 
     def consume(self, stream_id: int, size: int) -> None:

@@ -130,6 +130,15 @@ def test_error_status_with_and_without_messages():
     assert pair.trailers == {later: {"grpc-status": "14", "grpc-message": "gone"}}
 
 
+def test_long_status_text_fits_one_frame():
+    pair = ClientServerPair()
+    call = pair.call(b"a")
+    pair.exchange()
+    pair.server.calls.end(call, Code.UNIMPLEMENTED, "\N{GRINNING FACE}" * 20_000)  # 12 bytes each, once encoded
+    pair.exchange()  # h2 raises on an oversized frame
+    assert pair.headers[call]["grpc-status"] == str(Code.UNIMPLEMENTED.value)
+
+
 def test_data_in_flight_after_early_end_is_ignored():
     pair = ClientServerPair()
     call = pair.call(b"a", end=False)

@@ -28,6 +28,7 @@ from h2.exceptions import H2Error, ProtocolError
 from h2.settings import SettingCodes
 
 from kvclient._credentials import Credentials, explain_tls_error
+from kvclient._endpoints import split_endpoint
 from kvclient._process import closed_in_child, start_task
 from kvclient._retry import CLOSED_DURING_CALL, TLS_FAILED, Failure, to_error_code
 from kvclient.errors import Code
@@ -515,12 +516,6 @@ class Connection(asyncio.BufferedProtocol):
     def _resume_sending(self) -> None:
         for blocked in [stream for stream in self._streams.values() if stream.unsent]:
             self.send(blocked)
-
-
-def split_endpoint(endpoint: str) -> tuple[str, int]:
-    """Split `host:port`, removing the brackets from an IPv6 address."""
-    host, _, port = endpoint.rpartition(":")
-    return host.strip("[]"), int(port)
 
 
 def _new_http2() -> H2Connection:

@@ -12,9 +12,10 @@ from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._calls import REQUIRE_LEADER
-from kvclient._context import ClientContext, is_host_name
+from kvclient._context import ClientContext
 from kvclient._credentials import Credentials
-from kvclient._grpc import Connection, Metadata, Stream, split_endpoint
+from kvclient._endpoints import is_host_name, split_endpoint
+from kvclient._grpc import Connection, Metadata, Stream
 from kvclient._process import run_in_thread, start_task, unpatched
 from kvclient._retry import AUTH_DISABLED, AUTH_FAILED, CLOSED_DURING_CALL, TLS_FAILED, Failure, is_stale_token
 from kvclient.errors import ClientClosed, Code

@@ -8,8 +8,9 @@ from typing import Self, Unpack
 from kvclient import _calls
 from kvclient._calls import RangeOptions, Scan
 from kvclient._connection import ConnectionManager
-from kvclient._context import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext
+from kvclient._context import DEFAULT_TIMEOUT_S, ClientContext
 from kvclient._credentials import Credentials
+from kvclient._endpoints import DEFAULT_ENDPOINT
 from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall
 from kvclient._update import AsyncUpdater, update_async
 from kvclient.auth import AsyncAuth

@@ -14,7 +14,8 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._bridge import Runner
 from kvclient._calls import REQUIRE_LEADER, Call, range_
 from kvclient._connection import ConnectionManager
-from kvclient._context import EndpointSelector, remaining_s
+from kvclient._context import remaining_s
+from kvclient._endpoints import EndpointSelector
 from kvclient._process import run_in_thread
 from kvclient._retry import Failure, decide_retry, more_informative, to_error
 from kvclient.errors import Code, FutureRevision, NoLeader

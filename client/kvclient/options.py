@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any, Final, TypedDict, cast
 from urllib.parse import parse_qsl, unquote
 
-from kvclient._context import DEFAULT_ENDPOINT
+from kvclient._endpoints import DEFAULT_ENDPOINT
 
 __all__ = ["ClientOptions"]
 

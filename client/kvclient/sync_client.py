@@ -15,8 +15,9 @@ from kvclient import _calls
 from kvclient._bridge import Bridge
 from kvclient._calls import Call, RangeOptions, Scan
 from kvclient._connection import ConnectionManager
-from kvclient._context import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, ClientContext, remaining_s
+from kvclient._context import DEFAULT_TIMEOUT_S, ClientContext, remaining_s
 from kvclient._credentials import Credentials
+from kvclient._endpoints import DEFAULT_ENDPOINT
 from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall, can_pipeline
 from kvclient._session.pipeline import StreamUnsupported
 from kvclient._update import Updater, update

@@ -20,7 +20,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvclient._bridge import Runner
 from kvclient._calls import REQUIRE_LEADER, parse_key_value, status
 from kvclient._connection import ConnectionManager
-from kvclient._context import EndpointSelector
+from kvclient._endpoints import EndpointSelector
 from kvclient._grpc import Stream
 from kvclient._retry import (
     COMPACTED,

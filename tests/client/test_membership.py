@@ -4,7 +4,8 @@ import json
 
 import pytest
 from kvclient import Client, FailedPrecondition, InvalidArgument, Member, NotFound, Unavailable
-from kvclient._context import ClientContext, EndpointSelector
+from kvclient._context import ClientContext
+from kvclient._endpoints import EndpointSelector
 
 from tests.client.cli.runner import CliRunner, error_line
 from tests.waiting import WAIT_S, until_blocking

@@ -19,7 +19,8 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from kvproto.session_pb2 import ClientBatch, Leader, ServerBatch
 
-from kvclient._context import ClientContext, EndpointSelector, is_host_name
+from kvclient._context import ClientContext
+from kvclient._endpoints import EndpointSelector, is_host_name
 from kvclient._grpc import Stream
 from kvclient._pool import ConnectionPool
 from kvclient._process import start_task

@@ -5,7 +5,8 @@ from typing import BinaryIO
 
 import click
 
-from kvclient._context import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S
+from kvclient._context import DEFAULT_TIMEOUT_S
+from kvclient._endpoints import DEFAULT_ENDPOINT
 from kvclient.cli import render
 from kvclient.cli.auth import auth, role, user
 from kvclient.cli.bench import bench

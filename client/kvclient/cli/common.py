@@ -14,7 +14,7 @@ from typing import Any, Final, NoReturn
 
 import click
 
-from kvclient._context import parse_endpoints
+from kvclient._endpoints import parse_endpoints
 from kvclient._retry import validate_timeout
 from kvclient.cli.credentials import Credentials
 from kvclient.errors import KvError, UnknownOutcome

@@ -6,11 +6,11 @@ A *hint* is a leader address that a server advertises. A bad hint is one that di
 from random import Random
 
 import pytest
-from kvclient._context import (
+from kvclient._context import ClientContext
+from kvclient._endpoints import (
     BAD_HINT_ENDPOINT_TTL_S,
     BAD_HINT_TTL_S,
     BAD_HINTS_MAX,
-    ClientContext,
     EndpointSelector,
     parse_endpoints,
 )

@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from kvclient import _process
 from kvclient._connection import ConnectionManager
-from kvclient._process import check_fork, unpatched, uses_gevent
+from kvclient._process import check_fork, unpatched_by_gevent, uses_gevent
 from kvclient._retry import BACKOFF_MAX_S
 from kvclient._session.pending import PendingCall
 from kvclient._session.pipeline import StreamUnsupported
@@ -29,10 +29,9 @@ T = TypeVar("T")
 
 _SIGNAL_POLL_S: Final = 0.5  # a signal that arrives just as the main thread blocks is handled only when it wakes
 
-# The standard library's originals, even if gevent has monkey-patched them.
-_new_lock = unpatched("_thread", "allocate_lock")
-_new_reentrant_lock = unpatched("_thread", "RLock")
-_sleep = unpatched("time", "sleep")
+_new_lock = unpatched_by_gevent("_thread", "allocate_lock")
+_new_reentrant_lock = unpatched_by_gevent("_thread", "RLock")
+_sleep = unpatched_by_gevent("time", "sleep")
 
 
 class Runner(Protocol):
@@ -248,7 +247,7 @@ class _Selector(getattr(selectors, "PollSelector", selectors.SelectSelector)):  
     """
 
     if hasattr(selectors, "PollSelector"):
-        _selector_cls = unpatched("select", "poll")
+        _selector_cls = unpatched_by_gevent("select", "poll")
 
     def __init__(self) -> None:
         super().__init__()
@@ -269,8 +268,8 @@ class _GreenletLock:
         self._event = importlib.import_module("gevent.event").Event()
         self._hub = sys.modules["gevent"].get_hub()  # gevent's event loop for this thread
 
-    def acquire(self, _blocking: bool, timeout_s: float) -> bool:
-        return bool(self._event.wait(timeout_s))
+    def acquire(self, *, timeout: float) -> bool:
+        return bool(self._event.wait(timeout))
 
     def release(self) -> None:
         if self._hub.loop is not None:  # None once the greenlet's thread has ended
@@ -296,7 +295,7 @@ class _Waiter:
             self.lock.acquire()
 
     def wait(self) -> None:
-        while not self.lock.acquire(True, -1 if self.wakes_next else _SIGNAL_POLL_S):
+        while not self.lock.acquire(timeout=-1 if self.wakes_next else _SIGNAL_POLL_S):
             if self.pid != os.getpid():  # unlike threads, greenlets live on in a child
                 message = "the process forked during the call, which continues in the parent"
                 raise UnknownOutcome(code=Code.CANCELLED, message=message, endpoint="kvclient")

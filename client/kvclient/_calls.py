@@ -178,9 +178,9 @@ def transaction(builder: TransactionBuilder) -> Call[TxnResult]:
     """Build a Txn call, which counts as a read if both branches contain only `Get`."""
     namespace = builder.namespace
     request = rpc.TxnRequest(
-        compare=map(_encode_comparison, _add_prefix(builder.comparisons, namespace)),
-        success=map(_encode_operation, _add_prefix(builder.success, namespace)),
-        failure=map(_encode_operation, _add_prefix(builder.failure, namespace)),
+        compare=map(_encode_comparison, _add_namespace(builder.comparisons, namespace)),
+        success=map(_encode_operation, _add_namespace(builder.success, namespace)),
+        failure=map(_encode_operation, _add_namespace(builder.failure, namespace)),
     )
     is_read = all(isinstance(operation, Get) for operation in (*builder.success, *builder.failure))
     return Call("/etcdserverpb.KV/Txn", request, rpc.TxnResponse, partial(_parse_txn, namespace), is_read=is_read)
@@ -196,18 +196,18 @@ def compare_and_swap(key: Text, expected: Text | None, new: Text, lease: int = 0
 # Namespaces: key prefixes that are added to requests and removed from results
 
 
-def _add_prefix(items: list[_Keyed], namespace: bytes) -> list[_Keyed]:
+def _add_namespace(items: list[_Keyed], namespace: bytes) -> list[_Keyed]:
     return [replace(item, key=namespace + to_bytes(item.key)) for item in items] if namespace else items
 
 
-def strip_key(kv: KeyValue, namespace: bytes) -> KeyValue:
+def strip_namespace(kv: KeyValue, namespace: bytes) -> KeyValue:
     """Remove the prefix `namespace` from a key."""
     return replace(kv, key=kv.key.removeprefix(namespace)) if namespace else kv
 
 
-def strip_keys(result: RangeResult, namespace: bytes) -> RangeResult:
+def strip_namespace_from_range(result: RangeResult, namespace: bytes) -> RangeResult:
     """Remove the prefix `namespace` from every key."""
-    return replace(result, kvs=tuple(strip_key(kv, namespace) for kv in result)) if namespace else result
+    return replace(result, kvs=tuple(strip_namespace(kv, namespace) for kv in result)) if namespace else result
 
 
 # Protobuf conversion
@@ -266,7 +266,7 @@ def _parse_operation(response: rpc.ResponseOp, namespace: bytes) -> OperationRes
         case "response_put":
             return parse_put(response.response_put)
         case "response_range":
-            return strip_keys(_parse_range(response.response_range), namespace)
+            return strip_namespace_from_range(_parse_range(response.response_range), namespace)
         case "response_delete_range":
             return _parse_delete(response.response_delete_range)
         case kind:

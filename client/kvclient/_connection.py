@@ -88,16 +88,16 @@ class ConnectionManager:
         return pipeline if pipeline.is_supported else None
 
     @property
-    def is_open(self) -> bool:
+    def is_stream_open(self) -> bool:
         """Whether the session stream is open. May be stale when read from another thread."""
         pipeline = self._pipeline
         return pipeline is not None and pipeline.is_open
 
     async def run(self, call: Call[T], timeout_s: float | None) -> T:
         """Execute a key-value call, on the session stream if possible. None means the client's default timeout."""
-        timeout_s = self.context.timeout(timeout_s)
+        timeout_s = self.context.timeout_or_default(timeout_s)
         pipeline = self.pipeline()
-        if pipeline is None or not can_pipeline(call, is_open=pipeline.is_open):
+        if pipeline is None or not can_pipeline(call, is_stream_open=pipeline.is_open):
             return await self.run_unary(call, timeout_s)
         loop = pipeline.loop
         pending = PendingCall.from_call(call, deadline=loop.time() + timeout_s, future=loop.create_future())
@@ -144,7 +144,7 @@ class ConnectionManager:
         cluster = self.context.cluster
         required_id = cluster_id or (0 if call.is_read else cluster.id)
         retries = self.context.new_retry_state(is_read=call.is_read, is_idempotent=is_idempotent, timeout_s=timeout_s)
-        attempt = retries.first()
+        attempt = retries.first_attempt()
         running: dict[asyncio.Task[bytes | Failure], str] = {}
         try:
             while True:
@@ -174,7 +174,7 @@ class ConnectionManager:
                 cluster.observe(parse_new_cluster_id(result), endpoint=attempt.endpoint)
                 attempt = retries.next_attempt(result, now=time.monotonic())
         finally:
-            self.context.preferred = retries.preferred
+            self.context.preferred_index = retries.preferred_index
             if running:
                 for task in running:
                     task.cancel()
@@ -192,9 +192,9 @@ class ConnectionManager:
     async def call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T | Failure:
         """Send `call` to one specific endpoint. The only retry is the one after a new login."""
         deadline = time.monotonic() + timeout_s
-        response = await self._send(call, Attempt(endpoint, 0.0, timeout_s))
+        response = await self._send(call, Attempt(endpoint, timeout_s=timeout_s))
         if isinstance(response, Failure) and is_stale_token(response):
-            response = await self._send(call, Attempt(endpoint, 0.0, remaining_s(deadline, time.monotonic())))
+            response = await self._send(call, Attempt(endpoint, timeout_s=remaining_s(deadline, time.monotonic())))
         return _decode(call, response, endpoint)
 
     async def _send(

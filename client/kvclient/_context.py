@@ -85,7 +85,7 @@ class ClientContext:
             raise ValueError("refresh_members with a password needs TLS, to verify the servers that it discovers")
         self._advertised: set[str] = set()
         self.timeout_s = validate_timeout(timeout_s)
-        self.preferred = 0  # index of the endpoint to try first
+        self.preferred_index = 0  # the endpoint to try first
         self.cluster = ClusterIdentity()
         self.single_endpoint = len(self.endpoints) == 1 and refresh_interval_s is None
         share_s = timeout_s / (len(self.endpoints) + 1)  # leaves time to try every endpoint, and one of them again
@@ -106,10 +106,10 @@ class ClientContext:
         advertised = self.trusted_addresses(urls)
         if not advertised:
             return
-        preferred = self.endpoints[self.preferred % len(self.endpoints)]
+        preferred = self.endpoints[self.preferred_index % len(self.endpoints)]
         departed, self._advertised = self._advertised.difference(advertised), set(advertised)
         self.endpoints[:] = dict.fromkeys(e for e in self.endpoints + advertised if e not in departed)
-        self.preferred = self.endpoints.index(preferred) if preferred in self.endpoints else 0
+        self.preferred_index = self.endpoints.index(preferred) if preferred in self.endpoints else 0
 
     def trusted_addresses(self, urls: Iterable[str]) -> list[str]:
         """Return as `host:port` those of the URLs, which a server has advertised, that the client may connect to.
@@ -124,7 +124,7 @@ class ClientContext:
             return [address for address in addresses if address in self.endpoints]
         return addresses
 
-    def timeout(self, timeout_s: float | None) -> float:
+    def timeout_or_default(self, timeout_s: float | None) -> float:
         """Return the validated per-call timeout, or the client's default for None."""
         return self.timeout_s if timeout_s is None else validate_timeout(timeout_s)
 
@@ -138,8 +138,8 @@ class ClientContext:
             is_read=is_read,
             is_idempotent=is_idempotent,
             endpoints=self.endpoints,
-            first=self.preferred,
-            timeout_s=self.timeout(timeout_s),
+            first_index=self.preferred_index,
+            timeout_s=self.timeout_or_default(timeout_s),
             now=time.monotonic(),
             rng=self.rng,
         )

@@ -76,16 +76,16 @@ def is_host_name(endpoint: str) -> bool:
 
 
 class EndpointSelector:
-    """Chooses the endpoint for the next stream, starting at index `first`.
+    """Chooses the endpoint for the next stream, starting at `first_index`.
 
     Endpoints are tried round-robin, with exponential backoff once all have failed. Servers also send the leader's
     advertised address as a hint, because connecting there saves a hop. That address may be unreachable from the
     client's network or belong to another node, so a hint that did not work is ignored for a while.
     """
 
-    def __init__(self, endpoints: Sequence[str], *, first: int, rng: random.Random) -> None:
+    def __init__(self, endpoints: Sequence[str], *, first_index: int, rng: random.Random) -> None:
         self._endpoints = endpoints
-        self.index = first % len(endpoints)
+        self.index = first_index % len(endpoints)
         self._rng = rng
         self._failures = 0
         self._bad_hints: dict[str, float] = {}

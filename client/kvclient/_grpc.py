@@ -41,7 +41,7 @@ FRAME_BYTES_MAX: Final = 120 << 10
 STREAMS_MAX: Final = 128  # per connection, because h2 visits all streams whenever it opens one
 
 # A silent server is sent a probe, sooner if a response or event is awaited.
-TICK_S: Final = 0.25
+LIVENESS_TICK_S: Final = 0.25
 PROBE_AFTER_S: Final = 0.75
 IDLE_PROBE_AFTER_S: Final = 10.0  # a connection without any stream is closed instead
 PROBE_TIMEOUT_S: Final = 1.0  # if a probe is unanswered this long, calls that are safe to repeat move elsewhere
@@ -50,10 +50,11 @@ SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe gets extra time for the data a
 
 _FRAME_HEADER: Final = struct.Struct(">BHBBL")  # length (high byte, low bytes), type, flags, stream id
 _FRAME_HEADER_BYTES: Final = _FRAME_HEADER.size
+_TYPE_OFFSET: Final = 3  # within the frame header
 _MESSAGE_HEADER_BYTES: Final = 5  # compression flag, length (4 bytes)
 _DATA, _SETTINGS, _GOAWAY, _WINDOW_UPDATE = 0, 4, 7, 8  # frame types
 _END_STREAM, _PADDED = 1, 8  # flags of a DATA frame
-_GOAWAY_TEXT: Final = slice(8, 300)  # of the payload: follows the last stream id and the error code
+_GOAWAY_DEBUG_DATA: Final = slice(8, 300)  # in the payload, it follows the last stream id and the error code
 _TLS_ALERT: Final = b"\x15\x03"  # the first bytes of a TLS alert record
 _STREAM_ID_MAX: Final = 2**31 - 1
 _HTTP_STATUSES: Final = {b"401": Code.UNAUTHENTICATED, b"404": Code.UNIMPLEMENTED} | dict.fromkeys(
@@ -92,10 +93,10 @@ class Stream:
         self.unsent: deque[bytes | memoryview] = deque()
         self.is_request_complete = False
         self._connection = connection
-        self._header = b""  # of the message that is being received
-        self._body = io.BytesIO()  # unlike a bytearray, it becomes bytes without a copy
+        self._message_header = b""
+        self._message_body = io.BytesIO()  # unlike a bytearray, it becomes bytes without a copy
         self._messages: deque[bytes] = deque()
-        self._unacknowledged_bytes = 0
+        self._window_used_bytes = 0
         self._has_ended = False
         self._failure: Failure | None = None
         self._reader: asyncio.Future[None] | None = None
@@ -119,7 +120,7 @@ class Stream:
         while not self._messages:
             if self._has_ended:
                 return self._failure
-            self._acknowledge()
+            self._replenish_window()
             self._reader = self._connection.loop.create_future()
             await self._reader
         return self._messages.popleft()
@@ -148,28 +149,29 @@ class Stream:
 
     def on_data(self, data: memoryview, flow_controlled_bytes: int) -> None:
         """Split response data into messages. The caller may reuse the buffer afterwards."""
-        self._unacknowledged_bytes += flow_controlled_bytes
-        if self._unacknowledged_bytes > STREAM_WINDOW_BYTES:
+        self._window_used_bytes += flow_controlled_bytes
+        if self._window_used_bytes > STREAM_WINDOW_BYTES:
             self.fail(Code.INTERNAL, "the server exceeded the flow control window")
         start = 0
         while start < len(data) and not self._has_ended:
-            body_start = start + _MESSAGE_HEADER_BYTES - len(self._header)
-            self._header += data[start:body_start]
-            if self._header[0]:
+            body_start = start + _MESSAGE_HEADER_BYTES - len(self._message_header)
+            self._message_header += data[start:body_start]
+            if self._message_header[0]:
                 self.fail(Code.INTERNAL, "malformed response: not an uncompressed gRPC message")
                 return
-            start = body_start + int.from_bytes(self._header) - self._body.tell()
-            self._body.write(data[body_start:start])
-            if start > len(data):
+            end = body_start + int.from_bytes(self._message_header) - self._message_body.tell()
+            self._message_body.write(data[body_start:end])
+            if end > len(data):  # the header or the body continues in the next frame
                 break
-            message, self._header, self._body = self._body.getvalue(), b"", io.BytesIO()
+            start, message = end, self._message_body.getvalue()
+            self._message_header, self._message_body = b"", io.BytesIO()
             if self.on_message is not None:
                 self.on_message(message)
             else:
                 self._messages.append(message)
                 self._wake_reader()
-        if not self._messages:
-            self._acknowledge()
+        if not self._messages:  # otherwise `read` does this later, so that a slow reader slows the server down
+            self._replenish_window()
 
     def on_headers(self, headers: dict[bytes, bytes], *, is_last: bool) -> None:
         """End the RPC if the response's headers or trailers contain its status."""
@@ -181,15 +183,15 @@ class Stream:
         elif status != b"0":
             message = " ".join(unquote(headers.get(b"grpc-message", b"")).split())
             self.fail(to_error_code(int(status[:9])) if status.isdigit() else Code.UNKNOWN, message)
-        elif self._header:
+        elif self._message_header:
             self.fail(Code.INTERNAL, "malformed response: truncated message")
         elif is_last:
             self._end(None, reset=bool(self.unsent) or not self.is_request_complete)
 
-    def _acknowledge(self) -> None:
-        if self._unacknowledged_bytes >= STREAM_WINDOW_BYTES // 4 and not self._has_ended:
-            self._connection.acknowledge(self.id, self._unacknowledged_bytes)
-            self._unacknowledged_bytes = 0
+    def _replenish_window(self) -> None:
+        if self._window_used_bytes >= STREAM_WINDOW_BYTES // 4 and not self._has_ended:
+            self._connection.send_window_update(self.id, self._window_used_bytes)
+            self._window_used_bytes = 0
 
     def _end(self, failure: Failure | None, *, reset: bool) -> None:
         self._has_ended, self._failure = True, failure
@@ -234,12 +236,12 @@ class Connection(asyncio.BufferedProtocol):
         self._streams_max = 0
         self._is_draining = False
         self._flush_scheduled = False
-        self._unacknowledged_bytes = 0
-        self._handshake_s = 0.0
-        # The next three fields count from the last time that anything was received.
+        self._window_used_bytes = 0
+        self._handshake_duration_s = 0.0
+        # The next three fields are reset whenever anything is received.
         self._silent_s = 0.0
         self._probe_timeout_at_s: float | None = None
-        self._unanswered_bytes = 0
+        self._bytes_sent_since_receive = 0
         self.task = start_task(self._run(family))
 
     @property
@@ -297,7 +299,7 @@ class Connection(asyncio.BufferedProtocol):
             with closed_in_child(sock):
                 await self._connect(sock)
                 while not self._closed.done():
-                    await asyncio.wait([self._closed], timeout=TICK_S)
+                    await asyncio.wait([self._closed], timeout=LIVENESS_TICK_S)
                     self._check_liveness()
         except (OSError, ValueError) as error:  # ValueError: `ssl` rejects the host name
             self.close(f"cannot connect: {_describe(error)}")
@@ -328,22 +330,29 @@ class Connection(asyncio.BufferedProtocol):
         """Probe a silent server. Counts ticks instead of time, so that a pause of this process does not count."""
         if self.failure is not None or not self.handshake.done():
             return
-        self._silent_s += TICK_S
+        self._silent_s += LIVENESS_TICK_S
         if not self._streams and self._silent_s >= IDLE_PROBE_AFTER_S:
             self.drain()
         elif self._probe_timeout_at_s is None:
-            is_waiting = self._unanswered_bytes or any(not stream.on_message for stream in self._streams.values())
-            if self._silent_s >= (PROBE_AFTER_S if is_waiting else IDLE_PROBE_AFTER_S):
-                delay_s = min(self._handshake_s, PROBE_TIMEOUT_S) + self._unanswered_bytes / SLOW_LINK_BYTES_PER_S
-                self._probe_timeout_at_s = self._silent_s + PROBE_TIMEOUT_S + delay_s // TICK_S * TICK_S
-                # Servers must acknowledge even empty settings. etcd would disconnect a client that sent PINGs so often.
-                self._h2.update_settings({})
-                self._flush()
+            # A stream with `on_message` awaits data only after it has sent some. Any other stream always does.
+            has_reader = any(not stream.on_message for stream in self._streams.values())
+            awaits_data = has_reader or self._bytes_sent_since_receive > 0
+            if self._silent_s >= (PROBE_AFTER_S if awaits_data else IDLE_PROBE_AFTER_S):
+                self._send_probe()
         elif self._silent_s >= self._probe_timeout_at_s:
             self.drain()
             for stream in list(self._streams.values()):
                 if stream.is_repeatable or self._silent_s >= self._probe_timeout_at_s + DEAD_AFTER_S:
                     stream.fail(Code.UNAVAILABLE, "the server is not responding")
+
+    def _send_probe(self) -> None:
+        latency_s = min(self._handshake_duration_s, PROBE_TIMEOUT_S)
+        upload_s = self._bytes_sent_since_receive / SLOW_LINK_BYTES_PER_S
+        extra_ticks = (latency_s + upload_s) // LIVENESS_TICK_S
+        self._probe_timeout_at_s = self._silent_s + PROBE_TIMEOUT_S + extra_ticks * LIVENESS_TICK_S
+        # Servers must acknowledge even empty settings. etcd would disconnect a client that sent PINGs so often.
+        self._h2.update_settings({})
+        self._flush()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the HTTP/2 preface."""
@@ -383,7 +392,7 @@ class Connection(asyncio.BufferedProtocol):
                     chunk = view[:size]
                     unsent.appendleft(view[size:])
                 h2.send_data(stream.id, chunk, end_stream=stream.is_request_complete and not unsent)
-                self._unanswered_bytes += len(chunk)
+                self._bytes_sent_since_receive += len(chunk)
                 unflushed_bytes += len(chunk)
                 if unflushed_bytes >= FRAME_BYTES_MAX:  # small buffers are reused, and stay in the CPU's cache
                     unflushed_bytes = 0
@@ -394,9 +403,10 @@ class Connection(asyncio.BufferedProtocol):
             self._flush_scheduled = True
             self.loop.call_soon(self._flush)
 
-    def acknowledge(self, stream_id: int, size_bytes: int) -> None:
+    def send_window_update(self, stream_id: int, size_bytes: int) -> None:
         """Let the server send more data on a stream, or on the connection if `stream_id` is 0."""
-        self._write(_FRAME_HEADER.pack(0, 4, _WINDOW_UPDATE, 0, stream_id) + size_bytes.to_bytes(4))
+        payload = size_bytes.to_bytes(4)
+        self._write(_FRAME_HEADER.pack(0, len(payload), _WINDOW_UPDATE, 0, stream_id) + payload)
 
     def remove(self, stream: Stream, *, reset: bool) -> None:
         """Forget a stream that has ended. With `reset`, send RST_STREAM if the stream is still open."""
@@ -424,16 +434,10 @@ class Connection(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         """Handle received bytes."""
-        self._silent_s, self._probe_timeout_at_s, self._unanswered_bytes = 0.0, None, 0
+        self._silent_s, self._probe_timeout_at_s, self._bytes_sent_since_receive = 0.0, None, 0
         received = self._read_buffer[: self._unparsed_bytes + nbytes]
-        if not self.handshake.done() and len(received) > 3 and received[3] != _SETTINGS:
-            reply = bytes(received)
-            if self._tls and reply[3] == _GOAWAY:  # kvstore's reason for refusing a verified certificate
-                self.close(TLS_FAILED + reply[_FRAME_HEADER_BYTES:][_GOAWAY_TEXT].decode(errors="replace"))
-            elif reply.startswith(_TLS_ALERT) or b"TLS" in reply or b"HTTPS" in reply:
-                self.close(f"{TLS_FAILED}the server requires TLS; use https:// and its CA certificate")
-            else:
-                self.close("the server does not speak gRPC; check the port")
+        if not self.handshake.done() and len(received) > _TYPE_OFFSET and received[_TYPE_OFFSET] != _SETTINGS:
+            self.close(_explain_bad_preface(bytes(received), uses_tls=self._tls is not None))
         if self.failure is None:
             try:
                 self._receive_frames(received)
@@ -452,9 +456,9 @@ class Connection(asyncio.BufferedProtocol):
                 break
             if kind == _DATA:
                 self._on_data(stream_id & _STREAM_ID_MAX, flags, received[body_start:end])
-            elif kind == _GOAWAY and size >= _GOAWAY_TEXT.start:
+            elif kind == _GOAWAY and size >= _GOAWAY_DEBUG_DATA.start:
                 payload = bytes(received[body_start:end])
-                detail = payload[_GOAWAY_TEXT].decode(errors="replace")
+                detail = payload[_GOAWAY_DEBUG_DATA].decode(errors="replace")
                 self._on_goaway(int.from_bytes(payload[:4]) & _STREAM_ID_MAX, detail)
             else:
                 for event in self._h2.receive_data(bytes(received[start:end])):
@@ -471,10 +475,10 @@ class Connection(asyncio.BufferedProtocol):
             if not size or payload[0] >= size:
                 raise ProtocolError("the padding is longer than its frame")
             payload = payload[1 : size - payload[0]]
-        self._unacknowledged_bytes += size
-        if self._unacknowledged_bytes >= CONNECTION_WINDOW_BYTES // 16:
-            self.acknowledge(0, self._unacknowledged_bytes)
-            self._unacknowledged_bytes = 0
+        self._window_used_bytes += size
+        if self._window_used_bytes >= CONNECTION_WINDOW_BYTES // 16:
+            self.send_window_update(0, self._window_used_bytes)
+            self._window_used_bytes = 0
         if stream := self._streams.get(stream_id):
             stream.on_data(payload, size)
             if flags & _END_STREAM:
@@ -507,7 +511,7 @@ class Connection(asyncio.BufferedProtocol):
     def _on_settings(self, event: events.RemoteSettingsChanged) -> None:
         if not self.handshake.done():
             self._streams_max = STREAMS_MAX
-            self._handshake_s = self.loop.time() - self.started_at
+            self._handshake_duration_s = self.loop.time() - self.started_at
             self.handshake.set_result(None)
         if limit := event.changed_settings.get(SettingCodes.MAX_CONCURRENT_STREAMS):
             self._streams_max = min(STREAMS_MAX, limit.new_value)
@@ -539,6 +543,15 @@ def _new_http2() -> H2Connection:
     h2.max_inbound_frame_size = FRAME_BYTES_MAX  # a large frame may arrive together with the settings' acknowledgement
     h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
     return h2
+
+
+def _explain_bad_preface(reply: bytes, *, uses_tls: bool) -> str:
+    """Return the likely reason that a server's first bytes are not a SETTINGS frame."""
+    if uses_tls and reply[_TYPE_OFFSET] == _GOAWAY:  # kvstore explains in this frame why it refuses a certificate
+        return TLS_FAILED + reply[_FRAME_HEADER_BYTES:][_GOAWAY_DEBUG_DATA].decode(errors="replace")
+    if reply.startswith(_TLS_ALERT) or b"TLS" in reply or b"HTTPS" in reply:
+        return f"{TLS_FAILED}the server requires TLS; use https:// and its CA certificate"
+    return "the server does not speak gRPC; check the port"
 
 
 def _describe(error: Exception) -> str:

@@ -16,7 +16,7 @@ from kvclient._context import ClientContext
 from kvclient._credentials import Credentials
 from kvclient._endpoints import is_host_name, split_endpoint
 from kvclient._grpc import Connection, Metadata, Stream
-from kvclient._process import run_in_thread, start_task, unpatched
+from kvclient._process import run_in_thread, start_task, unpatched_by_gevent
 from kvclient._retry import AUTH_DISABLED, AUTH_FAILED, CLOSED_DURING_CALL, TLS_FAILED, Failure, is_stale_token
 from kvclient.errors import ClientClosed, Code
 
@@ -95,19 +95,19 @@ class Channel:
         return max(failures, key=lambda failure: failure.message.startswith(TLS_FAILED), default=None)
 
     async def _resolve(self) -> list[tuple[int, Any]]:
-        """Return the endpoint's current addresses, starting after the one that was used last."""
+        """Return the endpoint's (family, address) pairs, starting after the one that was used last."""
         host, port = split_endpoint(self._endpoint)
         if not is_host_name(self._endpoint):
             return [(socket.AF_INET6 if ":" in host else socket.AF_INET, (host, port))]
         try:
-            # `unpatched` bypasses gevent's monkey patching.
-            records = await run_in_thread(unpatched("socket", "getaddrinfo"), host, port, 0, socket.SOCK_STREAM)
-            self._addresses = list(dict.fromkeys((record[0], record[4]) for record in records))
+            getaddrinfo = unpatched_by_gevent("socket", "getaddrinfo")
+            records = await run_in_thread(getaddrinfo, host, port, socket.AF_UNSPEC, socket.SOCK_STREAM)
+            self._addresses = list(dict.fromkeys((family, address) for family, *_, address in records))
         except OSError:
             if not self._addresses:  # otherwise keep using the previous addresses during a DNS outage
                 raise
         addresses = self._addresses
-        first = next((index + 1 for index, entry in enumerate(addresses) if entry[1] == self._last_address), 0)
+        first = next((index + 1 for index, (_, address) in enumerate(addresses) if address == self._last_address), 0)
         return addresses[first:] + addresses[:first]
 
     def _failure(self, message: str) -> Failure:

@@ -23,7 +23,7 @@ T = TypeVar("T")
 _PAUSE_TIMEOUT_S: Final = 1.0  # a fork goes ahead even if a background thread is stuck
 
 
-def unpatched(module: str, name: str) -> Any:
+def unpatched_by_gevent(module: str, name: str) -> Any:
     """Return an attribute of a standard module as it was before gevent replaced it."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey.get_original(module, name) if monkey else getattr(importlib.import_module(module), name)
@@ -45,7 +45,7 @@ def start_thread(function: Callable[[], None]) -> None:
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - faults)
         function()
 
-    unpatched("_thread", "start_new_thread")(run, ())
+    unpatched_by_gevent("_thread", "start_new_thread")(run, ())
 
 
 async def run_in_thread(function: Callable[..., T], *arguments: Any) -> T:

@@ -32,7 +32,7 @@ TLS_FAILED = "TLS handshake failed: "
 AUTH_DISABLED = "etcdserver: authentication is not enabled"
 AUTH_FAILED = "etcdserver: authentication failed"
 PERMISSION_DENIED = "etcdserver: permission denied"
-STALE_TOKEN = (
+STALE_TOKEN_MESSAGES = (
     "etcdserver: invalid auth token",
     "etcdserver: user name is empty",
     "etcdserver: revision of auth store is old",
@@ -48,7 +48,7 @@ _CLUSTER_CHANGED = re.compile(r"kvstore: cluster id changed from [0-9a-f]+ to ([
 _ERRORS_BY_MESSAGE: dict[str, type[KvError]] = {
     COMPACTED: errors.Compacted,
     "etcdserver: mvcc: required revision is a future revision": errors.FutureRevision,
-    **dict.fromkeys(STALE_TOKEN, errors.Unauthenticated),
+    **dict.fromkeys(STALE_TOKEN_MESSAGES, errors.Unauthenticated),
 }
 
 # Codes with which a server rejects a request. Two of them are ambiguous: see `_is_rejection`.
@@ -154,7 +154,7 @@ def parse_new_cluster_id(failure: Failure) -> int:
 
 def is_stale_token(failure: Failure) -> bool:
     """Return whether the server rejected a request because its token is missing or no longer valid."""
-    return failure.message in STALE_TOKEN
+    return failure.message in STALE_TOKEN_MESSAGES
 
 
 def is_access_denied(failure: Failure) -> bool:
@@ -162,8 +162,8 @@ def is_access_denied(failure: Failure) -> bool:
     return _is_rejection(failure) and isinstance(to_error(failure), errors.Unauthenticated | errors.PermissionDenied)
 
 
-def more_informative(earlier: Failure | None, later: Failure) -> Failure:
-    """Choose the failure to report. A TLS error is not hidden by a server that is down, nor any error by a timeout."""
+def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure:
+    """Choose the failure to report: a server's or TLS error first, then a failure to connect, then a timeout."""
 
     def rank(failure: Failure) -> int:
         if failure.code is Code.DEADLINE_EXCEEDED:
@@ -215,12 +215,12 @@ class Attempt:
     """One attempt of a call: sleep for `backoff_s`, then send to `endpoint` with a timeout of `timeout_s`."""
 
     endpoint: str
-    backoff_s: float
     timeout_s: float
+    backoff_s: float = 0.0
 
 
 class RetryState:
-    """Schedules the attempts of one call, starting with the endpoint at index `first`.
+    """Schedules the attempts of one call, starting with the endpoint at `first_index`.
 
     A write attempt gets all the remaining time, because timing out early would make its outcome unknown. An attempt
     of a read or an idempotent write gets a share, so that an unresponsive endpoint leaves time for the others.
@@ -231,7 +231,7 @@ class RetryState:
         *,
         is_read: bool,
         endpoints: Sequence[str],
-        first: int,
+        first_index: int,
         timeout_s: float,
         now: float,
         rng: Random,
@@ -240,20 +240,20 @@ class RetryState:
         self._is_idempotent = is_idempotent
         self._is_read = is_read
         self._endpoints = endpoints
-        self._index = first % len(endpoints)
+        self._index = first_index % len(endpoints)
         self.deadline = now + timeout_s
         self._rng = rng
-        self._failures = 0
+        self._failure_count = 0
         self._started_at = now
-        self._reported: Failure | None = None
-        self._in_doubt: KvError | None = None  # set once an attempt of an idempotent write may have been applied
+        self._failure_to_report: Failure | None = None
+        self._unknown_outcome: KvError | None = None  # set once an attempt of an idempotent write may have been applied
 
     @property
-    def preferred(self) -> int:
+    def preferred_index(self) -> int:
         """The index of the endpoint that the client's next call should try first."""
         return self._index
 
-    def first(self) -> Attempt:
+    def first_attempt(self) -> Attempt:
         """Return the first attempt."""
         return self._attempt(backoff_s=0.0, now=self._started_at)
 
@@ -262,22 +262,22 @@ class RetryState:
         decision = decide_retry(failure, is_read=self._is_read)
         if decision.switch_endpoint:
             self._index = (self._index + 1) % len(self._endpoints)
-        self._failures += 1
-        tried_all = self._failures >= len(self._endpoints)
+        self._failure_count += 1
+        tried_all = self._failure_count >= len(self._endpoints)
         if self._is_idempotent and isinstance(decision.error, errors.UnknownOutcome) and not _was_closed(failure):
-            self._in_doubt = decision.error
-        elif self._in_doubt and isinstance(decision.error, errors.ClusterChanged):
+            self._unknown_outcome = decision.error
+        elif self._unknown_outcome and isinstance(decision.error, errors.ClusterChanged):
             raise failure.as_error(errors.ClusterChangedUnknownOutcome)
         elif decision.retry is Retry.NEVER or (decision.retry is Retry.UNTRIED_ENDPOINT and tried_all):
             raise decision.error
-        self._reported = more_informative(self._reported, failure)
+        self._failure_to_report = more_informative_failure(self._failure_to_report, failure)
         spare_s = self.deadline - now - (0.0 if self._is_read else WRITE_RETRY_MARGIN_S)
         if spare_s < BACKOFF_INITIAL_S:
-            raise self._in_doubt or to_error(self._reported)
-        return self._attempt(backoff_s=min(backoff_delay_s(self._rng, self._failures - 1), spare_s / 2), now=now)
+            raise self._unknown_outcome or to_error(self._failure_to_report)
+        return self._attempt(backoff_s=min(backoff_delay_s(self._rng, self._failure_count - 1), spare_s / 2), now=now)
 
     def _attempt(self, *, backoff_s: float, now: float) -> Attempt:
         remaining_s = self.deadline - now - backoff_s
-        untried = max(1, len(self._endpoints) - self._failures)
+        untried = max(1, len(self._endpoints) - self._failure_count)
         timeout_s = remaining_s / untried if self._is_read or self._is_idempotent else remaining_s
         return Attempt(endpoint=self._endpoints[self._index], backoff_s=backoff_s, timeout_s=timeout_s)

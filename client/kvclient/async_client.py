@@ -119,7 +119,7 @@ class AsyncClient:
         if pipeline is None or revision or serializable or len(key) > REQUEST_BYTES_MAX:
             return await self._connections.run(_calls.get(key, revision=revision, serializable=serializable), timeout)
         loop = pipeline.loop  # much cheaper than asyncio.get_running_loop()
-        deadline = loop.time() + self._context.timeout(timeout)
+        deadline = loop.time() + self._context.timeout_or_default(timeout)
         call = PendingCall.get(to_bytes(key), deadline=deadline, future=loop.create_future())
         result: KeyValue | None = await self._connections.run_pipelined(pipeline, call)
         return result
@@ -156,13 +156,13 @@ class AsyncClient:
         """Create a watch on a key or prefix, for use with `async with`. See `Client.watch`."""
         key_range = prefix_range(key) if prefix else single_key(key)
         cursor = WatchCursor(key_range, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes)
-        return AsyncWatch(self._connections, cursor, timeout_s=self._context.timeout(timeout))
+        return AsyncWatch(self._connections, cursor, timeout_s=self._context.timeout_or_default(timeout))
 
     def mirror(
         self, prefix: Text, *, check_interval: float = CHECK_INTERVAL_S, timeout: float | None = None
     ) -> AsyncMirror:
         """Create a local, read-only mapping of a prefix, kept current by a watch. See `Client.mirror`."""
-        timeout_s = self._context.timeout(timeout)
+        timeout_s = self._context.timeout_or_default(timeout)
         updater = MirrorUpdater(self._connections, prefix, interval_s=check_interval, timeout_s=timeout_s)
         return AsyncMirror(updater)
 
@@ -176,11 +176,11 @@ class AsyncClient:
             if lease:
                 raise ValueError("lease and ttl are mutually exclusive")
             write = partial(_calls.put, key, value)
-            return await write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout))
+            return await write_with_ttl(self._connections, ttl, write, self._context.timeout_or_default(timeout))
         if lease:
             return await self._connections.run(_calls.put(key, value, lease=lease), timeout)
         key, value = to_bytes(key), to_bytes(value)
-        timeout_s = self._context.timeout(timeout)
+        timeout_s = self._context.timeout_or_default(timeout)
         pipeline = self._connections.pipeline()
         if pipeline is None or len(key) + len(value) > REQUEST_BYTES_MAX:
             return await self._connections.run_unary(_calls.put(key, value), timeout_s)
@@ -207,12 +207,12 @@ class AsyncClient:
         """Set `key` to `new` if its value is `expected`, and return True if so. See `Client.compare_and_swap`."""
         if ttl:
             write = partial(_calls.compare_and_swap, key, expected, new)
-            return await write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout))
+            return await write_with_ttl(self._connections, ttl, write, self._context.timeout_or_default(timeout))
         return await self._connections.run(_calls.compare_and_swap(key, expected, new), timeout)
 
     async def update(self, key: Text, function: AsyncUpdater, *, timeout: float | None = None) -> bytes | None:
         """Atomically replace a key's value with `function(value)`, which may be a coroutine. See `Client.update`."""
-        return await update_async(self, key, function, self._context.timeout(timeout))
+        return await update_async(self, key, function, self._context.timeout_or_default(timeout))
 
     def txn(self) -> "AsyncTransaction":
         """Start building a transaction: `await client.txn().when(...).then(...).commit()`.
@@ -231,23 +231,25 @@ class AsyncClient:
 
     def lease(self, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> AsyncLease:
         """Create an automatically renewed lease, for use with `async with`. See `Client.lease`."""
-        return AsyncLease(self._connections, ttl_s=ttl, timeout_s=self._context.timeout(timeout))
+        return AsyncLease(self._connections, ttl_s=ttl, timeout_s=self._context.timeout_or_default(timeout))
 
     def lock(
         self, name: Text, ttl: int = DEFAULT_TTL_S, *, wait: float | None = None, timeout: float | None = None
     ) -> AsyncLock:
         """Create a distributed lock, for use with `async with`. See `Client.lock`."""
-        return AsyncLock(self._connections, name, ttl_s=ttl, wait_s=wait, timeout_s=self._context.timeout(timeout))
+        return AsyncLock(
+            self._connections, name, ttl_s=ttl, wait_s=wait, timeout_s=self._context.timeout_or_default(timeout)
+        )
 
     def election(self, name: Text, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> AsyncElection:
         """Create a handle for a leader election. See `Client.election`."""
-        return AsyncElection(self._connections, name, ttl_s=ttl, timeout_s=self._context.timeout(timeout))
+        return AsyncElection(self._connections, name, ttl_s=ttl, timeout_s=self._context.timeout_or_default(timeout))
 
     # Cluster
 
     async def status(self, *, timeout: float | None = None) -> tuple[EndpointStatus, ...]:
         """Return the status of every endpoint. See `Client.status`."""
-        return await self._connections.fetch_statuses(self._context.timeout(timeout))
+        return await self._connections.fetch_statuses(self._context.timeout_or_default(timeout))
 
     async def members(self, *, serializable: bool = False, timeout: float | None = None) -> tuple[Member, ...]:
         """Return the cluster members. See `Client.members`."""

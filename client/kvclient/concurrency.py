@@ -16,7 +16,7 @@ from typing import Self
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._bridge import Runner
-from kvclient._calls import Call, parse_key_value, strip_key
+from kvclient._calls import Call, parse_key_value, strip_namespace
 from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
 from kvclient._retry import TIMEOUT_MAX_S
@@ -49,8 +49,10 @@ __all__ = [
 ]
 
 _TXN_METHOD = "/etcdserverpb.KV/Txn"
-_OUTAGE_MIN_S = 0.5  # with less time than this, an unanswered `acquire` returns False instead of reporting an outage
-_LEAVE_QUEUE_S = 0.1  # time reserved for deleting the key of a waiter that gives up, since its process may then exit
+# If the server does not answer an `acquire` whose timeout is shorter than this, it returns False instead of raising.
+_MIN_WAIT_TO_REPORT_OUTAGE_S = 0.5
+# A waiter gives up this much before its deadline, so that it can delete its key before its process may exit.
+_LEAVE_QUEUE_RESERVE_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +202,7 @@ class AsyncLock(AsyncLeaseHolder):
         """Implement `acquire`. `owner` is unique to this attempt, so that its cleanup cannot undo another one."""
         if wait_s is None or wait_s == -1:
             if blocking:
-                await self._join_queue(owner, wait_s=self._wait_s, timeout_s=self._timeout_s)
+                await self._enqueue_and_wait(owner, wait_s=self._wait_s, timeout_s=self._timeout_s)
                 return True
             wait_s = 0
         elif not blocking:
@@ -210,18 +212,19 @@ class AsyncLock(AsyncLeaseHolder):
         # A wait of 0 only rules out waiting for another holder. The requests still get the usual timeout.
         timeout_s = wait_s if 0 < wait_s < TIMEOUT_MAX_S else self._timeout_s
         try:
-            await self._join_queue(owner, wait_s=wait_s, timeout_s=timeout_s)
+            await self._enqueue_and_wait(owner, wait_s=wait_s, timeout_s=timeout_s)
         except NotAcquired:
             return False
         return True
 
-    async def _join_queue(self, owner: object, *, wait_s: float | None, timeout_s: float) -> None:
+    async def _enqueue_and_wait(self, owner: object, *, wait_s: float | None, timeout_s: float) -> None:
         """Enter the queue within `timeout_s` and reach its front within `wait_s`. Never outlast the longer of them."""
         wait_until = math.inf if wait_s is None else clock() + wait_s
         deadline = max(wait_until, clock() + timeout_s)
-        wait_until = min(wait_until, deadline - min(_LEAVE_QUEUE_S, timeout_s / 10))
+        wait_until = min(wait_until, deadline - min(_LEAVE_QUEUE_RESERVE_S, timeout_s / 10))
         if self._pid != os.getpid():  # a forked child contends with its parent like any other process
-            self._pid, self._mutex, self._keep_alive, self._is_acquired = os.getpid(), asyncio.Lock(), None, False
+            self._pid, self._mutex = os.getpid(), asyncio.Lock()
+            self._keep_alive, self._is_acquired = None, False
         try:
             async with asyncio.timeout(wait_s):
                 await self._mutex.acquire()
@@ -229,20 +232,21 @@ class AsyncLock(AsyncLeaseHolder):
             message = f"not acquired within {wait_s} s; this lock object is in use"
             raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message) from None
         self._mutex_owner = owner
-        enqueue_by = min(deadline, clock() + timeout_s)
-        is_short_of_time = bool(wait_s) and deadline - clock() < _OUTAGE_MIN_S
+        enqueue_deadline = min(deadline, clock() + timeout_s)
+        is_too_short_to_report_outage = bool(wait_s) and deadline - clock() < _MIN_WAIT_TO_REPORT_OUTAGE_S
         try:
-            keep_alive = await self._start_lease(remaining_s(enqueue_by, clock()))
+            keep_alive = await self._start_lease(remaining_s(enqueue_deadline, clock()))
             call = _enqueue_call(self._stored_key, self._value, keep_alive.lease_id)
-            create_revision = await run_idempotent(self._connections, call, remaining_s(enqueue_by, clock()))
+            create_revision = await run_idempotent(self._connections, call, remaining_s(enqueue_deadline, clock()))
             if keep_alive.is_lost:
-                raise keep_alive.error()
+                raise keep_alive.lease_lost_error()
             await keep_alive.run_while_held(self._wait_until_first(create_revision, wait_until, deadline))
         except BaseException as error:
             is_outage = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome)
-            self._require_lease().limit_revocation_wait(type(error), deadline=enqueue_by if is_outage else deadline)
+            cleanup_deadline = enqueue_deadline if is_outage else deadline
+            self._require_keep_alive().limit_revocation_wait(type(error), deadline=cleanup_deadline)
             await self._leave_queue(owner)
-            if is_short_of_time and isinstance(error, KvError) and error.message.startswith("timed out"):
+            if is_too_short_to_report_outage and isinstance(error, KvError) and error.message.startswith("timed out"):
                 raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, f"not acquired within {wait_s} s") from error
             raise
         self._create_revision, self._is_acquired = create_revision, True
@@ -260,7 +264,7 @@ class AsyncLock(AsyncLeaseHolder):
             if self._keep_alive is not None:
                 await self._keep_alive.stop(self._timeout_s)
         finally:
-            if self._mutex_owner is owner:  # after Ctrl-C, both `Lock.acquire` and `_join_queue` call this method
+            if self._mutex_owner is owner:  # after Ctrl-C, both `Lock.acquire` and `_enqueue_and_wait` get here
                 self._mutex_owner = None
                 self._mutex.release()
 
@@ -405,7 +409,7 @@ class AsyncElection:
             The leader's key and value, or None if there are no candidates.
         """
         leader, _ = await self._connections.run_unary(_holder_call(self._queue), self._timeout_s)
-        return leader and strip_key(leader, self._namespace)
+        return leader and strip_namespace(leader, self._namespace)
 
     def observe(self) -> "AsyncLeaderObserver":
         """Return an async iterator over the current leader and later ones. See `Election.observe`."""
@@ -418,11 +422,11 @@ class AsyncLeadership(AsyncLock):
     async def proclaim(self, value: Text) -> None:
         """Publish a new value without a new election. See `Leadership.proclaim`."""
         call = _proclaim_call(self._stored_key, to_bytes(value), self.lease_id, self.fencing_token)
-        keep_alive = self._require_lease()
+        keep_alive = self._require_keep_alive()
         with suppress(ClusterChanged):  # reported as the loss of the leadership
             if await run_idempotent(self._connections, call, self._timeout_s, cluster_id=keep_alive.cluster_id):
                 return
-        raise keep_alive.error()
+        raise keep_alive.lease_lost_error()
 
 
 class AsyncLeaderObserver:
@@ -456,7 +460,7 @@ class AsyncLeaderObserver:
                 self._watch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
             if leader != self._leader or not self._has_yielded:
                 self._leader, self._has_yielded = leader, True
-                return leader and strip_key(leader, self._namespace)
+                return leader and strip_namespace(leader, self._namespace)
         raise StopAsyncIteration
 
     async def close(self) -> None:

@@ -166,7 +166,7 @@ class KeepAlive:
 
     def __init__(self, connections: ConnectionManager, *, ttl_s: int) -> None:
         self.lease_id = connections.context.new_lease_id()
-        self.cluster_id = 0  # of the cluster that granted the lease
+        self.cluster_id = 0  # the cluster that granted the lease
         self.ttl_s = ttl_s
         self.stopped = asyncio.Event()
         self._scope: CancelScope | None = None
@@ -177,7 +177,7 @@ class KeepAlive:
         self._revocation: asyncio.Task[None] | None = None
         self._task: asyncio.Task[None] | None = None
         self._pid = os.getpid()
-        self._stop_waits_until = math.inf
+        self._revocation_wait_deadline = math.inf
 
     @property
     def is_inherited(self) -> bool:
@@ -194,7 +194,7 @@ class KeepAlive:
         """Whether the lease ended without being released."""
         return not (self._was_released or self.is_held or self.is_inherited)
 
-    def error(self) -> LeaseLost:
+    def lease_lost_error(self) -> LeaseLost:
         """Return an exception that explains why the lease was lost."""
         failure = self._failure
         message = f"lease {self.lease_id:x} (TTL {self.ttl_s} s) was lost: {failure.message}"
@@ -238,13 +238,13 @@ class KeepAlive:
         if self._task is not None:
             self._task.cancel()
         if self._revocation is not None:
-            await asyncio.wait([self._revocation], timeout=min(timeout_s, self._stop_waits_until - clock()))
+            await asyncio.wait([self._revocation], timeout=min(timeout_s, self._revocation_wait_deadline - clock()))
 
     def limit_revocation_wait(self, exc_type: type[BaseException] | None, *, deadline: float = math.inf) -> None:
         """Let `stop` wait for the revocation until `deadline`, and only briefly if `exc_type` is an interrupt."""
         if exc_type is not None and not issubclass(exc_type, Exception):
             deadline = min(deadline, clock() + INTERRUPTED_WAIT_S)
-        self._stop_waits_until = deadline
+        self._revocation_wait_deadline = deadline
 
     async def _revoke(self, timeout_s: float) -> None:
         """Keep trying for one TTL, so that an abandoned lock does not block others once an outage is over."""
@@ -273,11 +273,11 @@ class KeepAlive:
             result = await coroutine
         except BaseException as error:
             if await self.exit_scope(type(error)) or isinstance(error, ClusterChanged):
-                raise self.error() from None
+                raise self.lease_lost_error() from None
             raise
         await self.exit_scope(None)
         if self.is_lost:
-            raise self.error()
+            raise self.lease_lost_error()
         return result
 
     async def _renew_loop(self) -> None:
@@ -361,7 +361,7 @@ class AsyncLeaseHolder:
     @property
     def lease_id(self) -> int:
         """The lease id, for `put(..., lease=...)`. Available once acquired."""
-        return self._require_lease().lease_id
+        return self._require_keep_alive().lease_id
 
     async def wait_until_lost(self, *, timeout: float | None = None) -> bool:
         """Wait until the lease is lost or released.
@@ -374,27 +374,27 @@ class AsyncLeaseHolder:
         """
         try:
             async with asyncio.timeout(timeout):
-                keep_alive = self._require_lease()
+                keep_alive = self._require_keep_alive()
                 return keep_alive.is_inherited or await keep_alive.stopped.wait()
         except TimeoutError:
             return False
 
     async def __aenter__(self) -> Self:
         await self.acquire()
-        keep_alive = self._require_lease()
+        keep_alive = self._require_keep_alive()
         scope = keep_alive.enter_scope()
         if keep_alive.is_lost:
             scope.cancel()
         return self
 
     async def __aexit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
-        keep_alive = self._require_lease()
+        keep_alive = self._require_keep_alive()
         was_lost = keep_alive.is_lost
         was_cancelled = await keep_alive.exit_scope(exc_type)
         keep_alive.limit_revocation_wait(exc_type)
         await self._release()
         if was_cancelled or (was_lost and exc_type is None):
-            raise keep_alive.error() from None
+            raise keep_alive.lease_lost_error() from None
 
     async def acquire(self) -> bool:
         """Grant the lease and start renewing it. See `Lease.acquire` for errors.
@@ -418,8 +418,8 @@ class AsyncLeaseHolder:
 
     def loss_error(self) -> LeaseLost | None:
         """Return the reason that the lease was lost, or None if it was not."""
-        keep_alive = self._require_lease()
-        return keep_alive.error() if keep_alive.is_lost else None
+        keep_alive = self._require_keep_alive()
+        return keep_alive.lease_lost_error() if keep_alive.is_lost else None
 
     async def _start_lease(self, timeout_s: float) -> KeepAlive:
         if self._keep_alive is not None and self._keep_alive.is_held:
@@ -428,7 +428,7 @@ class AsyncLeaseHolder:
         await keep_alive.start(timeout_s)
         return keep_alive
 
-    def _require_lease(self) -> KeepAlive:
+    def _require_keep_alive(self) -> KeepAlive:
         if self._keep_alive is None:
             raise RuntimeError("not acquired yet; use a with block or call acquire()")
         return self._keep_alive
@@ -483,7 +483,7 @@ class LeaseHolder:
 
     def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
         loss_error = self._inner.loss_error()
-        self._inner._require_lease().limit_revocation_wait(exc_type)  # noqa: SLF001  # same module
+        self._inner._require_keep_alive().limit_revocation_wait(exc_type)  # noqa: SLF001  # same module
         with suppress(ClientClosed):
             self._run(self._inner._release())  # noqa: SLF001  # same module
         if loss_error is not None and exc_type is None:

@@ -17,7 +17,7 @@ from kvclient._connection import ConnectionManager
 from kvclient._context import remaining_s
 from kvclient._endpoints import EndpointSelector
 from kvclient._process import run_in_thread
-from kvclient._retry import Failure, decide_retry, more_informative, to_error
+from kvclient._retry import Failure, decide_retry, more_informative_failure, to_error
 from kvclient.errors import Code, FutureRevision, NoLeader
 from kvclient.keys import single_key
 from kvclient.results import Alarm, EndpointHash
@@ -66,11 +66,11 @@ class TrailingDigest:
 async def _download(connections: ConnectionManager, file: BinaryIO, progress: Progress | None) -> int:
     """Try the endpoints until the client's timeout has passed, and each at least once: a download can take longer."""
     context = connections.context
-    selector = EndpointSelector(context.endpoints, first=context.preferred, rng=context.rng)
+    selector = EndpointSelector(context.endpoints, first_index=context.preferred_index, rng=context.rng)
     deadline = time.monotonic() + context.timeout_s
     reported = None
     while isinstance(result := await _download_from(connections, selector.endpoint, file, progress), Failure):
-        reported = more_informative(reported, result)
+        reported = more_informative_failure(reported, result)
         backoff_s = selector.on_failure(selector.endpoint)  # 0 until all have been tried
         if backoff_s and (reported.code is not Code.UNAVAILABLE or time.monotonic() + backoff_s >= deadline):
             raise to_error(reported)
@@ -144,7 +144,7 @@ class AsyncMaintenance:
 
     async def hash_kv(self, revision: int = 0, *, timeout: float | None = None) -> tuple[EndpointHash, ...]:
         """Return each endpoint's hash of the key history. See `Maintenance.hash_kv`."""
-        timeout_s = self._connections.context.timeout(timeout)
+        timeout_s = self._connections.context.timeout_or_default(timeout)
         deadline = time.monotonic() + timeout_s
         revision = revision or await self._newest_revision(timeout_s)
 
@@ -163,7 +163,7 @@ class AsyncMaintenance:
 
     async def move_leader(self, member_id: int, *, timeout: float | None = None) -> None:
         """Transfer leadership to another member. See `Maintenance.move_leader`."""
-        timeout_s = self._connections.context.timeout(timeout)
+        timeout_s = self._connections.context.timeout_or_default(timeout)
         deadline = time.monotonic() + timeout_s
         statuses = await self._connections.fetch_statuses(timeout_s / 2)  # an unresponsive node takes this long
         leaders = [status for status in statuses if status.member_id == status.leader != 0]
@@ -180,7 +180,7 @@ class AsyncMaintenance:
         method, request = f"{_SERVICE}/Defragment", rpc.DefragmentRequest()
         call = Call(method, request, rpc.DefragmentResponse, lambda _: None, is_read=False, needs_leader=False)
         for endpoint in tuple(self._connections.context.endpoints):
-            await self._call_endpoint(call, endpoint, self._connections.context.timeout(timeout))
+            await self._call_endpoint(call, endpoint, self._connections.context.timeout_or_default(timeout))
 
     async def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
         """Save a backup to `path` and return its size in bytes. See `Maintenance.snapshot`."""

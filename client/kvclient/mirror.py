@@ -27,10 +27,10 @@ __all__ = ["AsyncMirror", "Mirror", "MirrorSnapshot"]
 logger = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S: Final = 5.0
-_RELIST_DELAY_S: Final = (0.1, 1.0)  # random, so that the mirrors of many processes do not all list at once
+_RELIST_DELAY_RANGE_S: Final = (0.1, 1.0)  # random, so that the mirrors of many processes do not all list at once
 _POLL_INTERVAL_S: Final = 0.005
 _RETRY_INTERVAL_S: Final = 0.1
-_STALL_S: Final = 2.0  # a watch that is behind and silent for this long is replaced
+_WATCH_STALL_TIMEOUT_S: Final = 2.0  # a watch that is behind and silent for this long is replaced
 
 
 class MirrorSnapshot(Mapping[str, bytes]):
@@ -127,7 +127,7 @@ class MirrorUpdater:
                 except KvError as error:  # such as Compacted, or ClusterChanged after a restore
                     self._record_error(error)
                 must_list = True
-                await asyncio.sleep(self._connections.context.rng.uniform(*_RELIST_DELAY_S))
+                await asyncio.sleep(self._connections.context.rng.uniform(*_RELIST_DELAY_RANGE_S))
 
     async def _list(self, *, deadline: float = math.inf) -> None:
         started_at, previous = clock(), self.snapshot
@@ -138,7 +138,7 @@ class MirrorUpdater:
             timeout_s = min(self._timeout_s, remaining_s(deadline, clock()))
             page = await self._connections.run_unary(scan.call, timeout_s, cluster_id=cluster_id)
             revision, cluster_id = revision or page.revision, self._connections.context.cluster.id
-            values.update((self._name(kv.key), kv.value) for kv in scan.advance(page))
+            values.update((self._relative_key(kv.key), kv.value) for kv in scan.advance(page))
         if self.snapshot is previous:  # otherwise a concurrent `start` was faster
             self._cluster_id = cluster_id
             self._publish(values, revision)
@@ -172,7 +172,7 @@ class MirrorUpdater:
             await self._consume(watch, min(self._interval_s, _RETRY_INTERVAL_S))
             if self._revision > previous:
                 advanced_at = clock()
-            elif clock() - advanced_at > _STALL_S:
+            elif clock() - advanced_at > _WATCH_STALL_TIMEOUT_S:
                 return False
         return True
 
@@ -188,16 +188,16 @@ class MirrorUpdater:
         values = self._values.copy()  # readers must never see half a transaction
         for event in events:
             if event.kv is None:
-                values.pop(self._name(event.key), None)
+                values.pop(self._relative_key(event.key), None)
             else:
-                values[self._name(event.key)] = event.kv.value
+                values[self._relative_key(event.key)] = event.kv.value
         self._publish(values, events[-1].revision)
 
     def _publish(self, values: dict[str, bytes], revision: int) -> None:
         self._values, self._revision = values, revision
         self.snapshot = MirrorSnapshot(values, revision)
 
-    def _name(self, key: bytes) -> str:
+    def _relative_key(self, key: bytes) -> str:
         return _decode(key.removeprefix(self._prefix))
 
     def _record_error(self, error: KvError) -> None:
@@ -238,8 +238,8 @@ class _MirrorBase(Mapping[str, bytes]):
 
         It normally stays below twice `check_interval`, and grows while the mirror cannot reach a quorum or is closed.
         """
-        self.snapshot()
-        confirmed_at = self._updater.confirmed_at
+        self.snapshot()  # starts the mirror if necessary
+        confirmed_at = self._updater.confirmed_at  # read before the clock, because another thread advances it
         return clock() - confirmed_at
 
     @property

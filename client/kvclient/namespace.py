@@ -68,26 +68,26 @@ class Namespace(_NamespaceBase):
     ) -> KeyValue | None:
         """Read one key. See `Client.get`."""
         kv = self._client.get(self._key(key), revision=revision, serializable=serializable, timeout=timeout)
-        return kv and _calls.strip_key(kv, self.prefix)
+        return kv and _calls.strip_namespace(kv, self.prefix)
 
     def range(
         self, start: Text, end: Text | None, *, timeout: float | None = None, **options: Unpack[RangeOptions]
     ) -> RangeResult:
         """Read the keys in [start, end); None is the end of the namespace. See `Client.range`."""
         result = self._client.range(*self._bounds(start, end), timeout=timeout, **options)
-        return _calls.strip_keys(result, self.prefix)
+        return _calls.strip_namespace_from_range(result, self.prefix)
 
     def get_prefix(self, prefix: Text, *, timeout: float | None = None, **options: Unpack[RangeOptions]) -> RangeResult:
         """Read the keys that start with `prefix`. See `Client.get_prefix`."""
         result = self._client.get_prefix(self._key(prefix), timeout=timeout, **options)
-        return _calls.strip_keys(result, self.prefix)
+        return _calls.strip_namespace_from_range(result, self.prefix)
 
     def scan(
         self, prefix: Text, *, revision: int = 0, keys_only: bool = False, timeout: float | None = None
     ) -> Iterator[KeyValue]:
         """Iterate over the keys that start with `prefix`, fetching them in pages. See `Client.scan`."""
         kvs = self._client.scan(self._key(prefix), revision=revision, keys_only=keys_only, timeout=timeout)
-        return (_calls.strip_key(kv, self.prefix) for kv in kvs)
+        return (_calls.strip_namespace(kv, self.prefix) for kv in kvs)
 
     def watch(
         self,
@@ -105,9 +105,9 @@ class Namespace(_NamespaceBase):
         cursor = WatchCursor(
             keys, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes, namespace=self.prefix
         )
-        connections, timeout_s = self._client._connections, self._client._context.timeout(timeout)
+        connections, timeout_s = self._client._connections, self._client._context.timeout_or_default(timeout)
         watch = AsyncWatch(connections, cursor, timeout_s=timeout_s)
-        return Watch(watch, self._client._await)
+        return Watch(watch, self._client._run_on_loop)
 
     def mirror(self, prefix: Text, *, check_interval: float = CHECK_INTERVAL_S, timeout: float | None = None) -> Mirror:
         """Create a local copy of the keys that start with `prefix`. See `Client.mirror`."""
@@ -153,15 +153,15 @@ class Namespace(_NamespaceBase):
         self, name: Text, ttl: int = DEFAULT_TTL_S, *, wait: float | None = None, timeout: float | None = None
     ) -> Lock:
         """Create a distributed lock. See `Client.lock`."""
-        connections, timeout_s = self._client._connections, self._client._context.timeout(timeout)
+        connections, timeout_s = self._client._connections, self._client._context.timeout_or_default(timeout)
         lock = AsyncLock(connections, name, ttl_s=ttl, wait_s=wait, timeout_s=timeout_s, namespace=self.prefix)
-        return Lock(lock, self._client._await)
+        return Lock(lock, self._client._run_on_loop)
 
     def election(self, name: Text, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> Election:
         """Create a handle for a leader election. See `Client.election`."""
-        connections, timeout_s = self._client._connections, self._client._context.timeout(timeout)
+        connections, timeout_s = self._client._connections, self._client._context.timeout_or_default(timeout)
         election = AsyncElection(connections, name, ttl_s=ttl, timeout_s=timeout_s, namespace=self.prefix)
-        return Election(election, self._client._await)
+        return Election(election, self._client._run_on_loop)
 
 
 class AsyncNamespace(_NamespaceBase):
@@ -187,28 +187,28 @@ class AsyncNamespace(_NamespaceBase):
     ) -> KeyValue | None:
         """Read one key. See `Client.get`."""
         kv = await self._client.get(self._key(key), revision=revision, serializable=serializable, timeout=timeout)
-        return kv and _calls.strip_key(kv, self.prefix)
+        return kv and _calls.strip_namespace(kv, self.prefix)
 
     async def range(
         self, start: Text, end: Text | None, *, timeout: float | None = None, **options: Unpack[RangeOptions]
     ) -> RangeResult:
         """Read the keys in [start, end); None is the end of the namespace. See `Client.range`."""
         result = await self._client.range(*self._bounds(start, end), timeout=timeout, **options)
-        return _calls.strip_keys(result, self.prefix)
+        return _calls.strip_namespace_from_range(result, self.prefix)
 
     async def get_prefix(
         self, prefix: Text, *, timeout: float | None = None, **options: Unpack[RangeOptions]
     ) -> RangeResult:
         """Read the keys that start with `prefix`. See `Client.get_prefix`."""
         result = await self._client.get_prefix(self._key(prefix), timeout=timeout, **options)
-        return _calls.strip_keys(result, self.prefix)
+        return _calls.strip_namespace_from_range(result, self.prefix)
 
     def scan(
         self, prefix: Text, *, revision: int = 0, keys_only: bool = False, timeout: float | None = None
     ) -> AsyncIterator[KeyValue]:
         """Iterate over the keys that start with `prefix`, fetching them in pages. See `Client.scan`."""
         kvs = self._client.scan(self._key(prefix), revision=revision, keys_only=keys_only, timeout=timeout)
-        return (_calls.strip_key(kv, self.prefix) async for kv in kvs)
+        return (_calls.strip_namespace(kv, self.prefix) async for kv in kvs)
 
     def watch(
         self,
@@ -226,7 +226,7 @@ class AsyncNamespace(_NamespaceBase):
         cursor = WatchCursor(
             keys, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes, namespace=self.prefix
         )
-        connections, timeout_s = self._client._connections, self._client._context.timeout(timeout)
+        connections, timeout_s = self._client._connections, self._client._context.timeout_or_default(timeout)
         return AsyncWatch(connections, cursor, timeout_s=timeout_s)
 
     def mirror(
@@ -277,10 +277,10 @@ class AsyncNamespace(_NamespaceBase):
         self, name: Text, ttl: int = DEFAULT_TTL_S, *, wait: float | None = None, timeout: float | None = None
     ) -> AsyncLock:
         """Create a distributed lock. See `Client.lock`."""
-        connections, timeout_s = self._client._connections, self._client._context.timeout(timeout)
+        connections, timeout_s = self._client._connections, self._client._context.timeout_or_default(timeout)
         return AsyncLock(connections, name, ttl_s=ttl, wait_s=wait, timeout_s=timeout_s, namespace=self.prefix)
 
     def election(self, name: Text, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> AsyncElection:
         """Create a handle for a leader election. See `Client.election`."""
-        connections, timeout_s = self._client._connections, self._client._context.timeout(timeout)
+        connections, timeout_s = self._client._connections, self._client._context.timeout_or_default(timeout)
         return AsyncElection(connections, name, ttl_s=ttl, timeout_s=timeout_s, namespace=self.prefix)

@@ -183,7 +183,7 @@ class Client:
         """
         if not self._is_pipelined or revision or serializable or len(key) > REQUEST_BYTES_MAX:
             return self._run(_calls.get(key, revision=revision, serializable=serializable), timeout)
-        deadline = time.monotonic() + self._context.timeout(timeout)
+        deadline = time.monotonic() + self._context.timeout_or_default(timeout)
         result: KeyValue | None = self._run_pipelined(PendingCall.get(to_bytes(key), deadline=deadline))
         return result
 
@@ -269,7 +269,8 @@ class Client:
         """
         key_range = prefix_range(key) if prefix else single_key(key)
         cursor = WatchCursor(key_range, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes)
-        return Watch(AsyncWatch(self._connections, cursor, timeout_s=self._context.timeout(timeout)), self._await)
+        timeout_s = self._context.timeout_or_default(timeout)
+        return Watch(AsyncWatch(self._connections, cursor, timeout_s=timeout_s), self._run_on_loop)
 
     def mirror(self, prefix: Text, *, check_interval: float = CHECK_INTERVAL_S, timeout: float | None = None) -> Mirror:
         """Create a local, read-only mapping of a prefix, kept current by a watch.
@@ -282,9 +283,9 @@ class Client:
         Returns:
             The mapping, which is also a context manager.
         """
-        timeout_s = self._context.timeout(timeout)
+        timeout_s = self._context.timeout_or_default(timeout)
         updater = MirrorUpdater(self._connections, prefix, interval_s=check_interval, timeout_s=timeout_s)
-        return Mirror(updater, self._await)
+        return Mirror(updater, self._run_on_loop)
 
     # Writes
 
@@ -311,11 +312,12 @@ class Client:
             if lease:
                 raise ValueError("lease and ttl are mutually exclusive")
             write = partial(_calls.put, key, value)
-            return self._await(write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout)))
+            timeout_s = self._context.timeout_or_default(timeout)
+            return self._run_on_loop(write_with_ttl(self._connections, ttl, write, timeout_s))
         if lease:
             return self._run(_calls.put(key, value, lease=lease), timeout)
         key, value = to_bytes(key), to_bytes(value)
-        deadline = time.monotonic() + self._context.timeout(timeout)
+        deadline = time.monotonic() + self._context.timeout_or_default(timeout)
         if not self._is_pipelined or len(key) + len(value) > REQUEST_BYTES_MAX:
             return self._run_unary(_calls.put(key, value), deadline)
         result: PutResult = self._run_pipelined(PendingCall.put(key, value, deadline=deadline))
@@ -388,7 +390,8 @@ class Client:
         """
         if ttl:
             write = partial(_calls.compare_and_swap, key, expected, new)
-            return self._await(write_with_ttl(self._connections, ttl, write, self._context.timeout(timeout)))
+            timeout_s = self._context.timeout_or_default(timeout)
+            return self._run_on_loop(write_with_ttl(self._connections, ttl, write, timeout_s))
         return self._run(_calls.compare_and_swap(key, expected, new), timeout)
 
     def update(self, key: Text, function: Updater, *, timeout: float | None = None) -> bytes | None:
@@ -410,7 +413,7 @@ class Client:
             DeadlineExceeded: If time ran out, for example because of conflicts. Nothing was written.
             UnknownOutcome: If the write may or may not have been applied.
         """
-        return update(self, key, function, self._context.timeout(timeout))
+        return update(self, key, function, self._context.timeout_or_default(timeout))
 
     def txn(self) -> "Transaction":
         """Start building a transaction: `client.txn().when(...).then(...).otherwise(...).commit()`.
@@ -425,7 +428,7 @@ class Client:
     @property
     def leases(self) -> Leases:
         """The low-level lease API. Use `lease` for automatic renewal."""
-        return Leases(AsyncLeases(self._connections), self._await)
+        return Leases(AsyncLeases(self._connections), self._run_on_loop)
 
     def lease(self, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> Lease:
         """Create an automatically renewed lease.
@@ -437,7 +440,8 @@ class Client:
         Returns:
             A lease to be granted by `with` or `acquire`.
         """
-        return Lease(AsyncLease(self._connections, ttl_s=ttl, timeout_s=self._context.timeout(timeout)), self._await)
+        timeout_s = self._context.timeout_or_default(timeout)
+        return Lease(AsyncLease(self._connections, ttl_s=ttl, timeout_s=timeout_s), self._run_on_loop)
 
     def lock(
         self, name: Text, ttl: int = DEFAULT_TTL_S, *, wait: float | None = None, timeout: float | None = None
@@ -454,8 +458,8 @@ class Client:
         Returns:
             A lock to be taken by `with` or `acquire`.
         """
-        timeout_s = self._context.timeout(timeout)
-        return Lock(AsyncLock(self._connections, name, ttl_s=ttl, wait_s=wait, timeout_s=timeout_s), self._await)
+        timeout_s = self._context.timeout_or_default(timeout)
+        return Lock(AsyncLock(self._connections, name, ttl_s=ttl, wait_s=wait, timeout_s=timeout_s), self._run_on_loop)
 
     def election(self, name: Text, ttl: int = DEFAULT_TTL_S, *, timeout: float | None = None) -> Election:
         """Create a handle for campaigning in or observing a leader election.
@@ -468,8 +472,8 @@ class Client:
         Returns:
             The election, in which this client is not yet a candidate.
         """
-        timeout_s = self._context.timeout(timeout)
-        return Election(AsyncElection(self._connections, name, ttl_s=ttl, timeout_s=timeout_s), self._await)
+        timeout_s = self._context.timeout_or_default(timeout)
+        return Election(AsyncElection(self._connections, name, ttl_s=ttl, timeout_s=timeout_s), self._run_on_loop)
 
     # Cluster
 
@@ -482,7 +486,7 @@ class Client:
         Returns:
             One entry per endpoint. A failure sets that entry's `error` instead of raising.
         """
-        return self._await(self._connections.fetch_statuses(self._context.timeout(timeout)))
+        return self._run_on_loop(self._connections.fetch_statuses(self._context.timeout_or_default(timeout)))
 
     def members(self, *, serializable: bool = False, timeout: float | None = None) -> tuple[Member, ...]:
         """List the cluster members.
@@ -495,23 +499,23 @@ class Client:
             The members with their roles, reachability and lag.
         """
         return self._run_unary(
-            _calls.members(serializable=serializable), time.monotonic() + self._context.timeout(timeout)
+            _calls.members(serializable=serializable), time.monotonic() + self._context.timeout_or_default(timeout)
         )
 
     @property
     def membership(self) -> Membership:
-        """The API that adds, promotes, moves and removes members."""
-        return Membership(AsyncMembership(self._connections), self._await)
+        """The API that adds, promotes and removes members, and changes their peer addresses."""
+        return Membership(AsyncMembership(self._connections), self._run_on_loop)
 
     @property
     def auth(self) -> Auth:
         """The API that manages users, roles and permissions."""
-        return Auth(AsyncAuth(self._connections), self._await)
+        return Auth(AsyncAuth(self._connections), self._run_on_loop)
 
     @property
     def maintenance(self) -> Maintenance:
         """The maintenance API: compaction, snapshots, alarms and leadership transfer."""
-        return Maintenance(AsyncMaintenance(self._connections), self._await)
+        return Maintenance(AsyncMaintenance(self._connections), self._run_on_loop)
 
     # Dispatch
 
@@ -520,8 +524,8 @@ class Client:
             yield from scan.advance(self._run(scan.call, timeout))
 
     def _run(self, call: Call[T], timeout: float | None) -> T:
-        deadline = time.monotonic() + self._context.timeout(timeout)
-        if not self._is_pipelined or not can_pipeline(call, is_open=self._connections.is_open):
+        deadline = time.monotonic() + self._context.timeout_or_default(timeout)
+        if not self._is_pipelined or not can_pipeline(call, is_stream_open=self._connections.is_stream_open):
             return self._run_unary(call, deadline)
         result: T = self._run_pipelined(PendingCall.from_call(call, deadline=deadline))
         return result
@@ -535,9 +539,9 @@ class Client:
         return self._run_unary(call.to_unary(), call.deadline)
 
     def _run_unary(self, call: Call[T], deadline: float) -> T:
-        return self._await(self._connections.run_unary(call, remaining_s(deadline, time.monotonic())))
+        return self._run_on_loop(self._connections.run_unary(call, remaining_s(deadline, time.monotonic())))
 
-    def _await(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run `coroutine` on the client's loop. A watch or lease that holds this method keeps the client alive."""
         return self._bridge.run(coroutine)
 

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from copy import copy
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
@@ -25,13 +25,13 @@ from kvclient._grpc import Stream
 from kvclient._retry import (
     COMPACTED,
     PERMISSION_DENIED,
-    STALE_TOKEN,
+    STALE_TOKEN_MESSAGES,
     TOO_EXPENSIVE,
     Failure,
     Retry,
     decide_retry,
     is_access_denied,
-    more_informative,
+    more_informative_failure,
     to_error,
 )
 from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected, ResourceExhausted
@@ -104,7 +104,7 @@ class WatchCursor:
             if reason.startswith(TOO_EXPENSIVE):  # resuming would fail at the same revision
                 raise ResourceExhausted(code=Code.RESOURCE_EXHAUSTED, message=reason, endpoint=endpoint)
             message = reason.rpartition(" desc = ")[2]  # etcd wraps these in "rpc error: code = ... desc = ..."
-            if message in STALE_TOKEN:
+            if message in STALE_TOKEN_MESSAGES:
                 return Failure(Code.UNAUTHENTICATED, message, endpoint)
             if message == PERMISSION_DENIED:
                 return Failure(Code.PERMISSION_DENIED, message, endpoint)
@@ -176,6 +176,11 @@ def _has_reliable_progress(version: str) -> bool:
     return numbers >= (3, 5, 13) or (3, 4, 31) <= numbers < (3, 5)
 
 
+class _EventBatch(NamedTuple):
+    events: tuple[Event, ...]
+    complete_revision: int  # no event up to this revision is still to come
+
+
 class _WatchTask:
     """The task that reads a watch's stream. Creation is limited to `timeout_s`; reconnection is unlimited."""
 
@@ -183,10 +188,10 @@ class _WatchTask:
         context = connections.context
         self._connections = connections
         self._cursor = cursor
-        self._selector = EndpointSelector(context.endpoints, first=context.preferred, rng=context.rng)
+        self._selector = EndpointSelector(context.endpoints, first_index=context.preferred_index, rng=context.rng)
         self._stall_timeout_s = min(context.stall_timeout_s, timeout_s)
         self._create_deadline = asyncio.get_running_loop().time() + timeout_s
-        self._batch: tuple[tuple[Event, ...], int] | None = None  # unread events, complete up to this revision
+        self._batch: _EventBatch | None = None  # the response that has been read ahead
         self._error: KvError | None = None
         self._failure_to_report: Failure | None = None
         self._created_revision = max(0, cursor.next_revision - 1)  # the cursor may move on before `wait_created` wakes
@@ -242,7 +247,7 @@ class _WatchTask:
     def copy_read_ahead(self, buffer: EventBuffer) -> None:
         """Add to `buffer` the response, if any, that had been read ahead at the time of the fork."""
         if self._batch is not None:
-            buffer.add(self._batch[0], complete_revision=self._batch[1])
+            buffer.add(self._batch.events, complete_revision=self._batch.complete_revision)
 
     def cancel(self) -> None:
         self._is_stopped = True
@@ -269,7 +274,7 @@ class _WatchTask:
                     self._selector.on_connected(endpoint)
                 backoff_s = self._selector.on_failure(endpoint)
                 self._raise_if_fatal(failure)
-                await asyncio.sleep(self._limit_s(backoff_s))
+                await asyncio.sleep(self._cap_to_create_deadline(backoff_s))
         except KvError as error:
             self._error = copy(error)  # drops the traceback, which would keep the connections alive
         except asyncio.CancelledError:
@@ -280,7 +285,7 @@ class _WatchTask:
         self._stream = None
         self._state_changed.set()
 
-    def _limit_s(self, duration_s: float) -> float:
+    def _cap_to_create_deadline(self, duration_s: float) -> float:
         """Shorten a wait so that it ends by the deadline for creating the watch."""
         left_s = self._create_deadline - asyncio.get_running_loop().time()
         return duration_s if self._cursor.is_created else min(duration_s, left_s)
@@ -291,12 +296,15 @@ class _WatchTask:
             return
         if decide_retry(failure, is_read=True).retry is Retry.NEVER:
             raise to_error(failure)
-        self._failure_to_report = more_informative(self._failure_to_report, failure)
+        self._failure_to_report = more_informative_failure(self._failure_to_report, failure)
         if asyncio.get_running_loop().time() >= self._create_deadline:
             raise to_error(self._failure_to_report)
 
     async def _read_stream(self, endpoint: str) -> Failure:
-        pool, connect_timeout_s = self._connections.pool(), self._limit_s(self._connections.context.connect_timeout_s)
+        pool, connect_timeout_s = (
+            self._connections.pool(),
+            self._cap_to_create_deadline(self._connections.context.connect_timeout_s),
+        )
         stream = await pool.open(
             endpoint, _WATCH_METHOD, REQUIRE_LEADER, connect_timeout_s=connect_timeout_s, is_repeatable=True
         )
@@ -308,7 +316,7 @@ class _WatchTask:
 
     async def _read_responses(self, stream: Stream, endpoint: str) -> Failure:
         try:
-            async with asyncio.timeout(self._limit_s(self._stall_timeout_s)):
+            async with asyncio.timeout(self._cap_to_create_deadline(self._stall_timeout_s)):
                 payload = await stream.read()
         except TimeoutError:
             return Failure(Code.UNAVAILABLE, "timed out creating the watch", endpoint)
@@ -336,7 +344,7 @@ class _WatchTask:
         return payload or Failure(Code.UNAVAILABLE, "the server ended the stream", endpoint)
 
     async def _deliver(self, events: tuple[Event, ...]) -> None:
-        self._batch = (events, self._cursor.next_revision - 1)
+        self._batch = _EventBatch(events, complete_revision=self._cursor.next_revision - 1)
         self._state_changed.set()
         while self._batch is not None:
             self._batch_consumed.clear()

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal, TextIO
 import click
 import sqlite_utils
 from kvclient import Client, KvError
-from kvclient.cli.credentials import Credentials, credential_options
+from kvclient.cli.credentials import CredentialOptions, credential_options
 from rich.console import Console
 from rich.markup import escape
 from rich.progress import Progress
@@ -168,7 +168,7 @@ def sql(*, directory: Path, query: str | None, output: Literal["text", "json"]) 
     help="PATH is a directory: save kvstore-TIME.db in it, then delete all but the newest N such files.",
 )
 @credential_options
-def backup(*, endpoint: str, path: Path, keep: int | None, credentials: Credentials) -> None:
+def backup(*, endpoint: str, path: Path, keep: int | None, credentials: CredentialOptions) -> None:
     """Save a snapshot of a running node to the file PATH.
 
     ENDPOINT is the node's client address, as HOST:PORT. With authentication enabled, this needs the role root.
@@ -197,7 +197,7 @@ def backup(*, endpoint: str, path: Path, keep: int | None, credentials: Credenti
 @_output
 @credential_options
 def import_etcd_command(
-    *, endpoint: str, backup: Path, timeout: float, output: Literal["text", "json"], credentials: Credentials
+    *, endpoint: str, backup: Path, timeout: float, output: Literal["text", "json"], credentials: CredentialOptions
 ) -> None:
     """Copy a running etcd into the backup FILE.
 

@@ -16,8 +16,8 @@ from kvclient._endpoints import (
 )
 
 
-def make_selector(*endpoints: str, first: int = 0) -> EndpointSelector:
-    return EndpointSelector(endpoints, first=first, rng=Random(1))
+def make_selector(*endpoints: str, first_index: int = 0) -> EndpointSelector:
+    return EndpointSelector(endpoints, first_index=first_index, rng=Random(1))
 
 
 def test_backoff_starts_after_the_first_round():
@@ -48,7 +48,7 @@ def test_single_endpoint_is_retried_after_backoff():
 
 
 def test_leader_address_selection():
-    selector = make_selector("a:1", "b:1", first=1)
+    selector = make_selector("a:1", "b:1", first_index=1)
     assert selector.index == 1
 
     def select(*urls: str, now: float = 0.0) -> str | None:

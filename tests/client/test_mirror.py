@@ -14,7 +14,9 @@ from tests.waiting import WAIT_S, until, until_blocking
 
 @pytest.mark.kv_cluster(nodes=1)
 def test_confirms_freshness_without_reading_the_prefix(kv_client, monkeypatch):
-    monkeypatch.setattr("kvclient.mirror._STALL_S", WAIT_S)  # how long a lagging watch may be silent before replacement
+    monkeypatch.setattr(
+        "kvclient.mirror._WATCH_STALL_TIMEOUT_S", WAIT_S
+    )  # how long a lagging watch may be silent before replacement
     with kv_client.mirror("c/", check_interval=0.01) as mirror:
         ranges, range_ = [], _calls.rpc.RangeRequest
         monkeypatch.setattr(_calls.rpc, "RangeRequest", lambda **fields: ranges.append(fields) or range_(**fields))
@@ -63,7 +65,7 @@ async def test_lists_again_after_compaction(store, monkeypatch):
 
 @pytest.mark.parametrize(("change", "expected"), [(Put("k", "2"), {"k": b"2"}), (Delete("k"), {})])
 async def test_silent_watch_is_not_mistaken_for_freshness(store, monkeypatch, change, expected):
-    monkeypatch.setattr("kvclient.mirror._STALL_S", 0.01)
+    monkeypatch.setattr("kvclient.mirror._WATCH_STALL_TIMEOUT_S", 0.01)
     monkeypatch.setattr(AsyncWatch, "next", lambda _, timeout: asyncio.sleep(timeout))
     async with AsyncClient(store) as client:
         await client.put("k", "1")

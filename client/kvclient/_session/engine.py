@@ -4,13 +4,12 @@ The protocol is a kvstore extension. Its session, unlike etcd's lease-based one,
 
 Submitted calls are queued until `take_batch` packs as many as the send window allows into one message. Responses may
 arrive in any order. After a stream is lost, outstanding calls are resent on the next one; writes keep their session and
-sequence number so that the server can deduplicate them. A call's `number` is that sequence number or, for a read, a
-request number; it is 0 until the call is sent. A write is *in doubt* if an earlier attempt may have been applied.
-Times, such as `now`, are in seconds on a monotonic clock.
+sequence number so that the server can deduplicate them. A write is *in doubt* if an earlier attempt may have been
+applied. Times, such as `now`, are in seconds on a monotonic clock.
 
 At its deadline, a write that is in flight or in doubt fails with `UnknownOutcome`, and any other write with
-`Unavailable` (see `InFlightWrites`). Before *renewing* the session (replacing it with a new one) or switching servers,
-the engine pauses and drains the stream so that the switch leaves no write in doubt.
+`Unavailable` (see `InFlightWrites`). Before it replaces the session or switches servers, the engine pauses and drains
+the stream, so that the switch leaves no write in doubt.
 """
 
 import enum
@@ -24,7 +23,7 @@ from kvproto.session_pb2 import ClientBatch, Error, Opened, ReadResponse, Server
 
 from kvclient import errors
 from kvclient._calls import parse_put
-from kvclient._retry import TOO_EXPENSIVE, Failure, is_stale_token, more_informative, to_error_code
+from kvclient._retry import TOO_EXPENSIVE, Failure, is_stale_token, more_informative_failure, to_error_code
 from kvclient._session import pending
 from kvclient._session.in_flight import BackoffQueue, InFlightReads, InFlightWrites, SendWindow
 from kvclient._session.pending import BatchBuilder, Kind, PendingCall, State, parse_response
@@ -43,7 +42,7 @@ class DisconnectReason(enum.Enum):
 
     STALLED = "the server is not responding"
     NO_LEADER = "the server has no leader"
-    RENEW_SESSION = "the session has expired or is about to"
+    REPLACE_SESSION = "the session has expired or is about to"
     LOG_IN = "the authentication token is no longer valid"
 
 
@@ -66,12 +65,12 @@ class SessionEngine:
         self.endpoint = endpoint
         self._window = SendWindow(stall_timeout_s=stall_timeout_s)
         self._backoff = BackoffQueue(single_endpoint=single_endpoint, rng=rng)
-        self._failure: Failure | None = None  # why the last stream failed; None while one is open
+        self._stream_failure: Failure | None = None  # why the last stream failed; None while one is open
         self._queue: deque[PendingCall] = deque()  # finished calls are removed lazily
         self._writes = InFlightWrites()
-        self._token = b""  # the secret that resumes the session; unrelated to the authentication token
+        self._resume_token = b""  # a secret from the server, which proves that the session is this client's
         self._reads = InFlightReads()
-        self._deadline = math.inf  # lower bound on the deadlines of all calls
+        self._earliest_deadline = math.inf  # lower bound on the deadlines of all calls
         self._results: list[tuple[PendingCall, Any]] = []
         self._errors: list[tuple[PendingCall, KvError]] = []
 
@@ -84,8 +83,8 @@ class SessionEngine:
                 code=Code.RESOURCE_EXHAUSTED, message=f"{QUEUED_CALLS_MAX} calls are queued", endpoint=self.endpoint
             )
         self._queue.append(call)
-        if call.deadline < self._deadline:  # noqa: PLR1730  # twice as fast as min()
-            self._deadline = call.deadline
+        if call.deadline < self._earliest_deadline:  # noqa: PLR1730  # twice as fast as min()
+            self._earliest_deadline = call.deadline
 
     def abandon(self, call: PendingCall) -> None:
         """Cancel a call. If it has not been sent, it never will be."""
@@ -118,7 +117,7 @@ class SessionEngine:
         batch = ClientBatch()
         batch.open.session = self._writes.session
         if self._writes.session:
-            batch.open.token = self._token
+            batch.open.token = self._resume_token
         return batch
 
     def on_opened(self, opened: Opened, *, endpoint: str, now: float) -> None:
@@ -127,17 +126,17 @@ class SessionEngine:
         if opened.session != self._writes.session:
             self._reset_session("the server no longer knows the session")
             self._writes.session = opened.session
-            self._token = opened.token
+            self._resume_token = opened.token
             self._writes.last_write_at = now
         self.endpoint = endpoint
-        self._failure = None
+        self._stream_failure = None
         self._backoff.reset()
 
     def on_batch(self, batch: ServerBatch, now: float) -> None:
         """Process a batch of responses."""
         self._window.last_activity_at = now
-        for put_batch in zip(batch.put_sequences, batch.put_revisions, batch.put_counts, strict=False):
-            self._on_put_results(*put_batch)
+        for consecutive_puts in zip(batch.put_sequences, batch.put_revisions, batch.put_counts, strict=False):
+            self._on_put_results(*consecutive_puts)
         if batch.HasField("get_results"):
             self._reads.on_get_results(batch.get_results, self._window, self._results)
             self._backoff.reset()
@@ -146,14 +145,14 @@ class SessionEngine:
             if call is not None and self._release_window(call):
                 self._on_response(call, write, now)
         for read in batch.reads:
-            call = self._reads.by_number.get(read.number)
+            call = self._reads.by_sequence.get(read.number)
             if call is not None and self._release_window(call):
                 self._on_response(call, read, now)
 
     def on_stream_lost(self, failure: Failure | None, now: float) -> None:
         """Requeue the outstanding calls after a stream ended or failed to open."""
         if failure is not None:
-            self._failure = more_informative(self._failure, failure)
+            self._stream_failure = more_informative_failure(self._stream_failure, failure)
         self._needs_login = False
         self._window.close()
         self._writes.on_stream_lost()
@@ -162,7 +161,7 @@ class SessionEngine:
         for call in reads:
             call.state = _QUEUED
         self._queue.extendleft(reversed(reads))
-        if self._writes.needs_renewal:
+        if self._writes.needs_new_session:
             self._reset_session("the session has expired")
         self.tick(now)
 
@@ -183,23 +182,23 @@ class SessionEngine:
         self._window.pause(now)
 
     def resume(self) -> None:
-        """Undo `pause`, unless the stream is also draining for a session renewal or a login."""
-        if not (self._writes.needs_renewal or self._needs_login):
+        """Undo `pause`, unless the stream is also draining to replace the session or to log in."""
+        if not (self._writes.needs_new_session or self._needs_login):
             self._window.resume()
 
     def is_drained(self, now: float) -> bool:
         """Return whether a paused stream has no active call in flight or has exceeded the drain timeout."""
         if self._window.is_drain_finished(now):
             return True
-        in_flight = (*self._writes.by_sequence.values(), *self._reads.by_number.values())
+        in_flight = (*self._writes.by_sequence.values(), *self._reads.by_sequence.values())
         return self._window.is_paused and not any(call.state is _SENT for call in in_flight)
 
     def disconnect_reason(self, now: float) -> DisconnectReason | None:
         """Return a reason to close the stream, if any. The caller must then close it and call `on_stream_lost`."""
         if not self._window.is_open:
             return None
-        if self._writes.needs_renewal:
-            return DisconnectReason.RENEW_SESSION if self.is_drained(now) else None
+        if self._writes.needs_new_session:
+            return DisconnectReason.REPLACE_SESSION if self.is_drained(now) else None
         if self._needs_login:
             return DisconnectReason.LOG_IN if self.is_drained(now) else None
         if self._window.is_stalled(now):
@@ -219,16 +218,16 @@ class SessionEngine:
         writes.drop_late_retries(now)
         if not window.is_open or not (writes.retries or self._queue):
             return None
-        self._renew_if_idle(now)
+        self._replace_session_if_idle(now)
         if window.is_paused:
             return None
         batch = BatchBuilder(writes.session)
         batch.message.first_new_sequence = writes.next_sequence  # writes with lower sequence numbers are retries
-        requests = window.requests
+        requests = window.requests_in_flight
         self._fill(batch, writes.retries)
         if not writes.retries:
             self._fill(batch, self._queue)
-        if window.requests == requests:
+        if window.requests_in_flight == requests:
             return None
         batch.finish()
         message = batch.message
@@ -251,22 +250,22 @@ class SessionEngine:
 
     def tick(self, now: float) -> None:
         """Fail the calls whose deadline has passed."""
-        if now < self._deadline:
+        if now < self._earliest_deadline:
             return
         next_deadline = math.inf
         for call in self._active_calls():
             if call.deadline <= now:
-                error = pending.timeout_error(call, stream_failure=self._failure, endpoint=self.endpoint)
+                error = pending.timeout_error(call, stream_failure=self._stream_failure, endpoint=self.endpoint)
                 self._fail(call, error, in_flight=call.state is _SENT)
             elif call.deadline < next_deadline:
                 next_deadline = call.deadline
-        self._deadline = max(next_deadline, now + DEADLINE_RESOLUTION_S)
+        self._earliest_deadline = max(next_deadline, now + DEADLINE_RESOLUTION_S)
         if self._queue:
             self._queue = deque(call for call in self._queue if call.state is not _DONE)
 
     def next_deadline(self) -> float:
         """Return the time of the next timer event, or infinity if there is none."""
-        deadline = min(self._deadline, self._backoff.retry_at, self._window.next_deadline())
+        deadline = min(self._earliest_deadline, self._backoff.retry_at, self._window.next_deadline())
         return min(deadline, self._backoff.failover_at) if self._window.is_open else deadline
 
     def fail_all(self, failure: Failure, error: KvError | None = None) -> None:
@@ -275,7 +274,7 @@ class SessionEngine:
             self._fail(call, pending.abort_error(call, failure, error))
         self._window.close()
         self._writes.clear()
-        self._reads.by_number.clear()
+        self._reads.by_sequence.clear()
         self._queue.clear()
         self._backoff.take()
 
@@ -285,34 +284,34 @@ class SessionEngine:
         """Move calls from the front of `source` into `batch` until one does not fit."""
         window, writes, reads = self._window, self._writes, self._reads
         by_sequence, next_sequence = writes.by_sequence, writes.next_sequence
-        requests, size, requests_max = window.requests, window.size, window.requests_max
-        size_max = min(window.bytes_max, size + BATCH_BYTES_MAX)
+        requests, size_bytes, requests_max = window.requests_in_flight, window.bytes_in_flight, window.requests_max
+        bytes_max = min(window.bytes_max, size_bytes + BATCH_BYTES_MAX)
         sequence_limit = writes.first_unacknowledged() + requests_max
         while source and requests < requests_max:
             call = source[0]
             if call.state is _DONE:
                 source.popleft()
                 continue
-            if size + call.size > size_max:
-                if requests or call.size <= size_max:
+            if size_bytes + call.size_bytes > bytes_max:
+                if requests or call.size_bytes <= bytes_max:
                     break
                 self._fail(call, pending.too_large_error(call, endpoint=self.endpoint, bytes_max=window.bytes_max))
                 continue
             if call.is_read:
-                call.number = number = reads.next_number
-                reads.next_number = number + 1
-                reads.by_number[number] = call
+                call.sequence = sequence = reads.next_sequence
+                reads.next_sequence = sequence + 1
+                reads.by_sequence[sequence] = call
                 if call.kind is Kind.GET:
                     batch.add_get(call)
                 else:
                     batch.add_read(call)
             else:
-                if not call.number:
+                if not call.sequence:
                     if next_sequence >= sequence_limit:
                         break
-                    call.number = number = next_sequence
-                    next_sequence = number + 1
-                    by_sequence[number] = call
+                    call.sequence = sequence = next_sequence
+                    next_sequence = sequence + 1
+                    by_sequence[sequence] = call
                 if call.kind is Kind.PUT:
                     batch.add_put(call)
                 else:
@@ -320,17 +319,17 @@ class SessionEngine:
             source.popleft()
             call.state = _SENT
             requests += 1
-            size += call.size
+            size_bytes += call.size_bytes
         writes.next_sequence = next_sequence
-        window.requests, window.size = requests, size
+        window.requests_in_flight, window.bytes_in_flight = requests, size_bytes
 
-    def _renew_if_idle(self, now: float) -> None:
+    def _replace_session_if_idle(self, now: float) -> None:
         """Avoid sending a write in a session that the server may be about to expire."""
         if self._writes.is_idle(now) and any(not call.is_read and call.state is not _DONE for call in self._queue):
-            self._schedule_renewal(now)
+            self._schedule_session_replacement(now)
 
-    def _schedule_renewal(self, now: float) -> None:
-        self._writes.needs_renewal = True
+    def _schedule_session_replacement(self, now: float) -> None:
+        self._writes.needs_new_session = True
         self._window.pause(now)
 
     def _reset_session(self, message: str) -> None:
@@ -343,7 +342,7 @@ class SessionEngine:
     def _on_put_results(self, first_sequence: int, first_revision: int, count: int) -> None:
         """Complete `count` puts that have consecutive sequence numbers and were given consecutive revisions."""
         window, pop, results = self._window, self._writes.by_sequence.pop, self._results
-        requests, size = window.requests, window.size
+        requests, size_bytes = window.requests_in_flight, window.bytes_in_flight
         for revision, sequence in enumerate(range(first_sequence, first_sequence + count), start=first_revision):
             call = pop(sequence, None)
             if call is None:
@@ -351,14 +350,14 @@ class SessionEngine:
             state = call.state
             if state is not _RETRY:  # a call awaiting retry accepts the result but is not counted in the window
                 requests -= 1
-                size -= call.size
+                size_bytes -= call.size_bytes
             if state is not _DONE:
                 if call.parse is parse_put:  # testing for Kind.PUT would miss puts with a lease
                     call.state = _DONE
                     results.append((call, PutResult(revision)))
                 else:
                     self._fail_malformed(call, "got a put result for a request that is not a put")
-        window.requests, window.size = requests, size
+        window.requests_in_flight, window.bytes_in_flight = requests, size_bytes
         self._backoff.reset()
 
     def _release_window(self, call: PendingCall) -> bool:
@@ -367,7 +366,7 @@ class SessionEngine:
             return False
         self._window.remove(call)
         if call.is_read:
-            del self._reads.by_number[call.number]
+            del self._reads.by_sequence[call.sequence]
         elif call.state is _DONE:
             self._writes.remove(call)
         return call.state is _SENT
@@ -395,9 +394,10 @@ class SessionEngine:
         if rejection.session_expired and not call.is_read:
             self._on_session_expired(call, rejection.message, now)
         elif self._can_log_in and is_stale_token(failure):
-            # The session has cached this rejection as the outcome of all attempts, so a write needs a new number.
+            # The session has cached this rejection as the outcome of all attempts, so a write is renumbered.
             self._finish(call)
-            call.number, call.in_doubt, call.state, call.failure = 0, False, _QUEUED, failure
+            call.sequence, call.in_doubt = 0, False
+            call.state, call.failure = _QUEUED, failure
             self._queue.append(call)
             self._needs_login = True
             self._window.pause(now)
@@ -416,18 +416,18 @@ class SessionEngine:
 
     def _on_session_expired(self, call: PendingCall, message: str, now: float) -> None:
         """Keep the write for the next session, unless an earlier attempt may have been applied."""
-        self._schedule_renewal(now)
+        self._schedule_session_replacement(now)
         if call.in_doubt:
             self._fail(call, pending.session_expired_error(message, self.endpoint))
         else:
-            call.state = _RETRY  # resent after the renewal
+            call.state = _RETRY  # resent in the new session
 
     # Completion
 
     def _active_calls(self) -> Iterable[PendingCall]:
         """Yield each unfinished call once."""
         rejected_reads = [call for call in self._backoff.calls if call.is_read]
-        for calls in (self._writes.by_sequence.values(), self._reads.by_number.values(), rejected_reads, self._queue):
+        for calls in (self._writes.by_sequence.values(), self._reads.by_sequence.values(), rejected_reads, self._queue):
             for call in list(calls):
                 if call.state is not _DONE:
                     yield call

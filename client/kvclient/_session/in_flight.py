@@ -20,7 +20,7 @@ from kvclient.results import KeyValue
 REQUESTS_MAX: Final = 4096  # caps the server's window, and thus the span of unacknowledged sequence numbers
 DEFAULT_WINDOW_BYTES: Final = 3 * 512 * 1024  # used if the server announces no limit
 DRAIN_TIMEOUT_S: Final = 0.5  # how long a stream that is about to be replaced waits for outstanding responses
-IDLE_MAX_S: Final = 300.0  # servers keep an idle session for ten minutes at least
+SESSION_IDLE_MAX_S: Final = 300.0  # servers keep an idle session for ten minutes at least
 FAILOVER_AFTER_S: Final = 0.5  # how long a server may keep rejecting calls before another is tried
 
 
@@ -36,12 +36,12 @@ class SendWindow:
     __slots__ = (
         "_drain_deadline",
         "_stall_timeout_s",
+        "bytes_in_flight",
         "bytes_max",
         "is_open",
         "last_activity_at",
-        "requests",
+        "requests_in_flight",
         "requests_max",
-        "size",
     )
 
     def __init__(self, *, stall_timeout_s: float) -> None:
@@ -50,14 +50,14 @@ class SendWindow:
         self.is_open = False
         self.requests_max = 0
         self.bytes_max = 0
-        self.requests = 0
-        self.size = 0
+        self.requests_in_flight = 0
+        self.bytes_in_flight = 0
         self.last_activity_at = 0.0
 
     def open(self, opened: Opened, now: float) -> None:
         """Adopt the limits that the server announced for a new stream."""
         assert not self.is_open, "a stream is already open"
-        assert not self.requests, "requests are in flight without a stream"
+        assert not self.requests_in_flight, "requests are in flight without a stream"
         self.is_open = True
         self.requests_max = min(opened.requests_max or REQUESTS_MAX, REQUESTS_MAX)
         self.bytes_max = opened.bytes_max or DEFAULT_WINDOW_BYTES
@@ -66,13 +66,13 @@ class SendWindow:
     def close(self) -> None:
         """Reset the window after the stream has ended."""
         self.is_open = False
-        self.requests = self.size = 0
+        self.requests_in_flight = self.bytes_in_flight = 0
         self._drain_deadline = math.inf
 
     def remove(self, call: PendingCall) -> None:
         """Stop counting a call whose response has arrived."""
-        self.requests -= 1
-        self.size -= call.size
+        self.requests_in_flight -= 1
+        self.bytes_in_flight -= call.size_bytes
 
     def pause(self, now: float) -> None:
         """Block new requests and start the drain timeout, unless already paused."""
@@ -90,42 +90,42 @@ class SendWindow:
 
     def is_drain_finished(self, now: float) -> bool:
         """Return whether the window is paused and is either empty or past the drain timeout."""
-        return self.is_paused and (not self.requests or now >= self._drain_deadline)
+        return self.is_paused and (not self.requests_in_flight or now >= self._drain_deadline)
 
     def is_stalled(self, now: float) -> bool:
         """Return whether requests are in flight and the stall timeout has passed."""
-        return self.requests > 0 and now >= self.last_activity_at + self._stall_timeout_s
+        return self.requests_in_flight > 0 and now >= self.last_activity_at + self._stall_timeout_s
 
     def next_deadline(self) -> float:
         """Return the earlier of the stall and drain deadlines, or infinity if neither applies."""
         if not self.is_open:
             return math.inf
-        stall_at = self.last_activity_at + self._stall_timeout_s if self.requests else math.inf
+        stall_at = self.last_activity_at + self._stall_timeout_s if self.requests_in_flight else math.inf
         return min(stall_at, self._drain_deadline)
 
 
 class InFlightReads:
-    """Reads awaiting a response, including abandoned ones, by request number. Numbers are never reused."""
+    """Reads awaiting a response, including abandoned ones, by sequence number. Numbers are never reused."""
 
-    __slots__ = ("by_number", "next_number")
+    __slots__ = ("by_sequence", "next_sequence")
 
     def __init__(self) -> None:
-        self.by_number: dict[int, PendingCall] = {}
-        self.next_number = 1
+        self.by_sequence: dict[int, PendingCall] = {}
+        self.next_sequence = 1
 
     def on_get_results(self, response: GetResults, window: SendWindow, results: list[tuple[PendingCall, Any]]) -> None:
         """Remove completed gets from `window` and append those not abandoned to `results`."""
-        reads = self.by_number
+        reads = self.by_sequence
         numbers, values, versions, leases = response.numbers, response.values, response.versions, response.leases
         columns = (numbers, values, response.create_revisions, response.mod_revisions, versions, leases)
-        requests, size = window.requests, window.size
-        for number, value, create_revision, mod_revision, version, lease in zip(*columns, strict=False):
-            call = reads.get(number)
+        requests, size_bytes = window.requests_in_flight, window.bytes_in_flight
+        for sequence, value, create_revision, mod_revision, version, lease in zip(*columns, strict=False):
+            call = reads.get(sequence)
             if call is None or call.kind is not Kind.GET:
                 continue
-            del reads[number]
+            del reads[sequence]
             requests -= 1
-            size -= call.size
+            size_bytes -= call.size_bytes
             if call.state is State.DONE:
                 continue
             call.state = State.DONE
@@ -133,12 +133,12 @@ class InFlightReads:
                 results.append((call, KeyValue(call.key, value, create_revision, mod_revision, version, lease)))
             else:
                 results.append((call, None))
-        window.requests, window.size = requests, size
+        window.requests_in_flight, window.bytes_in_flight = requests, size_bytes
 
     def on_stream_lost(self) -> list[PendingCall]:
         """Clear the table and return the reads to resend."""
-        calls = [call for call in self.by_number.values() if call.state is not State.DONE]
-        self.by_number.clear()
+        calls = [call for call in self.by_sequence.values() if call.state is not State.DONE]
+        self.by_sequence.clear()
         return calls
 
 
@@ -159,7 +159,7 @@ class InFlightWrites:
         retries: The writes to resend. Finished ones are removed lazily.
     """
 
-    __slots__ = ("by_sequence", "last_write_at", "needs_renewal", "next_sequence", "retries", "session")
+    __slots__ = ("by_sequence", "last_write_at", "needs_new_session", "next_sequence", "retries", "session")
 
     def __init__(self) -> None:
         self.session = 0
@@ -167,7 +167,7 @@ class InFlightWrites:
         self.retries: deque[PendingCall] = deque()
         self.next_sequence = 1
         self.last_write_at = 0.0
-        self.needs_renewal = False  # the session has expired, or is about to
+        self.needs_new_session = False  # the session has expired, or is about to
 
     def first_unacknowledged(self) -> int:
         """Return the lowest sequence number still awaited. Servers may discard cached responses below it."""
@@ -178,11 +178,11 @@ class InFlightWrites:
 
     def is_idle(self, now: float) -> bool:
         """Return whether the session has been unused for so long that servers may soon expire it."""
-        return now >= self.last_write_at + IDLE_MAX_S and not self.by_sequence
+        return now >= self.last_write_at + SESSION_IDLE_MAX_S and not self.by_sequence
 
     def remove(self, call: PendingCall) -> None:
         """Remove a finished write that is no longer in flight."""
-        self.by_sequence.pop(call.number, None)
+        self.by_sequence.pop(call.sequence, None)
 
     def clear(self) -> None:
         """Remove all writes."""
@@ -191,7 +191,9 @@ class InFlightWrites:
 
     def on_stream_lost(self) -> None:
         """Mark in-flight writes as in doubt and queue all unfinished writes for retry."""
-        self.by_sequence = {number: call for number, call in self.by_sequence.items() if call.state is not State.DONE}
+        self.by_sequence = {
+            sequence: call for sequence, call in self.by_sequence.items() if call.state is not State.DONE
+        }
         for call in self.by_sequence.values():
             if call.state is State.SENT:
                 call.state = State.RETRY
@@ -211,14 +213,14 @@ class InFlightWrites:
         unapplied = [call for call in calls if not call.in_doubt]
         for call in in_doubt:
             call.state = State.DONE
-        for number, call in enumerate(unapplied, start=1):
+        for sequence, call in enumerate(unapplied, start=1):
             assert call.state is State.RETRY, f"session reset with a write in state {call.state}"
-            call.number = number
-        self.by_sequence = {call.number: call for call in unapplied}
+            call.sequence = sequence
+        self.by_sequence = {call.sequence: call for call in unapplied}
         self.retries = deque(unapplied)
         self.next_sequence = len(unapplied) + 1
         self.session = 0
-        self.needs_renewal = False
+        self.needs_new_session = False
         return in_doubt
 
 

@@ -48,7 +48,7 @@ class PendingCall:
 
     Attributes:
         future: Receives the outcome through `set_result` or `set_exception`. Must be set before submission.
-        number: A write's sequence number or a read's request number; 0 until first sent.
+        sequence: Identifies the call to the server. Reads and writes are numbered separately. 0 until first sent.
         in_doubt: Whether an earlier attempt may have been applied.
         failure: The latest retryable rejection.
     """
@@ -62,9 +62,9 @@ class PendingCall:
         "is_read",
         "key",
         "kind",
-        "number",
         "parse",
-        "size",
+        "sequence",
+        "size_bytes",
         "state",
         "value",
     )
@@ -77,7 +77,7 @@ class PendingCall:
         call: Call[Any] | None,
         parse: Callable[[Any], Any],
         *,
-        size: int,
+        size_bytes: int,
         deadline: float,
         future: Any = None,
     ) -> None:
@@ -87,10 +87,10 @@ class PendingCall:
         self.value = value
         self.call = call
         self.parse = parse
-        self.size = size + OVERHEAD_BYTES
+        self.size_bytes = size_bytes + OVERHEAD_BYTES
         self.deadline = deadline
         self.future = future
-        self.number = 0
+        self.sequence = 0
         self.state = State.QUEUED
         self.in_doubt = False
         self.failure: Failure | None = None
@@ -98,19 +98,21 @@ class PendingCall:
     @classmethod
     def put(cls, key: bytes, value: bytes, *, deadline: float, future: Any = None) -> "PendingCall":
         """Create a put without a lease."""
-        return cls(Kind.PUT, key, value, None, parse_put, size=len(key) + len(value), deadline=deadline, future=future)
+        return cls(
+            Kind.PUT, key, value, None, parse_put, size_bytes=len(key) + len(value), deadline=deadline, future=future
+        )
 
     @classmethod
     def get(cls, key: bytes, *, deadline: float, future: Any = None) -> "PendingCall":
         """Create a linearizable read of one key at the latest revision."""
-        return cls(Kind.GET, key, b"", None, parse_get, size=len(key), deadline=deadline, future=future)
+        return cls(Kind.GET, key, b"", None, parse_get, size_bytes=len(key), deadline=deadline, future=future)
 
     @classmethod
     def from_call(cls, call: Call[Any], *, deadline: float, future: Any = None) -> "PendingCall":
         """Wrap a Range, Put, DeleteRange or Txn call."""
         kind = Kind.READ if call.is_read else Kind.WRITE
-        size = call.request.ByteSize()
-        return cls(kind, b"", b"", call, call.parse, size=size, deadline=deadline, future=future)
+        size_bytes = call.request.ByteSize()
+        return cls(kind, b"", b"", call, call.parse, size_bytes=size_bytes, deadline=deadline, future=future)
 
     @property
     def request(self) -> Message | None:
@@ -126,9 +128,9 @@ class PendingCall:
         return _calls.put(self.key, self.value)
 
 
-def can_pipeline(call: Call[Any], *, is_open: bool) -> bool:
+def can_pipeline(call: Call[Any], *, is_stream_open: bool) -> bool:
     """Return whether `call` may use the stream. Serializable reads never open one, because that needs a leader."""
-    return (is_open or call.needs_leader) and call.request.ByteSize() <= REQUEST_BYTES_MAX
+    return (is_stream_open or call.needs_leader) and call.request.ByteSize() <= REQUEST_BYTES_MAX
 
 
 def _encode_write(call: PendingCall, entry: Entry) -> None:
@@ -178,7 +180,7 @@ class BatchBuilder:
 
     __slots__ = (
         "_get_keys",
-        "_get_numbers",
+        "_get_sequences",
         "_put_end",
         "_put_keys",
         "_put_start",
@@ -193,44 +195,44 @@ class BatchBuilder:
         self._put_start = self._put_end = 0  # the buffered puts have the sequence numbers [start, end)
         self._put_keys: list[bytes] = []
         self._put_values: list[bytes] = []
-        self._get_numbers: list[int] = []
+        self._get_sequences: list[int] = []
         self._get_keys: list[bytes] = []
 
     def add_put(self, call: PendingCall) -> None:
         """Add a plain put. Puts with consecutive sequence numbers share one entry."""
-        number = call.number
-        if number != self._put_end or number - self._put_start >= PUT_BATCH_MAX:
+        sequence = call.sequence
+        if sequence != self._put_end or sequence - self._put_start >= PUT_BATCH_MAX:
             self._flush_puts()
-            self._put_start = number
+            self._put_start = sequence
         self._put_keys.append(call.key)
         self._put_values.append(call.value)
-        self._put_end = number + 1
+        self._put_end = sequence + 1
 
     def add_write(self, call: PendingCall) -> None:
         """Add a write other than a plain put."""
         self._flush_puts()
         entry = self.message.entries.add()
         entry.session = self._session
-        entry.sequence = call.number
+        entry.sequence = call.sequence
         _encode_write(call, entry)
 
     def add_get(self, call: PendingCall) -> None:
         """Add a linearizable single-key get."""
-        self._get_numbers.append(call.number)
+        self._get_sequences.append(call.sequence)
         self._get_keys.append(call.key)
 
     def add_read(self, call: PendingCall) -> None:
         """Add a read other than a plain get."""
         read = self.message.reads.add()
-        read.number = call.number
+        read.number = call.sequence
         _encode_read(call, read)
 
     def finish(self) -> None:
         """Flush the buffered puts and gets into `message`."""
         self._flush_puts()
-        if self._get_numbers:
+        if self._get_sequences:
             gets = self.message.gets
-            gets.numbers.extend(self._get_numbers)
+            gets.numbers.extend(self._get_sequences)
             gets.keys.extend(self._get_keys)
 
     def _flush_puts(self) -> None:
@@ -284,7 +286,7 @@ def session_expired_error(message: str, endpoint: str) -> KvError:
 
 def too_large_error(call: PendingCall, *, endpoint: str, bytes_max: int) -> KvError:
     """Return the error for a call that alone exceeds the server's window, its limit on bytes in flight."""
-    message = f"request of {call.size} bytes exceeds the server's window of {bytes_max} bytes"
+    message = f"request of {call.size_bytes} bytes exceeds the server's window of {bytes_max} bytes"
     if may_be_applied(call):  # a previous server may have accepted it
         return errors.UnknownOutcome(code=Code.RESOURCE_EXHAUSTED, message=message, endpoint=endpoint)
     return errors.ResourceExhausted(code=Code.RESOURCE_EXHAUSTED, message=message, endpoint=endpoint)

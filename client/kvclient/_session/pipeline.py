@@ -24,7 +24,7 @@ from kvclient._endpoints import EndpointSelector, is_host_name
 from kvclient._grpc import Stream
 from kvclient._pool import ConnectionPool
 from kvclient._process import start_task
-from kvclient._retry import CLOSED_DURING_CALL, STALE_TOKEN, Failure, is_access_denied, parse_new_cluster_id
+from kvclient._retry import CLOSED_DURING_CALL, STALE_TOKEN_MESSAGES, Failure, is_access_denied, parse_new_cluster_id
 from kvclient._session.engine import DisconnectReason, SessionEngine
 from kvclient._session.pending import PendingCall
 from kvclient.errors import ClientClosed, Code, KvError
@@ -51,7 +51,7 @@ class Pipeline:
         self.loop = asyncio.get_running_loop()
         self._context = context
         self._pool = pool
-        self._selector = EndpointSelector(context.endpoints, first=context.preferred, rng=context.rng)
+        self._selector = EndpointSelector(context.endpoints, first_index=context.preferred_index, rng=context.rng)
         self._engine = SessionEngine(
             endpoint=self._selector.endpoint,
             stall_timeout_s=context.stall_timeout_s,
@@ -59,8 +59,8 @@ class Pipeline:
             can_log_in=bool(context.credentials.user),
             rng=context.rng,
         )
-        self._stream: _Stream | None = None  # active, or still opening
-        self._leader_stream: _Stream | None = None  # replaces `_stream` once that has drained
+        self._stream: _SessionStream | None = None  # active, or still opening
+        self._leader_stream: _SessionStream | None = None  # replaces `_stream` once that has drained
         self._reconnect: asyncio.TimerHandle | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = math.inf
@@ -130,7 +130,7 @@ class Pipeline:
 
     # Stream events
 
-    def on_opened(self, stream: "_Stream", batch: ServerBatch) -> None:
+    def on_opened(self, stream: "_SessionStream", batch: ServerBatch) -> None:
         """Handle the first message of a stream."""
         if stream is self._leader_stream:
             if not (batch.HasField("leader") and batch.leader.is_this_node):
@@ -143,7 +143,7 @@ class Pipeline:
                 self._activate(stream, batch)
         self._advance()
 
-    def on_batch(self, stream: "_Stream", batch: ServerBatch) -> None:
+    def on_batch(self, stream: "_SessionStream", batch: ServerBatch) -> None:
         """Handle a batch of responses and any leader hint in it."""
         if stream is not self._stream:
             return
@@ -152,7 +152,7 @@ class Pipeline:
             self._follow_leader(batch.leader)
         self._advance()
 
-    def on_failure(self, stream: "_Stream", failure: Failure) -> None:
+    def on_failure(self, stream: "_SessionStream", failure: Failure) -> None:
         """Handle the unexpected end of a stream."""
         if stream is self._leader_stream:
             self._abort_switch(stream)
@@ -182,11 +182,11 @@ class Pipeline:
 
     # Connecting and failover
 
-    def _open(self, endpoint: str) -> "_Stream":
+    def _open(self, endpoint: str) -> "_SessionStream":
         request = self._engine.open_request(self.loop.time())
         request.open.cluster_id = self._context.cluster.id
         open_timeout_s = min(OPEN_TIMEOUT_S, self._context.stall_timeout_s)
-        return _Stream(
+        return _SessionStream(
             self,
             endpoint,
             self._pool,
@@ -195,11 +195,11 @@ class Pipeline:
             open_timeout_s=open_timeout_s,
         )
 
-    def _activate(self, stream: "_Stream", first: ServerBatch) -> None:
+    def _activate(self, stream: "_SessionStream", first: ServerBatch) -> None:
         self._stream = stream
         self._has_connected = True
         self._selector.on_connected(stream.endpoint)
-        self._context.preferred = self._selector.index
+        self._context.preferred_index = self._selector.index
         self._engine.on_opened(first.opened, endpoint=stream.endpoint, now=self.loop.time())
         if first.HasField("leader"):
             self._follow_leader(first.leader)
@@ -213,7 +213,7 @@ class Pipeline:
         if target is not None:
             self._leader_stream = self._open(target)
 
-    def _abort_switch(self, stream: "_Stream") -> None:
+    def _abort_switch(self, stream: "_SessionStream") -> None:
         self._selector.mark_bad_hint(stream.endpoint, self.loop.time())
         self._leader_stream = None
         self._drop(stream)
@@ -226,7 +226,7 @@ class Pipeline:
             self._drop(self._leader_stream)
             self._leader_stream = None
 
-    def _switch_to(self, stream: "_Stream") -> None:
+    def _switch_to(self, stream: "_SessionStream") -> None:
         old, self._leader_stream = self._stream, None
         assert old is not None, "no stream to switch from"
         assert stream.first_batch is not None, "the new stream is not open"
@@ -248,7 +248,7 @@ class Pipeline:
         self._reconnect = None
         self._advance()
 
-    def _drop(self, stream: "_Stream") -> None:
+    def _drop(self, stream: "_SessionStream") -> None:
         task = stream.stop()
         if task is not asyncio.current_task() and not task.done():
             self._closing_tasks.add(task)
@@ -262,7 +262,7 @@ class Pipeline:
         match engine.disconnect_reason(now):
             case None:
                 pass
-            case DisconnectReason.RENEW_SESSION:
+            case DisconnectReason.REPLACE_SESSION:
                 assert self._stream is not None, "the engine is open without a stream"
                 self._drop(self._stream)
                 self._stream = None
@@ -270,8 +270,8 @@ class Pipeline:
                 engine.on_stream_lost(None, now)
             case DisconnectReason() as reason:
                 assert self._stream is not None, "the engine is open without a stream"
-                # STALE_TOKEN[0] is "invalid auth token", which makes the next stream log in again.
-                message = STALE_TOKEN[0] if reason is DisconnectReason.LOG_IN else reason.value
+                # STALE_TOKEN_MESSAGES[0] is "invalid auth token", which makes the next stream log in again.
+                message = STALE_TOKEN_MESSAGES[0] if reason is DisconnectReason.LOG_IN else reason.value
                 self._fail_over(self._stream.prepare_retry(Failure(Code.UNAVAILABLE, message, engine.endpoint)))
         if self._leader_stream is not None and self._leader_stream.first_batch is not None and engine.is_drained(now):
             self._switch_to(self._leader_stream)
@@ -304,7 +304,7 @@ class Pipeline:
         self._advance()
 
 
-class _Stream:
+class _SessionStream:
     """One session RPC. Reports its events to the pipeline until stopped."""
 
     def __init__(

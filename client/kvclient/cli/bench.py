@@ -109,8 +109,8 @@ class Workload:
                 await self._preload(clients, value, on_preload)
             started_at = time.perf_counter()
             workers = (
-                self._run_worker(clients[number % len(clients)], value, number, started_at, report)
-                for number in range(self.inflight)
+                self._run_worker(clients[index % len(clients)], value, index, started_at, report)
+                for index in range(self.inflight)
             )
             await asyncio.gather(*workers)
             report.elapsed_s = time.perf_counter() - started_at
@@ -119,16 +119,16 @@ class Workload:
         indexes = iter(range(self.keys))
 
         async def put(client: AsyncClient) -> None:
-            for number in indexes:
-                await client.put(_key(number), value)
+            for index in indexes:
+                await client.put(_key(index), value)
                 on_progress(1)
 
-        await asyncio.gather(*(put(clients[number % len(clients)]) for number in range(self.inflight)))
+        await asyncio.gather(*(put(clients[index % len(clients)]) for index in range(self.inflight)))
 
     async def _run_worker(
-        self, client: AsyncClient, value: bytes, number: int, started_at: float, report: Report
+        self, client: AsyncClient, value: bytes, index: int, started_at: float, report: Report
     ) -> None:
-        rng = random.Random(number)  # noqa: S311  # not used for security
+        rng = random.Random(index)  # noqa: S311  # not used for security
         operation = self._make_operation(client, value, rng)
         end = started_at + self.duration_s
         call_start = time.perf_counter()
@@ -163,8 +163,8 @@ class Workload:
         return {"put": put, "get": client.get, "mixed": mixed, "txn": txn}[self.kind]
 
 
-def _key(number: int) -> bytes:
-    return b"%s%08d" % (KEY_PREFIX.encode(), number)
+def _key(index: int) -> bytes:
+    return b"%s%08d" % (KEY_PREFIX.encode(), index)
 
 
 @click.command()

@@ -25,7 +25,7 @@ from kvclient.cli.common import (
     revision_option,
     run_command,
 )
-from kvclient.cli.credentials import Credentials, credential_options
+from kvclient.cli.credentials import CredentialOptions, credential_options
 from kvclient.cli.export import export, import_
 from kvclient.cli.leases import elect, lease, lock
 from kvclient.cli.maintenance import alarm, compaction, hashkv, move_leader, snapshot
@@ -93,7 +93,9 @@ PREFIX_OPTION = click.option("--prefix", is_flag=True, help="Treat KEY as a pref
 @credential_options
 @click.version_option(package_name="paxos-kvstore", prog_name="kv-client")
 @click.pass_context
-def main(ctx: click.Context, endpoints: str, timeout: float, output: str | None, credentials: Credentials) -> None:
+def main(
+    ctx: click.Context, endpoints: str, timeout: float, output: str | None, credentials: CredentialOptions
+) -> None:
     """Command-line client for kvstore and other etcd v3 servers.
 
     \b
@@ -171,7 +173,7 @@ def get(
     render.print_range(result, settings.output, keys=prefix or keys_only, values=not keys_only)
     if not prefix and not result.kvs:
         print_error(f"key not found: {preview(key)}")
-        ctx.exit(ExitCode.NEGATIVE)
+        ctx.exit(ExitCode.NEGATIVE_RESULT)
 
 
 @main.command(name="del")
@@ -221,7 +223,7 @@ def cas(ctx: click.Context, key: bytes, values: tuple[bytes, ...], *, absent: bo
                 print_error(f"comparison failed: {preview(key)} is {preview(current.value)}")
             case _:
                 print_error(f"key not found: {preview(key)}")
-        ctx.exit(ExitCode.NEGATIVE)
+        ctx.exit(ExitCode.NEGATIVE_RESULT)
 
 
 @main.command()
@@ -255,11 +257,11 @@ def txn(settings: Settings, file: BinaryIO) -> None:
       END
     """  # noqa: DOC501 - help text
     try:
-        parts = parse_transaction(_read_input(file))
+        parsed = parse_transaction(_read_input(file))
     except TxnSyntaxError as error:
         raise click.UsageError(str(error)) from None
     with settings.client() as client:
-        transaction = client.txn().when(*parts.comparisons).then(*parts.success).otherwise(*parts.failure)
+        transaction = client.txn().when(*parsed.comparisons).then(*parsed.success).otherwise(*parsed.failure)
         render.print_txn(transaction.commit(), settings.output)
 
 

@@ -16,7 +16,7 @@ import click
 
 from kvclient._endpoints import parse_endpoints
 from kvclient._retry import validate_timeout
-from kvclient.cli.credentials import Credentials
+from kvclient.cli.credentials import CredentialOptions
 from kvclient.errors import KvError, UnknownOutcome
 from kvclient.keys import to_printable
 from kvclient.lease import LeaseHolder
@@ -31,7 +31,7 @@ SIGNAL_EXIT_BASE: Final = 128  # shells report termination by signal N as 128 + 
 class ExitCode(enum.IntEnum):
     """Non-zero exit codes, which let scripts distinguish a negative result, a failure and an unknown outcome."""
 
-    NEGATIVE = 1  # for example, key not found or comparison failed
+    NEGATIVE_RESULT = 1  # for example, key not found or comparison failed
     USAGE = 2
     FAILED = 3  # nothing was written
     UNKNOWN_OUTCOME = 4  # the write may have been applied
@@ -46,7 +46,7 @@ class Settings:
     endpoints: str
     timeout_s: float
     output: str | None
-    credentials: Credentials
+    credentials: CredentialOptions
 
     def client(self) -> Client:
         """Create a client for one command, which makes too few calls to gain from batching."""
@@ -144,12 +144,12 @@ def _silence_stdout() -> None:
 def parse_lease_id(value: str) -> int:
     """Parse a lease id, which is hexadecimal as in etcdctl, or raise `click.BadParameter`."""
     try:
-        number = int(value, 16)
+        lease_id = int(value, 16)
     except ValueError:
-        number = 0
-    if not 0 < number <= INT64_MAX:
+        lease_id = 0
+    if not 0 < lease_id <= INT64_MAX:
         raise click.BadParameter(f"invalid lease id {value!r}; expected a hexadecimal number such as 694d8a1f0c3e")
-    return number
+    return lease_id
 
 
 def parse_ttl(value: str | int) -> int:
@@ -183,7 +183,7 @@ class Terminated(KeyboardInterrupt):
 def raise_on_sigterm() -> Iterator[None]:
     """Raise `Terminated` on SIGTERM within the block."""
 
-    def terminate(_number: int, _frame: FrameType | None) -> NoReturn:
+    def terminate(_signal_number: int, _frame: FrameType | None) -> NoReturn:
         raise Terminated
 
     previous_handler = signal.signal(signal.SIGTERM, terminate)

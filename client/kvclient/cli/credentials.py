@@ -25,7 +25,7 @@ _OPTIONS: Final = {
 
 
 @dataclass
-class Credentials:
+class CredentialOptions:
     """The values of the options that `credential_options` adds."""
 
     cacert: str | None = None
@@ -73,7 +73,7 @@ def credential_options(command: Callable[..., None]) -> Callable[..., None]:
 
     @functools.wraps(command)
     def wrapper(*arguments: Any, **options: Any) -> None:
-        credentials = Credentials(**{name: options.pop(name) for name in _OPTIONS})
+        credentials = CredentialOptions(**{name: options.pop(name) for name in _OPTIONS})
         command(*arguments, credentials=credentials, **options)
 
     for name, help_text in reversed(_OPTIONS.items()):

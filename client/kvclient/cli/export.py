@@ -87,13 +87,13 @@ def encode_line(kv: KeyValue) -> bytes:
 
 def parse_lines(lines: Iterable[bytes]) -> Iterator[Put]:
     """Yield a `Put` for each non-blank line, raising `LineError` for a malformed one."""
-    for number, line in enumerate(lines, start=1):
+    for line_number, line in enumerate(lines, start=1):
         if line.strip():
             try:
                 document = json.loads(line)
                 yield Put(_decode_field(document, "key"), _decode_field(document, "value"))
             except (ValueError, TypeError) as error:
-                raise LineError(f"line {number}: {error}") from None
+                raise LineError(f"line {line_number}: {error}") from None
 
 
 def batch_puts(puts: Iterable[Put]) -> Iterator[list[Put]]:

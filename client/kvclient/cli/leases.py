@@ -146,7 +146,7 @@ def keep_alive(ctx: click.Context, lease_id: int, *, once: bool) -> None:
 
 def _exit_not_found(ctx: click.Context, lease_id: int) -> None:
     print_error(f"lease not found: {lease_id:x}")
-    ctx.exit(ExitCode.NEGATIVE)
+    ctx.exit(ExitCode.NEGATIVE_RESULT)
 
 
 @click.command()
@@ -236,7 +236,7 @@ def _run_with_lock(ctx: click.Context, holder: Lock, command: tuple[bytes, ...])
                 holder.wait_until_lost()
     except NotAcquired as error:
         print_error(error.message)
-        code = ExitCode.NEGATIVE
+        code = ExitCode.NEGATIVE_RESULT
     except KeyboardInterrupt:
         code = ExitCode.INTERRUPTED
     ctx.exit(code)

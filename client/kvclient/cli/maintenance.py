@@ -99,7 +99,7 @@ def hashkv(ctx: click.Context, *, rev: int) -> None:
     by_compaction: dict[int, int] = {}
     if any(by_compaction.setdefault(item.compact_revision, item.hash) != item.hash for item in hashes):
         print_error("the hashes differ: at least one node has corrupt data")
-        ctx.exit(ExitCode.NEGATIVE)
+        ctx.exit(ExitCode.NEGATIVE_RESULT)
 
 
 @click.command(name="move-leader")
@@ -165,7 +165,7 @@ def status(ctx: click.Context, file: Path) -> None:
     settings: Settings = ctx.obj
     if not _has_valid_checksum(file):
         print_error(f"{file} is corrupt or truncated: SHA-256 checksum mismatch")
-        ctx.exit(ExitCode.NEGATIVE)
+        ctx.exit(ExitCode.NEGATIVE_RESULT)
     revision, keys = _read_summary(file)
     render.print_snapshot_status({"size": file.stat().st_size, "revision": revision, "keys": keys}, settings.output)
 

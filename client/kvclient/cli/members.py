@@ -9,12 +9,12 @@ from kvclient.cli.common import Settings
 
 _ID: Final = click.IntRange(1, 2**64 - 1)
 _NEW_ID: Final = click.IntRange(1, 2**31 - 1)  # only etcd assigns higher ids
-_member_id = click.argument("member_id", type=_ID, metavar="ID")
+_member_id_argument = click.argument("member_id", type=_ID, metavar="ID")
 
 
 @click.group(no_args_is_help=False)
 def member() -> None:
-    """List, add, promote, move and remove cluster members.
+    """List, add, promote, update and remove cluster members.
 
     Member ids are decimal. A change returns once it is in effect.
 
@@ -63,7 +63,7 @@ def add(settings: Settings, peer_address: str, *, member_id: int | None, learner
 
 
 @member.command()
-@_member_id
+@_member_id_argument
 @click.pass_obj
 def promote(settings: Settings, member_id: int) -> None:
     """Make the learner ID a voter. It must have caught up.
@@ -78,7 +78,7 @@ def promote(settings: Settings, member_id: int) -> None:
 
 
 @member.command()
-@_member_id
+@_member_id_argument
 @click.argument("peer_address")
 @click.pass_obj
 def update(settings: Settings, member_id: int, peer_address: str) -> None:
@@ -96,7 +96,7 @@ def update(settings: Settings, member_id: int, peer_address: str) -> None:
 
 
 @member.command()
-@_member_id
+@_member_id_argument
 @click.pass_obj
 def remove(settings: Settings, member_id: int) -> None:
     """Remove member ID.

@@ -39,12 +39,12 @@ def parse_transaction(text: bytes) -> TransactionBuilder:
     """Parse a transaction, raising `TxnSyntaxError` if the text is invalid."""
     blocks = [*_split_blocks(text), [], []]
     for surplus in blocks[3:]:
-        for number, line in surplus:
-            raise TxnSyntaxError(f"line {number}: unexpected {line!r} after the third block")
+        for line_number, line in surplus:
+            raise TxnSyntaxError(f"line {line_number}: unexpected {line!r} after the third block")
     builder = TransactionBuilder()
-    builder.when(*(_parse_comparison(number, line) for number, line in blocks[0]))
-    builder.then(*(_parse_operation(number, line) for number, line in blocks[1]))
-    builder.otherwise(*(_parse_operation(number, line) for number, line in blocks[2]))
+    builder.when(*(_parse_comparison(line_number, line) for line_number, line in blocks[0]))
+    builder.then(*(_parse_operation(line_number, line) for line_number, line in blocks[1]))
+    builder.otherwise(*(_parse_operation(line_number, line) for line_number, line in blocks[2]))
     return builder
 
 
@@ -53,9 +53,9 @@ def _split_blocks(text: bytes) -> list[list[tuple[int, str]]]:
     blocks: list[list[tuple[int, str]]] = [[]]
     pieces: list[str] = []  # the lines of the current statement
     start_line, quote = 0, ""
-    for number, line in enumerate(text.decode("utf-8", "surrogateescape").split("\n"), start=1):
+    for line_number, line in enumerate(text.decode("utf-8", "surrogateescape").split("\n"), start=1):
         if not pieces:
-            start_line = number
+            start_line = line_number
             stripped = line.strip(" \t\r")
             if not stripped:
                 blocks.append([])
@@ -86,22 +86,22 @@ def _quote_after(line: str, quote: str) -> str:
     return quote
 
 
-def _parse_comparison(number: int, line: str) -> Comparison:
+def _parse_comparison(line_number: int, line: str) -> Comparison:
     match = _COMPARISON.fullmatch(line)
     if match is None:
-        raise TxnSyntaxError(f"line {number}: {line!r}: {_COMPARISON_FORM}")
+        raise TxnSyntaxError(f"line {line_number}: {line!r}: {_COMPARISON_FORM}")
     target, relation = match["target"], match["relation"]
-    (key,), (operand,) = _split_words(number, match["key"]), _split_words(number, match["operand"])
+    (key,), (operand,) = _split_words(line_number, match["key"]), _split_words(line_number, match["operand"])
     is_numeric = target != "value"
     if is_numeric and (not re.fullmatch(r"-?[0-9]{1,19}", operand) or abs(int(operand)) > INT64_MAX):
-        raise TxnSyntaxError(f"line {number}: {target} must be compared with a number, not with {operand!r}")
+        raise TxnSyntaxError(f"line {line_number}: {target} must be compared with a number, not with {operand!r}")
     field = getattr(Compare, target)(key)
     comparison: Comparison = _RELATIONS[relation](field, int(operand) if is_numeric else operand)
     return comparison
 
 
-def _parse_operation(number: int, line: str) -> Operation:
-    match _split_words(number, line):
+def _parse_operation(line_number: int, line: str) -> Operation:
+    match _split_words(line_number, line):
         case ["put", key, value]:
             return Put(key, value)
         case ["get", key]:
@@ -113,11 +113,11 @@ def _parse_operation(number: int, line: str) -> Operation:
         case ["del", "--prefix", key]:
             return Delete(key, prefix=True)
         case _:
-            raise TxnSyntaxError(f"line {number}: {line!r}: {_OPERATION_FORM}")
+            raise TxnSyntaxError(f"line {line_number}: {line!r}: {_OPERATION_FORM}")
 
 
-def _split_words(number: int, text: str) -> list[str]:
+def _split_words(line_number: int, text: str) -> list[str]:
     try:
         return shlex.split(text)
     except ValueError as error:
-        raise TxnSyntaxError(f"line {number}: {text!r}: {error}") from None
+        raise TxnSyntaxError(f"line {line_number}: {text!r}: {error}") from None

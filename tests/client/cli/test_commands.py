@@ -59,9 +59,17 @@ def test_double_dash_ends_options(kv):
 
 def test_missing_key_exits_with_1(kv):
     result = kv("get", "missing")
-    assert (result.code, result.out, error_line(result.err)) == (ExitCode.NEGATIVE, b"", "key not found: missing")
+    assert (result.code, result.out, error_line(result.err)) == (
+        ExitCode.NEGATIVE_RESULT,
+        b"",
+        "key not found: missing",
+    )
     result = kv("get", "--keys-only", "missing")
-    assert (result.code, result.out, error_line(result.err)) == (ExitCode.NEGATIVE, b"", "key not found: missing")
+    assert (result.code, result.out, error_line(result.err)) == (
+        ExitCode.NEGATIVE_RESULT,
+        b"",
+        "key not found: missing",
+    )
     result = kv("get", "caf\udce9\n\x1b[31m☃")
     assert error_line(result.err) == r"key not found: caf\xe9\n\x1b[31m☃"
 
@@ -114,7 +122,7 @@ def test_get_json_and_table(kv):
     assert heading == ["key", "value", "version", "created", "modified", "lease"]
     assert row == [r"caf\xe9", r"x\ny", "2", "2", "3", "0"]
     result = kv("-o", "json", "get", "missing")
-    assert (result.code, json.loads(result.out)["kvs"]) == (ExitCode.NEGATIVE, [])
+    assert (result.code, json.loads(result.out)["kvs"]) == (ExitCode.NEGATIVE_RESULT, [])
 
 
 # del, cas
@@ -134,19 +142,23 @@ def test_cas_swaps_or_reports_current_value(kv):
     assert kv.ok("cas", "leader", "alice", "bob") == b"OK\n"
     result = kv("cas", "leader", "alice", "carol")
     assert (result.code, result.out, error_line(result.err)) == (
-        ExitCode.NEGATIVE,
+        ExitCode.NEGATIVE_RESULT,
         b"",
         "comparison failed: leader is bob",
     )
     assert kv.ok("get", "leader") == b"bob\n"
     result = kv("cas", "missing", "", "x")
-    assert (result.code, result.out, error_line(result.err)) == (ExitCode.NEGATIVE, b"", "key not found: missing")
+    assert (result.code, result.out, error_line(result.err)) == (
+        ExitCode.NEGATIVE_RESULT,
+        b"",
+        "key not found: missing",
+    )
 
 
 def test_cas_absent(kv):
     assert kv.ok("cas", "--absent", "leader", "alice") == b"OK\n"
     result = kv("cas", "--absent", "leader", "bob")
-    assert (result.code, error_line(result.err)) == (ExitCode.NEGATIVE, "comparison failed: leader is alice")
+    assert (result.code, error_line(result.err)) == (ExitCode.NEGATIVE_RESULT, "comparison failed: leader is alice")
     document = json.loads(kv.ok("-o", "json", "cas", "leader", "alice", "bob"))
     assert (document["succeeded"], document["responses"]) == (True, [{"response_put": {"header": {"revision": 3}}}])
     assert json.loads(kv("-o", "json", "cas", "leader", "alice", "bob").out)["succeeded"] is False

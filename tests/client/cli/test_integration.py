@@ -103,7 +103,7 @@ def test_lease_lifecycle(kv, client):
     assert client.get("a") is None
     for command in ("timetolive", "keep-alive"):
         result = kv("lease", command, lease)
-        assert (result.code, error_line(result.err)) == (ExitCode.NEGATIVE, f"lease not found: {lease}")
+        assert (result.code, error_line(result.err)) == (ExitCode.NEGATIVE_RESULT, f"lease not found: {lease}")
     assert kv("lease", "revoke", lease).code == ExitCode.FAILED
 
 
@@ -132,7 +132,7 @@ def test_lock_passes_token_and_exit_code_then_releases(kv, client, tmp_path):
 def test_lock_wait_timeout_exits_with_1(kv, client):
     with client.lock("job") as lock:
         result = kv("lock", "job", "--wait", "0", "--", "false")
-        assert result.code == ExitCode.NEGATIVE
+        assert result.code == ExitCode.NEGATIVE_RESULT
         assert error_line(result.err) == f"job: not acquired within 0.0 s; blocked by {lock.key.decode()}"
 
 
@@ -241,7 +241,7 @@ def test_snapshot_save_and_status(kv, client, tmp_path):
     data[size // 2] ^= 1
     file.write_bytes(data)
     result = kv("snapshot", "status", str(file))
-    assert (result.code, "is corrupt or truncated" in error_line(result.err)) == (ExitCode.NEGATIVE, True)
+    assert (result.code, "is corrupt or truncated" in error_line(result.err)) == (ExitCode.NEGATIVE_RESULT, True)
 
 
 def test_snapshot_save_to_unwritable_path(kv):

@@ -13,7 +13,7 @@ responses (*drains*) and closes the stream, which `lose_stream(None)` simulates.
 import pytest
 from kvclient import errors
 from kvclient._session.engine import DisconnectReason
-from kvclient._session.in_flight import DRAIN_TIMEOUT_S, IDLE_MAX_S
+from kvclient._session.in_flight import DRAIN_TIMEOUT_S, SESSION_IDLE_MAX_S
 from kvclient.results import PutResult
 
 from tests.client.session.driver import SESSION_EXPIRED, get, put, txn, unavailable
@@ -62,7 +62,7 @@ def test_unapplied_writes_move_to_the_renewed_session(driver):
     assert driver.take_batch() is None
     driver.ack_put(sequence=2, revision=5)
     driver.reject(sequence=3, error=SESSION_EXPIRED)
-    assert driver.disconnect_reason() is DisconnectReason.RENEW_SESSION
+    assert driver.disconnect_reason() is DisconnectReason.REPLACE_SESSION
     driver.lose_stream(None)
     assert driver.open(session=8) == 0, "the engine requests a new session"
     batch = driver.take_batch()
@@ -96,7 +96,7 @@ def test_in_doubt_write_fails_with_session_expired(driver):
     driver.reject(sequence=1, error=SESSION_EXPIRED)
     assert type(call.future.outcome) is errors.SessionExpired
     assert isinstance(call.future.outcome, errors.UnknownOutcome)
-    assert driver.disconnect_reason() is DisconnectReason.RENEW_SESSION
+    assert driver.disconnect_reason() is DisconnectReason.REPLACE_SESSION
 
 
 def test_renewal_drain_times_out(driver):
@@ -104,7 +104,7 @@ def test_renewal_drain_times_out(driver):
     driver.start(first, second)
     driver.reject(sequence=1, error=SESSION_EXPIRED)
     driver.wait(DRAIN_TIMEOUT_S)
-    assert driver.disconnect_reason() is DisconnectReason.RENEW_SESSION
+    assert driver.disconnect_reason() is DisconnectReason.REPLACE_SESSION
     driver.lose_stream(None)
     assert type(second.future.outcome) is errors.SessionExpired
     driver.open(session=8)
@@ -127,11 +127,11 @@ def test_idle_session_is_renewed_before_a_write(driver, connected):
     driver.ack_put(sequence=1, revision=5)
     if not connected:
         driver.lose_stream()
-    driver.wait(IDLE_MAX_S + 1)
+    driver.wait(SESSION_IDLE_MAX_S + 1)
     driver.submit(put("late"))
     if connected:
         assert driver.take_batch() is None
-        assert driver.disconnect_reason() is DisconnectReason.RENEW_SESSION
+        assert driver.disconnect_reason() is DisconnectReason.REPLACE_SESSION
         driver.lose_stream(None)
     assert driver.open(session=8) == 0
     assert [(e.session, e.sequence, e.put.key) for e in driver.take_batch().entries] == [(8, 1, b"late")]
@@ -140,7 +140,7 @@ def test_idle_session_is_renewed_before_a_write(driver, connected):
 def test_read_does_not_renew_idle_session(driver):
     driver.start(put())
     driver.ack_put(sequence=1, revision=5)
-    driver.wait(IDLE_MAX_S + 1)
+    driver.wait(SESSION_IDLE_MAX_S + 1)
     driver.submit(get())
     assert len(driver.take_batch().reads) == 1
     assert driver.disconnect_reason() is None

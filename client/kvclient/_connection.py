@@ -145,16 +145,15 @@ class ConnectionManager:
         required_id = cluster_id or (0 if call.is_read else cluster.id)
         retries = self.context.new_retry_state(is_read=call.is_read, is_idempotent=is_idempotent, timeout_s=timeout_s)
         attempt = retries.first_attempt()
-        running: dict[asyncio.Task[bytes | Failure], str] = {}
+        running: dict[asyncio.Task[bytes | Failure], str] = {}  # the hedged attempts and their endpoints
         try:
             while True:
                 if attempt.backoff_s:
                     await asyncio.sleep(attempt.backoff_s)
                 if hedge:
                     until_deadline = replace(attempt, timeout_s=remaining_s(retries.deadline, time.monotonic()))
-                    running[asyncio.create_task(self._send(call, until_deadline, cluster_id=required_id))] = (
-                        attempt.endpoint
-                    )
+                    task = asyncio.create_task(self._send(call, until_deadline, cluster_id=required_id))
+                    running[task] = attempt.endpoint
                     response, attempt = await _first_response(running, attempt)
                 else:
                     response = await self._send(

@@ -1,7 +1,6 @@
 """A client's settings, and the state that its calls share: the endpoints and the cluster id."""
 
 import random
-import secrets
 import time
 from collections.abc import Callable, Iterable
 
@@ -127,10 +126,6 @@ class ClientContext:
     def timeout_or_default(self, timeout_s: float | None) -> float:
         """Return the validated per-call timeout, or the client's default for None."""
         return self.timeout_s if timeout_s is None else validate_timeout(timeout_s)
-
-    def new_lease_id(self) -> int:
-        """Return a random lease id. Choosing the id on the client makes LeaseGrant safe to retry."""
-        return secrets.randbits(62) + 1
 
     def new_retry_state(self, *, is_read: bool, is_idempotent: bool, timeout_s: float | None) -> RetryState:
         """Create the retry state for a call that starts now."""

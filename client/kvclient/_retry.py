@@ -32,11 +32,8 @@ TLS_FAILED = "TLS handshake failed: "
 AUTH_DISABLED = "etcdserver: authentication is not enabled"
 AUTH_FAILED = "etcdserver: authentication failed"
 PERMISSION_DENIED = "etcdserver: permission denied"
-STALE_TOKEN_MESSAGES = (
-    "etcdserver: invalid auth token",
-    "etcdserver: user name is empty",
-    "etcdserver: revision of auth store is old",
-)
+INVALID_TOKEN = "etcdserver: invalid auth token"  # noqa: S105  # an error message
+STALE_TOKEN_MESSAGES = (INVALID_TOKEN, "etcdserver: user name is empty", "etcdserver: revision of auth store is old")
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 NO_LEADER = "etcdserver: no leader"
 NOT_PROPOSED = "etcdserver: not proposed"

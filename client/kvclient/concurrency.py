@@ -33,7 +33,7 @@ from kvclient.errors import (
     UnknownOutcome,
 )
 from kvclient.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
-from kvclient.lease import AsyncLeaseHolder, LeaseHolder, clock, run_idempotent
+from kvclient.lease import AsyncLeaseHolder, LeaseHolder, clock
 from kvclient.results import KeyValue
 from kvclient.watch import AsyncWatch, WatchCursor
 
@@ -237,7 +237,9 @@ class AsyncLock(AsyncLeaseHolder):
         try:
             keep_alive = await self._start_lease(remaining_s(enqueue_deadline, clock()))
             call = _enqueue_call(self._stored_key, self._value, keep_alive.lease_id)
-            create_revision = await run_idempotent(self._connections, call, remaining_s(enqueue_deadline, clock()))
+            create_revision = await self._connections.run_unary(
+                call, remaining_s(enqueue_deadline, clock()), is_idempotent=True
+            )
             if keep_alive.is_lost:
                 raise keep_alive.lease_lost_error()
             await keep_alive.run_while_held(self._wait_until_first(create_revision, wait_until, deadline))
@@ -424,7 +426,9 @@ class AsyncLeadership(AsyncLock):
         call = _proclaim_call(self._stored_key, to_bytes(value), self.lease_id, self.fencing_token)
         keep_alive = self._require_keep_alive()
         with suppress(ClusterChanged):  # reported as the loss of the leadership
-            if await run_idempotent(self._connections, call, self._timeout_s, cluster_id=keep_alive.cluster_id):
+            if await self._connections.run_unary(
+                call, self._timeout_s, is_idempotent=True, cluster_id=keep_alive.cluster_id
+            ):
                 return
         raise keep_alive.lease_lost_error()
 

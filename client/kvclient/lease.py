@@ -8,6 +8,7 @@ paused right after checking its lease, so resources outside the store must be pr
 import asyncio
 import math
 import os
+import secrets
 import sys
 import time
 from collections.abc import Callable, Coroutine
@@ -49,6 +50,11 @@ T = TypeVar("T")
 # Leases expire while the machine sleeps, and only on Windows does `time.monotonic` count that time.
 _CLOCK_ID: Final = getattr(time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None)
 clock: Callable[[], float] = time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
+
+
+def _new_lease_id() -> int:
+    """Return a random lease id. Choosing the id on the client makes LeaseGrant safe to retry."""
+    return secrets.randbits(62) + 1
 
 
 def _grant_call(ttl_s: int, *, lease_id: int) -> Call[LeaseStatus]:
@@ -138,25 +144,11 @@ class CancelScope:
         return is_ours
 
 
-async def run_idempotent(connections: ConnectionManager, call: Call[T], timeout_s: float, *, cluster_id: int = 0) -> T:
-    """Execute a write that is safe to repeat, retrying even after an `UnknownOutcome`.
-
-    `timeout_s` covers all attempts. They are only valid in the cluster `cluster_id`; 0 means the current one.
-
-    Returns:
-        The result of the attempt that succeeded.
-
-    Raises:
-        UnknownOutcome: If time runs out, or the cluster id changes, after an attempt that may have been applied.
-        KvError: If the call fails otherwise.
-    """
-    return await connections.run_unary(call, timeout_s, cluster_id=cluster_id, is_idempotent=True)
-
-
 async def _grant_idempotent(connections: ConnectionManager, lease_id: int, ttl_s: int, timeout_s: float) -> int:
     """Grant a lease with a fresh client-chosen id and return its TTL in seconds."""
+    call = _grant_call(ttl_s, lease_id=lease_id)
     try:
-        return (await run_idempotent(connections, _grant_call(ttl_s, lease_id=lease_id), timeout_s)).granted_ttl_s
+        return (await connections.run_unary(call, timeout_s, is_idempotent=True)).granted_ttl_s
     except FailedPrecondition:  # an earlier attempt created the lease, but its response was lost
         return ttl_s
 
@@ -165,7 +157,7 @@ class KeepAlive:
     """Grants one lease, renews it in the background and detects its loss. Bound to one event loop."""
 
     def __init__(self, connections: ConnectionManager, *, ttl_s: int) -> None:
-        self.lease_id = connections.context.new_lease_id()
+        self.lease_id = _new_lease_id()
         self.cluster_id = 0  # the cluster that granted the lease
         self.ttl_s = ttl_s
         self.stopped = asyncio.Event()
@@ -252,7 +244,7 @@ class KeepAlive:
         with suppress(KvError, asyncio.CancelledError):  # a stored traceback would keep connections alive
             while clock() < deadline:
                 with suppress(Unavailable, DeadlineExceeded, UnknownOutcome):
-                    await run_idempotent(self._connections, _revoke_call(self.lease_id), timeout_s)
+                    await self._connections.run_unary(_revoke_call(self.lease_id), timeout_s, is_idempotent=True)
                     return
                 await asyncio.sleep(RETRY_INTERVAL_S)
 
@@ -333,7 +325,7 @@ async def write_with_ttl(
         The result of the write.
     """
     deadline = clock() + timeout_s
-    lease_id = connections.context.new_lease_id()
+    lease_id = _new_lease_id()
     await _grant_idempotent(connections, lease_id, ttl_s, timeout_s)
     result = await connections.run(write(lease_id), remaining_s(deadline, clock()))
     if result is False:

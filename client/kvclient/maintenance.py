@@ -146,7 +146,9 @@ class AsyncMaintenance:
         """Return each endpoint's hash of the key history. See `Maintenance.hash_kv`."""
         timeout_s = self._connections.context.timeout_or_default(timeout)
         deadline = time.monotonic() + timeout_s
-        revision = revision or await self._newest_revision(timeout_s)
+        if not revision:  # any read returns the current revision
+            cheap_read = range_(single_key(b"\0"), count_only=True)
+            revision = (await self._connections.run_unary(cheap_read, timeout_s)).revision
 
         async def fetch_hash(endpoint: str) -> EndpointHash:
             while True:
@@ -195,10 +197,6 @@ class AsyncMaintenance:
                 part.unlink()
                 raise
         return size
-
-    async def _newest_revision(self, timeout_s: float) -> int:
-        call = range_(single_key(b"\0"), count_only=True)
-        return (await self._connections.run_unary(call, timeout_s)).revision
 
     async def _call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T:
         result = await self._connections.call_endpoint(call, endpoint, timeout_s)

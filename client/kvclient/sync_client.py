@@ -498,9 +498,7 @@ class Client:
         Returns:
             The members with their roles, reachability and lag.
         """
-        return self._run_unary(
-            _calls.members(serializable=serializable), time.monotonic() + self._context.timeout_or_default(timeout)
-        )
+        return self._run_on_loop(self._connections.run_unary(_calls.members(serializable=serializable), timeout))
 
     @property
     def membership(self) -> Membership:

@@ -6,7 +6,8 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kvclient import AsyncClient, Client, LeaseLost, NotAcquired, concurrency
+from kvclient import AsyncClient, Client, LeaseLost, NotAcquired
+from kvclient._connection import ConnectionManager
 
 from tests.waiting import until_blocking
 
@@ -130,17 +131,19 @@ def test_proclaim_fails_after_losing_leadership(client):
 
 @pytest.mark.parametrize("entry", ["acquire", "__aenter__"])
 def test_lock_cancelled_while_enqueuing_leaves_no_key(loop, store, monkeypatch, entry):
-    send = concurrency.run_idempotent
+    send = ConnectionManager.run_unary
     enqueued = asyncio.Event()
 
-    async def withhold_response(*args, **kwargs):
-        await send(*args, **kwargs)
-        enqueued.set()
-        await asyncio.Event().wait()
+    async def withhold_response(connections, call, *args, **kwargs):
+        result = await send(connections, call, *args, **kwargs)
+        if call.method.endswith("/Txn"):
+            enqueued.set()
+            await asyncio.Event().wait()
+        return result
 
     async def scenario() -> None:
         async with AsyncClient(store) as client:
-            monkeypatch.setattr(concurrency, "run_idempotent", withhold_response)
+            monkeypatch.setattr(ConnectionManager, "run_unary", withhold_response)
             task = asyncio.create_task(getattr(client.lock("job", ttl=600), entry)())
             await enqueued.wait()
             while not task.done():  # cancels the cleanup too

@@ -23,7 +23,14 @@ from kvproto.session_pb2 import ClientBatch, Error, Opened, ReadResponse, Server
 
 from kvclient import errors
 from kvclient._calls import parse_put
-from kvclient._retry import TOO_EXPENSIVE, Failure, is_stale_token, more_informative_failure, to_error_code
+from kvclient._retry import (
+    INVALID_TOKEN,
+    TOO_EXPENSIVE,
+    Failure,
+    is_stale_token,
+    more_informative_failure,
+    to_error_code,
+)
 from kvclient._session import pending
 from kvclient._session.in_flight import BackoffQueue, InFlightReads, InFlightWrites, SendWindow
 from kvclient._session.pending import BatchBuilder, Kind, PendingCall, State, parse_response
@@ -43,7 +50,7 @@ class DisconnectReason(enum.Enum):
     STALLED = "the server is not responding"
     NO_LEADER = "the server has no leader"
     REPLACE_SESSION = "the session has expired or is about to"
-    LOG_IN = "the authentication token is no longer valid"
+    LOG_IN = INVALID_TOKEN  # a failure with this message makes the connection pool log in again
 
 
 class SessionEngine:

@@ -10,7 +10,6 @@ import enum
 from collections.abc import Callable
 from typing import Any, Final
 
-from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvproto.session_pb2 import ClientBatch, Read, ReadResponse, WriteResponse
@@ -34,6 +33,11 @@ class Kind(enum.Enum):
     READ = "read"
 
 
+# The name of the protobuf oneof field that holds each type of request, and likewise its response.
+_FIELDS: Final = {PutRequest: "put", RangeRequest: "range", DeleteRangeRequest: "delete_range", TxnRequest: "txn"}
+_PLAIN_FIELDS: Final = {Kind.PUT: "put", Kind.GET: "range"}
+
+
 class State(enum.Enum):
     """The lifecycle state of a call."""
 
@@ -47,6 +51,7 @@ class PendingCall:
     """A call that is queued for the session stream or awaits its response.
 
     Attributes:
+        unary_call: The request, or None for a plain put or get, which has only a `key` and `value`.
         future: Receives the outcome through `set_result` or `set_exception`. Must be set before submission.
         sequence: Identifies the call to the server. Reads and writes are numbered separately. 0 until first sent.
         in_doubt: Whether an earlier attempt may have been applied.
@@ -54,7 +59,6 @@ class PendingCall:
     """
 
     __slots__ = (
-        "call",
         "deadline",
         "failure",
         "future",
@@ -66,6 +70,7 @@ class PendingCall:
         "sequence",
         "size_bytes",
         "state",
+        "unary_call",
         "value",
     )
 
@@ -74,7 +79,7 @@ class PendingCall:
         kind: Kind,
         key: bytes,
         value: bytes,
-        call: Call[Any] | None,
+        unary_call: Call[Any] | None,
         parse: Callable[[Any], Any],
         *,
         size_bytes: int,
@@ -85,7 +90,7 @@ class PendingCall:
         self.is_read = kind is Kind.GET or kind is Kind.READ
         self.key = key
         self.value = value
-        self.call = call
+        self.unary_call = unary_call
         self.parse = parse
         self.size_bytes = size_bytes + OVERHEAD_BYTES
         self.deadline = deadline
@@ -114,15 +119,10 @@ class PendingCall:
         size_bytes = call.request.ByteSize()
         return cls(kind, b"", b"", call, call.parse, size_bytes=size_bytes, deadline=deadline, future=future)
 
-    @property
-    def request(self) -> Message | None:
-        """The request message, or None for a plain put or get."""
-        return None if self.call is None else self.call.request
-
     def to_unary(self) -> Call[Any]:
         """Return the equivalent unary call."""
-        if self.call is not None:
-            return self.call
+        if self.unary_call is not None:
+            return self.unary_call
         if self.kind is Kind.GET:
             return _calls.get(self.key, revision=0, serializable=False)
         return _calls.put(self.key, self.value)
@@ -133,46 +133,17 @@ def can_pipeline(call: Call[Any], *, is_stream_open: bool) -> bool:
     return (is_stream_open or call.needs_leader) and call.request.ByteSize() <= REQUEST_BYTES_MAX
 
 
-def _encode_write(call: PendingCall, entry: Entry) -> None:
-    match call.request:
-        case DeleteRangeRequest() as request:
-            entry.delete_range.CopyFrom(request)
-        case TxnRequest() as request:
-            entry.txn.CopyFrom(request)
-        case PutRequest() as request:
-            entry.put.CopyFrom(request)
-        case request:
-            raise AssertionError(f"not a write request: {request}")
-
-
-def _encode_read(call: PendingCall, read: Read) -> None:
-    match call.request:
-        case RangeRequest() as request:
-            read.range.CopyFrom(request)
-        case TxnRequest() as request:
-            read.txn.CopyFrom(request)
-        case request:
-            raise AssertionError(f"not a read request: {request}")
+def _copy_request(call: PendingCall, target: Entry | Read) -> None:
+    request = call.to_unary().request
+    getattr(target, _FIELDS[type(request)]).CopyFrom(request)
 
 
 def parse_response(call: PendingCall, response: WriteResponse | ReadResponse, kind: str | None) -> Any:
     """Parse a response whose oneof field is `kind`, raising ValueError if it does not match the request."""
-    expected = _response_field(call)
+    expected = _PLAIN_FIELDS[call.kind] if call.unary_call is None else _FIELDS[type(call.unary_call.request)]
     if kind != expected:
         raise ValueError(f"expected a {expected} response, got {kind}")
     return call.parse(getattr(response, expected))
-
-
-def _response_field(call: PendingCall) -> str:
-    match call.kind, call.request:
-        case (Kind.PUT, _) | (_, PutRequest()):
-            return "put"
-        case _, DeleteRangeRequest():
-            return "delete_range"
-        case _, TxnRequest():
-            return "txn"
-        case _:
-            return "range"
 
 
 class BatchBuilder:
@@ -214,7 +185,7 @@ class BatchBuilder:
         entry = self.message.entries.add()
         entry.session = self._session
         entry.sequence = call.sequence
-        _encode_write(call, entry)
+        _copy_request(call, entry)
 
     def add_get(self, call: PendingCall) -> None:
         """Add a linearizable single-key get."""
@@ -225,7 +196,7 @@ class BatchBuilder:
         """Add a read other than a plain get."""
         read = self.message.reads.add()
         read.number = call.sequence
-        _encode_read(call, read)
+        _copy_request(call, read)
 
     def finish(self) -> None:
         """Flush the buffered puts and gets into `message`."""

@@ -24,7 +24,7 @@ from kvclient._endpoints import EndpointSelector, is_host_name
 from kvclient._grpc import Stream
 from kvclient._pool import ConnectionPool
 from kvclient._process import start_task
-from kvclient._retry import CLOSED_DURING_CALL, STALE_TOKEN_MESSAGES, Failure, is_access_denied, parse_new_cluster_id
+from kvclient._retry import CLOSED_DURING_CALL, Failure, is_access_denied, parse_new_cluster_id
 from kvclient._session.engine import DisconnectReason, SessionEngine
 from kvclient._session.pending import PendingCall
 from kvclient.errors import ClientClosed, Code, KvError
@@ -112,20 +112,18 @@ class Pipeline:
 
     async def close(self) -> None:
         """Close the streams and fail all pending calls."""
-        self._shut_down(Failure(Code.CANCELLED, CLOSED_DURING_CALL, self._engine.endpoint), None)
+        self._shut_down(Failure(Code.CANCELLED, CLOSED_DURING_CALL, self._engine.endpoint))
         while self._closing_tasks:
             await asyncio.wait(self._closing_tasks)
 
-    def _shut_down(self, failure: Failure, error: KvError | None) -> None:
+    def _shut_down(self, failure: Failure, error: KvError | None = None) -> None:
         self._context.cluster.listeners.discard(self._on_cluster_changed)
         self._engine.fail_all(failure, error)
         for handle in (self._timer, self._reconnect):
             if handle is not None:
                 handle.cancel()
-        for stream in (self._stream, self._leader_stream):
-            if stream is not None:
-                self._drop(stream)
-        self._stream = self._leader_stream = self._timer = self._reconnect = None
+        self._drop_streams()
+        self._timer = self._reconnect = None
         self._resolve_futures()
 
     # Stream events
@@ -172,11 +170,8 @@ class Pipeline:
             self._advance()
 
     def _on_cluster_changed(self, failure: Failure) -> None:
-        if self._stream is not None:
-            self._drop(self._stream)
-            self._stream = None
-        self._drop_leader_stream()
-        self._engine.on_stream_lost(None, self.loop.time())
+        self._drop_streams()
+        self._engine.on_stream_lost(failure=None, now=self.loop.time())
         self._engine.on_cluster_changed(failure)
         self._advance()
 
@@ -220,27 +215,26 @@ class Pipeline:
         self._engine.resume()
         self._advance()
 
-    def _drop_leader_stream(self) -> None:
-        """Cancel a switch to the leader, because its session and the leader hint may be stale."""
-        if self._leader_stream is not None:
-            self._drop(self._leader_stream)
-            self._leader_stream = None
+    def _drop_streams(self) -> None:
+        """Close the stream, and cancel any switch to the leader, whose session and address may now be stale."""
+        for stream in (self._stream, self._leader_stream):
+            if stream is not None:
+                self._drop(stream)
+        self._stream = self._leader_stream = None
 
     def _switch_to(self, stream: "_SessionStream") -> None:
         old, self._leader_stream = self._stream, None
         assert old is not None, "no stream to switch from"
         assert stream.first_batch is not None, "the new stream is not open"
         self._drop(old)
-        self._engine.on_stream_lost(None, self.loop.time())
+        self._engine.on_stream_lost(failure=None, now=self.loop.time())
         self._activate(stream, stream.first_batch)
 
     def _fail_over(self, failure: Failure) -> None:
-        stream, self._stream = self._stream, None
-        assert stream is not None, "no stream to fail over from"
-        self._drop(stream)
-        backoff_s = self._selector.on_failure(stream.endpoint)
+        assert self._stream is not None, "no stream to fail over from"
+        backoff_s = self._selector.on_failure(self._stream.endpoint)
+        self._drop_streams()
         self._engine.on_stream_lost(failure, self.loop.time())
-        self._drop_leader_stream()
         if backoff_s:
             self._reconnect = self.loop.call_later(backoff_s, self._on_reconnect_timer)
 
@@ -259,20 +253,13 @@ class Pipeline:
     def _advance(self) -> None:
         """Act on the engine's state after an event: switch streams, resolve futures and rearm the timer."""
         engine, now = self._engine, self.loop.time()
-        match engine.disconnect_reason(now):
-            case None:
-                pass
-            case DisconnectReason.REPLACE_SESSION:
-                assert self._stream is not None, "the engine is open without a stream"
-                self._drop(self._stream)
-                self._stream = None
-                self._drop_leader_stream()
-                engine.on_stream_lost(None, now)
-            case DisconnectReason() as reason:
-                assert self._stream is not None, "the engine is open without a stream"
-                # STALE_TOKEN_MESSAGES[0] is "invalid auth token", which makes the next stream log in again.
-                message = STALE_TOKEN_MESSAGES[0] if reason is DisconnectReason.LOG_IN else reason.value
-                self._fail_over(self._stream.prepare_retry(Failure(Code.UNAVAILABLE, message, engine.endpoint)))
+        reason = engine.disconnect_reason(now)
+        if reason is DisconnectReason.REPLACE_SESSION:
+            self._drop_streams()
+            engine.on_stream_lost(failure=None, now=now)
+        elif reason is not None:
+            assert self._stream is not None, "the engine is open without a stream"
+            self._fail_over(self._stream.prepare_retry(Failure(Code.UNAVAILABLE, reason.value, engine.endpoint)))
         if self._leader_stream is not None and self._leader_stream.first_batch is not None and engine.is_drained(now):
             self._switch_to(self._leader_stream)
         self._resolve_futures()

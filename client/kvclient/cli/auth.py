@@ -61,9 +61,8 @@ def add_user(settings: Settings, name: str, *, no_password: bool) -> None:
     password = ""
     if not no_password:  # a common name may contain a colon
         name, _, password = name.partition(":")
-    with settings.client() as client:
-        client.auth.add_user(name, None if no_password else password or _read_new_password(name))
-    render.print_ok(None, settings.output)
+    settings.connect().auth.add_user(name, None if no_password else password or _read_new_password(name))
+    render.print_ok(settings.output)
 
 
 @user.command(name="delete")
@@ -76,9 +75,8 @@ def delete_user(settings: Settings, name: str) -> None:
     Example:
       kv-client user delete web
     """
-    with settings.client() as client:
-        client.auth.delete_user(name)
-    render.print_ok(None, settings.output)
+    settings.connect().auth.delete_user(name)
+    render.print_ok(settings.output)
 
 
 @user.command(name="passwd")
@@ -93,9 +91,8 @@ def change_password(settings: Settings, name: str) -> None:
     Example:
       kv-client user passwd web
     """
-    with settings.client() as client:
-        client.auth.change_password(name, _read_new_password(name))
-    render.print_ok(None, settings.output)
+    settings.connect().auth.change_password(name, _read_new_password(name))
+    render.print_ok(settings.output)
 
 
 @user.command(name="list")
@@ -107,8 +104,7 @@ def list_users(settings: Settings) -> None:
     Example:
       kv-client user list
     """
-    with settings.client() as client:
-        render.print_names("users", client.auth.users(), settings.output)
+    render.print_names("users", settings.connect().auth.users(), settings.output)
 
 
 @user.command(name="get")
@@ -121,8 +117,7 @@ def get_user(settings: Settings, name: str) -> None:
     Example:
       kv-client user get web
     """
-    with settings.client() as client:
-        render.print_names("roles", client.auth.user_roles(name), settings.output)
+    render.print_names("roles", settings.connect().auth.user_roles(name), settings.output)
 
 
 @user.command(name="grant-role")
@@ -136,9 +131,8 @@ def grant_role(settings: Settings, name: str, role: str) -> None:
     Example:
       kv-client user grant-role web shop
     """
-    with settings.client() as client:
-        client.auth.grant_role(name, role)
-    render.print_ok(None, settings.output)
+    settings.connect().auth.grant_role(name, role)
+    render.print_ok(settings.output)
 
 
 @user.command(name="revoke-role")
@@ -152,9 +146,8 @@ def revoke_role(settings: Settings, name: str, role: str) -> None:
     Example:
       kv-client user revoke-role web shop
     """
-    with settings.client() as client:
-        client.auth.revoke_role(name, role)
-    render.print_ok(None, settings.output)
+    settings.connect().auth.revoke_role(name, role)
+    render.print_ok(settings.output)
 
 
 @click.group(no_args_is_help=False)
@@ -178,9 +171,8 @@ def add_role(settings: Settings, name: str) -> None:
     Example:
       kv-client role add shop
     """
-    with settings.client() as client:
-        client.auth.add_role(name)
-    render.print_ok(None, settings.output)
+    settings.connect().auth.add_role(name)
+    render.print_ok(settings.output)
 
 
 @role.command(name="delete")
@@ -193,9 +185,8 @@ def delete_role(settings: Settings, name: str) -> None:
     Example:
       kv-client role delete shop
     """
-    with settings.client() as client:
-        client.auth.delete_role(name)
-    render.print_ok(None, settings.output)
+    settings.connect().auth.delete_role(name)
+    render.print_ok(settings.output)
 
 
 @role.command(name="list")
@@ -207,8 +198,7 @@ def list_roles(settings: Settings) -> None:
     Example:
       kv-client role list
     """
-    with settings.client() as client:
-        render.print_names("roles", client.auth.roles(), settings.output)
+    render.print_names("roles", settings.connect().auth.roles(), settings.output)
 
 
 @role.command(name="get")
@@ -221,8 +211,7 @@ def get_role(settings: Settings, name: str) -> None:
     Example:
       kv-client role get shop
     """
-    with settings.client() as client:
-        render.print_permissions(client.auth.role_permissions(name), settings.output)
+    render.print_permissions(settings.connect().auth.role_permissions(name), settings.output)
 
 
 @role.command(name="grant-permission")
@@ -241,9 +230,8 @@ def grant_permission(
       kv-client role grant-permission shop readwrite --prefix shop/
     """
     range_end = _range_end(end, prefix=prefix, from_key=from_key)
-    with settings.client() as client:
-        client.auth.grant_permission(name, access, key, prefix=prefix, range_end=range_end)
-    render.print_ok(None, settings.output)
+    settings.connect().auth.grant_permission(name, access, key, prefix=prefix, range_end=range_end)
+    render.print_ok(settings.output)
 
 
 @role.command(name="revoke-permission")
@@ -260,9 +248,8 @@ def revoke_permission(
       kv-client role revoke-permission shop --prefix shop/
     """
     range_end = _range_end(end, prefix=prefix, from_key=from_key)
-    with settings.client() as client:
-        client.auth.revoke_permission(name, key, prefix=prefix, range_end=range_end)
-    render.print_ok(None, settings.output)
+    settings.connect().auth.revoke_permission(name, key, prefix=prefix, range_end=range_end)
+    render.print_ok(settings.output)
 
 
 @click.group(no_args_is_help=False)
@@ -286,13 +273,13 @@ def enable(settings: Settings) -> None:
     Example:
       kv-client auth enable
     """
-    with settings.client() as client:
-        if "root" in client.auth.users() and "root" not in client.auth.user_roles("root"):
-            if "root" not in client.auth.roles():
-                client.auth.add_role("root")
-            client.auth.grant_role("root", "root")
-        client.auth.enable()
-    render.print_ok(None, settings.output)
+    client = settings.connect()
+    if "root" in client.auth.users() and "root" not in client.auth.user_roles("root"):
+        if "root" not in client.auth.roles():
+            client.auth.add_role("root")
+        client.auth.grant_role("root", "root")
+    client.auth.enable()
+    render.print_ok(settings.output)
 
 
 @auth.command(name="disable")
@@ -304,9 +291,8 @@ def disable(settings: Settings) -> None:
     Example:
       kv-client --user root auth disable
     """
-    with settings.client() as client:
-        client.auth.disable()
-    render.print_ok(None, settings.output)
+    settings.connect().auth.disable()
+    render.print_ok(settings.output)
 
 
 @auth.command(name="status")
@@ -318,5 +304,4 @@ def status(settings: Settings) -> None:
     Example:
       kv-client auth status
     """
-    with settings.client() as client:
-        render.print_auth_status(client.auth.status(), settings.output)
+    render.print_auth_status(settings.connect().auth.status(), settings.output)

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 import click
@@ -167,35 +168,17 @@ def _key(index: int) -> bytes:
     return b"%s%08d" % (KEY_PREFIX.encode(), index)
 
 
+_count_option = partial(click.option, show_default=True, metavar="N")
+
+
 @click.command()
 @click.argument("kind", type=click.Choice(KINDS))
-@click.option(
-    "--conns",
-    type=click.IntRange(1, 1024),
-    default=1,
-    show_default=True,
-    metavar="N",
-    help="Number of client connections.",
+@_count_option("--conns", type=click.IntRange(1, 1024), default=1, help="Number of client connections.")
+@_count_option(
+    "--inflight", type=click.IntRange(1, 100_000), default=64, help="Number of concurrent calls across all connections."
 )
-@click.option(
-    "--inflight",
-    type=click.IntRange(1, 100_000),
-    default=64,
-    show_default=True,
-    metavar="N",
-    help="Number of concurrent calls across all connections.",
-)
-@click.option(
-    "--value-size",
-    type=click.IntRange(0, 1 << 20),
-    default=256,
-    show_default=True,
-    metavar="N",
-    help="Value size in bytes.",
-)
-@click.option(
-    "--keys", type=click.IntRange(1, 100_000_000), default=1000, show_default=True, metavar="N", help="Number of keys."
-)
+@_count_option("--value-size", type=click.IntRange(0, 1 << 20), default=256, help="Value size in bytes.")
+@_count_option("--keys", type=click.IntRange(1, 100_000_000), default=1000, help="Number of keys.")
 @click.option(
     "--duration",
     type=click.FloatRange(0, 86_400, min_open=True),
@@ -220,7 +203,7 @@ def bench(
       kv-client -o json bench mixed --conns 4 --value-size 1024 --duration 30
     """
     settings: Settings = ctx.obj
-    settings.client().close()  # any password prompt must come before the progress bars
+    settings.connect()  # any password prompt must come before the progress bars
     workload = Workload(
         kind=kind,
         conns=conns,
@@ -245,12 +228,9 @@ def bench(
 
 async def _run(workload: Workload, report: Report) -> None:
     with progress_bars() as progress:
-        preload_bar = None if workload.kind == "put" else progress.add_task("preload", total=workload.keys, note="")
-
-        def on_progress(keys: int) -> None:
-            if preload_bar is not None:
-                progress.update(preload_bar, advance=keys)
-
+        on_preload = None
+        if workload.kind != "put":
+            on_preload = partial(progress.advance, progress.add_task("preload", total=workload.keys, note=""))
         run_bar = progress.add_task(workload.kind, total=workload.duration_s, note="")
 
         async def refresh() -> None:
@@ -260,7 +240,7 @@ async def _run(workload: Workload, report: Report) -> None:
 
         refresh_task = asyncio.create_task(refresh())
         try:
-            await workload.run(report, on_preload=None if preload_bar is None else on_progress)
+            await workload.run(report, on_preload=on_preload)
         finally:
             refresh_task.cancel()
 

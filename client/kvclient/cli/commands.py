@@ -131,8 +131,7 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
         raise click.UsageError("--lease and --ttl are mutually exclusive")
     if value == b"-":
         value = _read_input(None if sys.stdin is None else sys.stdin.buffer)
-    with settings.client() as client:
-        render.print_put(client.put(key, value, lease=lease_id or 0, ttl=ttl or 0), settings.output)
+    render.print_put(settings.connect().put(key, value, lease=lease_id or 0, ttl=ttl or 0), settings.output)
 
 
 @main.command()
@@ -163,13 +162,13 @@ def get(
     if not key and not prefix:
         raise click.UsageError("KEY is empty; to get all keys, use --prefix ''", ctx)
     settings: Settings = ctx.obj
-    with settings.client() as client:
-        if prefix:
-            result = client.get_prefix(key, limit=limit, revision=rev, keys_only=keys_only, serializable=serializable)
-        else:
-            result = client.range(  # unlike get(), returns a RangeResult
-                key, key + b"\0", limit=limit, revision=rev, keys_only=keys_only, serializable=serializable
-            )
+    client = settings.connect()
+    if prefix:
+        result = client.get_prefix(key, limit=limit, revision=rev, keys_only=keys_only, serializable=serializable)
+    else:
+        result = client.range(  # unlike get(), returns a RangeResult
+            key, key + b"\0", limit=limit, revision=rev, keys_only=keys_only, serializable=serializable
+        )
     render.print_range(result, settings.output, keys=prefix or keys_only, values=not keys_only)
     if not prefix and not result.kvs:
         print_error(f"key not found: {preview(key)}")
@@ -188,9 +187,9 @@ def delete(settings: Settings, key: bytes, *, prefix: bool) -> None:
       kv-client del greeting
       kv-client del --prefix user/
     """
-    with settings.client() as client:
-        result = client.delete_prefix(key) if prefix else client.delete(key)
-        render.print_delete(result, settings.output)
+    client = settings.connect()
+    result = client.delete_prefix(key) if prefix else client.delete(key)
+    render.print_delete(result, settings.output)
 
 
 @main.command()
@@ -214,8 +213,7 @@ def cas(ctx: click.Context, key: bytes, values: tuple[bytes, ...], *, absent: bo
         )
     settings: Settings = ctx.obj
     condition = Compare.absent(key) if absent else Compare.value(key) == values[0]
-    with settings.client() as client:
-        result = client.txn().when(condition).then(Put(key, values[-1])).otherwise(Get(key)).commit()
+    result = settings.connect().txn().when(condition).then(Put(key, values[-1])).otherwise(Get(key)).commit()
     render.print_swap(result, settings.output)
     if not result.succeeded:
         match result.results:
@@ -260,9 +258,8 @@ def txn(settings: Settings, file: BinaryIO) -> None:
         parsed = parse_transaction(_read_input(file))
     except TxnSyntaxError as error:
         raise click.UsageError(str(error)) from None
-    with settings.client() as client:
-        transaction = client.txn().when(*parsed.comparisons).then(*parsed.success).otherwise(*parsed.failure)
-        render.print_txn(transaction.commit(), settings.output)
+    transaction = settings.connect().txn().when(*parsed.comparisons).then(*parsed.success).otherwise(*parsed.failure)
+    render.print_txn(transaction.commit(), settings.output)
 
 
 @main.command()
@@ -291,7 +288,8 @@ def watch(ctx: click.Context, key: bytes, command: tuple[bytes, ...], *, prefix:
     if not key and not prefix:
         raise click.UsageError("KEY is empty; to watch all keys, use --prefix ''", ctx)
     settings: Settings = ctx.obj
-    with settings.client() as client, client.watch(key, prefix=prefix, start_revision=rev, prev_kv=prev_kv) as events:
+    client = settings.connect()
+    with client.watch(key, prefix=prefix, start_revision=rev, prev_kv=prev_kv) as events:
         try:
             for event in events:
                 if not command:
@@ -323,8 +321,7 @@ def status(ctx: click.Context) -> None:
       kv-client -o json status
     """
     settings: Settings = ctx.obj
-    with settings.client() as client:
-        statuses = client.status()
+    statuses = settings.connect().status()
     render.print_statuses(statuses, settings.output)
     errors = [status.error for status in statuses if status.error is not None]
     for error in errors:

@@ -48,9 +48,10 @@ class Settings:
     output: str | None
     credentials: CredentialOptions
 
-    def client(self) -> Client:
-        """Create a client for one command, which makes too few calls to gain from batching."""
-        return self.credentials.connect(Client, self.endpoints, timeout=self.timeout_s, pipelined=False)
+    def connect(self) -> Client:
+        """Create a client that is closed when the command ends. A command makes too few calls to gain from batching."""
+        client = self.credentials.connect(Client, self.endpoints, timeout=self.timeout_s, pipelined=False)
+        return click.get_current_context().with_resource(client)
 
 
 class ErrorHandlingGroup(click.Group):

@@ -40,7 +40,8 @@ def export(settings: Settings, prefix: bytes, file: BinaryIO, *, rev: int) -> No
       kv-client export > everything.jsonl
       kv-client export user/ users.jsonl
     """
-    with settings.client() as client, progress_bars() as progress:
+    client = settings.connect()
+    with progress_bars() as progress:
         summary = client.get_prefix(prefix, revision=rev, count_only=True)
         task = progress.add_task("export", total=summary.count, note="")
         for kv in client.scan(prefix, revision=rev or summary.revision):
@@ -66,7 +67,8 @@ def import_(settings: Settings, file: str) -> None:
       kv-client --endpoints old:2379 export user/ | kv-client --endpoints new:2379 import
     """  # noqa: DOC501 - help text
     count = 0
-    with _open_input(file) as lines, settings.client() as client, progress_bars() as progress:
+    client = settings.connect()
+    with _open_input(file) as lines, progress_bars() as progress:
         task = progress.add_task("import", total=_file_size(lines), note="")
         try:
             for puts in batch_puts(parse_lines(lines)):

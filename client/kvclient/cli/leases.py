@@ -63,8 +63,7 @@ def grant(settings: Settings, ttl: int) -> None:
     Example:
       kv-client lease grant 30
     """
-    with settings.client() as client:
-        render.print_grant(client.leases.grant(ttl), settings.output)
+    render.print_grant(settings.connect().leases.grant(ttl), settings.output)
 
 
 @lease.command()
@@ -77,8 +76,7 @@ def revoke(settings: Settings, lease_id: int) -> None:
     Example:
       kv-client lease revoke 694d8a1f0c3e
     """
-    with settings.client() as client:
-        render.print_ok(client.leases.revoke(lease_id), settings.output)
+    render.print_ok(settings.output, revision=settings.connect().leases.revoke(lease_id))
 
 
 @lease.command()
@@ -95,8 +93,7 @@ def timetolive(ctx: click.Context, lease_id: int, *, keys: bool) -> None:
       kv-client lease timetolive 694d8a1f0c3e --keys
     """
     settings: Settings = ctx.obj
-    with settings.client() as client:
-        status = client.leases.time_to_live(lease_id, keys=keys)
+    status = settings.connect().leases.time_to_live(lease_id, keys=keys)
     if status is None:
         _exit_not_found(ctx, lease_id)
     else:
@@ -112,8 +109,7 @@ def list_(settings: Settings) -> None:
     Example:
       kv-client lease list
     """
-    with settings.client() as client:
-        render.print_lease_ids(client.leases.all(), settings.output)
+    render.print_lease_ids(settings.connect().leases.all(), settings.output)
 
 
 @lease.command(name="keep-alive")
@@ -132,15 +128,15 @@ def keep_alive(ctx: click.Context, lease_id: int, *, once: bool) -> None:
     """
     settings: Settings = ctx.obj
     timeout_s = settings.timeout_s
-    with settings.client() as client:
-        try:
-            while ttl_s := client.leases.keep_alive(lease_id, timeout=timeout_s):
-                if once:
-                    return
-                timeout_s = max(settings.timeout_s, ttl_s * 2 / 3)  # keep retrying for as long as the lease can last
-                time.sleep(ttl_s / 3)
-        except KeyboardInterrupt:
-            ctx.exit(ExitCode.INTERRUPTED)
+    client = settings.connect()
+    try:
+        while ttl_s := client.leases.keep_alive(lease_id, timeout=timeout_s):
+            if once:
+                return
+            timeout_s = max(settings.timeout_s, ttl_s * 2 / 3)  # keep retrying for as long as the lease can last
+            time.sleep(ttl_s / 3)
+    except KeyboardInterrupt:
+        ctx.exit(ExitCode.INTERRUPTED)
     _exit_not_found(ctx, lease_id)
 
 
@@ -172,7 +168,8 @@ def lock(ctx: click.Context, name: bytes, command: tuple[bytes, ...], *, ttl: in
       kv-client lock --wait 0 backup -- sh -c 'tar c data | upload --token "$KV_FENCING_TOKEN"'
     """
     settings: Settings = ctx.obj
-    with raise_on_sigterm(), settings.client() as client:
+    client = settings.connect()
+    with raise_on_sigterm():
         _run_with_lock(ctx, client.lock(name, ttl, wait=wait), command)
 
 
@@ -212,7 +209,8 @@ def elect(
     if listen == (value is not None):
         raise click.UsageError("elect takes NAME VALUE, or --listen NAME", ctx)
     settings: Settings = ctx.obj
-    with raise_on_sigterm(), settings.client() as client:
+    client = settings.connect()
+    with raise_on_sigterm():
         election = client.election(name, ttl)
         if value is not None:
             _run_with_lock(ctx, election.campaign(value, wait=wait), command)

@@ -31,9 +31,8 @@ def compaction(settings: Settings, revision: int, *, physical: bool) -> None:
     Example:
       kv-client compaction 1000
     """
-    with settings.client() as client:
-        client.maintenance.compact(revision, physical=physical)
-    render.print_ok(None, settings.output)
+    settings.connect().maintenance.compact(revision, physical=physical)
+    render.print_ok(settings.output)
 
 
 @click.group(no_args_is_help=False)
@@ -55,8 +54,7 @@ def list_(settings: Settings) -> None:
     Example:
       kv-client alarm list
     """
-    with settings.client() as client:
-        render.print_alarms(client.maintenance.alarms(), settings.output)
+    render.print_alarms(settings.connect().maintenance.alarms(), settings.output)
 
 
 @alarm.command()
@@ -68,11 +66,11 @@ def disarm(settings: Settings) -> None:
     Example:
       kv-client alarm disarm
     """
-    with settings.client() as client:
-        alarms = client.maintenance.alarms()
-        for item in alarms:
-            client.maintenance.disarm(item)
-        render.print_alarms(alarms, settings.output)
+    client = settings.connect()
+    alarms = client.maintenance.alarms()
+    for item in alarms:
+        client.maintenance.disarm(item)
+    render.print_alarms(alarms, settings.output)
 
 
 @click.command()
@@ -88,8 +86,7 @@ def hashkv(ctx: click.Context, *, rev: int) -> None:
       kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 hashkv
     """
     settings: Settings = ctx.obj
-    with settings.client() as client:
-        hashes = client.maintenance.hash_kv(rev)
+    hashes = settings.connect().maintenance.hash_kv(rev)
     render.print_hashes(hashes, settings.output)
     for item in hashes:
         if item.error is not None:
@@ -114,9 +111,8 @@ def move_leader(settings: Settings, member_id: int) -> None:
     Example:
       kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 move-leader 2
     """
-    with settings.client() as client:
-        client.maintenance.move_leader(member_id)
-    render.print_ok(None, settings.output)
+    settings.connect().maintenance.move_leader(member_id)
+    render.print_ok(settings.output)
 
 
 @click.group(no_args_is_help=False)
@@ -139,7 +135,8 @@ def save(settings: Settings, file: Path) -> None:
     Example:
       kv-client snapshot save backup.db
     """  # noqa: DOC501 - help text
-    with settings.client() as client, progress_bars() as progress:
+    client = settings.connect()
+    with progress_bars() as progress:
         task = progress.add_task("snapshot", total=None, note="")
         try:
             size = client.maintenance.snapshot(
@@ -217,6 +214,6 @@ def _read_summary(file: Path) -> tuple[int | None, int | None]:
         if data.read(len(SQLITE_MAGIC)) != SQLITE_MAGIC:
             return None, None
     with closing(sqlite3.connect(f"{file.absolute().as_uri()}?mode=ro&immutable=1", uri=True)) as connection:
-        (row,) = connection.execute("SELECT (SELECT revision FROM progress), (SELECT count(*) FROM current_keys)")
-    revision, keys = row
+        query = "SELECT (SELECT revision FROM progress), (SELECT count(*) FROM current_keys)"
+        revision, keys = connection.execute(query).fetchone()
     return revision, keys

@@ -37,8 +37,7 @@ def list_members(settings: Settings) -> None:
       kv-client member list
       kv-client -o json member list
     """
-    with settings.client() as client:
-        render.print_members(client.members(serializable=True), settings.output)
+    render.print_members(settings.connect().members(serializable=True), settings.output)
 
 
 @member.command()
@@ -57,8 +56,7 @@ def add(settings: Settings, peer_address: str, *, member_id: int | None, learner
     Example:
       kv-client member add 10.0.0.4:2380
     """
-    with settings.client() as client:
-        added = client.membership.add(peer_address, learner=learner, member_id=member_id or 0)
+    added = settings.connect().membership.add(peer_address, learner=learner, member_id=member_id or 0)
     render.print_added_member(added, settings.output)
 
 
@@ -72,9 +70,8 @@ def promote(settings: Settings, member_id: int) -> None:
     Example:
       kv-client member promote 4
     """
-    with settings.client() as client:
-        client.membership.promote(member_id)
-    render.print_ok(None, settings.output)
+    settings.connect().membership.promote(member_id)
+    render.print_ok(settings.output)
 
 
 @member.command()
@@ -90,9 +87,8 @@ def update(settings: Settings, member_id: int, peer_address: str) -> None:
     Example:
       kv-client member update 4 10.0.1.4:2380
     """
-    with settings.client() as client:
-        client.membership.update(member_id, peer_address)
-    render.print_ok(None, settings.output)
+    settings.connect().membership.update(member_id, peer_address)
+    render.print_ok(settings.output)
 
 
 @member.command()
@@ -107,6 +103,5 @@ def remove(settings: Settings, member_id: int) -> None:
     Example:
       kv-client member remove 4
     """
-    with settings.client() as client:
-        client.membership.remove(member_id)
-    render.print_ok(None, settings.output)
+    settings.connect().membership.remove(member_id)
+    render.print_ok(settings.output)

@@ -183,7 +183,7 @@ def print_auth_status(status: AuthStatus, output: str | None) -> None:
     _print_result(output, {"enabled": status.enabled, "authRevision": status.revision}, plain)
 
 
-def print_ok(revision: int | None, output: str | None) -> None:
+def print_ok(output: str | None, *, revision: int | None = None) -> None:
     """Print OK, or in JSON the revision if there is one."""
     _print_result(output, {} if revision is None else {"header": {"revision": revision}}, b"OK")
 

@@ -116,7 +116,7 @@ def real_etcd() -> Iterator[EtcdProcess]:
 
 
 @pytest.fixture(params=["kvstore", pytest.param("etcd", marks=pytest.mark.needs("etcd"))])
-def store(request) -> Iterator[str]:
+def endpoint(request) -> Iterator[str]:
     """Start a single-node kvstore or etcd and return its endpoint."""
     if request.param == "etcd":
         yield request.getfixturevalue("real_etcd").endpoint
@@ -126,14 +126,14 @@ def store(request) -> Iterator[str]:
 
 
 @pytest.fixture
-def client(request, client_factory, store) -> Iterator:
+def client(request, client_factory, endpoint) -> Iterator:
     """Connect the sync client to kvstore or the asyncio client to etcd. Both share their protocol code."""
-    is_etcd = request.node.callspec.params["store"] == "etcd"
+    is_etcd = request.node.callspec.params["endpoint"] == "etcd"
     with client_factory("async" if is_etcd else "sync") as connect:
-        yield connect(store)
+        yield connect(endpoint)
 
 
 @pytest.fixture
-def kv(monkeypatch, server) -> CliRunner:
+def cli(monkeypatch, server) -> CliRunner:
     """Return a `kv-client` runner that targets `server`."""
     return CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint)

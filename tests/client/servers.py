@@ -83,9 +83,9 @@ def shared_loop() -> EventLoop:
 class ApiServer:
     """The real etcd API over a fake replica, without kvstore's batching RPC. A restart keeps its port and data."""
 
-    def __init__(self, port: int = 0) -> None:
+    def __init__(self) -> None:
         self.loop = shared_loop()
-        self.port = port
+        self.port = 0
         self.replica: FakeReplica = self.loop.call(FakeReplica)
         self._frontend: Frontend | None = None
         self.start()
@@ -107,31 +107,24 @@ class ApiServer:
         if frontend is not None:
             self.loop.run(frontend.stop(grace_s=0))
 
-    def pause(self) -> None:
-        """Block all requests that need a quorum until `resume`."""
+    def lose_quorum(self) -> None:
+        """Block all requests that need a quorum."""
         self.loop.call(self.replica.lose_quorum)
 
-    def resume(self) -> None:
-        self.loop.call(self.replica.regain_quorum)
-
-    def wait_for_request(self) -> None:
-        """Wait until a request is blocked by `pause`."""
-        self.loop.run(self.replica.has_blocked_calls.wait())
-
     @property
-    def writes(self) -> int:
+    def proposed_writes(self) -> int:
         """The number of writes proposed, counting each put of a batch."""
         return sum(len(entry.put_batch.keys) or 1 for entry in self.replica.proposed)
 
     def close(self) -> None:
-        self.resume()
+        self.loop.call(self.replica.regain_quorum)
         self.stop()
         self.loop.call(self.replica.store._connection.close)
 
 
 @contextmanager
-def api_server(port: int = 0) -> Iterator[ApiServer]:
-    server = ApiServer(port)
+def api_server() -> Iterator[ApiServer]:
+    server = ApiServer()
     try:
         yield server
     finally:
@@ -164,7 +157,7 @@ class ScriptedServer:
     script: list[Step]
     port: int = 0
     calls: list[tuple[str, bytes]] = field(default_factory=list)
-    arrived: threading.Event = field(default_factory=threading.Event)
+    call_arrived: threading.Event = field(default_factory=threading.Event)
     metadata: list[dict[str, str]] = field(default_factory=list)
 
     @property
@@ -175,7 +168,7 @@ class ScriptedServer:
         self.calls.append((method, request))
         self.metadata.append(dict(context.invocation_metadata() or ()))
         step = self.script[min(len(self.calls), len(self.script)) - 1]
-        self.arrived.set()
+        self.call_arrived.set()
         match step:
             case Respond(payload):
                 return payload

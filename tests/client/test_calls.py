@@ -57,7 +57,7 @@ def test_reserved_range_end_is_rejected(end):
 
 
 def test_transaction_builder_appends_in_order():
-    parts = (
+    builder = (
         TransactionBuilder()
         .when(Compare.value("a") == "1")
         .then(Put("a", "2"))
@@ -65,7 +65,7 @@ def test_transaction_builder_appends_in_order():
         .then(Delete("b"), Get("c", prefix=True))
         .otherwise(Get("d"))
     )
-    assert _calls.transaction(parts).request == rpc.TxnRequest(
+    assert _calls.transaction(builder).request == rpc.TxnRequest(
         compare=[
             rpc.Compare(key=b"a", target="VALUE", result="EQUAL", value=b"1"),
             rpc.Compare(key=b"b", target="MOD", result="GREATER", mod_revision=3),
@@ -87,7 +87,7 @@ def test_zero_operand_is_encoded_explicitly():
 
 
 @pytest.mark.parametrize(
-    ("parts", "is_read"),
+    ("builder", "is_read"),
     [
         (TransactionBuilder(), True),
         (TransactionBuilder().when(Compare.exists("a")).then(Get("a")).otherwise(Get("b")), True),
@@ -96,8 +96,8 @@ def test_zero_operand_is_encoded_explicitly():
         (TransactionBuilder().then(Delete("a")), False),
     ],
 )
-def test_transaction_is_a_read_if_no_branch_writes(parts, is_read):
-    assert _calls.transaction(parts).is_read is is_read
+def test_transaction_is_a_read_if_no_branch_writes(builder, is_read):
+    assert _calls.transaction(builder).is_read is is_read
 
 
 def test_comparison_has_no_truth_value():

@@ -1,4 +1,4 @@
-"""Locks and elections against kvstore and etcd. The `store` fixture is the endpoint of the server under test."""
+"""Locks and elections against kvstore and etcd."""
 
 import asyncio
 import shutil
@@ -19,11 +19,11 @@ def queue_length(client, name: str) -> int:
     return client.get_prefix(f"{name}/", count_only=True).count
 
 
-def test_mutual_exclusion_and_increasing_tokens(client, store):
+def test_mutual_exclusion_and_increasing_tokens(client, endpoint):
     holders, tokens = [], []
 
     def work(number: int) -> None:
-        with Client(store) as contender, contender.lock("job") as lock:
+        with Client(endpoint) as contender, contender.lock("job") as lock:
             holders.append(number)
             assert holders == [number], "two holders at once"
             assert lock.is_held
@@ -69,9 +69,9 @@ def test_locks_with_a_common_name_prefix_are_independent(client):
         client.lock("")
 
 
-def test_waiter_fails_if_its_key_is_deleted(client, store):
+def test_waiter_fails_if_its_key_is_deleted(client, endpoint):
     def wait() -> None:
-        with Client(store) as contender, contender.lock("job"):
+        with Client(endpoint) as contender, contender.lock("job"):
             pytest.fail("acquired a lock without a key")
 
     with client.lock("job"), ThreadPoolExecutor(1) as pool:
@@ -84,8 +84,8 @@ def test_waiter_fails_if_its_key_is_deleted(client, store):
 
 
 @pytest.mark.needs("etcdctl")
-def test_lock_interoperates_with_etcdctl(client, store):
-    command = [str(ETCDCTL), f"--endpoints={store}", "lock", "job", "echo", "etcdctl has it"]
+def test_lock_interoperates_with_etcdctl(client, endpoint):
+    command = [str(ETCDCTL), f"--endpoints={endpoint}", "lock", "job", "echo", "etcdctl has it"]
     with client.lock("job"):
         other = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         until_blocking(lambda: queue_length(client, "job") == 2)
@@ -98,7 +98,7 @@ def test_lock_interoperates_with_etcdctl(client, store):
         pass
 
 
-def test_campaign_proclaim_and_observe(client, store):
+def test_campaign_proclaim_and_observe(client, endpoint):
     election = client.election("scheduler")
     leaders = election.observe()
     assert next(leaders) is None
@@ -130,7 +130,7 @@ def test_proclaim_fails_after_losing_leadership(client):
 
 
 @pytest.mark.parametrize("entry", ["acquire", "__aenter__"])
-def test_lock_cancelled_while_enqueuing_leaves_no_key(loop, store, monkeypatch, entry):
+def test_lock_cancelled_while_enqueuing_leaves_no_key(loop, endpoint, monkeypatch, entry):
     send = ConnectionManager.run_unary
     enqueued = asyncio.Event()
 
@@ -142,7 +142,7 @@ def test_lock_cancelled_while_enqueuing_leaves_no_key(loop, store, monkeypatch, 
         return result
 
     async def scenario() -> None:
-        async with AsyncClient(store) as client:
+        async with AsyncClient(endpoint) as client:
             monkeypatch.setattr(ConnectionManager, "run_unary", withhold_response)
             task = asyncio.create_task(getattr(client.lock("job", ttl=600), entry)())
             await enqueued.wait()

@@ -130,7 +130,7 @@ def test_name_with_closed_silent_and_leaderless_addresses(connect, server, dns):
     ):
         dns += [int(closed.split(":")[1]), silent.getsockname()[1], leaderless.port, server.port]
         connect("cluster.test", timeout=WAIT_S).put("a", "1")
-    assert server.writes == 1
+    assert server.proposed_writes == 1
 
 
 def test_name_is_resolved_again_for_each_connection(connect, server, dns):
@@ -157,7 +157,7 @@ def test_ipv6(server, loop):
         await frontend.stop(grace_s=0)
 
     loop.run(scenario())
-    assert server.writes == 1
+    assert server.proposed_writes == 1
 
 
 def test_unread_watch_does_not_block_large_messages(client):

@@ -1,7 +1,6 @@
 """The client's TLS and logins, against kvstore and etcd: error messages, certificate rotation and revoked tokens.
 
-The fixtures `store` (the endpoint of a single-node kvstore or etcd) and `server` (an API server) do not use TLS. A
-`pipelined` client batches its calls on one stream instead of making unary RPCs.
+The fixtures `endpoint` and `server` do not use TLS. A `pipelined` client batches its calls on one stream.
 """
 
 import asyncio
@@ -69,7 +68,7 @@ def tls_endpoint(request, certs, tmp_path_factory) -> Iterator[str]:
         cluster.stop()
 
 
-def error_of(client: Client) -> str:
+def put_error_message(client: Client) -> str:
     """Return the error of a put. On a busy machine, a short timeout may end before the first handshake does."""
     for timeout_s in (0.15, 2, 20):
         with pytest.raises(Unavailable) as error:
@@ -77,7 +76,6 @@ def error_of(client: Client) -> str:
         if "timed out" not in str(error.value):
             break
     assert "\n" not in str(error.value)
-    print(error.value)
     return str(error.value)
 
 
@@ -95,7 +93,7 @@ def test_errors_name_the_cause(tls_endpoint, certs, tmp_path, server, pipelined)
         (server.endpoint, ours, "not use TLS"),
     ]:
         with Client(endpoint, pipelined=pipelined, **options) as client:
-            assert cause in error_of(client)
+            assert cause in put_error_message(client)
 
 
 def test_expired_server_certificate_is_reported_although_another_server_is_down(tmp_path):
@@ -131,7 +129,7 @@ def test_invalid_arguments(certs):
 def test_rotated_files_are_used_unless_they_are_invalid(tls_endpoint, certs, tmp_path, caplog):
     paths = tls_options(tmp_path)
     with Client(tls_endpoint, timeout=WAIT_S, **paths) as client:
-        assert "trusted CA" in error_of(client)
+        assert "trusted CA" in put_error_message(client)
         for name, path in tls_options(certs).items():
             shutil.copy(path, paths[name])
         client.put("a", "1")
@@ -188,7 +186,7 @@ def log_in(endpoint: str, user: str, password: str = "secret") -> AsyncClient:
 
 
 @pytest.mark.slow
-def test_logging_in_again_keeps_watches_leases_and_writes(store, caplog):
+def test_logging_in_again_keeps_watches_leases_and_writes(endpoint, caplog):
     async def scenario() -> None:
         async def write() -> None:
             while not done.is_set():
@@ -196,8 +194,8 @@ def test_logging_in_again_keeps_watches_leases_and_writes(store, caplog):
 
         done, revisions = asyncio.Event(), []
         async with (
-            log_in(store, "root") as root,
-            log_in(store, "app") as app,
+            log_in(endpoint, "root") as root,
+            log_in(endpoint, "app") as app,
             app.watch("a") as watch,
             app.lock("job", ttl=60) as lock,
         ):
@@ -243,15 +241,15 @@ def test_write_whose_response_was_lost_is_not_repeated_after_a_new_login():
 
 
 @pytest.mark.slow
-def test_rejected_credentials_raise_typed_errors(store):
+def test_rejected_credentials_raise_typed_errors(endpoint):
     async def scenario() -> None:
-        async with log_in(store, "root") as root:
+        async with log_in(endpoint, "root") as root:
             await enable_auth(root)
             await root.auth.revoke_role("app", "root")
         for client, kind in [
-            (AsyncClient(store, timeout=WAIT_S), Unauthenticated),
-            (log_in(store, "app", "wrong"), AuthenticationFailed),
-            (log_in(store, "app"), PermissionDenied),
+            (AsyncClient(endpoint, timeout=WAIT_S), Unauthenticated),
+            (log_in(endpoint, "app", "wrong"), AuthenticationFailed),
+            (log_in(endpoint, "app"), PermissionDenied),
         ]:
             async with client, asyncio.timeout(WAIT_S / 2):
                 calls = (client.put("a", "1"), client.get("a"), client.watch("a").start(), client.lock("a").acquire())

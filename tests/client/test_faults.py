@@ -99,7 +99,7 @@ def test_write_is_not_retried_after_transport_fault(connect, server):
         with raw_server(fault) as broken:
             with pytest.raises(UnknownOutcome):
                 connect([broken.endpoint, server.endpoint]).put("a", "1")
-            assert (broken.requests, server.writes) == (1, 0), name
+            assert (broken.requests, server.proposed_writes) == (1, 0), name
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_write_is_not_retried_after_transport_fault(connect, server):
 def test_write_is_retried_if_http2_guarantees_that_it_was_ignored(connect, server, fault):
     with raw_server(fault) as broken:
         connect([broken.endpoint, server.endpoint]).put("a", "1")
-        assert (broken.requests, server.writes) == (1, 1)
+        assert (broken.requests, server.proposed_writes) == (1, 1)
 
 
 def test_response_after_graceful_goaway_is_accepted_and_next_call_reconnects(connect):
@@ -182,13 +182,13 @@ def test_fails_over_after_connection_refused(connect, server):
         client = connect([unreachable, server.endpoint])
         assert client.put("a", "1").revision == 2
         assert client.get("a").value == b"1"
-        assert server.writes == 1
+        assert server.proposed_writes == 1
 
 
 def test_fails_over_after_dns_failure(connect, server):
     client = connect(["does-not-exist.invalid:2379", server.endpoint])
     client.put("a", "1")
-    assert server.writes == 1
+    assert server.proposed_writes == 1
     with pytest.raises(Unavailable):
         connect("does-not-exist.invalid:2379", timeout=0.5).put("a", "1")
 
@@ -235,7 +235,7 @@ def test_write_fails_over_after_idle_disconnect(connect):
         first.stop()
         until_blocking(lambda: not is_connected(client, first.endpoint))
         client.put("a", "2")
-        assert (first.writes, second.writes) == (1, 1)
+        assert (first.proposed_writes, second.proposed_writes) == (1, 1)
 
 
 def test_reconnects_after_server_restart(connect, server):
@@ -248,7 +248,7 @@ def test_reconnects_after_server_restart(connect, server):
         client.put("a", "2", timeout=0.2)
     server.start()
     client.put("a", "3")
-    assert server.writes == 2
+    assert server.proposed_writes == 2
 
 
 def test_rejections_are_not_retried(connect):
@@ -272,7 +272,7 @@ def test_rejections_are_not_retried(connect):
 def test_request_above_grpc_size_limit_is_rejected(connect, server):
     with pytest.raises(ResourceExhausted):
         connect(server.endpoint).put("a", b"x" * 3_000_000)
-    assert server.writes == 0
+    assert server.proposed_writes == 0
 
 
 def test_require_leader_metadata(connect):
@@ -327,4 +327,4 @@ def test_closed_client_sends_nothing(connect, server):
     for operation in (lambda: client.put("a", "2"), lambda: client.get("a"), client.status, client.members):
         with pytest.raises(ClientClosed):
             operation()
-    assert (server.writes, server.replica.read_index_requests) == (1, 0)
+    assert (server.proposed_writes, server.replica.read_index_requests) == (1, 0)

@@ -83,7 +83,7 @@ def test_sync_and_async_constructors_match():
 def test_read_only_transaction_is_not_proposed(client, server):
     assert client.txn().commit() == TxnResult(succeeded=True, results=(), revision=1)
     assert client.txn().then(Get("a")).commit().results == (RangeResult((), count=0, more=False, revision=1),)
-    assert server.writes == 0
+    assert server.proposed_writes == 0
 
 
 def test_linearizable_unless_serializable(client, server):
@@ -99,7 +99,7 @@ def test_linearizable_unless_serializable(client, server):
 
 def test_serializable_read_needs_no_quorum(client, server):
     client.put("a", "1")
-    server.pause()
+    server.lose_quorum()
     server.replica.has_leader = False
     assert client.get("a", serializable=True).value == b"1"
     assert client.status()[0].leader == 0
@@ -171,7 +171,7 @@ def test_rejections_preserve_the_server_message(client, server):
             operation()
         assert type(error.value) is kind
         assert (error.value.message, error.value.endpoint) == (text, server.endpoint)
-    assert server.writes == 0
+    assert server.proposed_writes == 0
 
 
 @pytest.mark.parametrize(
@@ -198,4 +198,4 @@ def test_rejections_preserve_the_server_message(client, server):
 def test_invalid_arguments_raise_before_sending(client, server, operation, kind):
     with pytest.raises(kind):
         operation(client)
-    assert (server.writes, server.replica.read_index_requests) == (0, 0)
+    assert (server.proposed_writes, server.replica.read_index_requests) == (0, 0)

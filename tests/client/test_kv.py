@@ -4,15 +4,15 @@ import pytest
 from kvclient import Compare, Delete, DeleteResult, Get, KeyValue, Put, PutResult, RangeResult, TxnResult
 
 
-def kv(key: bytes, value: bytes, created: int, modified: int | None = None, version: int = 1) -> KeyValue:
+def key_value(key: bytes, value: bytes, created: int, modified: int | None = None, version: int = 1) -> KeyValue:
     return KeyValue(key, value, created, modified or created, version, lease=0)
 
 
 @pytest.fixture(params=["sync", "async", pytest.param("async-etcd", marks=pytest.mark.needs("etcd"))])
 def client(request, client_factory):
-    client, _, etcd = request.param.partition("-")
+    kind, _, etcd = request.param.partition("-")
     server = request.getfixturevalue("real_etcd" if etcd else "server")
-    with client_factory(client) as connect:
+    with client_factory(kind) as connect:
         yield connect(server.endpoint)
 
 
@@ -20,8 +20,8 @@ def test_put_and_get(client):
     assert client.put("a", "1") == PutResult(revision=2)
     assert client.put("a", "2") == PutResult(revision=3)
 
-    assert client.get("a") == kv(b"a", b"2", created=2, modified=3, version=2)
-    assert client.get("a", revision=2) == kv(b"a", b"1", created=2)
+    assert client.get("a") == key_value(b"a", b"2", created=2, modified=3, version=2)
+    assert client.get("a", revision=2) == key_value(b"a", b"1", created=2)
     assert client.get("b") is None
 
 
@@ -39,14 +39,15 @@ def test_str_and_bytes_encoding(client):
 
 def test_empty_value(client):
     client.put("a", "")
-    assert client.get("a") == kv(b"a", b"", created=2)
+    assert client.get("a") == key_value(b"a", b"", created=2)
 
 
 def test_ranges(client):
     for number, key in enumerate((b"a", b"b", b"b\0", b"c", b"\xff")):
         client.put(key, str(number))
     a, b, b_nul, c, last = (
-        kv(key, b"%d" % number, created=number + 2) for number, key in enumerate((b"a", b"b", b"b\0", b"c", b"\xff"))
+        key_value(key, b"%d" % number, created=number + 2)
+        for number, key in enumerate((b"a", b"b", b"b\0", b"c", b"\xff"))
     )
 
     assert client.range("a", "c") == RangeResult((a, b, b_nul), count=3, more=False, revision=6)
@@ -56,7 +57,7 @@ def test_ranges(client):
     assert client.range("c", "a") == RangeResult((), count=0, more=False, revision=6)
     assert client.range("a", None, limit=2) == RangeResult((a, b), count=5, more=True, revision=6)
     assert client.range("a", None, descending=True, limit=1).kvs == (last,)
-    assert client.range("a", "c", keys_only=True).kvs[0] == kv(b"a", b"", created=2)
+    assert client.range("a", "c", keys_only=True).kvs[0] == key_value(b"a", b"", created=2)
     assert client.range("a", "c", count_only=True) == RangeResult((), count=3, more=False, revision=6)
     assert client.range("a", None, revision=3).kvs == (a, b)
     assert [item.key for item in client.range("a", "c")] == [b"a", b"b", b"b\0"]
@@ -127,7 +128,7 @@ def test_transaction_runs_one_branch_at_one_revision(client):
         .otherwise(Get("a"))
         .commit()
     )
-    b = kv(b"b", b"2", created=3)
+    b = key_value(b"b", b"2", created=3)
     assert result == TxnResult(
         succeeded=True,
         results=(

@@ -1,7 +1,4 @@
-"""Leases and keys with a TTL against kvstore and etcd, and unit tests of the lease deadline and cancel scope.
-
-The `store` fixture is the endpoint of a single-node kvstore or etcd.
-"""
+"""Leases and keys with a TTL against kvstore and etcd, and unit tests of the lease deadline and cancel scope."""
 
 import asyncio
 import time
@@ -97,7 +94,7 @@ def test_ttl_must_be_positive(client):
         client.lease(0)
 
 
-def test_lease_loss_cancels_the_async_block(loop, store):
+def test_lease_loss_cancels_the_async_block(loop, endpoint):
     steps = []
 
     async def work(client: AsyncClient) -> None:
@@ -108,7 +105,7 @@ def test_lease_loss_cancels_the_async_block(loop, store):
             steps.append("continued")
 
     async def scenario() -> None:
-        async with AsyncClient(store) as client:
+        async with AsyncClient(endpoint) as client:
             with pytest.raises(LeaseLost, match="expired or revoked"):
                 await work(client)
             assert steps == ["revoked"]

@@ -1,7 +1,4 @@
-"""Sharing a client between threads and tasks, and its behaviour on close, cancellation, signals and exit.
-
-`server.pause()` blocks requests as if there were no quorum.
-"""
+"""Sharing a client between threads and tasks, and its behaviour on close, cancellation, signals and exit."""
 
 import asyncio
 import subprocess
@@ -29,7 +26,7 @@ def test_threads_share_a_client(server, close_later):
 
     with ThreadPoolExecutor(16) as pool:
         list(pool.map(work, range(16)))
-    assert (server.writes, client.get_prefix("", count_only=True).count) == (160, 160)
+    assert (server.proposed_writes, client.get_prefix("", count_only=True).count) == (160, 160)
     assert len(client._connections._pool.channels) == 1
     close_later(client)
 
@@ -51,13 +48,12 @@ def test_concurrent_compare_and_swap_loses_no_increment(server, close_later):
 
 
 def test_close_fails_calls_in_other_threads(server):
-    server.pause()
+    server.lose_quorum()
     client = Client(server.endpoint, timeout=WAIT_S * 10)
     with ThreadPoolExecutor() as pool:
         operations = (lambda: client.get("a"), lambda: client.put("a", "1"), client.members)
         get, put, members = (pool.submit(operation) for operation in operations)
-        while server.replica.blocked_calls < 3:
-            server.wait_for_request()
+        until_blocking(lambda: server.replica.blocked_calls == 3)
         client.close()
         assert type(get.exception(WAIT_S)) is ClientClosed
         assert type(put.exception(WAIT_S)) is UnknownOutcome
@@ -68,7 +64,7 @@ def test_close_fails_pending_status():
     with scripted_server(Hang()) as stalled, ThreadPoolExecutor() as pool:
         client = Client(stalled.endpoint, timeout=WAIT_S * 10)
         future = pool.submit(client.status)
-        assert stalled.arrived.wait(WAIT_S)
+        assert stalled.call_arrived.wait(WAIT_S)
         client.close()
         (status,) = future.result(WAIT_S)
         assert type(status.error) is ClientClosed
@@ -103,7 +99,7 @@ def test_tasks_share_a_client(server, loop):
             assert len(client._connections._pool.channels) == 1
 
     loop.run(scenario())
-    assert server.writes == 200
+    assert server.proposed_writes == 200
 
 
 def test_cancellation_reaches_the_server_and_client_stays_usable(server, loop):
@@ -121,7 +117,7 @@ def test_cancellation_reaches_the_server_and_client_stays_usable(server, loop):
             server.replica.regain_quorum()
             assert (await client.put("b", "2")).revision > 1
 
-    server.pause()
+    server.lose_quorum()
     loop.run(scenario())
 
 
@@ -147,7 +143,7 @@ def test_async_close_fails_calls_without_cancelling_their_tasks(server, loop):
         outcomes = await asyncio.gather(get, put, return_exceptions=True)
         assert [type(outcome) for outcome in outcomes] == [ClientClosed, UnknownOutcome]
 
-    server.pause()
+    server.lose_quorum()
     loop.run(scenario())
 
 
@@ -161,7 +157,7 @@ def test_cancellation_takes_precedence_over_close(server, loop):
         with pytest.raises(asyncio.CancelledError):
             await task
 
-    server.pause()
+    server.lose_quorum()
     loop.run(scenario())
 
 
@@ -229,8 +225,8 @@ with kvclient.Client(sys.argv[1], timeout=100) as client:
 @pytest.mark.slow
 @pytest.mark.parametrize("call", ["client.put('a', '1')", "client.get('a')", "client.get_prefix('')"])
 def test_client_is_usable_after_keyboard_interrupt(server, call):
-    server.pause()
-    with stream_server(None, ignore_batch, repeat=True) as stalled:
+    server.lose_quorum()
+    with stream_server(on_batch=ignore_batch) as stalled:
         for endpoint in (server.endpoint, stalled.endpoint):
             assert run_python(INTERRUPT_SCRIPT.replace("CALL", call), endpoint) == "1\n"
 
@@ -303,7 +299,7 @@ def test_thread_blocking_after_its_call_does_not_stall_wakeups(close_later):
                 barrier.wait(WAIT_S)
 
         list(pool.map(work, range(8)))
-        assert server.store.applied == 160
+        assert server.store.applied_writes == 160
         assert len(server.batches) < 160 / 2, "concurrent calls must share batches"
         close_later(client)
 

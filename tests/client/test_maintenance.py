@@ -1,4 +1,4 @@
-"""The maintenance API against kvstore and etcd. The `store` fixture is the server's endpoint."""
+"""The maintenance API against kvstore and etcd."""
 
 import hashlib
 
@@ -20,12 +20,12 @@ def test_compaction_fails_older_reads_and_watches(client):
         client.maintenance.compact(3)
 
 
-def test_hash_kv(client, store):
+def test_hash_kv(client, endpoint):
     client.put("a", "1")
     (first,) = client.maintenance.hash_kv()
     client.put("a", "2")
     (second,) = client.maintenance.hash_kv()
-    assert (first.endpoint, first.revision, first.error) == (store, 2, None)
+    assert (first.endpoint, first.revision, first.error) == (endpoint, 2, None)
     assert first.hash != second.hash
     assert client.maintenance.hash_kv(2) == (first,)
 

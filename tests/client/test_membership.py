@@ -15,8 +15,8 @@ def member_at(endpoint: str, *, is_learner: bool = False) -> Member:
     return Member(member_id=1, name="name", peer_urls=(), client_urls=(f"http://{endpoint}",), is_learner=is_learner)
 
 
-def test_learner_is_added_moved_and_removed(connect, store):
-    client = connect(store, timeout=WAIT_S)
+def test_learner_is_added_moved_and_removed(connect, endpoint):
+    client = connect(endpoint, timeout=WAIT_S)
     added = client.membership.add("127.0.0.1:1", learner=True)
     assert (added.peer_urls, added.role, added.name) == (("http://127.0.0.1:1",), "learner", "")
     with pytest.raises(FailedPrecondition, match="already exist"):
@@ -45,18 +45,18 @@ def test_change_without_a_quorum_is_a_definite_failure(kv_cluster, kv_client):
 
 @pytest.mark.kv_cluster(nodes=1)
 def test_member_commands(kv_cluster, monkeypatch):
-    kv = CliRunner(monkeypatch, KV_ENDPOINTS=kv_cluster.endpoint(1), KV_TIMEOUT=str(WAIT_S))
-    assert str(2**31 - 1) in kv.ok("member", "add", "--help").decode(), "the help shows the highest id"
-    assert kv.ok("member", "add", "127.0.0.1:1", "--id", "7") == b"7\n"
-    assert json.loads(kv.ok("-o", "json", "member", "add", "127.0.0.1:2", "--learner"))["member"]["ID"] == 8
-    kv.ok("member", "update", "7", "127.0.0.1:3")
-    rows = [line.split("\t") for line in kv.ok("-o", "plain", "member", "list").decode().splitlines()]
+    cli = CliRunner(monkeypatch, KV_ENDPOINTS=kv_cluster.endpoint(1), KV_TIMEOUT=str(WAIT_S))
+    assert str(2**31 - 1) in cli.ok("member", "add", "--help").decode(), "the help shows the highest id"
+    assert cli.ok("member", "add", "127.0.0.1:1", "--id", "7") == b"7\n"
+    assert json.loads(cli.ok("-o", "json", "member", "add", "127.0.0.1:2", "--learner"))["member"]["ID"] == 8
+    cli.ok("member", "update", "7", "127.0.0.1:3")
+    rows = [line.split("\t") for line in cli.ok("-o", "plain", "member", "list").decode().splitlines()]
     # The columns are the role and whether the member is reachable.
     assert [row[2:4] for row in rows] == [["leader", "yes"], ["joining", "no"], ["learner", "no"]]
     assert rows[1][5] == "http://127.0.0.1:3"
-    kv.ok("member", "remove", "7")
+    cli.ok("member", "remove", "7")
     for command, reason in [("promote 8", "has not joined"), ("remove 1", "last voter"), ("remove 7", "nodes 1, 8")]:
-        result = kv("member", *command.split())
+        result = cli("member", *command.split())
         assert result.code == 3  # the exit status of a failure that changed nothing
         assert reason in error_line(result.err)
 

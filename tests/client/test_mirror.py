@@ -14,9 +14,7 @@ from tests.waiting import WAIT_S, until, until_blocking
 
 @pytest.mark.kv_cluster(nodes=1)
 def test_confirms_freshness_without_reading_the_prefix(kv_client, monkeypatch):
-    monkeypatch.setattr(
-        "kvclient.mirror._WATCH_STALL_TIMEOUT_S", WAIT_S
-    )  # how long a lagging watch may be silent before replacement
+    monkeypatch.setattr("kvclient.mirror._WATCH_STALL_TIMEOUT_S", WAIT_S)
     with kv_client.mirror("c/", check_interval=0.01) as mirror:
         ranges, range_ = [], _calls.rpc.RangeRequest
         monkeypatch.setattr(_calls.rpc, "RangeRequest", lambda **fields: ranges.append(fields) or range_(**fields))
@@ -45,8 +43,7 @@ def test_follows_whole_transactions(client):
     assert mirror.get("2") == b"old"
 
 
-async def test_lists_again_after_compaction(store, monkeypatch):
-    """`store` is the endpoint of a single node."""
+async def test_lists_again_after_compaction(endpoint, monkeypatch):
     may_watch, start = asyncio.Event(), AsyncWatch.start
 
     async def start_late(watch):
@@ -54,7 +51,7 @@ async def test_lists_again_after_compaction(store, monkeypatch):
         await start(watch)
 
     monkeypatch.setattr(AsyncWatch, "start", start_late)
-    async with AsyncClient(store) as client:
+    async with AsyncClient(endpoint) as client:
         await client.put("old", "")
         async with client.mirror("", check_interval=3600) as mirror:
             await client.delete("old")
@@ -64,10 +61,10 @@ async def test_lists_again_after_compaction(store, monkeypatch):
 
 
 @pytest.mark.parametrize(("change", "expected"), [(Put("k", "2"), {"k": b"2"}), (Delete("k"), {})])
-async def test_silent_watch_is_not_mistaken_for_freshness(store, monkeypatch, change, expected):
+async def test_silent_watch_is_not_mistaken_for_freshness(endpoint, monkeypatch, change, expected):
     monkeypatch.setattr("kvclient.mirror._WATCH_STALL_TIMEOUT_S", 0.01)
     monkeypatch.setattr(AsyncWatch, "next", lambda _, timeout: asyncio.sleep(timeout))
-    async with AsyncClient(store) as client:
+    async with AsyncClient(endpoint) as client:
         await client.put("k", "1")
         async with client.mirror("", check_interval=0.01) as mirror, asyncio.timeout(WAIT_S):
             await client.txn().then(change).commit()

@@ -102,9 +102,7 @@ def test_failure_classification(row):
         assert decision.retry is retry
         assert type(decision.error) is kind
         assert (decision.error.code, decision.error.message, decision.error.endpoint) == (code, text, "host:1")
-        keeps_endpoint = isinstance(decision.error, RequestRejected | ClientClosed) or (
-            text == CLOSED_DURING_CALL and is_read
-        )
+        keeps_endpoint = isinstance(decision.error, RequestRejected | ClientClosed)
         assert decision.switch_endpoint is not keeps_endpoint
 
 
@@ -145,12 +143,11 @@ def test_error_without_message_shows_its_code():
     assert str(ClientClosed()) == "kvclient: the client is closed"
 
 
-READ, WRITE = True, False  # values of `is_read`
 ENDPOINTS = ("a:1", "b:2", "c:3")
 NO_LEADER = "etcdserver: no leader"
 
 
-def retry_state(is_read, *, first_index=0, endpoints=ENDPOINTS, timeout_s=6.0, now=100.0):
+def retry_state(*, is_read, first_index=0, endpoints=ENDPOINTS, timeout_s=6.0, now=100.0):
     """Start a call. By default it begins at time 100 and has its deadline at 106."""
     return RetryState(
         is_read=is_read, endpoints=endpoints, first_index=first_index, timeout_s=timeout_s, now=now, rng=Random(7)
@@ -162,13 +159,13 @@ def fail(state: RetryState, attempt: Attempt, *, now: float, code=Code.UNAVAILAB
 
 
 def test_first_attempt_goes_to_the_preferred_endpoint():
-    assert retry_state(WRITE).first_attempt() == Attempt("a:1", backoff_s=0.0, timeout_s=6.0)
-    assert retry_state(WRITE, first_index=2).first_attempt().endpoint == "c:3"
-    assert retry_state(WRITE, first_index=3).first_attempt().endpoint == "a:1"
+    assert retry_state(is_read=False).first_attempt() == Attempt("a:1", backoff_s=0.0, timeout_s=6.0)
+    assert retry_state(is_read=False, first_index=2).first_attempt().endpoint == "c:3"
+    assert retry_state(is_read=False, first_index=3).first_attempt().endpoint == "a:1"
 
 
 def test_read_splits_its_time_among_untried_endpoints():
-    state = retry_state(READ)
+    state = retry_state(is_read=True)
     first = state.first_attempt()
     assert first.timeout_s == 2.0
     second = fail(state, first, now=102.0, code=Code.DEADLINE_EXCEEDED)
@@ -182,13 +179,13 @@ def test_read_splits_its_time_among_untried_endpoints():
 
 
 def test_write_gets_all_remaining_time():
-    state = retry_state(WRITE)
+    state = retry_state(is_read=False)
     second = fail(state, state.first_attempt(), now=101.0, text=NO_LEADER)
     assert second == Attempt("b:2", backoff_s=second.backoff_s, timeout_s=5.0 - second.backoff_s)
 
 
 def test_backoff_is_exponential_capped_and_jittered():
-    state = retry_state(READ, timeout_s=1000.0)
+    state = retry_state(is_read=True, timeout_s=1000.0)
     attempt, backoffs = state.first_attempt(), []
     for _ in range(20):
         attempt = fail(state, attempt, now=100.0)
@@ -200,14 +197,14 @@ def test_backoff_is_exponential_capped_and_jittered():
 
 
 def test_no_retry_if_backoff_exceeds_the_deadline():
-    for state, kind in ((retry_state(READ), Unavailable), (retry_state(WRITE), NoLeader)):
+    for state, kind in ((retry_state(is_read=True), Unavailable), (retry_state(is_read=False), NoLeader)):
         first = state.first_attempt()
         with pytest.raises(kind):
             fail(state, first, now=105.995, text="gone" if kind is Unavailable else NO_LEADER)
 
 
 def test_server_error_is_preferred_over_final_timeout():
-    state = retry_state(READ)
+    state = retry_state(is_read=True)
     second = fail(state, state.first_attempt(), now=100.1, text=NO_LEADER)
     with pytest.raises(NoLeader):
         fail(state, second, now=106.0, code=Code.DEADLINE_EXCEEDED)
@@ -215,28 +212,27 @@ def test_server_error_is_preferred_over_final_timeout():
 
 def test_write_is_not_retried_near_its_deadline():
     near_deadline = 106.0 - BACKOFF_INITIAL_S - 0.01
-    assert (
-        fail(retry_state(READ), retry_state(READ).first_attempt(), now=near_deadline, text=NO_LEADER).timeout_s < 0.02
-    )
+    read, write = retry_state(is_read=True), retry_state(is_read=False)
+    assert fail(read, read.first_attempt(), now=near_deadline, text=NO_LEADER).timeout_s < 0.02
     with pytest.raises(NoLeader):
-        fail(retry_state(WRITE), retry_state(WRITE).first_attempt(), now=near_deadline, text=NO_LEADER)
+        fail(write, write.first_attempt(), now=near_deadline, text=NO_LEADER)
 
 
 def test_failure_long_after_the_deadline():
-    state = retry_state(READ)
+    state = retry_state(is_read=True)
     with pytest.raises(DeadlineExceeded):
         fail(state, state.first_attempt(), now=500.0, code=Code.DEADLINE_EXCEEDED)
 
 
 def test_unknown_outcome_is_not_retried():
-    state = retry_state(WRITE)
+    state = retry_state(is_read=False)
     with pytest.raises(UnknownOutcome):
         fail(state, state.first_attempt(), now=100.1)
     assert state.preferred_index == 1, "the next call begins at another endpoint"
 
 
 def test_rejection_is_final_and_keeps_the_endpoint():
-    state = retry_state(READ)
+    state = retry_state(is_read=True)
     with pytest.raises(InvalidArgument):
         fail(
             state, state.first_attempt(), now=100.1, code=Code.INVALID_ARGUMENT, text="etcdserver: key is not provided"
@@ -245,7 +241,7 @@ def test_rejection_is_final_and_keeps_the_endpoint():
 
 
 def test_server_error_is_retried_once_per_endpoint():
-    state = retry_state(READ)
+    state = retry_state(is_read=True)
     second = fail(state, state.first_attempt(), now=100.1, code=Code.INTERNAL)
     third = fail(state, second, now=100.2, code=Code.INTERNAL)
     assert [second.endpoint, third.endpoint] == ["b:2", "c:3"]
@@ -254,7 +250,7 @@ def test_server_error_is_retried_once_per_endpoint():
 
 
 def test_single_endpoint_retries_only_connection_failures():
-    state = retry_state(READ, endpoints=("a:1",))
+    state = retry_state(is_read=True, endpoints=("a:1",))
     retry = fail(state, state.first_attempt(), now=100.1)
     assert retry.endpoint == "a:1"
     with pytest.raises(ServerFailed):

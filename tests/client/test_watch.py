@@ -125,11 +125,11 @@ def test_watch_resumes_after_crash_without_gap_or_duplicate(connect, real_etcd):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("store", ["kvstore"], indirect=True)
-def test_process_exits_cleanly_with_an_open_watch(store):
+@pytest.mark.parametrize("endpoint", ["kvstore"], indirect=True)
+def test_process_exits_cleanly_with_an_open_watch(endpoint):
     program = f"""
 from kvclient import Client
-client = Client({store!r})
+client = Client({endpoint!r})
 watch = client.watch("a")
 print(watch.next(timeout=0.01), end="")
 """

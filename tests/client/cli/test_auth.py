@@ -1,7 +1,4 @@
-"""`kv-client user`, `role` and `auth`, and the certificate and password options.
-
-The `store` fixture is the endpoint of a kvstore or etcd server.
-"""
+"""`kv-client user`, `role` and `auth`, and the certificate and password options."""
 
 import json
 import os
@@ -19,17 +16,17 @@ from tests.waiting import WAIT_S, until_blocking
 
 
 @pytest.fixture
-def kv(monkeypatch, store) -> CliRunner:
-    return CliRunner(monkeypatch, KV_ENDPOINTS=store, KV_TIMEOUT=str(WAIT_S))
+def cli(monkeypatch, endpoint) -> CliRunner:
+    return CliRunner(monkeypatch, KV_ENDPOINTS=endpoint, KV_TIMEOUT=str(WAIT_S))
 
 
-def test_users_roles_and_permissions(kv):
-    kv.ok("user", "add", "web", "--no-password")
-    kv.ok("role", "add", "shop")
-    kv.ok("user", "grant-role", "web", "shop")
-    assert (kv.ok("user", "list"), kv.ok("role", "list")) == (b"web\n", b"shop\n")
-    assert json.loads(kv.ok("-o", "json", "user", "get", "web")) == {"roles": ["shop"]}
-    assert "already exists" in error_line(kv("role", "add", "shop").err)
+def test_users_roles_and_permissions(cli):
+    cli.ok("user", "add", "web", "--no-password")
+    cli.ok("role", "add", "shop")
+    cli.ok("user", "grant-role", "web", "shop")
+    assert (cli.ok("user", "list"), cli.ok("role", "list")) == (b"web\n", b"shop\n")
+    assert json.loads(cli.ok("-o", "json", "user", "get", "web")) == {"roles": ["shop"]}
+    assert "already exists" in error_line(cli("role", "add", "shop").err)
     for access, keys, shown in (
         ("read", ["a"], "key a"),
         ("write", ["a", "c"], "range [a, c)"),
@@ -38,14 +35,14 @@ def test_users_roles_and_permissions(kv):
         ("read", ["--prefix", ""], "all keys"),
         ("read", ["--from-key", ""], "all keys"),
     ):
-        kv.ok("role", "grant-permission", "shop", access, *keys)
-        assert kv.ok("role", "get", "shop").decode().split() == [access, *shown.split()]
-        kv.ok("role", "revoke-permission", "shop", *keys)
-    kv.ok("user", "revoke-role", "web", "shop")
-    assert kv.ok("user", "get", "web") == b""
-    kv.ok("user", "delete", "web")
-    kv.ok("role", "delete", "shop")
-    assert kv.ok("user", "list") == kv.ok("role", "list") == b""
+        cli.ok("role", "grant-permission", "shop", access, *keys)
+        assert cli.ok("role", "get", "shop").decode().split() == [access, *shown.split()]
+        cli.ok("role", "revoke-permission", "shop", *keys)
+    cli.ok("user", "revoke-role", "web", "shop")
+    assert cli.ok("user", "get", "web") == b""
+    cli.ok("user", "delete", "web")
+    cli.ok("role", "delete", "shop")
+    assert cli.ok("user", "list") == cli.ok("role", "list") == b""
 
 
 @pytest.mark.parametrize(
@@ -66,20 +63,20 @@ def test_usage_errors(monkeypatch, arguments, reason):
 
 
 @pytest.mark.slow
-def test_every_source_of_a_password(kv, store, tmp_path):
-    kv.ok("user", "add", "root:old")
-    kv.ok("auth", "enable")
-    assert kv("put", "k", "v").code == ExitCode.FAILED
-    kv.ok("--user", "root:old", "user", "passwd", "root", stdin=b"new\n")
-    assert "authentication failed" in error_line(kv("--user", "root:old", "get", "k").err)
+def test_every_source_of_a_password(cli, endpoint, tmp_path):
+    cli.ok("user", "add", "root:old")
+    cli.ok("auth", "enable")
+    assert cli("put", "k", "v").code == ExitCode.FAILED
+    cli.ok("--user", "root:old", "user", "passwd", "root", stdin=b"new\n")
+    assert "authentication failed" in error_line(cli("--user", "root:old", "get", "k").err)
 
     (tmp_path / "password").write_text("new\n")
     login = ["--user", "root", "--password-file", str(tmp_path / "password")]
-    kv.ok(*login, "bench", "put", "--duration", "0.01", "--inflight", "1")
-    kv_admin("backup", *login, store, tmp_path / "backup.db")
+    cli.ok(*login, "bench", "put", "--duration", "0.01", "--inflight", "1")
+    kv_admin("backup", *login, endpoint, tmp_path / "backup.db")
 
     keyboard, terminal = pty.openpty()
-    command = [*COMMAND, "--endpoints", store, "--user", "root", "put", "k", "v"]
+    command = [*COMMAND, "--endpoints", endpoint, "--user", "root", "put", "k", "v"]
     with subprocess.Popen(command, stdin=terminal, stderr=terminal, start_new_session=True) as process:
         os.close(terminal)
         prompt = b""
@@ -89,9 +86,9 @@ def test_every_source_of_a_password(kv, store, tmp_path):
         assert process.wait(WAIT_S) == 0
     os.close(keyboard)
 
-    kv.environment |= {"KV_USER": "root", "KV_PASSWORD": "new"}
-    kv.ok("auth", "disable")
-    assert kv.ok("--user", "", "get", "k") == b"v\n"
+    cli.environment |= {"KV_USER": "root", "KV_PASSWORD": "new"}
+    cli.ok("auth", "disable")
+    assert cli.ok("--user", "", "get", "k") == b"v\n"
 
 
 @pytest.mark.slow
@@ -100,16 +97,16 @@ def test_certificates_from_options_url_and_environment(kv_cluster, monkeypatch, 
     root, endpoint = kv_cluster.certs.client("root"), f"https://{kv_cluster.endpoint(1)}"
     files = {"cacert": kv_cluster.certs.ca.cert, "cert": root.cert, "key": root.key}
     flags = [f"--{name}={path}" for name, path in files.items()]
-    kv = CliRunner(monkeypatch, KV_ENDPOINTS=endpoint, KV_TIMEOUT=str(WAIT_S))
-    assert kv.ok(*flags, "auth", "status") == b"enabled\n"
-    kv.ok(*flags, "bench", "put", "--duration", "0.01", "--inflight", "1")
+    cli = CliRunner(monkeypatch, KV_ENDPOINTS=endpoint, KV_TIMEOUT=str(WAIT_S))
+    assert cli.ok(*flags, "auth", "status") == b"enabled\n"
+    cli.ok(*flags, "bench", "put", "--duration", "0.01", "--inflight", "1")
     kv_admin("backup", *flags, endpoint, tmp_path / "backup.db")
 
     for name, value in {**files, "endpoints": endpoint, "timeout": WAIT_S}.items():
         monkeypatch.setenv(f"KV_{name.upper()}", str(value))
-    kv.ok("user", "add", "web:secret")
-    kv.ok("role", "add", "shop")
-    kv.ok("user", "grant-role", "web", "shop")
+    cli.ok("user", "add", "web:secret")
+    cli.ok("role", "add", "shop")
+    cli.ok("user", "grant-role", "web", "shop")
     url = f"https://web:secret@{kv_cluster.endpoint(1)}?{urlencode(kv_cluster.client_options)}"
     with Client.from_env() as admin, Client.from_url(url, timeout=WAIT_S) as web:
         admin.auth.grant_permission("shop", "readwrite", "shop/", prefix=True)

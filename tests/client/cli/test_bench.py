@@ -1,8 +1,4 @@
-"""`kv-client bench` and its latency histogram.
-
-The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
-recognize a retried write by its sequence number.
-"""
+"""`kv-client bench` and its latency histogram. `session_server` fakes kvstore's streaming RPC for batched calls."""
 
 import json
 import re
@@ -18,7 +14,7 @@ from tests.client.cli.runner import CliRunner, error_line
 from tests.client.servers import unused_endpoint
 from tests.client.session.stream_servers import ServerBatch, StreamServer, stream_server
 
-QUICK = ("--duration", "0.2", "--keys", "20", "--inflight", "8")
+SHORT_RUN = ("--duration", "0.2", "--keys", "20", "--inflight", "8")
 
 
 @pytest.fixture
@@ -28,14 +24,16 @@ def session_server():
 
 
 @pytest.fixture
-def bench(monkeypatch, session_server) -> CliRunner:
+def session_cli(monkeypatch, session_server) -> CliRunner:
     return CliRunner(monkeypatch, KV_ENDPOINTS=session_server.endpoint)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("conns", [1, 3])
-def test_report_matches_the_load_on_the_server(bench, session_server, kind, conns):
-    document = json.loads(bench.ok("-o", "json", "bench", kind, "--conns", str(conns), "--value-size", "5", *QUICK))
+def test_report_matches_the_load_on_the_server(session_cli, session_server, kind, conns):
+    document = json.loads(
+        session_cli.ok("-o", "json", "bench", kind, "--conns", str(conns), "--value-size", "5", *SHORT_RUN)
+    )
     assert [document[name] for name in ("kind", "conns", "inflight", "keys", "value_size")] == [kind, conns, 8, 20, 5]
     calls, latency = document["calls"], document["latency_s"]
     assert calls >= 8
@@ -46,36 +44,36 @@ def test_report_matches_the_load_on_the_server(bench, session_server, kind, conn
     assert 0 < latency["mean"] <= latency["max"]
     assert document["errors"] == {}
     writes = {"put": calls, "get": 20, "txn": calls + 20}.get(kind)  # all but "put" first write the 20 keys
-    assert writes is None or session_server.store.applied == writes
+    assert writes is None or session_server.store.applied_writes == writes
     keys = {b"bench/%08d" % number for number in range(20)}
     assert set(session_server.store.values) <= keys if kind == "put" else set(session_server.store.values) == keys
-    assert len(session_server.opens) == conns, "each connection opens one session stream"
+    assert len(session_server.requested_sessions) == conns, "each connection opens one session stream"
 
 
-def test_plain_output(bench):
-    lines = bench.ok("bench", "put", *QUICK).decode().splitlines()
+def test_plain_output(session_cli):
+    lines = session_cli.ok("bench", "put", *SHORT_RUN).decode().splitlines()
     assert re.fullmatch(r"[1-9]\d* calls in \d+\.\d\d s: [\d,]+ per second", lines[0])
     assert all(column in lines[2] for column in ("mean", "p50", "p90", "p99", "p99.9", "max"))
     assert any(line.startswith("<= ") and line.rstrip().endswith("#") for line in lines)
 
 
-def test_works_without_the_session_stream(kv, server):
-    document = json.loads(kv.ok("-o", "json", "bench", "mixed", *QUICK))
+def test_works_without_the_session_stream(cli, server):
+    document = json.loads(cli.ok("-o", "json", "bench", "mixed", *SHORT_RUN))
     assert document["calls"] > 0
-    assert server.writes > 20
+    assert server.proposed_writes > 20
 
 
-def test_inflight_limit(bench, session_server):
-    bench.ok("bench", "put", *QUICK)
+def test_inflight_limit(session_cli, session_server):
+    session_cli.ok("bench", "put", *SHORT_RUN)
     assert max(len(batch.entries) for batch in session_server.batches) <= 8
     assert len(session_server.batches[0].entries) == 8
 
 
 def test_unreachable_server(monkeypatch):
     with unused_endpoint() as unreachable:
-        bench = CliRunner(monkeypatch, KV_ENDPOINTS=unreachable)
+        session_cli = CliRunner(monkeypatch, KV_ENDPOINTS=unreachable)
         for kind in ("put", "get"):
-            result = bench("--timeout", "0.2", "bench", kind, *QUICK)
+            result = session_cli("--timeout", "0.2", "bench", kind, *SHORT_RUN)
             assert (result.code, result.out) == (ExitCode.FAILED, b"")
             assert unreachable in error_line(result.err)
 
@@ -91,9 +89,8 @@ def test_partial_errors_are_reported_with_exit_code_3(monkeypatch):
                 rejection.code, rejection.message = Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests"
         return responses
 
-    # The server gets a new store (None), and uses the handler for every batch.
-    with stream_server(None, reject_even_sequences, repeat=True) as server:
-        result = CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint)("-o", "json", "bench", "put", *QUICK)
+    with stream_server(on_batch=reject_even_sequences) as server:
+        result = CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint)("-o", "json", "bench", "put", *SHORT_RUN)
     document = json.loads(result.out)
     assert result.code == ExitCode.FAILED
     assert document["calls"] > 0
@@ -104,11 +101,11 @@ def test_partial_errors_are_reported_with_exit_code_3(monkeypatch):
 @pytest.mark.parametrize(
     "arguments", [["watch"], [], ["put", "--inflight", "0"], ["put", "--duration", "0"], ["put", "--conns", "x"]]
 )
-def test_usage_errors(bench, session_server, arguments):
-    result = bench("bench", *arguments)
+def test_usage_errors(session_cli, session_server, arguments):
+    result = session_cli("bench", *arguments)
     assert (result.code, result.out) == (ExitCode.USAGE, b"")
     assert error_line(result.err)
-    assert session_server.opens == []
+    assert session_server.requested_sessions == []
 
 
 def test_histogram_percentiles():

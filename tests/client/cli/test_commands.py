@@ -1,6 +1,6 @@
 """The key-value and status commands of `kv-client`, their output formats, and the help texts.
 
-`kv` runs the command against `server`. `server` is the real etcd API on top of a fake replica: node 1, the leader in
+`cli` runs the command against `server`. `server` is the real etcd API on top of a fake replica: node 1, the leader in
 ballot round 7 (etcd's term).
 """
 
@@ -21,12 +21,12 @@ from tests.client.cli.runner import error_line
 NONZERO_BYTES = bytes(range(1, 256))
 
 
-def fill(kv, *keys: str) -> None:
+def put_keys(cli, *keys: str) -> None:
     for key in keys:
-        kv.ok("put", key, f"value of {key}")
+        cli.ok("put", key, f"value of {key}")
 
 
-def cells(table: bytes) -> list[list[str]]:
+def table_cells(table: bytes) -> list[list[str]]:
     """Parse a printed table into rows of cells."""
     lines = [line for line in table.decode().splitlines() if line[0] in "│┃|"]
     return [[cell.strip() for cell in line.replace("┃", "│").replace("|", "│").strip("│").split("│")] for line in lines]
@@ -35,75 +35,75 @@ def cells(table: bytes) -> list[list[str]]:
 # put, get
 
 
-def test_put_and_get(kv):
-    assert kv.ok("put", "greeting", "hello") == b"OK\n"
-    assert kv.ok("get", "greeting") == b"hello\n"
-    assert kv.ok("put", "empty", "") == b"OK\n"
-    assert kv.ok("get", "empty") == b"\n"
+def test_put_and_get(cli):
+    assert cli.ok("put", "greeting", "hello") == b"OK\n"
+    assert cli.ok("get", "greeting") == b"hello\n"
+    assert cli.ok("put", "empty", "") == b"OK\n"
+    assert cli.ok("get", "empty") == b"\n"
 
 
-def test_put_reads_value_from_stdin(kv):
+def test_put_reads_value_from_stdin(cli):
     value = b"\0" + NONZERO_BYTES + b"\r\n\n"
-    assert kv.ok("put", "photo", "-", stdin=value) == b"OK\n"
-    assert kv.ok("get", "photo") == value + b"\n"
-    kv.ok("put", "nothing", "-", stdin=b"")
-    assert kv.ok("get", "nothing") == b"\n"
-    kv.ok("put", "dash", "-", stdin=b"-")
-    assert kv.ok("get", "dash") == b"-\n"
+    assert cli.ok("put", "photo", "-", stdin=value) == b"OK\n"
+    assert cli.ok("get", "photo") == value + b"\n"
+    cli.ok("put", "nothing", "-", stdin=b"")
+    assert cli.ok("get", "nothing") == b"\n"
+    cli.ok("put", "dash", "-", stdin=b"-")
+    assert cli.ok("get", "dash") == b"-\n"
 
 
-def test_double_dash_ends_options(kv):
-    kv.ok("put", "--", "-k", "--value")
-    assert kv.ok("get", "--", "-k") == b"--value\n"
+def test_double_dash_ends_options(cli):
+    cli.ok("put", "--", "-k", "--value")
+    assert cli.ok("get", "--", "-k") == b"--value\n"
 
 
-def test_missing_key_exits_with_1(kv):
-    result = kv("get", "missing")
+def test_missing_key_exits_with_1(cli):
+    result = cli("get", "missing")
     assert (result.code, result.out, error_line(result.err)) == (
         ExitCode.NEGATIVE_RESULT,
         b"",
         "key not found: missing",
     )
-    result = kv("get", "--keys-only", "missing")
+    result = cli("get", "--keys-only", "missing")
     assert (result.code, result.out, error_line(result.err)) == (
         ExitCode.NEGATIVE_RESULT,
         b"",
         "key not found: missing",
     )
-    result = kv("get", "caf\udce9\n\x1b[31m☃")
+    result = cli("get", "caf\udce9\n\x1b[31m☃")
     assert error_line(result.err) == r"key not found: caf\xe9\n\x1b[31m☃"
 
 
-def test_get_prefix(kv):
-    fill(kv, "user/2", "user/1", "users")
-    assert kv.ok("get", "--prefix", "user/") == b"user/1\nvalue of user/1\nuser/2\nvalue of user/2\n"
-    assert kv.ok("get", "--prefix", "") == kv.ok("get", "--prefix", "user")
-    assert kv.ok("get", "--prefix", "missing") == b"", "an empty range is not an error"
+def test_get_prefix(cli):
+    put_keys(cli, "user/2", "user/1", "users")
+    assert cli.ok("get", "--prefix", "user/") == b"user/1\nvalue of user/1\nuser/2\nvalue of user/2\n"
+    assert cli.ok("get", "--prefix", "") == cli.ok("get", "--prefix", "user")
+    assert cli.ok("get", "--prefix", "missing") == b"", "an empty range is not an error"
 
 
-def test_get_limit_keys_only_and_rev(kv):
-    fill(kv, "a/1", "a/2", "a/3")
-    kv.ok("put", "a/1", "later")
-    assert kv.ok("get", "--prefix", "a/", "--keys-only") == b"a/1\na/2\na/3\n"
-    assert kv.ok("get", "--prefix", "a/", "--keys-only", "--limit", "2") == b"a/1\na/2\n"
-    assert kv.ok("get", "--prefix", "a/", "--keys-only", "--limit", "0") == b"a/1\na/2\na/3\n"
-    assert kv.ok("get", "--prefix", "a/", "--keys-only", "--rev", "3") == b"a/1\na/2\n"
-    assert kv.ok("get", "a/1", "--rev", "2") == b"value of a/1\n"
-    assert kv.ok("get", "a/1") == b"later\n"
-    assert kv.ok("get", "a/1", "--keys-only") == b"a/1\n"
+def test_get_limit_keys_only_and_rev(cli):
+    put_keys(cli, "a/1", "a/2", "a/3")
+    cli.ok("put", "a/1", "later")
+    assert cli.ok("get", "--prefix", "a/", "--keys-only") == b"a/1\na/2\na/3\n"
+    assert cli.ok("get", "--prefix", "a/", "--keys-only", "--limit", "2") == b"a/1\na/2\n"
+    assert cli.ok("get", "--prefix", "a/", "--keys-only", "--limit", "0") == b"a/1\na/2\na/3\n"
+    assert cli.ok("get", "--prefix", "a/", "--keys-only", "--rev", "3") == b"a/1\na/2\n"
+    assert cli.ok("get", "a/1", "--rev", "2") == b"value of a/1\n"
+    assert cli.ok("get", "a/1") == b"later\n"
+    assert cli.ok("get", "a/1", "--keys-only") == b"a/1\n"
 
 
-def test_get_serializable_needs_no_quorum(kv, server):
-    fill(kv, "a")
-    server.pause()
-    assert kv.ok("get", "a", "--serializable") == b"value of a\n"
-    assert kv("--timeout", "0.1", "get", "a").code == ExitCode.FAILED
+def test_get_serializable_needs_no_quorum(cli, server):
+    put_keys(cli, "a")
+    server.lose_quorum()
+    assert cli.ok("get", "a", "--serializable") == b"value of a\n"
+    assert cli("--timeout", "0.1", "get", "a").code == ExitCode.FAILED
 
 
-def test_get_json_and_table(kv):
-    kv.ok("put", "caf\udce9", "x\ny")
-    kv.ok("put", "caf\udce9", "x\ny")
-    assert json.loads(kv.ok("-o", "json", "get", "caf\udce9")) == {
+def test_get_json_and_table(cli):
+    cli.ok("put", "caf\udce9", "x\ny")
+    cli.ok("put", "caf\udce9", "x\ny")
+    assert json.loads(cli.ok("-o", "json", "get", "caf\udce9")) == {
         "header": {"revision": 3},
         "kvs": [
             {
@@ -118,36 +118,36 @@ def test_get_json_and_table(kv):
         "more": False,
         "count": 1,
     }
-    heading, row = cells(kv.ok("-o", "table", "get", "caf\udce9"))
+    heading, row = table_cells(cli.ok("-o", "table", "get", "caf\udce9"))
     assert heading == ["key", "value", "version", "created", "modified", "lease"]
     assert row == [r"caf\xe9", r"x\ny", "2", "2", "3", "0"]
-    result = kv("-o", "json", "get", "missing")
+    result = cli("-o", "json", "get", "missing")
     assert (result.code, json.loads(result.out)["kvs"]) == (ExitCode.NEGATIVE_RESULT, [])
 
 
 # del, cas
 
 
-def test_del_prints_the_count(kv):
-    fill(kv, "a", "b/1", "b/2", "c")
-    assert kv.ok("del", "a") == b"1\n"
-    assert kv.ok("del", "a") == b"0\n"
-    assert kv.ok("del", "--prefix", "b/") == b"2\n"
-    assert json.loads(kv.ok("-o", "json", "del", "c")) == {"header": {"revision": 8}, "deleted": 1}
-    assert kv.ok("get", "--prefix", "") == b""
+def test_del_prints_the_count(cli):
+    put_keys(cli, "a", "b/1", "b/2", "c")
+    assert cli.ok("del", "a") == b"1\n"
+    assert cli.ok("del", "a") == b"0\n"
+    assert cli.ok("del", "--prefix", "b/") == b"2\n"
+    assert json.loads(cli.ok("-o", "json", "del", "c")) == {"header": {"revision": 8}, "deleted": 1}
+    assert cli.ok("get", "--prefix", "") == b""
 
 
-def test_cas_swaps_or_reports_current_value(kv):
-    kv.ok("put", "leader", "alice")
-    assert kv.ok("cas", "leader", "alice", "bob") == b"OK\n"
-    result = kv("cas", "leader", "alice", "carol")
+def test_cas_swaps_or_reports_current_value(cli):
+    cli.ok("put", "leader", "alice")
+    assert cli.ok("cas", "leader", "alice", "bob") == b"OK\n"
+    result = cli("cas", "leader", "alice", "carol")
     assert (result.code, result.out, error_line(result.err)) == (
         ExitCode.NEGATIVE_RESULT,
         b"",
         "comparison failed: leader is bob",
     )
-    assert kv.ok("get", "leader") == b"bob\n"
-    result = kv("cas", "missing", "", "x")
+    assert cli.ok("get", "leader") == b"bob\n"
+    result = cli("cas", "missing", "", "x")
     assert (result.code, result.out, error_line(result.err)) == (
         ExitCode.NEGATIVE_RESULT,
         b"",
@@ -155,18 +155,18 @@ def test_cas_swaps_or_reports_current_value(kv):
     )
 
 
-def test_cas_absent(kv):
-    assert kv.ok("cas", "--absent", "leader", "alice") == b"OK\n"
-    result = kv("cas", "--absent", "leader", "bob")
+def test_cas_absent(cli):
+    assert cli.ok("cas", "--absent", "leader", "alice") == b"OK\n"
+    result = cli("cas", "--absent", "leader", "bob")
     assert (result.code, error_line(result.err)) == (ExitCode.NEGATIVE_RESULT, "comparison failed: leader is alice")
-    document = json.loads(kv.ok("-o", "json", "cas", "leader", "alice", "bob"))
+    document = json.loads(cli.ok("-o", "json", "cas", "leader", "alice", "bob"))
     assert (document["succeeded"], document["responses"]) == (True, [{"response_put": {"header": {"revision": 3}}}])
-    assert json.loads(kv("-o", "json", "cas", "leader", "alice", "bob").out)["succeeded"] is False
+    assert json.loads(cli("-o", "json", "cas", "leader", "alice", "bob").out)["succeeded"] is False
 
 
-def test_cas_truncates_long_values_in_errors(kv):
-    kv.ok("put", "photo", "-", stdin=b"\xff" * 100_000)
-    err = error_line(kv("cas", "photo", "old", "new").err)
+def test_cas_truncates_long_values_in_errors(cli):
+    cli.ok("put", "photo", "-", stdin=b"\xff" * 100_000)
+    err = error_line(cli("cas", "photo", "old", "new").err)
     assert err == "comparison failed: photo is " + r"\xff" * 200 + "... (100000 bytes)"
 
 
@@ -184,50 +184,50 @@ del --prefix temporary/
 """
 
 
-def test_txn_from_standard_input(kv):
-    assert kv.ok("txn", stdin=LOCK_TXN) == b"SUCCESS\nOK\nlock\nme and you\n"
-    assert kv.ok("txn", "-", stdin=LOCK_TXN) == b"FAILURE\nlock\nme and you\n0\n"
+def test_txn_from_standard_input(cli):
+    assert cli.ok("txn", stdin=LOCK_TXN) == b"SUCCESS\nOK\nlock\nme and you\n"
+    assert cli.ok("txn", "-", stdin=LOCK_TXN) == b"FAILURE\nlock\nme and you\n0\n"
 
 
-def test_txn_from_a_file(kv, tmp_path):
+def test_txn_from_a_file(cli, tmp_path):
     path = tmp_path / "lock.txn"
     path.write_bytes(LOCK_TXN)
-    assert kv.ok("txn", str(path)) == b"SUCCESS\nOK\nlock\nme and you\n"
+    assert cli.ok("txn", str(path)) == b"SUCCESS\nOK\nlock\nme and you\n"
 
 
-def test_txn_json_and_table(kv):
-    fill(kv, "a")
-    document = json.loads(kv.ok("-o", "json", "txn", stdin=b"\nget a\ndel a\n"))
+def test_txn_json_and_table(cli):
+    put_keys(cli, "a")
+    document = json.loads(cli.ok("-o", "json", "txn", stdin=b"\nget a\ndel a\n"))
     assert document["succeeded"] is True
     read, deleted = document["responses"]
     assert read["response_range"]["kvs"][0]["key"] == base64.b64encode(b"a").decode()
     assert deleted == {"response_delete_range": {"header": {"revision": 3}, "deleted": 1}}
-    fill(kv, "b")
-    output = kv.ok("-o", "table", "txn", stdin=b"\nget b\n")
+    put_keys(cli, "b")
+    output = cli.ok("-o", "table", "txn", stdin=b"\nget b\n")
     assert output.startswith(b"SUCCESS\n")
-    assert cells(output)[1][:2] == ["b", "value of b"]
+    assert table_cells(output)[1][:2] == ["b", "value of b"]
 
 
 # status, members
 
 
-def test_status_is_a_table(kv, server):
-    fill(kv, "a")
-    heading, row = cells(kv.ok("status"))
+def test_status_is_a_table(cli, server):
+    put_keys(cli, "a")
+    heading, row = table_cells(cli.ok("status"))
     assert heading == ["endpoint", "id", "leader", "ballot", "decided", "applied", "size", "version"]
     assert row[:6] == [server.endpoint, "1", "1", "7", "1", "1"]
     assert row[6].endswith(" KiB")
     assert row[7] == "3.6.0"
 
 
-def test_status_plain_and_json(kv, server):
-    plain = kv.ok("-o", "plain", "status").decode()
+def test_status_plain_and_json(cli, server):
+    plain = cli.ok("-o", "plain", "status").decode()
     assert plain.count("\n") == 1
     endpoint, member_id, leader, ballot, decided, applied, size, version = plain.rstrip("\n").split("\t")
     assert (endpoint, member_id, leader, version) == (server.endpoint, "1", "1", "3.6.0")
     assert (ballot, decided, applied) == ("7", "0", "0")
     assert int(size) > 0
-    (document,) = json.loads(kv.ok("-o", "json", "status"))
+    (document,) = json.loads(cli.ok("-o", "json", "status"))
     assert document == {
         "endpoint": server.endpoint,
         "id": 1,
@@ -242,18 +242,21 @@ def test_status_plain_and_json(kv, server):
     }
 
 
-def test_status_without_a_leader(kv, server):
+def test_status_without_a_leader(cli, server):
     server.replica.has_leader = False
-    assert cells(kv.ok("status"))[1][2] == "none"
+    assert table_cells(cli.ok("status"))[1][2] == "none"
 
 
-def test_members(kv, server):
+def test_members(cli, server):
     member = PublishMember(node_id=1, name="one", client_urls=["http://127.0.0.1:2379"])
     server.loop.call(lambda: server.replica.apply(Entry(publish_member=member)))
     row = ["1", "one", "leader", "yes", "0", "http://127.0.0.1:2380", "http://127.0.0.1:2379"]
-    assert cells(kv.ok("member", "list")) == [["id", "name", "role", "reachable", "lag", "peers", "clients"], row]
-    assert kv.ok("-o", "plain", "member", "list").decode() == "\t".join(row) + "\n"
-    assert json.loads(kv.ok("-o", "json", "member", "list")) == {
+    assert table_cells(cli.ok("member", "list")) == [
+        ["id", "name", "role", "reachable", "lag", "peers", "clients"],
+        row,
+    ]
+    assert cli.ok("-o", "plain", "member", "list").decode() == "\t".join(row) + "\n"
+    assert json.loads(cli.ok("-o", "json", "member", "list")) == {
         "members": [
             {
                 "ID": 1,
@@ -272,24 +275,24 @@ def test_members(kv, server):
 # All commands
 
 
-def test_arbitrary_bytes_round_trip(kv):
+def test_arbitrary_bytes_round_trip(cli):
     key = value = "\udcff".join(chr(byte) for byte in range(1, 128)) + "\udc80\udcfe☃"
     raw = value.encode("utf-8", "surrogateescape")
-    kv.ok("put", "--", key, value)
-    assert kv.ok("get", "--", key) == raw + b"\n"
-    assert kv.ok("get", "--prefix", "--", key) == raw + b"\n" + raw + b"\n"
-    assert kv.ok("cas", "--", key, value, value + "\udc81") == b"OK\n"
-    assert kv.ok("del", "--", key) == b"1\n"
+    cli.ok("put", "--", key, value)
+    assert cli.ok("get", "--", key) == raw + b"\n"
+    assert cli.ok("get", "--prefix", "--", key) == raw + b"\n" + raw + b"\n"
+    assert cli.ok("cas", "--", key, value, value + "\udc81") == b"OK\n"
+    assert cli.ok("del", "--", key) == b"1\n"
     transaction = b"value('\xff') = \"\xfe\xc3\"\n\n\nput '\xff' \"\xfe\xc3\"\nget \xff\n"
-    assert kv.ok("txn", stdin=transaction) == b"FAILURE\nOK\n\xff\n\xfe\xc3\n"
-    assert kv.ok("txn", stdin=transaction.replace(b"\n\n\n", b"\n\n")) == b"SUCCESS\nOK\n\xff\n\xfe\xc3\n"
+    assert cli.ok("txn", stdin=transaction) == b"FAILURE\nOK\n\xff\n\xfe\xc3\n"
+    assert cli.ok("txn", stdin=transaction.replace(b"\n\n\n", b"\n\n")) == b"SUCCESS\nOK\n\xff\n\xfe\xc3\n"
 
 
-def test_writes_print_a_plain_line_in_table_mode(kv):
-    assert kv.ok("-o", "table", "put", "a", "1") == b"OK\n"
-    assert kv.ok("-o", "table", "cas", "a", "1", "2") == b"OK\n"
-    assert kv.ok("-o", "table", "del", "a") == b"1\n"
-    assert json.loads(kv.ok("-o", "json", "put", "a", "1")) == {"header": {"revision": 5}}
+def test_writes_print_a_plain_line_in_table_mode(cli):
+    assert cli.ok("-o", "table", "put", "a", "1") == b"OK\n"
+    assert cli.ok("-o", "table", "cas", "a", "1", "2") == b"OK\n"
+    assert cli.ok("-o", "table", "del", "a") == b"1\n"
+    assert json.loads(cli.ok("-o", "json", "put", "a", "1")) == {"header": {"revision": 5}}
 
 
 def command_paths(group: click.Group, *path: str) -> Iterator[tuple[str, ...]]:
@@ -302,19 +305,19 @@ def command_paths(group: click.Group, *path: str) -> Iterator[tuple[str, ...]]:
 
 
 @pytest.mark.parametrize("command", list(command_paths(main)), ids=lambda path: " ".join(path) or "kv-client")
-def test_every_help_has_an_example(kv, command):
-    text = kv.ok(*command, "-h").decode()
+def test_every_help_has_an_example(cli, command):
+    text = cli.ok(*command, "-h").decode()
     assert "Example" in text
     assert re.search(rf"kv-client .*{' '.join(command)}", text.partition("Example")[2])
     assert max(map(len, text.splitlines())) <= 100
 
 
-def test_version(kv):
-    assert kv.ok("--version").decode() == f"kv-client, version {metadata.version('paxos-kvstore')}\n"
+def test_version(cli):
+    assert cli.ok("--version").decode() == f"kv-client, version {metadata.version('paxos-kvstore')}\n"
 
 
-def test_help_lists_completion_exit_codes_and_environment(kv):
-    text = kv.ok("--help").decode()
+def test_help_lists_completion_exit_codes_and_environment(cli):
+    text = cli.ok("--help").decode()
     for part in ("_KV_CLIENT_COMPLETE=bash_source", "zsh_source", "fish_source", "KV_ENDPOINTS", "KV_TIMEOUT"):
         assert part in text
     for code in (0, 1, 2, 3, 4, 130, 141):

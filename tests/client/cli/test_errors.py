@@ -56,12 +56,12 @@ from tests.waiting import WAIT_S
         (["lease", "list", "--endpoints=a"], "--endpoints must come before the command"),
     ],
 )
-def test_usage_error_exits_with_2_and_sends_nothing(kv, server, arguments, message):
-    result = kv(*arguments)
+def test_usage_error_exits_with_2_and_sends_nothing(cli, server, arguments, message):
+    result = cli(*arguments)
     assert (result.code, result.out) == (2, b"")
     assert message in error_line(result.err)
     assert "--help)" in result.err
-    assert (server.writes, server.replica.read_index_requests) == (0, 0)
+    assert (server.proposed_writes, server.replica.read_index_requests) == (0, 0)
 
 
 @pytest.mark.parametrize(
@@ -79,18 +79,18 @@ def test_usage_error_exits_with_2_and_sends_nothing(kv, server, arguments, messa
         (b"\nput a b\\", "No escaped character"),
     ],
 )
-def test_txn_syntax_errors(kv, server, text, message):
-    result = kv("txn", stdin=text)
+def test_txn_syntax_errors(cli, server, text, message):
+    result = cli("txn", stdin=text)
     assert (result.code, result.out) == (2, b"")
     assert message in error_line(result.err)
-    assert server.writes == 0
+    assert server.proposed_writes == 0
 
 
 def test_options_override_environment_variables(monkeypatch, server):
     with unused_endpoint() as unreachable:
-        kv = CliRunner(monkeypatch, KV_ENDPOINTS=unreachable, KV_TIMEOUT="0.1")
-        assert error_line(kv("get", "a").err).startswith(unreachable)
-        assert kv.ok("--endpoints", server.endpoint, "put", "a", "1") == b"OK\n"
+        cli = CliRunner(monkeypatch, KV_ENDPOINTS=unreachable, KV_TIMEOUT="0.1")
+        assert error_line(cli("get", "a").err).startswith(unreachable)
+        assert cli.ok("--endpoints", server.endpoint, "put", "a", "1") == b"OK\n"
     result = CliRunner(monkeypatch, KV_ENDPOINTS=server.endpoint, KV_TIMEOUT="-1")("get", "a")
     assert (result.code, "KV_TIMEOUT" in error_line(result.err)) == (2, True)
     result = CliRunner(monkeypatch, KV_ENDPOINTS="a:b")("get", "a")
@@ -100,101 +100,101 @@ def test_options_override_environment_variables(monkeypatch, server):
 # Request errors
 
 
-def test_rejection_or_unreachable_server_exits_with_3(kv, server):
-    result = kv("put", "", "1")
+def test_rejection_or_unreachable_server_exits_with_3(cli, server):
+    result = cli("put", "", "1")
     assert (result.code, error_line(result.err)) == (3, f"{server.endpoint}: etcdserver: key is not provided")
-    result = kv("get", "a", "--rev", "99")
+    result = cli("get", "a", "--rev", "99")
     assert (result.code, result.out) == (3, b"")
     assert error_line(result.err) == f"{server.endpoint}: etcdserver: mvcc: required revision is a future revision"
     with unused_endpoint() as unreachable:
-        result = kv("--endpoints", unreachable, "--timeout", "0.1", "put", "a", "1")
+        result = cli("--endpoints", unreachable, "--timeout", "0.1", "put", "a", "1")
     assert result.code == 3
     assert "Connection refused" in error_line(result.err)
 
 
-def test_unknown_outcome_exits_with_4(kv):
+def test_unknown_outcome_exits_with_4(cli):
     writes = (["put", "a", "1"], ["del", "a"], ["cas", "a", "1", "2"], ["cas", "--absent", "a", "1"], ["txn"])
     with scripted_server(Reject(StatusCode.UNAVAILABLE, "etcdserver: request timed out")) as fake:
         for count, write in enumerate(writes, start=1):
-            result = kv("--endpoints", fake.endpoint, *write, stdin=b"\nput a 1\n")
+            result = cli("--endpoints", fake.endpoint, *write, stdin=b"\nput a 1\n")
             assert (result.code, result.out) == (4, b"")
             assert error_line(result.err) == f"{fake.endpoint}: write outcome is unknown: etcdserver: request timed out"
             assert len(fake.calls) == count
 
 
-def test_timeout_option(kv):
+def test_timeout_option(cli):
     with scripted_server(Hang()) as stalled:
-        assert kv("--endpoints", stalled.endpoint, "--timeout", "0.1", "get", "a").code == 3
-        assert kv("--endpoints", stalled.endpoint, "--timeout", "0.1", "put", "a", "1").code == 4
+        assert cli("--endpoints", stalled.endpoint, "--timeout", "0.1", "get", "a").code == 3
+        assert cli("--endpoints", stalled.endpoint, "--timeout", "0.1", "put", "a", "1").code == 4
 
 
-def test_status_reports_failed_endpoints(kv, server):
+def test_status_reports_failed_endpoints(cli, server):
     with unused_endpoint() as unreachable:
-        result = kv("--endpoints", f"{unreachable},{server.endpoint}", "-o", "plain", "status")
+        result = cli("--endpoints", f"{unreachable},{server.endpoint}", "-o", "plain", "status")
         assert result.code == 3
         assert result.out.decode().splitlines()[0] == f"{unreachable}\t" + "\t".join("-" * 7)
         assert result.out.decode().splitlines()[1].startswith(server.endpoint)
         assert error_line(result.err).startswith(f"{unreachable}: ")
-        assert b'"error": ' in kv("--endpoints", unreachable, "-o", "json", "status").out
+        assert b'"error": ' in cli("--endpoints", unreachable, "-o", "json", "status").out
 
 
-def test_fails_over_to_the_next_endpoint(kv, server):
+def test_fails_over_to_the_next_endpoint(cli, server):
     with unused_endpoint() as unreachable:
-        assert kv.ok("--endpoints", f"{unreachable},{server.endpoint}", "put", "a", "1") == b"OK\n"
+        assert cli.ok("--endpoints", f"{unreachable},{server.endpoint}", "put", "a", "1") == b"OK\n"
 
 
 # Tests that need a subprocess
 
 
 @pytest.mark.slow
-def test_bytes_round_trip_in_any_locale(kv, server):
+def test_bytes_round_trip_in_any_locale(cli, server):
     raw_bytes = bytes(range(128, 256)) + "☃".encode()
     for locale in ("C.UTF-8", "C"):
-        kv.environment["LC_ALL"] = locale
-        assert kv.run_process("put", raw_bytes, raw_bytes).out == b"OK\n"
-        assert kv.run_process("get", b"--prefix", raw_bytes).out == raw_bytes + b"\n" + raw_bytes + b"\n"
+        cli.environment["LC_ALL"] = locale
+        assert cli.run_process("put", raw_bytes, raw_bytes).out == b"OK\n"
+        assert cli.run_process("get", b"--prefix", raw_bytes).out == raw_bytes + b"\n" + raw_bytes + b"\n"
     (item,) = server.loop.call(lambda: server.replica.store.range(RangeRequest(key=b"\0", range_end=b"\0"))).kvs
     assert (item.key, item.value, item.version) == (raw_bytes, raw_bytes, 2)
 
 
 @pytest.mark.slow
-def test_table_escapes_unencodable_characters(kv):
-    kv.ok("put", "☃", "ü")
-    kv.environment |= {"PYTHONIOENCODING": "ascii", "PYTHONUTF8": "0"}
-    result = kv.run_process("-o", "table", "get", "☃")
+def test_table_escapes_unencodable_characters(cli):
+    cli.ok("put", "☃", "ü")
+    cli.environment |= {"PYTHONIOENCODING": "ascii", "PYTHONUTF8": "0"}
+    result = cli.run_process("-o", "table", "get", "☃")
     assert (result.code, result.err) == (0, "")
     assert rb"\u2603" in result.out
 
 
-def test_http2_error_prints_only_one_line(kv):
+def test_http2_error_prints_only_one_line(cli):
     with raw_server(raw.go_away_with_error) as broken:
-        result = kv.run_process("--endpoints", broken.endpoint, "put", "a", "1")
+        result = cli.run_process("--endpoints", broken.endpoint, "put", "a", "1")
     assert (result.code, result.out) == (4, b"")
     error_line(result.err)
 
 
-def test_broken_pipe_exits_silently_with_141(kv):
-    kv.ok("put", "a", "x" * 1_000_000)
+def test_broken_pipe_exits_silently_with_141(cli):
+    cli.ok("put", "a", "x" * 1_000_000)
     read_fd, write_fd = os.pipe()
     os.close(read_fd)
     try:
-        result = kv.run_process("get", "a", stdout=write_fd)
+        result = cli.run_process("get", "a", stdout=write_fd)
     finally:
         os.close(write_fd)
     assert (result.code, result.err) == (141, "")
 
 
 @pytest.mark.slow
-def test_unwritable_stdout_exits_with_3(kv, server):
+def test_unwritable_stdout_exits_with_3(cli, server):
     for arguments in (["put", "a", "1"], ["status"]):
         with open("/dev/full", "wb") as full:
-            result = kv.run_process(*arguments, stdout=full)
+            result = cli.run_process(*arguments, stdout=full)
         assert result.code == 3
         assert error_line(result.err) == "cannot write to standard output: No space left on device"
 
 
 @pytest.mark.slow
-def test_unreadable_stdin_is_a_usage_error(kv, server):
+def test_unreadable_stdin_is_a_usage_error(cli, server):
     write_only = f"exec {' '.join(COMMAND)} put a - 0>/dev/null"
     closed = f"exec {' '.join(COMMAND)} put a - <&-"
     for program, message in ((write_only, "cannot read the input"), (closed, "standard input is closed")):
@@ -208,7 +208,7 @@ def test_unreadable_stdin_is_a_usage_error(kv, server):
         )
         assert result.returncode == 2
         assert message in error_line(result.stderr)
-    assert server.writes == 0
+    assert server.proposed_writes == 0
 
 
 @pytest.mark.slow
@@ -220,7 +220,7 @@ def test_interrupt_warns_of_unknown_outcome(command):
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
         ) as process:
-            assert stalled.arrived.wait(WAIT_S)
+            assert stalled.call_arrived.wait(WAIT_S)
             process.send_signal(signal.SIGINT)
             out, err = process.communicate(timeout=WAIT_S)
         assert (process.returncode, out) == (130, b"")
@@ -228,11 +228,11 @@ def test_interrupt_warns_of_unknown_outcome(command):
 
 
 @pytest.mark.slow
-def test_shell_completion(kv):
+def test_shell_completion(cli):
     for shell in ("bash", "zsh", "fish"):
-        kv.environment["_KV_CLIENT_COMPLETE"] = f"{shell}_source"
-        script = kv.run_process()
+        cli.environment["_KV_CLIENT_COMPLETE"] = f"{shell}_source"
+        script = cli.run_process()
         assert script.code == 0
         assert f"_KV_CLIENT_COMPLETE={shell}_complete".encode() in script.out
-    kv.environment |= {"_KV_CLIENT_COMPLETE": "bash_complete", "COMP_WORDS": "kv-client get --s", "COMP_CWORD": "2"}
-    assert kv.run_process().out == b"plain,--serializable\n"
+    cli.environment |= {"_KV_CLIENT_COMPLETE": "bash_complete", "COMP_WORDS": "kv-client get --s", "COMP_CWORD": "2"}
+    assert cli.run_process().out == b"plain,--serializable\n"

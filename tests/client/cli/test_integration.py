@@ -13,32 +13,32 @@ from kvclient.cli.common import ExitCode
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
 from tests.waiting import WAIT_S
 
-# The `store` fixture starts a single node, here kvstore rather than etcd, and yields its endpoint.
-pytestmark = pytest.mark.parametrize("store", ["kvstore"], indirect=True)
+# Run against kvstore only, not against etcd.
+pytestmark = pytest.mark.parametrize("endpoint", ["kvstore"], indirect=True)
 
 
 @pytest.fixture
-def kv(monkeypatch, store) -> CliRunner:
-    return CliRunner(monkeypatch, KV_ENDPOINTS=store)
+def cli(monkeypatch, endpoint) -> CliRunner:
+    return CliRunner(monkeypatch, KV_ENDPOINTS=endpoint)
 
 
 @pytest.fixture
-def client(store):
-    with Client(store, pipelined=False) as client:
+def client(endpoint):
+    with Client(endpoint, pipelined=False) as client:
         yield client
 
 
 @pytest.fixture
-def start(store):
+def start_cli(endpoint):
     """Return a function that starts kv-client in the background. The processes are killed after the test."""
     processes = []
 
-    def start(*arguments: str) -> subprocess.Popen[str]:
-        command = [*COMMAND, "--endpoints", store, *arguments]
+    def start_cli(*arguments: str) -> subprocess.Popen[str]:
+        command = [*COMMAND, "--endpoints", endpoint, *arguments]
         processes.append(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True))
         return processes[-1]
 
-    yield start
+    yield start_cli
     for process in processes:
         process.kill()
         process.communicate()
@@ -48,9 +48,9 @@ def start(store):
 
 
 @pytest.mark.slow
-def test_watch_prints_changes_until_interrupted(start, client):
+def test_watch_prints_changes_until_interrupted(start_cli, client):
     client.put("a/1", "one")
-    watch = start("watch", "--prefix", "a/", "--rev", "1", "--prev-kv")
+    watch = start_cli("watch", "--prefix", "a/", "--rev", "1", "--prev-kv")
     client.put("a/1", "two")
     client.delete("a/1")
     lines = [watch.stdout.readline() for _ in range(12)]
@@ -59,98 +59,98 @@ def test_watch_prints_changes_until_interrupted(start, client):
     assert (watch.wait(WAIT_S), watch.stderr.read()) == (128 + signal.SIGINT, "")
 
 
-def test_watch_json(start, client):
+def test_watch_json(start_cli, client):
     client.put("a", "one")
     client.delete("a")
-    watch = start("-o", "json", "watch", "a", "--rev", "1", "--prev-kv")
+    watch = start_cli("-o", "json", "watch", "a", "--rev", "1", "--prev-kv")
     put, deleted = (json.loads(watch.stdout.readline()) for _ in range(2))
     assert (put["type"], put["kv"]["value"], "prev_kv" in put) == ("PUT", b64encode(b"one").decode(), False)
     assert (deleted["type"], deleted["kv"]) == ("DELETE", {"key": b64encode(b"a").decode(), "mod_revision": 3})
     assert deleted["prev_kv"] == put["kv"]
 
 
-def test_watch_runs_command_per_event_until_it_fails(kv, client, tmp_path):
+def test_watch_runs_command_per_event_until_it_fails(cli, client, tmp_path):
     client.put("a", "one\0")
     client.put("a", "two")
     client.delete("a")
     client.put("a", "never seen")
     log = tmp_path / "log"
     script = f'echo "$KV_EVENT $KV_EVENT_KEY $KV_EVENT_REVISION" >> {log}; cat >> {log}; [ $KV_EVENT = PUT ] || exit 7'
-    result = kv("watch", "a", "--rev", "1", "--", "sh", "-c", script)
+    result = cli("watch", "a", "--rev", "1", "--", "sh", "-c", script)
     assert (result.code, result.err) == (7, "")
     assert log.read_bytes() == b"PUT a 2\none\0PUT a 3\ntwoDELETE a 4\n"
 
 
-def test_missing_executable_is_a_usage_error(kv, client):
+def test_missing_executable_is_a_usage_error(cli, client):
     client.put("a", "")
-    result = kv("watch", "a", "--rev", "1", "--", "/nowhere/at/all")
+    result = cli("watch", "a", "--rev", "1", "--", "/nowhere/at/all")
     assert (result.code, "cannot run /nowhere/at/all: No such file" in error_line(result.err)) == (ExitCode.USAGE, True)
 
 
 # lease
 
 
-def test_lease_lifecycle(kv, client):
-    lease = kv.ok("lease", "grant", "60").decode().strip()
-    assert kv.ok("put", "--lease", lease, "a", "1") == b"OK\n"
-    assert kv.ok("lease", "list").decode().split() == [lease]
-    ttl_s, key = kv.ok("lease", "timetolive", lease, "--keys").split()
+def test_lease_lifecycle(cli, client):
+    lease = cli.ok("lease", "grant", "60").decode().strip()
+    assert cli.ok("put", "--lease", lease, "a", "1") == b"OK\n"
+    assert cli.ok("lease", "list").decode().split() == [lease]
+    ttl_s, key = cli.ok("lease", "timetolive", lease, "--keys").split()
     assert (0 < int(ttl_s) <= 60, key) == (True, b"a")
-    assert kv.ok("lease", "keep-alive", "--once", lease) == b""
-    document = json.loads(kv.ok("-o", "json", "lease", "timetolive", lease))
+    assert cli.ok("lease", "keep-alive", "--once", lease) == b""
+    document = json.loads(cli.ok("-o", "json", "lease", "timetolive", lease))
     assert (document["ID"], document["grantedTTL"]) == (int(lease, 16), 60)
-    assert kv.ok("lease", "revoke", lease) == b"OK\n"
+    assert cli.ok("lease", "revoke", lease) == b"OK\n"
     assert client.get("a") is None
     for command in ("timetolive", "keep-alive"):
-        result = kv("lease", command, lease)
+        result = cli("lease", command, lease)
         assert (result.code, error_line(result.err)) == (ExitCode.NEGATIVE_RESULT, f"lease not found: {lease}")
-    assert kv("lease", "revoke", lease).code == ExitCode.FAILED
+    assert cli("lease", "revoke", lease).code == ExitCode.FAILED
 
 
-def test_invalid_lease_id(kv):
+def test_invalid_lease_id(cli):
     for lease_id in ("xyz", "0", "-1", "f" * 17):
-        assert "invalid lease id" in error_line(kv("lease", "revoke", "--", lease_id).err)
+        assert "invalid lease id" in error_line(cli("lease", "revoke", "--", lease_id).err)
 
 
-def test_put_with_ttl(kv, client):
-    kv.ok("put", "--ttl", "60", "a", "1")
+def test_put_with_ttl(cli, client):
+    cli.ok("put", "--ttl", "60", "a", "1")
     assert client.leases.time_to_live(client.get("a").lease).granted_ttl_s == 60
 
 
 # lock, elect
 
 
-def test_lock_passes_token_and_exit_code_then_releases(kv, client, tmp_path):
+def test_lock_passes_token_and_exit_code_then_releases(cli, client, tmp_path):
     output = tmp_path / "output"
-    result = kv("lock", "job", "--", "sh", "-c", f'echo "$KV_LOCK_KEY $KV_FENCING_TOKEN" > {output}; exit 7')
+    result = cli("lock", "job", "--", "sh", "-c", f'echo "$KV_LOCK_KEY $KV_FENCING_TOKEN" > {output}; exit 7')
     assert (result.code, result.out, result.err) == (7, b"", "")
     key, token = output.read_text().split()
     assert (key.startswith("job/"), int(token)) == (True, 2)  # the token is the lock key's create revision
     assert client.get_prefix("job/").count == 0
 
 
-def test_lock_wait_timeout_exits_with_1(kv, client):
+def test_lock_wait_timeout_exits_with_1(cli, client):
     with client.lock("job") as lock:
-        result = kv("lock", "job", "--wait", "0", "--", "false")
+        result = cli("lock", "job", "--wait", "0", "--", "false")
         assert result.code == ExitCode.NEGATIVE_RESULT
         assert error_line(result.err) == f"job: not acquired within 0.0 s; blocked by {lock.key.decode()}"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_signal_releases_the_lock(start, client, number):
-    holder = start("lock", "job")
+@pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM])
+def test_signal_releases_the_lock(start_cli, client, signal_number):
+    holder = start_cli("lock", "job")
     key = holder.stdout.readline().rstrip("\n")
     assert client.get(key) is not None
-    holder.send_signal(number)
+    holder.send_signal(signal_number)
     assert holder.wait(WAIT_S) == ExitCode.INTERRUPTED
     assert client.get(key) is None
 
 
 @pytest.mark.slow
-def test_lock_loss_terminates_the_command(start, client):
+def test_lock_loss_terminates_the_command(start_cli, client):
     script = "import signal; print('started', flush=True); signal.pause()"
-    holder = start("lock", "job", "--ttl", "2", "--", sys.executable, "-c", script)
+    holder = start_cli("lock", "job", "--ttl", "2", "--", sys.executable, "-c", script)
     assert holder.stdout.readline() == "started\n"
     (lease,) = client.leases.all()
     client.leases.revoke(lease)
@@ -159,102 +159,104 @@ def test_lock_loss_terminates_the_command(start, client):
 
 
 @pytest.mark.slow
-def test_elect_and_listen(start, client):
-    listener = start("elect", "--listen", "scheduler")
+def test_elect_and_listen(start_cli, client):
+    listener = start_cli("elect", "--listen", "scheduler")
     assert listener.stdout.readline() == "\n"
-    leader = start("elect", "scheduler", "ada")
+    leader = start_cli("elect", "scheduler", "ada")
     assert leader.stdout.readline().startswith("scheduler/")
     assert listener.stdout.readline() == "ada\n"
     leader.send_signal(signal.SIGTERM)
     assert listener.stdout.readline() == "\n"
 
 
-def test_elect_requires_either_value_or_listen(kv):
+def test_elect_requires_either_value_or_listen(cli):
     for arguments in (["scheduler"], ["--listen", "scheduler", "ada"]):
-        assert "elect takes NAME VALUE, or --listen NAME" in error_line(kv("elect", *arguments).err)
+        assert "elect takes NAME VALUE, or --listen NAME" in error_line(cli("elect", *arguments).err)
 
 
 # export, import
 
 
-def test_export_import_round_trip(kv, client, tmp_path):
+def test_export_import_round_trip(cli, client, tmp_path):
     client.put("user/1", "Ada ☃\n")
     client.put(b"user/\xff", b"\0\xfe")
     client.put("elsewhere", "")
     file = tmp_path / "users.jsonl"
-    kv.ok("export", "user/", str(file))
+    cli.ok("export", "user/", str(file))
     lines = file.read_text()
     assert lines.splitlines() == [
         '{"key": "user/1", "value": "Ada ☃\\n"}',
         '{"key_base64": "dXNlci//", "value_base64": "AP4="}',
     ]
-    assert kv.ok("export", "user/").decode() == lines
-    assert len(kv.ok("export").splitlines()) == 3
+    assert cli.ok("export", "user/").decode() == lines
+    assert len(cli.ok("export").splitlines()) == 3
     before = client.get_prefix("user/")
     client.delete_prefix("user/")
-    assert kv.ok("export", "user/", "-", "--rev", str(before.revision)).decode() == lines
-    assert kv.ok("import", str(file)) == b"2\n"
-    assert [(kv.key, kv.value) for kv in client.get_prefix("user/")] == [(kv.key, kv.value) for kv in before]
+    assert cli.ok("export", "user/", "-", "--rev", str(before.revision)).decode() == lines
+    assert cli.ok("import", str(file)) == b"2\n"
+    assert [(item.key, item.value) for item in client.get_prefix("user/")] == [
+        (item.key, item.value) for item in before
+    ]
 
 
-def test_export_warns_when_prefix_matches_nothing(kv, client):
+def test_export_warns_when_prefix_matches_nothing(cli, client):
     client.put("a", "1")
-    result = kv("export", "everything.jsonl")
+    result = cli("export", "everything.jsonl")
     assert (result.code, result.out, error_line(result.err)) == (0, b"", "no key begins with everything.jsonl")
 
 
-def test_import_batches_puts_and_last_duplicate_wins(kv, client):
+def test_import_batches_puts_and_last_duplicate_wins(cli, client):
     lines = b"".join(b'{"key": "k%d", "value": "%d"}\n' % (number % 300, number) for number in range(301))
-    assert kv.ok("import", stdin=lines) == b"301\n"
+    assert cli.ok("import", stdin=lines) == b"301\n"
     assert client.get("k0").value == b"300"
     assert client.get("k0").mod_revision < 10, "a few transactions carry all 301 puts"
 
 
-def test_import_reports_malformed_line(kv):
+def test_import_reports_malformed_line(cli):
     for line, reason in (
         (b"{", "Expecting property name"),
         (b"[]", "expected an object such as"),
         (b'{"key": 1}', 'missing string field "key" or "key_base64"'),
         (b'{"key": "a", "value_base64": "!"}', "Only base64 data"),
     ):
-        result = kv("import", stdin=b'\n{"key": "a", "value": "b"}\n' + line)
+        result = cli("import", stdin=b'\n{"key": "a", "value": "b"}\n' + line)
         assert result.code == ExitCode.USAGE
         assert "line 3: " + reason in error_line(result.err)
 
 
-def test_import_of_missing_file(kv):
-    result = kv("import", "/nowhere/at/all")
+def test_import_of_missing_file(cli):
+    result = cli("import", "/nowhere/at/all")
     assert (result.code, "No such file" in error_line(result.err)) == (ExitCode.USAGE, True)
 
 
 # snapshot
 
 
-def test_snapshot_save_and_status(kv, client, tmp_path):
+def test_snapshot_save_and_status(cli, client, tmp_path):
     client.put("a", "1")
     client.put("b", "2")
     client.delete("a")
     file = tmp_path / "backup.db"
-    size = int(kv.ok("snapshot", "save", str(file)))
-    assert json.loads(kv.ok("-o", "json", "snapshot", "status", str(file))) == {"size": size, "revision": 4, "keys": 1}
+    size = int(cli.ok("snapshot", "save", str(file)))
+    assert json.loads(cli.ok("-o", "json", "snapshot", "status", str(file))) == {"size": size, "revision": 4, "keys": 1}
     data = bytearray(file.read_bytes())
     data[size // 2] ^= 1
     file.write_bytes(data)
-    result = kv("snapshot", "status", str(file))
+    result = cli("snapshot", "status", str(file))
     assert (result.code, "is corrupt or truncated" in error_line(result.err)) == (ExitCode.NEGATIVE_RESULT, True)
 
 
-def test_snapshot_save_to_unwritable_path(kv):
-    assert "cannot write /nowhere/at/all: No such file" in error_line(kv("snapshot", "save", "/nowhere/at/all").err)
+def test_snapshot_save_to_unwritable_path(cli):
+    assert "cannot write /nowhere/at/all: No such file" in error_line(cli("snapshot", "save", "/nowhere/at/all").err)
 
 
 @pytest.mark.slow
-def test_snapshot_restore(kv, client, tmp_path):
+def test_snapshot_restore(cli, client, tmp_path):
     client.put("a", "1")
     file, directory = tmp_path / "backup.db", tmp_path / "new"
-    kv.ok("snapshot", "save", str(file))
-    result = kv.run_process("snapshot", "restore", str(file), "--data-dir", str(directory))
+    cli.ok("snapshot", "save", str(file))
+    result = cli.run_process("snapshot", "restore", str(file), "--data-dir", str(directory))
     assert (result.code, result.err) == (0, ""), result
     assert (directory / "state.db").exists()
-    result = kv.run_process("snapshot", "restore", str(file), "--data-dir", str(directory))
+    result = cli.run_process("snapshot", "restore", str(file), "--data-dir", str(directory))
     assert (result.code, "is not empty" in result.err) == (ExitCode.FAILED, True)

@@ -72,19 +72,19 @@ class EngineDriver:
             call.deadline += self.now
             self.engine.submit(call)
 
-    def open(self, session: int = 7, *, requests_max: int = 100, bytes_max: int = 1 << 20) -> int:
-        """Open a stream and return the session id that the engine requested."""
+    def open_stream(self, session: int = 7, *, requests_max: int = 100, bytes_max: int = 1 << 20) -> int:
+        """Open a stream that is granted `session`. Return the session that the engine asked to resume, or 0."""
         request = self.engine.open_request(self.now)
         assert (request.HasField("open"), len(request.entries), len(request.reads)) == (True, 0, 0)
         opened = Opened(session=session, requests_max=requests_max, bytes_max=bytes_max)
         self.engine.on_opened(opened, endpoint=ENDPOINT, now=self.now)
-        self.deliver()
+        self.resolve_futures()
         return request.open.session
 
-    def start(self, *calls: PendingCall) -> None:
+    def open_and_send(self, *calls: PendingCall) -> None:
         """Submit `calls`, open session 7 and put them in flight."""
         self.submit(*calls)
-        self.open()
+        self.open_stream()
         self.take_batch()
 
     def disconnect_reason(self) -> DisconnectReason | None:
@@ -104,10 +104,10 @@ class EngineDriver:
 
     def receive(self, batch: ServerBatch) -> None:
         self.engine.on_batch(batch, self.now)
-        self.deliver()
+        self.resolve_futures()
 
     def ack_put(self, *, sequence: int, revision: int) -> None:
-        self.receive(add_puts(ServerBatch(), sequence, revision))
+        self.receive(add_put_results(ServerBatch(), sequence, revision))
 
     def reject(self, *, sequence: int, error: Error) -> None:
         batch = ServerBatch()
@@ -116,20 +116,24 @@ class EngineDriver:
 
     def lose_stream(self, failure: Failure | None = CONNECTION_LOST) -> None:
         self.engine.on_stream_lost(failure, self.now)
-        self.deliver()
+        self.resolve_futures()
 
-    def wait(self, seconds: float) -> None:
+    def close_stream(self) -> None:
+        """End the stream without a failure, as the client does when it switches servers or sessions."""
+        self.lose_stream(failure=None)
+
+    def advance_clock(self, seconds: float) -> None:
         self.now += seconds
         self.engine.tick(self.now)
-        self.deliver()
+        self.resolve_futures()
 
-    def deliver(self) -> None:
+    def resolve_futures(self) -> None:
         for call, outcome in (*self.engine.take_results(), *self.engine.take_errors()):
             call.future.outcomes.append(outcome)
 
 
-def unavailable(text: str = NO_LEADER, *, unknown: bool = False) -> Error:
-    return Error(code=Code.UNAVAILABLE, message=text, outcome_unknown=unknown)
+def unavailable(text: str = NO_LEADER, *, outcome_unknown: bool = False) -> Error:
+    return Error(code=Code.UNAVAILABLE, message=text, outcome_unknown=outcome_unknown)
 
 
 def expand_batch(batch: ClientBatch) -> ClientBatch:
@@ -144,7 +148,7 @@ def expand_batch(batch: ClientBatch) -> ClientBatch:
     return expanded
 
 
-def add_puts(responses: ServerBatch, sequence: int, revision: int, count: int = 1) -> ServerBatch:
+def add_put_results(responses: ServerBatch, sequence: int, revision: int, count: int = 1) -> ServerBatch:
     """Add results for `count` consecutive puts, starting at `sequence` and `revision`."""
     responses.put_sequences.append(sequence)
     responses.put_revisions.append(revision)

@@ -1,4 +1,4 @@
-"""Scripted session servers on loopback ports. Servers that share a `Store` behave like the nodes of one cluster.
+"""Scripted session servers on loopback ports. Servers that share a `FakeStore` behave like the nodes of one cluster.
 
 The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
 recognize a retried write by its sequence number.
@@ -18,22 +18,22 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.session_pb2 import ClientBatch, Read, ServerBatch
 
 from tests.client.servers import shared_loop
-from tests.client.session.driver import add_puts, expand_batch
+from tests.client.session.driver import add_put_results, expand_batch
 
 
 @dataclass(frozen=True)
-class Reset:
+class AbortStream:
     """Ends the stream with this status."""
 
     code: grpc.StatusCode = grpc.StatusCode.UNAVAILABLE
     text: str = "etcdserver: going away"
 
 
-Reply = ServerBatch | Reset | None
+Reply = ServerBatch | AbortStream | None
 Handler = Callable[["StreamServer", ClientBatch], Reply]
 
 
-class Store:
+class FakeStore:
     """A key-value store that applies each (session, sequence) once."""
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ class Store:
         self.values: dict[bytes, bytes] = {}
         self.responses: dict[tuple[int, int], rpc.PutResponse | rpc.DeleteRangeResponse | rpc.TxnResponse] = {}
         self.sessions: set[int] = set()
-        self.applied = 0
+        self.applied_writes = 0
 
     def open(self, session: int) -> int:
         """Return the id of the session to resume, or of a new one if `session` is 0."""
@@ -66,7 +66,7 @@ class Store:
                 continue
             response = self._write(entry)
             if isinstance(response, rpc.PutResponse):
-                add_puts(responses, entry.sequence, response.header.revision)
+                add_put_results(responses, entry.sequence, response.header.revision)
             elif isinstance(response, rpc.DeleteRangeResponse):
                 responses.writes.add(sequence=entry.sequence, delete_range=response)
             else:
@@ -80,7 +80,7 @@ class Store:
         cached = self.responses.get((entry.session, entry.sequence))
         if cached is not None:
             return cached
-        self.applied += 1
+        self.applied_writes += 1
         self.revision += 1
         response: rpc.PutResponse | rpc.DeleteRangeResponse | rpc.TxnResponse
         match entry.WhichOneof("command"):
@@ -137,24 +137,23 @@ class StreamServer:
     """One scripted node.
 
     Attributes:
-        handlers: One handler for each of the first batches; later batches are served normally.
-        repeat: Use the first handler for every batch.
-        open_reply: Merged into the response to Open. A `Reset` replaces that response, and None withholds it.
-        opens: The session id requested by each stream.
-        streams: The number of streams currently open.
+        on_first_batches: One handler for each of the first batches.
+        on_batch: The handler for all later batches.
+        open_reply: Merged into the response to Open. An `AbortStream` replaces it, and None withholds it.
+        requested_sessions: The session id requested by each stream.
     """
 
-    store: Store = field(default_factory=Store)
-    handlers: list[Handler] = field(default_factory=list)
-    repeat: bool = False
-    open_reply: ServerBatch | Reset | None = field(default_factory=ServerBatch)
+    store: FakeStore = field(default_factory=FakeStore)
+    on_first_batches: list[Handler] = field(default_factory=list)
+    on_batch: Handler = serve
+    open_reply: ServerBatch | AbortStream | None = field(default_factory=ServerBatch)
     requests_max: int = 4096
     port: int = 0
-    opens: list[int] = field(default_factory=list)
+    requested_sessions: list[int] = field(default_factory=list)
     batches: list[ClientBatch] = field(default_factory=list)
-    streams: int = 0
+    open_streams: int = 0
     changed: asyncio.Event = field(default_factory=asyncio.Event)
-    pushes: "asyncio.Queue[ServerBatch | Reset]" = field(default_factory=asyncio.Queue)
+    pushes: "asyncio.Queue[ServerBatch | AbortStream]" = field(default_factory=asyncio.Queue)
     _write_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # grpcio fails a write that overlaps another
 
     @property
@@ -162,25 +161,25 @@ class StreamServer:
         return f"127.0.0.1:{self.port}"
 
     @property
-    def writes(self) -> list[tuple[int, int]]:
+    def write_ids(self) -> list[tuple[int, int]]:
         """The (session, sequence) of every write received, including retries."""
         return [(entry.session, entry.sequence) for batch in self.batches for entry in batch.entries]
 
-    def push(self, batch: ServerBatch | Reset) -> None:
+    def push(self, batch: ServerBatch | AbortStream) -> None:
         """Send an unsolicited message."""
         shared_loop().call(lambda: self.pushes.put_nowait(batch))
 
     async def stream(self, requests: AsyncIterator[bytes], context: "grpc.aio.ServicerContext") -> None:
-        self.streams += 1
+        self.open_streams += 1
         try:
             await self._serve(requests, context)
         finally:
-            self.streams -= 1
+            self.open_streams -= 1
             self.changed.set()
 
     async def _serve(self, requests: AsyncIterator[bytes], context: "grpc.aio.ServicerContext") -> None:
         open_request = ClientBatch.FromString(await anext(aiter(requests)))
-        self.opens.append(open_request.open.session)
+        self.requested_sessions.append(open_request.open.session)
         self.changed.set()
         await self._send(self._open_response(open_request), context)
         push_task = asyncio.create_task(self._push(context))
@@ -188,9 +187,7 @@ class StreamServer:
             async for payload in requests:
                 batch = expand_batch(ClientBatch.FromString(payload))  # unpacks grouped puts and gets
                 self.batches.append(batch)
-                handler = serve
-                if self.handlers:
-                    handler = self.handlers[0] if self.repeat else self.handlers.pop(0)
+                handler = self.on_first_batches.pop(0) if self.on_first_batches else self.on_batch
                 self.changed.set()
                 await self._send(handler(self, batch), context)
         finally:
@@ -215,7 +212,7 @@ class StreamServer:
             case ServerBatch():
                 async with self._write_lock:
                     await context.write(response.SerializeToString())
-            case Reset(code, text):
+            case AbortStream(code, text):
                 await context.abort(code, text)
 
 
@@ -230,11 +227,11 @@ class _Routes(grpc.GenericRpcHandler):
 
 
 @contextmanager
-def stream_server(store: Store | None = None, *handlers: Handler, **options) -> Iterator[StreamServer]:
+def stream_server(store: FakeStore | None = None, **options) -> Iterator[StreamServer]:
     loop = shared_loop()
 
     async def start() -> tuple[StreamServer, grpc.aio.Server]:
-        fake = StreamServer(store or Store(), list(handlers), **options)
+        fake = StreamServer(store or FakeStore(), **options)
         server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
         server.add_generic_rpc_handlers((_Routes(fake),))
         fake.port = server.add_insecure_port("127.0.0.1:0")

@@ -1,15 +1,14 @@
 """Plain puts and gets are encoded in columns: parallel lists of keys and values, without a message per call.
 
-The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
-recognize a retried write by its sequence number. `driver` plays the server and the clock for the client's
-`SessionEngine`.
+The client's `SessionEngine` sends calls in batches on one stream. It tags each write with a session id and a sequence
+number, by which servers recognize a retry. `driver` plays the server and the clock.
 """
 
 from kvclient._session.pending import PUT_BATCH_MAX
 from kvclient.results import KeyValue, PutResult
 from kvproto.session_pb2 import GetResults, ServerBatch
 
-from tests.client.session.driver import add_puts, delete, get, put
+from tests.client.session.driver import add_put_results, delete, get, put
 
 
 def take_put_batches(driver) -> list[tuple[int, int]]:
@@ -21,7 +20,7 @@ def take_put_batches(driver) -> list[tuple[int, int]]:
 def test_consecutive_puts_share_an_entry(driver):
     """Another kind of write splits the put batch; a read does not."""
     driver.submit(put("a", "1"), get(), put("b", "2"), delete(), put("c", "3"))
-    driver.open()
+    driver.open_stream()
     batch = driver.engine.take_batch(driver.now)
     assert [(e.sequence, list(e.put_batch.keys), list(e.put_batch.values)) for e in batch.entries] == [
         (1, [b"a", b"b"], [b"1", b"2"]),
@@ -34,7 +33,7 @@ def test_gets_and_their_results_are_columnar(driver):
     """An abandoned get's result is dropped, but makes room under `requests_max`. The unknown request 9 is ignored."""
     calls = [get("a"), get("b"), get("c")]
     driver.submit(*calls)
-    driver.open(requests_max=3)
+    driver.open_stream(requests_max=3)
     batch = driver.engine.take_batch(driver.now)
     assert (list(batch.gets.numbers), list(batch.gets.keys)) == ([1, 2, 3], [b"a", b"b", b"c"])
     driver.engine.abandon(calls[2])
@@ -54,26 +53,26 @@ def test_gets_and_their_results_are_columnar(driver):
 
 def test_put_batch_size_is_limited(driver):
     driver.submit(*(put() for _ in range(PUT_BATCH_MAX + 1)))
-    driver.open(requests_max=4096)
+    driver.open_stream(requests_max=4096)
     assert take_put_batches(driver) == [(1, PUT_BATCH_MAX), (PUT_BATCH_MAX + 1, 1)]
 
 
 def test_retried_puts_are_regrouped_around_finished_ones(driver):
     calls = [put() for _ in range(7)]
     driver.submit(*calls)
-    driver.open()
+    driver.open_stream()
     assert take_put_batches(driver) == [(1, 7)]
     driver.ack_put(sequence=3, revision=9)
     driver.engine.abandon(calls[5])
     driver.lose_stream()
     driver.submit(put())
-    driver.open()
+    driver.open_stream()
     assert take_put_batches(driver) == [(1, 2), (4, 2), (7, 2)]
 
 
 def test_batched_result_gives_each_put_its_revision(driver):
     calls = [put() for _ in range(4)]
-    driver.start(*calls)
-    batch = add_puts(ServerBatch(), sequence=2, revision=10, count=3)
-    driver.receive(add_puts(batch, sequence=1, revision=20))
+    driver.open_and_send(*calls)
+    batch = add_put_results(ServerBatch(), sequence=2, revision=10, count=3)
+    driver.receive(add_put_results(batch, sequence=1, revision=20))
     assert [call.future.outcome for call in calls] == [PutResult(20), PutResult(10), PutResult(11), PutResult(12)]

@@ -1,10 +1,8 @@
-"""The lifecycle of a call in `SessionEngine`: batching, responses, deadlines, cancellation and shutdown.
+"""The lifecycle of a call: batching, responses, deadlines, cancellation and shutdown.
 
-The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
-recognize a retried write by its sequence number. `driver` plays the server and the clock for the client's
-`SessionEngine`. A write is in doubt if an unanswered attempt may have been applied. `acknowledged_below` is the lowest
-sequence number whose response the client still awaits. `driver.submit` only queues calls; `driver.start` also opens a
-session and sends them.
+The client's `SessionEngine` sends calls in batches on one stream. It tags each write with a session id and a sequence
+number, by which servers recognize a retry. `driver` plays the server and the clock.
+A write is in doubt if an unanswered attempt may have been applied.
 """
 
 import pytest
@@ -15,7 +13,7 @@ from kvclient.errors import Code
 from kvclient.results import DeleteResult, KeyValue, PutResult
 from kvproto.session_pb2 import ServerBatch
 
-from tests.client.session.driver import CONNECTION_LOST, add_puts, delete, get, put, txn, unavailable
+from tests.client.session.driver import CONNECTION_LOST, add_put_results, delete, get, put, txn, unavailable
 
 PAST_ALL_DEADLINES_S = 200
 
@@ -23,7 +21,7 @@ PAST_ALL_DEADLINES_S = 200
 def test_queued_calls_share_one_batch(driver):
     driver.submit(put("a", "1"), get("a"), delete("b"), txn("c"), put("d", "2"))
     assert driver.take_batch() is None, "nothing is sent before a session is opened"
-    assert driver.open(session=7) == 0, "the engine requests a new session"
+    assert driver.open_stream(session=7) == 0, "the engine requests a new session"
     batch = driver.take_batch()
     assert [(e.session, e.sequence, e.WhichOneof("command")) for e in batch.entries] == [
         (7, 1, "put"),
@@ -39,10 +37,10 @@ def test_queued_calls_share_one_batch(driver):
 
 def test_responses_may_arrive_out_of_order(driver):
     calls = first, second, deletion, read = put(), put(), delete(), get()
-    driver.start(*calls)
+    driver.open_and_send(*calls)
     driver.ack_put(sequence=2, revision=11)
     assert [call.future.outcomes for call in calls] == [[], [PutResult(11)], [], []]
-    batch = add_puts(ServerBatch(), sequence=1, revision=10)
+    batch = add_put_results(ServerBatch(), sequence=1, revision=10)
     batch.writes.add(sequence=3).delete_range.deleted = 1
     batch.reads.add(number=1).range.kvs.add(key=b"k", value=b"v", mod_revision=9)
     driver.receive(batch)
@@ -50,7 +48,7 @@ def test_responses_may_arrive_out_of_order(driver):
     assert deletion.future.outcome == DeleteResult(deleted=1, revision=0)
     assert read.future.outcome == KeyValue(b"k", b"v", create_revision=0, mod_revision=9, version=0, lease=0)
     driver.receive(batch)
-    driver.wait(PAST_ALL_DEADLINES_S)
+    driver.advance_clock(PAST_ALL_DEADLINES_S)
     assert all(len(call.future.outcomes) == 1 for call in calls), "each call completes once"
 
 
@@ -58,14 +56,14 @@ def test_unsent_calls_time_out_as_unavailable(driver):
     write, read = put(deadline=3), get(deadline=3)
     driver.submit(write, read)
     driver.lose_stream(CONNECTION_LOST)
-    driver.wait(4)
+    driver.advance_clock(4)
     assert type(write.future.outcome) is errors.Unavailable
     assert type(read.future.outcome) is errors.Unavailable
     assert (write.future.outcome.message, write.future.outcome.endpoint) == (
         CONNECTION_LOST.message,
         CONNECTION_LOST.endpoint,
     )
-    driver.open()
+    driver.open_stream()
     assert driver.take_batch() is None
 
 
@@ -73,15 +71,15 @@ def test_timeout_reports_why_open_failed(driver):
     write = put(deadline=3)
     driver.submit(write)
     driver.lose_stream(Failure(Code.UNAVAILABLE, "etcdserver: no leader", "a:1"))
-    driver.wait(4)
+    driver.advance_clock(4)
     assert type(write.future.outcome) is errors.NoLeader
 
 
 def test_in_flight_write_times_out_with_unknown_outcome(driver):
     write, read = put(deadline=3), get(deadline=3)
-    driver.start(write, read)
+    driver.open_and_send(write, read)
     assert driver.engine.next_deadline() <= driver.now + 3
-    driver.wait(3)
+    driver.advance_clock(3)
     assert type(write.future.outcome) is errors.UnknownOutcome
     assert type(read.future.outcome) is errors.DeadlineExceeded
     driver.submit(put())
@@ -90,11 +88,11 @@ def test_in_flight_write_times_out_with_unknown_outcome(driver):
 
 def test_in_doubt_write_times_out_with_unknown_outcome(driver):
     write = put(deadline=3)
-    driver.start(write)
+    driver.open_and_send(write)
     driver.lose_stream()
-    driver.wait(3)
+    driver.advance_clock(3)
     assert type(write.future.outcome) is errors.UnknownOutcome
-    driver.open()
+    driver.open_stream()
     assert driver.take_batch() is None, "a failed write is not retried"
 
 
@@ -105,24 +103,24 @@ def test_cancelled_queued_call_is_not_sent(driver):
     assert driver.engine.needs_stream
     driver.engine.abandon(second)
     assert not driver.engine.needs_stream
-    driver.open()
+    driver.open_stream()
     assert driver.take_batch() is None
-    driver.wait(PAST_ALL_DEADLINES_S)
+    driver.advance_clock(PAST_ALL_DEADLINES_S)
     assert first.future.outcomes == []
 
 
 @pytest.mark.parametrize("where", ["on the stream", "on a lost stream", "rejected"])
 def test_cancelled_write_counts_as_acknowledged(driver, where):
     call = put()
-    driver.start(call)
+    driver.open_and_send(call)
     if where == "on a lost stream":
         driver.lose_stream()
-        driver.open()
+        driver.open_stream()
     elif where == "rejected":
         driver.reject(sequence=1, error=unavailable())
     driver.engine.abandon(call)
     driver.submit(put())
-    driver.wait(0.3)
+    driver.advance_clock(0.3)
     batch = driver.take_batch()
     assert ([e.sequence for e in batch.entries], batch.acknowledged_below) == ([2], 2)
     driver.ack_put(sequence=1, revision=4)
@@ -132,8 +130,8 @@ def test_cancelled_write_counts_as_acknowledged(driver, where):
 
 def test_mismatched_response_type_fails_the_call(driver):
     write, read, deletion = put(), get(), delete()
-    driver.start(write, read, deletion)
-    batch = add_puts(ServerBatch(), sequence=2, revision=4)
+    driver.open_and_send(write, read, deletion)
+    batch = add_put_results(ServerBatch(), sequence=2, revision=4)
     batch.writes.add(sequence=1).txn.succeeded = True
     batch.reads.add(number=1).txn.succeeded = True
     driver.receive(batch)
@@ -146,21 +144,21 @@ def test_mismatched_response_type_fails_the_call(driver):
 
 def test_shutdown_reports_unknown_outcome_only_for_sent_writes(driver):
     sent, read, in_doubt, queued_call = put(), get(), put(), put()
-    driver.start(in_doubt)
+    driver.open_and_send(in_doubt)
     driver.lose_stream()
-    driver.open()
+    driver.open_stream()
     driver.submit(sent, read)
     driver.take_batch()
     driver.submit(queued_call)
     driver.engine.fail_all(Failure(Code.CANCELLED, CLOSED_DURING_CALL, "a:1"))
-    driver.deliver()
+    driver.resolve_futures()
     assert [type(call.future.outcome) for call in (in_doubt, sent, read, queued_call)] == [
         errors.UnknownOutcome,
         errors.UnknownOutcome,
         errors.ClientClosed,
         errors.ClientClosed,
     ]
-    driver.wait(PAST_ALL_DEADLINES_S)
+    driver.advance_clock(PAST_ALL_DEADLINES_S)
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from kvclient.errors import Code
 from kvproto.command_pb2 import Entry
 from kvproto.session_pb2 import ClientBatch, Error, ServerBatch, WriteResponse
 
-from tests.client.session.driver import SESSION_EXPIRED, EngineDriver, add_puts, put, txn, unavailable
+from tests.client.session.driver import SESSION_EXPIRED, EngineDriver, add_put_results, put, txn, unavailable
 
 REQUESTS_MAX = 5
 OVERLOAD = Error(code=Code.RESOURCE_EXHAUSTED, message="etcdserver: too many requests")
@@ -101,13 +101,13 @@ class ExactlyOnce(RuleBasedStateMachine):
 
     @rule(seconds=st.sampled_from([0.3] * 6 + [1.0, 400.0]))
     def wait(self, seconds):
-        self.driver.wait(seconds)
+        self.driver.advance_clock(seconds)
 
     @precondition(lambda self: self.stream is None)
     @rule()
     def connect(self):
         session = self.servers.open(self.driver.engine.open_request(self.driver.now).open.session)
-        self.driver.open(session, requests_max=REQUESTS_MAX)
+        self.driver.open_stream(session, requests_max=REQUESTS_MAX)
         self.stream = Stream()
 
     @precondition(lambda self: self.stream is not None)
@@ -133,7 +133,7 @@ class ExactlyOnce(RuleBasedStateMachine):
     def switch_server(self):
         self.driver.engine.pause(self.driver.now)
         if self.driver.engine.is_drained(self.driver.now):
-            self.driver.lose_stream(failure=None)
+            self.driver.close_stream()
             self.stream = None
             self.connect()
         else:
@@ -183,7 +183,7 @@ class ExactlyOnce(RuleBasedStateMachine):
         batch = ServerBatch()
         for response in responses[:count]:
             if response.HasField("put"):
-                add_puts(batch, response.sequence, response.put.header.revision)
+                add_put_results(batch, response.sequence, response.put.header.revision)
             else:
                 batch.writes.append(response)
         del responses[:count]
@@ -198,7 +198,7 @@ class ExactlyOnce(RuleBasedStateMachine):
     @rule()
     def disconnect_if_requested(self):
         if self.driver.disconnect_reason() is not None:
-            self.driver.lose_stream(failure=None)
+            self.driver.close_stream()
             self.stream = None
 
     @invariant()
@@ -237,7 +237,7 @@ class ExactlyOnce(RuleBasedStateMachine):
                 stream.responses.extend(self.execute(batch, rejections=0, rejection=OVERLOAD))
             if self.stream.responses:
                 self.deliver_responses(len(self.stream.responses))
-            self.driver.wait(0.001)
+            self.driver.advance_clock(0.001)
         self.outcomes_match_applied_writes()
         for key, call in self.calls.items():
             assert len(call.future.outcomes) == (key not in self.abandoned), "every call completes once"

@@ -1,13 +1,7 @@
 """`Client` and `AsyncClient` against fake servers that reorder responses, fail, lose sessions and change leaders.
 
-The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
-recognize a retried write by its sequence number. A server's `writes` lists the (session id, sequence number) pairs that
-it received. Its `opens` lists the session id that each stream asked to resume, or 0 for a new session. A write is in
-doubt if an unanswered attempt may have been applied.
-
-`stream_server(store, *handlers)` passes one batch to each handler and then serves normally; with `repeat`, the first
-handler gets every batch. A store of None means a new one. `open_reply` alters the reply to opening a session, and None
-withholds it. `requests_max` is the *window*: how many requests a client may have outstanding.
+The clients send calls in batches on one stream. They identify each write by (session id, sequence number), so that
+servers can recognize a retry. A request for session 0 asks for a new session.
 """
 
 import asyncio
@@ -38,8 +32,8 @@ from kvclient.errors import Code
 from kvproto.session_pb2 import ServerBatch
 
 from tests.client.servers import api_server, assert_no_grpc_cause, expect_error_at_deadline, unused_endpoint
-from tests.client.session.driver import add_puts
-from tests.client.session.stream_servers import Reset, Store, ignore_batch, serve, stream_server, wait_for
+from tests.client.session.driver import add_put_results
+from tests.client.session.stream_servers import AbortStream, FakeStore, ignore_batch, serve, stream_server, wait_for
 from tests.waiting import WAIT_S, start_task, until
 
 # Lifts the cap on the stall timeout, after which a client leaves a silent server, in case the test machine is slow.
@@ -62,13 +56,13 @@ def reject_all(code: int, text: str):
     return operation
 
 
-def apply_then_reset(server, batch):
+def apply_then_abort(server, batch):
     server.store.execute(batch)
-    return Reset()
+    return AbortStream()
 
 
-def reset_without_applying(server, batch):
-    return Reset()
+def abort_without_applying(server, batch):
+    return AbortStream()
 
 
 def test_all_key_value_calls_use_the_stream(connect):
@@ -84,8 +78,8 @@ def test_all_key_value_calls_use_the_stream(connect):
         assert [kv.key for kv in client.get_prefix("")] == [b"a", b"b"]
         assert client.range("a", "b", revision=3, limit=5, descending=True).count == 1
         assert client.delete("a").deleted == 1
-        assert (server.opens, server.streams) == ([0], 1)
-        assert server.writes == [(1, sequence) for sequence in range(1, 6)]
+        assert (server.requested_sessions, server.open_streams) == ([0], 1)
+        assert server.write_ids == [(1, sequence) for sequence in range(1, 6)]
 
 
 def test_calls_in_one_loop_iteration_share_a_batch(loop):
@@ -115,28 +109,28 @@ def test_threads_share_batches_and_get_their_own_results(close_later):
 
         with ThreadPoolExecutor(32) as pool:
             list(pool.map(work, range(32)))
-        assert server.store.applied == 640
+        assert server.store.applied_writes == 640
         assert len(server.batches) < 1280, "some calls must share a batch"
-        assert len(server.opens) == 1
+        assert len(server.requested_sessions) == 1
         close_later(client)
 
 
-@pytest.mark.parametrize("fault", [apply_then_reset, reset_without_applying])
+@pytest.mark.parametrize("fault", [apply_then_abort, abort_without_applying])
 def test_write_is_applied_once_after_stream_loss(connect, fault):
-    store = Store()
-    with stream_server(store, fault) as first, stream_server(store) as second:
+    store = FakeStore()
+    with stream_server(store, on_first_batches=[fault]) as first, stream_server(store) as second:
         client = connect([first.endpoint, second.endpoint], timeout=WAIT_S)
         assert client.put("a", "1") == PutResult(2)
         assert client.get("a").value == b"1"
-        assert (store.applied, first.opens, second.opens) == (1, [0], [1])
-        assert first.writes == second.writes == [(1, 1)]
+        assert (store.applied_writes, first.requested_sessions, second.requested_sessions) == (1, [0], [1])
+        assert first.write_ids == second.write_ids == [(1, 1)]
 
 
 def test_repeated_stream_loss_under_load(loop):
-    store = Store()
+    store = FakeStore()
 
     def flaky(server, batch):
-        faults = (serve, apply_then_reset, serve, reset_without_applying, serve)
+        faults = (serve, apply_then_abort, serve, abort_without_applying, serve)
         return faults[len(server.batches) % 5](server, batch)
 
     async def scenario(*servers) -> None:
@@ -148,63 +142,69 @@ def test_repeated_stream_loss_under_load(loop):
 
             await asyncio.gather(*map(work, range(20)))
 
-    with stream_server(store, flaky, repeat=True) as first, stream_server(store, flaky, repeat=True) as other:
+    with stream_server(store, on_batch=flaky) as first, stream_server(store, on_batch=flaky) as other:
         loop.run(scenario(first, other))
-        assert (store.applied, len(store.values)) == (400, 400)
-        assert len(first.writes) + len(other.writes) > 400, "some writes must have been retried"
-        assert len(first.opens) + len(other.opens) > 2
+        assert (store.applied_writes, len(store.values)) == (400, 400)
+        assert len(first.write_ids) + len(other.write_ids) > 400, "some writes must have been retried"
+        assert len(first.requested_sessions) + len(other.requested_sessions) > 2
 
 
 def test_session_resumes_after_idle_server_stops(connect):
-    store = Store()
+    store = FakeStore()
     with stream_server(store) as first, stream_server(store) as second:
         client = connect([first.endpoint, second.endpoint], timeout=WAIT_S)
         client.put("a", "1")
         first.stop()
         client.put("a", "2")
-        assert (store.applied, second.opens, second.writes) == (2, [1], [(1, 2)])
+        assert (store.applied_writes, second.requested_sessions, second.write_ids) == (2, [1], [(1, 2)])
 
 
 def test_rejection_raises_its_error(connect):
-    with stream_server(None, reject_all(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")) as server:
+    with stream_server(
+        on_first_batches=[reject_all(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")]
+    ) as server:
         client = connect(server.endpoint, timeout=WAIT_S)
         with pytest.raises(InvalidArgument) as error:
             client.put("", "1")
         assert (error.value.message, error.value.endpoint) == ("etcdserver: key is not provided", server.endpoint)
-        assert server.store.applied == 0
+        assert server.store.applied_writes == 0
 
 
 def test_retries_until_there_is_a_leader(connect):
     no_leader = reject_all(Code.UNAVAILABLE, "etcdserver: no leader")
-    with stream_server(None, no_leader, no_leader, no_leader) as server:
+    with stream_server(on_first_batches=[no_leader, no_leader, no_leader]) as server:
         client = connect(server.endpoint, timeout=WAIT_S)
         client.put("a", "1")
-        assert server.writes == [(1, 1)] * 4
-    with stream_server(None, no_leader, repeat=True) as server:
+        assert server.write_ids == [(1, 1)] * 4
+    with stream_server(on_batch=no_leader) as server:
         client = connect(server.endpoint)
         expect_error_at_deadline(lambda timeout_s: client.put("a", "1", timeout=timeout_s), NoLeader)
         expect_error_at_deadline(lambda timeout_s: client.get("a", timeout=timeout_s), NoLeader)
 
 
 def test_fails_over_after_persistent_rejections(connect):
-    store, no_leader = Store(), reject_all(Code.UNAVAILABLE, "etcdserver: no leader")
-    with stream_server(store, no_leader, repeat=True) as partitioned, stream_server(store) as good:
+    store, no_leader = FakeStore(), reject_all(Code.UNAVAILABLE, "etcdserver: no leader")
+    with stream_server(store, on_batch=no_leader) as partitioned, stream_server(store) as good:
         client = connect([partitioned.endpoint, good.endpoint], timeout=WAIT_S)
         client.put("a", "1")
-        assert (good.writes, store.applied) == ([(1, 1)], 1)
+        assert (good.write_ids, store.applied_writes) == ([(1, 1)], 1)
 
 
 def test_fails_over_when_open_fails(connect):
-    store = Store()
-    for first in (Reset(text="etcdserver: no leader"), Reset(grpc.StatusCode.INTERNAL, "internal error"), None):
+    store = FakeStore()
+    for first in (
+        AbortStream(text="etcdserver: no leader"),
+        AbortStream(grpc.StatusCode.INTERNAL, "internal error"),
+        None,
+    ):
         with stream_server(store, open_reply=first) as bad, stream_server(store) as good:
             client = connect([bad.endpoint, good.endpoint], timeout=6.0)  # makes the stall timeout 2 s
             client.put("a", "1")
-            assert (len(bad.opens), bad.writes) == (1, [])
+            assert (len(bad.requested_sessions), bad.write_ids) == (1, [])
 
 
 def test_unavailable_when_no_session_opens(connect):
-    with stream_server(open_reply=Reset(text="etcdserver: no leader")) as server:
+    with stream_server(open_reply=AbortStream(text="etcdserver: no leader")) as server:
         client = connect(server.endpoint)
         expect_error_at_deadline(lambda timeout_s: client.put("a", "1", timeout=timeout_s), NoLeader)
     with unused_endpoint() as unreachable:
@@ -214,34 +214,34 @@ def test_unavailable_when_no_session_opens(connect):
             assert "Connection refused" in unavailable.value.message
 
 
-def test_expired_session_is_renewed(connect):
+def test_expired_session_is_replaced(connect):
     with stream_server() as server:
         client = connect(server.endpoint, timeout=WAIT_S)
         client.put("a", "1")
         server.store.sessions.clear()
         client.put("a", "2")
         assert server.store.values == {b"a": b"2"}
-        assert (server.opens, server.writes) == ([0, 0], [(1, 1), (1, 2), (2, 1)])
+        assert (server.requested_sessions, server.write_ids) == ([0, 0], [(1, 1), (1, 2), (2, 1)])
 
 
 def test_in_doubt_write_fails_when_session_expires(connect):
-    store = Store()
+    store = FakeStore()
 
-    def apply_expire_and_reset(server, batch):
+    def apply_expire_and_abort(server, batch):
         store.execute(batch)
         store.sessions.clear()
-        return Reset()
+        return AbortStream()
 
-    with stream_server(store, apply_expire_and_reset) as server:
+    with stream_server(store, on_first_batches=[apply_expire_and_abort]) as server:
         client = connect(server.endpoint, timeout=WAIT_S)
         with pytest.raises(SessionExpired):
             client.put("a", "1")
         client.put("a", "2")
-        assert (store.applied, server.opens) == (2, [0, 1, 0])
+        assert (store.applied_writes, server.requested_sessions) == (2, [0, 1, 0])
 
 
 def test_calls_fail_at_their_deadline(connect):
-    with stream_server(None, ignore_batch, repeat=True) as server:
+    with stream_server(on_batch=ignore_batch) as server:
         client = connect(server.endpoint)
         expect_error_at_deadline(lambda timeout_s: client.get("a", timeout=timeout_s), DeadlineExceeded)
         expect_error_at_deadline(lambda timeout_s: client.delete("a", timeout=timeout_s), UnknownOutcome)
@@ -253,12 +253,12 @@ def test_calls_fail_at_their_deadline(connect):
 
 
 def test_fails_over_from_stalled_server(connect):
-    store = Store()
-    with stream_server(store, ignore_batch, repeat=True) as stalled, stream_server(store) as healthy:
+    store = FakeStore()
+    with stream_server(store, on_batch=ignore_batch) as stalled, stream_server(store) as healthy:
         client = connect([stalled.endpoint, healthy.endpoint], timeout=2.0)
         assert client.put("a", "1") == PutResult(2)
         assert client.get("a").value == b"1"
-        assert (stalled.writes, healthy.writes) == ([(1, 1)], [(1, 1)])
+        assert (stalled.write_ids, healthy.write_ids) == ([(1, 1)], [(1, 1)])
 
 
 def test_client_respects_server_window(loop):
@@ -272,7 +272,7 @@ def test_client_respects_server_window(loop):
         assert max(len(batch.entries) for batch in server.batches) == 8
         for batch in server.batches:
             assert batch.entries[-1].sequence < batch.acknowledged_below + 8
-        assert server.store.applied == 100
+        assert server.store.applied_writes == 100
 
 
 def test_cancellation_does_not_affect_other_calls(loop):
@@ -285,7 +285,7 @@ def test_cancellation_does_not_affect_other_calls(loop):
             other = await start_task(client.put("other", ""))
             sent.cancel()
             queued_call.cancel()
-            server.pushes.put_nowait(add_puts(ServerBatch(), sequence=1, revision=2))  # frees the window
+            server.pushes.put_nowait(add_put_results(ServerBatch(), sequence=1, revision=2))  # frees the window
             await other
             with pytest.raises(asyncio.CancelledError):
                 await sent
@@ -296,7 +296,7 @@ def test_cancellation_does_not_affect_other_calls(loop):
                     await client.get("a")
             await client.put("last", "")
 
-    with stream_server(None, ignore_batch, requests_max=1) as server:
+    with stream_server(on_first_batches=[ignore_batch], requests_max=1) as server:
         loop.run(scenario(server))
         assert sorted(server.store.values) == [b"last", b"other"]
         writes = [batch for batch in server.batches if batch.entries]
@@ -304,14 +304,14 @@ def test_cancellation_does_not_affect_other_calls(loop):
 
 
 def test_close_fails_calls_in_other_threads():
-    with stream_server(None, ignore_batch, repeat=True) as server, ThreadPoolExecutor() as pool:
+    with stream_server(on_batch=ignore_batch) as server, ThreadPoolExecutor() as pool:
         client = Client(server.endpoint, timeout=WAIT_S * 10)
         get, put = pool.submit(client.get, "a"), pool.submit(client.put, "a", "1")
         wait_for(server, lambda: sum(len(batch.reads) + len(batch.entries) for batch in server.batches) == 2)
         client.close()
         assert type(get.exception(WAIT_S)) is ClientClosed
         assert type(put.exception(WAIT_S)) is UnknownOutcome
-        wait_for(server, lambda: server.streams == 0)
+        wait_for(server, lambda: server.open_streams == 0)
         for operation in (lambda: client.get("a"), lambda: client.put("a", "1"), client.status):
             with pytest.raises(ClientClosed):
                 operation()
@@ -330,17 +330,21 @@ def test_async_close_fails_pending_calls(loop):
             await client.put("a", "1")
         await client.close()
 
-    with stream_server(None, ignore_batch, repeat=True) as server:
+    with stream_server(on_batch=ignore_batch) as server:
         loop.run(scenario(server))
-        wait_for(server, lambda: server.streams == 0)
+        wait_for(server, lambda: server.open_streams == 0)
 
 
 def test_no_unary_fallback_once_a_session_exists(connect):
-    store = Store()
-    with stream_server(store, apply_then_reset) as first, api_server() as old, stream_server(store) as last:
-        client = connect([first.endpoint, old.endpoint, last.endpoint], timeout=WAIT_S)
+    store = FakeStore()
+    with (
+        stream_server(store, on_first_batches=[apply_then_abort]) as first,
+        api_server() as unary_only,
+        stream_server(store) as last,
+    ):
+        client = connect([first.endpoint, unary_only.endpoint, last.endpoint], timeout=WAIT_S)
         client.put("a", "1")
-        assert (store.applied, old.writes, last.opens) == (1, 0, [1])
+        assert (store.applied_writes, unary_only.proposed_writes, last.requested_sessions) == (1, 0, [1])
 
 
 def test_oversized_request_bypasses_the_stream(connect):
@@ -350,11 +354,11 @@ def test_oversized_request_bypasses_the_stream(connect):
         with pytest.raises(KvError):
             client.put("a", b"x" * 2_000_000)
         client.put("b", b"x" * 1_500_000)
-        assert server.writes == [(1, 1)]
+        assert server.write_ids == [(1, 1)]
 
 
 def test_errors_do_not_chain_grpc_exceptions(connect):
-    with stream_server(None, reset_without_applying, repeat=True) as faulty, unused_endpoint() as unreachable:
+    with stream_server(on_batch=abort_without_applying) as faulty, unused_endpoint() as unreachable:
         for endpoint in (faulty.endpoint, unreachable):
             client = connect(endpoint, timeout=0.2)
             assert_no_grpc_cause(partial(client.put, "a", "1"))
@@ -370,23 +374,23 @@ def leader_here() -> ServerBatch:
 
 
 def test_client_switches_to_the_leader(connect):
-    store, here = Store(), leader_here()
+    store, here = FakeStore(), leader_here()
     with (
         stream_server(store, open_reply=here) as leader,
         stream_server(store, open_reply=leader_at(leader.endpoint)) as follower,
     ):
         client = connect(follower.endpoint, timeout=WAIT_S)
         client.put("a", "1")
-        wait_for(leader, lambda: leader.streams == 1)
-        wait_for(follower, lambda: follower.streams == 0)
+        wait_for(leader, lambda: leader.open_streams == 1)
+        wait_for(follower, lambda: follower.open_streams == 0)
         client.put("a", "2")
-        assert leader.opens == [1], "the session is resumed"
-        assert leader.writes[-1] == (1, 2)
-        assert store.applied == 2
+        assert leader.requested_sessions == [1], "the session is resumed"
+        assert leader.write_ids[-1] == (1, 2)
+        assert store.applied_writes == 2
 
 
 def test_client_follows_leader_change(connect):
-    store = Store()
+    store = FakeStore()
     with (
         stream_server(store, open_reply=leader_here()) as first,
         stream_server(store, open_reply=leader_here()) as other,
@@ -394,9 +398,9 @@ def test_client_follows_leader_change(connect):
         client = connect(first.endpoint, timeout=WAIT_S)
         client.put("a", "1")
         first.push(leader_at(other.endpoint))
-        wait_for(first, lambda: first.streams == 0)
+        wait_for(first, lambda: first.open_streams == 0)
         client.put("a", "2")
-        assert (first.writes, other.writes) == ([(1, 1)], [(1, 2)])
+        assert (first.write_ids, other.write_ids) == ([(1, 1)], [(1, 2)])
 
 
 def test_client_stays_when_leader_is_unreachable(connect):
@@ -405,17 +409,17 @@ def test_client_stays_when_leader_is_unreachable(connect):
         for _ in range(5):
             client.put("a", "1")
             follower.push(leader_at(unreachable))
-        assert (follower.opens, follower.store.applied) == ([0], 5)
+        assert (follower.requested_sessions, follower.store.applied_writes) == ([0], 5)
 
 
 def test_wrong_leader_hint_is_tried_once(connect):
-    store = Store()
+    store = FakeStore()
     with stream_server(store) as other, stream_server(store, open_reply=leader_at(other.endpoint)) as follower:
         client = connect(follower.endpoint, timeout=WAIT_S)
         client.put("a", "1")
-        wait_for(other, lambda: bool(other.opens))
-        wait_for(other, lambda: other.streams == 0)
+        wait_for(other, lambda: bool(other.requested_sessions))
+        wait_for(other, lambda: other.open_streams == 0)
         for _ in range(3):
             client.put("a", "1")
             follower.push(leader_at(other.endpoint))
-        assert (len(other.opens), other.writes, follower.streams) == (1, [], 1)
+        assert (len(other.requested_sessions), other.write_ids, follower.open_streams) == (1, [], 1)

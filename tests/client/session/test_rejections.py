@@ -1,9 +1,8 @@
-"""How `SessionEngine` handles rejections: error mapping, retries with backoff, and failover.
+"""Rejected calls: error mapping, retries with backoff, and failover.
 
-The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
-recognize a retried write by its sequence number. `driver` plays the server and the clock for the client's
-`SessionEngine`. A write is in doubt if an unanswered attempt may have been applied; an error is definite if no attempt
-was. `acknowledged_below` is the lowest sequence number whose response the client still awaits.
+The client's `SessionEngine` sends calls in batches on one stream. It tags each write with a session id and a sequence
+number, by which servers recognize a retry. `driver` plays the server and the clock.
+A write is in doubt if an unanswered attempt may have been applied. An error is definite if no attempt was.
 """
 
 import pytest
@@ -33,7 +32,7 @@ FIRST_BACKOFF_MAX_S = 0.02
 )
 def test_rejection_maps_to_a_definite_error(driver, code, text, kind):
     call = put()
-    driver.start(call)
+    driver.open_and_send(call)
     driver.reject(sequence=1, error=Error(code=code, message=text))
     assert type(call.future.outcome) is kind
     assert call.future.outcome.message == text
@@ -55,9 +54,9 @@ def test_rejection_maps_to_a_definite_error(driver, code, text, kind):
 )
 def test_rejected_retry_is_definite_only_if_earlier_attempts_must_have_failed_too(driver, code, text, kind):
     call = put()
-    driver.start(call)
+    driver.open_and_send(call)
     driver.lose_stream()
-    driver.open()
+    driver.open_stream()
     driver.take_batch()
     driver.reject(sequence=1, error=Error(code=code, message=text))
     assert type(call.future.outcome) is kind
@@ -65,7 +64,7 @@ def test_rejected_retry_is_definite_only_if_earlier_attempts_must_have_failed_to
 
 def test_server_reported_unknown_outcome(driver):
     call = put()
-    driver.start(call)
+    driver.open_and_send(call)
     driver.reject(
         sequence=1,
         error=Error(code=Code.FAILED_PRECONDITION, message="kvstore: response discarded", outcome_unknown=True),
@@ -73,28 +72,28 @@ def test_server_reported_unknown_outcome(driver):
     assert type(call.future.outcome) is errors.UnknownOutcome
 
 
-@pytest.mark.parametrize("unknown", [False, True])
-def test_unavailable_write_is_retried_with_the_same_sequence(driver, unknown):
+@pytest.mark.parametrize("outcome_unknown", [False, True])
+def test_unavailable_write_is_retried_with_the_same_sequence(driver, outcome_unknown):
     call = put()
-    driver.start(call)
-    driver.reject(sequence=1, error=unavailable(unknown=unknown))
+    driver.open_and_send(call)
+    driver.reject(sequence=1, error=unavailable(outcome_unknown=outcome_unknown))
     assert driver.take_batch() is None
     assert driver.now < driver.engine.next_deadline() <= driver.now + FIRST_BACKOFF_MAX_S
-    driver.wait(FIRST_BACKOFF_MAX_S)
+    driver.advance_clock(FIRST_BACKOFF_MAX_S)
     assert driver.take_sequences() == [1]
     driver.ack_put(sequence=1, revision=5)
     assert call.future.outcome == PutResult(5)
 
 
-@pytest.mark.parametrize(("unknown", "kind"), [(False, errors.NoLeader), (True, errors.UnknownOutcome)])
-def test_write_rejected_until_its_deadline(unknown, kind):
+@pytest.mark.parametrize(("outcome_unknown", "kind"), [(False, errors.NoLeader), (True, errors.UnknownOutcome)])
+def test_write_rejected_until_its_deadline(outcome_unknown, kind):
     driver = EngineDriver(single_endpoint=True)
     call = put(deadline=2)
-    driver.start(call)
+    driver.open_and_send(call)
     attempts = 1
     while not call.future.outcomes:
-        driver.reject(sequence=1, error=unavailable(unknown=unknown))
-        driver.wait(0.25)
+        driver.reject(sequence=1, error=unavailable(outcome_unknown=outcome_unknown))
+        driver.advance_clock(0.25)
         attempts += driver.take_batch() is not None
     assert attempts > 3
     assert type(call.future.outcome) is kind
@@ -104,53 +103,53 @@ def test_rejected_write_is_not_retried_near_its_deadline():
     """A late response would turn a definite failure into an unknown outcome."""
     driver = EngineDriver(single_endpoint=True)
     call = put(deadline=2)
-    driver.start(call)
-    driver.wait(2 - WRITE_RETRY_MARGIN_S)
+    driver.open_and_send(call)
+    driver.advance_clock(2 - WRITE_RETRY_MARGIN_S)
     driver.reject(sequence=1, error=unavailable())
-    driver.wait(WRITE_RETRY_MARGIN_S / 2)
+    driver.advance_clock(WRITE_RETRY_MARGIN_S / 2)
     assert driver.take_batch() is None
-    driver.wait(WRITE_RETRY_MARGIN_S)
+    driver.advance_clock(WRITE_RETRY_MARGIN_S)
     assert type(call.future.outcome) is errors.NoLeader
 
 
 def test_no_late_retry_after_stream_loss(driver):
     call, later = put("a", deadline=2), put("b", deadline=3)
-    driver.start(call, later)
-    driver.wait(2 - WRITE_RETRY_MARGIN_S)
+    driver.open_and_send(call, later)
+    driver.advance_clock(2 - WRITE_RETRY_MARGIN_S)
     driver.reject(sequence=1, error=unavailable())
     driver.reject(sequence=2, error=unavailable())
     driver.lose_stream()
-    driver.wait(WRITE_RETRY_MARGIN_S / 2)
-    driver.open()
+    driver.advance_clock(WRITE_RETRY_MARGIN_S / 2)
+    driver.open_stream()
     assert driver.take_sequences() == [2]
-    driver.wait(WRITE_RETRY_MARGIN_S)
+    driver.advance_clock(WRITE_RETRY_MARGIN_S)
     assert type(call.future.outcome) is errors.NoLeader
     driver.ack_put(sequence=2, revision=5)
     assert later.future.outcome == PutResult(5)
 
 
-def test_no_late_retry_after_session_renewal(driver):
+def test_no_late_retry_after_session_replacement(driver):
     call, later = put("a", deadline=2), put("b", deadline=3)
-    driver.start(call, later)
-    driver.wait(2 - WRITE_RETRY_MARGIN_S)
+    driver.open_and_send(call, later)
+    driver.advance_clock(2 - WRITE_RETRY_MARGIN_S)
     driver.reject(sequence=1, error=SESSION_EXPIRED)
     driver.reject(sequence=2, error=SESSION_EXPIRED)
-    driver.lose_stream(failure=None)
-    driver.wait(WRITE_RETRY_MARGIN_S / 2)
-    driver.open(session=8)
+    driver.close_stream()
+    driver.advance_clock(WRITE_RETRY_MARGIN_S / 2)
+    driver.open_stream(session=8)
     assert [(e.session, e.put.key) for e in driver.take_batch().entries] == [(8, b"b")]
-    driver.wait(WRITE_RETRY_MARGIN_S)
+    driver.advance_clock(WRITE_RETRY_MARGIN_S)
     assert type(call.future.outcome) is errors.Unavailable
 
 
 def test_in_doubt_write_is_retried_until_its_deadline(driver):
     on_lost_stream, rejected_call = put(deadline=2), put(deadline=2)
-    driver.start(on_lost_stream, rejected_call)
-    driver.wait(2 - WRITE_RETRY_MARGIN_S)
-    driver.reject(sequence=2, error=unavailable(unknown=True))
+    driver.open_and_send(on_lost_stream, rejected_call)
+    driver.advance_clock(2 - WRITE_RETRY_MARGIN_S)
+    driver.reject(sequence=2, error=unavailable(outcome_unknown=True))
     driver.lose_stream()
-    driver.wait(WRITE_RETRY_MARGIN_S / 2)
-    driver.open()
+    driver.advance_clock(WRITE_RETRY_MARGIN_S / 2)
+    driver.open_stream()
     assert driver.take_sequences() == [1, 2]
     driver.ack_put(sequence=1, revision=5)
     driver.ack_put(sequence=2, revision=6)
@@ -159,11 +158,11 @@ def test_in_doubt_write_is_retried_until_its_deadline(driver):
 
 def test_unavailable_read_is_retried(driver):
     call = get()
-    driver.start(call)
+    driver.open_and_send(call)
     batch = ServerBatch()
     batch.reads.add(number=1).error.CopyFrom(unavailable("etcdserver: request timed out"))
     driver.receive(batch)
-    driver.wait(FIRST_BACKOFF_MAX_S)
+    driver.advance_clock(FIRST_BACKOFF_MAX_S)
     assert [read.number for read in driver.take_batch().reads] == [2]
     batch = ServerBatch()
     batch.reads.add(number=2).range.SetInParent()
@@ -174,11 +173,11 @@ def test_unavailable_read_is_retried(driver):
 def test_failover_from_leaderless_server_needs_another_endpoint():
     for single_endpoint in (False, True):
         driver = EngineDriver(single_endpoint=single_endpoint)
-        driver.start(put())
+        driver.open_and_send(put())
         started_at = driver.now
         while driver.now < started_at + FAILOVER_AFTER_S:
             driver.reject(sequence=1, error=unavailable())
             assert driver.disconnect_reason() is None
-            driver.wait(0.25)
+            driver.advance_clock(0.25)
             assert driver.take_batch() is not None
         assert driver.disconnect_reason() is (None if single_endpoint else DisconnectReason.NO_LEADER)

@@ -8,26 +8,23 @@ from contextlib import contextmanager, suppress
 
 from h2.errors import ErrorCodes
 
+from kvstore.net.http2.frames import (
+    ACK,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    GOAWAY,
+    HEADERS,
+    PREFACE,
+    RST_STREAM,
+    SETTINGS,
+    frame,
+)
+from tests.net.http2.peer import header_block
+
 STREAM_ID_MAX = 2**31 - 1
-PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY = 0, 1, 3, 4, 6, 7
-END_STREAM, ACK, END_HEADERS = 0x1, 0x1, 0x4
 
 Fault = Callable[[socket.socket, int], None]
-
-
-def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
-    return struct.pack(">I", len(payload))[1:] + bytes([kind, flags]) + struct.pack(">I", stream) + payload
-
-
-def header_block(*headers: tuple[str, str]) -> bytes:
-    """Encode headers as HPACK literals without indexing. Only lengths below 127 fit the one-byte form."""
-    block = b""
-    for name, value in headers:
-        assert len(name) < 127, name
-        assert len(value) < 127, value
-        block += b"\x00" + bytes([len(name)]) + name.encode() + bytes([len(value)]) + value.encode()
-    return block
 
 
 # Faults
@@ -139,12 +136,10 @@ class RawServer:
                 connection.sendall(frame(SETTINGS, 0, 0))
                 while True:
                     head = _read_exactly(reader, 9)
-                    payload = _read_exactly(reader, int.from_bytes(head[:3], "big"))
+                    _read_exactly(reader, int.from_bytes(head[:3], "big"))  # skip the payload
                     kind, flags, stream = head[3], head[4], int.from_bytes(head[5:], "big")
                     if kind == SETTINGS and not flags & ACK:
                         connection.sendall(frame(SETTINGS, ACK, 0))
-                    elif kind == PING and not flags & ACK:
-                        connection.sendall(frame(PING, ACK, 0, payload))
                     elif kind in (DATA, HEADERS) and flags & END_STREAM:
                         with self._lock:
                             self.requests += 1

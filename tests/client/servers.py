@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import grpc
@@ -17,16 +17,6 @@ from kvclient import DeadlineExceeded, KvError, Unavailable
 from kvstore.frontend import Frontend
 from tests.api.fake_replica import FakeReplica, etcd_methods
 from tests.waiting import WAIT_S
-
-
-def assert_no_grpc_cause(operation: Callable[[], object]) -> None:
-    """Assert that `operation` raises a `KvError` with no gRPC or protobuf exception in its chain."""
-    with pytest.raises(KvError) as error:
-        operation()
-    link: BaseException | None = error.value
-    while link is not None:
-        assert not type(link).__module__.startswith(("grpc", "google"))
-        link = link.__cause__ or link.__context__
 
 
 def expect_error_at_deadline(operation: Callable[[float], object], kind: type[KvError]) -> KvError:
@@ -179,37 +169,34 @@ class ScriptedServer:
         raise AssertionError("unreachable")
 
 
-class _CatchAllHandler(grpc.GenericRpcHandler):
-    def __init__(self, script: ScriptedServer) -> None:
-        self._script = script
+@contextmanager
+def grpc_server(route: Callable[[str], grpc.RpcMethodHandler | None]) -> Iterator[int]:
+    """Run a grpcio server and yield its port. `route` maps a method's path to its handler."""
 
-    def service(self, handler_call_details):
-        if handler_call_details.method.startswith("/kvstore."):
-            return None  # like etcd, offer none of kvstore's own RPCs
+    class Router(grpc.GenericRpcHandler):
+        def service(self, handler_call_details):
+            return route(handler_call_details.method)
 
-        async def handle(request, context):
-            return await self._script.handle(handler_call_details.method, request, context)
-
-        return grpc.unary_unary_rpc_method_handler(handle)
+    loop = shared_loop()
+    server = loop.call(lambda: grpc.aio.server(handlers=[Router()], options=[("grpc.so_reuseport", 0)]))
+    port = server.add_insecure_port("127.0.0.1:0")
+    loop.run(server.start())
+    try:
+        yield port
+    finally:
+        loop.run(server.stop(grace=None))
 
 
 @contextmanager
 def scripted_server(*script: Step) -> Iterator[ScriptedServer]:
-    loop = shared_loop()
-    fake = ScriptedServer(list(script))
+    def route(method: str) -> grpc.RpcMethodHandler | None:
+        if method.startswith("/kvstore."):
+            return None  # like etcd, offer none of kvstore's own RPCs
+        return grpc.unary_unary_rpc_method_handler(partial(server.handle, method))
 
-    async def start() -> grpc.aio.Server:
-        server = grpc.aio.server(options=[("grpc.so_reuseport", 0), ("grpc.max_receive_message_length", -1)])
-        server.add_generic_rpc_handlers((_CatchAllHandler(fake),))
-        fake.port = server.add_insecure_port("127.0.0.1:0")
-        await server.start()
-        return server
-
-    server = loop.run(start())
-    try:
-        yield fake
-    finally:
-        loop.run(server.stop(None))
+    server = ScriptedServer(list(script))
+    with grpc_server(route) as server.port:
+        yield server
 
 
 @contextmanager

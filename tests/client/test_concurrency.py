@@ -130,7 +130,7 @@ def test_proclaim_fails_after_losing_leadership(client):
 
 
 @pytest.mark.parametrize("entry", ["acquire", "__aenter__"])
-def test_lock_cancelled_while_enqueuing_leaves_no_key(loop, endpoint, monkeypatch, entry):
+async def test_lock_cancelled_while_enqueuing_leaves_no_key(endpoint, monkeypatch, entry):
     send = ConnectionManager.run_unary
     enqueued = asyncio.Event()
 
@@ -141,20 +141,17 @@ def test_lock_cancelled_while_enqueuing_leaves_no_key(loop, endpoint, monkeypatc
             await asyncio.Event().wait()
         return result
 
-    async def scenario() -> None:
-        async with AsyncClient(endpoint) as client:
-            monkeypatch.setattr(ConnectionManager, "run_unary", withhold_response)
-            task = asyncio.create_task(getattr(client.lock("job", ttl=600), entry)())
-            await enqueued.wait()
-            while not task.done():  # cancels the cleanup too
-                task.cancel()
-                await asyncio.sleep(0)
-            monkeypatch.undo()
+    async with AsyncClient(endpoint) as client:
+        monkeypatch.setattr(ConnectionManager, "run_unary", withhold_response)
+        task = asyncio.create_task(getattr(client.lock("job", ttl=600), entry)())
+        await enqueued.wait()
+        while not task.done():  # cancels the cleanup too
+            task.cancel()
+            await asyncio.sleep(0)
+        monkeypatch.undo()
 
-            async with client.lock("job", ttl=600, wait=30) as successor:
-                assert successor.is_held
-
-    loop.run(scenario())
+        async with client.lock("job", ttl=600, wait=30) as successor:
+            assert successor.is_held
 
 
 def test_acquire_and_release_behave_like_threading_lock(client):

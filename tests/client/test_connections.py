@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 
 import pytest
+from grpc import StatusCode
 from kvclient import AsyncClient, Client, KvError, _grpc
 
 from kvstore.devcluster.cluster import LocalCluster
@@ -16,8 +17,7 @@ from kvstore.net.ports import free_base_port
 from kvstore.testing.cluster import InProcessCluster
 from tests.api.fake_replica import etcd_methods
 from tests.client.etcd import etcd
-from tests.client.servers import api_server, scripted_server, unused_endpoint
-from tests.client.test_faults import NO_LEADER
+from tests.client.servers import Reject, api_server, scripted_server, unused_endpoint
 from tests.tcp_proxy import TcpProxy
 from tests.waiting import WAIT_S
 
@@ -126,7 +126,7 @@ def test_name_with_closed_silent_and_leaderless_addresses(connect, server, dns):
     with (
         unused_endpoint() as closed,
         socket.create_server(("127.0.0.1", 0)) as silent,
-        scripted_server(NO_LEADER) as leaderless,
+        scripted_server(Reject(StatusCode.UNAVAILABLE, "etcdserver: no leader")) as leaderless,
     ):
         dns += [int(closed.split(":")[1]), silent.getsockname()[1], leaderless.port, server.port]
         connect("cluster.test", timeout=WAIT_S).put("a", "1")

@@ -186,39 +186,36 @@ def log_in(endpoint: str, user: str, password: str = "secret") -> AsyncClient:
 
 
 @pytest.mark.slow
-def test_logging_in_again_keeps_watches_leases_and_writes(endpoint, caplog):
-    async def scenario() -> None:
-        async def write() -> None:
-            while not done.is_set():
-                revisions.append((await app.put("a", "1")).revision)
-
-        done, revisions = asyncio.Event(), []
-        async with (
-            log_in(endpoint, "root") as root,
-            log_in(endpoint, "app") as app,
-            app.watch("a") as watch,
-            app.lock("job", ttl=60) as lock,
-        ):
-            writers = asyncio.gather(*(write() for _ in range(4)))
-            await enable_auth(root)
-            for _ in range(2):
-                await app.get("a")
-                await root.auth.change_password("app", "secret")  # revokes the user's tokens
-                assert await app.leases.keep_alive(lock.lease_id)
-            done.set()
-            await writers
-            assert (await app.get("a")).version == len(revisions)
-            assert [(await watch.next(timeout=WAIT_S)).revision for _ in revisions] == sorted(revisions)
-            await root.auth.change_password("app", "secret")
-            await app.watch("b").start()
-            await root.auth.change_password("app", "secret")
-            assert (await app.status())[0].error is None
-            assert root._connections.pool()._token not in caplog.text
-            await root.auth.disable()
-            await app.put("b", "1")
+async def test_logging_in_again_keeps_watches_leases_and_writes(endpoint, caplog):
+    async def write() -> None:
+        while not done.is_set():
+            revisions.append((await app.put("a", "1")).revision)
 
     caplog.set_level(logging.DEBUG)
-    asyncio.run(scenario())
+    done, revisions = asyncio.Event(), []
+    async with (
+        log_in(endpoint, "root") as root,
+        log_in(endpoint, "app") as app,
+        app.watch("a") as watch,
+        app.lock("job", ttl=60) as lock,
+    ):
+        writers = asyncio.gather(*(write() for _ in range(4)))
+        await enable_auth(root)
+        for _ in range(2):
+            await app.get("a")
+            await root.auth.change_password("app", "secret")  # revokes the user's tokens
+            assert await app.leases.keep_alive(lock.lease_id)
+        done.set()
+        await writers
+        assert (await app.get("a")).version == len(revisions)
+        assert [(await watch.next(timeout=WAIT_S)).revision for _ in revisions] == sorted(revisions)
+        await root.auth.change_password("app", "secret")
+        await app.watch("b").start()
+        await root.auth.change_password("app", "secret")
+        assert (await app.status())[0].error is None
+        assert root._connections.pool()._token not in caplog.text
+        await root.auth.disable()
+        await app.put("b", "1")
 
 
 @pytest.mark.slow
@@ -241,18 +238,15 @@ def test_write_whose_response_was_lost_is_not_repeated_after_a_new_login():
 
 
 @pytest.mark.slow
-def test_rejected_credentials_raise_typed_errors(endpoint):
-    async def scenario() -> None:
-        async with log_in(endpoint, "root") as root:
-            await enable_auth(root)
-            await root.auth.revoke_role("app", "root")
-        for client, kind in [
-            (AsyncClient(endpoint, timeout=WAIT_S), Unauthenticated),
-            (log_in(endpoint, "app", "wrong"), AuthenticationFailed),
-            (log_in(endpoint, "app"), PermissionDenied),
-        ]:
-            async with client, asyncio.timeout(WAIT_S / 2):
-                calls = (client.put("a", "1"), client.get("a"), client.watch("a").start(), client.lock("a").acquire())
-                assert [type(error) for error in await asyncio.gather(*calls, return_exceptions=True)] == [kind] * 4
-
-    asyncio.run(scenario())
+async def test_rejected_credentials_raise_typed_errors(endpoint):
+    async with log_in(endpoint, "root") as root:
+        await enable_auth(root)
+        await root.auth.revoke_role("app", "root")
+    for client, kind in [
+        (AsyncClient(endpoint, timeout=WAIT_S), Unauthenticated),
+        (log_in(endpoint, "app", "wrong"), AuthenticationFailed),
+        (log_in(endpoint, "app"), PermissionDenied),
+    ]:
+        async with client, asyncio.timeout(WAIT_S / 2):
+            calls = (client.put("a", "1"), client.get("a"), client.watch("a").start(), client.lock("a").acquire())
+            assert [type(error) for error in await asyncio.gather(*calls, return_exceptions=True)] == [kind] * 4

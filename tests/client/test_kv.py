@@ -3,13 +3,15 @@
 import pytest
 from kvclient import Compare, Delete, DeleteResult, Get, KeyValue, Put, PutResult, RangeResult, TxnResult
 
+from tests.client.clients import client_factory
+
 
 def key_value(key: bytes, value: bytes, created: int, modified: int | None = None, version: int = 1) -> KeyValue:
     return KeyValue(key, value, created, modified or created, version, lease=0)
 
 
 @pytest.fixture(params=["sync", "async", pytest.param("async-etcd", marks=pytest.mark.needs("etcd"))])
-def client(request, client_factory):
+def client(request):
     kind, _, etcd = request.param.partition("-")
     server = request.getfixturevalue("real_etcd" if etcd else "server")
     with client_factory(kind) as connect:
@@ -81,20 +83,6 @@ def test_prefixes(client):
     assert client.get_prefix("user/", keys_only=True).kvs[0].value == b""
 
 
-def test_manual_pagination_at_one_revision(client):
-    for number in range(5):
-        client.put(f"k{number}", "")
-
-    page = client.get_prefix("k", limit=2)
-    revision, items = page.revision, list(page)
-    while page.more:
-        client.put("k9", "too late")
-        page = client.range(items[-1].key + b"\0", "l", limit=2, revision=revision)
-        items += page
-
-    assert [item.key for item in items] == [b"k0", b"k1", b"k2", b"k3", b"k4"]
-
-
 def test_deletes(client):
     for key in ("a", "b", "c/1", "c/2", "d", "e"):
         client.put(key, "")
@@ -164,12 +152,6 @@ def test_comparisons(client):
     ]
     for comparison, expected in cases:
         assert client.txn().when(comparison).commit().succeeded is expected, comparison
-
-
-def test_response_size_is_unlimited(client):
-    for number in range(6):
-        client.put(f"big/{number}", b"x" * 1_000_000)
-    assert sum(len(item.value) for item in client.get_prefix("big/")) == 6_000_000
 
 
 def test_invalid_default_timeout(connect):

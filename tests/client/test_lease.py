@@ -94,7 +94,7 @@ def test_ttl_must_be_positive(client):
         client.lease(0)
 
 
-def test_lease_loss_cancels_the_async_block(loop, endpoint):
+async def test_lease_loss_cancels_the_async_block(endpoint):
     steps = []
 
     async def work(client: AsyncClient) -> None:
@@ -104,13 +104,10 @@ def test_lease_loss_cancels_the_async_block(loop, endpoint):
             await asyncio.Event().wait()
             steps.append("continued")
 
-    async def scenario() -> None:
-        async with AsyncClient(endpoint) as client:
-            with pytest.raises(LeaseLost, match="expired or revoked"):
-                await work(client)
-            assert steps == ["revoked"]
-
-    loop.run(scenario())
+    async with AsyncClient(endpoint) as client:
+        with pytest.raises(LeaseLost, match="expired or revoked"):
+            await work(client)
+        assert steps == ["revoked"]
 
 
 def test_put_with_ttl_expires(client):
@@ -185,32 +182,23 @@ def test_cancel_scope_exits_normally():
     assert asyncio.run(run_in_scope(return_immediately, cancels=False)) is False
 
 
-def test_cancel_scope_absorbs_undelivered_cancellation():
-    async def scenario() -> None:
-        assert await run_in_scope(return_immediately, cancels=True) is False
-        await asyncio.sleep(0)
-
-    asyncio.run(scenario())
+async def test_cancel_scope_absorbs_undelivered_cancellation():
+    assert await run_in_scope(return_immediately, cancels=True) is False
+    await asyncio.sleep(0)
 
 
-def test_cancel_scope_preserves_block_error():
-    async def scenario() -> None:
-        with pytest.raises(ValueError, match="block failed"):
-            await run_in_scope(raise_error, cancels=True)
-        await asyncio.sleep(0)
-
-    asyncio.run(scenario())
+async def test_cancel_scope_preserves_block_error():
+    with pytest.raises(ValueError, match="block failed"):
+        await run_in_scope(raise_error, cancels=True)
+    await asyncio.sleep(0)
 
 
 @pytest.mark.parametrize("cancels", [True, False])
-def test_cancel_scope_propagates_external_cancellation(cancels):
-    async def scenario() -> None:
-        task = asyncio.create_task(run_in_scope(wait_forever, cancels=cancels))
-        asyncio.get_running_loop().call_soon(task.cancel)
-        with pytest.raises(asyncio.CancelledError):
-            await task
-
-    asyncio.run(scenario())
+async def test_cancel_scope_propagates_external_cancellation(cancels):
+    task = asyncio.create_task(run_in_scope(wait_forever, cancels=cancels))
+    asyncio.get_running_loop().call_soon(task.cancel)
+    with pytest.raises(asyncio.CancelledError):
+        await task
 
 
 @pytest.mark.slow

@@ -14,8 +14,8 @@ from tests.client.session.stream_servers import ignore_batch, stream_server
 from tests.waiting import WAIT_S, until, until_blocking
 
 
-def test_threads_share_a_client(server, close_later):
-    client = Client(server.endpoint, timeout=WAIT_S)
+def test_threads_share_a_client(server, connect):
+    client = connect(server.endpoint, timeout=WAIT_S)
     barrier = threading.Barrier(16)
 
     def work(thread: int) -> None:
@@ -28,11 +28,10 @@ def test_threads_share_a_client(server, close_later):
         list(pool.map(work, range(16)))
     assert (server.proposed_writes, client.get_prefix("", count_only=True).count) == (160, 160)
     assert len(client._connections._pool.channels) == 1
-    close_later(client)
 
 
-def test_concurrent_compare_and_swap_loses_no_increment(server, close_later):
-    client = Client(server.endpoint, timeout=WAIT_S)
+def test_concurrent_compare_and_swap_loses_no_increment(server, connect):
+    client = connect(server.endpoint, timeout=WAIT_S)
     client.put("n", "0")
 
     def increment(_: int) -> None:
@@ -44,7 +43,6 @@ def test_concurrent_compare_and_swap_loses_no_increment(server, close_later):
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(increment, range(20)))
     assert client.get("n").value == b"20"
-    close_later(client)
 
 
 def test_close_fails_calls_in_other_threads(server):
@@ -91,14 +89,12 @@ def test_close_racing_with_calls_raises_only_client_closed(server):
             assert {outcome.result(WAIT_S) for outcome in outcomes} == {"ClientClosed"}
 
 
-def test_tasks_share_a_client(server, loop):
-    async def scenario() -> None:
-        async with AsyncClient(server.endpoint, timeout=WAIT_S) as client:
-            await asyncio.gather(*(client.put(f"{number:03}", str(number)) for number in range(200)))
-            assert len((await client.get_prefix("")).kvs) == 200
-            assert len(client._connections._pool.channels) == 1
+async def test_tasks_share_a_client(server):
+    async with AsyncClient(server.endpoint, timeout=WAIT_S) as client:
+        await asyncio.gather(*(client.put(f"{number:03}", str(number)) for number in range(200)))
+        assert len((await client.get_prefix("")).kvs) == 200
+        assert len(client._connections._pool.channels) == 1
 
-    loop.run(scenario())
     assert server.proposed_writes == 200
 
 
@@ -121,15 +117,12 @@ def test_cancellation_reaches_the_server_and_client_stays_usable(server, loop):
     loop.run(scenario())
 
 
-def test_cancellation_during_backoff(loop):
-    async def scenario() -> None:
-        with unused_endpoint() as unreachable:
-            async with AsyncClient(unreachable, timeout=WAIT_S * 10) as client:
-                with pytest.raises(TimeoutError):
-                    async with asyncio.timeout(0.2):
-                        await client.get("a")
-
-    loop.run(scenario())
+async def test_cancellation_during_backoff():
+    with unused_endpoint() as unreachable:
+        async with AsyncClient(unreachable, timeout=WAIT_S * 10) as client:
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0.2):
+                    await client.get("a")
 
 
 def test_async_close_fails_calls_without_cancelling_their_tasks(server, loop):
@@ -287,10 +280,9 @@ def test_garbage_collection_closes_the_client(server):
     until_blocking(background_loop.is_closed)
 
 
-def test_thread_blocking_after_its_call_does_not_stall_wakeups(close_later):
+def test_thread_blocking_after_its_call_does_not_stall_wakeups():
     """Threads whose responses arrive together wake one another, so each must wake the next before it returns."""
-    with stream_server() as server, ThreadPoolExecutor(8) as pool:
-        client = Client(server.endpoint, timeout=WAIT_S)
+    with stream_server() as server, ThreadPoolExecutor(8) as pool, Client(server.endpoint, timeout=WAIT_S) as client:
         barrier = threading.Barrier(8)
 
         def work(thread: int) -> None:
@@ -301,7 +293,6 @@ def test_thread_blocking_after_its_call_does_not_stall_wakeups(close_later):
         list(pool.map(work, range(8)))
         assert server.store.applied_writes == 160
         assert len(server.batches) < 160 / 2, "concurrent calls must share batches"
-        close_later(client)
 
 
 REPEATED_INTERRUPT_SCRIPT = """

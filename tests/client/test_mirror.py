@@ -1,8 +1,6 @@
 """A mirror (a local copy of a key prefix) converges after every fault and never understates its staleness."""
 
 import asyncio
-import subprocess
-import sys
 import time
 
 import pytest
@@ -63,15 +61,14 @@ async def test_lists_again_after_compaction(endpoint, monkeypatch):
 @pytest.mark.parametrize(("change", "expected"), [(Put("k", "2"), {"k": b"2"}), (Delete("k"), {})])
 async def test_silent_watch_is_not_mistaken_for_freshness(endpoint, monkeypatch, change, expected):
     monkeypatch.setattr("kvclient.mirror._WATCH_STALL_TIMEOUT_S", 0.01)
-    monkeypatch.setattr(AsyncWatch, "next", lambda _, timeout: asyncio.sleep(timeout))
+    monkeypatch.setattr(AsyncWatch, "next", lambda _, timeout: asyncio.sleep(timeout))  # never returns an event
     async with AsyncClient(endpoint) as client:
         await client.put("k", "1")
-        async with client.mirror("", check_interval=0.01) as mirror, asyncio.timeout(WAIT_S):
+        async with client.mirror("", check_interval=0.01) as mirror:
             await client.txn().then(change).commit()
             changed_at = time.monotonic()
-            while mirror != expected:
-                assert time.monotonic() - changed_at <= mirror.staleness
-                await asyncio.sleep(0.005)
+            await until(lambda: time.monotonic() - changed_at > mirror.staleness)
+            assert mirror == expected, "the mirror claims to be newer than the change"
 
 
 @pytest.mark.slow
@@ -93,25 +90,3 @@ def test_serves_old_contents_without_a_quorum_and_recovers(kv_cluster, kv_client
         until_blocking(lambda: mirror["k"] == b"2" and mirror.error is None and mirror.staleness < 1)
         assert late["k"] == b"2"
     assert mirror["k"] == b"2"
-
-
-FORKING_PROGRAM = """
-import os, sys, time, kvclient
-client = kvclient.Client(sys.argv[1])
-with client.mirror("c/") as mirror, client.lock("job") as lock:
-    if (child := os.fork()) == 0:
-        assert not lock.locked() and not lock.acquire(blocking=False)
-        client.put("c/k", "from the child")
-    else:
-        assert os.waitpid(child, 0)[1] == 0 and client.get(lock.key)
-    while "k" not in mirror:
-        time.sleep(0.01)
-    if child == 0:
-        os._exit(0)
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.kv_cluster(nodes=1)
-def test_forked_child_updates_its_mirror_and_contends_for_the_parents_lock(kv_cluster):
-    subprocess.run([sys.executable, "-c", FORKING_PROGRAM, kv_cluster.endpoint(1)], check=True, timeout=WAIT_S)

@@ -1,6 +1,5 @@
 """`update`: an optimistic read-modify-write of one key."""
 
-import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -31,20 +30,18 @@ def test_lease_is_kept_and_none_deletes(client) -> None:
     assert client.get("n") is None
 
 
-def test_coroutine_is_called_again_after_each_conflict(server) -> None:
-    async def main() -> list[bytes | None]:
-        seen = []
+async def test_coroutine_is_called_again_after_each_conflict(server) -> None:
+    seen = []
 
-        async def interfere(value: bytes | None) -> str:
-            seen.append(value)
-            if len(seen) < 4:
-                await (client.delete("k") if value else client.put("k", "other"))
-            return "mine"
+    async def interfere(value: bytes | None) -> str:
+        seen.append(value)
+        if len(seen) < 4:
+            await (client.delete("k") if value else client.put("k", "other"))
+        return "mine"
 
-        async with AsyncClient(server.endpoint) as client:
-            return [await client.update("k", interfere), *seen]
-
-    assert asyncio.run(main()) == [b"mine", None, b"other", None, b"other"]
+    async with AsyncClient(server.endpoint) as client:
+        assert await client.update("k", interfere) == b"mine"
+    assert seen == [None, b"other", None, b"other"]
 
 
 def test_nothing_is_written_after_the_timeout(server) -> None:

@@ -1,8 +1,6 @@
 """Watches against kvstore and etcd, and unit tests of the resume cursor and event buffer."""
 
 import asyncio
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -122,21 +120,6 @@ def test_watch_resumes_after_crash_without_gap_or_duplicate(connect, real_etcd):
             real_etcd.start()
             writer.put("n/after", "")
             assert next(watch).revision == revision + 1
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("endpoint", ["kvstore"], indirect=True)
-def test_process_exits_cleanly_with_an_open_watch(endpoint):
-    program = f"""
-from kvclient import Client
-client = Client({endpoint!r})
-watch = client.watch("a")
-print(watch.next(timeout=0.01), end="")
-"""
-    result = subprocess.run(
-        [sys.executable, "-W", "error", "-c", program], capture_output=True, timeout=60, check=False
-    )
-    assert (result.returncode, result.stdout, result.stderr) == (0, b"None", b"")
 
 
 def put(revision: int, key: bytes = b"k") -> rpc.Event:

@@ -113,6 +113,18 @@ def child_does_not_release_the_lock():
 
 
 @scenario
+def child_contends_for_the_parents_lock():
+    def child():
+        assert not lock.locked()
+        assert not lock.acquire(blocking=False)
+
+    client = connect()
+    with client.lock("job", ttl=WAIT_S) as lock:
+        in_child(child)
+        assert client.get(lock.key)
+
+
+@scenario
 def child_does_not_renew_the_lock():
     client = connect()
     lock = client.lock("job", ttl=2)
@@ -138,6 +150,20 @@ def inherited_watch_continues_in_both_processes():
         assert next(watch).value == b"0"
         in_child(read_all)
         read_all()
+
+
+@scenario
+def inherited_mirror_is_updated_in_both_processes():
+    def child():
+        client.put("c/k", "from the child")
+        while "k" not in mirror:  # not `wait_for`, because a plain read must be enough to resume the updates
+            time.sleep(0.01)
+
+    client = connect()
+    with client.mirror("c/") as mirror:
+        in_child(child)
+        assert mirror.wait_for(client.get("c/k").mod_revision)
+        assert mirror["k"] == b"from the child"
 
 
 @scenario

@@ -15,9 +15,9 @@ from kvclient._session.pipeline import STREAM_METHOD
 from kvclient.errors import Code
 from kvproto.command_pb2 import Entry
 from kvproto.etcd import rpc_pb2 as rpc
-from kvproto.session_pb2 import ClientBatch, Read, ServerBatch
+from kvproto.session_pb2 import ClientBatch, Error, Read, ServerBatch
 
-from tests.client.servers import shared_loop
+from tests.client.servers import grpc_server, shared_loop
 from tests.client.session.driver import add_put_results, expand_batch
 
 
@@ -57,12 +57,8 @@ class FakeStore:
         responses = ServerBatch()
         for entry in reversed(batch.entries):
             if entry.session not in self.sessions:
-                rejection = responses.writes.add(sequence=entry.sequence).error
-                rejection.code, rejection.message, rejection.session_expired = (
-                    Code.NOT_FOUND,
-                    "kvstore: session expired",
-                    True,
-                )
+                expired = Error(code=Code.NOT_FOUND, message="kvstore: session expired", session_expired=True)
+                responses.writes.add(sequence=entry.sequence, error=expired)
                 continue
             response = self._write(entry)
             if isinstance(response, rpc.PutResponse):
@@ -152,7 +148,6 @@ class StreamServer:
     requested_sessions: list[int] = field(default_factory=list)
     batches: list[ClientBatch] = field(default_factory=list)
     open_streams: int = 0
-    changed: asyncio.Event = field(default_factory=asyncio.Event)
     pushes: "asyncio.Queue[ServerBatch | AbortStream]" = field(default_factory=asyncio.Queue)
     _write_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # grpcio fails a write that overlaps another
 
@@ -175,12 +170,10 @@ class StreamServer:
             await self._serve(requests, context)
         finally:
             self.open_streams -= 1
-            self.changed.set()
 
     async def _serve(self, requests: AsyncIterator[bytes], context: "grpc.aio.ServicerContext") -> None:
         open_request = ClientBatch.FromString(await anext(aiter(requests)))
         self.requested_sessions.append(open_request.open.session)
-        self.changed.set()
         await self._send(self._open_response(open_request), context)
         push_task = asyncio.create_task(self._push(context))
         try:
@@ -188,7 +181,6 @@ class StreamServer:
                 batch = expand_batch(ClientBatch.FromString(payload))  # unpacks grouped puts and gets
                 self.batches.append(batch)
                 handler = self.on_first_batches.pop(0) if self.on_first_batches else self.on_batch
-                self.changed.set()
                 await self._send(handler(self, batch), context)
         finally:
             push_task.cancel()
@@ -216,42 +208,8 @@ class StreamServer:
                 await context.abort(code, text)
 
 
-class _Routes(grpc.GenericRpcHandler):
-    def __init__(self, server: StreamServer) -> None:
-        self._server = server
-
-    def service(self, handler_call_details):
-        if handler_call_details.method == STREAM_METHOD:
-            return grpc.stream_stream_rpc_method_handler(self._server.stream)
-        return None
-
-
 @contextmanager
 def stream_server(store: FakeStore | None = None, **options) -> Iterator[StreamServer]:
-    loop = shared_loop()
-
-    async def start() -> tuple[StreamServer, grpc.aio.Server]:
-        fake = StreamServer(store or FakeStore(), **options)
-        server = grpc.aio.server(options=[("grpc.so_reuseport", 0)])
-        server.add_generic_rpc_handlers((_Routes(fake),))
-        fake.port = server.add_insecure_port("127.0.0.1:0")
-        await server.start()
-        return fake, server
-
-    fake, server = loop.run(start())
-    fake.stop = lambda: loop.run(server.stop(None))
-    try:
-        yield fake
-    finally:
-        loop.run(server.stop(None))
-
-
-def wait_for(server: StreamServer, condition: Callable[[], bool]) -> None:
-    """Block until `condition` is true, checking after each server event."""
-
-    async def wait() -> None:
-        while not condition():
-            server.changed.clear()
-            await server.changed.wait()
-
-    shared_loop().run(wait())
+    server = StreamServer(store or FakeStore(), **options)
+    with grpc_server({STREAM_METHOD: grpc.stream_stream_rpc_method_handler(server.stream)}.get) as server.port:
+        yield server

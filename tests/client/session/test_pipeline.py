@@ -8,7 +8,6 @@ import asyncio
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 
 import grpc
 import pytest
@@ -29,12 +28,12 @@ from kvclient import (
     UnknownOutcome,
 )
 from kvclient.errors import Code
-from kvproto.session_pb2 import ServerBatch
+from kvproto.session_pb2 import Error, ServerBatch
 
-from tests.client.servers import api_server, assert_no_grpc_cause, expect_error_at_deadline, unused_endpoint
+from tests.client.servers import api_server, expect_error_at_deadline, unused_endpoint
 from tests.client.session.driver import add_put_results
-from tests.client.session.stream_servers import AbortStream, FakeStore, ignore_batch, serve, stream_server, wait_for
-from tests.waiting import WAIT_S, start_task, until
+from tests.client.session.stream_servers import AbortStream, FakeStore, ignore_batch, serve, stream_server
+from tests.waiting import WAIT_S, start_task, until, until_blocking
 
 # Lifts the cap on the stall timeout, after which a client leaves a silent server, in case the test machine is slow.
 pytestmark = pytest.mark.usefixtures("no_stall_failover")
@@ -42,18 +41,11 @@ pytestmark = pytest.mark.usefixtures("no_stall_failover")
 
 def reject_all(code: int, text: str):
     """Return a handler that rejects every request without applying it."""
-
-    def operation(server, batch):
-        responses = ServerBatch()
-        for entry in batch.entries:
-            rejection = responses.writes.add(sequence=entry.sequence).error
-            rejection.code, rejection.message = code, text
-        for read in batch.reads:
-            rejection = responses.reads.add(number=read.number).error
-            rejection.code, rejection.message = code, text
-        return responses
-
-    return operation
+    error = Error(code=code, message=text)
+    return lambda _server, batch: ServerBatch(
+        writes=[{"sequence": entry.sequence, "error": error} for entry in batch.entries],
+        reads=[{"number": read.number, "error": error} for read in batch.reads],
+    )
 
 
 def apply_then_abort(server, batch):
@@ -96,9 +88,8 @@ def test_calls_in_one_loop_iteration_share_a_batch(loop):
         assert [len(batch.entries) + len(batch.reads) for batch in server.batches] == [1, 100, 100]
 
 
-def test_threads_share_batches_and_get_their_own_results(close_later):
-    with stream_server() as server:
-        client = Client(server.endpoint, timeout=WAIT_S)
+def test_threads_share_batches_and_get_their_own_results():
+    with stream_server() as server, Client(server.endpoint, timeout=WAIT_S) as client:
         barrier = threading.Barrier(32)
 
         def work(thread: int) -> None:
@@ -112,7 +103,6 @@ def test_threads_share_batches_and_get_their_own_results(close_later):
         assert server.store.applied_writes == 640
         assert len(server.batches) < 1280, "some calls must share a batch"
         assert len(server.requested_sessions) == 1
-        close_later(client)
 
 
 @pytest.mark.parametrize("fault", [apply_then_abort, abort_without_applying])
@@ -151,10 +141,10 @@ def test_repeated_stream_loss_under_load(loop):
 
 def test_session_resumes_after_idle_server_stops(connect):
     store = FakeStore()
-    with stream_server(store) as first, stream_server(store) as second:
-        client = connect([first.endpoint, second.endpoint], timeout=WAIT_S)
-        client.put("a", "1")
-        first.stop()
+    with stream_server(store) as second:
+        with stream_server(store) as first:
+            client = connect([first.endpoint, second.endpoint], timeout=WAIT_S)
+            client.put("a", "1")
         client.put("a", "2")
         assert (store.applied_writes, second.requested_sessions, second.write_ids) == (2, [1], [(1, 2)])
 
@@ -307,11 +297,11 @@ def test_close_fails_calls_in_other_threads():
     with stream_server(on_batch=ignore_batch) as server, ThreadPoolExecutor() as pool:
         client = Client(server.endpoint, timeout=WAIT_S * 10)
         get, put = pool.submit(client.get, "a"), pool.submit(client.put, "a", "1")
-        wait_for(server, lambda: sum(len(batch.reads) + len(batch.entries) for batch in server.batches) == 2)
+        until_blocking(lambda: sum(len(batch.reads) + len(batch.entries) for batch in server.batches) == 2)
         client.close()
         assert type(get.exception(WAIT_S)) is ClientClosed
         assert type(put.exception(WAIT_S)) is UnknownOutcome
-        wait_for(server, lambda: server.open_streams == 0)
+        until_blocking(lambda: server.open_streams == 0)
         for operation in (lambda: client.get("a"), lambda: client.put("a", "1"), client.status):
             with pytest.raises(ClientClosed):
                 operation()
@@ -332,7 +322,7 @@ def test_async_close_fails_pending_calls(loop):
 
     with stream_server(on_batch=ignore_batch) as server:
         loop.run(scenario(server))
-        wait_for(server, lambda: server.open_streams == 0)
+        until_blocking(lambda: server.open_streams == 0)
 
 
 def test_no_unary_fallback_once_a_session_exists(connect):
@@ -357,14 +347,6 @@ def test_oversized_request_bypasses_the_stream(connect):
         assert server.write_ids == [(1, 1)]
 
 
-def test_errors_do_not_chain_grpc_exceptions(connect):
-    with stream_server(on_batch=abort_without_applying) as faulty, unused_endpoint() as unreachable:
-        for endpoint in (faulty.endpoint, unreachable):
-            client = connect(endpoint, timeout=0.2)
-            assert_no_grpc_cause(partial(client.put, "a", "1"))
-            assert_no_grpc_cause(partial(client.get, "a"))
-
-
 def leader_at(endpoint: str) -> ServerBatch:
     return ServerBatch(leader={"node_id": 2, "client_urls": [f"http://{endpoint}"]})
 
@@ -381,8 +363,8 @@ def test_client_switches_to_the_leader(connect):
     ):
         client = connect(follower.endpoint, timeout=WAIT_S)
         client.put("a", "1")
-        wait_for(leader, lambda: leader.open_streams == 1)
-        wait_for(follower, lambda: follower.open_streams == 0)
+        until_blocking(lambda: leader.open_streams == 1)
+        until_blocking(lambda: follower.open_streams == 0)
         client.put("a", "2")
         assert leader.requested_sessions == [1], "the session is resumed"
         assert leader.write_ids[-1] == (1, 2)
@@ -398,7 +380,7 @@ def test_client_follows_leader_change(connect):
         client = connect(first.endpoint, timeout=WAIT_S)
         client.put("a", "1")
         first.push(leader_at(other.endpoint))
-        wait_for(first, lambda: first.open_streams == 0)
+        until_blocking(lambda: first.open_streams == 0)
         client.put("a", "2")
         assert (first.write_ids, other.write_ids) == ([(1, 1)], [(1, 2)])
 
@@ -417,8 +399,8 @@ def test_wrong_leader_hint_is_tried_once(connect):
     with stream_server(store) as other, stream_server(store, open_reply=leader_at(other.endpoint)) as follower:
         client = connect(follower.endpoint, timeout=WAIT_S)
         client.put("a", "1")
-        wait_for(other, lambda: bool(other.requested_sessions))
-        wait_for(other, lambda: other.open_streams == 0)
+        until_blocking(lambda: bool(other.requested_sessions))
+        until_blocking(lambda: other.open_streams == 0)
         for _ in range(3):
             client.put("a", "1")
             follower.push(leader_at(other.endpoint))

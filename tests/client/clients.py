@@ -1,0 +1,61 @@
+"""Lets the same blocking test code drive both the sync and the asyncio client."""
+
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+
+from kvclient import AsyncClient, Client
+
+from tests.client.servers import EventLoop, shared_loop
+
+
+class BlockingProxy:
+    """Gives an asyncio client object, and those it returns, a blocking interface by running them on `loop`."""
+
+    def __init__(self, loop: EventLoop, client) -> None:
+        self._loop = loop
+        self._client = client
+
+    def __getattr__(self, name: str):
+        attribute = getattr(self._client, name)
+        if not callable(attribute):
+            return self._wrap(attribute)
+
+        def call(*arguments, **options):
+            result = attribute(*arguments, **options)
+            return self._loop.run(result) if inspect.isawaitable(result) else self._wrap(result)
+
+        return call
+
+    def _wrap(self, value):
+        is_async = type(value).__name__.startswith("Async") or hasattr(value, "__anext__")
+        return BlockingProxy(self._loop, value) if is_async else value
+
+    def __enter__(self):
+        self._loop.run(self._client.__aenter__())
+        return self
+
+    def __exit__(self, *error) -> None:
+        self._loop.run(self._client.__aexit__(*error))
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        try:
+            return self._loop.run(self._client.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+
+@contextmanager
+def client_factory(kind: str) -> Iterator[Callable]:
+    """Yield a function that creates "sync" or "async" clients, which are closed on exit."""
+
+    def connect(endpoints, **options):
+        if kind == "sync":
+            return stack.enter_context(Client(endpoints, **options))
+        return stack.enter_context(BlockingProxy(shared_loop(), AsyncClient(endpoints, **options)))
+
+    with ExitStack() as stack:
+        yield connect

@@ -33,7 +33,7 @@ async def receive(frames: bytes) -> tuple[list[bytes], str | None, bytes]:
     """
     accepted = asyncio.Queue()
     async with await asyncio.start_server(lambda *ends: accepted.put_nowait(ends), "127.0.0.1", 0) as server:
-        connection = Connection("test:1", socket.AF_INET, server.sockets[0].getsockname(), None)
+        connection = Connection("test:1", socket.AF_INET, server.sockets[0].getsockname(), tls=None)
         reader, writer = await accepted.get()
         writer.write(frame(SETTINGS, 0, 0))
         await connection.handshake
@@ -48,6 +48,15 @@ async def receive(frames: bytes) -> tuple[list[bytes], str | None, bytes]:
     while isinstance(result := await stream.read(), bytes):
         messages.append(result)
     return messages, result and result.message, sent
+
+
+@pytest.mark.parametrize("read_bytes", [1, 7, 20])
+async def test_frames_may_be_split_across_socket_reads(monkeypatch, read_bytes):
+    get_buffer = Connection.get_buffer
+    monkeypatch.setattr(Connection, "get_buffer", lambda connection, hint: get_buffer(connection, hint)[:read_bytes])
+    payloads = [b"a", bytes(range(100)), b""]
+    messages, error, _ = await receive(b"".join(frame(DATA, 0, 1, message(data)) for data in payloads) + OK_TRAILERS)
+    assert (messages, error) == (payloads, None)
 
 
 async def test_padding_and_data_of_other_streams_are_skipped_but_acknowledged(monkeypatch):

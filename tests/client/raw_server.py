@@ -20,7 +20,7 @@ from kvstore.net.http2.frames import (
     SETTINGS,
     frame,
 )
-from tests.net.http2.peer import header_block
+from tests.net.http2.helpers import header_block
 
 STREAM_ID_MAX = 2**31 - 1
 

@@ -55,7 +55,9 @@ async def test_frames_may_be_split_across_socket_reads(monkeypatch, read_bytes):
     get_buffer = Connection.get_buffer
     monkeypatch.setattr(Connection, "get_buffer", lambda connection, hint: get_buffer(connection, hint)[:read_bytes])
     payloads = [b"a", bytes(range(100)), b""]
-    messages, error, _ = await receive(b"".join(frame(DATA, 0, 1, message(data)) for data in payloads) + OK_TRAILERS)
+    messages, error, _ = await receive(
+        b"".join(frame(DATA, 0, 1, grpc_message(data)) for data in payloads) + OK_TRAILERS
+    )
     assert (messages, error) == (payloads, None)
 
 

@@ -155,7 +155,7 @@ def parse_lease_id(value: str) -> int:
 
 def parse_ttl(value: str | int) -> int:
     """Parse a time to live in seconds, or raise `click.BadParameter`."""
-    return int(click.IntRange(1, INT64_MAX).convert(value, param=None, ctx=None))
+    return int(click.IntRange(1, INT64_MAX)(value))
 
 
 def check_non_negative(ctx: click.Context, param: click.Parameter, value: int) -> int:

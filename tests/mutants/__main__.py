@@ -16,14 +16,13 @@ from typing import NamedTuple
 import pytest
 
 from tests.mutants.catalogue import MUTANTS, load_seeds, save_seed
-from tests.mutants.mutant import ROOT, Mutant
+from tests.mutants.mutant import ROOT, Mutant, is_out_of_date
 from tests.mutants.seed_search import fails_unmutated, find_seed
 
 
 class _Outcome(NamedTuple):
     ok: bool
     text: str
-    seed: int | None = None
 
 
 def main() -> int:
@@ -50,8 +49,6 @@ def main() -> int:
     for mutant in selected:
         outcome = _check(mutant, options)
         failures += not outcome.ok
-        if outcome.seed is not None:
-            save_seed(mutant, outcome.seed)
         if outcome.text:
             print(f"{'ok  ' if outcome.ok else 'FAIL'} {mutant.description}: {outcome.text}", flush=True)
     print(f"{len(selected) - failures} of {len(selected)} {'apply' if options.applies else 'caught'}")
@@ -62,37 +59,41 @@ def _check(mutant: Mutant, options: argparse.Namespace) -> _Outcome:
     try:
         mutant.validate()
     except (ValueError, SyntaxError) as error:
-        return _Outcome(False, f"out of date: {error}")
+        return _Outcome(ok=False, text=f"out of date: {error}")
     if options.applies:
-        return _Outcome(True, "")
+        return _Outcome(ok=True, text="")
     if options.find_test or mutant.test:
         return _check_tests(mutant, options.find_test or [mutant.test])
     seeds = range(options.first_seed, options.first_seed + options.seeds)
     detection = find_seed(mutant, load_seeds().get(mutant.description), seeds)
     if detection is None:
-        return _Outcome(False, f"survives; continue with --first-seed {seeds.stop}, or use --find-test")
+        return _Outcome(ok=False, text=f"survives; continue with --first-seed {seeds.stop}, or use --find-test")
     if fails_unmutated(mutant, detection.seed):
-        return _Outcome(False, f"seed {detection.seed} fails without the mutant too")
+        return _Outcome(ok=False, text=f"seed {detection.seed} fails without the mutant too")
+    save_seed(mutant, detection.seed)
     return _Outcome(
-        True, detection.text if options.verbose else f"seed {detection.seed}, {detection.invariant}", detection.seed
+        ok=True, text=detection.text if options.verbose else f"seed {detection.seed}, {detection.invariant}"
     )
 
 
 def _check_tests(mutant: Mutant, tests: Sequence[str]) -> _Outcome:
     with mutant.activate():
         run = _PytestRun(tests)
-    if not run.failed:
-        return _Outcome(False, f"no test fails:\n{run.output.getvalue()}")
-    if _PytestRun([run.failed]).status != pytest.ExitCode.OK:
-        return _Outcome(False, f"{run.failed} fails without the mutant too")
-    return _Outcome(True, f"{run.failed} ({run.reason})")
+    if not run.failed_test:
+        return _Outcome(ok=False, text=f"no test fails:\n{run.output.getvalue()}")
+    if is_out_of_date(run.error):
+        return _Outcome(ok=False, text=f"out of date: {run.error}")
+    if _PytestRun([run.failed_test]).status != pytest.ExitCode.OK:
+        return _Outcome(ok=False, text=f"{run.failed_test} fails without the mutant too")
+    return _Outcome(ok=True, text=f"{run.failed_test} ({type(run.error).__name__})")
 
 
 class _PytestRun:
     """Runs tests in this process, where the mutant is active, up to the first failure."""
 
     def __init__(self, tests: Sequence[str]) -> None:
-        self.failed = self.reason = ""
+        self.failed_test = ""
+        self.error: BaseException | None = None
         self.output = io.StringIO()
         flags = ["-xq", "--tb=no", "--assert=plain", "-p", "no:cacheprovider", "-m", "not long"]
         with redirect_stdout(self.output):
@@ -100,7 +101,7 @@ class _PytestRun:
 
     def pytest_runtest_makereport(self, item: pytest.Item, call: pytest.CallInfo[None]) -> None:
         if call.excinfo and not call.excinfo.errisinstance(pytest.skip.Exception):
-            self.failed, self.reason = item.nodeid, call.excinfo.typename
+            self.failed_test, self.error = item.nodeid, call.excinfo.value
 
 
 if __name__ == "__main__":

@@ -4,6 +4,8 @@ The function's code object is replaced in place, so existing references to the f
 no longer matches the source raises an error and must be updated with the code.
 """
 
+import builtins
+import dis
 import inspect
 import re
 import textwrap
@@ -73,7 +75,7 @@ class Mutant:
             for edit, names in before.items():
                 # After a rename the mutant would be "caught" by a NameError or an AttributeError.
                 added = _names(edit.target.__code__) - names
-                if unknown := added - _known_names():
+                if unknown := (added - _known_names()) | _undefined_globals(edit.target):
                     raise ValueError(f"the edit of {edit.location} uses unknown names: {sorted(unknown)}")
         if self.test:
             file, _, name = self.test.partition("[")[0].partition("::")
@@ -92,8 +94,30 @@ class Mutant:
             yield
 
 
+def _walk(code: CodeType) -> Iterator[CodeType]:
+    """Yield `code` and all code objects nested in it, outermost first."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _walk(constant)
+
+
 def _names(code: CodeType) -> set[str]:
-    return set(code.co_names).union(*(_names(inner) for inner in code.co_consts if isinstance(inner, CodeType)))
+    return {name for inner in _walk(code) for name in inner.co_names}
+
+
+def _undefined_globals(function: FunctionType) -> set[str]:
+    instructions = (instruction for code in _walk(function.__code__) for instruction in dis.get_instructions(code))
+    used = {instruction.argval for instruction in instructions if instruction.opname == "LOAD_GLOBAL"}
+    return used - function.__globals__.keys() - vars(builtins).keys()
+
+
+def is_out_of_date(error: BaseException | None) -> bool:
+    """Return whether `error` comes from an edit that uses a missing name, and not from the bug that it describes."""
+    if error is None:
+        return False
+    is_missing_attribute = isinstance(error, AttributeError) and error.obj is not None
+    return is_missing_attribute or isinstance(error, NameError) or is_out_of_date(error.__cause__)
 
 
 @cache
@@ -115,7 +139,8 @@ def _patch(function: FunctionType, edits: Iterable[Edit]) -> Iterator[None]:
 
 
 def _compile(source: str, function: FunctionType) -> CodeType:
-    code = _find(compile(_wrap_in_class(source, function), inspect.getfile(function), "exec"), function.__name__)
+    module = compile(_wrap_in_class(source, function), inspect.getfile(function), "exec")
+    code = next(code for code in _walk(module) if code.co_name == function.__name__)
     assert code.co_freevars == function.__code__.co_freevars, f"{function.__qualname__}: the closure may not change"
     return code
 
@@ -126,12 +151,3 @@ def _wrap_in_class(source: str, function: FunctionType) -> str:
     if not owner or owner == "<locals>":
         return source
     return f"class {owner}:\n" + textwrap.indent(source, "    ")
-
-
-def _find(code: CodeType, name: str) -> CodeType:
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            if constant.co_name == name:
-                return constant
-            return _find(constant, name)  # the class around it
-    raise AssertionError(f"no function {name} in the changed source")

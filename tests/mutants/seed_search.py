@@ -12,7 +12,7 @@ from types import FrameType
 
 from kvstore.sim import InvariantViolation, Simulation, SimulationConfig
 from tests.mutants import membership
-from tests.mutants.mutant import Mutant
+from tests.mutants.mutant import Mutant, is_out_of_date
 
 SEEDS_MAX = 200
 """A mutant that survives this many seeds reveals a gap in the checkers."""
@@ -67,6 +67,8 @@ def _run(seed: int, *, membership_profile: bool) -> Detection | None:
                 if not simulation.step():
                     return None
     except InvariantViolation as violation:
+        if is_out_of_date(violation):
+            raise
         return Detection(seed, violation.invariant, str(violation))
     except _StepTimeout:
         return Detection(seed, "Liveness", f"a step exceeded {_STEP_S_MAX:g} s of CPU time")

@@ -6,6 +6,7 @@ import sys
 import pytest
 from click.testing import CliRunner
 
+from kvstore.sim import InvariantViolation, World
 from kvstore.sim.cli.main import cli as kv_sim
 from tests.mutants.catalogue import MUTANTS, load_seeds
 from tests.mutants.mutant import ROOT, Edit, Mutant
@@ -62,6 +63,14 @@ def test_validation_finds_missing_tests_and_unknown_names() -> None:
         Mutant("stale", test="tests/conftest.py::test_missing").validate()
     with pytest.raises(ValueError, match="renamed_since"):
         Mutant("stale", Edit(_id, "description", "renamed_since")).validate()
+    with pytest.raises(ValueError, match="ballot"):  # a common name in the product, but not defined here
+        Mutant("stale", Edit(_id, "mutant.description", "ballot")).validate()
+
+
+def test_error_from_a_missing_attribute_does_not_count_as_a_detection() -> None:
+    stale = Mutant("stale", Edit(World.start, "machine.start()", "machine.ballot"))
+    with pytest.raises(InvariantViolation, match="AttributeError"):
+        find_seed(stale, saved_seed=None, seeds=[1])
 
 
 def test_stale_edit_is_reported() -> None:

@@ -2,10 +2,9 @@
 
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
-A *vote* is an acceptance in phase 2; a *learned* value was copied from a peer that knew it to be decided. The *decided
-end* is the first slot that a node has not decided. A configuration (member list) takes effect some slots after it is
-decided. The *window* limits a leader's undecided proposals. A large promise is sent in several *pages*. A slot is
-*chosen* once a quorum has voted for its value; a node *decides* the chosen slots in log order.
+A *vote* is an acceptance in phase 2, whereas a *learned* value is a decided one that was copied from a peer. A value is
+*chosen* once a quorum has voted for it, even if no node knows that yet. The *window* limits a leader's undecided
+proposals. A large promise is sent in several *pages*.
 """
 
 from typing import Final

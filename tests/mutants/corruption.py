@@ -3,7 +3,7 @@
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
 Log records are numbered by a *sequence*. The *high-water mark* is a separate file with the latest one, which reveals a
-lost end of the log. The *incarnation* counts a node's starts.
+lost end of the log.
 """
 
 from typing import Final

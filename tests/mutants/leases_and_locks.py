@@ -3,7 +3,7 @@
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
 A waiter's *predecessor* is the key just ahead of it in the lock's queue. A lease is *stable* while no command in flight
-can expire it. A ballot is the Paxos counterpart of a Raft term.
+can expire it.
 """
 
 from typing import Final

@@ -4,8 +4,7 @@ Each `Edit(function, old, new)` patches source text. The named test, or else a r
 
 A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
 their responses, so that a retry is not applied twice. Responses at or below the session's *floor* are evicted. A slot
-that takes long to apply is *suspended* between iterations of the node's main loop. An *incarnation* is one run of a
-node's process. Names that end in `_end` are exclusive bounds.
+that takes long to apply is *suspended* between iterations of the node's main loop.
 """
 
 from typing import Final

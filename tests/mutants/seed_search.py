@@ -37,9 +37,8 @@ def find_seed(mutant: Mutant, saved_seed: int | None, seeds: Iterable[int]) -> D
     """Try `saved_seed` and then `seeds`; return the first detection, or None if the mutant survives."""
     with mutant.activate():
         candidates = seeds if saved_seed is None else dict.fromkeys((saved_seed, *seeds))
-        return next(
-            filter(None, (_run(seed, membership_profile=mutant in membership.MUTANTS) for seed in candidates)), None
-        )
+        detections = (_run(seed, membership_profile=mutant in membership.MUTANTS) for seed in candidates)
+        return next(filter(None, detections), None)
 
 
 def fails_unmutated(mutant: Mutant, seed: int) -> bool:

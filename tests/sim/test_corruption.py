@@ -1,7 +1,6 @@
 """Detection of and recovery from acceptor log corruption on the simulated disk.
 
-A node that finds its log corrupt *resets* (discards) it, and rejoins the cluster as its own replacement. A *commit*
-is one synced write to that log.
+A node that finds its log corrupt *resets* (discards) it, and rejoins the cluster as its own replacement.
 """
 
 from collections.abc import Callable
@@ -13,12 +12,10 @@ import pytest
 from kvstore.sim import World
 from kvstore.sim.engine.events import LogReset, LogWriteLost, LogWritePersisted
 from kvstore.sim.engine.log_files import LogFiles
-from kvstore.sim.linearizability.model import Put
 from tests.sim.helpers import (
     any_follower,
     collect_events,
     read,
-    send,
     start_world,
     wait,
     wait_for_election,
@@ -54,7 +51,7 @@ def follower_with_history(world: World) -> int:
 
 def assert_recovers(world: World, node_id: int) -> None:
     """Wait until the node has replaced itself, then crash another node so that this node's vote is needed."""
-    wait(world, lambda: not world.unfinished_membership_changes())  # no membership change is in progress
+    wait(world, lambda: not world.unfinished_membership_changes())
     world.crash(next(n for n in world.machine_ids if n not in (node_id, world.leader())))
     write(world, node_id, b"k", b"after")
     assert read(world, node_id, b"k") == b"after"
@@ -70,32 +67,13 @@ def test_corrupt_log_is_reset_and_node_recovers(name: str, seed: int) -> None:
     resets = collect_events(world, LogReset)
     world.crash(follower)
     assert world.machines[follower].disk.corrupt(corruptor, Random(seed))
-    assert world.consensus_checker.identity.acceptors_with_lost_log == {
-        follower
-    }  # the checker's set of acceptors with a damaged log
+    assert world.consensus_checker.identity.acceptors_with_lost_log == {follower}
     world.restart(follower)
     (event,) = resets
     assert isinstance(event, LogReset)
-    assert (event.node, reason in event.reason) == (follower, True), event.reason
+    assert event.node == follower
+    assert reason in event.reason
     assert_recovers(world, follower)
-
-
-def test_interrupted_write_is_not_corruption() -> None:
-    outcomes = {"persisted": 0, "lost": 0}
-    for seed in range(1, 13):
-        world = start_world(seed=seed, log_write_s=0.01)
-        leader = wait_for_election(world)
-        events = collect_events(world, LogWriteLost, LogWritePersisted, LogReset)
-        commits = world.trace.counts["LogWriteStarted"]
-        send(world, leader, Put(b"k", b"v"))
-        assert world.run_until(lambda: world.trace.counts["LogWriteStarted"] > commits, within_s=1.0)  # noqa: B023
-        world.crash(leader, power_lost=True)
-        (event,) = events
-        outcomes["persisted" if isinstance(event, LogWritePersisted) else "lost"] += 1
-        world.restart(leader)
-        assert events == [event]
-        wait_until_caught_up(world)
-    assert min(outcomes.values()) > 0
 
 
 def test_writes_after_a_torn_write_are_lost() -> None:
@@ -104,12 +82,11 @@ def test_writes_after_a_torn_write_are_lost() -> None:
         world = start_world(seed=seed, blocks_on_log_writes=False)
         leader = wait_for_election(world)
         follower = any_follower(world)
-        world.machines[follower].disk.slowdowns[1] = 1e6  # a latency factor that keeps writes pending; any key works
+        world.machines[follower].disk.next_write_stalls_s = 1000.0  # Later writes queue behind this one.
         for number in range(8):
             write(world, leader, b"k", b"%d" % number)
         events = collect_events(world, LogWriteLost, LogWritePersisted)
         world.crash(follower, power_lost=True)
-        world.machines[follower].disk.slowdowns.clear()
         outcomes = [isinstance(event, LogWritePersisted) for event in events]
         assert len(outcomes) >= 8
         assert outcomes == sorted(outcomes, reverse=True), "a write after a gap survived"

@@ -60,7 +60,7 @@ def test_violation_reports_seed_and_recent_events() -> None:
     simulation = Simulation(7)
     for _ in range(3000):
         simulation.step()
-    simulation.world.consensus_checker.chosen_end = Slot(0)  # Provoke a violation: the checker forgets what is chosen.
+    simulation.world.consensus_checker.chosen_end = Slot(0)  # The checker forgets which slots a quorum accepted.
     with pytest.raises(InvariantViolation) as caught:
         simulation.run()
     violation = caught.value

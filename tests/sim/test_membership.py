@@ -1,9 +1,8 @@
 """Joins, replacements and removals of simulated nodes: scripted scenarios and short random runs.
 
-*Spares* are empty machines. A replacement keeps the old node's `--id`, but Paxos knows it by a new
-acceptor id, made of that id and a *generation* that counts replacements. A configuration (member list) is numbered
-by its *epoch* and takes effect `reconfig_delay_slots` after it is decided. It is *settled* once a majority of its
-voters has durably applied the log up to that point.
+A replacement keeps the old node's `--id`, but Paxos knows it by a new acceptor id, made of that id and a *generation*
+that counts replacements. A configuration (member list) is numbered by its *epoch*. `world.join(n)` erases machine `n`
+and starts a node on it with `--join`.
 """
 
 import statistics

@@ -1,8 +1,7 @@
 """Scenarios in a simulated cluster: regressions, connection failures, high latency and snapshot recovery.
 
 Two nodes share four connections: in each direction, a *bulk* stream for large messages and a *consensus* stream for the
-rest. `applied_end` is the first slot that a node has not applied, and `first_slot` the start of its log. A node's
-*cache* is the decided slots that it keeps in memory.
+rest. A node's *cache* is the decided slots that it keeps in memory.
 """
 
 from itertools import combinations
@@ -39,7 +38,7 @@ def test_leader_accepts_own_proposals_beyond_cache_size() -> None:
 
 
 def test_follower_with_small_cache_needs_no_retransmission() -> None:
-    """Regression: a follower checked its cache limit before advancing to the commit index carried by the Accept."""
+    """Regression: a follower checked its cache limit before advancing to the `decided_end` carried by the Accept."""
     world = start_world(nodes=3, cached_slots_max=1, inflight_slots_max=1, batch_requests_max=1)
     leader = wait_for_election(world)
     requests = [send(world, leader, Put(b"k", b"%d" % number)) for number in range(8)]
@@ -132,12 +131,11 @@ def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
     old = wait_for_election(world)
     write(world, old, b"k", b"before")
     assert world.run_until(lambda: world.caught_up(world.machine_ids), within_s=1.0)
-    world.machines[old].disk.slowdowns[1] = 1e6  # all disk writes stay pending; 1 is an arbitrary fault id
+    world.machines[old].disk.next_write_stalls_s = 1000.0  # Later writes queue behind this one.
     for number in range(10):
         assert isinstance(write(world, old, b"k", b"%d" % number), PutResponse)
-    world.machines[old].store.commit_to_sqlite()  # to SQLite, so that the applied slots survive the crash
+    world.machines[old].store.commit_to_sqlite()  # so that the applied slots survive the crash
     world.crash(old)
-    world.machines[old].disk.slowdowns.clear()
     other, lagging = (n for n in world.machine_ids if n != old)
     end = Slot(world.state_checker.applied_end(old))
     assert max(world.state_checker.applied_end(n) for n in (other, lagging)) < end

@@ -15,6 +15,7 @@ from kvstore.paxos.types import AcceptorId, PaxosConfig
 from kvstore.sim import FaultKind, Report, Simulation, SimulationConfig
 from kvstore.state.resumable import finish
 from kvstore.state.store import Store
+from tests.sim.helpers import collect_events
 
 _SEEDS = 40
 _TEN_SEEDS = pytest.mark.parametrize(
@@ -93,13 +94,11 @@ def test_shortened_plan_gives_same_trace_prefix() -> None:
     full = Simulation(23)
     plan = full.config.plan
     shortened = Simulation(23, replace(full.config, plan=plan[:5]))
-    observed: list[list[object]] = [[], []]
-    full.trace.subscribe(lambda event: observed[0].append(event) if event.at < plan[5].at else None)
-    shortened.trace.subscribe(lambda event: observed[1].append(event) if event.at < plan[5].at else None)
+    traces = [collect_events(simulation.world) for simulation in (full, shortened)]
     full.run()
     shortened.run()
-    assert observed[0] == observed[1]
-    assert observed[0]
+    expected, actual = ([event for event in trace if event.at < plan[5].at] for trace in traces)
+    assert actual == expected != []
 
 
 @pytest.mark.long

@@ -1,7 +1,6 @@
 """A simulated leader that sends messages to its fastest majority at once, and delays those to the others.
 
-For each read, the leader confirms its leadership with a round of heartbeats. `log_write_s` is the latency of a log
-write.
+For each read, the leader confirms its leadership with a round of heartbeats.
 """
 
 from kvproto.etcd.rpc_pb2 import RangeResponse

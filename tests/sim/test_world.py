@@ -1,8 +1,6 @@
-"""The simulated network, disks, clocks and processes behave like their real counterparts.
+"""The network, disks, clocks and processes of a simulated cluster (`World`) behave like their real counterparts.
 
-A `World` is a simulated cluster. `applied_end` and `state_committed_end` are the first slots that a node has not
-applied and not committed to its SQLite database. The `Commit*` events instead concern writes to its Paxos log. Such a
-write takes about `log_write_s` seconds, and with `blocks_on_log_writes` the node does nothing else meanwhile.
+A node's *log* is its Paxos acceptor log, and its *state* is the SQLite database to which it applies that log.
 """
 
 import pytest
@@ -12,6 +10,7 @@ from kvstore.paxos.effects import Role
 from kvstore.replica.messages import Forward
 from kvstore.sim.engine.events import (
     DropCause,
+    LogReset,
     LogWriteLost,
     LogWritePersisted,
     MessageDelivered,
@@ -137,25 +136,22 @@ def test_committed_state_survives_process_crash() -> None:
     assert read(world, leader, b"k", serializable=True) == b"1"
 
 
-@pytest.mark.parametrize("inline", [True, False])
-def test_pending_write_may_or_may_not_survive_crash(inline: bool) -> None:
-    outcomes = {"lost": 0, "persisted": 0}
-    for seed in range(1, 17):
-        world = start_world(seed=seed, log_write_s=0.05, blocks_on_log_writes=inline)
-        events = collect_events(world)
+@pytest.mark.parametrize("power_lost", [True, False])
+@pytest.mark.parametrize("blocks_on_log_writes", [True, False])
+def test_interrupted_log_write_survives_or_is_lost_but_corrupts_nothing(blocks_on_log_writes, power_lost) -> None:
+    def crash_during_log_write(seed: int) -> type:
+        world = start_world(seed=seed, log_write_s=0.05, blocks_on_log_writes=blocks_on_log_writes)
         leader = wait_for_election(world)
         send(world, leader, Put(b"k", b"1"))
-        start = world.trace.counts["LogWriteStarted"]
-        assert world.run_until(lambda: world.trace.counts["LogWriteStarted"] > start, within_s=5.0)  # noqa: B023
-        world.crash(leader)
-        lost = [e for e in events if isinstance(e, LogWriteLost)]
-        # `reported` is False if the process crashed before the write returned.
-        persisted = [e for e in events if isinstance(e, LogWritePersisted) and e.during_crash]
-        assert bool(lost) != bool(persisted)
-        outcomes["lost" if lost else "persisted"] += 1
+        wait(world, lambda: bool(world.machines[leader].disk.pending_writes))
+        events = collect_events(world, LogWriteLost, LogWritePersisted, LogReset)
+        world.crash(leader, power_lost=power_lost)
         world.restart(leader)
+        (event,) = events
         wait_until_caught_up(world)
-    assert min(outcomes.values()) > 0
+        return type(event)
+
+    assert {crash_during_log_write(seed) for seed in range(1, 13)} == {LogWriteLost, LogWritePersisted}
 
 
 # These few writes cause no log truncation, so test_scenarios.py covers that failpoint.
@@ -212,11 +208,10 @@ def test_duplicated_forward_is_applied_once() -> None:
     fault_id = 1
     for sender, to in world.network.links:
         world.network.add_fault(fault_id, sender, to, LinkFault(duplicate=1.0))
-    duplicates: list[type] = []
-    world.trace.subscribe(lambda e: duplicates.append(type(e.message)) if isinstance(e, MessageDuplicated) else None)
+    duplicates = collect_events(world, MessageDuplicated)
     for number in range(10):
         write(world, follower, b"k", b"%d" % number)
-    assert duplicates.count(Forward) >= 10
+    assert sum(isinstance(event.message, Forward) for event in duplicates) >= 10
     reply = call(world, other, Range(b"k"))
     assert isinstance(reply, RangeResponse)
     assert [(kv.value, kv.version) for kv in reply.kvs] == [(b"9", 10)]

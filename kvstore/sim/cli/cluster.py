@@ -34,14 +34,16 @@ def make_trace_config(nodes: int) -> WorldConfig:
 class ScriptedCluster:
     """A simulated cluster (`World`) under a script's control.
 
-    `echo` prints the trace as it grows, and `heartbeats` includes in it the heartbeats that have no effect.
+    `echo` prints the trace as it grows. An idle heartbeat is one that has no effect.
     """
 
-    def __init__(self, seed: int, config: WorldConfig, *, echo: bool = False, heartbeats: bool = False) -> None:
+    def __init__(
+        self, seed: int, config: WorldConfig, *, echo: bool = False, show_idle_heartbeats: bool = False
+    ) -> None:
         self.seed = seed
         self.world = World(seed, config)
         self.recording = Recording(self.world.machine_ids, self.world.consensus_checker.configuration_at)
-        self.trace = TextTrace(self.recording, echo=echo, heartbeats=heartbeats)
+        self.trace = TextTrace(self.recording, echo=echo, show_idle_heartbeats=show_idle_heartbeats)
         self._in_setup = False
         self._setup_slots = 0
         self._partitions = 0
@@ -58,7 +60,7 @@ class ScriptedCluster:
         links = len(self.world.initial_members) * (len(self.world.initial_members) - 1)
         self.wait_for("all nodes to connect", lambda: self.world.trace.counts["LinkUp"] == links)
         self.campaign(leader)
-        self.settle(f"node {leader} to become leader", lambda: self.role(leader) is Role.LEADER)
+        self.wait_until_stable(f"node {leader} to become leader", lambda: self.role(leader) is Role.LEADER)
         for node in self.world.initial_members:
             self._open_session(node)
 
@@ -90,9 +92,9 @@ class ScriptedCluster:
         self.world.trace.subscribe(lambda event: matches.append(event) if predicate(event) else None)
         self.wait_for(description, lambda: bool(matches))
 
-    def settle(self, description: str, condition: Callable[[], bool] = lambda: True) -> None:
+    def wait_until_stable(self, description: str, condition: Callable[[], bool] = lambda: True) -> None:
         """Run until `condition` holds and all running nodes follow one leader and have applied every decided slot."""
-        self.wait_for(description, lambda: condition() and self._is_settled())
+        self.wait_for(description, lambda: condition() and self._is_stable())
 
     def role(self, node: int) -> Role | None:
         """Return the role of `node`, or None if it is not running."""
@@ -138,7 +140,7 @@ class ScriptedCluster:
         if not self._in_setup:
             self.trace.flush()
 
-    def _is_settled(self) -> bool:
+    def _is_stable(self) -> bool:
         leader = self.world.leader()
         machines = [p for p in self.world.machines.values() if p.state is ProcessState.RUNNING]
         return (
@@ -155,7 +157,9 @@ class ScriptedCluster:
         machine.run_on_replica(lambda replica, _now: request_ids.append(replica.write(entry)))
         self.wait_for("the write to be queued", lambda: bool(request_ids))
         machine.run_on_replica(lambda replica, _now: replica.cancel_write(request_ids[0]))
-        self.settle(f"node {node} to open a session", lambda: self.world.consensus_checker.decided_end > slot)
+        self.wait_until_stable(
+            f"node {node} to open a session", lambda: self.world.consensus_checker.decided_end > slot
+        )
 
 
 def _put_with_failover(client: Client, nodes: Sequence[int], put: Put, timeout_s: float) -> Script:

@@ -115,9 +115,9 @@ class GraphResult:
 
 def check_graph(graph: Graph, seed: int) -> GraphResult:
     """Partition a cluster according to `graph` and check that writes succeed exactly if a node is quorum-connected."""
-    config = WorldConfig(nodes=graph.nodes, heartbeat_s=0.1, election_timeout_s=0.5, latency_s=0.001, log_write_s=0.001)
+    config = WorldConfig(nodes=graph.nodes, election_timeout_s=0.5)
     cluster = ScriptedCluster(seed, config)
-    world, bound_s, quorum_nodes = cluster.world, config.recovery_timeout_s, graph.quorum_connected
+    world, timeout_s, quorum_nodes = cluster.world, config.recovery_timeout_s, graph.quorum_connected
     first_write_s, setup_elections, error = None, 0, ""
     try:
         cluster.start_with_leader(_LEADER)
@@ -132,15 +132,15 @@ def check_graph(graph: Graph, seed: int) -> GraphResult:
             if not quorum_nodes:
                 error = "a write succeeded although no node is quorum-connected"
             else:
-                world.run_for(bound_s / 2)  # The cluster must also stay available after an idle period.
+                world.run_for(timeout_s / 2)  # The cluster must also stay available after an idle period.
                 if not _try_write(world, "later", quorum_nodes):
-                    error = f"the first write succeeded, but a second one timed out after {bound_s:g} s"
+                    error = f"the first write succeeded, but a second one timed out after {timeout_s:g} s"
         elif quorum_nodes:
-            error = f"no progress in {bound_s:g} s although nodes {quorum_nodes} are quorum-connected"
+            error = f"no progress in {timeout_s:g} s although nodes {quorum_nodes} are quorum-connected"
         world.check_histories()
     except InvariantViolation as violation:
         error = str(violation)
-    return GraphResult(graph, first_write_s, bound_s, len(cluster.recording.leader_ballots) - setup_elections, error)
+    return GraphResult(graph, first_write_s, timeout_s, len(cluster.recording.leader_ballots) - setup_elections, error)
 
 
 def _write_while_isolated(cluster: ScriptedCluster, isolated_nodes: tuple[int, ...]) -> None:
@@ -156,7 +156,7 @@ def _try_write(world: World, client_prefix: str, nodes: Iterable[int]) -> bool:
     clients = []
     for node in nodes:
         client = world.add_client(f"{client_prefix}{node}")
-        # The probe retries on timeout, because a write forwarded over a blocked link is lost silently.
+        # The client retries on timeout, because a write forwarded over a blocked link is lost silently.
         client.run(write_until_success(client, node, timeout_s=world.config.election_timeout_s))
         clients.append(client)
     return world.run_until(lambda: any(client.done for client in clients), within_s=world.config.recovery_timeout_s)

@@ -1,12 +1,12 @@
 """`kv-sim run`: runs rounds of writes or a named scenario, and prints the message trace and a summary.
 
-A slot (log position) is *chosen* once a majority has accepted its value in one ballot, and *decided* by each node that
-learns this. A *script* is the function that drives the simulated cluster through the writes or the scenario.
-In a *round of writes*, each proposer writes once; this is unrelated to a ballot's round.
+A *script* is the function that drives the simulated cluster through the writes or the scenario. In a *round of writes*,
+each proposer writes once; this is unrelated to a ballot's round. A value is *chosen* once a quorum has accepted it in
+one ballot, even if no node knows that yet.
 """
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
@@ -34,7 +34,7 @@ _RENDERERS: Final[dict[str, Callable[[Recording, str], str]]] = {
 
 @dataclass(frozen=True, slots=True)
 class LogRow:
-    """A chosen slot, with the ballot in which it was first chosen and the nodes that know it is decided."""
+    """A chosen slot, with the ballot in which it was first chosen and the nodes that have decided it."""
 
     slot: int
     ballot: str
@@ -87,22 +87,10 @@ def run_script(cluster: ScriptedCluster, script: Callable[[ScriptedCluster], Non
     except InvariantViolation as error:
         violation = error
     cluster.trace.flush(final=True)
-    rows = []
-    for slot, value in sorted(world.consensus_checker.chosen.items()):
-        nodes = tuple(
-            sorted(
-                {
-                    world.consensus_checker.identity.machine_of(n)
-                    for n, log in world.consensus_checker.logs.items()
-                    if slot in log
-                }
-            )
-        )
-        rows.append(LogRow(slot, str(recording.chosen_ballots.get(slot, "")), format_value(value), nodes))
     return RunResult(
         seed=cluster.seed,
         trace=tuple(cluster.trace.lines),
-        log=tuple(rows),
+        log=tuple(_log_rows(cluster)),
         invariant=violation.invariant if violation else "",
         detail=violation.detail if violation else "",
         last_events=str(violation) if violation else "",
@@ -115,6 +103,14 @@ def run_script(cluster: ScriptedCluster, script: Callable[[ScriptedCluster], Non
         leader_ballots=tuple(recording.leader_ballots),
         simulated_s=world.scheduler.now,
     )
+
+
+def _log_rows(cluster: ScriptedCluster) -> Iterator[LogRow]:
+    checker = cluster.world.consensus_checker
+    for slot, value in sorted(checker.chosen.items()):
+        decided_by = {checker.identity.machine_of(acceptor) for acceptor, log in checker.logs.items() if slot in log}
+        ballot = cluster.recording.chosen_ballots.get(slot, "")
+        yield LogRow(slot, str(ballot), format_value(value), tuple(sorted(decided_by)))
 
 
 @click.command(
@@ -137,7 +133,7 @@ Examples:
 )
 @common.faults_option("none")
 @click.option("--scenario", type=click.Choice(list(SCENARIOS)), help="Run a scripted scenario instead of rounds.")
-@click.option("--heartbeats", is_flag=True, help="Also print heartbeats that have no effect.")
+@click.option("--heartbeats", "show_idle_heartbeats", is_flag=True, help="Also print heartbeats that have no effect.")
 @click.option(
     "--diagram",
     type=click.Path(path_type=Path, dir_okay=False, writable=True),
@@ -156,7 +152,7 @@ def run(
     proposers: int,
     faults: tuple[FaultKind, ...],
     scenario: str | None,
-    heartbeats: bool,
+    show_idle_heartbeats: bool,
     diagram: Path | None,
     quiet: bool,
     output: str,
@@ -188,7 +184,7 @@ def run(
     echo = not quiet and output == "text"
     if echo:
         click.secho(HEADING, bold=True)
-    cluster = ScriptedCluster(seed, config, echo=echo, heartbeats=heartbeats)
+    cluster = ScriptedCluster(seed, config, echo=echo, show_idle_heartbeats=show_idle_heartbeats)
     result = run_script(cluster, script)
     if echo:
         click.echo()

@@ -3,8 +3,8 @@
 A scenario waits for a precise event, such as a persisted acceptance, before it injects a fault. It therefore works with
 any seed; the seed only affects timing, such as which node campaigns first.
 
-A value is *chosen* once a quorum has accepted it, and *decided* once a node knows that. `cluster.settle` waits for its
-condition, and for all running nodes to follow one leader and apply every decided slot.
+A value is *chosen* once a quorum has accepted it, even if no node knows that yet. The cluster is *stable* when all
+running nodes follow one leader and have applied every decided slot.
 """
 
 from collections.abc import Callable
@@ -58,7 +58,7 @@ class WriteRounds:
         nemesis.start()
         for number in range(1, self.rounds + 1):
             if not self.faults:
-                cluster.settle("a stable leader")
+                cluster.wait_until_stable("a stable leader")
             self._run_round(cluster, number, rng)
             if self.faults:
                 world.run_for(max(0.0, number * world.config.election_timeout_s - world.scheduler.now))
@@ -72,7 +72,7 @@ class WriteRounds:
                 lambda: not world.unfinished_membership_changes(),
                 timeout_s=3 * world.config.recovery_timeout_s,
             )
-        cluster.settle("all nodes to catch up")
+        cluster.wait_until_stable("all nodes to catch up")
 
     def _run_round(self, cluster: ScriptedCluster, number: int, rng: Random) -> None:
         world = cluster.world
@@ -105,15 +105,15 @@ class WriteRounds:
 def _run_clean(cluster: ScriptedCluster) -> None:
     """Show one election and two writes, without faults."""
     cluster.world.start()
-    cluster.settle("a leader")
+    cluster.wait_until_stable("a leader")
     leader = cluster.world.leader()
     assert leader is not None
     cluster.recording.add_note("Phase 1 is complete. A client writes to the leader.")
     cluster.put("alice", leader, "x", "1")
-    cluster.settle("the first write", cluster.clients_done)
+    cluster.wait_until_stable("the first write", cluster.clients_done)
     cluster.recording.add_note("Each further write needs only phase 2.")
     cluster.put("alice", leader, "x", "2")
-    cluster.settle("the second write", cluster.clients_done)
+    cluster.wait_until_stable("the second write", cluster.clients_done)
 
 
 def _run_duel(cluster: ScriptedCluster) -> None:
@@ -132,7 +132,7 @@ def _run_duel(cluster: ScriptedCluster) -> None:
     preempt(3, "bob")
     preempt(2)
     cluster.recording.add_note("The forced campaigns end. A preempted node now backs off for a random time.")
-    cluster.settle("both writes", cluster.clients_done)
+    cluster.wait_until_stable("both writes", cluster.clients_done)
 
 
 def _run_leader_crash(cluster: ScriptedCluster) -> None:
@@ -143,7 +143,7 @@ def _run_leader_crash(cluster: ScriptedCluster) -> None:
     _wait_for_record(cluster, AcceptRecord, nodes=(2, 3), proposer=1)
     cluster.world.crash(1)
     cluster.recording.add_note("The value may be chosen, but no running node knows. The next leader must recover it.")
-    cluster.settle("a new leader to decide the slot", lambda: cluster.has_decided(slots=1))
+    cluster.wait_until_stable("a new leader to decide the slot", lambda: cluster.has_decided(slots=1))
     _restart_and_catch_up(cluster, 1)
 
 
@@ -159,7 +159,7 @@ def _run_adoption(cluster: ScriptedCluster) -> None:
     cluster.heal()
     cluster.recording.add_note("Node 2 becomes leader with node 3's promise. Neither has seen alice's value.")
     cluster.campaign(2)
-    cluster.settle("node 2 to become leader", lambda: cluster.role(2) is Role.LEADER)
+    cluster.wait_until_stable("node 2 to become leader", lambda: cluster.role(2) is Role.LEADER)
     cluster.recording.add_note("Only node 2 accepts bob's value for the same slot. Then nodes 2 and 3 crash.")
     cluster.partition("node 2 cannot send to node 3", [(2, 3)])
     cluster.put("bob", 2, "x", "bob")
@@ -172,7 +172,7 @@ def _run_adoption(cluster: ScriptedCluster) -> None:
     world.restart(2)
     cluster.wait_for("nodes 1 and 2 to connect", lambda: world.network.is_connected(*world.machine_ids[:2]))
     cluster.campaign(1)
-    cluster.settle("the slot to be decided", lambda: cluster.has_decided(slots=1))
+    cluster.wait_until_stable("the slot to be decided", lambda: cluster.has_decided(slots=1))
     _restart_and_catch_up(cluster, 3)
 
 
@@ -190,7 +190,7 @@ def _run_gap(cluster: ScriptedCluster) -> None:
     _wait_for_record(cluster, AcceptRecord, nodes=(2, 3), proposer=1)
     cluster.world.crash(1)
     cluster.recording.add_note("Only the second slot reached a follower, so the log has a gap.")
-    cluster.settle("a new leader to fill the gap", lambda: cluster.has_decided(slots=2))
+    cluster.wait_until_stable("a new leader to fill the gap", lambda: cluster.has_decided(slots=2))
     _restart_and_catch_up(cluster, 1)
 
 
@@ -208,7 +208,7 @@ def _run_partition(cluster: ScriptedCluster) -> None:
     cluster.wait_for("node 1 to step down", lambda: cluster.role(1) is not Role.LEADER)
     cluster.recording.add_note("The partition heals. Node 1 catches up and retries alice's write.")
     cluster.heal()
-    cluster.settle("alice's write", cluster.clients_done)
+    cluster.wait_until_stable("alice's write", cluster.clients_done)
 
 
 def _run_reconfiguration(cluster: ScriptedCluster) -> None:
@@ -219,13 +219,15 @@ def _run_reconfiguration(cluster: ScriptedCluster) -> None:
     world.join(4)
     cluster.wait_for("node 4 to be admitted", lambda: cluster.role(4) is not None)
     cluster.recording.add_note("Node 4 is a learner. The leader promotes it once it has caught up.")
-    cluster.settle("node 4 to be promoted", lambda: not world.unfinished_membership_changes())
+    cluster.wait_until_stable("node 4 to be promoted", lambda: not world.unfinished_membership_changes())
     cluster.recording.add_note("A quorum is now three of four. Node 1, the leader, is asked to remove itself.")
     world.change_membership(1, RemoveMember(NodeId(1)))
-    cluster.settle("node 1 to exit", lambda: cluster.role(1) is None and not world.unfinished_membership_changes())
+    cluster.wait_until_stable(
+        "node 1 to exit", lambda: cluster.role(1) is None and not world.unfinished_membership_changes()
+    )
     cluster.recording.add_note("Nodes 2, 3 and 4 continue without it.")
     cluster.put("alice", 4, "x", "1")
-    cluster.settle("the write", cluster.clients_done)
+    cluster.wait_until_stable("the write", cluster.clients_done)
 
 
 def _wait_for_record(
@@ -247,7 +249,9 @@ def _wait_for_record(
 def _restart_and_catch_up(cluster: ScriptedCluster, node: int) -> None:
     cluster.recording.add_note(f"Node {node} restarts and catches up.")
     cluster.world.restart(node)
-    cluster.settle(f"node {node} to catch up", lambda: cluster.clients_done() and cluster.role(node) is not None)
+    cluster.wait_until_stable(
+        f"node {node} to catch up", lambda: cluster.clients_done() and cluster.role(node) is not None
+    )
 
 
 SCENARIOS: Final = {

@@ -1,6 +1,6 @@
 """Derives changes of acceptor state from simulator events. The HTML diagram replays them up to the selected step.
 
-Promises and log entries count once they are on disk. A slot is a position in the replicated log.
+Promises and log entries count once they are on disk.
 """
 
 from typing import Required, TypedDict
@@ -18,7 +18,7 @@ class StateChange(TypedDict, total=False):
     role: str
     is_paused: bool
     promised: str
-    applied_end: int  # the first slot that the node has not applied
+    applied_end: int
     entry: tuple[int, str, str]  # the slot, ballot and value to store
     decided: tuple[int, str]  # a slot and its value, which a node may apply before its own log has it
     snapshot_end: int  # a snapshot supersedes the entries below this slot
@@ -32,7 +32,7 @@ def state_changes(event: events.Event) -> list[StateChange]:
                 StateChange(node=node, acceptor=event.acceptor, role="follower", is_paused=False),
                 StateChange(node=node, promised=str(event.promised), applied_end=event.decided_end),
             ]
-        case events.LogWritePersisted(node=node):  # a write to the node's log has reached its disk
+        case events.LogWritePersisted(node=node):
             return [
                 StateChange(node=node, promised=str(record.ballot))
                 if isinstance(record, PromiseRecord)

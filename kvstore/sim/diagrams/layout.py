@@ -10,14 +10,14 @@ from dataclasses import dataclass
 from textwrap import wrap
 from typing import Final
 
-from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Mark, MarkKind, Participant, Point, Recording
+from kvstore.sim.diagrams.recording import Arrow, FaultSpan, Mark, MarkKind, Participant, Recording, TimelinePoint
 
-NODE_PX: Final = 228
+NODE_COLUMN_PX: Final = 228
 TOP_PX: Final = 64
 CHAR_PX: Final = 6.7
 LINE_PX: Final = 15
 
-_CLIENT_PX: Final = 134
+_CLIENT_COLUMN_PX: Final = 134
 _LEFT_PX: Final = 126
 _MARGIN_PX: Final = 13  # between a lifeline and a label
 _GAP_PX: Final = 7  # between labels
@@ -59,7 +59,7 @@ class Label:
 class Placement:
     """The position of an event. An arrow runs from `from_y` to `y`; a fault is placed at both its ends."""
 
-    point: Point
+    point: TimelinePoint
     label: Label
     y: float
     from_y: float
@@ -81,17 +81,17 @@ class Layout:
 
     Attributes:
         placements: The items from top to bottom, excluding idle heartbeats (those without any effect).
-        breaks: The (y, duration in seconds) of each compressed idle period.
+        compressed_periods: The (y, duration in seconds) of each compressed idle period.
     """
 
     def __init__(self, recording: Recording) -> None:
         self.recording = recording
         self.participants = [*recording.clients, *recording.nodes]
         self.placements: list[Placement] = []
-        self.breaks: list[tuple[float, float]] = []
+        self.compressed_periods: list[tuple[float, float]] = []
         self._times: list[float] = []
         self._ys: list[float] = []
-        self.width = self.x(self.participants[-1]) + NODE_PX
+        self.width = self.x(self.participants[-1]) + NODE_COLUMN_PX
         self._place_items()
         self.height = max([TOP_PX, *self._ys, *(p.label.top + p.label.height for p in self.placements)]) + 50
 
@@ -99,7 +99,7 @@ class Layout:
         """Return the horizontal position of a lifeline. Clients are spaced more closely than nodes."""
         index = self.participants.index(participant)
         client_columns = min(index, len(self.recording.clients))
-        return _LEFT_PX + _CLIENT_PX * client_columns + NODE_PX * (index - client_columns)
+        return _LEFT_PX + _CLIENT_COLUMN_PX * client_columns + NODE_COLUMN_PX * (index - client_columns)
 
     def y(self, time: float) -> float:
         """Return the vertical position of a simulated time, interpolating between placed items."""
@@ -114,7 +114,7 @@ class Layout:
         fraction = (time - self._times[before]) / (self._times[after] - self._times[before])
         return self._ys[before] + fraction * (self._ys[after] - self._ys[before])
 
-    def _make_label(self, point: Point) -> tuple[Label, range]:
+    def _make_label(self, point: TimelinePoint) -> tuple[Label, range]:
         """Return a point's label and the columns that it occupies. Column i is to the right of lifeline i."""
         index, count, is_right_aligned = self.participants.index, 1, False
         match item := point.item:
@@ -151,7 +151,7 @@ class Layout:
                 continue
             elapsed_s = at - self._times[-1] if self._times else 0.0
             if elapsed_s * _PX_PER_S > 3 * _IDLE_MAX_PX:
-                self.breaks.append((y + _IDLE_MAX_PX / 2, elapsed_s))
+                self.compressed_periods.append((y + _IDLE_MAX_PX / 2, elapsed_s))
             y += min(elapsed_s * _PX_PER_S, _IDLE_MAX_PX)
             if isinstance(item, Arrow) and not point.is_end:
                 crossed = range(*sorted(map(self.participants.index, (item.sender, item.to))))

@@ -38,18 +38,15 @@ Participant = str  # A node id such as "1", or a client name such as "alice".
 
 
 class MarkKind(enum.Enum):
-    """The state change that a mark shows.
-
-    CHOSEN is an acceptance that completes a quorum, which no node knows yet. DECIDED is a node applying slots that it
-    knows to be chosen. LEARNED is a node storing a chosen value from a peer. Membership requests and their answers are
-    also drawn as LEARNED, and snapshot installations as RESUMED.
-    """
+    """The state change that a mark shows."""
 
     PROMISED = enum.auto()
     ACCEPTED = enum.auto()
-    CHOSEN = enum.auto()
-    LEARNED = enum.auto()
-    DECIDED = enum.auto()
+    COMPLETED_QUORUM = enum.auto()  # This acceptance makes the value *chosen*, although no node knows that yet.
+    COPIED_FROM_PEER = enum.auto()  # The node stores a decided value that it had missed.
+    APPLIED = enum.auto()
+    SNAPSHOT_INSTALLED = enum.auto()
+    MEMBERSHIP_REQUEST = enum.auto()
     CANDIDATE = enum.auto()
     LEADER = enum.auto()
     FOLLOWER = enum.auto()
@@ -118,13 +115,13 @@ class FaultSpan:
 Item = Arrow | Mark | FaultSpan
 
 
-class Point(NamedTuple):
-    """A mark, or the start or end of an arrow or fault. `changes` counts the state changes up to and including it."""
+class TimelinePoint(NamedTuple):
+    """A mark, or the start or end of an arrow or fault."""
 
     at: float
     item: Item
     is_end: bool
-    changes: int
+    state_change_count: int  # the length of `Recording.state_changes` just after this point
 
 
 class Recording:
@@ -133,7 +130,8 @@ class Recording:
     Attributes:
         timeline: Delivered or dropped arrows, faults, and marks that no message caused, in time order.
         points: Everything that happened, in order, even if it took no simulated time.
-        changes: All changes of acceptor state. The first `initial_changes` of them precede `started_at`.
+        state_changes: All changes of acceptor state. The first `initial_state_change_count` of them precede
+            `started_at`.
         initial_roles: Marks for the nodes that were leader or candidate at `started_at`.
         sent_counts: Number of messages sent, by type.
         drop_counts: Number of messages dropped, by reason.
@@ -148,9 +146,9 @@ class Recording:
         self.marks: list[Mark] = []
         self.faults: list[FaultSpan] = []
         self.timeline: list[Item] = []
-        self.points: list[Point] = []
-        self.changes: list[StateChange] = []
-        self.initial_changes = 0
+        self.points: list[TimelinePoint] = []
+        self.state_changes: list[StateChange] = []
+        self.initial_state_change_count = 0
         self.now = 0.0
         self.started_at = 0.0
         self.initial_roles: list[Mark] = []
@@ -168,7 +166,7 @@ class Recording:
     def record(self, event: Event) -> None:
         """Add a simulator event to the recording."""
         self.now = event.at
-        self.changes += state_changes(event)
+        self.state_changes += state_changes(event)
         match event:
             case events.MessageSent():
                 self._record_send(event.message_id, event)
@@ -181,7 +179,7 @@ class Recording:
             case events.MessageDropped():
                 self.drop_counts[event.cause.value] += 1
                 self._end_arrow(event.message_id, event.cause.value)
-            case events.LogWritePersisted():  # a write to the node's own log is durable
+            case events.LogWritePersisted():
                 for record in event.write.records:
                     self._record_durable(event.node, record)
             case events.LogWriteLost():
@@ -192,7 +190,7 @@ class Recording:
             case events.SlotsApplied():
                 self._record_apply(event.node, event.start, event.end)
             case events.SnapshotInstalled():
-                self._add_mark(event.node, MarkKind.RESUMED, f"installs a snapshot from node {event.source}")
+                self._add_mark(event.node, MarkKind.SNAPSHOT_INSTALLED, f"installs a snapshot from node {event.source}")
             case events.LeadershipChanged():
                 self._record_role_change(event)
             case events.FaultBegan():
@@ -225,7 +223,7 @@ class Recording:
         roles = {mark.node: mark for mark in self.marks if mark.ballot is not None}
         self.initial_roles = [mark for mark in roles.values() if mark.kind in (MarkKind.LEADER, MarkKind.CANDIDATE)]
         self.started_at = self.now
-        self.initial_changes = len(self.changes)
+        self.initial_state_change_count = len(self.state_changes)
         self.points.clear()
         self.arrows.clear()
         self.marks.clear()
@@ -234,13 +232,13 @@ class Recording:
         self._in_flight.clear()
 
     def _add_point(self, item: Item, *, is_end: bool = False) -> None:
-        self.points.append(Point(self.now, item, is_end, len(self.changes)))
+        self.points.append(TimelinePoint(self.now, item, is_end, len(self.state_changes)))
 
     def _record_lifecycle(self, event: Event) -> None:
         match event:
             case events.ProcessStarted():
                 self._acceptors[event.node] = event.acceptor
-                if event.incarnation == 1:  # the node's first start
+                if event.incarnation == 1:
                     return
                 text = f"restarts: promised {event.promised}, applied below {event.decided_end}"
                 self._add_mark(event.node, MarkKind.STARTED, text)
@@ -251,9 +249,11 @@ class Recording:
             case events.ProcessExited():
                 self._add_mark(event.node, MarkKind.CRASHED, f"exits: {event.reason.partition(';')[0]}")
             case events.MembershipChangeRequested():
-                self._add_mark(event.node, MarkKind.LEARNED, f"is asked to {describe_change(event.change)}")
+                self._add_mark(event.node, MarkKind.MEMBERSHIP_REQUEST, f"is asked to {describe_change(event.change)}")
             case events.MembershipChangeAnswered():
-                self._add_mark(event.node, MarkKind.LEARNED, f"answers: {describe_change_outcome(event.outcome)}")
+                self._add_mark(
+                    event.node, MarkKind.MEMBERSHIP_REQUEST, f"answers: {describe_change_outcome(event.outcome)}"
+                )
             case events.ProcessPaused():
                 self._add_mark(event.node, MarkKind.PAUSED, "pauses")
             case events.ProcessResumed():
@@ -309,7 +309,7 @@ class Recording:
                 self._record_accept(node, slot, ballot)
             case LearnRecord(slot):
                 cause = self._find_cause(node, lambda m: isinstance(m, Decided) and slot in (e.slot for e in m.entries))
-                self._add_mark(node, MarkKind.LEARNED, f"learns slot {slot}", cause)
+                self._add_mark(node, MarkKind.COPIED_FROM_PEER, f"learns slot {slot}", cause)
 
     def _record_accept(self, node: MachineId, slot: Slot, ballot: Ballot) -> None:
         voters = self._voters.setdefault((slot, ballot), set())
@@ -317,7 +317,7 @@ class Recording:
         kind, text = MarkKind.ACCEPTED, f"accepts slot {slot} at {ballot}"
         if slot not in self.chosen_ballots and is_quorum(self._configuration_at(slot), voters):
             self.chosen_ballots[slot] = ballot
-            kind, text = MarkKind.CHOSEN, f"{text} (chosen)"
+            kind, text = MarkKind.COMPLETED_QUORUM, f"{text} (chosen)"
         cause = self._find_cause(node, lambda m: isinstance(m, Accept) and (m.slot, m.ballot) == (slot, ballot))
         self._add_mark(node, kind, text, cause)
 
@@ -336,7 +336,7 @@ class Recording:
                     return False
 
         cause = self._find_cause(node, reveals_decision)
-        self._add_mark(node, MarkKind.DECIDED, f"applies {format_slots(start, end)}", cause)
+        self._add_mark(node, MarkKind.APPLIED, f"applies {format_slots(start, end)}", cause)
 
     def _record_role_change(self, event: events.LeadershipChanged) -> None:
         ballot = event.ballot
@@ -357,7 +357,7 @@ class Recording:
             sent, role = self.points[index : index + 2]
             if sent.at != self.now or not isinstance(sent.item, Arrow) or sent.item.sender != str(event.node):
                 break
-            self.points[index : index + 2] = role, sent._replace(changes=role.changes)
+            self.points[index : index + 2] = role, sent._replace(state_change_count=role.state_change_count)
 
     def _find_cause(self, node: MachineId, predicate: Callable[[AnyMessage], bool]) -> Arrow | None:
         """Return the latest matching message delivered to `node` within `CAUSE_WINDOW_S`."""

@@ -4,9 +4,8 @@ Messages are arrows between lifelines, and dropped ones end in a cross. Bars sho
 and symbols show its state changes. The HTML page (`page.html`, `page.css` and `page.js`) adds message filters, and lets
 the reader step through the events with each acceptor's state beside them.
 
-A *mark* is a state change at one node, and an *idle* heartbeat one that had no effect. Coordinates are in pixels.
-A value is *chosen* once a quorum has accepted it, *decided* at a node that knows this, and *learned* by a node that
-stores it, already chosen, from a peer. A *break* is a long idle period that the time axis compresses.
+A *mark* is a state change at one node, and an *idle* heartbeat one that had no effect. Coordinates are in pixels. A
+value is *chosen* once a quorum has accepted it, even if no node knows that yet.
 """
 
 import json
@@ -19,7 +18,7 @@ from kvstore.sim.diagrams.labels import MessageKind
 from kvstore.sim.diagrams.layout import (
     CHAR_PX,
     LINE_PX,
-    NODE_PX,
+    NODE_COLUMN_PX,
     TOP_PX,
     Label,
     Layout,
@@ -45,9 +44,11 @@ _COLORS: Final = {
 _SYMBOLS: Final = {
     MarkKind.PROMISED: ("square", "#0891b2"),
     MarkKind.ACCEPTED: ("square", "#15803d"),
-    MarkKind.CHOSEN: ("star", "#15803d"),
-    MarkKind.LEARNED: ("square", "#0f766e"),
-    MarkKind.DECIDED: ("circle", "#111827"),
+    MarkKind.COMPLETED_QUORUM: ("star", "#15803d"),
+    MarkKind.COPIED_FROM_PEER: ("square", "#0f766e"),
+    MarkKind.APPLIED: ("circle", "#111827"),
+    MarkKind.SNAPSHOT_INSTALLED: ("triangle", "#d97706"),
+    MarkKind.MEMBERSHIP_REQUEST: ("square", "#0f766e"),
     MarkKind.CRASHED: ("cross", "#dc2626"),
     MarkKind.WRITE_LOST: ("cross", "#dc2626"),
     MarkKind.STARTED: ("triangle", "#15803d"),
@@ -59,8 +60,8 @@ _SYMBOLS: Final = {
 _LEGEND_SYMBOLS: Final = {
     "promise persisted": _SYMBOLS[MarkKind.PROMISED],
     "acceptance persisted": _SYMBOLS[MarkKind.ACCEPTED],
-    "value chosen": _SYMBOLS[MarkKind.CHOSEN],
-    "decided and applied": _SYMBOLS[MarkKind.DECIDED],
+    "value chosen": _SYMBOLS[MarkKind.COMPLETED_QUORUM],
+    "decided and applied": _SYMBOLS[MarkKind.APPLIED],
     "crash": _SYMBOLS[MarkKind.CRASHED],
     "restart": _SYMBOLS[MarkKind.STARTED],
     "leader": ("bar", "#fbbf24"),
@@ -144,10 +145,11 @@ def _encode_steps(layout: Layout) -> str:
     """Return the JSON that `page.js` reads, escaped so that no text can end its script element."""
     recording = layout.recording
     hint = "Press → and ← to step through the events, or click one in the diagram."
-    # A step's "changes" is the number of acceptor state changes, in `recording.changes`, that have happened so far.
-    steps = [{"y": 0, "text": hint, "changes": recording.initial_changes}]
-    steps += [{"y": round(p.y), "text": _describe(p), "changes": p.point.changes} for p in layout.placements]
-    return json.dumps({"nodes": recording.nodes, "steps": steps, "changes": recording.changes}).replace("<", "\\u003c")
+    steps = [{"y": 0, "text": hint, "changes": recording.initial_state_change_count}]
+    steps += [{"y": round(p.y), "text": _describe(p), "changes": p.point.state_change_count} for p in layout.placements]
+    return json.dumps({"nodes": recording.nodes, "steps": steps, "changes": recording.state_changes}).replace(
+        "<", "\\u003c"
+    )
 
 
 def _describe(placement: Placement) -> str:
@@ -175,7 +177,8 @@ def _draw_diagram(layout: Layout) -> str:
     parts += [_draw_state_span(layout, span) for span in find_state_spans(recording)]
     parts += [_draw_fault_bar(layout, span, index) for index, span in enumerate(recording.faults)]
     parts += [
-        f'<text class="time" x="78" y="{y + 4:.1f}">+{seconds * 1000:.0f} ms</text>' for y, seconds in layout.breaks
+        f'<text class="time" x="78" y="{y + 4:.1f}">+{seconds * 1000:.0f} ms</text>'
+        for y, seconds in layout.compressed_periods
     ]
     parts += [_draw_idle_heartbeat(layout, arrow) for arrow in recording.arrows if arrow.is_idle_heartbeat]
     steps = list(enumerate(layout.placements, start=1))
@@ -197,9 +200,10 @@ def _draw_annotation(layout: Layout, placement: Placement) -> str:
         case Mark(kind=MarkKind.NOTE):
             return f'<g class="note">{label}</g>'
         case _:
-            symbol = _SYMBOLS.get(item.kind)
-            shape = _draw_symbol(symbol[0], layout.x(item.node), placement.y, symbol[1]) if symbol else ""
-            return f"<title>{escape(_describe(placement))}</title>{shape}{label}"
+            if item.kind in _SYMBOLS:
+                shape, color = _SYMBOLS[item.kind]
+                label = _draw_symbol(shape, layout.x(item.node), placement.y, color) + label
+            return f"<title>{escape(_describe(placement))}</title>{label}"
 
 
 def _draw_label(label: Label) -> str:
@@ -216,7 +220,7 @@ def _draw_arrow(layout: Layout, arrow: Arrow, placement: Placement) -> str:
     direction = 1 if x2 > x1 else -1
     color = _COLORS[arrow.kind]
     if arrow.drop_reason:
-        end = x1 + direction * NODE_PX * 0.62
+        end = x1 + direction * NODE_COLUMN_PX * 0.62
         tail, marker = _draw_symbol("cross", end, placement.y, color), ""
     else:
         end = x2 - 5 * direction
@@ -302,10 +306,10 @@ def _draw_timestamps(layout: Layout) -> list[str]:
     """Draw times in the left margin, skipping those that would overlap."""
     parts: list[str] = []
     last = 0.0
-    break_ys = [y for y, _ in layout.breaks]
+    compressed_ys = [y for y, _ in layout.compressed_periods]
     for placement in layout.placements:
         at = placement.point.at
-        if placement.y < last + 38 or any(abs(placement.y - y) < 14 for y in break_ys):
+        if placement.y < last + 38 or any(abs(placement.y - y) < 14 for y in compressed_ys):
             continue
         last = placement.y
         parts.append(f'<text class="time" x="78" y="{placement.y + 4:.1f}">{at * 1000:.1f} ms</text>')

@@ -35,15 +35,15 @@ class TextTrace:
     Args:
         recording: Source of the timeline.
         echo: Whether to also print each line, in color.
-        heartbeats: Whether to include idle heartbeats (those without any effect).
+        show_idle_heartbeats: Whether to include the heartbeats that have no effect.
     """
 
-    def __init__(self, recording: Recording, *, echo: bool, heartbeats: bool) -> None:
+    def __init__(self, recording: Recording, *, echo: bool, show_idle_heartbeats: bool) -> None:
         self.lines: list[str] = []
         self.hidden_heartbeats = 0
         self._recorder = recording
         self._echo = echo
-        self._heartbeats = heartbeats
+        self._show_idle_heartbeats = show_idle_heartbeats
 
     def flush(self, *, final: bool = False) -> None:
         """Format the new items. Unless `final` is set, hold back those that may still gain effects."""
@@ -52,7 +52,7 @@ class TextTrace:
             item = timeline[index]
             if not final and _timestamp(item) > self._recorder.now - CAUSE_WINDOW_S:
                 return
-            if isinstance(item, Arrow) and item.is_idle_heartbeat and not self._heartbeats:
+            if isinstance(item, Arrow) and item.is_idle_heartbeat and not self._show_idle_heartbeats:
                 self.hidden_heartbeats += 1
                 continue
             line = _format_item(item)

@@ -3,22 +3,30 @@
 from kvproto.command_pb2 import CommandBatch
 
 from kvstore.paxos.durability import AcceptRecord, LogWrite, PromiseRecord, Record
-from kvstore.paxos.messages import Accept, AcceptedEntry, Prepare, Promise
-from kvstore.paxos.types import Ballot, Configuration, NodeId, Payload, Slot, Value, WriteId
+from kvstore.paxos.messages import Accept, AcceptedEntry, Heartbeat, HeartbeatReply, Prepare, Promise
+from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Payload, Slot, Value, WriteId
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.state import StateChecker
 
-NODE_1, NODE_2, NODE_3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
+NODE_1, NODE_2, NODE_3 = NODES = (AcceptorId(1), AcceptorId(2), AcceptorId(3))
 LOW_BALLOT, HIGH_BALLOT = Ballot(round=1, acceptor_id=NODE_1), Ballot(round=2, acceptor_id=NODE_2)
 SLOT_0, SLOT_1 = Slot(0), Slot(1)
 VALUE = Payload(CommandBatch().SerializeToString())
 OTHER_VALUE = Payload(CommandBatch(origin={"acceptor_id": 1}).SerializeToString())
 
 
-def make_promise(ballot: Ballot, *accepted: AcceptedEntry, continues_at: Slot | None = None) -> Promise:
-    """Return the promise of an acceptor that has decided nothing. With `continues_at`, it is only the first part."""
-    return Promise(ballot, SLOT_0, accepted, next_page_start=continues_at, decided_end=SLOT_0, first_slot=SLOT_0)
+def make_promise(ballot: Ballot, *accepted: AcceptedEntry, next_page_start: Slot | None = None) -> Promise:
+    """Return the promise of an acceptor that has decided nothing. With `next_page_start`, it is only the first part."""
+    return Promise(ballot, SLOT_0, accepted, next_page_start=next_page_start, decided_end=SLOT_0, first_slot=SLOT_0)
+
+
+def heartbeat(ballot: Ballot, *, number: int) -> Heartbeat:
+    return Heartbeat(ballot, decided_end=SLOT_0, heartbeat_number=number, sent_at=0.0)
+
+
+def heartbeat_reply(ballot: Ballot, *, number: int, lease_s: float = 0.0) -> HeartbeatReply:
+    return HeartbeatReply(ballot, heartbeat_number=number, sent_at=0.0, decided_end=SLOT_0, lease_s=lease_s)
 
 
 class CheckerHarness:
@@ -34,7 +42,7 @@ class CheckerHarness:
         self.state_checker = StateChecker(self.tracker, NODES, self.consensus)
         self._writes = 0
 
-    def persist(self, node: NodeId, *records: Record) -> None:
+    def persist(self, node: AcceptorId, *records: Record) -> None:
         self._writes += 1
         self.consensus.on_durable(node, LogWrite(WriteId(self._writes), records))
 
@@ -48,7 +56,7 @@ class CheckerHarness:
             self.consensus.on_send(other, promise)
             self.consensus.on_receive(ballot.acceptor_id, other, promise)
 
-    def choose(self, slot: Slot, ballot: Ballot, value: Value) -> None:
+    def accept_by_quorum(self, slot: Slot, ballot: Ballot, value: Value) -> None:
         """Run phase 2 with the votes of nodes 1 and 2."""
         self.consensus.on_send(ballot.acceptor_id, Accept(ballot, slot, value, decided_end=SLOT_0))
         for node in (NODE_1, NODE_2):

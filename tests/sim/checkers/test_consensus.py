@@ -11,7 +11,7 @@ from kvproto.command_pb2 import CommandBatch
 
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord
 from kvstore.paxos.effects import DecidedValue, ReadReady
-from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Heartbeat, HeartbeatReply, Prepare
+from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, HeartbeatReply, Prepare
 from kvstore.paxos.types import Noop, ReadId, Slot
 from kvstore.sim.checkers.invariants import CheckFailed
 from tests.sim.checkers.harness import (
@@ -25,6 +25,8 @@ from tests.sim.checkers.harness import (
     SLOT_1,
     VALUE,
     CheckerHarness,
+    heartbeat,
+    heartbeat_reply,
     make_promise,
 )
 
@@ -48,7 +50,7 @@ def test_detects_send_before_persist(harness: CheckerHarness) -> None:
             harness.consensus.on_send(NODE_3, message)
     for message in (
         Prepare(HIGH_BALLOT, SLOT_0),
-        Heartbeat(HIGH_BALLOT, decided_end=SLOT_0, heartbeat_number=1, sent_at=0.0),
+        heartbeat(HIGH_BALLOT, number=1),
     ):
         with pytest.raises(CheckFailed, match="Persist before send"):
             harness.consensus.on_send(NODE_2, message)
@@ -70,9 +72,7 @@ def test_detects_needless_reset_and_votes_with_corrupt_log(harness: CheckerHarne
     harness.consensus.identity.acceptors_with_lost_log.add(NODE_3)
     harness.consensus.on_start(NODE_3, promised=LOW_BALLOT, decided_end=SLOT_0)
     with pytest.raises(CheckFailed, match="Log integrity"):
-        harness.consensus.on_send(
-            NODE_3, HeartbeatReply(HIGH_BALLOT, heartbeat_number=1, sent_at=0.0, decided_end=SLOT_0)
-        )
+        harness.consensus.on_send(NODE_3, heartbeat_reply(HIGH_BALLOT, number=1))
     harness.consensus.identity.on_log_reset(NODE_3)
 
 
@@ -107,7 +107,7 @@ def test_detects_proposal_without_complete_promises(harness: CheckerHarness) -> 
     harness.persist(NODE_1, PromiseRecord(LOW_BALLOT))
     with pytest.raises(CheckFailed, match="Value selection"):
         harness.consensus.on_send(NODE_1, Accept(LOW_BALLOT, SLOT_0, VALUE, decided_end=SLOT_0))
-    harness.elect(HIGH_BALLOT, make_promise(HIGH_BALLOT, continues_at=SLOT_1))
+    harness.elect(HIGH_BALLOT, make_promise(HIGH_BALLOT, next_page_start=SLOT_1))
     with pytest.raises(CheckFailed, match="Value selection"):
         harness.consensus.on_send(NODE_2, Accept(HIGH_BALLOT, SLOT_0, VALUE, decided_end=SLOT_0))
 
@@ -142,7 +142,7 @@ def test_detects_decision_of_unchosen_value(harness: CheckerHarness) -> None:
             NODE_3, HeartbeatReply(LOW_BALLOT, heartbeat_number=1, sent_at=0.0, decided_end=SLOT_1)
         )
     harness.elect(LOW_BALLOT)
-    harness.choose(SLOT_0, LOW_BALLOT, VALUE)
+    harness.accept_by_quorum(SLOT_0, LOW_BALLOT, VALUE)
     with pytest.raises(CheckFailed, match=r"Agreement: .* chosen: batch "):
         harness.consensus.on_decide(NODE_1, DecidedValue(SLOT_0, OTHER_VALUE, proposal_id=None))
     with pytest.raises(CheckFailed, match="Agreement"):
@@ -152,8 +152,8 @@ def test_detects_decision_of_unchosen_value(harness: CheckerHarness) -> None:
 
 def test_detects_skipped_repeated_or_undecided_slot(harness: CheckerHarness) -> None:
     harness.elect(LOW_BALLOT)
-    harness.choose(SLOT_0, LOW_BALLOT, Noop())
-    harness.choose(SLOT_1, LOW_BALLOT, VALUE)
+    harness.accept_by_quorum(SLOT_0, LOW_BALLOT, Noop())
+    harness.accept_by_quorum(SLOT_1, LOW_BALLOT, VALUE)
     with pytest.raises(CheckFailed, match="Apply order"):
         harness.consensus.on_decide(NODE_1, DecidedValue(SLOT_1, VALUE, proposal_id=None))
     harness.consensus.on_decide(NODE_1, DecidedValue(SLOT_0, Noop(), proposal_id=None))
@@ -165,7 +165,7 @@ def test_detects_skipped_repeated_or_undecided_slot(harness: CheckerHarness) -> 
         harness.state_checker.on_apply(NODE_1, SLOT_0, batch=None, results=[])
     harness = CheckerHarness()
     harness.elect(LOW_BALLOT)
-    harness.choose(SLOT_0, LOW_BALLOT, VALUE)
+    harness.accept_by_quorum(SLOT_0, LOW_BALLOT, VALUE)
     harness.consensus.on_decide(NODE_1, DecidedValue(SLOT_0, VALUE, proposal_id=None))
     with pytest.raises(CheckFailed, match="Apply order"):
         harness.state_checker.on_apply(NODE_1, SLOT_0, batch=None, results=[])
@@ -173,29 +173,23 @@ def test_detects_skipped_repeated_or_undecided_slot(harness: CheckerHarness) -> 
 
 def test_detects_read_confirmed_by_earlier_round(harness: CheckerHarness) -> None:
     harness.elect(LOW_BALLOT)
-    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, heartbeat_number=1, sent_at=0.0))
+    harness.consensus.on_send(NODE_1, heartbeat(LOW_BALLOT, number=1))
     harness.consensus.on_read_index_requested(NODE_1, ReadId(1))
     harness.consensus.on_read_index_requested(NODE_1, ReadId(2))
-    harness.consensus.on_receive(
-        NODE_1, NODE_2, HeartbeatReply(LOW_BALLOT, heartbeat_number=1, sent_at=0.0, decided_end=SLOT_0)
-    )
+    harness.consensus.on_receive(NODE_1, NODE_2, heartbeat_reply(LOW_BALLOT, number=1))
     with pytest.raises(CheckFailed, match="Linearizable reads"):
         harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), previous_decided_end=SLOT_0)
-    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, heartbeat_number=2, sent_at=0.0))
-    harness.consensus.on_receive(
-        NODE_1, NODE_2, HeartbeatReply(LOW_BALLOT, heartbeat_number=2, sent_at=0.0, decided_end=SLOT_0)
-    )
+    harness.consensus.on_send(NODE_1, heartbeat(LOW_BALLOT, number=2))
+    harness.consensus.on_receive(NODE_1, NODE_2, heartbeat_reply(LOW_BALLOT, number=2))
     harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(2), index=SLOT_0), previous_decided_end=SLOT_0)
 
 
 def test_detects_read_confirmed_after_promising_higher_ballot(harness: CheckerHarness) -> None:
     harness.elect(LOW_BALLOT)
-    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, heartbeat_number=1, sent_at=0.0))
+    harness.consensus.on_send(NODE_1, heartbeat(LOW_BALLOT, number=1))
     harness.consensus.on_read_index_requested(NODE_1, ReadId(1))
-    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, heartbeat_number=2, sent_at=0.0))
-    harness.consensus.on_receive(
-        NODE_1, NODE_3, HeartbeatReply(LOW_BALLOT, heartbeat_number=2, sent_at=0.0, decided_end=SLOT_0)
-    )
+    harness.consensus.on_send(NODE_1, heartbeat(LOW_BALLOT, number=2))
+    harness.consensus.on_receive(NODE_1, NODE_3, heartbeat_reply(LOW_BALLOT, number=2))
     harness.persist(NODE_1, PromiseRecord(HIGH_BALLOT))
     with pytest.raises(CheckFailed, match="Linearizable reads"):
         harness.consensus.on_read_ready(NODE_1, ReadReady(ReadId(1), index=SLOT_0), previous_decided_end=SLOT_0)
@@ -203,7 +197,7 @@ def test_detects_read_confirmed_after_promising_higher_ballot(harness: CheckerHa
 
 def test_detects_stale_read(harness: CheckerHarness) -> None:
     harness.elect(LOW_BALLOT)
-    harness.choose(SLOT_0, LOW_BALLOT, VALUE)
+    harness.accept_by_quorum(SLOT_0, LOW_BALLOT, VALUE)
     harness.consensus.on_decide(NODE_2, DecidedValue(SLOT_0, VALUE, proposal_id=None))
     harness.state_checker.on_read_request(NODE_1, request_id=1)
     with pytest.raises(CheckFailed, match="Linearizable reads"):
@@ -235,7 +229,7 @@ def test_detects_proposal_beyond_window(harness: CheckerHarness) -> None:
 
 def test_detects_read_index_below_decided_end(harness: CheckerHarness) -> None:
     harness.elect(LOW_BALLOT)
-    harness.choose(SLOT_0, LOW_BALLOT, VALUE)
+    harness.accept_by_quorum(SLOT_0, LOW_BALLOT, VALUE)
     harness.consensus.on_decide(NODE_2, DecidedValue(SLOT_0, VALUE, proposal_id=None))
     harness.consensus.on_read_index_requested(NODE_1, ReadId(1))
     with pytest.raises(CheckFailed, match="read index 0"):

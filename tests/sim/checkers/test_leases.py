@@ -32,7 +32,7 @@ class LeaseHarness:
         self.checker.on_success(self._calls)
 
     def request(self, lease_id: int = LEASE_ID) -> int:
-        """Report the arrival of a grant or renewal request, and return its call number."""
+        """Report the arrival of a grant or renewal request, and return its call id."""
         self._calls += 1
         self.checker.on_request(self._calls, lease_id)
         return self._calls

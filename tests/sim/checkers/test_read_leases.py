@@ -8,8 +8,8 @@ import pytest
 
 from kvstore.paxos.durability import PromiseRecord
 from kvstore.paxos.effects import ReadReady
-from kvstore.paxos.messages import Heartbeat, HeartbeatReply, Prepare, Transfer
-from kvstore.paxos.types import Ballot, NodeId, ReadId
+from kvstore.paxos.messages import Prepare, Transfer
+from kvstore.paxos.types import AcceptorId, Ballot, ReadId
 from kvstore.sim.checkers.invariants import CheckFailed
 from tests.sim.checkers.harness import (
     HIGH_BALLOT,
@@ -19,6 +19,8 @@ from tests.sim.checkers.harness import (
     NODE_3,
     SLOT_0,
     CheckerHarness,
+    heartbeat,
+    heartbeat_reply,
     make_promise,
 )
 
@@ -32,26 +34,24 @@ def harness() -> CheckerHarness:
     return harness
 
 
-def grant(harness: CheckerHarness, grantor: NodeId, *, ballot: Ballot = LOW_BALLOT, heartbeat_number: int = 1) -> None:
+def grant(harness: CheckerHarness, grantor: AcceptorId, *, ballot: Ballot = LOW_BALLOT) -> None:
     """Exchange a heartbeat and a one-second grant with no delay."""
     leader = ballot.acceptor_id
-    harness.consensus.on_send(
-        leader, Heartbeat(ballot, decided_end=SLOT_0, heartbeat_number=heartbeat_number, sent_at=0.0)
-    )
-    reply = HeartbeatReply(ballot, heartbeat_number=heartbeat_number, sent_at=0.0, decided_end=SLOT_0, lease_s=1.0)
+    harness.consensus.on_send(leader, heartbeat(ballot, number=1))
+    reply = heartbeat_reply(ballot, number=1, lease_s=1.0)
     harness.consensus.on_send(grantor, reply)
     harness.consensus.on_receive(leader, grantor, reply)
 
 
-def serve_read(harness: CheckerHarness, leader: NodeId = NODE_1) -> None:
+def serve_read(harness: CheckerHarness, leader: AcceptorId = NODE_1) -> None:
     """Serve a read immediately, without a heartbeat round."""
     harness.consensus.on_read_index_requested(leader, ReadId(1))
     harness.consensus.on_read_ready(leader, ReadReady(ReadId(1), index=SLOT_0), previous_decided_end=SLOT_0)
 
 
-def promise(harness: CheckerHarness, node_id: NodeId, ballot: Ballot) -> None:
-    harness.persist(node_id, PromiseRecord(ballot))
-    harness.consensus.on_send(node_id, make_promise(ballot))
+def promise(harness: CheckerHarness, acceptor_id: AcceptorId, ballot: Ballot) -> None:
+    harness.persist(acceptor_id, PromiseRecord(ballot))
+    harness.consensus.on_send(acceptor_id, make_promise(ballot))
 
 
 def test_checker_detects_read_after_lease_expiry(harness: CheckerHarness) -> None:
@@ -65,14 +65,12 @@ def test_checker_detects_read_after_lease_expiry(harness: CheckerHarness) -> Non
 
 def test_checker_ignores_delayed_and_lost_grants(harness: CheckerHarness) -> None:
     harness.elapsed_s = 1.1
-    late = HeartbeatReply(LOW_BALLOT, heartbeat_number=1, sent_at=0.0, decided_end=SLOT_0, lease_s=1.0)
+    late = heartbeat_reply(LOW_BALLOT, number=1, lease_s=1.0)
     harness.consensus.on_receive(NODE_1, NODE_2, late)
     with pytest.raises(CheckFailed, match="Clock independence"):
         serve_read(harness)
-    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, heartbeat_number=2, sent_at=0.0))
-    harness.consensus.on_send(
-        NODE_2, HeartbeatReply(LOW_BALLOT, heartbeat_number=2, sent_at=0.0, decided_end=SLOT_0, lease_s=1.0)
-    )  # Never delivered.
+    harness.consensus.on_send(NODE_1, heartbeat(LOW_BALLOT, number=2))
+    harness.consensus.on_send(NODE_2, heartbeat_reply(LOW_BALLOT, number=2, lease_s=1.0))  # Never delivered.
     with pytest.raises(CheckFailed, match="Clock independence"):
         serve_read(harness)
 
@@ -116,6 +114,6 @@ def test_checker_enforces_older_grant_after_newer_one(harness: CheckerHarness) -
 def test_checker_detects_unconfirmed_read_without_grants() -> None:
     harness = CheckerHarness()
     harness.elect(LOW_BALLOT)
-    harness.consensus.on_send(NODE_1, Heartbeat(LOW_BALLOT, decided_end=SLOT_0, heartbeat_number=1, sent_at=0.0))
+    harness.consensus.on_send(NODE_1, heartbeat(LOW_BALLOT, number=1))
     with pytest.raises(CheckFailed, match="Linearizable reads"):
         serve_read(harness)

@@ -15,8 +15,7 @@ import pytest
 from kvproto.command_pb2 import CommandBatch, Entry, ExpireSessions, OpenSession
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutRequest, PutResponse
 
-from kvstore.paxos.types import Configuration, NodeId, ReadId, Slot
-from kvstore.sim.checkers.consensus import ConsensusChecker
+from kvstore.paxos.types import ReadId, Slot
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker
 from kvstore.sim.checkers.sessions import SessionModel
 from kvstore.sim.checkers.state import StateChecker
@@ -26,9 +25,9 @@ from kvstore.state.database.tables import RESPONSES, SESSIONS
 from kvstore.state.errors import ResponseEvicted, SessionExpired
 from kvstore.state.limits import StateLimits
 from kvstore.state.results import Rejection, Result, SessionOpened, SessionsExpired
+from tests.sim.checkers.harness import NODE_1, NODE_2, NODES, CheckerHarness
 from tests.sim.helpers import send, start_world, wait, wait_for_election
 
-NODE_1, NODE_2, NODE_3 = NODES = (NodeId(1), NodeId(2), NodeId(3))
 LIMITS = StateLimits(sessions_max=2, responses_per_session_max=2, response_bytes_per_session_max=100)
 OPEN_SESSION = Entry(open_session=OpenSession())
 RESPONSE = PutResponse()
@@ -55,12 +54,7 @@ def model() -> SessionModel:
 
 @pytest.fixture
 def checker() -> StateChecker:
-    tracker = InvariantTracker()
-    initial = Configuration(epoch=1, voters=NODES)
-    consensus = ConsensusChecker(
-        tracker, NODES, initial, reconfig_delay_slots=4, inflight_slots_max=2, elapsed_s=lambda _: 0.0
-    )
-    return StateChecker(tracker, NODES, consensus, LIMITS)
+    return StateChecker(InvariantTracker(), NODES, CheckerHarness().consensus, LIMITS)
 
 
 def test_new_and_retried_requests_must_complete(model: SessionModel) -> None:
@@ -122,24 +116,19 @@ def test_new_session_needs_unused_id(model: SessionModel, result: Result) -> Non
     assert model.apply(1, OPEN_SESSION, result) is not None
 
 
+def apply_first_request(checker: StateChecker) -> None:
+    batch = CommandBatch(entries=[OPEN_SESSION, request(session=1, sequence=1)])
+    checker._check_responses(NODE_1, Slot(0), batch, [SessionOpened(session=1), RESPONSE])
+
+
 def test_checker_detects_premature_eviction(checker: StateChecker) -> None:
-    checker._check_responses(
-        NODE_1,
-        Slot(0),
-        CommandBatch(entries=[OPEN_SESSION, request(session=1, sequence=1)]),
-        [SessionOpened(session=1), RESPONSE],
-    )
+    apply_first_request(checker)
     with pytest.raises(CheckFailed, match="Exactly once: slot 1: request"):
         checker._check_responses(NODE_1, Slot(1), CommandBatch(entries=[request(session=1, sequence=1)]), [EVICTED])
 
 
 def test_checker_detects_needless_unknown_outcome(checker: StateChecker) -> None:
-    checker._check_responses(
-        NODE_1,
-        Slot(0),
-        CommandBatch(entries=[OPEN_SESSION, request(session=1, sequence=1)]),
-        [SessionOpened(session=1), RESPONSE],
-    )
+    apply_first_request(checker)
     checker.on_unknown_outcome(NODE_1, request(session=2, sequence=1))
     with pytest.raises(CheckFailed, match="Exactly once"):
         checker.on_unknown_outcome(NODE_1, request(session=1, sequence=1))

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
+from typing import Any, NamedTuple
 
 import pytest
 from click.testing import CliRunner
@@ -11,37 +12,60 @@ from click.testing import CliRunner
 from kvstore.paxos.messages import AcceptedEntry
 from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.types import Slot
+from kvstore.sim import FaultKind, World
 from kvstore.sim.cli.cluster import ScriptedCluster, make_trace_config
 from kvstore.sim.cli.main import cli
 from kvstore.sim.cli.run import RunResult, run_script
-from kvstore.sim.cli.scenarios import SCENARIOS
+from kvstore.sim.cli.scenarios import SCENARIOS, WriteRounds
+from kvstore.sim.diagrams.recording import Recording
 
 
-def invoke(arguments: str, *, exit_code: int = 0) -> str:
+def kv_sim(arguments: str, *, exit_code: int = 0) -> str:
     """Run `kv-sim` in this process, check its exit code and return its output."""
     result = CliRunner().invoke(cli, arguments, prog_name="kv-sim", catch_exceptions=False)
     assert result.exit_code == exit_code, result.output
     return result.output
 
 
-def invoke_subprocess(arguments: str, **environment: str) -> bytes:
+def kv_sim_subprocess(arguments: str, **environment: str) -> bytes:
     command = [sys.executable, "-m", "kvstore.sim.cli.main", *arguments.split()]
     return subprocess.check_output(command, env={**os.environ, **environment}, timeout=200)
 
 
-def simulate(script: Callable[[ScriptedCluster], None], seed: int, nodes: int = 3) -> tuple[RunResult, ScriptedCluster]:
-    """Run a script and check that it violates no invariant."""
-    config = next((s.config for s in SCENARIOS.values() if s.script is script), make_trace_config(nodes))
-    cluster = ScriptedCluster(seed, config)
+class Run(NamedTuple):
+    result: RunResult
+    world: World
+    recording: Recording
+
+
+def run_scenario(name: str, seed: int | None = None) -> Run:
+    """Run a scenario of the tutorial, by default with its own seed, and check that it violates no invariant."""
+    scenario = SCENARIOS[name]
+    return _run(scenario.script, ScriptedCluster(seed or scenario.seed, scenario.config))
+
+
+def run_write_rounds(*, seed: int, nodes: int = 3, **options: Any) -> Run:
+    """Run the `WriteRounds` script with these options, and check that it violates no invariant."""
+    return _run(WriteRounds(**options), ScriptedCluster(seed, make_trace_config(nodes)))
+
+
+def record(name: str, seed: int | None = None) -> Recording:
+    """Return the recording of a scenario or, for "all-faults", of a busy run with random faults."""
+    if name == "all-faults":
+        return run_write_rounds(rounds=4, proposers=3, faults=tuple(FaultKind), seed=7, nodes=5).recording
+    return run_scenario(name, seed).recording
+
+
+def _run(script: Callable[[ScriptedCluster], None], cluster: ScriptedCluster) -> Run:
     result = run_script(cluster, script)
     assert result.ok, result.last_events
-    return result, cluster
+    return Run(result, cluster.world, cluster.recording)
 
 
 def break_value_selection(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make new leaders propose no-ops instead of the values reported in promises."""
 
     def ignore_value(self: PhaseOne, entry: AcceptedEntry) -> None:
-        self.end_slot = max(self.end_slot, Slot(entry.slot + 1))
+        self.recovered_end = max(self.recovered_end, Slot(entry.slot + 1))
 
     monkeypatch.setattr(PhaseOne, "_adopt", ignore_value)

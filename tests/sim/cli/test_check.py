@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 from kvstore.sim import INVARIANTS
 from kvstore.sim.cli.check import minimize
 from kvstore.sim.cli.common import FAULT_NAMES, parallel_map
-from tests.sim.cli.helpers import break_value_selection, invoke, invoke_subprocess
+from tests.sim.cli.helpers import break_value_selection, kv_sim, kv_sim_subprocess
 
 
 @pytest.mark.slow
 def test_passing_run_reports_coverage() -> None:
-    output = invoke("check --seeds 3 --jobs 1")
+    output = kv_sim("check --seeds 3 --jobs 1")
     for row in (*INVARIANTS, *FAULT_NAMES.values(), "client operations", "leader changes"):
         assert f"│ {row} " in output
     assert "lease reads" in output
@@ -23,7 +23,7 @@ def test_passing_run_reports_coverage() -> None:
 
 @pytest.mark.slow
 def test_result_is_independent_of_job_count() -> None:
-    serial, parallel = (invoke_subprocess(f"check --seeds 2 --nodes 3 --jobs {jobs} -o json") for jobs in (1, 2))
+    serial, parallel = (kv_sim_subprocess(f"check --seeds 2 --nodes 3 --jobs {jobs} -o json") for jobs in (1, 2))
     assert serial == parallel
     assert json.loads(serial)["seeds"] == 2
 
@@ -38,20 +38,20 @@ def test_parallel_map_preserves_order() -> None:
 )
 def test_printed_command_reproduces_violation(monkeypatch: pytest.MonkeyPatch, options: str) -> None:
     break_value_selection(monkeypatch)
-    output = invoke(f"check --seeds 100 --jobs 1 {options}", exit_code=1)
+    output = kv_sim(f"check --seeds 100 --jobs 1 {options}", exit_code=1)
     [headline] = re.findall(r"seed \d+ violates Value selection .*", output)
     command = output.rpartition("To reproduce: kv-sim ")[2]
     if "--minimize" in options:
         assert len(command.split("--plan")[1].split(",")) <= 5
-    assert headline in invoke(command, exit_code=1)
+    assert headline in kv_sim(command, exit_code=1)
     monkeypatch.undo()
-    invoke(command)
+    kv_sim(command)
 
 
 @pytest.mark.slow
 def test_fired_min_fails_on_low_coverage() -> None:
     """`--fired-min` is the number of times that each fault type must occur."""
-    output = invoke("check --seeds 1 --faults crash --nodes 3 --fired-min 1000", exit_code=1)
+    output = kv_sim("check --seeds 1 --faults crash --nodes 3 --fired-min 1000", exit_code=1)
     assert "insufficient coverage: crash fired" in output
 
 

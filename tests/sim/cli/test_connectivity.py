@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.paxos.follower import Follower
 from kvstore.sim.cli.connectivity import NAMED_GRAPHS, Graph, check_graph, drop_isomorphic, generate_graphs, parse_graph
-from tests.sim.cli.helpers import invoke
+from tests.sim.cli.helpers import kv_sim
 
 DISTINCT_GRAPHS = drop_isomorphic(generate_graphs())
 
@@ -53,8 +53,8 @@ def test_named_graph_needs_at_most_one_election(name: str, seed: int) -> None:
 
 
 def test_command_detects_broken_elections(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "quorum-loss, 5 nodes" in invoke("connectivity --graph quorum-loss")
+    assert "quorum-loss, 5 nodes" in kv_sim("connectivity --graph quorum-loss")
     monkeypatch.setattr(Follower, "_campaign_if_pre_vote_won", lambda _self, _now: None)
-    output = invoke("connectivity --graph quorum-loss", exit_code=1)
+    output = kv_sim("connectivity --graph quorum-loss", exit_code=1)
     assert "no progress" in output
     assert "kv-sim connectivity --graph 'quorum-loss' --seed 1" in output

@@ -8,8 +8,7 @@ from playwright.sync_api import expect
 from kvstore.sim.cli.scenarios import SCENARIOS
 from kvstore.sim.diagrams.svg import render_html, render_svg
 from tests.browser import checked_page, chromium
-from tests.sim.cli.helpers import simulate
-from tests.sim.cli.test_diagrams import record
+from tests.sim.cli.helpers import record, run_scenario
 
 pytestmark = pytest.mark.needs("chromium")
 
@@ -33,13 +32,9 @@ def load(page, document: str) -> None:
     page.set_content(document)
 
 
-def run(name: str):
-    return simulate(SCENARIOS[name].script, SCENARIOS[name].seed)
-
-
 @pytest.mark.parametrize("name", [*SCENARIOS, "all-faults"])
 def test_no_label_overlaps_or_is_clipped(page, name):
-    recording = run(name)[1].recording if name in SCENARIOS else record(name)
+    recording = record(name)
     # The HTML page crops the participants' names from the drawing and shows them in a fixed header.
     for render, texts in ((render_svg, "text"), (render_html, "text:not(.participant)")):
         load(page, render(recording, name))
@@ -48,9 +43,9 @@ def test_no_label_overlaps_or_is_clipped(page, name):
 
 def test_stepping_shows_promises_and_logs(page):
     """Nodes 1 and 2 accept different values for one slot, all nodes crash, and a third election picks one value."""
-    result, cluster = run("adoption")
-    cluster.recording.add_note("</script> is only text")
-    load(page, render_html(cluster.recording, "adoption"))
+    result, _, recording = run_scenario("adoption")
+    recording.add_note("</script> is only text")
+    load(page, render_html(recording, "adoption"))
     first_ballot, second_ballot, third_ballot = result.leader_ballots
     promises, logs = page.locator("section b"), page.locator(".log")
     expect(promises).to_have_text([first_ballot] * 3)

@@ -1,6 +1,6 @@
 """The text, Mermaid, SVG and HTML renderings of a `kv-sim` run are complete and legible.
 
-A `Recording` holds the run as arrows (messages) and marks (state changes). An idle arrow is a heartbeat without effect.
+A `Recording` holds the run as arrows (messages) and marks (state changes). An idle heartbeat is one without effect.
 """
 
 import re
@@ -8,26 +8,19 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from kvstore.sim import FaultKind
-from kvstore.sim.cli.scenarios import SCENARIOS, WriteRounds
+from kvstore.sim.cli.scenarios import SCENARIOS
 from kvstore.sim.diagrams.layout import Layout, find_state_spans
 from kvstore.sim.diagrams.mermaid import render_mermaid
 from kvstore.sim.diagrams.recording import Arrow, Mark, Recording
 from kvstore.sim.diagrams.svg import render_html, render_svg
-from tests.sim.cli.helpers import simulate
+from tests.sim.cli.helpers import record, run_write_rounds
 
 SVG_NAMESPACE = "http://www.w3.org/2000/svg"
 
 
-def record(name: str) -> Recording:
-    if name == "all-faults":
-        return simulate(WriteRounds(rounds=4, proposers=3, faults=tuple(FaultKind)), seed=7, nodes=5)[1].recording
-    return simulate(SCENARIOS[name].script, seed=1)[1].recording
-
-
 @pytest.fixture(scope="module", params=[*SCENARIOS, "all-faults"])
 def recording(request: pytest.FixtureRequest) -> Recording:
-    return record(request.param)
+    return record(request.param, seed=1)
 
 
 def test_svg_has_tooltip_for_every_message(recording: Recording) -> None:
@@ -83,15 +76,19 @@ def test_mermaid_has_each_message_once(recording: Recording) -> None:
 
 
 def test_trace_prints_or_counts_every_message() -> None:
-    result, cluster = simulate(WriteRounds(rounds=2), seed=3)
+    result, _, recording = run_write_rounds(rounds=2, seed=3)
     lines = [line for line in result.trace if re.search(r"\d → \d", line)]
-    in_flight = sum(arrow.ended_at is None for arrow in cluster.recording.arrows)
+    in_flight = sum(arrow.ended_at is None for arrow in recording.arrows)
     assert len(lines) + result.hidden_heartbeats + in_flight == sum(result.messages.values())
 
 
 def test_trace_attributes_effects_to_messages() -> None:
-    """Two followers each promise once and accept two slots: the leader's setup entry and the write."""
-    trace = "\n".join(simulate(WriteRounds(rounds=1), seed=1)[0].trace)
+    """Two followers each promise once and accept two slots.
+
+    The first slot opens the session by which the leader's retries are deduplicated, and the second holds the write. The
+    trace marks the acceptance that completes a quorum as "chosen".
+    """
+    trace = "\n".join(run_write_rounds(rounds=1, seed=1).result.trace)
     assert len(re.findall(r"Prepare (\S+) .*promises \1", trace)) == 2
     assert len(re.findall(r"Accept \S+ slot (\d).*accepts slot \1", trace)) == 4
     assert trace.count("(chosen)") == 2

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.sim.cli.scenarios import SCENARIOS
-from tests.sim.cli.helpers import invoke
+from tests.sim.cli.helpers import kv_sim
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs/learn-paxos.md").read_text(encoding="utf-8")
 DIAGRAMS = dict(re.findall(r"\$ kv-sim (.*\.mmd)\n```\n\n```mermaid\n([^`]+)", PAGE))
@@ -24,14 +24,14 @@ def test_page_covers_every_scenario() -> None:
 @pytest.mark.parametrize("arguments", DIAGRAMS)
 def test_diagram_is_current(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: str) -> None:
     monkeypatch.chdir(tmp_path)
-    invoke(arguments)
+    kv_sim(arguments)
     assert Path(arguments.rpartition(" ")[2]).read_text(encoding="utf-8") == DIAGRAMS[arguments]
 
 
 @pytest.mark.parametrize(("arguments", "transcript"), TRANSCRIPTS, ids=[arguments for arguments, _ in TRANSCRIPTS])
 def test_transcript_is_current(arguments: str, transcript: str) -> None:
     """A line of three dots in the page marks omitted output."""
-    output = re.sub(r" +\n", "\n", invoke(arguments))
+    output = re.sub(r" +\n", "\n", kv_sim(arguments))
     for excerpt in transcript.split("...\n"):
         assert excerpt in output
         output = output[output.index(excerpt) + len(excerpt) :]

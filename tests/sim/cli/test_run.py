@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.sim.cli.main import cli
-from tests.sim.cli.helpers import break_value_selection, invoke, invoke_subprocess
+from tests.sim.cli.helpers import break_value_selection, kv_sim, kv_sim_subprocess
 
 
 @pytest.mark.slow
@@ -17,30 +17,30 @@ from tests.sim.cli.helpers import break_value_selection, invoke, invoke_subproce
 @pytest.mark.parametrize("extension", ["html", "svg", "mmd"])
 def test_output_is_independent_of_hash_seed(tmp_path: Path, options: str, extension: str) -> None:
     first, second = tmp_path / f"first.{extension}", tmp_path / f"second.{extension}"
-    output = invoke_subprocess(f"{options} --diagram {first}", PYTHONHASHSEED="0")
-    assert invoke_subprocess(f"{options} --diagram {second}", PYTHONHASHSEED="4711") == output
+    output = kv_sim_subprocess(f"{options} --diagram {first}", PYTHONHASHSEED="0")
+    assert kv_sim_subprocess(f"{options} --diagram {second}", PYTHONHASHSEED="4711") == output
     assert first.read_bytes() == second.read_bytes()
 
 
 def test_run_is_default_subcommand() -> None:
-    assert invoke("--rounds 2") == invoke("run --rounds 2")
+    assert kv_sim("--rounds 2") == kv_sim("run --rounds 2")
 
 
 def test_quiet_omits_trace() -> None:
-    summary = invoke("--rounds 2 --quiet")
-    assert summary in invoke("--rounds 2")
+    summary = kv_sim("--rounds 2 --quiet")
+    assert summary in kv_sim("--rounds 2")
     assert "all invariants held" in summary
     assert "→" not in summary
 
 
 def test_json_output() -> None:
-    result = json.loads(invoke("--rounds 2 -o json"))
+    result = json.loads(kv_sim("--rounds 2 -o json"))
     assert result["ok"] is True
     # Before its first write, a node logs the session by which its retries are deduplicated.
     assert [row["value"] for row in result["log"]] == ["open session", "put round1=alice", "put round2=alice"]
     assert result["messages"]["Accept"] == 3 * 2, "three slots, two followers"
-    assert "\n".join(result["trace"]) in invoke("--rounds 2")
-    assert "trace" not in json.loads(invoke("--rounds 2 -o json -q"))
+    assert "\n".join(result["trace"]) in kv_sim("--rounds 2")
+    assert "trace" not in json.loads(kv_sim("--rounds 2 -o json -q"))
 
 
 @pytest.mark.parametrize(
@@ -62,17 +62,17 @@ def test_json_output() -> None:
     ],
 )
 def test_usage_error(arguments: str, message: str) -> None:
-    assert message in invoke(arguments, exit_code=2)
+    assert message in kv_sim(arguments, exit_code=2)
 
 
 @pytest.mark.parametrize("subcommand", ["", *cli.commands])
 def test_help_has_examples(subcommand: str) -> None:
-    assert "kv-sim" in invoke(f"{subcommand} --help").partition("Examples:")[2]
+    assert "kv-sim" in kv_sim(f"{subcommand} --help").partition("Examples:")[2]
 
 
 def test_violation_is_reported_with_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
     break_value_selection(monkeypatch)
-    output = invoke("--scenario leader-crash", exit_code=1)
+    output = kv_sim("--scenario leader-crash", exit_code=1)
     assert "Value selection violated" in output
-    assert invoke(output.rpartition("To reproduce: kv-sim ")[2], exit_code=1) == output
-    assert json.loads(invoke("--scenario leader-crash -o json", exit_code=1))["invariant"] == "Value selection"
+    assert kv_sim(output.rpartition("To reproduce: kv-sim ")[2], exit_code=1) == output
+    assert json.loads(kv_sim("--scenario leader-crash -o json", exit_code=1))["invariant"] == "Value selection"

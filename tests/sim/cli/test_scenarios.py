@@ -1,6 +1,6 @@
 """The scripts of `kv-sim run` produce the protocol behavior that they are meant to show, across seeds.
 
-In the `WriteRounds` script, each proposer submits one write per round, for its client alice, bob or carol. These rounds
+In `run_write_rounds`, each proposer submits one write per round, for its client alice, bob or carol. These rounds
 are unrelated to the round number in a ballot.
 """
 
@@ -8,17 +8,16 @@ import pytest
 
 from kvstore.sim import FaultKind
 from kvstore.sim.cli.run import RunResult
-from kvstore.sim.cli.scenarios import SCENARIOS, WriteRounds
-from tests.sim.cli.helpers import simulate
+from tests.sim.cli.helpers import run_scenario, run_write_rounds
 
 each_seed = pytest.mark.parametrize("seed", range(1, 9))
 
 
-def run_scenario(name: str, seed: int) -> RunResult:
+def run_to_convergence(name: str, seed: int) -> RunResult:
     """Run a scenario and check that all nodes end with the same log and state."""
-    result, cluster = simulate(SCENARIOS[name].script, seed)
+    result, world, _ = run_scenario(name, seed)
     assert {row.decided_by for row in result.log} == {(1, 2, 3)}
-    assert len({machine.store.state_hash for machine in cluster.world.machines.values()}) == 1
+    assert len({machine.store.state_hash for machine in world.machines.values()}) == 1
     return result
 
 
@@ -29,7 +28,7 @@ def list_commands(result: RunResult) -> list[str]:
 
 @each_seed
 def test_clean_run_needs_one_phase_one(seed: int) -> None:
-    result = run_scenario("clean", seed)
+    result = run_to_convergence("clean", seed)
     assert list_commands(result) == ["put x=1", "put x=2"]
     assert len(result.leader_ballots) == 1
     assert (result.messages["Prepare"], result.messages["Accept"]) == (2, 2 * 3), "two followers, three slots"
@@ -37,23 +36,23 @@ def test_clean_run_needs_one_phase_one(seed: int) -> None:
 
 @each_seed
 def test_reconfiguration_replaces_the_leader_step_by_step(seed: int) -> None:
-    result, cluster = simulate(SCENARIOS["reconfiguration"].script, seed)
+    result, world, _ = run_scenario("reconfiguration", seed)
     steps = [command for command in list_commands(result) if command != "no-op"]
     # + marks a learner.
     assert steps == ["voters 1 2 3 +4", "voters 1 2 3 4", "voters 2 3 4 +1", "voters 2 3 4", "put x=1"]
-    assert cluster.world.up_nodes == [2, 3, 4]
+    assert world.up_nodes == [2, 3, 4]
 
 
 @each_seed
 def test_duel_decides_both_values(seed: int) -> None:
-    result = run_scenario("duel", seed)
+    result = run_to_convergence("duel", seed)
     assert any("Accept " in line and "rejects" in line for line in result.trace)
     assert set(list_commands(result)) == {"put x=2", "put x=3"}
 
 
 @each_seed
 def test_new_leader_recovers_accepted_value(seed: int) -> None:
-    result = run_scenario("leader-crash", seed)
+    result = run_to_convergence("leader-crash", seed)
     assert list_commands(result) == ["put x=1"]
     assert len(result.leader_ballots) >= 2
     assert any("alice" in line and "outcome unknown" in line for line in result.trace)
@@ -61,7 +60,7 @@ def test_new_leader_recovers_accepted_value(seed: int) -> None:
 
 @each_seed
 def test_highest_ballot_value_is_adopted(seed: int) -> None:
-    result = run_scenario("adoption", seed)
+    result = run_to_convergence("adoption", seed)
     # Alice's value was accepted first, in ballot 1.1 (round 1 of node 1).
     assert any("accepts slot 3 at 1.1" in line for line in result.trace)
     assert list_commands(result) == ["put x=bob"]
@@ -69,12 +68,12 @@ def test_highest_ballot_value_is_adopted(seed: int) -> None:
 
 @each_seed
 def test_gap_is_filled_with_noop(seed: int) -> None:
-    assert list_commands(run_scenario("gap", seed)) == ["no-op", "put y=2"]
+    assert list_commands(run_to_convergence("gap", seed)) == ["no-op", "put y=2"]
 
 
 @each_seed
 def test_only_majority_decides_during_partition(seed: int) -> None:
-    result = run_scenario("partition", seed)
+    result = run_to_convergence("partition", seed)
     assert list_commands(result)[0] == "put x=majority"
     during, after = "\n".join(result.trace).split("The partition heals")
     assert "→ bob      OK" in during
@@ -83,7 +82,7 @@ def test_only_majority_decides_during_partition(seed: int) -> None:
 
 
 def test_single_proposer_uses_one_slot_per_round() -> None:
-    result, _ = simulate(WriteRounds(rounds=6), seed=1, nodes=5)
+    result = run_write_rounds(rounds=6, seed=1, nodes=5).result
     assert list_commands(result) == [f"put round{n}=alice" for n in range(1, 7)]
     assert {row.ballot for row in result.log} == set(result.leader_ballots)
     assert result.messages["Accept"] == 4 * 7, "four followers; six writes and one open session"
@@ -93,7 +92,7 @@ def test_single_proposer_uses_one_slot_per_round() -> None:
 
 @pytest.mark.parametrize("seed", range(1, 6))
 def test_competing_proposers_all_commit(seed: int) -> None:
-    result, _ = simulate(WriteRounds(rounds=3, proposers=3), seed)
+    result = run_write_rounds(rounds=3, proposers=3, seed=seed).result
     expected = {f"put round{n}={client}" for n in (1, 2, 3) for client in ("alice", "bob", "carol")}
     assert set(list_commands(result)) - {"no-op"} == expected
     assert len(result.leader_ballots) >= 3
@@ -101,14 +100,14 @@ def test_competing_proposers_all_commit(seed: int) -> None:
 
 @each_seed
 def test_rounds_converge_after_faults(seed: int) -> None:
-    result, cluster = simulate(WriteRounds(rounds=5, proposers=1 + seed % 3, faults=tuple(FaultKind)), seed)
+    result, world, _ = run_write_rounds(rounds=5, proposers=1 + seed % 3, faults=tuple(FaultKind), seed=seed)
     assert result.log
-    assert all(set(row.decided_by) >= set(cluster.world.members()) for row in result.log)
+    assert all(set(row.decided_by) >= set(world.members()) for row in result.log)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", FaultKind)
 def test_only_selected_fault_is_injected(kind: FaultKind) -> None:
-    result, _ = simulate(WriteRounds(rounds=6, faults=(kind,)), seed=2)
+    result = run_write_rounds(rounds=6, faults=(kind,), seed=2).result
     assert set(result.faults) == {kind.value}
     assert any(f"fault        {kind.value}" in line for line in result.trace)

@@ -29,7 +29,7 @@ _TRANSITIONS: Final[dict[MarkKind, tuple[str, tuple[str, ...]]]] = {
     MarkKind.CANDIDATE: ("candidate", ("candidate", "leader")),
     MarkKind.FOLLOWER: ("", ("candidate", "leader")),
     MarkKind.LEADERLESS: ("", ("candidate", "leader")),
-    MarkKind.CRASHED: ("down", ("candidate", "leader", "paused")),
+    MarkKind.CRASHED: ("down", ("candidate", "leader", "paused", "down")),
     MarkKind.STARTED: ("", ("down",)),
     MarkKind.PAUSED: ("paused", ()),
     MarkKind.RESUMED: ("", ("paused",)),

@@ -238,9 +238,10 @@ class Recording:
         match event:
             case events.ProcessStarted():
                 self._acceptors[event.node] = event.acceptor
-                if event.incarnation == 1:
+                if event.at == 0:  # The initial members run from the top of the diagram.
                     return
-                text = f"restarts: promised {event.promised}, applied below {event.decided_end}"
+                verb = "starts" if event.incarnation == 1 else "restarts"
+                text = f"{verb}: promised {event.promised}, applied below {event.decided_end}"
                 self._add_mark(event.node, MarkKind.STARTED, text)
             case events.ProcessCrashed():
                 self._deliveries[str(event.node)].clear()

@@ -8,6 +8,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
+from kvstore.sim.cli.cluster import ScriptedCluster, make_trace_config
 from kvstore.sim.cli.scenarios import SCENARIOS
 from kvstore.sim.diagrams.layout import Layout, find_state_spans
 from kvstore.sim.diagrams.mermaid import render_mermaid
@@ -92,3 +93,16 @@ def test_trace_attributes_effects_to_messages() -> None:
     assert len(re.findall(r"Prepare (\S+) .*promises \1", trace)) == 2
     assert len(re.findall(r"Accept \S+ slot (\d).*accepts slot \1", trace)) == 4
     assert trace.count("(chosen)") == 2
+
+
+@pytest.mark.parametrize("crashes_while_joining", [False, True])
+def test_node_that_rejoins_with_an_empty_disk_is_drawn_as_running(crashes_while_joining: bool) -> None:
+    cluster = ScriptedCluster(seed=1, config=make_trace_config(nodes=3))
+    cluster.start_with_leader(1)
+    cluster.world.join(3, replace=True)
+    if crashes_while_joining:
+        cluster.world.crash(3)
+        cluster.world.restart(3)
+    cluster.wait_until_stable("node 3 to rejoin", lambda: cluster.role(3) is not None)
+    down_until = max(span.until for span in find_state_spans(cluster.recording) if span.state == "down")
+    assert down_until < cluster.recording.now

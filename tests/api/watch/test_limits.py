@@ -227,6 +227,6 @@ def test_compaction_frees_events_and_cached_values():
     finally:
         tracemalloc.stop()
     kept = snapshot.filter_traces(
-        [tracemalloc.Filter(True, "*/watch/events.py"), tracemalloc.Filter(True, "*/state/rows.py")]
+        [tracemalloc.Filter(True, "*/watch/events.py"), tracemalloc.Filter(True, "*/mvcc/history_table.py")]
     )
     assert sum(trace.size for trace in kept.traces) < 3_000_000  # of the 10 MB written

@@ -7,6 +7,8 @@ node of a new cluster is restored from the same backup, and the cluster gets a n
 
 import hashlib
 import os
+import secrets
+import shutil
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing
@@ -23,6 +25,7 @@ from kvstore.state.restore import prepare_for_restore
 from kvstore.state.validation import Interval
 from kvstore.storage.directory import DataDirectory, sync_directory
 
+_SCRATCH_PREFIX: Final = "state.db.restoring-"
 _DIGEST_BYTES: Final = 32
 _PAGE_BYTES: Final = 512  # the size of every SQLite file is a multiple of this
 _BBOLT_MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")  # identifies etcd's database format
@@ -63,11 +66,15 @@ def restore(
     Raises:
         AdminError: If the backup is corrupt, the directory is unusable or the bump is too large.
     """
+    for leftover in data_dir.glob(f"{_SCRATCH_PREFIX}*"):  # from a run that was killed
+        shutil.rmtree(leftover, ignore_errors=True)
     if data_dir.exists() and any(path.name != "lost+found" for path in data_dir.iterdir()):
         raise AdminError(f"{data_dir} is not empty; a restored node needs a new directory")
     directory = DataDirectory(data_dir)
-    incoming = directory.state.with_name("state.db.restoring")
+    scratch = data_dir / f"{_SCRATCH_PREFIX}{secrets.token_hex(8)}"
+    incoming = scratch / "state.db"
     try:
+        scratch.mkdir(mode=0o700)
         with backup.open("rb") as source, incoming.open("xb") as target:
             digest_prefix = _extract_database(source, target, backup, progress)
         with closing(sqlite3.connect(incoming)) as connection:
@@ -92,8 +99,7 @@ def restore(
     except (sqlite3.Error, StateUnusable, UnicodeDecodeError) as error:  # SQLite's message may quote a damaged schema
         raise AdminError(f"{backup} is not a valid backup: {error}") from error
     finally:
-        for leftover in data_dir.glob(incoming.name + "*"):
-            leftover.unlink()
+        shutil.rmtree(scratch, ignore_errors=True)
     return summary
 
 

@@ -11,6 +11,7 @@ from click.testing import CliRunner, Result
 from kvclient import Client, Get, Put, UnknownOutcome
 
 from kvstore.admin import check
+from kvstore.admin.restore import restore
 from kvstore.cli.admin import cli
 from kvstore.testing.cluster import InProcessCluster
 from tests.storage.helpers import flip
@@ -199,6 +200,15 @@ def test_restore_rejects_corrupt_backup(directory: Path, tmp_path: Path) -> None
     assert result.exit_code == 1
     assert "is corrupt: its SHA-256 is" in result.output
     assert not list((tmp_path / "new").iterdir())
+
+
+def test_restore_can_be_repeated_after_it_was_killed(directory: Path, tmp_path: Path) -> None:
+    """A copy of the directory that is taken in the middle of a restore is what SIGKILL would leave."""
+    backup, running, killed = tmp_path / "backup.db", tmp_path / "running", tmp_path / "killed"
+    admin("recover", directory, backup, "--accept-data-loss")
+    restore(backup, running, progress=lambda _bytes: shutil.copytree(running, killed, dirs_exist_ok=True))
+    assert "has 2 keys" in admin("restore", backup, "--data-dir", killed, "--skip-existing").output
+    assert [path.name for path in killed.iterdir()] == ["state.db"]
 
 
 def test_restore_rejects_non_empty_directory(directory: Path, tmp_path: Path) -> None:

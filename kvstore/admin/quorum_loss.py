@@ -28,7 +28,7 @@ from kvstore.replica.applier import member_set
 from kvstore.snapshot.create import copy_state
 from kvstore.state import Store, open_state
 from kvstore.state.apply import decode_batch
-from kvstore.state.errors import StateCorrupt
+from kvstore.state.errors import StateCorrupt, StateUnusable
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory, sync_directory
 from kvstore.storage.errors import StorageError
@@ -66,7 +66,7 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
         How much of the log was applied, and which memberships the node knew.
 
     Raises:
-        AdminError: If the state database is missing or corrupt, or `backup` exists.
+        AdminError: If the state database is missing, corrupt or of an unsupported format, or `backup` exists.
         StorageError: If it cannot be copied.
     """
     state_db = require_file(data_dir, "state.db")
@@ -82,6 +82,8 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
             verify_rows(copy)
         except StateCorrupt as error:
             raise AdminError(f"{state_db} is corrupt ({error}); use another node's directory or a backup") from error
+        except StateUnusable as error:
+            raise AdminError(f"cannot recover from {state_db}: {error}") from error
         write_backup(copy, backup)
     return summary
 

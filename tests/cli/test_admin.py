@@ -192,6 +192,13 @@ def test_unwritable_backup_path_gives_one_line_error(directory: Path, tmp_path: 
     assert result.output.endswith(": No such file or directory\n")
 
 
+def test_recover_reports_a_database_of_another_format(tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "state.db")) as connection:
+        connection.execute("CREATE TABLE other (column)")
+    result = admin("recover", tmp_path, tmp_path / "backup.db", "--accept-data-loss")
+    assert (result.exit_code, "not a state database" in result.output) == (1, True), result
+
+
 def test_restore_rejects_corrupt_backup(directory: Path, tmp_path: Path) -> None:
     backup = tmp_path / "backup.db"
     admin("recover", directory, backup, "--accept-data-loss")

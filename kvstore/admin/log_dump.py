@@ -39,7 +39,7 @@ _SELECT: Final = "SELECT sequence, kind, slot, round, node, value, checksum, cha
 _NEXT: Final = f"{_SELECT} > ? ORDER BY sequence LIMIT 1"
 _PREVIOUS: Final = f"{_SELECT} < ? ORDER BY sequence DESC LIMIT 1"
 # Output keys stay the same when a protobuf field is renamed.
-_OUTPUT_KEYS: Final = {"acceptor_id": "node_id", "allows_alarm_without_member": "allows_member_zero"}
+_OUTPUT_KEYS: Final = {"acceptor_id": "node_id"}
 _SEQUENCE_MAX: Final = (1 << 63) - 1
 
 

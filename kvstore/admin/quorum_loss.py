@@ -108,8 +108,8 @@ def _update_from_log(copy: Path, data_dir: Path) -> SalvageSummary:
 def _replay_log(log: sqlite3.Connection, store: Store) -> int:
     """Apply the log's last value for each unapplied slot, up to the first gap.
 
-    No quorum is left to determine which values were decided, so the result has all the writes
-    that this node accepted, including some that may never have been acknowledged.
+    No quorum is left to determine which values were decided, so the result has all the writes that this node
+    accepted, including some that may never have been acknowledged.
 
     Returns:
         The number of slots applied.

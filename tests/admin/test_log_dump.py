@@ -101,11 +101,11 @@ def test_text_output_marks_corruption_outside_slot_range(directory: Path) -> Non
 
 
 def test_renamed_protobuf_fields_keep_their_output_keys(tmp_path: Path) -> None:
-    batch = CommandBatch(entries=[Entry(open_session={"acceptor_id": 2}, allows_alarm_without_member=True)])
+    batch = CommandBatch(entries=[Entry(open_session={"acceptor_id": 2})])
     with closing(open_sqlite(tmp_path)) as log:
         log.append(write(accept(slot=0, round_=1, data=batch.SerializeToString())))
     _, (record,) = dump_log(tmp_path)
-    assert record["commands"] == [{"open_session": {"node_id": 2}, "allows_member_zero": True}]
+    assert record["commands"] == [{"open_session": {"node_id": 2}}]
 
 
 def test_missing_tail_is_reported(directory: Path) -> None:

@@ -34,22 +34,22 @@ class Open(_message.Message):
     def __init__(self, session: _Optional[int] = ..., token: _Optional[bytes] = ..., cluster_id: _Optional[int] = ...) -> None: ...
 
 class Read(_message.Message):
-    __slots__ = ("number", "range", "txn")
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("read_id", "range", "txn")
+    READ_ID_FIELD_NUMBER: _ClassVar[int]
     RANGE_FIELD_NUMBER: _ClassVar[int]
     TXN_FIELD_NUMBER: _ClassVar[int]
-    number: int
+    read_id: int
     range: _rpc_pb2.RangeRequest
     txn: _rpc_pb2.TxnRequest
-    def __init__(self, number: _Optional[int] = ..., range: _Optional[_Union[_rpc_pb2.RangeRequest, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnRequest, _Mapping]] = ...) -> None: ...
+    def __init__(self, read_id: _Optional[int] = ..., range: _Optional[_Union[_rpc_pb2.RangeRequest, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnRequest, _Mapping]] = ...) -> None: ...
 
 class Gets(_message.Message):
-    __slots__ = ("numbers", "keys")
-    NUMBERS_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("read_ids", "keys")
+    READ_IDS_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
-    numbers: _containers.RepeatedScalarFieldContainer[int]
+    read_ids: _containers.RepeatedScalarFieldContainer[int]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, numbers: _Optional[_Iterable[int]] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    def __init__(self, read_ids: _Optional[_Iterable[int]] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ServerBatch(_message.Message):
     __slots__ = ("opened", "put_sequences", "put_revisions", "put_counts", "writes", "reads", "leader", "header", "get_results")
@@ -74,20 +74,20 @@ class ServerBatch(_message.Message):
     def __init__(self, opened: _Optional[_Union[Opened, _Mapping]] = ..., put_sequences: _Optional[_Iterable[int]] = ..., put_revisions: _Optional[_Iterable[int]] = ..., put_counts: _Optional[_Iterable[int]] = ..., writes: _Optional[_Iterable[_Union[WriteResponse, _Mapping]]] = ..., reads: _Optional[_Iterable[_Union[ReadResponse, _Mapping]]] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., get_results: _Optional[_Union[GetResults, _Mapping]] = ...) -> None: ...
 
 class GetResults(_message.Message):
-    __slots__ = ("numbers", "values", "create_revisions", "mod_revisions", "versions", "leases")
-    NUMBERS_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("read_ids", "values", "create_revisions", "mod_revisions", "versions", "leases")
+    READ_IDS_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
     CREATE_REVISIONS_FIELD_NUMBER: _ClassVar[int]
     MOD_REVISIONS_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     LEASES_FIELD_NUMBER: _ClassVar[int]
-    numbers: _containers.RepeatedScalarFieldContainer[int]
+    read_ids: _containers.RepeatedScalarFieldContainer[int]
     values: _containers.RepeatedScalarFieldContainer[bytes]
     create_revisions: _containers.RepeatedScalarFieldContainer[int]
     mod_revisions: _containers.RepeatedScalarFieldContainer[int]
     versions: _containers.RepeatedScalarFieldContainer[int]
     leases: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, numbers: _Optional[_Iterable[int]] = ..., values: _Optional[_Iterable[bytes]] = ..., create_revisions: _Optional[_Iterable[int]] = ..., mod_revisions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., leases: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, read_ids: _Optional[_Iterable[int]] = ..., values: _Optional[_Iterable[bytes]] = ..., create_revisions: _Optional[_Iterable[int]] = ..., mod_revisions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., leases: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Opened(_message.Message):
     __slots__ = ("session", "requests_max", "bytes_max", "token")
@@ -126,16 +126,16 @@ class WriteResponse(_message.Message):
     def __init__(self, sequence: _Optional[int] = ..., put: _Optional[_Union[_rpc_pb2.PutResponse, _Mapping]] = ..., delete_range: _Optional[_Union[_rpc_pb2.DeleteRangeResponse, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ...) -> None: ...
 
 class ReadResponse(_message.Message):
-    __slots__ = ("number", "range", "txn", "error")
-    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("read_id", "range", "txn", "error")
+    READ_ID_FIELD_NUMBER: _ClassVar[int]
     RANGE_FIELD_NUMBER: _ClassVar[int]
     TXN_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
-    number: int
+    read_id: int
     range: _rpc_pb2.RangeResponse
     txn: _rpc_pb2.TxnResponse
     error: Error
-    def __init__(self, number: _Optional[int] = ..., range: _Optional[_Union[_rpc_pb2.RangeResponse, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ...) -> None: ...
+    def __init__(self, read_id: _Optional[int] = ..., range: _Optional[_Union[_rpc_pb2.RangeResponse, _Mapping]] = ..., txn: _Optional[_Union[_rpc_pb2.TxnResponse, _Mapping]] = ..., error: _Optional[_Union[Error, _Mapping]] = ...) -> None: ...
 
 class Error(_message.Message):
     __slots__ = ("code", "message", "session_expired", "outcome_unknown")

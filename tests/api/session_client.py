@@ -37,7 +37,7 @@ class SessionClient:
         self._requests.put_nowait(ClientBatch(entries=entries, reads=reads, **fields))
 
     def send_gets(self, numbers: Sequence[int], keys: Sequence[bytes]) -> None:
-        self._requests.put_nowait(ClientBatch(gets=Gets(numbers=numbers, keys=keys)))
+        self._requests.put_nowait(ClientBatch(gets=Gets(read_ids=numbers, keys=keys)))
 
     def entry(self, sequence: int, **command) -> Entry:
         """Build a write for `send`."""

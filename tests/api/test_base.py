@@ -174,7 +174,7 @@ async def test_queued_session_reads_all_complete(monkeypatch):
     monkeypatch.setattr(pacing, "_READ_MEMORY_UNITS_MAX", MB // BYTES_PER_WORK_UNIT)
     async with open_session(replica_with_data(9)) as client:
         for number in range(6):
-            client.send(reads=(Read(number=number, range=get(b"k", b"l")),))
+            client.send(reads=(Read(read_id=number, range=get(b"k", b"l")),))
         counts = []
         while len(counts) < 6:
             counts += [len(response.range.kvs) for response in (await client.receive()).reads]

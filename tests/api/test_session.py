@@ -160,12 +160,12 @@ async def test_leader_loss_rejects_unproposed_write(replica):
 async def test_leader_loss_rejects_waiting_read(replica):
     async with open_session(replica) as client:
         replica.lose_quorum()
-        client.send(reads=(Read(number=1, range=get(b"a")),))
+        client.send(reads=(Read(read_id=1, range=get(b"a")),))
         await replica.has_blocked_calls.wait()
         replica.change_leadership(has_leader=False)
         while not (batch := await client.receive()).reads:
             pass
-        assert [(read.number, read.error.message) for read in batch.reads] == [(1, "etcdserver: no leader")]
+        assert [(read.read_id, read.error.message) for read in batch.reads] == [(1, "etcdserver: no leader")]
 
 
 async def test_new_stream_on_leaderless_node_rejects_writes_immediately(replica):
@@ -178,7 +178,7 @@ async def test_new_stream_on_leaderless_node_rejects_writes_immediately(replica)
 
     second = SessionClient(sessions.stream, resume=first.resume_request)
     await second.open()
-    second.send(second.entry(1, put=put(b"a")), reads=(Read(number=1, range=get(b"a")),))
+    second.send(second.entry(1, put=put(b"a")), reads=(Read(read_id=1, range=get(b"a")),))
     response = await second.receive_write()
     assert response.error.message == "etcdserver: no leader"
     assert not replica.proposed
@@ -281,11 +281,11 @@ async def test_reads_of_a_batch_share_one_read_index(replica):
         client.send(client.entry(1, put=put(b"a", b"1")))
         await client.receive()
         before = replica.read_index_requests
-        reads = tuple(Read(number=n, range=get(b"a")) for n in range(1, 51))
-        client.send(reads=(*reads, Read(number=51, txn=txn(success=[get(b"a")]))))
+        reads = tuple(Read(read_id=n, range=get(b"a")) for n in range(1, 51))
+        client.send(reads=(*reads, Read(read_id=51, txn=txn(success=[get(b"a")]))))
         responses = await client.receive()
         assert replica.read_index_requests == before + 1
-        assert [response.number for response in responses.reads] == list(range(1, 52))
+        assert [response.read_id for response in responses.reads] == list(range(1, 52))
         assert {response.range.kvs[0].value for response in responses.reads[:50]} == {b"1"}
         assert responses.reads[50].txn.responses[0].response_range.kvs[0].value == b"1"
 
@@ -301,13 +301,13 @@ async def test_gets_of_existing_deleted_invalid_and_missing_keys(replica):
         assert replica.read_index_requests == before + 1
         results = responses.get_results
         columns = (results.values, results.create_revisions, results.mod_revisions, results.versions, results.leases)
-        assert list(zip(results.numbers, *columns, strict=True)) == [
+        assert list(zip(results.read_ids, *columns, strict=True)) == [
             (1, b"3", 2, 4, 2, 0),
             (2, b"", 0, 0, 0, 0),
             (4, b"", 0, 0, 0, 0),
         ]
         (failure,) = responses.reads
-        assert (failure.number, failure.error.message) == (3, "etcdserver: key is not provided")
+        assert (failure.read_id, failure.error.message) == (3, "etcdserver: key is not provided")
 
 
 async def test_get_results_are_bounded_per_batch(replica):
@@ -318,35 +318,35 @@ async def test_get_results_are_bounded_per_batch(replica):
         while len(numbers) < 10:
             results = (await client.receive()).get_results
             assert sum(map(len, results.values)) <= UNSENT_READ_BYTES_MAX + (1 << 20)
-            assert len(results.numbers) < 10
-            numbers += results.numbers
+            assert len(results.read_ids) < 10
+            numbers += results.read_ids
         assert numbers == list(range(1, 11))
 
 
 async def test_malformed_gets_end_stream():
     async with open_session(FakeReplica()) as client:
         client.send_gets([1, 2], [b"a"])
-        with pytest.raises(ApiError, match="1 keys but 2 request numbers"):
+        with pytest.raises(ApiError, match="1 keys but 2 read ids"):
             await client.receive()
 
 
 async def test_serializable_read_overtakes_linearizable_read(replica):
     async with open_session(replica) as client:
         replica.lose_quorum()
-        client.send(reads=(Read(number=1, range=get(b"a")), Read(number=2, range=get(b"a", serializable=True))))
+        client.send(reads=(Read(read_id=1, range=get(b"a")), Read(read_id=2, range=get(b"a", serializable=True))))
         (response,) = (await client.receive()).reads
-        assert response.number == 2
+        assert response.read_id == 2
         replica.regain_quorum()
         (response,) = (await client.receive()).reads
-        assert response.number == 1
+        assert response.read_id == 1
 
 
 @pytest.mark.parametrize(
     ("read", "text"),
     [
-        (Read(number=1, range=get(b"a", revision=99)), "required revision is a future revision"),
-        (Read(number=1, txn=txn(success=[put(b"a")])), "a read must not write"),
-        (Read(number=1), "no range or txn"),
+        (Read(read_id=1, range=get(b"a", revision=99)), "required revision is a future revision"),
+        (Read(read_id=1, txn=txn(success=[put(b"a")])), "a read must not write"),
+        (Read(read_id=1), "no range or txn"),
     ],
 )
 async def test_invalid_read_is_rejected(read, text):
@@ -378,5 +378,5 @@ async def test_stream_stops_reading_while_waiting_reads_hold_too_much_memory(rep
         replica.regain_quorum()
         numbers = []
         while len(numbers) < 50:
-            numbers += (await client.receive()).get_results.numbers
+            numbers += (await client.receive()).get_results.read_ids
         assert sorted(numbers) == list(range(50))

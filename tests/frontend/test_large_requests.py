@@ -38,8 +38,8 @@ async def test_range_in_parts_equals_the_whole_response_in_every_protocol(option
     async with serve() as server, session_client(fill(server.replica)) as client:
         expected = server.replica.store.range(request)
         await client.open()
-        client.send(reads=(Read(number=300, range=request),))
-        assert [(read.number, read.range) for read in (await client.receive()).reads] == [(300, expected)]
+        client.send(reads=(Read(read_id=300, range=request),))
+        assert [(read.read_id, read.range) for read in (await client.receive()).reads] == [(300, expected)]
 
         expected.header.CopyFrom(header(revision=9))
         parts = await server.methods["/etcdserverpb.KV/Range"].handler(request, Context())

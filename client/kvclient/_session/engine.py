@@ -152,7 +152,7 @@ class SessionEngine:
             if call is not None and self._release_window(call):
                 self._on_response(call, write, now)
         for read in batch.reads:
-            call = self._reads.by_sequence.get(read.number)
+            call = self._reads.by_sequence.get(read.read_id)
             if call is not None and self._release_window(call):
                 self._on_response(call, read, now)
 

@@ -195,7 +195,7 @@ class BatchBuilder:
     def add_read(self, call: PendingCall) -> None:
         """Add a read other than a plain get."""
         read = self.message.reads.add()
-        read.number = call.sequence
+        read.read_id = call.sequence
         _copy_request(call, read)
 
     def finish(self) -> None:
@@ -203,7 +203,7 @@ class BatchBuilder:
         self._flush_puts()
         if self._get_sequences:
             gets = self.message.gets
-            gets.numbers.extend(self._get_sequences)
+            gets.read_ids.extend(self._get_sequences)
             gets.keys.extend(self._get_keys)
 
     def _flush_puts(self) -> None:

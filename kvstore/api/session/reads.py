@@ -1,7 +1,7 @@
 """The reads of a session stream, which is kvclient's RPC for pipelined requests.
 
 The linearizable reads of a batch share one ReadIndex request. *Gets* are single-key reads in a compact encoding. The
-client gives each read a `number`, by which it recognizes the response.
+client gives each read a `read_id`, by which it recognizes the response.
 """
 
 import asyncio
@@ -101,7 +101,7 @@ class SessionReads:
     async def _serve_batch(self, batch: ClientBatch, context: Context, measurements: BatchMeasurements) -> None:
         """Serve serializable ranges immediately, and all other reads after one shared ReadIndex request."""
         gets, range_measurement = batch.gets, measurements["range"]
-        range_measurement.add(len(gets.numbers))
+        range_measurement.add(len(gets.read_ids))
         linearizable = []
         for read in batch.reads:
             kind = read.WhichOneof("request")
@@ -111,19 +111,19 @@ class SessionReads:
                 await self._serve_read(read, measurement)
             else:
                 linearizable.append((read, measurement))
-        if not (linearizable or gets.numbers):
+        if not (linearizable or gets.read_ids):
             return
         try:
             with self._leader_monitor.fail_if_leaderless():
                 await self._service.wait_for_read_index(context)
         except ApiError as error:
             rejection = Rejection(error.code, error.message)
-            self._reject(range_measurement, gets.numbers, rejection)
+            self._reject(range_measurement, gets.read_ids, rejection)
             for read, measurement in linearizable:
-                self._reject(measurement, [read.number], rejection)
+                self._reject(measurement, [read.read_id], rejection)
             return
-        if gets.numbers:
-            await self._serve_gets(zip(gets.numbers, gets.keys, strict=True), range_measurement)
+        if gets.read_ids:
+            await self._serve_gets(zip(gets.read_ids, gets.keys, strict=True), range_measurement)
         for read, measurement in linearizable:
             await self._serve_read(read, measurement)
 
@@ -140,15 +140,15 @@ class SessionReads:
         results = buffer.batch.get_results
         count = size = 0
         auth = self._backend.store.auth
-        for number, key in gets:
+        for read_id, key in gets:
             try:
                 if auth.is_enabled:
                     auth.check_get(self._context.credential, key)
                 value, create_revision, mod_revision, version, lease = get(key)
             except RequestRejected as error:
-                self._reject(measurement, [number], Rejection.from_error(error))
+                self._reject(measurement, [read_id], Rejection.from_error(error))
                 continue
-            results.numbers.append(number)
+            results.read_ids.append(read_id)
             results.values.append(value)
             results.create_revisions.append(create_revision)
             results.mod_revisions.append(mod_revision)
@@ -171,7 +171,7 @@ class SessionReads:
                         read.range, lambda: store.encoded_range_in_steps(read.range)
                     )
                     if parts:
-                        buffer.add_encoded_range(read.number, [*parts, range_response.SerializeToString()])
+                        buffer.add_encoded_range(read.read_id, [*parts, range_response.SerializeToString()])
                         self._complete(measurement)
                         return
                     response = buffer.batch.reads.add()
@@ -187,9 +187,9 @@ class SessionReads:
                 case _:
                     raise _EmptyRead
         except RequestRejected as error:
-            self._reject(measurement, [read.number], Rejection.from_error(error))
+            self._reject(measurement, [read.read_id], Rejection.from_error(error))
             return
-        response.number = read.number
+        response.read_id = read.read_id
         buffer.read_bytes += response.ByteSize()
         self._complete(measurement)
 
@@ -205,9 +205,9 @@ class SessionReads:
             await self._buffer.wait_for_read_capacity()
         return response
 
-    def _reject(self, measurement: Measurement, numbers: Iterable[int], rejection: Rejection) -> None:
-        for number in numbers:
-            self._buffer.add_read_error(number, rejection)
+    def _reject(self, measurement: Measurement, read_ids: Iterable[int], rejection: Rejection) -> None:
+        for read_id in read_ids:
+            self._buffer.add_read_error(read_id, rejection)
             self._complete(measurement, code=rejection.code)
 
     def _complete(self, measurement: Measurement, count: int = 1, code: Code = Code.OK) -> None:

@@ -1,7 +1,7 @@
 """The unsent responses of a session stream, which is kvclient's RPC for pipelined requests.
 
 Responses accumulate in a single `ServerBatch` until the client is ready for it. The client matches the result of a
-write by its sequence number, and that of a read by its request number.
+write by its sequence number, and that of a read by its read id.
 """
 
 import asyncio
@@ -46,16 +46,18 @@ class ResponseBuffer:
         await self._wakeup.wait()
         self._wakeup.clear()
 
-    def add_encoded_range(self, number: int, parts: list[bytes]) -> None:
+    def add_encoded_range(self, read_id: int, parts: list[bytes]) -> None:
         """Add the response to a read without copying its encoded `parts`."""
         size = sum(map(len, parts))
-        prefix = ReadResponse(number=number).SerializeToString() + _field_prefix(ReadResponse.RANGE_FIELD_NUMBER, size)
+        prefix = ReadResponse(read_id=read_id).SerializeToString() + _field_prefix(
+            ReadResponse.RANGE_FIELD_NUMBER, size
+        )
         self._encoded_ranges += (_field_prefix(ServerBatch.READS_FIELD_NUMBER, len(prefix) + size) + prefix, *parts)
         self.read_bytes += size
 
-    def add_read_error(self, number: int, rejection: Rejection) -> None:
+    def add_read_error(self, read_id: int, rejection: Rejection) -> None:
         """Add the error response to a read."""
-        self._fill_error(self.batch.reads.add(number=number).error, rejection)
+        self._fill_error(self.batch.reads.add(read_id=read_id).error, rejection)
 
     def take(self) -> tuple[ServerBatch, list[bytes]]:
         """Empty the buffer. Return the batch, and encoded fields to append to its encoding."""

@@ -89,7 +89,7 @@ class SessionStream:
             is_last = reader.done() and not self._pending and not self.reads.in_flight
             batch, encoded_ranges = self.buffer.take()
             self._add_header_and_leader(batch)
-            has_responses = batch.put_sequences or batch.writes or batch.reads or batch.get_results.numbers
+            has_responses = batch.put_sequences or batch.writes or batch.reads or batch.get_results.read_ids
             if encoded_ranges:
                 yield [batch.SerializeToString(), *encoded_ranges]
             elif has_responses or batch.HasField("leader"):
@@ -276,9 +276,9 @@ class SessionStream:
         return keys
 
     def _start_reads(self, batch: ClientBatch) -> None:
-        numbers, keys = len(batch.gets.numbers), len(batch.gets.keys)
-        if numbers != keys:
-            raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: gets have {keys} keys but {numbers} request numbers")
+        read_ids, keys = len(batch.gets.read_ids), len(batch.gets.keys)
+        if read_ids != keys:
+            raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: gets have {keys} keys but {read_ids} read ids")
         self._check_in_flight_limits(len(batch.reads) + keys)
         self.reads.start(batch)
 

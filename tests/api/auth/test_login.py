@@ -77,7 +77,7 @@ async def test_token_expires_only_when_unused(monkeypatch):
         for _ in range(6):
             now_s += tokens.TOKEN_TTL_S - 1
             assert await node.outcome("alice", "Status") == "ok"
-        await session.write(ClientBatch(gets={"numbers": [1], "keys": [b"b/1"]}))
+        await session.write(ClientBatch(gets={"read_ids": [1], "keys": [b"b/1"]}))
         assert await outcome_of(session.read()) == INVALID_TOKEN
         now_s += 2 * tokens.TOKEN_TTL_S
         assert await node.outcome("alice", "Status") == INVALID_TOKEN

@@ -143,8 +143,8 @@ def expand_batch(batch: ClientBatch) -> ClientBatch:
     del expanded.entries[:]
     expanded.entries.extend(expand_entries(batch.entries))
     expanded.ClearField("gets")
-    for number, key in zip(batch.gets.numbers, batch.gets.keys, strict=True):
-        expanded.reads.add(number=number).range.key = key
+    for number, key in zip(batch.gets.read_ids, batch.gets.keys, strict=True):
+        expanded.reads.add(read_id=number).range.key = key
     return expanded
 
 

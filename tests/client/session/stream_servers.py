@@ -108,7 +108,7 @@ class FakeStore:
         return response
 
     def _read(self, read: Read, responses: ServerBatch) -> None:
-        response = responses.reads.add(number=read.number)
+        response = responses.reads.add(read_id=read.read_id)
         if read.HasField("txn"):
             response.txn.succeeded = True
             return

@@ -29,7 +29,7 @@ def test_queued_calls_share_one_batch(driver):
         (7, 3, "txn"),
         (7, 4, "put"),
     ]
-    assert [(r.number, r.range.key) for r in batch.reads] == [(1, b"a")]
+    assert [(r.read_id, r.range.key) for r in batch.reads] == [(1, b"a")]
     assert (batch.entries[3].put.key, batch.entries[3].put.value) == (b"d", b"2")
     assert (batch.acknowledged_below, batch.HasField("open")) == (1, False)
     assert driver.take_batch() is None
@@ -42,7 +42,7 @@ def test_responses_may_arrive_out_of_order(driver):
     assert [call.future.outcomes for call in calls] == [[], [PutResult(11)], [], []]
     batch = add_put_results(ServerBatch(), sequence=1, revision=10)
     batch.writes.add(sequence=3).delete_range.deleted = 1
-    batch.reads.add(number=1).range.kvs.add(key=b"k", value=b"v", mod_revision=9)
+    batch.reads.add(read_id=1).range.kvs.add(key=b"k", value=b"v", mod_revision=9)
     driver.receive(batch)
     assert (first.future.outcome, second.future.outcome) == (PutResult(10), PutResult(11))
     assert deletion.future.outcome == DeleteResult(deleted=1, revision=0)
@@ -133,7 +133,7 @@ def test_mismatched_response_type_fails_the_call(driver):
     driver.open_and_send(write, read, deletion)
     batch = add_put_results(ServerBatch(), sequence=2, revision=4)
     batch.writes.add(sequence=1).txn.succeeded = True
-    batch.reads.add(number=1).txn.succeeded = True
+    batch.reads.add(read_id=1).txn.succeeded = True
     driver.receive(batch)
     assert [type(call.future.outcome) for call in (write, read, deletion)] == [
         errors.UnknownOutcome,

@@ -44,7 +44,7 @@ def reject_all(code: int, text: str):
     error = Error(code=code, message=text)
     return lambda _server, batch: ServerBatch(
         writes=[{"sequence": entry.sequence, "error": error} for entry in batch.entries],
-        reads=[{"number": read.number, "error": error} for read in batch.reads],
+        reads=[{"read_id": read.read_id, "error": error} for read in batch.reads],
     )
 
 

@@ -160,12 +160,12 @@ def test_unavailable_read_is_retried(driver):
     call = get()
     driver.open_and_send(call)
     batch = ServerBatch()
-    batch.reads.add(number=1).error.CopyFrom(unavailable("etcdserver: request timed out"))
+    batch.reads.add(read_id=1).error.CopyFrom(unavailable("etcdserver: request timed out"))
     driver.receive(batch)
     driver.advance_clock(FIRST_BACKOFF_MAX_S)
-    assert [read.number for read in driver.take_batch().reads] == [2]
+    assert [read.read_id for read in driver.take_batch().reads] == [2]
     batch = ServerBatch()
-    batch.reads.add(number=2).range.SetInParent()
+    batch.reads.add(read_id=2).range.SetInParent()
     driver.receive(batch)
     assert call.future.outcome is None  # the read succeeded and found no key
 

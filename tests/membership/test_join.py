@@ -174,6 +174,7 @@ def test_lagging_node_follows_a_leader_that_it_has_never_heard_of() -> None:
     cluster.add_node(4)
     cluster.transfer_leadership(to=cluster[4])
     cluster.put()
+    cluster.partition([3], [1, 2])  # only the unknown leader can tell node 3 of the change
     node.start()
     wait(cluster, lambda: node.store.get(b"key")[0])
     assert node.replica.status().leader == 4

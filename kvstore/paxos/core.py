@@ -224,7 +224,7 @@ class Paxos:
         """Return and clear the work accumulated since the last call."""
         self._proposer.send_heartbeat_if_due(self._now)
         effects = Effects(
-            write=self._barrier.take_write(),
+            log_write=self._barrier.take_write(),
             messages=self._outbox.take(),
             decided=self._learner.take_decided(),
             proposals_lost=self._learner.take_lost_proposals(),

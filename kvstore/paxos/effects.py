@@ -61,15 +61,15 @@ class Effects:
     """Work for the driver, like `Ready` in etcd's raft library.
 
     Attributes:
-        write: Records to append to the log and then acknowledge with `Paxos.on_persisted`.
-        messages: Safe to send immediately, even before `write` is durable.
+        log_write: Records to append to the log and then acknowledge with `Paxos.on_persisted`.
+        messages: Safe to send immediately, even before `log_write` is durable.
         decided: Slots to apply, in order and without gaps.
         proposals_lost: Local proposals that will never appear in `decided`. Either another value won their slot, or a
             snapshot covered the slot and the outcome is unknown.
         reads_failed: Reads that no quorum confirmed before leadership was lost. Retry them with the new leader.
     """
 
-    write: LogWrite | None
+    log_write: LogWrite | None
     messages: tuple[Envelope[Message], ...]
     decided: tuple[DecidedValue, ...]
     proposals_lost: tuple[ProposalId, ...]

@@ -10,9 +10,9 @@ learner that stays until the remaining voters no longer need its copy of the log
 
 Changes name members by node id. `kvstore.replica.reconfiguration` decides when a change is safe to make.
 
-A *storage id* identifies one disk's log. An *epoch* is the sequence
-number of a membership configuration. The *cluster version* is the protocol version that all members support.
-`Configuration.promoting` lists the learners that become voters automatically once they have caught up.
+A *storage id* identifies one disk's log. An *epoch* is the sequence number of a configuration. The *cluster version* is
+the protocol version that all members support. `Configuration.promoting` lists the learners that become voters
+automatically once they have caught up.
 """
 
 import enum

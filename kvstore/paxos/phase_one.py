@@ -1,7 +1,7 @@
 """Phase 1: collecting promises and selecting the values that a new leader must propose again.
 
-This is the Value selection invariant, P2c in "Paxos Made Simple", §2.2. If a value may have been chosen in a slot, then
-it is the value of the highest-ballot vote that any quorum reports for that slot. `Proposer` sends the messages.
+This is the Value selection invariant, P2c in "Paxos Made Simple", §2.2. If a lower ballot has chosen a value in a slot,
+that is the value of the highest-ballot vote that any quorum reports for that slot. `Proposer` sends the messages.
 """
 
 from dataclasses import dataclass, field

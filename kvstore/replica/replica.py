@@ -430,7 +430,7 @@ class Replica:
         iteration.lost_proposals += effects.proposals_lost
         iteration.leadership = effects.leadership_change or iteration.leadership
         self._router.resolve_reads(effects)
-        return effects.write
+        return effects.log_write
 
     def _check_digest(self, sender: AcceptorId, digest: StateDigest) -> None:
         if self._corruption is None:

@@ -57,7 +57,7 @@ class _AttachedSession:
     pending: dict[int, Submission] = field(default_factory=dict)  # by first sequence number
     highest_sent: int = 0  # sequences up to and including this one may have been proposed
     resent: set[int] = field(default_factory=set)  # sequences that may have been proposed more than once
-    results: list[tuple[int, Result]] = field(default_factory=list)
+    results: list[tuple[int, Result]] = field(default_factory=list)  # with their sequence numbers
 
 
 class _SentForward(NamedTuple):
@@ -99,13 +99,13 @@ class WritePipeline:
         self._next_message_id = config.first_message_id
         self._next_open_request = 1
         self._attached: dict[int, _AttachedSession] = {}
-        self._with_results: dict[int, _AttachedSession] = {}
+        self._sessions_with_results: dict[int, _AttachedSession] = {}
         self._open_requests: dict[int, Entry] = {}
-        self._new_sessions: list[tuple[int, int]] = []
+        self._new_sessions: list[tuple[int, int]] = []  # (request id, session)
         self._pending_count = 0
-        self._local: RequestQueue[Submission] = RequestQueue(self._is_cancelled)
-        self._received: RequestQueue[ReceivedForward] = RequestQueue()
-        self._forwards: dict[int, _SentForward] = {}
+        self._local_queue: RequestQueue[Submission] = RequestQueue(self._is_cancelled)
+        self._received_forwards: RequestQueue[ReceivedForward] = RequestQueue()
+        self._sent_forwards: dict[int, _SentForward] = {}
 
     def attach(self, session: int) -> None:
         """Start accepting writes and collecting results for a session."""
@@ -113,7 +113,7 @@ class WritePipeline:
 
     def detach(self, session: int) -> None:
         """Cancel a session's pending writes. Those already sent may still be applied."""
-        self._with_results.pop(session, None)
+        self._sessions_with_results.pop(session, None)
         attached = self._attached.pop(session, None)
         if attached is not None:
             self._pending_count -= total_requests(attached.pending.values())
@@ -135,7 +135,7 @@ class WritePipeline:
 
     def submit_internal(self, entry: Entry) -> None:
         """Queue an internal entry without a session. It may be lost or applied twice."""
-        self._local.add([Submission.of(entry)])
+        self._local_queue.add([Submission.of(entry)])
 
     def submit(self, session: int, entries: Sequence[Entry]) -> None:
         """Queue an attached session's entries, given in sequence order. Raises `Overloaded` beyond `capacity`."""
@@ -147,7 +147,7 @@ class WritePipeline:
             previous = pending.get(submission.sequence)
             self._pending_count += submission.request_count - (previous.request_count if previous is not None else 0)
             pending[submission.sequence] = submission
-        self._local.add(submissions)
+        self._local_queue.add(submissions)
 
     def cancel(self, session: int, sequence: int) -> bool:
         """Drop a pending write, and return whether it is certain never to be proposed."""
@@ -163,17 +163,17 @@ class WritePipeline:
     def receive(self, forwarded: ReceivedForward) -> bool:
         """Queue a forward, or return False if it does not fit. An empty queue takes any size, to avoid starvation."""
         if (
-            self._received.request_count
-            and self._received.request_count + forwarded.request_count > self._config.pending_requests_max
+            self._received_forwards.request_count
+            and self._received_forwards.request_count + forwarded.request_count > self._config.pending_requests_max
         ):
             return False
-        self._received.add([forwarded])
+        self._received_forwards.add([forwarded])
         return True
 
     @property
     def queued_count(self) -> int:
         """The number of requests waiting to be proposed or forwarded."""
-        return self._local.request_count + self._received.request_count
+        return self._local_queue.request_count + self._received_forwards.request_count
 
     @property
     def pending_count(self) -> int:
@@ -183,7 +183,7 @@ class WritePipeline:
     @property
     def sent_count(self) -> int:
         """The number of local requests in flight. Cancellations make it approximate."""
-        return max(0, self._pending_count - self._local.request_count)
+        return max(0, self._pending_count - self._local_queue.request_count)
 
     @property
     def capacity(self) -> int:
@@ -211,7 +211,9 @@ class WritePipeline:
             requests_max = self._config.batch_requests_max - proposal.request_count
             is_first = not proposal.request_count
             if is_forwarded:
-                taken = self._received.take(requests_max=requests_max, bytes_max=bytes_max, at_least_one=is_first)
+                taken = self._received_forwards.take(
+                    requests_max=requests_max, bytes_max=bytes_max, at_least_one=is_first
+                )
                 for forwarded in taken:
                     _add_entries(batch, forwarded.batch.entries)
                     bytes_max -= forwarded.size_bytes
@@ -237,41 +239,41 @@ class WritePipeline:
         ):
             message_id = self._next_message_id
             self._next_message_id += 1
-            self._forwards[message_id] = _SentForward(local, now + self._config.forward_timeout_s)
+            self._sent_forwards[message_id] = _SentForward(local, now + self._config.forward_timeout_s)
             batch = CommandBatch()
             _add_entries(batch, coalesce_puts(local))
             yield message_id, batch
 
     def take_received(self) -> list[ReceivedForward]:
         """Dequeue all received forwards, for a node that is not the leader to reject."""
-        return self._received.take_all()
+        return self._received_forwards.take_all()
 
     def requeue_forward(self, message_id: int) -> None:
         """Requeue the pending entries of a forward that was rejected or timed out."""
-        forward = self._forwards.pop(message_id, None)
+        forward = self._sent_forwards.pop(message_id, None)
         if forward is not None:
             self._requeue(forward.entries)
 
     def resend(self, proposals: Iterable[ProposedBatch]) -> None:
         """Requeue the pending local entries of `proposals` and of all forwards in flight."""
         sent = [proposal.local for proposal in proposals]
-        sent += [forward.entries for forward in self._forwards.values()]
-        self._forwards.clear()
+        sent += [forward.entries for forward in self._sent_forwards.values()]
+        self._sent_forwards.clear()
         self._requeue(chain.from_iterable(sent))
         for local in sent:
             local.clear()  # so that a later call does not requeue them twice
 
     def resend_overdue(self, now: float) -> None:
         """Requeue the forwards that were sent at least `forward_timeout_s` ago."""
-        while self._forwards:
-            message_id, forward = next(iter(self._forwards.items()))
+        while self._sent_forwards:
+            message_id, forward = next(iter(self._sent_forwards.items()))
             if forward.resend_at > now:
                 return
             self.requeue_forward(message_id)
 
     def next_resend(self) -> float:
         """Return when the oldest forward times out."""
-        return next(iter(self._forwards.values())).resend_at if self._forwards else inf
+        return next(iter(self._sent_forwards.values())).resend_at if self._sent_forwards else inf
 
     def on_applied(self, batch: CommandBatch, results: Sequence[Result]) -> None:
         """Collect the results of an applied batch that local clients are waiting for."""
@@ -299,12 +301,12 @@ class WritePipeline:
 
     def take_results(self) -> Iterator[tuple[int, list[tuple[int, Result]]]]:
         """Yield each session that has new results, with its (sequence, result) pairs."""
-        for session, attached in self._with_results.items():
+        for session, attached in self._sessions_with_results.items():
             results, attached.results = attached.results, []
             yield session, results
-        self._with_results.clear()
+        self._sessions_with_results.clear()
         if not self._pending_count and not self._open_requests:
-            self._forwards.clear()
+            self._sent_forwards.clear()
 
     def take_new_sessions(self) -> list[tuple[int, int]]:
         """Return the (request_id, session) pairs opened since the last call."""
@@ -322,7 +324,7 @@ class WritePipeline:
         return proposal
 
     def _take_local(self, requests_max: int, bytes_max: int, *, at_least_one: bool) -> list[Submission]:
-        taken = self._local.take(requests_max=requests_max, bytes_max=bytes_max, at_least_one=at_least_one)
+        taken = self._local_queue.take(requests_max=requests_max, bytes_max=bytes_max, at_least_one=at_least_one)
         for submission in taken:
             if submission.session:
                 attached = self._attached[submission.session]
@@ -334,12 +336,12 @@ class WritePipeline:
         for submission in pending:
             if submission.session:
                 self._attached[submission.session].resent.add(submission.sequence)
-        self._local.put_back(pending)
+        self._local_queue.put_back(pending)
 
     def _purge_cancelled(self) -> None:
         """Keep the queue bounded while clients time out and retry without a leader."""
-        if self._local.request_count > 2 * self._pending_count + _CANCELLED_MAX:
-            self._local.purge_cancelled()
+        if self._local_queue.request_count > 2 * self._pending_count + _CANCELLED_MAX:
+            self._local_queue.purge_cancelled()
 
     def _is_pending(self, submission: Submission) -> bool:
         """Return whether a client is waiting for this copy of the entry, as opposed to a resubmitted one."""
@@ -363,7 +365,7 @@ class WritePipeline:
             attached.resent.discard(sequence)
             result = _mark_outcome_unknown(result)
         attached.results.append((sequence, result))
-        self._with_results[submission.session] = attached
+        self._sessions_with_results[submission.session] = attached
 
     def _complete_open(self, request: OpenSession, opened: SessionOpened) -> None:
         is_ours = request.acceptor_id == self._config.acceptor_id and request.incarnation == self._config.incarnation

@@ -349,10 +349,10 @@ class Cluster:
             node.reads_ready[ready.read_id] = ready.index
         node.applied_end = self.checker.decided_end_of(node_id)
         node.reads_failed += effects.reads_failed
-        if effects.write is not None:
-            assert effects.write.records
-            assert all(r.slot >= node.first_slot for r in effects.write.records if isinstance(r, AcceptRecord))
-            node.pending_writes.append(effects.write)
+        if effects.log_write is not None:
+            assert effects.log_write.records
+            assert all(r.slot >= node.first_slot for r in effects.log_write.records if isinstance(r, AcceptRecord))
+            node.pending_writes.append(effects.log_write)
         for envelope in effects.messages:
             self._send(node_id, envelope.to, envelope.message)
         for read in effects.log_reads:

@@ -123,8 +123,8 @@ class SingleNode:
     def take_effects(self) -> Effects:
         self.paxos.check_invariants()
         effects = self.paxos.take_effects()
-        if effects.write is not None:
-            self.write_id = effects.write.write_id
+        if effects.log_write is not None:
+            self.write_id = effects.log_write.write_id
         self.paxos.check_invariants()
         return effects
 
@@ -189,8 +189,8 @@ def envelopes_to(peers: tuple[AcceptorId, ...], message: Message) -> tuple[Envel
     return tuple(Envelope(peer, message) for peer in peers)
 
 
-def next_heartbeats(harness: SingleNode) -> list[Heartbeat]:
-    return messages_of(harness.tick(), Heartbeat)
+def next_heartbeats(leader: SingleNode) -> list[Heartbeat]:
+    return messages_of(leader.tick(), Heartbeat)
 
 
 def start_read(leader: SingleNode) -> tuple[int, Heartbeat]:

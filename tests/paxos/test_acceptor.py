@@ -10,11 +10,7 @@ from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord, DurabilityBarrier, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.messages import DecidedEntry
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, Slot
-from tests.paxos.harness import (
-    ballot,
-    payload,
-    slot,
-)
+from tests.paxos.harness import ballot, payload, slot
 
 
 class AcceptorHarness:

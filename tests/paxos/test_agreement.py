@@ -8,14 +8,7 @@ import pytest
 
 from kvstore.paxos.durability import AcceptedValue, LearnRecord
 from kvstore.paxos.effects import Role
-from kvstore.paxos.messages import (
-    Accept,
-    AcceptedEntry,
-    CatchUp,
-    Envelope,
-    Prepare,
-    Promise,
-)
+from kvstore.paxos.messages import Accept, AcceptedEntry, CatchUp, Envelope, Prepare, Promise
 from tests.paxos.cluster import Cluster
 from tests.paxos.harness import (
     SingleNode,
@@ -79,11 +72,11 @@ def test_slots_learned_during_campaign_are_not_proposed() -> None:
 @pytest.mark.parametrize("cached_slots_max", [4096, 1], ids=["in memory", "in the log only"])
 def test_stale_accept_does_not_overwrite_decided_slot(cached_slots_max: int) -> None:
     """The promise allows the stale ballot, because the node learned the slot without voting in the winning one."""
-    replica = SingleNode(3, promised=ballot(1, by=1), cached_slots_max=cached_slots_max)
-    replica.receive(1, decided_reply("chosen", "next", in_ballot=ballot(3, by=1)))
-    replica.complete_log_writes()
-    effects = replica.receive(2, make_accept(ballot(2, by=2), slot(0), payload("lost")))
-    assert effects.write is None
+    follower = SingleNode(3, promised=ballot(1, by=1), cached_slots_max=cached_slots_max)
+    follower.receive(1, decided_reply("chosen", "next", in_ballot=ballot(3, by=1)))
+    follower.complete_log_writes()
+    effects = follower.receive(2, make_accept(ballot(2, by=2), slot(0), payload("lost")))
+    assert effects.log_write is None
     assert effects.messages == ()
 
 
@@ -92,8 +85,8 @@ def test_decision_waits_until_losing_vote_is_overwritten_on_disk() -> None:
 
     via_catch_up = SingleNode(2, promised=ballot(1, by=3), accepted=old)
     effects = via_catch_up.receive(1, decided_reply("new", in_ballot=ballot(2, by=1)))
-    assert effects.write is not None
-    assert effects.write.records == (LearnRecord(slot(0), ballot(2, by=1), payload("new")),)
+    assert effects.log_write is not None
+    assert effects.log_write.records == (LearnRecord(slot(0), ballot(2, by=1), payload("new")),)
     assert effects.decided == ()
     assert [d.value for d in via_catch_up.complete_log_writes().decided] == [payload("new")]
 
@@ -106,8 +99,8 @@ def test_decision_waits_until_losing_vote_is_overwritten_on_disk() -> None:
     own_ballot = via_quorum.campaign()
     reported = (AcceptedEntry(slot(0), ballot(2, by=2), payload("new")),)
     via_quorum.receive(2, make_promise(own_ballot, accepted=reported))
-    via_quorum.receive_vote(2, own_ballot, start=slot(0))
-    assert via_quorum.receive_vote(3, own_ballot, start=slot(0)).decided == ()
+    via_quorum.receive_vote(2, own_ballot, start=0)
+    assert via_quorum.receive_vote(3, own_ballot, start=0).decided == ()
     assert [d.value for d in via_quorum.complete_log_writes().decided] == [payload("new")]
 
 
@@ -135,11 +128,11 @@ def test_log_serves_chosen_value_after_crash_right_after_apply() -> None:
 
 def test_recovered_votes_below_decided_end_are_ignored() -> None:
     stale = {0: AcceptedValue(ballot(1, by=3), payload("stale")), 1: AcceptedValue(ballot(1, by=3), payload("b"))}
-    replica = SingleNode(2, promised=ballot(1, by=3), accepted=stale, decided_end=1)
-    replica.receive(1, Prepare(ballot(2, by=1), slot(0)))
-    (promise,) = messages_of(replica.complete_log_writes(), Promise)
+    follower = SingleNode(2, promised=ballot(1, by=3), accepted=stale, decided_end=1)
+    follower.receive(1, Prepare(ballot(2, by=1), slot(0)))
+    (promise,) = messages_of(follower.complete_log_writes(), Promise)
     assert promise.accepted == (AcceptedEntry(slot(1), ballot(1, by=3), payload("b")),)
-    assert replica.receive(1, CatchUp(slot(0))).log_reads != ()
+    assert follower.receive(1, CatchUp(slot(0))).log_reads != ()
 
 
 def test_promise_without_votes_survives_restart() -> None:

@@ -6,14 +6,7 @@ outputs in response.
 
 from kvstore.paxos.catch_up import CatchUpScheduler
 from kvstore.paxos.effects import DecidedValue, LogRead, Role
-from kvstore.paxos.messages import (
-    Accepted,
-    CatchUp,
-    Decided,
-    DecidedEntry,
-    Envelope,
-    SnapshotOffer,
-)
+from kvstore.paxos.messages import Accepted, CatchUp, Decided, DecidedEntry, Envelope, SnapshotOffer
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import AcceptorId, Ballot, PaxosConfig, Payload
 from tests.paxos.cluster import Cluster, start_cluster

@@ -8,12 +8,7 @@ import pytest
 from kvstore.paxos.durability import AcceptRecord, DurabilityBarrier, LogWrite, PromiseRecord
 from kvstore.paxos.messages import Accepted, Envelope, Message, Prepare
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, WriteId
-from tests.paxos.harness import (
-    ballot,
-    node,
-    payload,
-    slot,
-)
+from tests.paxos.harness import ballot, node, payload, slot
 
 BALLOT = ballot(1, by=1)
 

@@ -136,7 +136,7 @@ def test_pre_vote_reply_needs_no_write() -> None:
     assert effects.messages == (
         Envelope(node(3), pre_vote_grant(pre_vote_id=7, promised=ballot(3, by=1), decided_end=4)),
     )
-    assert effects.write is None
+    assert effects.log_write is None
     follower.receive(1, make_heartbeat(ballot(3, by=1), decided_end=4))
     assert follower.receive(3, PreVote(pre_vote_id=8)).messages == (
         Envelope(
@@ -151,12 +151,12 @@ def test_campaign_needs_quorum_of_current_pre_vote() -> None:
     assert first == PreVote(pre_vote_id=1)
     candidate.tick()
     grant = pre_vote_grant(pre_vote_id=2, promised=ballot(6, by=4))
-    assert candidate.receive(2, pre_vote_grant(pre_vote_id=1)).write is None, "stale pre-vote id"
+    assert candidate.receive(2, pre_vote_grant(pre_vote_id=1)).log_write is None, "stale pre-vote id"
     refusal = PreVoteReply(pre_vote_id=2, has_live_leader=True, promised=ZERO_BALLOT, decided_end=slot(0))
-    assert candidate.receive(2, refusal).write is None, "not granted"
-    assert candidate.receive(3, grant).write is None, "two of five"
-    assert candidate.receive(3, grant).write is None, "duplicate"
-    assert candidate.receive(4, grant).write is not None
+    assert candidate.receive(2, refusal).log_write is None, "not granted"
+    assert candidate.receive(3, grant).log_write is None, "two of five"
+    assert candidate.receive(3, grant).log_write is None, "duplicate"
+    assert candidate.receive(4, grant).log_write is not None
     assert candidate.paxos.status().ballot == ballot(7, by=1), "must exceed the reported promises"
 
 

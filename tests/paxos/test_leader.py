@@ -13,14 +13,7 @@ from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.messages import AcceptedEntry, Promise
 from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.types import Noop, ReadId
-from tests.paxos.harness import (
-    ballot,
-    configuration_of,
-    make_promise,
-    node,
-    payload,
-    slot,
-)
+from tests.paxos.harness import ballot, configuration_of, make_promise, node, payload, slot
 
 BALLOT = ballot(9, by=1)
 Votes = dict[int, tuple[int, str]]

@@ -10,12 +10,7 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Envelope, Transfer
 from kvstore.paxos.types import NotLeader
 from tests.paxos.cluster import ELECTION_TIMEOUT_S, start_cluster
-from tests.paxos.harness import (
-    SingleNode,
-    ballot,
-    node,
-    payload,
-)
+from tests.paxos.harness import SingleNode, ballot, node, payload
 
 
 def test_transfer_drains_proposals_and_rejects_new_ones() -> None:
@@ -53,7 +48,7 @@ def test_leader_steps_down_when_transfer_times_out() -> None:
 
 def test_transfer_from_deposed_leader_is_ignored() -> None:
     follower = SingleNode(2, promised=ballot(5, by=3))
-    assert follower.receive(1, Transfer(ballot(4, by=1))).write is None
+    assert follower.receive(1, Transfer(ballot(4, by=1))).log_write is None
     assert follower.paxos.status().role is Role.FOLLOWER
 
 

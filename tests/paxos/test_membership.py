@@ -14,15 +14,7 @@ import pytest
 from kvstore.paxos.configurations import ConfigurationSchedule, is_quorum
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import ReadReady, Role
-from kvstore.paxos.messages import (
-    Accept,
-    CatchUp,
-    Decided,
-    DecidedEntry,
-    Envelope,
-    HeartbeatReply,
-    Prepare,
-)
+from kvstore.paxos.messages import Accept, CatchUp, Decided, DecidedEntry, Envelope, HeartbeatReply, Prepare
 from kvstore.paxos.types import Configuration, Payload, TooManySlotsInFlight
 from tests.paxos.cluster import Cluster
 from tests.paxos.harness import (
@@ -143,8 +135,8 @@ def test_election_needs_joint_quorum() -> None:
     )
     candidate.tick()
     for voter in (2, 3):
-        assert candidate.receive(voter, pre_vote_grant(pre_vote_id=1, decided_end=10)).write is None
-    assert candidate.receive(4, pre_vote_grant(pre_vote_id=1, decided_end=10)).write is not None
+        assert candidate.receive(voter, pre_vote_grant(pre_vote_id=1, decided_end=10)).log_write is None
+    assert candidate.receive(4, pre_vote_grant(pre_vote_id=1, decided_end=10)).log_write is not None
     candidate.complete_log_writes()
     own_ballot = candidate.paxos.status().ballot
     for voter in (2, 3):

@@ -67,7 +67,7 @@ def test_chosen_value_survives_restart_of_all_nodes() -> None:
 def test_p1_first_proposal_is_accepted() -> None:
     acceptor = SingleNode(2)
     effects = acceptor.receive(1, make_accept(ballot(1, by=1), slot(0), payload("v")))
-    assert effects.write == LogWrite(
+    assert effects.log_write == LogWrite(
         WriteId(1), (PromiseRecord(ballot(1, by=1)), AcceptRecord(slot(0), ballot(1, by=1), payload("v")))
     )
     assert effects.messages == ()
@@ -81,7 +81,7 @@ def test_p1a_proposal_below_promise_is_rejected() -> None:
     assert acceptor.receive(1, make_accept(ballot(4, by=1), slot(0), payload("v"))).messages == (
         Envelope(node(1), Nack(ballot(5, by=3))),
     )
-    assert acceptor.receive(3, make_accept(ballot(5, by=3), slot(0), payload("w"))).write is not None
+    assert acceptor.receive(3, make_accept(ballot(5, by=3), slot(0), payload("w"))).log_write is not None
 
 
 def test_proposal_numbers_are_unique() -> None:
@@ -134,7 +134,7 @@ def test_p2c_highest_numbered_reported_value_is_proposed(
 def test_promise_reports_accepted_proposal() -> None:
     acceptor = SingleNode(2, promised=ballot(1, by=1), accepted={0: AcceptedValue(ballot(1, by=1), payload("v"))})
     effects = acceptor.receive(3, Prepare(ballot(2, by=3), slot(0)))
-    assert effects.write == LogWrite(WriteId(1), (PromiseRecord(ballot(2, by=3)),))
+    assert effects.log_write == LogWrite(WriteId(1), (PromiseRecord(ballot(2, by=3)),))
     assert effects.messages == (), "the promise is not durable yet (§2.5)"
     entry = AcceptedEntry(slot(0), ballot(1, by=1), payload("v"))
     assert acceptor.complete_log_writes().messages == (
@@ -146,7 +146,7 @@ def test_prepare_below_promise_is_rejected_without_write() -> None:
     acceptor = SingleNode(2, promised=ballot(5, by=3))
     effects = acceptor.receive(1, Prepare(ballot(4, by=1), slot(0)))
     assert effects.messages == (Envelope(node(1), Nack(ballot(5, by=3))),)
-    assert effects.write is None
+    assert effects.log_write is None
 
 
 def test_preempted_proposer_abandons_ballot() -> None:
@@ -236,7 +236,7 @@ def test_prepare_waits_until_ballot_is_durable() -> None:
     candidate = SingleNode(1, voters=(1, 2, 3))
     candidate.tick()
     effects = candidate.receive(2, pre_vote_grant(pre_vote_id=1))
-    assert effects.write == LogWrite(WriteId(1), (PromiseRecord(ballot(1, by=1)),))
+    assert effects.log_write == LogWrite(WriteId(1), (PromiseRecord(ballot(1, by=1)),))
     assert effects.messages == ()
     assert candidate.complete_log_writes().messages == envelopes_to(candidate.peers, Prepare(ballot(1, by=1), slot(0)))
 

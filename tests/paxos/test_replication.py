@@ -35,7 +35,7 @@ from tests.paxos.harness import (
 # Pipelining and durability
 
 
-def test_window_limits_slots_in_flight() -> None:
+def test_slots_in_flight_are_limited() -> None:
     leader = SingleNode(1, inflight_slots_max=3)
     own_ballot = leader.become_leader()
     for text in "abc":
@@ -56,8 +56,8 @@ def test_leaders_own_vote_counts_only_when_durable() -> None:
     leader = SingleNode(1)
     own_ballot = leader.become_leader()
     effects = leader.propose("v")
-    assert effects.write is not None
-    assert effects.write.records == (AcceptRecord(slot(0), own_ballot, payload("v")),)
+    assert effects.log_write is not None
+    assert effects.log_write.records == (AcceptRecord(slot(0), own_ballot, payload("v")),)
     assert effects.messages == envelopes_to(leader.peers, make_accept(own_ballot, slot(0), payload("v"))), (
         "Accept needs no fsync"
     )
@@ -78,7 +78,7 @@ def test_late_vote_has_no_effect() -> None:
     assert (leader.paxos.is_redundant_vote(vote), leader.paxos.is_redundant_vote(both)) == (True, False)
     before = leader.paxos.status()
     no_effects = Effects(
-        write=None,
+        log_write=None,
         messages=(),
         decided=(),
         proposals_lost=(),
@@ -105,8 +105,8 @@ def test_follower_batches_accepts_into_one_write_and_reply() -> None:
     for number in range(3):
         follower.paxos.receive(node(1), make_accept(ballot(1, by=1), slot(number), payload(str(number))), 0.0)
     effects = follower.take_effects()
-    assert effects.write is not None
-    assert len(effects.write.records) == 4, "a promise and three accepts"
+    assert effects.log_write is not None
+    assert len(effects.log_write.records) == 4, "a promise and three accepts"
     assert effects.messages == ()
     assert follower.complete_log_writes().messages == (
         Envelope(node(1), Accepted(ballot(1, by=1), start=slot(0), end=slot(3))),

@@ -297,7 +297,7 @@ def test_cancelled_resends_do_not_accumulate() -> None:
         assert not pipeline.cancel(SESSION, sequence), "it was sent"
     assert pipeline.queued_count < 2_000
     assert not pipeline._attached[SESSION].resent
-    assert not pipeline._forwards
+    assert not pipeline._sent_forwards
 
 
 def test_open_session_is_resent_until_applied() -> None:

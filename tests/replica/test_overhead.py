@@ -31,7 +31,7 @@ class CallCounter:
             if module.startswith(("kvstore.replica", "kvstore.storage")):
                 self.calls += 1
                 return
-            if module == incarnation.__name__:
+            if module.startswith(("kvstore.sim.checkers", incarnation.__name__)):
                 return
             frame = frame.f_back
 

@@ -19,7 +19,7 @@ from kvstore.transport.codec import PeerMessage, decode, decode_messages, encode
 from kvstore.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage, encode_frame, parse_frame
 from tests.transport.messages import ADDRESSES, BATCHES, HYPOTHESIS_SETTINGS, MESSAGES, STRATEGY_BY_TYPE
 
-BALLOT = {"round": 3, "nodeId": 1}
+BALLOT = {"round": 3, "acceptorId": 1}
 NOOP = {"noop": {}}
 
 
@@ -168,8 +168,8 @@ MALFORMED = [
     ({"prepare": {"pageStart": 1}}, "Prepare without ballot"),
     ({"prepare": {"ballot": {}}}, "zero ballot"),
     ({"prepare": {"ballot": {"round": 3}}}, "invalid ballot 3.0"),
-    ({"nack": {"promised": {"nodeId": 3}}}, "invalid ballot 0.3"),
-    ({"transfer": {"ballot": {"round": 2**63, "nodeId": 1}}}, f"round {2**63} exceeds"),
+    ({"nack": {"promised": {"acceptorId": 3}}}, "invalid ballot 0.3"),
+    ({"transfer": {"ballot": {"round": 2**63, "acceptorId": 1}}}, f"round {2**63} exceeds"),
     ({"preVoteReply": {"preVoteId": 1}}, "PreVoteReply without promised"),
     ({"catchUp": {"pageStart": 2**63}}, f"page_start {2**63} exceeds"),
     ({"accept": entry(SQLITE_INTEGER_MAX)}, f"slot {SQLITE_INTEGER_MAX} exceeds"),

@@ -8,6 +8,7 @@ new write and resolve all earlier requests. Every join, replacement and removal 
 operator. Some runs then wait for the clients' leases to expire. Finally the client histories are checked.
 """
 
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -19,11 +20,10 @@ from kvstore.sim.engine.startup import RPC_TIMEOUT_IN_ELECTION_TIMEOUTS
 from kvstore.sim.faults import CORRUPTION_FAULTS, MEMBERSHIP_FAULTS, FaultKind
 from kvstore.sim.linearizability.model import prefix_end
 from kvstore.sim.nemesis import Nemesis
-from kvstore.sim.simulation_config import (
-    SimulationConfig,
-)
+from kvstore.sim.simulation_config import SimulationConfig
 from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Worker, write_until_success
 from kvstore.sim.workloads.locks import LEASE_TTL_S, LeaseHolder
+from kvstore.sim.workloads.watchers import Watcher
 from kvstore.sim.world import World
 
 _MINORITY_FAULT_ID: Final = -1
@@ -76,7 +76,8 @@ class Simulation:
         """Empty during the safety phase."""
         self._rng = self.world.rng("simulation")
         self._workers: list[Client] = []
-        self._probe_clients: list[Client] = []  # one for each healed node, to show that it accepts a write
+        self._probe_clients: dict[MachineId, Client] = {}
+        """A client for each healed node, which shows that the node accepts a write."""
         self._elected_at: dict[Ballot, float] = {}
         self.trace.subscribe(self._record_election)
         self._recovery_timeout_s = self.config.world.recovery_timeout_s
@@ -85,80 +86,78 @@ class Simulation:
             # Removing the leader causes another election.
             self._recovery_timeout_s *= 2
             self._recovery_timeout_s += RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self.config.world.election_timeout_s
-        self._started = False
         self._healed_at = 0.0
         self._recovery_s: float | None = None
-        self._has_ended = False
+        self._steps = self._run_phases()
 
     def run(self) -> Report:
         """Run to the end and return the report. Raises `InvariantViolation` if a check fails."""
         while self.step():
             pass
-        return self.report()
+        return self._report()
 
     def step(self) -> bool:
-        """Run one scheduled callback or phase change. Return False once the run has ended."""
-        if not self._started:
-            self._start()
-            return True
-        if not self.healed_nodes:
-            if self.world.scheduler.next_at > self.config.safety_phase_s:
-                self.world.scheduler.now = self.config.safety_phase_s
-                self._heal()
-            else:
-                self.world.step()
-            return True
-        if self._has_ended:
-            return False
-        if self._recovery_s is None and self._has_recovered():
-            self._recovery_s = self.world.scheduler.now - self._healed_at
-            self.world.tracker.checks["Liveness"] += 1
-            for watcher in self.world.watchers:
-                watcher.reconnect_interval_max_s = LEASE_TTL_S / 4
-            return True
-        if self._recovery_s is not None and self._leases_done() and self._has_recovered():
-            self._has_ended = True
-            self.world.check_histories()
-            self.world.end()
-            return False
-        with self.world.reporting_violations():
-            self._check_progress()
-        self.world.step()
-        return True
+        """Start the run, or run its next scheduled callback. Return False once the run has ended."""
+        return next(self._steps, False)
+
+    def _run_phases(self) -> Iterator[bool]:
+        """Yield True after each step of the run."""
+        world = self.world
+        self._start()
+        yield True
+        while world.scheduler.next_at <= self.config.safety_phase_s:
+            world.step()
+            yield True
+        world.scheduler.now = self.config.safety_phase_s
+        self._heal()
+        yield from self._require_eventually(self._has_recovered)
+        self._recovery_s = world.scheduler.now - self._healed_at
+        world.tracker.checks["Liveness"] += 1
+        for watcher in world.watchers:
+            watcher.reconnect_interval_max_s = LEASE_TTL_S / 4
+        yield from self._require_eventually(lambda: not self._awaits_lease_expiry() and self._has_recovered())
+        world.check_histories()
+        world.cancel_tasks()
+
+    def _require_eventually(self, condition: Callable[[], bool]) -> Iterator[bool]:
+        while not condition():
+            with self.world.reporting_violations():
+                self._check_deadlines()
+            self.world.step()
+            yield True
 
     def _record_election(self, event: Event) -> None:
         if isinstance(event, LeadershipChanged) and event.role is Role.LEADER:
             self._elected_at.setdefault(event.ballot, event.at)
 
-    def _leases_done(self) -> bool:
-        return not (self.config.await_lease_expiry and self.world.state_checker.leases.active)
+    def _awaits_lease_expiry(self) -> bool:
+        return self.config.await_lease_expiry and bool(self.world.state_checker.leases.active)
 
-    def _check_progress(self) -> None:
+    def _check_deadlines(self) -> None:
         """Check the deadlines for recovery and lease expiry. Each election restarts all lease TTLs."""
         config, next_at = self.config.world, self.world.scheduler.next_at
-        leases_until = self._healed_at
+        leases_deadline = self._healed_at
         if self._recovery_s is not None:
             since = max(self._healed_at + self._recovery_s, *self._elected_at.values())
-            leases_until = since + config.lease_expiry_timeout_s(LEASE_TTL_S)
-            if (active := self.world.state_checker.leases.active) and next_at > leases_until:
+            leases_deadline = since + config.lease_expiry_timeout_s(LEASE_TTL_S)
+            if (active := self.world.state_checker.leases.active) and next_at > leases_deadline:
                 self.world.tracker.fail(
                     "Lease lifetime", f"leases {list(active)} did not expire; idle since {since:.6f} s"
                 )
-        if next_at > leases_until + self._recovery_timeout_s:
+        if next_at > leases_deadline + self._recovery_timeout_s:
             self.world.tracker.fail("Liveness", self._describe_stall())
 
-    def report(self) -> Report:
-        """Return the statistics of a finished run."""
+    def _report(self) -> Report:
         assert self._recovery_s is not None, "the run has not ended"
         counts = dict(self.trace.counts)
-        workers = [client for client in self.world.clients if client not in self._probe_clients]
+        workers = [client for client in self.world.clients if client not in self._probe_clients.values()]
         return Report(
             seed=self.seed,
             nodes=self.config.world.nodes,
             healed_nodes=self.healed_nodes,
             events=sum(counts.get(name, 0) for name in ("MessageDelivered", "LogWritePersisted", "TimerFired")),
             event_counts=counts,
-            operations=len(self.world.history().operations) + len(self.world.serializable_reads),
+            operations=len(self.world.recorder.history().operations) + len(self.world.serializable_reads),
             completed_operations=sum(client.completed_operations for client in workers)
             + len(self.world.serializable_reads),
             decided_slots=self.world.consensus_checker.decided_end,
@@ -175,7 +174,6 @@ class Simulation:
     # Phases
 
     def _start(self) -> None:
-        self._started = True
         self.trace.emit(PhaseBegan(0.0, "safety"))
         self.world.start()
         self.nemesis.start()
@@ -202,8 +200,26 @@ class Simulation:
             )
             self._workers += holder.clients
             holder.run()
-        for number, (key, range_end) in enumerate(((KEY_PREFIX, prefix_end(KEY_PREFIX)), (KEY_PREFIX + b"0", b"")), 1):
-            self.world.add_watcher(f"watcher{number}", key, range_end, reconnect_interval_max_s=2 * timeout_s).connect()
+        self._start_watcher("watcher1", KEY_PREFIX, range_end=prefix_end(KEY_PREFIX))
+        self._start_watcher("watcher2", KEY_PREFIX + b"0", range_end=b"")
+
+    def _start_watcher(self, name: str, key: bytes, *, range_end: bytes) -> None:
+        world = self.world
+        watcher = Watcher(
+            name,
+            key=key,
+            range_end=range_end,
+            nodes=lambda: self._healed_members() if self.healed_nodes else world.machine_ids,
+            call_server=lambda machine_id, action: world.machines[machine_id].call_watch_server(action),
+            scheduler=world.scheduler,
+            tracker=world.tracker,
+            rng=world.rng(f"watcher {name}"),
+            latency_s=world.config.latency_s,
+            reconnect_interval_max_s=2 * world.config.election_timeout_s,
+            history_is_compacted=world.config.compaction_retention_s is not None,
+        )
+        world.watchers.append(watcher)
+        watcher.connect()
 
     def _heal(self) -> None:
         self._healed_at = self.world.scheduler.now
@@ -211,14 +227,12 @@ class Simulation:
         for client in self._workers:
             client.stopping = True
         for watcher in self.world.watchers:
-            watcher.nodes, watcher.reconnect_interval_max_s = (
-                self._healed_members,
-                self.config.world.election_timeout_s / 4,
-            )
+            watcher.reconnect_interval_max_s = self.config.world.election_timeout_s / 4
         nodes = self.world.machine_ids
         if self.config.heal_majority_only:
+            # Leaving the leader unhealed tests that its peers resend the requests that they forwarded to it.
             exclude_leader = self._rng.random() < 0.5 and len(nodes) > 2
-            leader = self.world.leader() if exclude_leader else None  # Peers may still have requests pending there.
+            leader = self.world.leader() if exclude_leader else None
             candidates = [machine_id for machine_id in nodes if machine_id != leader]
             size = self._rng.randint(len(nodes) // 2 + 1, len(candidates))
             self.healed_nodes = tuple(sorted(self._rng.sample(candidates, size)))
@@ -230,7 +244,7 @@ class Simulation:
             self._isolate_minority(minority)
             for machine_id in self.healed_nodes:
                 client = self.world.add_client(f"probe{machine_id}")
-                self._probe_clients.append(client)
+                self._probe_clients[machine_id] = client
                 client.run(write_until_success(client, machine_id, timeout_s=self.config.world.election_timeout_s))
 
     def _isolate_minority(self, minority: tuple[MachineId, ...]) -> None:
@@ -250,11 +264,7 @@ class Simulation:
     def _has_recovered(self) -> bool:
         members = self._healed_members()
         return (
-            all(
-                client.done
-                for client, machine_id in zip(self._probe_clients, self.healed_nodes, strict=True)
-                if machine_id in members
-            )
+            all(self._probe_clients[machine_id].done for machine_id in members)
             and self.world.caught_up(members)
             and all(self.world.machines[machine_id].pending_requests == 0 for machine_id in members)
             and not self._watchers_behind()
@@ -271,26 +281,17 @@ class Simulation:
         return tuple(machine_id for machine_id in self.healed_nodes if machine_id in members)
 
     def _describe_stall(self) -> str:
-        states = ", ".join(
-            f"node {machine_id} {machine.state.value}"
-            + (
-                f" {machine.status()} applied_end={self.world.state_checker.applied_end(machine_id)}"
-                if machine.is_up
-                else ""
-            )
-            for machine_id, machine in self.world.machines.items()
-        )
-        waiting = [client.name for client in self._probe_clients if not client.done]
-        pending = {
-            machine_id: machine.pending_requests
-            for machine_id, machine in self.world.machines.items()
-            if machine.pending_requests
-        }
-        consensus = self.world.consensus_checker
-        return (
-            f"{self._recovery_timeout_s:g} s after healing nodes {self.healed_nodes}: "
-            f"unfinished probes: {waiting}, "
-            f"unfinished changes: {self.world.unfinished_membership_changes()}, "
-            f"pending requests: {pending}, watchers behind: {self._watchers_behind()}, "
-            f"accepted by a quorum below {consensus.chosen_end}, decided below {consensus.decided_end}; {states}"
-        )
+        checker = self.world.consensus_checker
+        lines = [
+            f"nodes {self.healed_nodes} have not recovered {self._recovery_timeout_s:g} s after they were healed",
+            f"nodes without a successful write: {[n for n, client in self._probe_clients.items() if not client.done]}",
+            f"unfinished membership changes: {self.world.unfinished_membership_changes()}",
+            f"watchers behind: {self._watchers_behind()}",
+            f"a quorum has accepted the slots below {checker.chosen_end}; decided_end is {checker.decided_end}",
+        ]
+        for machine in self.world.machines.values():
+            line = f"node {machine.id} is {machine.state.value} with {machine.pending_requests} pending requests"
+            if machine.is_up:
+                line += f": {machine.status()} applied_end={machine.store.applied_end}"
+            lines.append(line)
+        return "\n  ".join(lines)

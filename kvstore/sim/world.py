@@ -30,10 +30,11 @@ from kvstore.sim.engine.network import LinkFault, Network
 from kvstore.sim.engine.scheduler import Scheduler, seeded_rng, vary_clock_rate
 from kvstore.sim.engine.startup import JoinOptions
 from kvstore.sim.engine.state_file import StateFile
-from kvstore.sim.linearizability.history import History, Recorder
+from kvstore.sim.linearizability.history import Recorder
 from kvstore.sim.workloads.clients import Client, ClientLink, SerializableRead
 from kvstore.sim.workloads.watchers import Watcher
 from kvstore.state.limits import StateLimits
+from kvstore.storage.types import ClusterInfo
 
 _SCRIPTED_FAULT_ID: Final = 0
 """Identifies the link cuts that a scenario makes. The faults of a plan have positive ids."""
@@ -153,36 +154,9 @@ class World:
             link_up=lambda machine_id, peer: self.machines[machine_id].link_up(peer),
             link_lost=lambda machine_id, peer: self.machines[machine_id].link_lost(peer),
         )
-        settings = _settings(config)
         self.machines: dict[MachineId, Machine] = {}
-        self.machines |= {
-            machine_id: Machine(
-                machine_id,
-                settings=settings,
-                machines=self.machines,
-                scheduler=self.scheduler,
-                network=self.network,
-                disk=SimulatedDisk(
-                    machine_id,
-                    cluster=cluster,
-                    scheduler=self.scheduler,
-                    rng=disk_rngs[machine_id],
-                    trace=self.trace,
-                    checker=self.consensus_checker,
-                    log_write_s=config.log_write_s,
-                ),
-                state_file=StateFile(
-                    self.rng(f"state file {machine_id}"), checkpoint_chance=config.state_checkpoint_chance
-                ),
-                consensus=self.consensus_checker,
-                state_checker=self.state_checker,
-                trace=self.trace,
-                rng=self.rng(f"process {machine_id}"),
-                watch_rng=self.rng(f"watch desk {machine_id}"),  # An arbitrary label, which saved seeds depend on.
-                fetch_snapshot=self._fetch_snapshot,
-            )
-            for machine_id in self.machine_ids
-        }
+        for machine_id in self.machine_ids:
+            self.machines[machine_id] = self._create_machine(machine_id, cluster, disk_rngs[machine_id])
         self.client_link = ClientLink(self.scheduler, self.rng("client link"), latency_s=config.latency_s)
         self.clients: list[Client] = []
         self.serializable_reads: list[SerializableRead] = []
@@ -190,6 +164,33 @@ class World:
         self.lock_checker = LockChecker(self.tracker, bounded_drift=bool(config.clock_drift))
         self._snapshot_rng = self.rng("snapshots")
         self._call_ids = count(1)
+
+    def _create_machine(self, machine_id: MachineId, cluster: ClusterInfo, disk_rng: Random) -> Machine:
+        disk = SimulatedDisk(
+            machine_id,
+            cluster=cluster,
+            scheduler=self.scheduler,
+            rng=disk_rng,
+            trace=self.trace,
+            checker=self.consensus_checker,
+            log_write_s=self.config.log_write_s,
+        )
+        state_rng = self.rng(f"state file {machine_id}")
+        return Machine(
+            machine_id,
+            settings=_node_settings(self.config),
+            machines=self.machines,
+            scheduler=self.scheduler,
+            network=self.network,
+            disk=disk,
+            state_file=StateFile(state_rng, checkpoint_chance=self.config.state_checkpoint_chance),
+            consensus=self.consensus_checker,
+            state_checker=self.state_checker,
+            trace=self.trace,
+            rng=self.rng(f"process {machine_id}"),
+            watch_rng=self.rng(f"watch desk {machine_id}"),  # The label is arbitrary, but saved seeds depend on it.
+            fetch_snapshot=self._fetch_snapshot,
+        )
 
     def rng(self, purpose: str) -> Random:
         """Return an independent random generator. Changing the `purpose` label changes the run of every seed."""
@@ -310,24 +311,6 @@ class World:
         self.clients.append(client)
         return client
 
-    def add_watcher(self, name: str, key: bytes, range_end: bytes = b"", *, reconnect_interval_max_s: float) -> Watcher:
-        """Add a watcher, which is idle until `Watcher.connect`."""
-        watcher = Watcher(
-            name,
-            key=key,
-            range_end=range_end,
-            nodes=lambda: self.machine_ids,
-            call_server=lambda machine_id, action: self.machines[machine_id].call_watch_server(action),
-            scheduler=self.scheduler,
-            tracker=self.tracker,
-            rng=self.rng(f"watcher {name}"),
-            latency_s=self.config.latency_s,
-            reconnect_interval_max_s=reconnect_interval_max_s,
-            history_is_compacted=self.config.compaction_retention_s is not None,
-        )
-        self.watchers.append(watcher)
-        return watcher
-
     def _fetch_snapshot(self, to: MachineId, source: MachineId) -> None:
         """Deliver a snapshot after a delay, if the nodes are connected both now and on arrival."""
 
@@ -365,11 +348,9 @@ class World:
     def unfinished_membership_changes(self) -> list[str]:
         """Describe what remains until all joins, replacements and removals are complete."""
         newest, members = self.consensus_checker.newest_configuration, self.members()
-        remaining = (
-            []
-            if self.reconfiguration_checker.is_durably_in_effect(newest)
-            else [f"configuration {newest.epoch} is not durably in effect"]
-        )
+        remaining = []
+        if not self.reconfiguration_checker.is_durably_in_effect(newest):
+            remaining.append(f"configuration {newest.epoch} is not durably in effect")
         for machine_id, machine in self.machines.items():
             member = members.get(machine_id)
             if machine.state is ProcessState.STARTING:
@@ -407,15 +388,11 @@ class World:
 
     # Checks
 
-    def history(self) -> History:
-        """Return the client operations recorded so far."""
-        return self.recorder.history()
-
     def check_histories(self) -> None:
         """Run the end-of-run checks of linearizability, watches, locks and the key indexes."""
         with self.reporting_violations():
             checker = PostRunChecker(self.tracker, self.consensus_checker, self.state_checker)
-            checker.check_history(self.history())
+            checker.check_history(self.recorder.history())
             checker.check_serializable(self.serializable_reads)
             checker.check_watchers(self.watchers)
             checker.check_lock(self.lock_checker)
@@ -435,18 +412,18 @@ class World:
         except Exception as error:  # Any exception would be fatal in production.
             raise self._violation("Assertions", f"{type(error).__name__}: {error}") from error
 
-    def end(self) -> None:
+    def cancel_tasks(self) -> None:
         """Cancel background tasks, which would otherwise emit warnings when garbage collected."""
         for machine in self.machines.values():
             machine.cancel_tasks()
 
     def _violation(self, invariant: str, detail: str) -> InvariantViolation:
         with suppress(Exception):  # Do not mask the original failure.
-            self.end()
+            self.cancel_tasks()
         return InvariantViolation(invariant, detail, seed=self.seed, at=self.scheduler.now, events=self.trace.recent)
 
 
-def _settings(config: WorldConfig) -> NodeSettings:
+def _node_settings(config: WorldConfig) -> NodeSettings:
     placeholder_id = AcceptorId(1)  # Replaced at start-up.
     return NodeSettings(
         paxos=PaxosConfig(

@@ -1,12 +1,7 @@
 """Expiry of client leases, and the locks built on them, in a simulated cluster (`World`)."""
 
 from kvproto.etcd.lock_pb2 import LockRequest, LockResponse
-from kvproto.etcd.rpc_pb2 import (
-    LeaseGrantRequest,
-    LeaseGrantResponse,
-    LeaseKeepAliveRequest,
-    LeaseKeepAliveResponse,
-)
+from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse
 
 from kvstore.sim import World
 from kvstore.sim.engine.events import LOCK_NAME

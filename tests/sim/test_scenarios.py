@@ -158,9 +158,7 @@ def test_restart_truncates_log_after_crash_during_snapshot_install() -> None:
     assert world.machines[leader].disk.first_slot > world.state_checker.applied_end(lagging)
     world.heal()
     machine = world.machines[lagging]
-    machine.crash_at_failpoint(
-        "truncate.before", hits=1, then=lambda: None
-    )  # crash just before the next log truncation
+    machine.crash_at_failpoint("truncate.before", hits=1, then=lambda: None)
     wait(world, lambda: not machine.is_up)
     assert world.trace.counts["SnapshotInstalled"] == 1
     end = world.state_checker.applied_end(lagging)

@@ -75,7 +75,7 @@ class _Node:
     promised: Ballot = ZERO_BALLOT
     votes: dict[tuple[Slot, Ballot], Value] = field(default_factory=dict)
     records: dict[Slot, AcceptRecord | LearnRecord] = field(default_factory=dict)
-    learned: dict[tuple[Slot, Ballot], Value] = field(default_factory=dict)
+    copied_from_peers: dict[tuple[Slot, Ballot], Value] = field(default_factory=dict)
     recovered_ballot: Ballot = ZERO_BALLOT
     decided_end: Slot = Slot(0)
     acked_rounds: dict[AcceptorId, _HeartbeatRound] = field(default_factory=dict)
@@ -189,13 +189,13 @@ class ConsensusChecker:
                     self._count_vote(node, record)
                     self._check_overwrite(node, slot, value)
                 case LearnRecord(slot, ballot, value):
-                    node.learned[slot, ballot] = value
+                    node.copied_from_peers[slot, ballot] = value
                     node.records[slot] = record
                     chosen = self.chosen.get(slot, value)
                     if chosen != value:
                         self._fail(
                             "Agreement",
-                            f"{node} learned {_describe(value)} in slot {slot}; chosen: {_describe(chosen)}",
+                            f"{node} copied {_describe(value)} to slot {slot}; chosen: {_describe(chosen)}",
                         )
                     self._check_overwrite(node, slot, value)
 
@@ -345,7 +345,7 @@ class ConsensusChecker:
         for entry in promise.accepted:
             if (
                 node.votes.get((entry.slot, entry.ballot)) != entry.value
-                and node.learned.get((entry.slot, entry.ballot)) != entry.value
+                and node.copied_from_peers.get((entry.slot, entry.ballot)) != entry.value
             ):
                 self._fail(
                     "Persist before send",
@@ -382,7 +382,7 @@ class ConsensusChecker:
         slot, ballot, value = accept.slot, accept.ballot, accept.value
         own = node.records.get(slot)
         if isinstance(own, LearnRecord):
-            return  # The node may have learned another chosen value, in which case this ballot has lost.
+            return  # The slot is already decided. If that value differs, no quorum can accept this ballot.
         highest = AcceptedEntry(slot, own.ballot, own.value) if own is not None and own.ballot < ballot else None
         start_slot = Slot(0)
         promised_by = self._promised_by.get(ballot, [])

@@ -2,8 +2,8 @@
 
 The log is replayed on the reference model, which shares no code with the store.
 
-A *session* numbers writes so that retries apply once; a node opens a *node session* for
-clients that have none. An `Opaque` command changes no keys.
+A *session* numbers writes so that retries apply once. A node opens a *node session* for clients that have none. An
+`Opaque` command changes no keys.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

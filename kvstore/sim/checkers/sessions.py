@@ -60,8 +60,8 @@ class SessionModel:
         Only the size limit can evict such a response: a node never has more requests pending than a session caches,
         and never acknowledges a request that is still pending.
         """
-        known = self._sessions.get(session)
-        return known is not None and sequence > known.evicted_for_size_through
+        state = self._sessions.get(session)
+        return state is not None and sequence > state.evicted_for_size_through
 
     def _open(self, slot: int, result: CommandResult) -> str | None:
         if len(self._sessions) >= self._limits.sessions_max:

@@ -25,7 +25,7 @@ from kvstore.state.limits import StateLimits
 from kvstore.state.response_cache import encode_result
 from kvstore.state.results import CommandResult, Rejection, Result, SessionOpened
 
-_EncodedResponse = object  # Responses are only compared with each other.
+_EncodedResponse = tuple[str, int, bytes]  # the result of `encode_result`, which is only compared for equality
 _WriteId = tuple[int, int]  # (session, sequence)
 
 

@@ -56,12 +56,12 @@ class WriteRounds:
         nemesis = Nemesis(world, self._draw_faults(cluster, rng))
         world.start()
         nemesis.start()
-        for number in range(1, self.rounds + 1):
+        for round_number in range(1, self.rounds + 1):
             if not self.faults:
                 cluster.wait_until_stable("a stable leader")
-            self._run_round(cluster, number, rng)
+            self._run_round(cluster, round_number, rng)
             if self.faults:
-                world.run_for(max(0.0, number * world.config.election_timeout_s - world.scheduler.now))
+                world.run_for(max(0.0, round_number * world.config.election_timeout_s - world.scheduler.now))
         if self.faults:
             world.trace.emit(PhaseBegan(world.scheduler.now, "liveness"))
             cluster.recording.add_note("All faults end. The cluster must now recover.")
@@ -74,10 +74,10 @@ class WriteRounds:
             )
         cluster.wait_until_stable("all nodes to catch up")
 
-    def _run_round(self, cluster: ScriptedCluster, number: int, rng: Random) -> None:
+    def _run_round(self, cluster: ScriptedCluster, round_number: int, rng: Random) -> None:
         world = cluster.world
         election_s = world.config.election_timeout_s
-        cluster.recording.add_note(f"Round {number}")
+        cluster.recording.add_note(f"Round {round_number}")
         for proposer, name in enumerate(_CLIENT_NAMES[: self.proposers], 1):
             node = proposer
             if self.proposers == 1:
@@ -85,10 +85,12 @@ class WriteRounds:
             elif world.machines[node].is_up and cluster.role(node) is not Role.LEADER:
                 cluster.campaign(node)
             peers = [peer for peer in world.machine_ids if peer != node]
-            cluster.put(name, node, f"round{number}", name, timeout_s=4 * election_s, fallbacks=peers)
+            cluster.put(name, node, f"round{round_number}", name, timeout_s=4 * election_s, fallbacks=peers)
             if proposer < self.proposers:
                 world.run_for(world.config.latency_s * rng.uniform(0.0, 2.0))
-        cluster.wait_for(f"round {number} to end", cluster.clients_done, timeout_s=5 * world.config.nodes * election_s)
+        cluster.wait_for(
+            f"round {round_number} to end", cluster.clients_done, timeout_s=5 * world.config.nodes * election_s
+        )
 
     def _draw_faults(self, cluster: ScriptedCluster, rng: Random) -> tuple[Fault, ...]:
         """Draw a fault plan and thin it to about two faults per three rounds, to keep the trace readable."""

@@ -8,9 +8,7 @@ from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.types import AcceptorId, NodeId, Slot
 from kvstore.sim.checkers.consensus import ConsensusChecker
 from kvstore.sim.engine.events import LogReset, LogWriteLost, LogWritePersisted, LogWriteStarted, MachineId, Trace
-from kvstore.sim.engine.log_files import (
-    LogFiles,
-)
+from kvstore.sim.engine.log_files import LogFiles
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.storage.errors import LogRollbackDetected, StorageError
 from kvstore.storage.memory_log import MemoryAcceptorLog

@@ -148,10 +148,10 @@ def describe_message(message: events.AnyMessage) -> str:
             return f"SnapshotOffer from slot {first_slot}, decided below {decided_end}"
         case paxos.Transfer(ballot):
             return f"Transfer {ballot}"
-        case replica.Forward(number, batch):
-            return f"Forward {number}: {', '.join(map(_entry, batch.entries))}"
-        case replica.ForwardRejected(number):
-            return f"ForwardRejected {number}"
+        case replica.Forward(message_id, batch):
+            return f"Forward {message_id}: {', '.join(map(_entry, batch.entries))}"
+        case replica.ForwardRejected(message_id):
+            return f"ForwardRejected {message_id}"
         case replica.ReadIndex(request):
             return f"ReadIndex {request}"
         case replica.StateDigest(end=end, digest=digest):

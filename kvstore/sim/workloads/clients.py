@@ -19,22 +19,9 @@ from typing import Final
 
 from kvproto.command_pb2 import Entry, OpenSession
 from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
-from kvproto.etcd.rpc_pb2 import (
-    LeaseGrantRequest,
-    LeaseKeepAliveRequest,
-    LeaseRevokeRequest,
-    RangeRequest,
-)
+from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, RangeRequest
 
-from kvstore.sim.engine.events import (
-    Attempt,
-    Call,
-    ClientCalled,
-    ClientReturned,
-    MachineId,
-    Reply,
-    Trace,
-)
+from kvstore.sim.engine.events import Attempt, Call, ClientCalled, ClientReturned, MachineId, Reply, Trace
 from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.sim.linearizability.history import Failed, Outcome, Recorder, Unknown
 from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, Put, Range, Response, Write, prefix_end

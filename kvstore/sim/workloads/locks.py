@@ -122,7 +122,7 @@ class LeaseHolder:
         self._first_id += _LEASE_IDS
 
     def _put(self) -> Script:
-        """Put a key with the lease: either one that has this holder's number as a suffix, or one that all share."""
+        """Put a key with the lease: either one that has this holder's id as a suffix, or one that all share."""
         key = b"%d" % self._rng.randrange(self._keys)
         if self._rng.random() < 0.7:
             key += b"/of%d" % self._holder_id

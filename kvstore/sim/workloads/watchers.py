@@ -93,7 +93,7 @@ class Watcher:
         history_is_compacted: bool,
     ) -> None:
         self.name = name
-        self.nodes = nodes
+        self._nodes = nodes
         self.reconnect_interval_max_s = reconnect_interval_max_s
         self.revision = 0
         self.events: list[WatchEvent] = []
@@ -117,7 +117,7 @@ class Watcher:
     def connect(self) -> None:
         """Open a stream to a random node, starting after `revision`."""
         self._connection += 1
-        self._node = self._rng.choice(self.nodes())
+        self._node = self._rng.choice(self._nodes())
         self._fragments.clear()
         self._canceled = False
         connection = self._connection

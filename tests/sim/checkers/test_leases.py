@@ -3,11 +3,7 @@
 import pytest
 from kvproto.command_pb2 import Entry, ExpireLeases
 from kvproto.etcd.lock_pb2 import LockResponse
-from kvproto.etcd.rpc_pb2 import (
-    LeaseGrantResponse,
-    LeaseRevokeRequest,
-    LeaseRevokeResponse,
-)
+from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse
 
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker
 from kvstore.sim.checkers.leases import LeaseChecker, LockChecker

@@ -8,6 +8,7 @@ None otherwise. `must_know_outcome` tells whether a node that still waits for a 
 outcome.
 """
 
+from dataclasses import replace
 from random import Random
 from typing import Any
 
@@ -16,6 +17,7 @@ from kvproto.command_pb2 import CommandBatch, Entry, ExpireSessions, OpenSession
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutRequest, PutResponse
 
 from kvstore.paxos.types import ReadId, Slot
+from kvstore.sim import InvariantViolation
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker
 from kvstore.sim.checkers.sessions import SessionModel
 from kvstore.sim.checkers.state import StateChecker
@@ -26,15 +28,13 @@ from kvstore.state.errors import ResponseEvicted, SessionExpired
 from kvstore.state.limits import StateLimits
 from kvstore.state.results import Rejection, Result, SessionOpened, SessionsExpired
 from tests.sim.checkers.harness import NODE_1, NODE_2, NODES, CheckerHarness
-from tests.sim.helpers import send, start_world, wait, wait_for_election
+from tests.sim.helpers import read, send, start_world, wait, wait_for_election, write
 
 LIMITS = StateLimits(sessions_max=2, responses_per_session_max=2, response_bytes_per_session_max=100)
 OPEN_SESSION = Entry(open_session=OpenSession())
 RESPONSE = PutResponse()
 EXPIRED = Rejection.from_error(SessionExpired(1))
-EVICTED = Rejection.from_error(
-    ResponseEvicted(session=1, sequence=1, evicted_through=1)
-)  # floor: the last evicted sequence
+EVICTED = Rejection.from_error(ResponseEvicted(session=1, sequence=1, evicted_through=1))
 LARGE_RESPONSE = DeleteRangeResponse()
 LARGE_RESPONSE.prev_kvs.add(value=bytes(60))  # Two of these exceed the size limit.
 
@@ -162,6 +162,19 @@ def test_checker_detects_session_tables_over_limit(checker: StateChecker) -> Non
     start: dict[str, Any] = {"applied_end": 0, "state_hash": b"", "power_lost": False, "uncommitted_rows": []}
     with pytest.raises(CheckFailed, match="Bounded resources"):
         checker.on_start(NODE_1, **start, exceeded_limits=found)
+
+
+@pytest.mark.parametrize("wrong_revision", [1, 3], ids=["before the write", "in the future"])
+def test_checker_detects_serializable_read_that_does_not_match_its_revision(wrong_revision: int) -> None:
+    world = start_world()
+    leader = wait_for_election(world)
+    write(world, leader, b"k", b"v")
+    read(world, leader, b"k", serializable=True)
+    world.check_histories()
+    (correct,) = world.serializable_reads
+    world.serializable_reads.append(replace(correct, response=replace(correct.response, revision=wrong_revision)))
+    with pytest.raises(InvariantViolation, match="serializable read"):
+        world.check_histories()
 
 
 def test_abandoned_requests_stay_pending_until_resolved() -> None:

@@ -85,7 +85,7 @@ class SessionStream:
                 raise ApiError(Code.UNAVAILABLE, f"kvstore: session {self._session} was resumed on another stream")
             if reader.done():
                 reader.result()
-            # This must be decided before yielding, because more results can arrive meanwhile.
+            # This must be checked before yielding, because more results can arrive meanwhile.
             is_last = reader.done() and not self._pending and not self.reads.in_flight
             batch, encoded_ranges = self.buffer.take()
             self._add_header_and_leader(batch)

@@ -147,7 +147,7 @@ class WatchService(Service):
 
 
 class _WatchCall:
-    """Adapts the callbacks of a hub `WatchStream` to the async iterators of one Watch RPC."""
+    """Adapts the callbacks of a `WatchStream` to the async iterators of one Watch RPC."""
 
     def __init__(self, service: WatchService, hub: WatchHub, context: Context) -> None:
         self.context = context

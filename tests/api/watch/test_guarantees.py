@@ -207,7 +207,7 @@ def test_concatenated_response_is_canonical_protobuf() -> None:
     stream.create(WatchCreateRequest(key=b"a", range_end=b"c", watch_id=1000, prev_kv=True))
     for _ in range(2):
         harness.write_and_deliver(put(b"a", b"1"))
-        stream.request_delivery()  # the client can take_responses the next response
+        stream.request_delivery()
         harness.run_until_idle()
 
     assert len(raw) == 3

@@ -123,7 +123,7 @@ async def test_fan_out_pauses_during_writes():
 
 
 async def test_fan_out_does_not_pause_without_further_writes():
-    node = Node(cpu_clock=itertools.count(step=3600).__next__)  # a pause would take_responses an hour
+    node = Node(cpu_clock=itertools.count(step=3600).__next__)  # a pause would take an hour
     node.put(b"a")
     call, watches = node.call(), 2 * WatchLimits().step_responses_max
     for _ in range(watches):

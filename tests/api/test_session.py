@@ -5,12 +5,14 @@ a retry is deduplicated. Results of plain puts are run-length encoded: `put_coun
 `put_sequences[i]` got consecutive revisions from `put_revisions[i]`.
 """
 
+from unittest.mock import AsyncMock
+
 import pytest
 from kvproto.command_pb2 import Entry, ExpireSessions, OpenSession, PutBatch
 from kvproto.session_pb2 import ClientBatch, Read
 from kvproto.status import Code
 
-from kvstore.api import ApiError, Context
+from kvstore.api import ApiError, Context, TooManyRequests
 from kvstore.api.session import SessionService
 from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX
 from kvstore.api.session.stream import IN_FLIGHT_REQUESTS_MAX, PUT_BATCH_MAX
@@ -380,3 +382,15 @@ async def test_stream_stops_reading_while_waiting_reads_hold_too_much_memory(rep
         while len(numbers) < 50:
             numbers += (await client.receive()).get_results.read_ids
         assert sorted(numbers) == list(range(50))
+
+
+@pytest.mark.parametrize("read_index_error", [None, TooManyRequests()], ids=["invalid key", "no read index"])
+async def test_unread_errors_hold_back_further_reads(monkeypatch, replica, read_index_error):
+    monkeypatch.setattr("kvstore.api.session.responses.UNSENT_READ_BYTES_MAX", 1)
+    replica.wait_for_read_index = AsyncMock(side_effect=read_index_error)
+    async with open_session(replica) as client:
+        for number in range(3):
+            client.send_gets([number], [b""])
+        await until(lambda: replica.wait_for_read_index.await_count == 3)
+        for _ in range(3):
+            assert len((await client.receive()).reads) == 1

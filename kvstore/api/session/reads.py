@@ -118,6 +118,7 @@ class SessionReads:
                 await self._service.wait_for_read_index(context)
         except ApiError as error:
             rejection = Rejection(error.code, error.message)
+            await self._buffer.wait_for_read_capacity()
             self._reject(range_measurement, gets.read_ids, rejection)
             for read, measurement in linearizable:
                 self._reject(measurement, [read.read_id], rejection)

@@ -23,7 +23,7 @@ UNSENT_READ_BYTES_MAX: Final = 8 << 20
 UNSENT_WRITE_BYTES_MAX: Final = 128 << 20
 """With this many bytes of unsent responses to writes, a stream takes no more writes and drops large responses."""
 
-_WRITE_OVERHEAD_BYTES: Final = 256  # approximate size of a response without keys and values
+_RESPONSE_OVERHEAD_BYTES: Final = 256  # approximate size of a response without keys and values
 
 
 class ResponseBuffer:
@@ -58,6 +58,7 @@ class ResponseBuffer:
     def add_read_error(self, read_id: int, rejection: Rejection) -> None:
         """Add the error response to a read."""
         self._fill_error(self.batch.reads.add(read_id=read_id).error, rejection)
+        self.read_bytes += _RESPONSE_OVERHEAD_BYTES
 
     def take(self) -> tuple[ServerBatch, list[bytes]]:
         """Empty the buffer. Return the batch, and encoded fields to append to its encoding."""
@@ -109,7 +110,7 @@ class ResponseBuffer:
         size = result.ByteSize() if isinstance(result, Message) else 0
         if size > SMALL_COMMAND_BYTES and self.write_bytes > UNSENT_WRITE_BYTES_MAX:
             result, size = Rejection.from_error(ResponseDropped()), 0
-        self.write_bytes += size + _WRITE_OVERHEAD_BYTES
+        self.write_bytes += size + _RESPONSE_OVERHEAD_BYTES
         response = self.batch.writes.add()
         response.sequence = sequence
         match result:

@@ -14,7 +14,6 @@ from collections.abc import Callable
 from dataclasses import fields, replace
 from typing import Any, Final, assert_never, get_args
 
-from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.membership import (
@@ -86,15 +85,6 @@ def encode(message: PeerMessage) -> bytes:
     out = pb.PeerMessage()
     fill(getattr(out, field), message)
     return out.SerializeToString()
-
-
-def decode(raw: bytes) -> PeerMessage:
-    """Parse and validate one message. Raises `MalformedMessage`."""
-    try:
-        message = pb.PeerMessage.FromString(raw)
-    except DecodeError as error:
-        raise MalformedMessage(f"cannot parse a message of {len(raw)} bytes: {error}") from error
-    return _from_wire(message)
 
 
 def decode_messages(frame: pb.Frame) -> list[PeerMessage]:

@@ -21,7 +21,8 @@ from kvstore.sim.engine.events import Call, ProcessExited, Reply
 from kvstore.sim.engine.machine import Machine
 from kvstore.sim.engine.startup import JoinOptions
 from kvstore.storage.memory_log import MemoryAcceptorLog
-from kvstore.transport.codec import PeerMessage, decode, encode
+from kvstore.transport.codec import PeerMessage, decode_messages, encode
+from kvstore.transport.wire import encode_frame, parse_frame
 from tests.sim.helpers import collect_events, wait
 
 
@@ -65,7 +66,7 @@ class Cluster(World):
 
     def _send_through_codec(self, sender: int, to: int, message: PeerMessage, **options: Any) -> None:
         if not self.drop_if(sender, to, message):
-            self._send(sender, to, decode(encode(message)), **options)
+            self._send(sender, to, decode_messages(parse_frame(encode_frame([encode(message)])))[0], **options)
 
     # Nodes
 

@@ -12,12 +12,12 @@ import pytest
 from kvclient import AsyncClient, Client, KvError
 
 from kvstore.net.ports import free_base_port
-from kvstore.server.config import ServerConfig
 from kvstore.server.server import Server
 from kvstore.state import Store
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.testing.cluster import InProcessCluster
 from tests.metrics import scrape
+from tests.server.helpers import node_config
 from tests.waiting import WAIT_S, start_task, until_blocking
 
 # The client sends either etcd's unary RPCs, or all its requests over one stream (the session stream).
@@ -28,10 +28,7 @@ each_protocol = pytest.mark.parametrize("pipelined", [True, False], ids=["sessio
 async def run_node(directory, *, members=1, **settings):
     """Start node 1 of a new cluster and yield its endpoint. With more members, it waits for them forever."""
     port = free_base_port(nodes=members)
-    peers = ",".join(f"{i + 1}=127.0.0.1:{port + 10 * i + 1}" for i in range(members))
-    config = ServerConfig.build(
-        node_id=1, peers=peers, data_dir=str(directory), heartbeat_ms=10, election_timeout_ms=50, **settings
-    )
+    config = node_config(directory, port, members=members, **settings)
     server = Server(config)
     start = await start_task(server.start())
     try:

@@ -254,8 +254,8 @@ def test_snapshot_is_not_installed_while_decided_slots_are_unapplied(cluster: In
         await cluster._member(1).server._node_task
         replica, now = node.replica, monotonic_clock()
         replica.write(put(b"key"))
-        (commit,) = (step for step in replica.run_iteration(now) if isinstance(step, AppendLog))  # the log write
-        replica.on_persisted(commit.write.write_id, now)
+        (append,) = (step for step in replica.run_iteration(now) if isinstance(step, AppendLog))
+        replica.on_persisted(append.write.write_id, now)
         assert replica.has_unapplied_slots
         task = await start_task(node.replace_state(lambda: pytest.fail("the state was replaced")))
         while node._inbox:

@@ -25,10 +25,11 @@ from kvstore.api.errors import Quarantined
 from kvstore.net.ports import free_base_port
 from kvstore.recovery import is_state_marked_corrupt, mark_state_corrupt
 from kvstore.server import server as server_module
-from kvstore.server.config import ServerConfig
+from kvstore.server.config import Address, ServerConfig
 from kvstore.server.server import Server
 from kvstore.state.errors import StateCorrupt
 from tests.metrics import scrape
+from tests.server.helpers import node_config
 from tests.storage.helpers import flip
 from tests.waiting import WAIT_S, start_task, until
 
@@ -71,7 +72,7 @@ def http_status(config: ServerConfig, path: str) -> int:
 
 
 @asynccontextmanager
-async def open_server(config: ServerConfig) -> AsyncIterator[tuple[Server, grpc.aio.Channel]]:
+async def unstarted_server(config: ServerConfig) -> AsyncIterator[tuple[Server, grpc.aio.Channel]]:
     """Yield a server that has not been started, and a channel to it."""
     server = Server(config)
     options = [("grpc.use_local_subchannel_pool", 1)]
@@ -85,16 +86,11 @@ async def open_server(config: ServerConfig) -> AsyncIterator[tuple[Server, grpc.
 @pytest.fixture(scope="module")
 def template(tmp_path_factory: pytest.TempPathFactory) -> ServerConfig:
     """Return a cleanly stopped single node that holds one key with a lease."""
-    config = ServerConfig.build(
-        node_id=1,
-        peers=f"1=127.0.0.1:{free_base_port(nodes=1) + 1}",
-        data_dir=str(tmp_path_factory.mktemp("template") / "data"),
-        heartbeat_ms=10,
-        election_timeout_ms=50,
-    )
+    port = free_base_port(nodes=1)
+    config = node_config(tmp_path_factory.mktemp("template") / "data", port)
 
     async def fill() -> None:
-        async with open_server(config) as (server, channel):
+        async with unstarted_server(config) as (server, channel):
             await server.start()
             await call(channel, "/etcdserverpb.Lease/LeaseGrant", [rpc.LeaseGrantRequest(ID=LEASE, TTL=3600)])
             await call(channel, "/etcdserverpb.KV/Put", [rpc.PutRequest(key=KEY, value=VALUE, lease=LEASE)])
@@ -111,7 +107,7 @@ def config(template: ServerConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPat
     """Return a copy of the template. The scrub is off, so that only the test's own reads find corruption."""
     monkeypatch.setattr(server_module, "scrub", lambda _log: asyncio.sleep(0))
     port = free_base_port(nodes=1)
-    client, peer = (type(template.listen_client)("127.0.0.1", number) for number in (port, port + 1))
+    client, peer = (Address("127.0.0.1", number) for number in (port, port + 1))
     return replace(
         template, data_dir=shutil.copytree(template.data_dir, tmp_path / "data"), listen_client=client, listen_peer=peer
     )
@@ -125,28 +121,27 @@ def corrupt(config: ServerConfig) -> None:
     os.utime(state, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
-def assert_quarantines(config: ServerConfig, read: Callable[[Server, grpc.aio.Channel], Awaitable[object]]) -> None:
-    async def run() -> None:
-        async with open_server(config) as (server, channel):
-            await server.start()
-            await call(channel, "/etcdserverpb.Lease/LeaseLeases", [rpc.LeaseLeasesRequest()])
-            assert not is_state_marked_corrupt(config.data_dir)
-            await read(server, channel)
-            assert isinstance(await asyncio.shield(server.failure), StateCorrupt)
-            assert is_state_marked_corrupt(config.data_dir)
-
-    asyncio.run(run())
+async def assert_quarantines(
+    config: ServerConfig, read: Callable[[Server, grpc.aio.Channel], Awaitable[object]]
+) -> None:
+    async with unstarted_server(config) as (server, channel):
+        await server.start()
+        await call(channel, "/etcdserverpb.Lease/LeaseLeases", [rpc.LeaseLeasesRequest()])
+        assert not is_state_marked_corrupt(config.data_dir)
+        await read(server, channel)
+        assert isinstance(await asyncio.shield(server.failure), StateCorrupt)
+        assert is_state_marked_corrupt(config.data_dir)
 
 
 @pytest.mark.parametrize("kind", READS)
-def test_read_that_finds_corruption_fails_and_quarantines(config: ServerConfig, kind: str) -> None:
+async def test_read_that_finds_corruption_fails_and_quarantines(config: ServerConfig, kind: str) -> None:
     corrupt(config)
-    assert_quarantines(config, lambda _, channel: assert_unavailable(call(channel, *READS[kind]), "corrupt"))
+    await assert_quarantines(config, lambda _, channel: assert_unavailable(call(channel, *READS[kind]), "corrupt"))
 
 
-def test_concurrent_gets_all_fail(config: ServerConfig) -> None:
+async def test_concurrent_gets_all_fail(config: ServerConfig) -> None:
     corrupt(config)
-    assert_quarantines(
+    await assert_quarantines(
         config,
         lambda _, channel: asyncio.gather(
             *(assert_unavailable(channel.unary_unary(RANGE)(GET.SerializeToString())) for _ in range(50))
@@ -154,17 +149,17 @@ def test_concurrent_gets_all_fail(config: ServerConfig) -> None:
     )
 
 
-def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig) -> None:
+async def test_corrupt_state_is_not_sent_to_a_peer(config: ServerConfig) -> None:
     async def fetch(server: Server, _: object) -> None:
         with pytest.raises(Quarantined):
             async with server._open_snapshot(ANY_SNAPSHOT_ID):
                 pass
 
     corrupt(config)
-    assert_quarantines(config, fetch)
+    await assert_quarantines(config, fetch)
 
 
-def test_quarantine_fails_waiting_reads_and_withdraws_the_cached_snapshot(config: ServerConfig) -> None:
+async def test_quarantine_fails_waiting_reads_and_withdraws_the_cached_snapshot(config: ServerConfig) -> None:
     async def diverge(server: Server, _: object) -> None:
         node = server._required_node()
         async with server._open_snapshot(ANY_SNAPSHOT_ID) as snapshot:
@@ -177,7 +172,7 @@ def test_quarantine_fails_waiting_reads_and_withdraws_the_cached_snapshot(config
                     pass
         assert [type(result) for result in await reads] == [Quarantined, Quarantined]
 
-    assert_quarantines(config, diverge)
+    await assert_quarantines(config, diverge)
 
 
 @pytest.mark.parametrize(
@@ -192,34 +187,35 @@ def test_offline_backup_refuses_bad_state(
     assert not (tmp_path / "backup.db").exists()
 
 
-def test_node_is_live_but_unavailable_until_verified(config: ServerConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_node_is_live_but_unavailable_until_verified(
+    config: ServerConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
     has_started, may_finish = asyncio.Event(), asyncio.Event()
 
     async def verify(_state: Path, **_options: object) -> None:
         has_started.set()
         await may_finish.wait()
 
-    async def run() -> None:
-        async with open_server(config) as (server, channel):
-            start = await start_task(server.start())
-            await has_started.wait()
-            for path, requests in [*READS.values(), ("/etcdserverpb.KV/Put", [rpc.PutRequest(key=KEY)])]:
-                await assert_unavailable(call(channel, path, requests[:1]), "etcdserver: not proposed")
-            for path, status in {
-                "/livez": 200,
-                "/readyz": 503,
-                "/health": 503,
-                "/health?serializable=true": 503,
-            }.items():
-                assert await asyncio.to_thread(http_status, config, path) == status, path
-            may_finish.set()
-            await start
-            (response,) = await call(channel, RANGE, [GET])
-            assert rpc.RangeResponse.FromString(response).kvs[0].value == VALUE
-
     os.utime(config.data_dir / "state.db", ns=(0, 0))  # a changed file is verified as after a crash
     monkeypatch.setattr(server_module, "verify_state", verify)
-    asyncio.run(run())
+    async with unstarted_server(config) as (server, channel):
+        start = await start_task(server.start())
+        await has_started.wait()
+        for path, requests in [*READS.values(), ("/etcdserverpb.KV/Put", [rpc.PutRequest(key=KEY)])]:
+            await assert_unavailable(call(channel, path, requests[:1]), "etcdserver: not proposed")
+        for path, status in {
+            "/livez": 200,
+            "/readyz": 503,
+            "/health": 503,
+            "/health?serializable=true": 503,
+        }.items():
+            assert await asyncio.to_thread(http_status, config, path) == status, path
+        metric = await asyncio.to_thread(scrape, config.listen_client)
+        assert (metric("kvstore_node_state", state="verifying"), metric("kvstore_voting")) == (1, 0)
+        may_finish.set()
+        await start
+        (response,) = await call(channel, RANGE, [GET])
+        assert rpc.RangeResponse.FromString(response).kvs[0].value == VALUE
 
 
 @pytest.mark.parametrize(
@@ -232,44 +228,27 @@ def test_node_is_live_but_unavailable_until_verified(config: ServerConfig, monke
         "net.listener.Listener._accept_loop",
     ],
 )
-def test_failed_background_task_stops_the_node(
+async def test_failed_background_task_stops_the_node(
     config: ServerConfig, monkeypatch: pytest.MonkeyPatch, task: str
 ) -> None:
     async def fail(*_arguments: object, **_options: object) -> None:
         raise ZeroDivisionError
 
-    async def run() -> None:
-        async with open_server(config) as (server, _):
-            await server.start()
-            await until(server.failure.done)
-            assert isinstance(server.failure.result(), ZeroDivisionError)
-
     monkeypatch.setattr(f"kvstore.{task}", fail)
-    asyncio.run(run())
+    async with unstarted_server(config) as (server, _):
+        await server.start()
+        await until(server.failure.done)
+        assert isinstance(server.failure.result(), ZeroDivisionError)
 
 
-async def test_metrics_show_verification_and_quarantine(config: ServerConfig, monkeypatch: pytest.MonkeyPatch) -> None:
-    is_verifying, may_finish = asyncio.Event(), asyncio.Event()
-
-    async def verify(*_arguments: object, **_options: object) -> None:
-        is_verifying.set()
-        await may_finish.wait()
-
-    monkeypatch.setattr(server_module, "consume_shutdown_marker", lambda _state: False)
-    monkeypatch.setattr(server_module, "verify_state", verify)
+async def test_quarantined_node_serves_only_probes_and_metrics(config: ServerConfig) -> None:
     corrupt(config)
-    async with open_server(config) as (server, channel):
-        start = await start_task(server.start())
-        await is_verifying.wait()
-        metric = await asyncio.to_thread(scrape, config.listen_client)
-        assert (metric("kvstore_node_state", state="verifying"), metric("kvstore_voting")) == (1, 0)
-        may_finish.set()
-        await start
+    async with unstarted_server(config) as (server, channel):
+        await server.start()
         await assert_unavailable(call(channel, RANGE, [GET]), "corrupt")
         await asyncio.shield(server.failure)
         metric = await asyncio.to_thread(scrape, config.listen_client)
         assert metric("kvstore_node_state", state="quarantined") == 1
-        # The port is still open, but serves no data.
         assert await asyncio.to_thread(http_status, config, "/livez") == 200
         assert await asyncio.to_thread(http_status, config, "/readyz") == 503
         for path, requests in READS.values():

@@ -1,4 +1,4 @@
-"""Start-up, shutdown and fatal errors of a single node with real files and ports."""
+"""Start-up, joining, shutdown and fatal errors of a node with real files and ports."""
 
 import asyncio
 import json
@@ -20,35 +20,27 @@ from kvstore.server import server as server_module
 from kvstore.server.config import Address, ConfigError, ServerConfig
 from kvstore.server.process import serve
 from kvstore.server.server import Server
+from kvstore.testing.cluster import InProcessCluster
+from tests.api.auth.helpers import read_audit_log
+from tests.server.helpers import node_config, running_server
 from tests.storage.helpers import hide_rows
+from tests.waiting import WAIT_S
 
 
 @pytest.fixture
 def config(tmp_path: Path) -> Iterator[ServerConfig]:
-    """Configure a single node. Its ports stay reserved while ``base`` is referenced."""
+    """Configure a single node. Its ports stay reserved while `base` is referenced."""
     base = free_base_port(nodes=1)
-    yield ServerConfig.build(
-        node_id=1,
-        peers=f"1=127.0.0.1:{base + 1}",
-        data_dir=str(tmp_path / "data"),
-        heartbeat_ms=20,
-        election_timeout_ms=100,
-    )
+    yield node_config(tmp_path / "data", base)
     del base
 
 
 async def test_node_publishes_itself_and_stop_is_idempotent(config: ServerConfig) -> None:
-    server = Server(config)
-    try:
-        await server.start()
-        async with AsyncClient(str(config.listen_client), timeout=30) as client:
-            assert (await client.put("key", "value")).revision == 2
-            async with asyncio.timeout(30):
-                while not (await client.members())[0].name:
-                    pass
-            (member,) = await client.members()
-    finally:
-        await server.stop()
+    async with running_server(config) as (server, client), asyncio.timeout(WAIT_S):
+        assert (await client.put("key", "value")).revision == 2
+        while not (member := (await client.members())[0]).name:
+            pass
+        assert len(await client.members()) == 1
     assert (member.name, member.client_urls) == ("node1", (f"http://{config.listen_client}",))
     await server.stop()
     assert not server.failure.done()
@@ -57,18 +49,16 @@ async def test_node_publishes_itself_and_stop_is_idempotent(config: ServerConfig
 
 
 @pytest.mark.parametrize("flag", ["--listen-client", "--listen-peer"])
-def test_bind_failure_names_the_flag(config: ServerConfig, monkeypatch: pytest.MonkeyPatch, flag: str) -> None:
+async def test_bind_failure_names_the_flag(config: ServerConfig, monkeypatch: pytest.MonkeyPatch, flag: str) -> None:
     monkeypatch.setattr(server_module, "check_bind", lambda _address: None)
     address = config.listen_client if flag == "--listen-client" else config.listen_peer
-
-    async def scenario() -> None:
-        server = Server(config)
-        with pytest.raises(ConfigError, match=f"^{flag}: cannot listen .*{address}"):
-            await server.start()
-        await server.stop()
-
-    with socket.create_server((address.host, address.port)):
-        asyncio.run(scenario())
+    server = Server(config)
+    with (
+        socket.create_server((address.host, address.port)),
+        pytest.raises(ConfigError, match=f"^{flag}: cannot listen .*{address}"),
+    ):
+        await server.start()
+    await server.stop()
 
 
 @pytest.mark.parametrize(
@@ -90,12 +80,12 @@ async def test_bind_failure_names_the_cause(config: ServerConfig, host: str, cau
 
 async def test_serve_returns_on_sigterm(config: ServerConfig) -> None:
     task = asyncio.ensure_future(serve(config))
-    async with AsyncClient(str(config.listen_client), timeout=30) as client:
-        async with asyncio.timeout(30):
+    async with AsyncClient(str(config.listen_client), timeout=WAIT_S) as client:
+        async with asyncio.timeout(WAIT_S):
             while not (await client.status())[0].leader:
                 pass
     os.kill(os.getpid(), signal.SIGTERM)
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(WAIT_S):
         await task
 
 
@@ -125,7 +115,7 @@ def test_log_write_failure_exits_with_status_1(tmp_path: Path) -> None:
         assert wait_until(lambda: "ready to serve" in log.read_text(), timeout_s=60)
         with pytest.raises(KvError):
             asyncio.run(write_keys())
-        assert process.wait(timeout=30) == 1
+        assert process.wait(timeout=WAIT_S) == 1
     finally:
         process.kill()
         process.wait()
@@ -134,27 +124,21 @@ def test_log_write_failure_exits_with_status_1(tmp_path: Path) -> None:
     assert "the disk is gone" in last["reason"]
 
 
-def test_hidden_rows_cause_a_rebuild_before_serving(config: ServerConfig) -> None:
+async def test_hidden_rows_cause_a_rebuild_before_serving(config: ServerConfig) -> None:
     state = config.data_dir / "state.db"
-
-    async def write() -> None:
-        server = Server(config)
-        await server.start()
-        async with AsyncClient(str(config.listen_client), timeout=30) as client:
-            for number in range(100):
-                await client.put(f"key/{number}", "value")
-        await server.stop()
-
-    async def start() -> None:
-        server = Server(config)
-        try:
-            await server.start()
-            async with AsyncClient(str(config.listen_client), timeout=30) as client:
-                assert len(list(await client.get_prefix("key/"))) == 100
-        finally:
-            await server.stop()
-
-    asyncio.run(write())
+    async with running_server(config) as (_, client):
+        for number in range(100):
+            await client.put(f"key/{number}", "value")
     hide_rows(state)  # damages a page so that SQLite skips rows without an error
-    asyncio.run(start())
+    async with running_server(config) as (_, client):
+        assert len(list(await client.get_prefix("key/"))) == 100
     assert state.with_name("state.db.damaged").exists()
+
+
+def test_join_is_audited():
+    with InProcessCluster(nodes=1, secure=True) as cluster:
+        cluster.add(learner=True)
+        *_, record = read_audit_log(cluster.data_dir / "1" / "audit.log")
+    assert record.items() >= {"event": "admin", "method": "Join", "outcome": "ok", "node": "2"}.items()
+    assert record["certificate"] == "kvstore node 2"
+    assert record["address"].startswith("127.")

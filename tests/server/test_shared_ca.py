@@ -19,7 +19,7 @@ from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
 from kvstore.transport.wire import JOIN_METHOD
 from tests.net.tls.certificates import issue_for_host, logged_reasons, tls_credentials
 from tests.transport.peers import make_handshake, running_link
-from tests.transport.test_snapshots import MemoryDestination
+from tests.transport.snapshot_fakes import MemoryDestination
 from tests.waiting import WAIT_S, until
 
 pytestmark = pytest.mark.slow

@@ -131,7 +131,7 @@ async def running_listener(
         incarnation=1,
         addresses=[f"127.0.0.1:{port}"],
         tls=options.pop("tls", None),
-        certificate_checker=options.pop("certificate_checker", PeerCertificateChecker({}, {})),
+        certificate_checker=options.pop("certificate_checker", PeerCertificateChecker(initial={}, overrides={})),
         verify=receiver.verify,
         handle_hello=options.pop("handle_hello", lambda _request: pb.HelloReply(node_id=LISTENER_ID)),
         handle_join=options.pop("handle_join", AsyncMock()),

@@ -21,7 +21,7 @@ from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
 from kvstore.transport.wire import HELLO_METHOD, JOIN_METHOD
 from tests.net.tls.certificates import issue_for_host, tls_credentials, write_crl
 from tests.transport.peers import CONFIGURATION, STORAGE_IDS, make_handshake, running_link, running_listener
-from tests.transport.test_snapshots import CONTENT, FakeSource, MemoryDestination
+from tests.transport.snapshot_fakes import SNAPSHOT_CONTENT, FakeSource, MemoryDestination
 from tests.waiting import WAIT_S, until
 
 MEMBERS = replace(CONFIGURATION, addresses={n: f"db{n}.db.example:2380" for n in (1, 2, 3)})
@@ -81,7 +81,7 @@ async def try_every_call(listener_tls, dialer_tls, caplog, *, claimed=MEMBERS) -
             dialer.send_numbered(1)
             await until(lambda: receiver.messages or link_failure())
             errors.append(link_failure())
-    effects = [joins, source.reads, destination.content == CONTENT, receiver.handshakes]
+    effects = [joins, source.reads, destination.content == SNAPSHOT_CONTENT, receiver.handshakes]
     assert not any(effects) if any(errors) else all(effects)
     return errors
 

@@ -15,12 +15,17 @@ from kvproto.command_pb2 import CommandBatch
 
 from kvstore.paxos.messages import Accept, Heartbeat
 from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Payload, Slot
-from kvstore.transport.codec import PeerMessage, decode, decode_messages, encode
+from kvstore.transport.codec import PeerMessage, decode_messages, encode
 from kvstore.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage, encode_frame, parse_frame
 from tests.transport.messages import ADDRESSES, BATCHES, HYPOTHESIS_SETTINGS, MESSAGES, STRATEGY_BY_TYPE
 
 BALLOT = {"round": 3, "acceptorId": 1}
 NOOP = {"noop": {}}
+
+
+def decode(raw: bytes) -> PeerMessage:
+    (message,) = decode_messages(parse_frame(encode_frame([raw])))
+    return message
 
 
 def entry(slot: int, **changes: object) -> dict[str, object]:
@@ -201,19 +206,6 @@ def test_malformed_message_is_rejected(wire: dict[str, object], error: str) -> N
 
     with pytest.raises(MalformedMessage, match=error):
         decode(raw)
-    with pytest.raises(MalformedMessage, match=error):
-        decode_messages(
-            parse_frame(
-                encode_frame(
-                    [
-                        encode(
-                            Heartbeat(Ballot(1, AcceptorId(1)), decided_end=Slot(0), heartbeat_number=0, sent_at=0.0)
-                        ),
-                        raw,
-                    ]
-                )
-            )
-        )
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,7 @@ from kvstore.transport.codec import encode
 from kvstore.transport.handshake import Channel
 from kvstore.transport.link import BACKOFF_MAX_S, BACKOFF_MIN_S, backoff_s
 from kvstore.transport.wire import EOF, FRAME_BYTES_MAX
+from tests.net.tls.certificates import logged_reasons
 from tests.transport.peers import (
     DIALER_ID,
     LISTENER_ID,
@@ -181,7 +182,7 @@ async def test_link_redials_after_protocol_violation(
         ups = [event for event in dialer.events if event == ("up", LISTENER_ID)]
         losses = [event for event in dialer.events if event == ("lost", LISTENER_ID)]
         assert len(ups) - len(losses) in (0, 1)
-    assert any(error in getattr(record, "reason", "") for record in caplog.records)
+    assert error in logged_reasons(caplog)
     assert "unexpected error" not in caplog.text
 
 
@@ -196,7 +197,7 @@ async def test_handshake_reply_times_out(monkeypatch: pytest.MonkeyPatch, caplog
     async with fake_peer(never_reply) as address, running_link(address) as dialer:
         await until(lambda: dialer.link.failed_connections >= 2)
         assert dialer.events == []
-    assert any("no handshake reply" in getattr(record, "reason", "") for record in caplog.records)
+    assert "no handshake reply" in logged_reasons(caplog)
 
 
 async def test_handshake_refresh_reports_log_growth(monkeypatch: pytest.MonkeyPatch) -> None:

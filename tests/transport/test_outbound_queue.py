@@ -22,30 +22,6 @@ def drain(queue: OutboundQueue) -> list[bytes]:
     return queue.take(bytes_max=1 << 30)
 
 
-def test_consensus_channel_drops_oldest() -> None:
-    queue = make_queue(Channel.CONSENSUS)
-
-    for message in (b"a", b"b", b"c", b"d", b"e"):
-        queue.push(message)
-
-    assert (len(queue), queue.size_bytes, queue.dropped) == (3, 3, 2)
-    assert drain(queue) == [b"c", b"d", b"e"]
-    assert (len(queue), queue.size_bytes, queue.dropped) == (0, 0, 2)
-
-
-def test_bulk_channel_drops_newest() -> None:
-    queue = make_queue(Channel.BULK)
-
-    for message in (b"a", b"b", b"c", b"d", b"e"):
-        queue.push(message)
-
-    assert (len(queue), queue.size_bytes, queue.dropped) == (3, 3, 2)
-    assert queue.take(bytes_max=1) == [b"a"]
-    queue.push(b"f")
-    assert drain(queue) == [b"b", b"c", b"f"]
-    assert queue.dropped == 2
-
-
 def test_large_message_evicts_only_as_much_as_needed() -> None:
     queue = make_queue(Channel.CONSENSUS, messages_max=10, bytes_max=100)
     for letter in (b"a", b"b", b"c"):

@@ -1,10 +1,6 @@
 """Snapshot transfer: resumption, authorization, flow control and rate limiting."""
 
 import asyncio
-import contextlib
-import hashlib
-from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
 
 import grpc.aio
 import pytest
@@ -15,71 +11,28 @@ from kvstore.transport.handshake import Channel, handshake_to_wire
 from kvstore.transport.snapshots import SnapshotHeader, SnapshotTransferError, Throttle, fetch_snapshot
 from kvstore.transport.wire import GRPC_OPTIONS, SNAPSHOT_METHOD
 from tests.transport.peers import make_handshake, running_listener
+from tests.transport.snapshot_fakes import SNAPSHOT_CONTENT, FakeSource, MemoryDestination
 from tests.waiting import until
-
-CONTENT = bytes(range(256)) * 8192
-
-
-@dataclass
-class FakeSource:
-    """An in-memory snapshot. The first read at or after `fail_at` raises."""
-
-    name: bytes = b"first"
-    content: bytes = CONTENT
-    fail_at: int | None = None
-    reads: list[int] = field(default_factory=list)
-
-    @property
-    def header(self) -> SnapshotHeader:
-        return SnapshotHeader(self.name, len(self.content), hashlib.blake2b(self.content, digest_size=32).digest())
-
-    def read(self, offset: int, size_bytes: int) -> bytes:
-        self.reads.append(offset)
-        if self.fail_at is not None and offset >= self.fail_at:
-            self.fail_at = None
-            raise OSError("the disk is gone")
-        return self.content[offset : offset + size_bytes]
-
-    @contextlib.asynccontextmanager
-    async def provide(self, _snapshot_id: bytes) -> AsyncIterator["FakeSource"]:
-        yield self
-
-
-@dataclass
-class MemoryDestination:
-    snapshot_id: bytes = b""
-    content: bytes = b""
-
-    @property
-    def offset(self) -> int:
-        return len(self.content)
-
-    def begin(self, header: SnapshotHeader) -> None:
-        if header.snapshot_id != self.snapshot_id:
-            self.snapshot_id, self.content = header.snapshot_id, b""
-
-    async def write(self, data: bytes) -> None:
-        self.content += data
 
 
 async def test_complete_transfer() -> None:
     source, destination = FakeSource(), MemoryDestination()
     async with running_listener(open_snapshot=source.provide) as (_, address):
         await fetch_snapshot(Connector(tls=None), address, make_handshake(channel=Channel.BULK), destination)
-    assert destination.content == CONTENT
+    assert destination.content == SNAPSHOT_CONTENT
     assert len(source.reads) == len(set(source.reads)) > 1
 
 
 async def test_interrupted_transfer_resumes() -> None:
-    source, destination = FakeSource(fail_at=len(CONTENT) // 2), MemoryDestination()
+    source, destination = FakeSource(fail_at=len(SNAPSHOT_CONTENT) // 2), MemoryDestination()
     async with running_listener(open_snapshot=source.provide) as (_, address):
         with pytest.raises(SnapshotTransferError, match="the disk is gone"):
             await fetch_snapshot(Connector(tls=None), address, make_handshake(channel=Channel.BULK), destination)
         offset = destination.offset
-        assert 0 < offset < len(CONTENT)
+        assert 0 < offset < len(SNAPSHOT_CONTENT)
         source.reads.clear()
         await fetch_snapshot(Connector(tls=None), address, make_handshake(channel=Channel.BULK), destination)
-    assert destination.content == CONTENT
+    assert destination.content == SNAPSHOT_CONTENT
     assert source.reads[0] == offset
 
 
@@ -87,7 +40,7 @@ async def test_different_snapshot_restarts_at_offset_zero() -> None:
     destination = MemoryDestination(snapshot_id=b"first", content=b"x" * 1000)
     async with running_listener(open_snapshot=FakeSource(name=b"second").provide) as (_, address):
         await fetch_snapshot(Connector(tls=None), address, make_handshake(channel=Channel.BULK), destination)
-    assert (destination.snapshot_id, destination.content) == (b"second", CONTENT)
+    assert (destination.snapshot_id, destination.content) == (b"second", SNAPSHOT_CONTENT)
 
 
 async def test_rejected_handshake_gets_no_snapshot() -> None:

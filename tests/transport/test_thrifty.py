@@ -1,7 +1,6 @@
 """A *thrifty* leader, node 1, sends at once to its fastest majority only, and to the other members at a deadline.
 
-Linearizable reads wait for a majority to answer a heartbeat. `heartbeat_number` numbers the heartbeats, and
-`decided_end` is the leader's commit position.
+Linearizable reads wait for a majority to answer a heartbeat.
 """
 
 from dataclasses import replace
@@ -44,9 +43,9 @@ def thrifty() -> ThriftySender:
 
 def test_others_get_only_the_newest_heartbeat_at_the_deadline(thrifty: ThriftySender) -> None:
     assert recipients(thrifty, heartbeat(2)) == [3, 5]
-    assert recipients(thrifty, newest := heartbeat(3, 0.001), 0.001) == [3, 5]
+    assert recipients(thrifty, newest := heartbeat(3, now=0.001), now=0.001) == [3, 5]
     assert thrifty.deadline == DELAY_MAX_S
-    assert thrifty.select((), DELAY_MAX_S) == [Envelope(peer, newest) for peer in (2, 4, LEARNER)]
+    assert thrifty.select((), now=DELAY_MAX_S) == [Envelope(peer, newest) for peer in (2, 4, LEARNER)]
     assert thrifty.deadline == inf
 
 
@@ -66,7 +65,7 @@ def test_stalled_voter_is_replaced_by_one_that_trails_the_fastest(thrifty: Thrif
 @pytest.mark.parametrize(
     "message",
     [
-        heartbeat(2, DELAY_MAX_S),
+        heartbeat(2, now=DELAY_MAX_S),
         replace(heartbeat(2), decided_end=11),
         replace(heartbeat(2), ballot=Ballot(2, 1)),
         Accept(BALLOT, slot=10, value=Noop(), decided_end=10),
@@ -77,7 +76,7 @@ def test_new_information_and_infrequent_heartbeats_go_to_everyone(thrifty: Thrif
 
 
 def accept(slot: int) -> Accept:
-    return Accept(BALLOT, slot, Noop(), slot)
+    return Accept(BALLOT, slot, Noop(), decided_end=slot)
 
 
 @pytest.fixture
@@ -85,25 +84,25 @@ def after_write(thrifty: ThriftySender) -> ThriftySender:
     """Return a sender for which nodes 2 and 3 vote first, although node 5 answers heartbeats faster."""
     assert recipients(thrifty, accept(10)) == PEERS
     for sender in (LEARNER, 2, 3, 4, 5):
-        thrifty.observe(sender, Accepted(BALLOT, 10, 11), VOTERS, 0.0)
+        thrifty.observe(sender, Accepted(BALLOT, start=10, end=11), VOTERS, now=0.0)
     return thrifty
 
 
 def test_others_get_all_accepts_at_the_deadline(after_write: ThriftySender) -> None:
     assert recipients(after_write, accept(11)) == recipients(after_write, accept(12)) == [2, 3]
     expected = [Envelope(peer, accept(slot)) for peer in (4, 5, LEARNER) for slot in (11, 12)]
-    assert after_write.select((), DELAY_MAX_S) == expected
+    assert after_write.select((), now=DELAY_MAX_S) == expected
 
 
 def test_decision_does_not_overtake_its_accept(after_write: ThriftySender) -> None:
     recipients(after_write, accept(11))
     decision = Envelope(4, replace(heartbeat(2), decided_end=12))
-    assert after_write.select([decision], 0.0) == [Envelope(4, accept(11)), decision]
+    assert after_write.select([decision], now=0.0) == [Envelope(4, accept(11)), decision]
 
 
 @pytest.mark.parametrize("message", [Forward(1, CommandBatch()), ReadIndex(1)])
 def test_follower_gets_accepts_at_once_while_it_has_clients(after_write: ThriftySender, message) -> None:
-    after_write.observe(4, message, VOTERS, 0.0)
+    after_write.observe(4, message, VOTERS, now=0.0)
     assert recipients(after_write, accept(11)) == [2, 3, 4]
-    assert set(recipients(after_write, accept(12), CLIENTS_IDLE_S)) == set(PEERS)
-    assert recipients(after_write, accept(13), CLIENTS_IDLE_S) == [2, 3]
+    assert set(recipients(after_write, accept(12), now=CLIENTS_IDLE_S)) == set(PEERS)
+    assert recipients(after_write, accept(13), now=CLIENTS_IDLE_S) == [2, 3]

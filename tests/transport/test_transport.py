@@ -46,7 +46,7 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
     async with fake_peer(script) as address:
         transport = PeerTransport(
             connector=Connector(tls=None),
-            certificate_checker=PeerCertificateChecker({}, {}),
+            certificate_checker=PeerCertificateChecker(initial={}, overrides={}),
             handshaker=handshaker,
             listen_addresses=["127.0.0.1:0"],
             address_overrides={},

@@ -15,9 +15,10 @@ from kvstore.transport import snapshots, watchdog
 from kvstore.transport.codec import encode
 from kvstore.transport.connector import Connector
 from kvstore.transport.snapshots import SnapshotTransferError, fetch_snapshot
+from tests.net.tls.certificates import logged_reasons
 from tests.tcp_proxy import TcpProxy
 from tests.transport.peers import LISTENER_ID, make_handshake, message_with_value, running_link, running_listener
-from tests.transport.test_snapshots import CONTENT, FakeSource, MemoryDestination
+from tests.transport.snapshot_fakes import SNAPSHOT_CONTENT, FakeSource, MemoryDestination
 from tests.waiting import until
 
 _STALL_REASON = "the peer answers on a new one"
@@ -45,7 +46,7 @@ async def test_black_holed_link_is_replaced(size_bytes: int, caplog: pytest.LogC
         await until(lambda: dialer.events == [("up", LISTENER_ID), ("lost", LISTENER_ID), ("up", LISTENER_ID)])
         dialer.send_numbered(1)
         await until(lambda: receiver.received_numbers() == [1])
-    assert any(_STALL_REASON in getattr(record, "reason", "") for record in caplog.records)
+    assert _STALL_REASON in logged_reasons(caplog)
 
 
 async def test_link_is_closed_eventually_when_probes_fail_too(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,7 +79,7 @@ async def test_link_survives_idleness_a_paused_peer_and_a_slow_message() -> None
 
 @pytest.mark.slow
 async def test_snapshot_survives_slow_creation_a_slow_link_and_a_slow_disk() -> None:
-    content = CONTENT[: 380 << 10]
+    content = SNAPSHOT_CONTENT[: 380 << 10]
 
     @contextlib.asynccontextmanager
     async def create_slowly(_snapshot_id: bytes) -> AsyncIterator[FakeSource]:
@@ -124,7 +125,7 @@ async def test_black_holed_snapshot_is_abandoned_and_resumed() -> None:
             await fetch_snapshot(Connector(tls=None), address, make_handshake(), destination)
         assert destination.offset > 0
         await fetch_snapshot(Connector(tls=None), address, make_handshake(), destination)
-    assert destination.content == CONTENT
+    assert destination.content == SNAPSHOT_CONTENT
 
 
 async def test_sender_releases_the_snapshot_of_a_black_holed_transfer(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -124,7 +124,7 @@ async def no_snapshot(_snapshot_id: bytes) -> AsyncIterator[Any]:
 async def running_listener(
     *, port: int = 0, is_member: bool = True, **options: Any
 ) -> AsyncIterator[tuple[Receiver, str]]:
-    """Start a listener and yield it with its address. Unless it `is_member`, it serves only `Hello`."""
+    """Start a listener and yield it with its address. Without `is_member`, it serves only `Hello`."""
     receiver = Receiver()
     receiver.listener = PeerListener(
         acceptor_id=LISTENER_ID,

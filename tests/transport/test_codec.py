@@ -19,7 +19,7 @@ from kvstore.transport.codec import PeerMessage, decode_messages, encode
 from kvstore.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage, encode_frame, parse_frame
 from tests.transport.messages import ADDRESSES, BATCHES, HYPOTHESIS_SETTINGS, MESSAGES, STRATEGY_BY_TYPE
 
-BALLOT = {"round": 3, "acceptorId": 1}
+BALLOT = {"round": 3, "acceptor_id": 1}
 NOOP = {"noop": {}}
 
 
@@ -170,33 +170,33 @@ def promise(*slots: int, **fields: object) -> dict[str, object]:
 
 MALFORMED = [
     ({}, "unknown message kind"),
-    ({"prepare": {"pageStart": 1}}, "Prepare without ballot"),
+    ({"prepare": {"page_start": 1}}, "Prepare without ballot"),
     ({"prepare": {"ballot": {}}}, "zero ballot"),
     ({"prepare": {"ballot": {"round": 3}}}, "invalid ballot 3.0"),
-    ({"nack": {"promised": {"acceptorId": 3}}}, "invalid ballot 0.3"),
-    ({"transfer": {"ballot": {"round": 2**63, "acceptorId": 1}}}, f"round {2**63} exceeds"),
-    ({"preVoteReply": {"preVoteId": 1}}, "PreVoteReply without promised"),
-    ({"catchUp": {"pageStart": 2**63}}, f"page_start {2**63} exceeds"),
+    ({"nack": {"promised": {"acceptor_id": 3}}}, "invalid ballot 0.3"),
+    ({"transfer": {"ballot": {"round": 2**63, "acceptor_id": 1}}}, f"round {2**63} exceeds"),
+    ({"pre_vote_reply": {"pre_vote_id": 1}}, "PreVoteReply without promised"),
+    ({"catch_up": {"page_start": 2**63}}, f"page_start {2**63} exceeds"),
     ({"accept": entry(SQLITE_INTEGER_MAX)}, f"slot {SQLITE_INTEGER_MAX} exceeds"),
     ({"accept": entry(4, value=None)}, "Accept in slot 4 without a value"),
     ({"accept": entry(4, value={})}, "without a value"),
     ({"accepted": {"ballot": BALLOT, "start": 4, "end": 4}}, "empty slot range"),
     ({"accepted": {"ballot": BALLOT, "start": 5, "end": 4}}, "empty slot range"),
-    ({"heartbeat": {"ballot": BALLOT, "sentAt": "NaN"}}, "sent_at is nan"),
-    ({"heartbeatReply": {"ballot": BALLOT, "sentAt": "-Infinity"}}, "sent_at is -inf"),
-    ({"decided": {"values": [entry(3), entry(5)], "decidedEnd": 9}}, "gap between .* 3 and 5"),
-    ({"decided": {"values": [entry(3), entry(3)], "decidedEnd": 9}}, "gap between .* 3 and 3"),
-    ({"decided": {"values": [entry(3), entry(4)], "decidedEnd": 4}}, "slot 4 is not below decided_end"),
-    ({"decided": {"values": [entry(3, ballot=None)], "decidedEnd": 4}}, "DecidedValue without ballot"),
-    (promise(5, 4, lastPage=True), "slot 4 is out of order"),
-    (promise(4, 4, lastPage=True), "slot 4 is out of order"),
-    (promise(5, pageStart=6, lastPage=True), "slot 5 is out of order"),
-    (promise(7, nextPageStart=7), "slot 7 is out of order"),
-    (promise(pageStart=6, nextPageStart=6), "from slot 6 has next_page_start 6"),
-    (promise(nextPageStart=6, lastPage=True), "last Promise page has next_page_start 6"),
-    (promise(accepted=[entry(4, value=None)], lastPage=True), "AcceptedValue in slot 4 without a value"),
-    ({"leaseTtlReply": {"leaseIds": [7], "remainingS": [1, 2]}}, "2 TTLs for 1 leases"),
-    ({"readIndexReply": {"index": 2**63}}, f"index {2**63} exceeds"),
+    ({"heartbeat": {"ballot": BALLOT, "sent_at": "NaN"}}, "sent_at is nan"),
+    ({"heartbeat_reply": {"ballot": BALLOT, "sent_at": "-Infinity"}}, "sent_at is -inf"),
+    ({"decided": {"values": [entry(3), entry(5)], "decided_end": 9}}, "gap between .* 3 and 5"),
+    ({"decided": {"values": [entry(3), entry(3)], "decided_end": 9}}, "gap between .* 3 and 3"),
+    ({"decided": {"values": [entry(3), entry(4)], "decided_end": 4}}, "slot 4 is not below decided_end"),
+    ({"decided": {"values": [entry(3, ballot=None)], "decided_end": 4}}, "DecidedValue without ballot"),
+    (promise(5, 4, last_page=True), "slot 4 is out of order"),
+    (promise(4, 4, last_page=True), "slot 4 is out of order"),
+    (promise(5, page_start=6, last_page=True), "slot 5 is out of order"),
+    (promise(7, next_page_start=7), "slot 7 is out of order"),
+    (promise(page_start=6, next_page_start=6), "from slot 6 has next_page_start 6"),
+    (promise(next_page_start=6, last_page=True), "last Promise page has next_page_start 6"),
+    (promise(accepted=[entry(4, value=None)], last_page=True), "AcceptedValue in slot 4 without a value"),
+    ({"lease_ttl_reply": {"lease_ids": [7], "remaining_s": [1, 2]}}, "2 TTLs for 1 leases"),
+    ({"read_index_reply": {"index": 2**63}}, f"index {2**63} exceeds"),
 ]
 
 

@@ -32,6 +32,7 @@ from kvstore.api.auth.recovery import apply_root_password
 from kvstore.api.metrics import RequestMetrics
 from kvstore.frontend import Frontend
 from kvstore.integrity import consume_shutdown_marker, mark_clean_shutdown, scrub, verify_state
+from kvstore.membership.handshaker import LogHandshaker
 from kvstore.membership.initial_cluster import ClusterBootstrap, ClusterIdentity
 from kvstore.membership.join import make_join_reply, parse_join_request
 from kvstore.net.http2 import CallRejected
@@ -69,7 +70,6 @@ from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import LogRollbackDetected
 from kvstore.timing import StageTimers
 from kvstore.transport.connector import Connector
-from kvstore.transport.handshake import Handshaker
 from kvstore.transport.identity import PeerCertificateChecker
 from kvstore.transport.snapshots import SnapshotSource
 from kvstore.transport.transport import MessageFilter, PeerTransport
@@ -313,7 +313,7 @@ class Server:
             is_unprivileged_user=partial(self._is_unprivileged_user, store),
         )
         return PeerTransport(
-            handshaker=Handshaker(log, address=str(self._config.advertise_peer)),
+            handshaker=LogHandshaker(log, address=str(self._config.advertise_peer)),
             listen_addresses=list(map(str, self._config.peer_listeners)),
             connector=Connector(self._tls.peer),
             certificate_checker=certificate_checker,

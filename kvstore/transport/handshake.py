@@ -14,14 +14,12 @@ An acceptor id combines the node id (`--id`) with a *generation* that grows with
 
 import enum
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, Protocol
 
 from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.membership import check_version, format_nodes
 from kvstore.paxos.types import LATEST_CLUSTER_VERSION, AcceptorId, Configuration, node_id_of
-from kvstore.storage.log import AcceptorLog
-from kvstore.storage.types import ClusterInfo
 from kvstore.transport.codec import configuration_from_wire, configuration_to_wire
 from kvstore.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage
 
@@ -85,55 +83,20 @@ class HandshakeRejection:
     configuration: Configuration | None = None
 
 
-class Handshaker:
-    """Creates a node's handshakes, and verifies those of its peers.
+class Handshaker(Protocol):
+    """A node's identity and what it remembers of its peers. `kvstore.membership.handshaker` implements this."""
 
-    Args:
-        log: The node's acceptor log. It supplies the node's identity, and stores each peer's highest log sequence.
-        address: The peer address that the node advertises.
-    """
+    acceptor_id: AcceptorId
+    incarnation: int
 
-    def __init__(self, log: AcceptorLog, *, address: str = "") -> None:
-        self.log = log
-        self._address = address
-        self._incarnations_seen: dict[AcceptorId, int] = {}
-
-    @property
-    def cluster(self) -> ClusterInfo:
-        """The node's cluster, with the newest configuration that it has stored."""
-        assert self.log.cluster_info is not None, "the node has no cluster yet"
-        return self.log.cluster_info
-
-    def create(self, to: AcceptorId, channel: Channel = Channel.CONSENSUS) -> Handshake:
+    def create(self, to: AcceptorId, channel: Channel) -> Handshake:
         """Return this node's handshake for the peer `to`."""
-        return Handshake(
-            cluster_id=self.cluster.cluster_id,
-            acceptor_id=self.log.acceptor_id,
-            storage_id=self.log.identity.storage_id,
-            incarnation=self.log.identity.incarnation,
-            configuration=self.cluster.configuration,
-            log_sequence=self.log.sequence,
-            to_acceptor_id=to,
-            channel=channel,
-            address=self._address,
-        )
 
     def verify(self, handshake: Handshake, configuration: Configuration) -> HandshakeRejection | None:
-        """Return the rejection of a peer's handshake, or None. `configuration` is the newest that this node knows."""
-        context = HandshakeContext(
-            acceptor_id=self.log.acceptor_id,
-            cluster_id=self.cluster.cluster_id,
-            configuration=configuration,
-            incarnation_seen=self._incarnations_seen.get(handshake.acceptor_id, 0),
-            log_sequence_seen=self.log.peer_log_sequence(handshake.acceptor_id),
-        )
-        return verify_handshake(handshake, context)
+        """Return the rejection of a peer's handshake, or None. This has no side effects."""
 
     def record_accepted(self, handshake: Handshake) -> None:
-        """Remember a peer's incarnation and log sequence, so that `verify` rejects lower ones from now on."""
-        peer = handshake.acceptor_id
-        self._incarnations_seen[peer] = max(self._incarnations_seen.get(peer, 0), handshake.incarnation)
-        self.log.record_peer_log_sequence(peer, log_sequence=handshake.log_sequence)
+        """Remember a peer's incarnation and log sequence."""
 
 
 def verify_handshake(handshake: Handshake, context: HandshakeContext) -> HandshakeRejection | None:

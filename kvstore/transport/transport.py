@@ -85,7 +85,7 @@ class PeerTransport:
         spawn: Spawn = asyncio.create_task,
     ) -> None:
         self._handshaker = handshaker
-        self._acceptor_id = handshaker.log.acceptor_id
+        self._acceptor_id = handshaker.acceptor_id
         self._connector = connector
         self._certificate_checker = certificate_checker
         self._unflushed: dict[PeerLink, None] = {}
@@ -109,7 +109,7 @@ class PeerTransport:
         self._last_encoded: tuple[PeerMessage | None, bytes] = (None, b"")  # a broadcast is encoded once
         self._listener = PeerListener(
             acceptor_id=self._acceptor_id,
-            incarnation=handshaker.log.identity.incarnation,
+            incarnation=handshaker.incarnation,
             addresses=listen_addresses,
             tls=connector.tls,
             certificate_checker=self._certificate_checker,

@@ -41,7 +41,7 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
         )
 
     handshaker = Mock(
-        log=Mock(acceptor_id=DIALER_ID), create=lambda _peer, channel: make_handshake(channel=channel, log_sequence=7)
+        acceptor_id=DIALER_ID, create=lambda _peer, channel: make_handshake(channel=channel, log_sequence=7)
     )
     async with fake_peer(script) as address:
         transport = PeerTransport(

@@ -14,6 +14,7 @@ from functools import partial
 from random import Random
 from typing import Final, NamedTuple, assert_never
 
+from kvstore.membership.handshaker import LogHandshaker
 from kvstore.paxos.durability import LogWrite, RecoveredState
 from kvstore.paxos.effects import Effects
 from kvstore.paxos.membership import exit_reason
@@ -57,7 +58,7 @@ from kvstore.sim.faults import Failpoint
 from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.state.limits import StateLimits
 from kvstore.storage.memory_log import MemoryAcceptorLog
-from kvstore.transport.handshake import Handshake, Handshaker, HandshakeRejection
+from kvstore.transport.handshake import Handshake, HandshakeRejection
 from kvstore.transport.thrifty import ThriftySender
 
 _LOG_PAGE_BYTES_MAX: Final = 1 << 20
@@ -168,7 +169,7 @@ class Incarnation:
         self.watch_server = WatchServer(machine_id, self.store, watch_rng)
         loop = SimulatedEventLoop(scheduler, clock, self.post)
         self.locks = LockHandler(machine_id, self.store, self.handler, loop, self.post)
-        self.handshaker = Handshaker(self.log)
+        self.handshaker = LogHandshaker(self.log)
         self.peer_machines = machines_of_peers(self.log)
         self.peer_acceptors: dict[MachineId, AcceptorId] = {}
         """The acceptor that was last connected on each machine."""

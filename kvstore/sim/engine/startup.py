@@ -10,13 +10,14 @@ from typing import Any, Final
 
 from kvproto import paxos_pb2 as pb
 
+from kvstore.membership.handshaker import LogHandshaker
 from kvstore.membership.join import Joiner, store_reported_membership
 from kvstore.recovery import load_configurations
 from kvstore.sim.engine.addresses import address_of, machine_of, machines_of_peers
 from kvstore.sim.engine.events import MachineId
 from kvstore.state.store import Store
 from kvstore.storage.memory_log import MemoryAcceptorLog
-from kvstore.transport.handshake import Handshake, Handshaker
+from kvstore.transport.handshake import Handshake
 
 RPC_TIMEOUT_IN_ELECTION_TIMEOUTS: Final = 5
 """The time limit of a `PeerRpc`, in election timeouts."""
@@ -60,7 +61,7 @@ def join(log: MemoryAcceptorLog, store: Store, machine_id: MachineId, options: J
 
 def fetch_state(log: MemoryAcceptorLog, install: Callable[[MachineId, bytes], bool]) -> StartupSteps:
     """Ask each member for a snapshot until `install` takes one. If none has any, refresh the member list."""
-    handshaker = Handshaker(log)
+    handshaker = LogHandshaker(log)
     peer_machines = machines_of_peers(log)
     for member, machine_id in peer_machines.items():
         content = yield PeerRpc(machine_id, handshaker.create(member))

@@ -9,6 +9,7 @@ import dis
 import inspect
 import re
 import textwrap
+import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from types import CodeType, FunctionType
 from typing import Any
 
 ROOT = Path(__file__).parents[2]
+_EDITED_FILENAME = "<mutant>"  # identifies edited code in tracebacks
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,8 +118,9 @@ def is_out_of_date(error: BaseException | None) -> bool:
     """Return whether `error` comes from an edit that uses a missing name, and not from the bug that it describes."""
     if error is None:
         return False
-    is_missing_attribute = isinstance(error, AttributeError) and error.obj is not None
-    return is_missing_attribute or isinstance(error, NameError) or is_out_of_date(error.__cause__)
+    if isinstance(error, NameError) or (isinstance(error, AttributeError) and error.obj is not None):
+        return traceback.extract_tb(error.__traceback__)[-1].filename == _EDITED_FILENAME
+    return is_out_of_date(error.__cause__)
 
 
 @cache
@@ -139,7 +142,7 @@ def _patch(function: FunctionType, edits: Iterable[Edit]) -> Iterator[None]:
 
 
 def _compile(source: str, function: FunctionType) -> CodeType:
-    module = compile(_wrap_in_class(source, function), inspect.getfile(function), "exec")
+    module = compile(_wrap_in_class(source, function), _EDITED_FILENAME, "exec")
     code = next(code for code in _walk(module) if code.co_name == function.__name__)
     assert code.co_freevars == function.__code__.co_freevars, f"{function.__qualname__}: the closure may not change"
     return code

@@ -108,6 +108,7 @@ test-versions: setup ## Test the wheel with the oldest and the newest Python and
 test-soak: setup ## Run the soak tests: hundreds of kills, power cuts and bit flips (an hour or more)
 	$(BIN)/pytest -m long $(ARGS)
 
+# With --fired-min, the check also fails if some kind of fault was injected too rarely.
 .PHONY: sim
 sim: setup ## Simulate 5,000 seeds with faults, and every five-node network topology
 	$(BIN)/kv-sim check --seeds 5000 --fired-min 100 $(ARGS)

@@ -61,7 +61,7 @@ class StageTimer(Histogram):
 
 
 class StageTimers:
-    """Times the stages of a write that block a node's event loop. The buckets include etcd's.
+    """Times the stages of a write that block a node's event loop. The bucket bounds include those of etcd.
 
     Args:
         clock: Monotonic time in seconds. By default time stands still.

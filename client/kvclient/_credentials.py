@@ -11,7 +11,7 @@ File: TypeAlias = str | os.PathLike[str] | None
 
 _UNKNOWN_ISSUER_CODES: Final = (2, 7, 18, 19, 20, 21)  # OpenSSL's X509_V_ERR_* numbers
 _NOT_TLS: Final = "the server does not use TLS; use an http:// endpoint without certificates"
-_CAUSES: Final = {  # by the end of OpenSSL's name for the error
+_CAUSES: Final = {  # each key is a suffix of OpenSSL's name for an error
     "WRONG_VERSION_NUMBER": _NOT_TLS,
     "RECORD_LAYER_FAILURE": _NOT_TLS,
     "PACKET_LENGTH_TOO_LONG": _NOT_TLS,
@@ -50,7 +50,8 @@ class Credentials:
             raise ValueError(f"the user {user!r} was given without a password")
         if password and not user:
             raise ValueError("a password was given without a user")
-        # Absolute, because daemons change their directory. Not resolved, because rotation may replace a symlink.
+        # The paths are made absolute, because daemons change their working directory. Symlinks are not resolved,
+        # because certificate rotation may replace them.
         self.ca_cert, self.cert, self.key = (os.path.abspath(path) if path else None for path in (ca_cert, cert, key))
         self.user = user
         self.password = password

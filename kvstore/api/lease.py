@@ -3,7 +3,8 @@
 Grants and revocations are replicated writes. Keep-alive and time-to-live requests bypass the log and are forwarded to
 the leader, which owns the lease timers (`kvstore.replica.leases`).
 
-`Work` is a generator that yields the cost of each step, so that it can be paused for other requests.
+`Work` is a generator that yields the cost of each step, so that it can be paused for other requests. The inherited
+`_enforce_metadata` rejects a call whose gRPC metadata names another cluster, or requires a leader when there is none.
 """
 
 import asyncio
@@ -34,7 +35,7 @@ from kvstore.state.auth import PermissionDenied
 from kvstore.state.errors import RequestRejected
 from kvstore.state.resumable import Work
 
-RENEWALS_MAX: Final = 1024  # queued or unanswered renewals at which a stream stops reading
+RENEWALS_MAX: Final = 1024  # a stream stops reading requests while this many renewals are queued or unanswered
 _ORDERING_TIMEOUT_S: Final = 0.25
 """How long a renewal may hold up the others on its stream."""
 

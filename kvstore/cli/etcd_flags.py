@@ -69,7 +69,7 @@ REFUSED: Final = _reason_by_flag(
         "give --peer-cert-file both serverAuth and clientAuth usage": "peer-client-cert-file peer-client-key-file",
     }
 )
-"""Why each flag prevents the start, unless its value turns the feature off."""
+"""What to do instead of using each flag. The node refuses to start unless the flag's value turns the feature off."""
 
 _OFF: Final = ("", "0", "f", "false", "off")
 _PREFIX_BY_SECTION: Final = {

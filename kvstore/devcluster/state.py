@@ -39,12 +39,12 @@ class NodeState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterState:
-    """The contents of the state file. `supervisor` is the process that started the cluster."""
+    """The contents of `cluster.json`. `supervisor` is the process that started the cluster."""
 
     supervisor: Process
     nodes: dict[int, NodeState]
-    server_command: tuple[str, ...] = ()
-    server_flags: tuple[str, ...] = ()
+    server_command: tuple[str, ...] = ()  # the program that each node runs
+    server_flags: tuple[str, ...] = ()  # extra flags for every node
 
     def with_node(self, node: NodeState) -> "ClusterState":
         """Return a copy with the entry for `node` replaced."""
@@ -53,11 +53,11 @@ class ClusterState:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """The nodes of a cluster. `flags` has, for each node id, the flags that tell the node how to find the others."""
+    """The contents of `nodes.json`. `flags` maps each node id to the flags that tell it how to find the others."""
 
     base_port: int
     flags: dict[int, list[str]]
-    is_secure: bool = False
+    is_secure: bool = False  # whether the nodes use TLS
 
 
 class StateFile:

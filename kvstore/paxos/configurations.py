@@ -7,7 +7,7 @@ A configuration is *active* while it applies to an undecided slot. Phase 1 and l
 undecided slots, so they need a *joint quorum*: a majority of every active configuration.
 
 The paper's α is `reconfig_delay_slots`, which is fixed at cluster bootstrap. A configuration is a member list, and its
-*epoch* is its sequence number.
+*epoch* is its sequence number. In the methods below, `decided_end` is the first undecided slot.
 """
 
 from collections.abc import Collection, Mapping

@@ -15,7 +15,7 @@ from typing import Final
 from kvstore.paxos.types import AcceptorId, PaxosConfig
 
 _GROWTH_MAX: Final = 10  # factor by which a slow network may stretch the time allowed for an election
-_SAMPLE_WINDOW: Final = 3  # recent round trips whose minimum is used
+_SAMPLE_WINDOW: Final = 3  # the estimate is updated with the shortest of this many recent round trips
 
 
 @dataclass(slots=True)

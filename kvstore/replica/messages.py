@@ -23,7 +23,7 @@ class Forward:
 
 @dataclass(frozen=True, slots=True)
 class ForwardRejected:
-    """The receiver of this `Forward` has proposed none of it and never will."""
+    """A reply to a `Forward`: the replying node has proposed none of its writes and never will."""
 
     message_id: int
 

@@ -8,9 +8,9 @@ old configuration, whose members would be needed again. Only a settled change is
 Everything that remains to be done is recorded in the configuration, so any leader can continue: it drops leaving
 members, promotes learners that have caught up, and raises the cluster version once every member supports a newer one.
 
-A configuration's `epoch` is its sequence number. Its `storage_ids` name the members that have started at least once,
-`promoting` the learners that are to become voters, `leaving` the former voters being removed, and `change_ids` the
-latest requests that led to it.
+A configuration's `epoch` is its sequence number. Its `storage_ids` has an entry for each member that has started at
+least once. `promoting` lists the learners that are to become voters, and `leaving` lists the former voters being
+removed. `change_ids` identifies the latest requests that led to the configuration.
 """
 
 from collections.abc import Callable
@@ -65,7 +65,8 @@ class Membership:
     """A replica's view of the membership, and its requests to change it.
 
     Attributes:
-        configuration: The newest configuration known to be decided. A peer may have reported it ahead of the log.
+        configuration: The newest configuration known to be decided. If a peer reported it, the local log may not
+            contain it yet.
         has_work: Whether `run` has anything to do.
     """
 
@@ -152,7 +153,7 @@ class Membership:
         return None if previous is self.configuration else self.configuration
 
     def next_deadline(self) -> float:
-        """Return when to call `run` next. The leader needs no timer of its own, since it runs for every heartbeat."""
+        """Return when to call `run` next. `Coordinator` needs no timer: each heartbeat leads to a call of `run`."""
         if self._has_output or self._paxos.needs_padding:
             return -inf
         return min((request.send_at for request in self._requests.values()), default=inf)
@@ -162,6 +163,7 @@ class Membership:
         return bool(self._results) or self._last_taken is not self.configuration
 
     def _change_id(self, request_id: int) -> str:
+        """Return an id that is unique in the cluster. `incarnation` increases with every start of this node."""
         return f"{self._config.acceptor_id}.{self._config.incarnation}.{request_id}"
 
     def _reply(self, to: AcceptorId, reply: ChangeReply) -> None:

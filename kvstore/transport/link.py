@@ -1,5 +1,8 @@
 """The outbound connection to one peer on one channel: dialing, handshake, send queue and reconnection.
 
+There are two channels to each peer, so that large transfers never delay heartbeats: the *consensus* channel carries
+votes and heartbeats, and the *bulk* channel carries catch-up data and forwarded writes.
+
 A task keeps the connection open, but takes no part in sending: `flush` writes all queued messages straight to the
 socket, as one frame. Delivery is at most once: messages are lost when the queue overflows or the connection breaks,
 which Paxos tolerates.
@@ -7,7 +10,9 @@ which Paxos tolerates.
 An idle link sends empty frames as keepalives. The peer acknowledges incoming bytes, and a `Watchdog` replaces the
 connection when the acknowledgements stop.
 
-A node's *log sequence* is the number of its last durable log record.
+A node's *log sequence* is the number of its last durable log record. The handshake reports it, and is sent again
+(*refreshed*) on the open consensus connection as the log grows. A peer that later sees a lower number knows that this
+node's log was restored from an old copy.
 """
 
 import asyncio
@@ -41,7 +46,7 @@ _HANDSHAKE_REPLY_TIMEOUT_S: Final = 3.0
 _FRAME_BATCH_BYTES: Final = 4 << 20  # bounds how long a heartbeat waits behind one frame
 _HANDSHAKE_REFRESH_S: Final = 1.0
 _PING_INTERVAL_S: Final = 1.0
-_OVERHEAD_BYTES: Final = 1 << 10  # tag, length and handshake in a frame with one message
+_OVERHEAD_BYTES: Final = 1 << 10  # room in a frame for a handshake and for one message's protobuf tag and length
 
 
 class OutboundQueue:
@@ -193,7 +198,7 @@ class PeerLink:
     """Keeps one stream to a peer open and sends queued messages on it.
 
     The callbacks run on the event loop and must not raise. `make_handshake` must report only durable state.
-    `on_rejected` is called when the rejection changes, not on every attempt.
+    `on_rejected` is called when the peer rejects the handshake, but not when it merely repeats its last rejection.
 
     Attributes:
         address: The address that was dialed last.
@@ -273,7 +278,7 @@ class PeerLink:
             self._addresses = deque(dict.fromkeys(addresses))
 
     def redial_now(self) -> None:
-        """Skip the current backoff because the peer is known to be up. Takes effect once per `BACKOFF_MAX_S`."""
+        """Skip the current backoff because the peer is known to be up. Works at most once per `BACKOFF_MAX_S`."""
         self._redial.set()
 
     async def close(self, grace_s: float) -> None:
@@ -393,7 +398,7 @@ class PeerLink:
             self._stream.call.send(encode_frame(()))
 
     def _refresh_handshake(self, stream: _Stream) -> pb.Handshake | None:
-        """Return a handshake if it is time to report the log sequence, so the peer can tell if this log shrinks."""
+        """Return the handshake to send if a refresh is due and the log sequence has grown, or else None."""
         if self.channel is not Channel.CONSENSUS or time.monotonic() - stream.refreshed_at < _HANDSHAKE_REFRESH_S:
             return None
         # Report the sequence as of the previous refresh. The current one could overtake a slightly older handshake on

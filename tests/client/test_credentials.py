@@ -88,7 +88,7 @@ def test_errors_name_the_cause(tls_endpoint, certs, tmp_path, server, pipelined)
         (tls_endpoint.replace("127.0.0.1", "0x7f000001"), ours, "not valid for '0x7f000001'"),  # the same address
         (tls_endpoint, {"ca_cert": ours["ca_cert"]}, "client certificate"),
         (tls_endpoint, {**foreign, "ca_cert": ours["ca_cert"]}, "client certificate"),
-        (tls_endpoint, tls_options(certs, "late", days=-1), "expir"),  # "expired" or "expiry"
+        (tls_endpoint, tls_options(certs, "app", days=-1), "expir"),  # "expired" or "expiry"
         (tls_endpoint, {}, "use https://"),
         (server.endpoint, ours, "not use TLS"),
     ]:
@@ -167,6 +167,7 @@ def test_tls_in_a_child_that_patches_for_gevent(tls_endpoint, certs):
 
 
 def test_advertised_addresses_neither_downgrade_tls_nor_attract_plaintext_credentials():
+    """A TLS client trusts only https URLs. Without TLS, a client with a password keeps to its configured endpoints."""
     urls, password = ["http://a:1", "http://b:1", "https://c:1"], Credentials(user="a", password="b")
     assert ClientContext("https://a:1", timeout_s=1, credentials=password).trusted_addresses(urls) == ["c:1"]
     assert ClientContext("a:1", timeout_s=1, credentials=password).trusted_addresses(urls) == ["a:1"]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.net.ports import free_base_port, is_free
+from kvstore.net.ports import PORTS_PER_NODE, free_base_port, is_free
 from tests.e2e.kv_cluster_command import RunningCluster, cluster_up
 from tests.waiting import WAIT_S, until_blocking
 
@@ -68,7 +68,7 @@ def test_membership_changes_are_kept_for_the_next_run(tmp_path: Path) -> None:
     base_port = free_base_port(nodes=4)
     with cluster_up(tmp_path, base_port) as cluster:
         cluster.kv_client("put", "key", "value")
-        assert cluster.run("add") == f"node 4 has joined on 127.0.0.1:{base_port + 30}\n"
+        assert cluster.run("add") == f"node 4 has joined on 127.0.0.1:{base_port + 3 * PORTS_PER_NODE}\n"
         cluster.run("remove", "1")
         cluster.wait_for_output("node 1 was removed")
         cluster.run("replace", "2")

@@ -1,6 +1,7 @@
 """Deliberate bugs in joining, replacement, removal and peer admission.
 
-Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
+Each `Edit(function, old, new)` patches source text. The test named by `test` must then fail; if a mutant names none,
+a random simulation must fail.
 
 A *configuration* is a member list, numbered by its *epoch*. It takes effect a fixed number of slots after it is
 decided, and an idle leader *pads* the log with no-ops to get there. It is durable on a node after the next SQLite
@@ -46,7 +47,7 @@ MUTANTS: Final = (
         Edit(_replace_member, "member not in current.voters + current.promoting", "True"),
     ),
     Mutant(
-        "takes the configuration that it joined in for the first one",
+        "mistakes the configuration at the time of its join for the initial one",
         Edit(recover_replica, "not cluster.is_initial_member(identity)", "False"),
         Edit(recover_replica, "Slot(0), cluster.initial_configuration", "Slot(0), cluster.configuration"),
     ),

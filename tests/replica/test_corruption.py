@@ -2,6 +2,9 @@
 
 Replicas compare hashes of their states at the same slots (log positions). One that differs from the majority is
 *quarantined*: it still votes, but applies nothing and serves no clients. A *split* means that no hash has a majority.
+
+A member's `quarantine_steps` lists the reports of its quarantine since it last started: one when the quarantine begins,
+and another, with `alarm_decided` set, once the cluster has agreed on its CORRUPT alarm.
 """
 
 import pytest
@@ -24,7 +27,7 @@ def make_digest(digest: bytes, *, version: int = 1, start_slot: int = 0) -> Stat
 
 
 def make_table(voters: tuple[int, ...] = VOTERS, **digests: bytes) -> DigestTable:
-    """Return the table of node 1, given each node's hash."""
+    """Return the table of node 1, given the hashes of nodes 1 to 4 as the keywords `one` to `four`."""
     table = DigestTable(NodeId(1))
     for name, node_id in (("two", 2), ("three", 3), ("four", 4)):
         if name in digests:

@@ -42,7 +42,7 @@ def test_expiry_deletes_all_keys_in_one_revision() -> None:
 
 def test_fast_leader_clock_does_not_expire_lease_early() -> None:
     world, leader = start_with_lease(clock_drift=0.1)
-    world.machines[leader].set_clock_rate(1.05)
+    world.machines[leader].set_clock_rate(1.05)  # a drift of 0.1 allows rates from 0.95 to 1.05
     assert call(world, leader, LeaseKeepAliveRequest(ID=SHORT_LEASE)) == LeaseKeepAliveResponse(
         ID=SHORT_LEASE, TTL=LEASE_TTL_S
     )
@@ -94,7 +94,7 @@ def test_waiter_key_survives_node_crash_until_lease_expires() -> None:
     world.run_for(0.1)
     world.crash(follower)
     assert world.run_until(lambda: bool(waiting), within_s=0.1)
-    assert isinstance(waiting[0], Unknown)
+    assert isinstance(waiting[0], Unknown)  # the client cannot tell whether its request was applied
     assert read(world, leader, LOCK_NAME + b"/%x" % SHORT_LEASE) == b""
     wait_for_expiry(world)
     assert read(world, leader, LOCK_NAME + b"/%x" % SHORT_LEASE) is None

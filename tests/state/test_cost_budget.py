@@ -1,8 +1,9 @@
 """Work and response limits: every replica rejects the same expensive commands, without side effects.
 
-A slot holds a batch of commands, which share a second, larger limit. A batch with `cost_limits_version` 0 comes from a
-release without limits. A *session* caches the responses to a client's numbered writes, so that a retried write is
-applied only once.
+Each command is limited on its own, and the batch of commands in one slot shares larger limits. A batch with
+`cost_limits_version` 0 comes from a release without limits. A *session* caches the responses to a client's numbered
+writes, so that a retried write is applied only once. A rejection with `outcome_unknown` set means that the response
+is unavailable, although the write may have been applied.
 """
 
 import sqlite3
@@ -40,6 +41,7 @@ from tests.state.helpers import (
 )
 
 MB = 1_000_000
+# Key ranges as (key, range_end).
 BIG, SMALL, DELETED, ALL = (b"big/", b"big0"), (b"small/", b"small0"), (b"gone/", b"gone0"), (b"\0", b"\0")
 OLD_REVISION = 10_020
 """All keys exist at this revision; those under gone/ are deleted in the next one."""
@@ -227,8 +229,9 @@ def test_batch_from_before_the_limits_keeps_a_small_response(store):
 
 
 def test_logged_entry_with_deeply_nested_unknown_fields_is_decoded():
+    """The bytes 0x7b and 0x7c open and close a protobuf group with the unknown field number 15."""
     nested = Entry()
-    nested.put.MergeFromString(put(b"a").SerializeToString() + b"\x7b" * 99 + b"\x7c" * 99)  # groups of field 15
+    nested.put.MergeFromString(put(b"a").SerializeToString() + b"\x7b" * 99 + b"\x7c" * 99)
     logged = versioned_batch(nested, cost_limits_version=0).SerializeToString()
     with pytest.raises(DecodeError):
         CommandBatch.FromString(logged)
@@ -315,7 +318,7 @@ def test_search_for_expensive_requests(request_, compacted):
     assert agree
     assert collected.state_hash == uncollected.state_hash
     if isinstance(result, Rejection):
-        assert not result.outcome_unknown, "the response was larger than measured"
+        assert not result.outcome_unknown, "an oversized response was noticed only after the command was applied"
         assert collected.key_change_count == change_count
 
 

@@ -44,9 +44,9 @@ _WINDOW_HEADROOM_BYTES: Final = 64 << 10
 _CLOSED_LOCALLY_MAX: Final = 1024  # number of stream ids that `Calls._closed_locally` remembers
 _STATUS_CHARACTERS_MAX: Final = 1000  # even when percent-encoded, this many fit into one HEADERS frame
 _SMALL_FRAME_BYTES: Final = 1024  # shorter DATA frames count toward the flood limit
-_RESET_FLOOD_TOKENS: Final = 10
+_RESET_FLOOD_TOKENS: Final = 10  # what an aborted call takes from `FloodLimiter`'s token bucket; a small frame takes 1
 _QUOTA_GRANULARITY_BYTES: Final = 1024
-"""Smaller changes in a call's buffers are not charged to the quota. This is about the overhead of a call."""
+"""Smaller changes in a call's buffers are not charged to the quota. Any call takes roughly this much memory."""
 
 
 class Calls:

@@ -41,16 +41,16 @@ class TextTrace:
     def __init__(self, recording: Recording, *, echo: bool, show_idle_heartbeats: bool) -> None:
         self.lines: list[str] = []
         self.hidden_heartbeats = 0
-        self._recorder = recording
+        self._recording = recording
         self._echo = echo
         self._show_idle_heartbeats = show_idle_heartbeats
 
     def flush(self, *, final: bool = False) -> None:
         """Format the new items. Unless `final` is set, hold back those that may still gain effects."""
-        timeline = self._recorder.timeline
+        timeline = self._recording.timeline
         for index in range(len(self.lines) + self.hidden_heartbeats, len(timeline)):
             item = timeline[index]
-            if not final and _timestamp(item) > self._recorder.now - CAUSE_WINDOW_S:
+            if not final and _timestamp(item) > self._recording.now - CAUSE_WINDOW_S:
                 return
             if isinstance(item, Arrow) and item.is_idle_heartbeat and not self._show_idle_heartbeats:
                 self.hidden_heartbeats += 1

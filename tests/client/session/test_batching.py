@@ -30,7 +30,10 @@ def test_consecutive_puts_share_an_entry(driver):
 
 
 def test_gets_and_their_results_are_columnar(driver):
-    """An abandoned get's result is dropped, but makes room under `requests_max`. The unknown request 9 is ignored."""
+    """Results are matched to gets by read id, and the one with the unknown id 9 is ignored.
+
+    The abandoned get's result is dropped too. Once it has arrived, that get no longer counts toward `requests_max`.
+    """
     calls = [get("a"), get("b"), get("c")]
     driver.submit(*calls)
     driver.open_stream(requests_max=3)

@@ -1,7 +1,8 @@
 """The base class of the API services, with their deadlines and their detection of a missing leader.
 
-`Work` is a generator that can be paused between steps. The *election grace period* is how long a node without a leader
-assumes that an ordinary election is under way.
+A slow operation is a `Work` generator, which yields the cost of each step so that `ReadPacer` can pause it and let
+other requests run. The *election grace period* is how long a node without a leader assumes that an ordinary election is
+under way.
 """
 
 import asyncio
@@ -31,7 +32,7 @@ DEADLINE_CHECK_S: Final = 0.02
 NO_LEADER_DELAY_S: Final = 0.5  # how long `NoLeaderMonitor` tolerates having no leader, by default
 
 _CLIENT_TIMEOUT_FRACTION: Final = 0.95  # leaves time for the error to reach the client
-_BUSY_GRACE_S: Final = 2.0  # time for the calls that queued behind a long apply to complete after it
+_BUSY_GRACE_S: Final = 2.0  # how long timeouts stay extended after a slow write, so that waiting calls can finish
 _GC_STEP_ROWS: Final = 1000
 
 T = TypeVar("T")
@@ -42,6 +43,8 @@ class Deadlines:
 
     One `asyncio.timeout` per call would cost more than everything else that the API does for a put. In exchange, a
     call may time out up to `DEADLINE_CHECK_S` late.
+
+    `is_busy` returns whether the node is in the middle of applying a slow write, which delays other calls.
     """
 
     def __init__(self, is_busy: Callable[[], bool] = lambda: False) -> None:
@@ -177,7 +180,7 @@ class Service:
 
     Args:
         backend: The node that executes requests.
-        request_timeout_s: The server-side timeout. It is extended while the node applies a long command.
+        request_timeout_s: The server-side timeout. It is extended while the node applies a slow write.
     """
 
     def __init__(self, backend: Backend, *, request_timeout_s: float = REQUEST_TIMEOUT_S) -> None:
@@ -210,7 +213,7 @@ class Service:
             NoLeader: If there is still none.
         """
         wait_s = min(self._backend.status().election_grace_s, context.timeout_s / 2)
-        if context.fails_fast or wait_s <= 0:
+        if context.fails_fast or wait_s <= 0:  # a client can ask not to wait, with "kvstore-fail-fast" metadata
             raise NoLeader
         started_at = time.perf_counter()
         changed = asyncio.Event()
@@ -287,7 +290,7 @@ class Service:
         return (yield from read)
 
     async def _authorize(self, check: Callable[[], Work[None] | None], context: Context) -> None:
-        """Run an authorization check, and again after catching up if it fails: this node may have missed a grant.
+        """Run an authorization check, and retry it after catching up if it fails: the permission may be very recent.
 
         Raises:
             ApiError: If access is denied, or catching up fails.

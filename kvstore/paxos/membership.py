@@ -4,15 +4,15 @@ A member goes through these states, one configuration per step:
 
     added ──Join──▶ learner ──caught up──▶ voter ──RemoveMember──▶ leaving ──▶ removed
 
-An added member has an address but no disk yet. Joining binds its acceptor id to one storage id for good, so that an
-acceptor can never forget its votes; a new disk for the same node id gets a new acceptor id. A leaving member is a
-learner that stays until the remaining voters no longer need its copy of the log.
+A configuration lists its members by *acceptor id*: the node id (etcd's member ID) plus a *generation*, which counts
+replacements of the node's disk. An added member has an address but no disk yet. Joining permanently binds its acceptor
+id to the *storage id* that identifies the log on its disk, so that an acceptor can never forget its votes. A leaving
+member is a learner that stays until the remaining voters no longer need its copy of the log.
 
 Changes name members by node id. `kvstore.replica.reconfiguration` decides when a change is safe to make.
 
-A *storage id* identifies one disk's log. An *epoch* is the sequence number of a configuration. The *cluster version* is
-the protocol version that all members support. `Configuration.promoting` lists the learners that become voters
-automatically once they have caught up.
+A configuration's `epoch` is its sequence number, and its `version`, the *cluster version*, is the protocol version that
+all members support. Its `promoting` field lists the learners that become voters automatically once they have caught up.
 """
 
 import enum
@@ -33,7 +33,7 @@ from kvstore.paxos.types import (
 )
 
 MEMBERS_MAX: Final = 32
-CHANGE_IDS_MAX: Final = 16  # latest requests that a configuration remembers, to detect duplicates
+CHANGE_IDS_MAX: Final = 16  # a configuration keeps the ids of this many recent changes, to detect repeated requests
 _ADDRESS_LENGTH_MAX: Final = 300
 
 NEXT_UNUSED_NODE_ID: Final = NodeId(0)
@@ -51,12 +51,13 @@ class AddMember:
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """Admit the disk `storage_id` as node `node_id`, which is added first if necessary.
+    """Admit node `node_id` with the log `storage_id`. If the node is not a member yet, it is added first.
 
     Attributes:
         is_learner: Do not promote the node. A member that already exists keeps its role.
-        replace: Take over from whichever disk the node had.
-        replaced_storage_ids: Take over only from one of these logs, which the node found corrupt and discarded.
+        replace: Replace the existing member with this node id, whichever log it had.
+        replaced_storage_ids: Logs that the node found corrupt and discarded. If the existing member had one of them,
+            it is replaced even without `replace`.
         was_member: The node belonged to the cluster before. If it is unknown now, it was removed and is not added.
         version: Highest cluster version that the node supports.
     """
@@ -243,6 +244,7 @@ def _join(current: Configuration, join: Join) -> Configuration | Refusal:
     elif member in current.leaving:
         return Refusal(RefusalReason.IN_PROGRESS, f"node {join.node_id} is being removed")
     elif current.storage_ids.get(member, join.storage_id) == join.storage_id and member in current.learners:
+        # The learner is joining for the first time, or is repeating its request with the same log.
         added = _set_address(current, member, join.address)
     else:
         added = _replace_member(current, member, join)

@@ -1,14 +1,15 @@
 """The write path: queuing, batching, proposing or forwarding, resending, and collecting results.
 
 Every client write has a *session* id (unrelated to etcd's lease sessions) and a sequence number within that session, so
-the state machine applies it once however often it is proposed (the Exactly once invariant). Writes without a result are
-therefore simply resent when the leader changes, the link to it is restored, or a *forward* (a batch that a follower
-sends to the leader to propose) is rejected or times out.
+the state machine applies it once however often it is proposed. Writes without a result are therefore simply resent when
+the leader changes, the link to it is restored, or a *forward* (a batch that a follower sends to the leader to propose)
+is rejected or times out.
 
 A node responds when it applies a write itself, regardless of which node proposed it. Responses thus survive leader
 changes, and clients read their own writes on that node.
 
-A slot holds a batch of entries, and an entry holds one request or a `PutBatch` of several.
+A slot holds a batch of entries, and an entry holds one request or a `PutBatch` of several. A `Submission` wraps an
+entry that was submitted on this node.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -31,7 +32,7 @@ _CANCELLED_MAX = 1024  # cancelled requests tolerated in the queue before it is 
 
 
 def _add_entries(batch: CommandBatch, entries: Iterable[Entry]) -> None:
-    """Append entries with one copy each. `extend` makes three, because it encodes and decodes them."""
+    """Append entries, copying each once. `extend` copies each three times, because it encodes and decodes them."""
     add = batch.entries.add
     for entry in entries:
         add().CopyFrom(entry)
@@ -123,6 +124,7 @@ class WritePipeline:
         """Propose a new session, and return the request id under which `take_new_sessions` will report it."""
         request_id = self._next_open_request
         self._next_open_request += 1
+        # Request ids start again from 1 after a restart, so `incarnation`, which grows with each start, is included.
         request = OpenSession(
             acceptor_id=self._config.acceptor_id,
             incarnation=self._config.incarnation,
@@ -197,8 +199,8 @@ class WritePipeline:
     def take_batch(self) -> ProposedBatch | None:
         """Dequeue the batch for the next slot.
 
-        Only a single entry or forward may exceed the limits. Local and forwarded writes alternate in going first, so
-        that neither starves the other.
+        The batch exceeds the size limits only if it consists of a single entry or forward. Local and forwarded writes
+        alternate in going first, so that neither starves the other.
 
         Returns:
             The batch, or None if nothing is queued.
@@ -287,7 +289,8 @@ class WritePipeline:
                     self._complete_open(entry.open_session, result)
                 continue
             submission = attached.pending.get(entry.sequence)
-            # An entry completes one submission, unless it is a put batch that was not submitted here in this form.
+            # An entry normally answers one submission. A `PutBatch` does so only if a batch of the same length is
+            # pending here. Otherwise, its puts are matched with pending single puts below.
             if type(result) is not PutBatchResult or (
                 submission and 1 < submission.request_count == len(result.revisions)
             ):
@@ -295,7 +298,8 @@ class WritePipeline:
                 continue
             for sequence, put_result in enumerate(result.results(), start=entry.sequence):
                 submission = attached.pending.get(sequence)
-                # A copy sent through another node may be batched differently. A local batch waits for its own copy.
+                # The client may have sent the same puts through another node, which grouped them differently. A
+                # `PutBatch` that is pending here is not answered in part: it waits until it is applied itself.
                 if submission is not None and submission.request_count == 1:
                     self._complete(attached, submission, put_result)
 
@@ -376,8 +380,9 @@ class WritePipeline:
 class Proposals:
     """The leader's proposals in flight, and its batching policy.
 
-    An idle leader proposes immediately. A busy one waits until as many requests are queued as are in flight, or
-    `requests_max`. A steady load thus spreads evenly over a few slots, without a timer and at any round-trip time.
+    An idle leader proposes immediately. A busy one waits until as many requests are queued as are in flight, or until
+    `requests_max` are queued. A steady load thus spreads evenly over a few slots, without a timer and at any round-trip
+    time.
     """
 
     def __init__(self, paxos: Paxos, writes: WritePipeline, *, requests_max: int) -> None:
@@ -409,10 +414,10 @@ class Proposals:
         return self.in_flight.pop(proposal_id)
 
     def discard_decided(self, decided: Iterable[DecidedValue]) -> None:
-        """Remove decided proposals that will not be applied."""
+        """Remove decided proposals that this node will not apply, because its state is corrupt."""
         for item in decided:
             if item.proposal_id is not None:
-                self.in_flight.pop(item.proposal_id, None)  # configurations are not tracked here
+                self.in_flight.pop(item.proposal_id, None)  # membership changes are never in `in_flight`
 
     def discard_lost(self, lost: list[ProposalId]) -> None:
         """Remove proposals that Paxos gave up on, and clear `lost`. `requeue_all` has requeued their entries."""

@@ -17,7 +17,8 @@ from kvstore import platform
 from kvstore.storage.directory import translate_os_errors
 from kvstore.storage.errors import DiskFull, PragmaRejected, UnknownFormat, UnreadableLog
 
-FORMAT_VERSION = 2  # same tables as version 1; keeps out older releases, which would ignore membership changes
+# Version 2 has the same tables as version 1. It only keeps out older releases, which would ignore membership changes.
+FORMAT_VERSION = 2
 # Page size of a new log. Compared with 4 KiB pages, large appends take a third less CPU time, and small ones the same.
 PAGE_BYTES = 16384
 # WAL size that triggers a checkpoint. Frequent checkpoints cost three syncs each; rare ones delay an append longer.
@@ -28,7 +29,7 @@ SQLITE_READ_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
 # A flipped bit in the schema shows up as SQLITE_ERROR ("no such column").
 _CORRUPTION_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 _RESERVED_FREE_PAGES_MIN = 512
-_VACUUM_PAGES_MAX = 256  # per truncation
+_VACUUM_PAGES_MAX = 256  # the most free pages that one truncation of the log returns to the file system
 _WAL_INITIAL_BYTES = 1280 << 10  # preallocated at startup; commits then grow the file to about CHECKPOINT_BYTES
 _BUSY_TIMEOUT_S = 1.0
 

@@ -65,6 +65,7 @@ from kvstore.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage, field_p
 PeerMessage = Message | ReplicaMessage
 
 _LARGE_PAYLOAD_BYTES: Final = 32 << 10
+# The path to the nested field `PeerMessage.accept.value.payload`.
 _PAYLOAD_FIELD_NUMBERS: Final = (
     pb.PeerMessage.ACCEPT_FIELD_NUMBER,
     pb.Accept.VALUE_FIELD_NUMBER,
@@ -551,6 +552,7 @@ def _decode_entry(wire: pb.AcceptedValue | pb.DecidedValue) -> tuple[Slot, Ballo
     return _decode_value_slot(wire), _decode_ballot(wire), _decode_value(wire)
 
 
+# Each row has a message class, its field name in `pb.PeerMessage`, its encoder and its decoder.
 _KINDS: Final[tuple[tuple[type[PeerMessage], str, Callable[[Any, Any], None], Callable[[Any], PeerMessage]], ...]] = (
     (Accept, "accept", _encode_accept, _decode_accept),
     (Accepted, "accepted", _encode_accepted, _decode_accepted),

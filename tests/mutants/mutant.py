@@ -53,8 +53,8 @@ class Edit:
 class Mutant:
     """A deliberate bug, identified by its description. It needs several edits if several checks prevent the bug.
 
-    `test` is the pytest id of a deterministic, in-process test that fails with the mutant. Name one where random
-    simulation needs more than about ten seeds; without it a random simulation run must catch the mutant.
+    `test` is the pytest id of a deterministic, in-process test that fails with the mutant. If it is empty, a random
+    simulation run must catch the mutant. Set it if the simulator needs more than about ten seeds to do so.
     """
 
     description: str

@@ -1,7 +1,7 @@
 """Phase 2: pipelining, counting votes, announcing decisions and reporting the outcome of proposals.
 
-A `SingleNode` is one Paxos instance whose peers, disk and clock the test plays. Its methods return what the node
-outputs in response.
+A `SingleNode` is one Paxos node whose peers, disk and clock are simulated by the test. Its methods return what the node
+outputs in response. `decided_end` is the first slot that a node does not know to be decided.
 """
 
 import pytest

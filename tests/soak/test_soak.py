@@ -1,4 +1,4 @@
-"""A secured cluster stays linearizable and leaks no resources under kills, partitions and node replacements.
+"""A cluster with TLS and auth stays linearizable and leaks no resources under kills, partitions and node replacements.
 
 Node 1 is partitioned but never killed, so that a leak has the whole run to show. To follow a run and keep its history,
 resource samples and logs in DIR, which pytest empties first:
@@ -160,7 +160,7 @@ def find_growth(samples: list[Sample]) -> list[str]:
     """Print the median usage in each quarter of the run, and return the lines that show growth.
 
     The first quarter is warm-up, so the last quarter is compared with the second. A node that was restarted recently
-    uses less, so its baseline is at least that of node 1, which never restarts.
+    uses less, so each node's baseline is raised to that of node 1, which never restarts.
     """
     quarters = [samples[len(samples) * n // 4 : len(samples) * (n + 1) // 4] for n in range(4)]
     growing = []

@@ -139,7 +139,8 @@ def test_different_histories_have_different_state_hashes():
 def test_state_hash_encoding_is_stable(store):
     """Replicas that run different releases compare their hashes."""
     apply_batches(store, batch(entry(put(b"a", b"1")), entry(delete(b"a"))), batch(entry(OpenSession())))
-    # Tag 1, then row id, revision, create revision, version, lease, key length and value length.
+    # Each hashed item starts with a tag byte that gives its type.
+    # A row (tag 1) has a row id, revision, create revision, version, lease, key length and value length.
     row = bytes([1]) + b"".join(n.to_bytes(8, "little") for n in (1, 2, 2, 1, 0, 1, 1)) + b"a1"
     tombstone = bytes([1]) + b"".join(n.to_bytes(8, "little") for n in (2, 3, 0, 0, 0, 1, 0)) + b"a"
     # An event (tag 2) with 2 fields: 14 bytes of text (tag 4), and the integer (tag 3) session id 1.

@@ -76,15 +76,16 @@ def contents(directory: Path) -> dict[str, bytes]:
     return {file.name: file.read_bytes() for file in sorted(directory.iterdir())}
 
 
-def hide_rows(state: Path) -> None:
+def hide_rows(database: Path) -> None:
     """Lower the cell count of one B-tree leaf page, so that SQLite silently skips some keys containing "key/"."""
-    content = bytearray(state.read_bytes())
+    content = bytearray(database.read_bytes())
     # Offsets and the leaf page types 0x0A and 0x0D are from https://www.sqlite.org/fileformat.html.
     page_bytes = int.from_bytes(content[16:18], "big")
     for start in range(page_bytes, len(content), page_bytes):
         cells = int.from_bytes(content[start + 3 : start + 5], "big")
         if content[start] in {0x0A, 0x0D} and cells > 8 and b"key/" in content[start : start + page_bytes]:
+            # Imitate a single flipped bit if that lowers the count. Otherwise, halve the count.
             content[start + 3 : start + 5] = (cells ^ 8 if cells & 8 else cells // 2).to_bytes(2, "big")
-            state.write_bytes(content)
+            database.write_bytes(content)
             return
     raise AssertionError("no page has keys")

@@ -33,7 +33,7 @@ INVARIANTS: Final = {
 
 
 class CheckFailed(Exception):
-    """Raised by a checker. `World` adds the seed and recent events and re-raises it as `InvariantViolation`."""
+    """Raised by a checker. The simulator adds the seed and recent events and raises `InvariantViolation`."""
 
     def __init__(self, invariant: str, detail: str) -> None:
         super().__init__(f"{invariant}: {detail}")

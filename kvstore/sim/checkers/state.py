@@ -2,11 +2,11 @@
 
 The checker observes every applied slot, every commit and the state that each starting process finds, and compares them
 across replicas and with the values that Paxos decided. A *commit* is always a SQLite commit of a node's state.
+`applied_end` is the first slot that is not yet applied, and `decided_end` the first that is not yet decided.
 
-
-A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
-their responses, so that a retry is not applied twice. A *leadership confirmation* is the heartbeat round behind a read
-index.
+A *session*, unrelated to etcd's lease sessions, gives each of a client's writes a sequence number. The store caches
+their responses, so that a retry is not applied twice. A *leadership confirmation* is the check that a node is still the
+leader, which it makes before it returns a read index or renews a lease.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -188,7 +188,7 @@ class StateChecker:
             self._check_same_response(slot, entry, result, response)
 
     def is_node_session(self, session: int) -> bool:
-        """Return whether a node opened this session for writes from clients without one."""
+        """Return whether a node opened this session itself, for the writes of clients that have no session."""
         return session in self._node_sessions and session not in self._client_sessions
 
     def on_client_session(self, session: int) -> None:
@@ -266,9 +266,7 @@ class StateChecker:
         if applied_end < decided_end:
             self._fail("Linearizable reads", f"node {machine_id} allows a read at {applied_end}, below {decided_end}")
         if self._latest_successful_confirmation <= confirmations:
-            self._fail(
-                "Linearizable reads", f"node {machine_id} allows a read without pending_confirmations leadership"
-            )
+            self._fail("Linearizable reads", f"node {machine_id} allows a read without confirming leadership")
 
     def on_renewal_request(self, call_id: int, lease_id: int) -> None:
         """Record the arrival of a lease renewal."""
@@ -278,9 +276,7 @@ class StateChecker:
     def on_renewal_response(self, machine_id: MachineId, call_id: int, *, found: bool) -> None:
         """Check a renewal's response, and that leadership was confirmed after the request arrived."""
         if self._latest_successful_confirmation <= self._renewals.pop(call_id):
-            self._fail(
-                "Lease lifetime", f"node {machine_id} responds to a renewal without pending_confirmations leadership"
-            )
+            self._fail("Lease lifetime", f"node {machine_id} responds to a renewal without confirming leadership")
         if found:
             self.leases.on_success(call_id)
         else:

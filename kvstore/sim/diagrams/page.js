@@ -1,4 +1,5 @@
-// StartupSteps through the diagram. `changes` are the StateChange objects of acceptors.py, and each step says how many of them
+// Lets the reader step through the sequence diagram of a simulation, and shows each node's Paxos state at that step.
+// `changes` lists updates to the nodes' states in order (StateChange in acceptors.py), and each step says how many of them
 // have happened. Step 0 is the state before the first event.
 
 const byId = id => document.getElementById(id);
@@ -16,9 +17,10 @@ function stateAt(node, step) {
   const state = { role: "not started", promised: "nothing", applied_end: 0, log: new Map() };
   for (const change of changes.slice(0, steps[step].changes)) {
     if (change.node !== Number(node)) continue;
+    // A node gets a new acceptor id when its disk is replaced, and then starts with an empty log.
     if ("acceptor" in change && change.acceptor !== state.acceptor) state.log.clear();
     if (change.snapshot_end) state.log = new Map([...state.log].filter(([slot]) => slot >= change.snapshot_end));
-    if (change.entry) state.log.set(change.entry[0], change.entry);
+    if (change.entry) state.log.set(change.entry[0], change.entry); // an entry is [slot, ballot, value]
     if (change.decided) {
       const [slot, value] = change.decided;
       if (!state.log.has(slot)) state.log.set(slot, [slot, UNSYNCED, value]);
@@ -68,6 +70,7 @@ function show(requested) {
   if (y < main.scrollTop + 100 || y > main.scrollTop + main.clientHeight - 60) {
     main.scrollTop = y - main.clientHeight / 2;
   }
+  // ".backing" is the background rectangle of a label.
   document.querySelector(".current .backing")?.scrollIntoView({ block: "nearest", inline: "nearest" });
 }
 

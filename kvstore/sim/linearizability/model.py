@@ -73,7 +73,10 @@ Action = Write | Range
 
 @dataclass(frozen=True, slots=True)
 class EndLease:
-    """Expiry or revocation of a lease, which deletes its keys in one revision. Comes only from the replicated log."""
+    """Expiry or revocation of a lease, which deletes its keys in one revision.
+
+    It is read from the replicated log, and is never one of the recorded client operations.
+    """
 
     lease: int
 

@@ -74,7 +74,7 @@ class Watcher:
     Args:
         nodes: Returns the nodes to choose from.
         reconnect_interval_max_s: The longest time between reconnects.
-        history_is_compacted: Whether the cluster history_is_compacted its history.
+        history_is_compacted: Whether the cluster compacts its history.
     """
 
     def __init__(
@@ -155,7 +155,7 @@ class Watcher:
         self._request.start_revision = self.revision + 1
         stream.create(self._request)
         stream.request_progress()
-        stream.request_delivery()  # allows the server one more delivery
+        stream.request_delivery()  # flow control: lets the server send one more batch of responses
 
     def _receive(self, connection: int, responses: Sequence[bytes]) -> None:
         stream = self._stream

@@ -17,7 +17,7 @@ short_and_long = pytest.mark.parametrize("count", [300, pytest.param(10_000, mar
 
 ODD_VALUES = (None, True, [], {}, [None], [[{}]], 0.5, 1e308, float("inf"), float("nan"), 10**400, "1e999", "\ud800")
 ANONYMOUS_ONLY = {"Lock", "Campaign", "Observe", "Watch", "AuthDisable"}
-"""Methods that may wait for ever if the request is valid, or that end access control."""
+"""Methods that are called only without a token, since an authorized call could wait forever or end access control."""
 
 
 def corrupt(value: object, rng: Random) -> object:

@@ -21,7 +21,7 @@ from kvstore.devcluster.state import ClusterError
 @click.group(invoke_without_command=True)
 @click.pass_context
 def main(context: click.Context) -> None:
-    """Benchmark kvstore. Runs update benchmarks/results/ and docs/performance.md, unless --quick is given."""
+    """Benchmark kvstore. Each run updates benchmarks/results/ and docs/performance.md, unless --quick is given."""
     if context.invoked_subcommand is None:
         click.echo(context.get_help())
 

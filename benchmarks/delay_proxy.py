@@ -25,9 +25,10 @@ async def _connect(port: int, delay_s: float, reader: asyncio.StreamReader, writ
 
 
 async def _serve(round_trip_ms: str, *routes: str) -> None:
+    one_way_delay_s = float(round_trip_ms) / 2 / 1000
     for route in routes:
         port, target = map(int, route.split(":"))
-        await asyncio.start_server(partial(_connect, target, float(round_trip_ms) / 2000), HOST, port)
+        await asyncio.start_server(partial(_connect, target, one_way_delay_s), HOST, port)
     await asyncio.Future()
 
 

@@ -160,7 +160,11 @@ def is_access_denied(failure: Failure) -> bool:
 
 
 def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure:
-    """Choose the failure to report: a server's or TLS error first, then a failure to connect, then a timeout."""
+    """Return the more informative failure, or the later one in a tie.
+
+    From most to least informative: an error from a server or from TLS, a failure to connect, a timeout in a preparatory
+    step such as connecting or logging in, and a timeout while waiting for the response.
+    """
 
     def rank(failure: Failure) -> int:
         if failure.code is Code.DEADLINE_EXCEEDED:
@@ -181,7 +185,10 @@ def _was_closed(failure: Failure) -> bool:
 
 
 def _not_proposed(failure: Failure) -> bool:
-    """Match only these messages: "request timed out" and "leader changed" share the code but guarantee nothing."""
+    """Return whether the server reports that it did not propose the write.
+
+    The code alone does not prove that: "request timed out" and "leader changed" are also UNAVAILABLE.
+    """
     return failure.code is Code.UNAVAILABLE and failure.message.startswith((NO_LEADER, NOT_PROPOSED))
 
 

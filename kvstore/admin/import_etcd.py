@@ -1,8 +1,8 @@
 """Conversion of a running etcd into a kvstore backup, using only etcd's client API.
 
 Reading every page at one old revision would fail as soon as etcd compacts it, which Kubernetes does every five minutes.
-Instead, each page is read at the newest revision, and a watch brings the earlier pages up to that revision. The pairs
-collect in a temporary SQLite file. Only the index of key names, which a node needs too, is ever held in memory.
+Instead, each page is read at the newest revision, and a watch brings the earlier pages up to that revision. The
+copy is kept in a temporary SQLite file. Only the index of key names, which a node needs too, is ever held in memory.
 
 A second pass compares that copy with etcd in the same way. The backup is built from the copy, and then read back.
 """
@@ -135,7 +135,8 @@ def _pages(source: Client, stage: str, progress: Progress) -> Iterator[tuple[byt
 
 
 def _apply_events(watch: Watch, copy: sqlite3.Connection, *, until: int) -> None:
-    """Apply all changes up to the revision `until`. Every revision has an event, so the watch stops there."""
+    """Apply all changes up to the revision `until`."""
+    # The watch covers all keys and every revision changes a key, so the watch reaches exactly that revision.
     while watch.revision < until:
         event = watch.next(timeout=_EVENT_TIMEOUT_S)
         if event is None or event.revision > until:

@@ -1,7 +1,8 @@
 """The queue in which writes wait to be proposed or forwarded, and the merging of consecutive puts.
 
 An `Entry` holds one client request or a `PutBatch` of several. An entry is never split, but each of its puts counts as
-one request towards the limits. A request is identified by its deduplication session and its sequence number there.
+one request towards the limits. A client numbers its requests within a *session*, so that the store can recognize a
+retry by its `session` and `sequence`. Session 0 means that there is none. An entry's `credential` identifies its user.
 """
 
 from collections import deque
@@ -42,7 +43,7 @@ def count_requests(entry: Entry) -> int:
 def coalesce_puts(submissions: Iterable[Submission]) -> Iterator[Entry]:
     """Merge consecutive puts without options from one session and user into a `PutBatch`, which is faster to apply.
 
-    The API already does this within a connection. This covers many connections with one put each.
+    The API layer already merges the puts of one connection. This function also merges those of different connections.
 
     Yields:
         The put batches and all other entries, in their original order.

@@ -110,10 +110,11 @@ def run_rounds(*program: str, **environment: str) -> Iterator[Callable[[], None]
         env={**os.environ, **environment},
     ) as process:
 
-        def next_round() -> None:
+        def wait_for_round() -> None:
+            # The program prints a number after each round.
             assert process.stdout.readline().strip().isdigit(), process.communicate()[1]
 
-        yield next_round
+        yield wait_for_round
         _, stderr = process.communicate()
         assert process.returncode == 0, stderr
 
@@ -126,8 +127,8 @@ def test_etcd3_and_etcdctl_survive_leader_kill(cluster: LocalCluster) -> None:
     etcd3 = Path(__file__).with_name("exercise_etcd3.py")
     with run_rounds(
         sys.executable, str(etcd3), others[0], PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION="python"
-    ) as next_round:
-        next_round()
+    ) as wait_for_round:
+        wait_for_round()
         etcdctl = Etcdctl(*others)
         with etcdctl.stream("elect", "job", "me") as read_election, etcdctl.stream("lock", "tool") as read_lock:
             owner_keys = {read_election().strip(), read_lock().strip()}
@@ -135,8 +136,8 @@ def test_etcd3_and_etcdctl_survive_leader_kill(cluster: LocalCluster) -> None:
             for check in (check_keys, check_leases, check_locks_and_elections):
                 check(etcdctl)
             assert owner_keys <= set(etcdctl("get", "", "--prefix", "--keys-only").split())
-        next_round()
-        next_round()
+        wait_for_round()
+        wait_for_round()
 
 
 @pytest.mark.long
@@ -151,11 +152,11 @@ def test_go_client_survives_leader_kill(cluster: LocalCluster, tmp_path: Path) -
     source, program = Path(__file__).with_name("exercise_clientv3.go"), str(tmp_path / "client")
     go_environment = {"GO111MODULE": "off", "GOPATH": str(GO_CLIENT.parents[3])}
     subprocess.run(["go", "build", "-o", program, str(source)], env={**os.environ, **go_environment}, check=True)
-    with run_rounds(program, ",".join(others)) as next_round:
-        next_round()
+    with run_rounds(program, ",".join(others)) as wait_for_round:
+        wait_for_round()
         cluster.kill(leader)
-        next_round()
-        next_round()
+        wait_for_round()
+        wait_for_round()
 
 
 @pytest.mark.needs("etcdctl")

@@ -28,9 +28,9 @@ class Contender:
     `increments` counts acknowledged increments, and `unknown` those with an unknown outcome.
     """
 
-    def __init__(self, endpoints: Sequence[str], first: int) -> None:
+    def __init__(self, endpoints: Sequence[str], first_endpoint: int) -> None:
         self.increments = self.unknown = 0
-        self._endpoints = cycle([*endpoints[first:], *endpoints[:first]])
+        self._endpoints = cycle([*endpoints[first_endpoint:], *endpoints[:first_endpoint]])
 
     async def contend(self) -> None:
         """Increment until cancelled, moving to the next node after each error."""
@@ -51,6 +51,7 @@ class Contender:
         counter = await call_rpc(channel, "KV/Range", rpc.RangeRequest(key=b"count"))
         count = int(counter.kvs[0].value) + 1 if counter.kvs else 1
         put = rpc.TxnRequest(
+            # The lock is still held if its key exists, that is, has a create revision greater than 0.
             compare=[rpc.Compare(result=rpc.Compare.GREATER, target=rpc.Compare.CREATE, key=owner.key)],
             success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"count", value=b"%d" % count))],
         )

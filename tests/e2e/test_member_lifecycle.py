@@ -1,4 +1,7 @@
-"""Real `kv-server` processes join, leave, move and replace each other, and refuse the operator's mistakes."""
+"""Real `kv-server` processes join, leave, move and replace each other, and refuse the operator's mistakes.
+
+A node exits with status 0 when it learns that it was removed or replaced, and with status 2 when it refuses to start.
+"""
 
 import shlex
 import shutil
@@ -124,14 +127,11 @@ def test_wiped_node_prints_the_command_that_replaces_it(nodes: Nodes) -> None:
 def test_initial_member_with_a_corrupt_log_replaces_itself_after_the_cluster_grew(nodes: Nodes) -> None:
     one, two, three, *_ = nodes.values()
     bootstrap(one)
-    for node in (
-        two.join(node_id=2, via=one),
-        three.join(node_id=3, via=one),
-    ):  # at the same time, so one has to wait for the other
+    # Both nodes join at the same time, so the later join has to wait for the earlier one.
+    for node in (two.join(node_id=2, via=one), three.join(node_id=3, via=one)):
         node.wait_voting()
-    one.member_rpc(
-        "Update", ID=1, peerURLs=[f"http://{nodes[4].peer_address}"]
-    )  # so --peers is outdated in every respect
+    # After this, node 1's --peers flag has both an outdated member list and an outdated address for node 1.
+    one.member_rpc("Update", ID=1, peerURLs=[f"http://{nodes[4].peer_address}"])
     one.put_test_key("second")
     one.process.terminate()
     one.wait_exit(status=0)
@@ -154,7 +154,7 @@ def test_node_removed_while_offline_exits_when_it_returns(nodes: Nodes) -> None:
     assert "node 3 was removed" in three.restart().wait_exit(status=2)
 
     one.member_rpc("Remove", ID=2)
-    two.kill()  # an acknowledged change is in effect
+    two.kill()  # the removal is in effect once acknowledged, so node 1 alone is a quorum
     one.put_test_key("second")
 
 
@@ -202,26 +202,26 @@ def test_members_move_one_by_one_and_all_at_once(nodes: Nodes) -> None:
     """Client addresses stay the same. Nodes 3 to 6 never start: they only supply free peer addresses to move to."""
     one, two = nodes[1], nodes[2]
     bootstrap(one)
-    first = (*one.command, "--listen-client", one.client_address)
-    one.run((*first, "--advertise-peer", nodes[3].peer_address)).wait_voting()
+    command_one = (*one.command, "--listen-client", one.client_address)
+    one.run((*command_one, "--advertise-peer", nodes[3].peer_address)).wait_voting()
     until_blocking(lambda: one.peer_addresses() == {1: nodes[3].peer_address})
 
-    second = two.join("--listen-client", two.client_address, node_id=2, via=one).wait_voting().command
-    two.run(
-        (*second, "--listen-peer", nodes[4].peer_address)
-    ).wait_voting()  # the update needs the moved node's own vote
+    command_two = two.join("--listen-client", two.client_address, node_id=2, via=one).wait_voting().command
+    # Node 2 must vote from its new address, or the cluster would have no quorum to record that address.
+    two.run((*command_two, "--listen-peer", nodes[4].peer_address)).wait_voting()
     until_blocking(lambda: one.peer_addresses() == {1: nodes[3].peer_address, 2: nodes[4].peer_address})
 
     one.kill()
     moved = ("--peer-addresses", peer_list(nodes[5], nodes[6]))
-    two.run((*second, "--listen-peer", nodes[6].peer_address, *moved))
-    one.run((*first, *moved)).wait_voting()
+    two.run((*command_two, "--listen-peer", nodes[6].peer_address, *moved))
+    one.run((*command_one, *moved)).wait_voting()
     until_blocking(lambda: all("updated this node's peer address" in node.output for node in (one, two)))
     until_blocking(lambda: one.peer_addresses() == {1: nodes[5].peer_address, 2: nodes[6].peer_address})
 
-    two.wait_voting().member_rpc("Update", ID=1, peerURLs=[f"http://{one.peer_address}"])  # etcd's procedure
+    # Move node 1 back as one would in etcd: update the member's URL first, then restart the node there.
+    two.wait_voting().member_rpc("Update", ID=1, peerURLs=[f"http://{one.peer_address}"])
     two.put_test_key("second")
-    assert one.run(first).wait_voting().get_test_key() == "second"
+    assert one.run(command_one).wait_voting().get_test_key() == "second"
 
 
 @pytest.mark.slow

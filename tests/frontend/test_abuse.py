@@ -92,17 +92,17 @@ def test_disconnect_during_call_logs_no_error(caplog):
     assert caplog.records == []
 
 
-def range_call_in_pieces(key: bytes, stream_id: int) -> bytes:
+def range_call_with_separate_end_frame(key: bytes, stream_id: int) -> bytes:
     request = frame(DATA, 0, stream_id, grpc_message(get(key).SerializeToString()))
     return headers_frame("KV/Range", stream_id=stream_id) + request + frame(DATA, END_STREAM, stream_id)
 
 
 @pytest.mark.parametrize("frame_bytes_max", [16 << 10, 1 << 20])
-@pytest.mark.parametrize("call", [range_call, range_call_in_pieces])
+@pytest.mark.parametrize("call", [range_call, range_call_with_separate_end_frame])
 async def test_reads_are_rejected_while_responses_are_unread(monkeypatch, call, frame_bytes_max):
     monkeypatch.setattr(grpc_connection, "UNSENT_BYTES_MAX", 5 << 20)
     requests = b"".join(call(b"large", stream_id) for stream_id in range(1, 400, 2))
-    frame_size = frame(SETTINGS, 0, 0, b"\0\5" + frame_bytes_max.to_bytes(4))
+    frame_size = frame(SETTINGS, 0, 0, b"\0\5" + frame_bytes_max.to_bytes(4))  # setting 5 is MAX_FRAME_SIZE
     # Raise the streams' (setting 4) and the connection's flow-control windows to 2^31 - 1.
     max_windows = frame(SETTINGS, 0, 0, b"\0\4\x7f\xff\xff\xff") + frame(WINDOW_UPDATE, 0, 0, b"\x7f\xff\0\0")
     metrics = CollectorRegistry()
@@ -158,11 +158,11 @@ async def test_incomplete_requests_evict_largest_connection(monkeypatch):
 
 @pytest.mark.slow
 async def test_idle_connections_use_little_memory():
-    idle_max = 5000
+    idle_count = 5000
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if hard != resource.RLIM_INFINITY and hard < 2 * idle_max + 200:
+    if hard != resource.RLIM_INFINITY and hard < 2 * idle_count + 200:
         pytest.skip(f"the file descriptor limit of {hard} is too low")
-    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2 * idle_max + 200), hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2 * idle_count + 200), hard))
 
     def resident_bytes() -> int:
         return psutil.Process().memory_info().rss
@@ -171,14 +171,14 @@ async def test_idle_connections_use_little_memory():
         await assert_serving(server)
         before = resident_bytes()
         idle = []
-        for _ in range(idle_max):
+        for _ in range(idle_count):
             reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
             writer.write(HTTP2_HANDSHAKE)
             await reader.readexactly(9)  # the header of the server's first frame
             idle.append(writer)
-        assert server.frontend.connections == idle_max + 1
+        assert server.frontend.connections == idle_count + 1
         # This process holds both ends of each connection.
-        assert resident_bytes() - before < idle_max * 64 << 10
+        assert resident_bytes() - before < idle_count * 64 << 10
         await assert_serving(server)
         for writer in idle:
             writer.transport.abort()

@@ -95,16 +95,16 @@ async def test_metadata_and_timeout_reach_handler():
         contexts.append((context.requires_leader, context.timeout_s))
         return RangeResponse()
 
-    method = fake_method("Test/Watch", handler=record_context)
+    method = fake_method("Test/RecordContext", handler=record_context)
     async with serve(extra_methods=(method,)) as server:
-        await server.call("Test/Watch", get(b"a"), metadata=(("hasleader", "true"),), timeout=60)
-        await server.call("Test/Watch", get(b"a"))
+        await server.call("Test/RecordContext", get(b"a"), metadata=(("hasleader", "true"),), timeout=60)
+        await server.call("Test/RecordContext", get(b"a"))
 
-    (with_metadata, bounded), (without_metadata, unbounded) = contexts
-    assert with_metadata
-    assert 0 < bounded < 61, "gRPC rounds up a little"
-    assert not without_metadata
-    assert unbounded > 10**6
+    (requires_leader, timeout_s), (default_requires_leader, default_timeout_s) = contexts
+    assert requires_leader
+    assert 0 < timeout_s < 61, "gRPC rounds up a little"
+    assert not default_requires_leader
+    assert default_timeout_s > 10**6
 
 
 async def test_require_leader_fails_without_leader():
@@ -170,7 +170,7 @@ async def test_largest_request_is_accepted():
 
 
 async def test_requests_over_quota_are_rejected():
-    """One connection may use half of the quota, rounded up."""
+    """One connection may use half of the quota of requests in flight, rounded up."""
     async with serve(in_flight_max=5) as server:
         server.replica.lose_quorum()
         calls = [server.call("KV/Put", put(b"%d" % i)) for i in range(3)]

@@ -1,7 +1,7 @@
 """Lease grants, key attachment, revocation and expiry in the state machine.
 
 `grant(7)` grants lease 7 for 60 s. An entry with the `session` and `sequence` of an earlier one is a retry. A ballot is
-written as (round, acceptor id).
+written as (round, acceptor id). `model_result` converts a rejection to (status name, message).
 """
 
 import pytest
@@ -151,6 +151,7 @@ def test_compare_on_lease(store):
 
 
 def batch_in_ballot(ballot, command):
+    """Return a batch with `command`, as proposed by the leader of `ballot`."""
     return CommandBatch(entries=[entry(command)], origin={"round": ballot[0], "acceptor_id": ballot[1]})
 
 
@@ -166,7 +167,7 @@ def test_expiry_from_stale_ballot_is_ignored(store):
 
 
 def test_expiry_skips_regranted_id(store):
-    """Slot 2 grants the id again. A leader that had applied only the slots below 2 meant the earlier lease."""
+    """Slot 2 grants the id again. An expiry proposed before the leader applied slot 2 refers to the earlier lease."""
     apply_batches(store, *(batch(entry(command)) for command in (grant(7), revoke(7), grant(7))))
     assert run(store, ExpireLeases(ids=[7], applied_end=2)) == LeasesExpired(())
     assert run(store, ExpireLeases(ids=[7], applied_end=3)) == LeasesExpired((7,))

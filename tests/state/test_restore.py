@@ -32,7 +32,7 @@ def restore(bootstrap_time_ms: int = NOW_MS) -> tuple[sqlite3.Connection, Store]
 def test_restore_keeps_keys_and_drops_history_and_tokens():
     _, store = restore()
     assert [(kv.key, kv.mod_revision) for kv in store.range(get(b"\0", b"\0")).kvs] == [(b"a", 2)]
-    assert not store.session_token_hash(1)
+    assert not store.session_token_hash(1)  # the id of the session that `restore` opened
     with pytest.raises(Compacted):
         store.range(get(b"a", revision=store.revision - 1))
 

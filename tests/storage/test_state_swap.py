@@ -37,6 +37,7 @@ def swap_repeatedly(state: Path) -> None:
                 replace_database(new, state)
                 writer = open_writer(state)
                 break
+        # Leave changes in the WAL, so that readers have to use it too.
         writer.execute("UPDATE versions SET version = version + 1000")
     writer.close()
 

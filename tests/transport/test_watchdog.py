@@ -22,6 +22,7 @@ from tests.transport.snapshot_fakes import SNAPSHOT_CONTENT, FakeSource, MemoryD
 from tests.waiting import until
 
 _STALL_REASON = "the peer answers on a new one"
+"""Part of the message with which the watchdog gives up a stalled connection."""
 _LONG_PAUSE_S = 1.2
 """Longer than the watchdog needs to replace a stalled connection."""
 
@@ -89,7 +90,7 @@ async def test_snapshot_survives_slow_creation_a_slow_link_and_a_slow_disk() -> 
     class SlowDisk(MemoryDestination):
         async def write(self, data: bytes) -> None:
             await super().write(data)
-            if self.content == data:
+            if self.content == data:  # only the first write is slow
                 await asyncio.sleep(_LONG_PAUSE_S)
 
     destination = SlowDisk()

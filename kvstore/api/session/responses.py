@@ -86,7 +86,7 @@ class ResponseBuffer:
             await self._drained.wait()
 
     def add_write_result(self, sequence: int, result: Result) -> None:
-        """Add the result of a write. Results of plain puts are run-length encoded."""
+        """Add the result of a write. A successful put without `prev_kv` is reported only by its revision."""
         if type(result) is PutBatchResult:
             revisions = result.revisions
             if type(revisions) is range:  # all succeeded, with consecutive revisions
@@ -100,6 +100,7 @@ class ResponseBuffer:
             self._add_full_response(sequence, result)
 
     def _add_puts(self, sequence: int, revision: int, count: int) -> None:
+        """Report `count` puts whose sequence numbers and revisions count up from the given ones."""
         batch = self.batch
         batch.put_sequences.append(sequence)
         batch.put_revisions.append(revision)
@@ -135,5 +136,5 @@ class ResponseBuffer:
 
 
 def _field_prefix(field_number: int, size: int) -> bytes:
-    """Encode the protobuf tag and length that precede an embedded message."""
+    """Encode the protobuf tag and length that precede an embedded message, whose wire type is 2."""
     return varint(field_number << 3 | 2) + varint(size)

@@ -4,8 +4,8 @@ The model follows SQLite. Recent transactions stay in the WAL until a checkpoint
 all later transactions, while corruption in the database affects only the record itself. Detecting corruption is left to
 the production code that opens the log.
 
-Records are numbered by a *sequence* and linked by a hash chain. The *high-water mark* is
-a separate file with the latest sequence and the node's incarnation. It reveals a lost end of the log.
+Records are numbered by a *sequence* and linked by a hash chain. The *high-water mark* is a separate file with the
+latest sequence and the node's *incarnation*, which counts its starts. It reveals that the log has lost its end.
 
 Losses beyond the high-water mark are not injected, because the node cannot detect them. The mark is synced a few
 milliseconds late, so a real drive that lost both the latest synced transactions and their marks would go unnoticed.
@@ -116,7 +116,7 @@ class LogFiles:
         return log
 
     def reset(self, rng: Random) -> None:
-        """Replace the log with an empty one that has a new storage id."""
+        """Replace the log with an empty one that has a new `storage_id`, so that peers can tell the two apart."""
         self._disk.reset_log(self._node_id, rng=rng)
         self._backups.clear()
 
@@ -186,8 +186,8 @@ class LogFiles:
 
     def roll_back_log(self, rng: Random) -> bool:
         """Restore the database from an older backup, keeping the current high-water mark."""
-        now = self._back_up().version
-        if not (older := [backup for backup in self._backups if backup.version < now]):
+        current_version = self._back_up().version
+        if not (older := [backup for backup in self._backups if backup.version < current_version]):
             return False
         self._restore(rng.choice(older))
         return True
@@ -230,6 +230,7 @@ class LogFiles:
 def _flip_bit(row: LogRow, rng: Random) -> LogRow:
     """Flip a bit in any column except the sequence, which is the row's key."""
     columns = [number for number, value in enumerate(row) if value is not None][1:]
+    # Half of the flips hit the last column, which is the chain hash.
     column = rng.choice(columns[-1:] if rng.random() < 0.5 else columns[:-1])
     value = row[column]
     assert value is not None

@@ -10,7 +10,7 @@ from kvstore.api import ApiError, Context, all_methods
 from tests.api.auth.random_requests import Request
 from tests.api.fake_replica import FakeReplica
 
-FORGED_TOKENS = {"forger": f"{'0' * 32}.1"}  # well-formed, but never issued
+FORGED_TOKENS = {"forger": f"{'0' * 32}.1"}  # by user name; the token is well-formed, but was never issued
 
 
 class DirectClient:
@@ -46,6 +46,7 @@ class DirectClient:
                 raise result
             if isinstance(result, Message):
                 return result
+            # The result is an encoded response, or a list of the parts of one.
             return method.response_class.FromString(b"".join(result) if isinstance(result, list) else result)
 
         if method.batch_handler and method.batch_handler.accepts(message):
@@ -55,5 +56,6 @@ class DirectClient:
         else:
             async with aclosing(method.stream_handler(open_stream(), context)) as stream:
                 async for results in stream:
+                    # A handler yields several responses at once as a tuple.
                     for result in results if isinstance(results, tuple) else [results]:
                         yield decode(result)

@@ -320,5 +320,5 @@ def test_help_lists_completion_exit_codes_and_environment(cli):
     text = cli.ok("--help").decode()
     for part in ("_KV_CLIENT_COMPLETE=bash_source", "zsh_source", "fish_source", "KV_ENDPOINTS", "KV_TIMEOUT"):
         assert part in text
-    for code in (0, 1, 2, 3, 4, 130, 141):
-        assert f"\n    {code} " in text
+    for exit_code in (0, 1, 2, 3, 4, 130, 141):
+        assert f"\n    {exit_code} " in text

@@ -52,6 +52,7 @@ def last_frame(output: bytes) -> tuple[int, int, bytes]:
     """Return the type, stream id and payload of the last frame."""
     offset = 0
     while True:
+        # A frame header has 9 bytes: payload length (3), type (1), flags (1) and stream id (4).
         end = offset + 9 + int.from_bytes(output[offset : offset + 3], "big")
         if end == len(output):
             return output[offset + 3], int.from_bytes(output[offset + 5 : offset + 9], "big"), output[offset + 9 : end]
@@ -112,6 +113,7 @@ class ClientServerPair:
     def messages(self, stream_id: int) -> list[bytes]:
         data, found = bytes(self.data.get(stream_id, b"")), []
         while data:
+            # Each message starts with a compression flag (1 byte) and its length (4 bytes).
             assert data[0] == 0
             size = int.from_bytes(data[1:5], "big")
             assert len(data) >= 5 + size

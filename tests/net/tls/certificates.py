@@ -13,7 +13,7 @@ from kvstore.net.tls.config import KeyPair
 
 
 def issue_for_host(certs: CertsDirectory, host: str, common_name: str | None = None) -> KeyPair:
-    """Issue a certificate as other tools do: for both ends of a connection, with a host but no node id."""
+    """Issue a certificate as other tools do: for server and client use, naming a host but no node id."""
     authority = trustme.CA.from_pem(certs.ca.cert.read_bytes(), certs.ca.key.read_bytes())
     path = certs.path / f"{common_name or host}.pem"
     authority.issue_cert(host, common_name=common_name).private_key_and_cert_chain_pem.write_to_path(path)
@@ -41,4 +41,5 @@ def tls_credentials(certs: CertsDirectory, files: KeyPair, **settings) -> TlsCre
 
 
 def logged_reasons(caplog) -> str:
+    """Return the `reason` fields of the captured log records, one per line."""
     return "\n".join(str(getattr(record, "reason", "")) for record in caplog.records)

@@ -8,7 +8,7 @@ left a marker with the file's current size and mtime.
 
 The marker does not rule out bit rot. The scrub finds that by re-reading both databases, at about 2% of one core.
 Nothing is repaired here: a node with a corrupt state still votes, but serves no clients until the state is rebuilt.
-A corrupt log stops the node from voting, since it may have forgotten earlier votes (the Log integrity invariant).
+A corrupt log stops the node from voting, since it may have forgotten earlier votes.
 """
 
 import asyncio
@@ -68,7 +68,8 @@ async def verify_state(
         state_db: The database file. Its owner may keep writing to it.
         cpu_share: Fraction of one core to spend on the rows.
         rows_per_step: Number of rows to check in one read transaction.
-        with_history: False skips the pages, keys and values, for a database that `open_store` has just checked.
+        with_history: Whether to check the key revisions and SQLite's page structure too. Pass False if they were
+            just checked while the database was opened.
 
     Raises:
         StateCorrupt: If the database is corrupt.
@@ -120,7 +121,7 @@ async def _run_check(check: Callable[..., T], *arguments: Any) -> tuple[T, float
 def _open(state_db: Path) -> sqlite3.Connection:
     try:
         return open_state_read_only(state_db)
-    except OSError as error:  # a lazy import needs a file descriptor too
+    except OSError as error:  # opening may import a module, which also needs a file descriptor
         raise _OpenFailed(error.strerror) from error
     except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
         if getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_CANTOPEN and state_db.exists():

@@ -14,6 +14,7 @@ from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_rounds
 from benchmarks.load import workloads
 from benchmarks.load.generator import LoadGenerator
 
+# Maps each label to a workload and the field of its result to compare.
 _NETWORK_WORKLOADS: Final = {
     "Latency of a lone put": (partial(workloads.puts, in_flight=1), "p50_ms"),
     "Latency of a lone get": (partial(workloads.gets, in_flight=1), "p50_ms"),
@@ -24,7 +25,7 @@ _NETWORK_WORKLOADS: Final = {
 def compare_workload(
     label: str, workload: Callable[[workloads.Runner], Awaitable[Json]], target_ratio_min: float | None = None
 ) -> Benchmark:
-    """Return a benchmark of both stores' throughput, with `target_ratio_min` as the target for the ratio."""
+    """Return a benchmark of both stores' throughput, where kvstore aims for `target_ratio_min` times etcd's."""
     return Benchmark(
         lambda harness: harness.compare_clusters(harness.shared_kvstore_and_etcd(), workload),
         lambda data: [compare_rounds(label, data["kvstore"], data["etcd"], target_ratio_min=target_ratio_min)],
@@ -35,7 +36,10 @@ def compare_workload(
 def _compare_libraries(
     label: str, operation: Literal["put", "get"], in_flight: int, *, blocking: bool = False, **target: float
 ) -> Benchmark:
-    """Return a benchmark of each store with its own Python library: latency for one request in flight, else rate."""
+    """Return a benchmark of each store with its own Python library.
+
+    It compares the median latency if `in_flight` is 1, and the throughput otherwise.
+    """
 
     def run(harness: Harness, cluster: Cluster, generator: LoadGenerator) -> Json:
         cpu_s = cluster.total_cpu_seconds()

@@ -57,7 +57,7 @@ def _read_sizes(cluster: Cluster, database: str) -> dict[str, int]:
 
 
 def _summarize_file_sizes(data: Json) -> Iterator[Row]:
-    state_limit_mb = 4 * data["live_bytes"] / MB + 16
+    state_limit_mb = 4 * data["live_bytes"] / MB + 16  # the target: four times the live values, plus a fixed overhead
     for database, field, limit_mb in (("acceptor.db", "log_bytes", 64), ("state.db", "state_bytes", state_limit_mb)):
         size_mb = max(data[field].values()) / MB
         label = f"`{database}` after {data['puts']:,} puts to {data['keys']:,} keys and compaction"

@@ -4,7 +4,8 @@ Requests are validated before they are proposed, so an invalid one never enters 
 transactions: they wait for the leader's read index, unless they are serializable, and then read the local state. A long
 read is a generator (`Work`) that pauses for other requests, and sees only the revision at which it started.
 
-Handlers raise `ApiError`. Over gRPC, most small requests are served by `kvstore.api.batch` instead, with the same
+Handlers raise `ApiError`. They first enforce the call's gRPC metadata, with which a client can require a leader or a
+particular cluster id. Over gRPC, most small requests are served by `kvstore.api.batch` instead, with the same
 responses.
 """
 
@@ -50,7 +51,7 @@ class KvService(Service):
         return self._fill_header(await self._range(self._backend.store.range_in_steps, request, context))
 
     async def range_in_parts(self, request: RangeRequest, context: Context) -> RangeResponse | list[bytes]:
-        """Read like `range`, but return a large response as encoded parts."""
+        """Read like `range`, but return a large response as byte strings that concatenate to its encoding."""
         parts, response = await self._range(self._backend.store.encoded_range_in_steps, request, context)
         self._fill_header(response)
         return [*parts, response.SerializeToString()] if parts else response

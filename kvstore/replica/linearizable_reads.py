@@ -4,7 +4,8 @@ Reads that arrive in one iteration of the node's loop share one confirmation of 
 index. The leader gets it from its `Paxos` instance; a follower sends `ReadIndex` to the leader. A read may be served
 once the local state has applied every slot below its index. A retry starts a new confirmation.
 
-A *request id* identifies a local read, a *message id* a `ReadIndex` message, and a `ReadId` a confirmation.
+A *request id* identifies a local read, and a *message id* identifies a `ReadIndex` message. A `ReadId` identifies one
+confirmation of leadership, which may serve many reads.
 """
 
 from dataclasses import dataclass

@@ -2,10 +2,11 @@
 
 Start-up order:
 
-1. Check the ports, then open and verify the acceptor log before contacting any peer (the Log integrity invariant).
-2. On the first start, or after the log was reset, bootstrap or join the cluster (see `startup`).
+1. Check the ports, then open and verify the acceptor log before contacting any peer. A node must not vote with a
+   corrupt log, because it may have forgotten earlier votes.
+2. On the first start, or after a damaged or outdated log was discarded, bootstrap or join the cluster (see `startup`).
 3. Recover the replica. After an unclean shutdown, verify the state database.
-4. Start the node loop, connect to peers and serve clients, which got UNAVAILABLE with the reason until now.
+4. Start the node loop, connect to peers and serve clients. Before this step, clients get UNAVAILABLE.
 
 A graceful stop transfers leadership, drains requests, and closes links and databases.
 
@@ -125,7 +126,7 @@ class Server:
         self.failure: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
     async def start(self) -> None:
-        """Start the node and return once it serves clients. Call `stop` even if this raises; see `process.serve`."""
+        """Start the node and return once it serves clients. Call `stop` even if this raises."""
         config = self._config
         _check_listen_addresses(config)
         self._run_until_stop(self._tls.watch(), name="certificates")
@@ -334,6 +335,7 @@ class Server:
         )
 
     def _is_unprivileged_user(self, store: Store, common_name: str) -> bool:
+        """Return whether a certificate with this name identifies a non-root user, who must not pass for a peer."""
         tls, user = self._config.client_tls, store.auth.users.get(common_name)
         return bool(tls and tls.identifies_users and store.auth.is_enabled and user and ROOT not in user.roles)
 
@@ -377,9 +379,9 @@ class Server:
         recover = partial(recover_replica, log, store, paxos_config=timing, replica_config=settings, rng=self._rng)
         try:
             replica = recover(now=monotonic_clock())
-        except SnapshotNeeded as gap:
-            logger.info("waiting for a snapshot from a peer", extra={"reason": gap})
-            await startup.fetch_state(transport, min_applied_end=gap.min_applied_end)
+        except SnapshotNeeded as needed:
+            logger.info("waiting for a snapshot from a peer", extra={"reason": needed})
+            await startup.fetch_state(transport, min_applied_end=needed.min_applied_end)
             self._is_verified = True  # the sender verified the snapshot, and its digest matched
             replica = recover(now=monotonic_clock())
         logger.info(
@@ -394,7 +396,7 @@ class Server:
         return replica
 
     async def _verify_state(self, log: SqliteAcceptorLog, node: Node) -> None:
-        """Verify the tables that loading the key index did not read, and quarantine the node on corruption.
+        """Verify the tables that were not read when the store was opened, and quarantine the node on corruption.
 
         A corrupt page can hide rows without any read failing, so the tables must be checked before use. The node
         connects to its peers only afterwards: as leader it would expire leases that its clients cannot renew.

@@ -227,7 +227,7 @@ class StateCorrupt(StateFailed):
 
 def translate_error(error: sqlite3.Error) -> StateUnusable:
     """Convert an SQLite error to the matching `StateUnusable`."""
-    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the low byte is the primary result code
     if code == sqlite3.SQLITE_FULL:
         return StateFull(f"no space to write the state database: {error}")
     if code in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:

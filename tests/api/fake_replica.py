@@ -62,7 +62,7 @@ class FakeSnapshot:
 
 
 class FakeReplica:
-    """Member 1 in term 7, which applies writes immediately and records what it was asked to do."""
+    """Acts as member 1 in term 7. It applies writes immediately and records what it was asked to do."""
 
     def __init__(self) -> None:
         self._connection = sqlite3.connect(":memory:")

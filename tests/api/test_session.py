@@ -1,8 +1,8 @@
 """The session stream: writes, reads, leader changes, protocol violations and flow control.
 
 This is kvclient's RPC for pipelined requests. `client.entry(n, ...)` builds the write with sequence number n, by which
-a retry is deduplicated. Results of plain puts are run-length encoded: `put_counts[i]` consecutive sequence numbers from
-`put_sequences[i]` got consecutive revisions from `put_revisions[i]`.
+a retry is deduplicated. A *plain* put returns only a revision. Such results are run-length encoded: run i covers
+`put_counts[i]` puts, whose sequence numbers count up from `put_sequences[i]` and revisions from `put_revisions[i]`.
 """
 
 from unittest.mock import AsyncMock
@@ -375,7 +375,7 @@ async def test_stream_stops_reading_while_waiting_reads_hold_too_much_memory(rep
         for number in range(50):
             client.send_gets([number], [bytes(1 << 20)])
         await replica.has_blocked_calls.wait()
-        assert replica.blocked_calls < 40
+        assert replica.blocked_calls < 40  # the stream stops reading at 32 MiB of requests
 
         replica.regain_quorum()
         numbers = []

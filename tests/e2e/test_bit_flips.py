@@ -36,7 +36,7 @@ class BitFlipScenario:
                 client.put(key, value)
                 self._expected[key.encode()] = value.encode()
             client.put("temporary", "value")
-            client.delete("temporary")  # its response is stored for retries, so flips can hit that table too
+            client.delete("temporary")  # adds a row to the table of responses kept for retries, so flips can hit it
 
     def corrupt(self, node_id: int) -> str:
         """Stop or crash a node (a crash leaves WAL files behind), flip a random bit, and return the file's name."""

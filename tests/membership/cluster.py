@@ -28,7 +28,7 @@ from tests.sim.helpers import collect_events, wait
 
 def configuration_of(machine: Machine) -> Configuration:
     """Return the newest member list that the running node has stored."""
-    return machine.incarnation.log.cluster_info.configuration
+    return machine.incarnation.log.cluster_info.configuration  # `incarnation` is the current run of the process
 
 
 @contextmanager
@@ -47,7 +47,7 @@ class Cluster(World):
         config = WorldConfig(
             nodes=5,
             initial_members=size,
-            reconfig_delay_slots=8,
+            reconfig_delay_slots=8,  # a membership change takes effect this many slots after its own
             inflight_slots_max=4,
             state_checkpoint_chance=0.0,
             read_lease_ms=read_lease_ms,
@@ -91,7 +91,8 @@ class Cluster(World):
         """Run the join protocol, with these options of `Joiner`, but do not start the node."""
         with opened_log(machine) as log:
             joiner = Joiner(log, address=address_of(machine.id), seeds=["seed:2380"], **options)
-            attempts = 2 if options.get("auto_join") else 1  # it asks to be added, and then to replace the member
+            # With `auto_join`, a node first asks to be added. If its id is taken, it asks to replace that member.
+            attempts = 2 if options.get("auto_join") else 1
             assert any(joiner.on_reply(self.answer_join(joiner.request)) for _ in range(attempts))
 
     def admit_and_start(self, machine: Machine, **options: Any) -> Machine:

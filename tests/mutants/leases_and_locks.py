@@ -95,6 +95,7 @@ MUTANTS: Final = (
         "creates a lock key without its lease", Edit(WaitQueues._enqueue, "value=value, lease=lease", "value=value")
     ),
     Mutant(
+        # A call is abandoned when its client stops waiting. Version 1 means that its put created the key.
         "deletes a lock key that the abandoned call did not create",
         Edit(WaitQueues._undo_enqueue, "entry.version == 1", "True"),
         test="tests/api/test_concurrency.py::test_late_put_of_an_abandoned_call_does_not_release_the_lock_of_its_retry",

@@ -43,7 +43,7 @@ def three_node_topologies() -> list[Links]:
 @pytest.mark.parametrize("leader", [1, 2, 3])
 def test_all_three_node_partitions(leader: int) -> None:
     topologies = three_node_topologies()
-    assert len(topologies) == 37  # of 4³ combinations of links, 3³ have no two-way link
+    assert len(topologies) == 37  # 4³ - 3³: each of the 3 pairs has 4 link states, of which 3 are not two-way
     for seed, topology in enumerate(topologies):
         cluster = Cluster((1, 2, 3), seed=seed)
         cluster.elect(leader)

@@ -134,7 +134,7 @@ def test_renewal_waits_for_expiry_in_flight(cluster: Cluster) -> None:
     assert leader.lease_ttls == {other: {OTHER_ID: 100}}
     cluster.release_held_messages()
     cluster.run_until_idle()
-    assert [member.lease_ttls[t] for member, t in zip((leader, *followers), request_ids, strict=True)] == [
+    assert [member.lease_ttls[id_] for member, id_ in zip((leader, *followers), request_ids, strict=True)] == [
         {LEASE_ID: NOT_FOUND}
     ] * 3
     cluster.run_until(is_removed(cluster, LEASE_ID))
@@ -176,7 +176,7 @@ def test_stale_expiry_does_not_end_renewed_lease(cluster: Cluster) -> None:
     grant(cluster, first, LEASE_ID)
     cluster.run(TTL_S - 0.5)
     cluster.isolate(first.node_id)
-    first.replica.write(put("in the slot before"))
+    first.replica.write(put("in the slot before"))  # so that the next leader's first proposal misses the expiry's slot
     cluster.run(0.6)
     (slot,) = {packet.message.slot for packet in cluster.sent if expiries(packet) == [LEASE_ID]}
     cluster.run_until(lambda: any(member.replica.status().role is Role.LEADER for member in others))

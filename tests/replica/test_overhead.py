@@ -24,14 +24,14 @@ class CallCounter:
         sys.setprofile(None)
 
     def _count(self, frame: FrameType | None, event: str, _argument: object) -> None:
-        if frame and frame.f_globals is vars(state_file):
+        if frame and frame.f_globals is vars(state_file):  # the simulator's stand-in for the database file
             return
         while frame and event in ("call", "c_call"):
             module = frame.f_globals.get("__name__", "")
             if module.startswith(("kvstore.replica", "kvstore.storage")):
                 self.calls += 1
                 return
-            if module.startswith(("kvstore.sim.checkers", incarnation.__name__)):
+            if module.startswith(("kvstore.sim.checkers", incarnation.__name__)):  # the latter simulates the main loop
                 return
             frame = frame.f_back
 

@@ -39,7 +39,7 @@ def test_channel_closed_during_setup_raises_nothing_in_the_event_loop(monkeypatc
             for loop_iterations in range(12):
                 async with Connector(tls=None).channel(f"127.0.0.1:{server.sockets[0].getsockname()[1]}") as channel:
                     channel.get_state(try_to_connect=True)
-                    # Block the loop until grpcio's thread has connected, so that the count starts at a known point.
+                    # Block the loop until grpcio's thread has connected, so `loop_iterations` counts from then.
                     readable, _, _ = select.select(private_sockets[-1:], [], [], WAIT_S)
                     assert readable
                     for _ in range(loop_iterations):

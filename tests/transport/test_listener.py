@@ -134,7 +134,7 @@ BAD_LATER_FRAMES = {
     "not a frame": (b"\xff", "cannot parse a frame"),
     "unknown kind": (encode_frame([b""]), "unknown message kind"),
     "valid then invalid message": (encode_frame([encode(numbered_message(2)), b""]), "unknown message kind"),
-    "node id": (handshake_frame(acceptor_id=OTHER_PEER_ID), "acceptor_id changed from 2 to 3"),
+    "acceptor id": (handshake_frame(acceptor_id=OTHER_PEER_ID), "acceptor_id changed from 2 to 3"),
     "cluster id": (handshake_frame(cluster_id=b"\xdd" * 8), f"cluster_id changed from {CLUSTER_ID.hex()} to dddd"),
     "incarnation": (handshake_frame(incarnation=2), "incarnation changed from 1 to 2"),
     "log rollback": (handshake_frame(log_sequence=9), "log sequence decreased from 10 to 9"),
@@ -315,6 +315,7 @@ async def test_port_in_use_raises() -> None:
 
 
 async def test_hello_is_served_and_validated() -> None:
+    """Hello is the RPC by which the nodes of a new cluster learn each other's identities."""
     requests: list[pb.HelloRequest] = []
 
     def handle(request: pb.HelloRequest) -> pb.HelloReply:

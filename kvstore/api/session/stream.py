@@ -66,7 +66,7 @@ class SessionStream:
         self._has_sent_leader_urls = False
 
     def first_response(self, token: bytes) -> ServerBatch:
-        """Return the response that tells the client its session, its token and the in-flight limits."""
+        """Return the response that tells the client its session, the token for resuming it and the limits."""
         batch, _ = self.buffer.take()
         batch.opened.session = self._session
         batch.opened.token = token
@@ -76,15 +76,15 @@ class SessionStream:
         return batch
 
     async def responses(self, reader: "asyncio.Task[None]") -> AsyncIterator[ServerBatch | list[bytes]]:
-        """Yield batches until the client has half-closed and nothing is in flight. Re-raises errors of `reader`."""
+        """Yield batches until the client has half-closed and nothing is in flight."""
         while True:
             await self.buffer.wait_for_wakeup()
             if self.reads.failure is not None:
                 raise self.reads.failure
-            if reader.cancelled():
+            if reader.cancelled():  # `reader` is the task that runs `receive`
                 raise ApiError(Code.UNAVAILABLE, f"kvstore: session {self._session} was resumed on another stream")
             if reader.done():
-                reader.result()
+                reader.result()  # re-raises its error, if any
             # This must be checked before yielding, because more results can arrive meanwhile.
             is_last = reader.done() and not self._pending and not self.reads.in_flight
             batch, encoded_ranges = self.buffer.take()
@@ -112,7 +112,7 @@ class SessionStream:
         self.buffer.wake()
 
     def abandon_writes(self) -> None:
-        """Count the unanswered writes of a stream that has ended as cancelled."""
+        """Record the unanswered writes as cancelled in the metrics, after the stream has ended."""
         for pending in self._pending.values():
             pending.measurement.end(pending.requests, Code.CANCELLED)
 
@@ -175,7 +175,7 @@ class SessionStream:
         await self._backend.submit_writes(self._session, entries)
 
     async def _reject_if_expensive(self, entry: Entry, measurements: BatchMeasurements) -> bool:
-        """Reject a write that would read or return too much. It must not be a retry, which may have been applied."""
+        """Reject a write that would read or return too much. Never pass a retry: it may already be applied."""
         command = entry.WhichOneof("command")
         if command not in ("txn", "delete_range") or self._leader_monitor.is_leaderless:
             return False
@@ -192,11 +192,12 @@ class SessionStream:
             self._reject(entry.sequence, error, measurement)
             return True
         except (ApiError, RequestRejected):
-            pass  # admitting and proposing the entry reports these
+            pass  # the client gets these errors later, when the entry is validated or proposed
         return False
 
     def _split_oversized(self, entry: Entry) -> list[Entry]:
-        """Turn a put batch above a lowered `--max-request-bytes` into single puts, since the limit is per request."""
+        """Split a put batch into single puts if it exceeds a `--max-request-bytes` that is set below the default."""
+        # The limit applies to each put, and not to the batch in which the client happened to send it.
         puts, bytes_max = entry.put_batch, self._backend.limits.request_bytes_max
         if bytes_max >= REQUEST_BYTES_MAX or puts.ByteSize() <= bytes_max or entry.sequence >= _SEQUENCE_LIMIT:
             return [entry]

@@ -16,7 +16,7 @@ from tests.api.auth.helpers import SecuredNode, secured_node
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER
 from tests.state.helpers import grant, put
 
-KEY = {"key": b"secret/7"}  # also the key that lease 7 has in the lock or election "secret"
+KEY = {"key": b"secret/7"}  # a client with lease 7 also creates this key to wait in the lock or election "secret"
 PUBLIC = {"Auth/Authenticate", "Health/Check", "Health/Watch", "ServerReflection/ServerReflectionInfo"}
 # Request fields by method. "Stream" is kvclient's request stream.
 ANY_USER = {"Status": {}, "MemberList": {}, "LeaseGrant": {"TTL": 60}, "Stream": {"open": {}}}

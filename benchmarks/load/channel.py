@@ -88,8 +88,8 @@ class Channel(asyncio.Protocol):
         """Process all complete frames."""
         view, offset = memoryview(self._input + data), 0
         while (start := offset + frames.FRAME_HEADER_BYTES) <= len(view):
-            high, low, kind, flags, stream_id = frames.unpack_frame_header(view, offset)
-            if (end := start + (high << 8 | low)) > len(view):
+            length_high, length_low, kind, flags, stream_id = frames.unpack_frame_header(view, offset)
+            if (end := start + (length_high << 8 | length_low)) > len(view):
                 break
             if kind == frames.DATA:
                 self._on_data(stream_id, view[start:end])
@@ -177,7 +177,7 @@ class Channel(asyncio.Protocol):
         fields = [(":method", "POST"), (":scheme", "http"), (":path", f"/etcdserverpb.{method}"), (":authority", "kv")]
         fields += [("content-type", "application/grpc"), ("te", "trailers")]
         block = self._encoder.encode(fields)
-        if len(block) == len(fields):  # Every field was already in the table.
+        if len(block) == len(fields):  # One byte per field means that all were in the table, so it is unchanged.
             self._request_headers[method] = block
         else:
             self._request_headers.clear()

@@ -25,7 +25,7 @@ _PUT_TIMEOUT_S: Final = 5.0
 _ETCD_SETTLE_S: Final = 5.5  # etcd refuses a change until its members have been connected for 5 s
 # Makes etcd send a snapshot, as a long-running cluster would, instead of replaying its whole log.
 _ETCD_SHORT_LOG: Final = ("--snapshot-count", "1000")
-_JOINER_MB_MAX: Final = 400
+_NEW_NODE_MB_MAX: Final = 400
 _CHANGES: Final = {"add": "adding a voter", "follower": "removing a follower", "leader": "removing the leader"}
 
 
@@ -52,7 +52,11 @@ def _grow_and_shrink(cluster: Cluster, settings: Settings) -> Json:
 
 
 def _put_during(change: Callable[[], None], cluster: Cluster, settings: Settings) -> Json:
-    """Send open-loop unary puts through every node in turn, and return their errors and their longest pause."""
+    """Run `change` while sending puts at a fixed rate through every node in turn.
+
+    Returns:
+        The number of puts, their errors, and the longest time during which none was acknowledged.
+    """
     _settle(cluster, settings)
     endpoints, value = cluster.endpoints_leader_first(), b"v" * settings.value_bytes
 
@@ -99,7 +103,7 @@ def _measure_replacement(harness: Harness) -> Json:
 
 
 def _replace_follower(cluster: Cluster, settings: Settings) -> Json:
-    """Measure the time from the first command until the replacement of a dead node votes and serves reads."""
+    """Kill a follower, and measure the time from starting to replace it until the new node votes and serves reads."""
     if isinstance(cluster, KvStoreCluster) and settings.rounds > 1:
         time.sleep(SNAPSHOT_CACHE_TTL_S)  # or a peer would reuse the snapshot that it made for the previous round
     node_id = cluster.find_follower()
@@ -122,7 +126,7 @@ def _summarize_replacement(data: Json) -> Iterator[Row]:
     peak, etcd_peak = (max(result["peak_rss_bytes"] for result in rounds) / MB for rounds in stores)
     value = f"{peak:,.0f} MB vs {etcd_peak:,.0f} MB"
     yield Row(
-        "Peak memory of the new node", value, target=f"≤ {_JOINER_MB_MAX} MB", meets_target=peak <= _JOINER_MB_MAX
+        "Peak memory of the new node", value, target=f"≤ {_NEW_NODE_MB_MAX} MB", meets_target=peak <= _NEW_NODE_MB_MAX
     )
 
 

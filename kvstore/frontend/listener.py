@@ -27,7 +27,9 @@ from kvstore.state.limits import REQUEST_BYTES_MAX
 SNIFF_TIMEOUT_S: Final = 10.0
 TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or keep its TCP window closed
 _DRAIN_POLL_S: Final = 0.01
-_DRAIN_IDLE_POLLS: Final = 20  # counting polls instead of time extends the drain on an overloaded machine
+# `stop` waits for this many consecutive polls that find no activity. It counts polls instead of seconds so that it
+# waits longer on an overloaded machine.
+_DRAIN_IDLE_POLLS: Final = 20
 _PROBE_CONNECTIONS_MAX: Final = 16
 _LINGER_S: Final = 0.2  # how long a closing connection may take to send its last responses
 
@@ -105,7 +107,7 @@ class _ProtocolSniffer(asyncio.Protocol):
         self._release()
 
     def idle_since(self) -> float:
-        """Return 0: there has been no request yet."""
+        """Return the time of the last request, which is 0 because there has been none yet."""
         return 0.0
 
     def evict(self) -> None:
@@ -243,7 +245,7 @@ class Frontend:
         """Reject new requests, half-close streams, and wait up to `grace_s` for running calls to finish.
 
         A request that is unread when its connection closes leaves the client unsure whether it was applied. The server
-        therefore keeps reading, and rejecting requests as safe to retry, until no more arrive.
+        therefore keeps reading until no more requests arrive, and rejects each with an error that is safe to retry.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + grace_s

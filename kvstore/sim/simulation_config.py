@@ -21,7 +21,7 @@ _READ_LEASE_CHANCE: Final = 0.25
 _LOG_TRUNCATION_CHANCE: Final = 0.5
 _THRIFTY_LEADER_CHANCE: Final = 0.5  # A thrifty leader, when busy, delays messages to its slower followers.
 _COMPACTIONS_CHANCE: Final = 0.5
-_LEASE_EXPIRY_CHANCE: Final = 0.5
+_AWAIT_LEASE_EXPIRY_CHANCE: Final = 0.5
 _MEMBERSHIP_CHANGES_CHANCE: Final = 0.3
 _CORRUPTION_CHANCE: Final = 0.4
 _CLOCK_DRIFT: Final = 0.1
@@ -37,10 +37,10 @@ class SimulationConfig:
     Attributes:
         plan: The faults to inject.
         safety_phase_s: How long faults occur, before the cluster is healed and must recover.
-        clients: Number of clients, including the `lease_holders`, which use leases and locks.
+        clients: Number of clients, including the `lease_holders`, which use etcd's TTL leases and locks.
         think_time_s: A client's mean pause between operations.
         heal_majority_only: Whether a minority may stay faulty after the safety phase.
-        await_lease_expiry: Whether the run lasts until all leases have expired.
+        await_lease_expiry: Whether the run lasts until all TTL leases have expired.
     """
 
     world: WorldConfig
@@ -101,6 +101,8 @@ class SimulationConfig:
             clock_drift=world.clock_drift,
             mean_fault_counts=(5, 8, 14) if membership_profile else (12, 20, 30, 45),
         )
+        # A node that does not block on log writes can apply slots that a crash then drops from its log. Runs with such
+        # nodes always heal the whole cluster.
         config = cls(
             world=world,
             plan=plan,
@@ -110,7 +112,7 @@ class SimulationConfig:
             # The divisor is roughly the number of operations in the run.
             think_time_s=(clients - _LEASE_HOLDERS) * safety_phase_s / rng.choice((350.0, 500.0, 750.0)),
             heal_majority_only=world.blocks_on_log_writes and not changes_members and rng.random() < 0.3,
-            await_lease_expiry=seeded_rng(seed, "end").random() < _LEASE_EXPIRY_CHANCE,
+            await_lease_expiry=seeded_rng(seed, "end").random() < _AWAIT_LEASE_EXPIRY_CHANCE,
         )
         if membership_profile:
             config = replace(config, clients=2, lease_holders=0, think_time_s=safety_phase_s / 20)
@@ -127,7 +129,7 @@ class SimulationConfig:
         if corruptions and (membership_profile or not kinds or change_rng.random() < _CORRUPTION_CHANCE):
             count = change_rng.randint(1, 4) if membership_profile else change_rng.randint(3, 9)
             plan += draw(kinds=corruptions, count=count, first_id=len(plan) + 1)
-        # A membership change or a corrupt log may need every node to recover.
+        # After a membership change or a corrupt log, the cluster may be unable to recover unless all nodes are healed.
         return config if plan == config.plan else replace(config, plan=plan, heal_majority_only=False)
 
 
@@ -165,14 +167,15 @@ def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_pr
         # Either far longer than a run, or short enough for idle clients' deduplication sessions to expire.
         session_ttl_s=rng.choice((600.0, 600.0, 4 * election_timeout_s)),
         limits=StateLimits(
-            # The smallest limit may not cover all nodes and clients, which forces evictions.
+            # The smallest limit may not allow a session for every node and client, which forces evictions.
             sessions_max=rng.choice((nodes + 4, nodes + 11, 10_000)),
             responses_per_session_max=rng.choice((2, 8, 4096)),
             response_bytes_per_session_max=rng.choice((100, 4 * 1024 * 1024)),
         ),
     )
     if 1 in (world.page_entries_max, world.inflight_slots_max):
-        # If all nodes lose their databases, some 200 slots are recovered and proposed again at two round trips each.
-        # On a slower network that cannot finish within the recovery timeout.
+        # These settings allow only one slot per Promise message, or one proposal at a time. If all nodes lose their
+        # databases, some 200 slots are recovered and proposed again, at up to two round trips each. The latency is
+        # capped so that this finishes within the time that the run allows for recovery.
         return replace(world, latency_s=min(world.latency_s, election_timeout_s / 300))
     return world

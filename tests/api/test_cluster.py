@@ -75,7 +75,7 @@ async def test_details_have_only_roles_if_the_leader_does_not_answer(replica):
 
 
 async def test_member_list_follows_configuration(replica):
-    """Member 2 has published nothing yet. Node 3 has, but is not in the configuration."""
+    """Member 2 has not published its name and URLs yet. Node 3 has, but is not in the configuration."""
     replica.members = members(1, learners=(2,))
     replica.apply(Entry(publish_member=PUBLISH))
     replica.apply(Entry(publish_member=PublishMember(node_id=3, name="gone")))

@@ -33,7 +33,10 @@ from tests.waiting import until
     ],
 )
 async def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, code, replica):
-    """Session 1 is the node's own and has no token. 2 and 3 are clients', and the request to resume 3 is altered."""
+    """The fields in `forged` overwrite those of a valid request to resume session 3.
+
+    Sessions 2 and 3 belong to clients. Session 1 stands for one that a node opened for itself, and has no token.
+    """
     replica.apply(Entry(open_session=OpenSession()))
     sessions = SessionService(replica)
     owners = [SessionClient(sessions.stream), SessionClient(sessions.stream)]

@@ -206,7 +206,7 @@ def test_rejection_on_resume_is_retryable():
     assert watch.next_revision == 8
 
 
-def test_buffer_revision_advances_with_its_last_event():
+def test_buffer_advances_to_a_revision_once_all_its_events_are_taken():
     buffer = EventBuffer(1)
     assert (buffer.take(), buffer.revision) == (None, 1)
     buffer.add([Event(b"a", 3, None), Event(b"b", 3, None), Event(b"c", 5, None)], complete_revision=5)
@@ -227,7 +227,7 @@ def test_buffer_applies_progress_after_earlier_events():
     assert buffer.revision == 9
 
 
-def test_cancellation_at_an_oversized_revision_is_fatal():
+def test_cancellation_because_a_revisions_events_are_too_large_is_fatal():
     cancellation = response(9, canceled=True, cancel_reason="etcdserver: request is too expensive: revision 10")
     with pytest.raises(ResourceExhausted, match="revision 10"):
         cursor(3).advance(cancellation, endpoint="a:1")

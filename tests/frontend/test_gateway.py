@@ -1,7 +1,7 @@
 """The JSON gateway: encoding, streams, HTTP/1.1 framing and memory limits.
 
 The server has two memory limits. At the limit of `request_buffer_quota`, it refuses further request bytes. At the limit
-of `buffers`, which also counts unsent responses, it closes the largest connections.
+of `buffers`, which also counts unsent responses, it closes the connections that buffer the most.
 """
 
 import asyncio
@@ -205,7 +205,7 @@ async def test_unread_response_blocks_pipelined_requests():
 
 
 async def test_incomplete_bodies_share_a_memory_limit(monkeypatch):
-    monkeypatch.setattr(limits, "BUFFERED_BYTES_MAX", 3000)
+    monkeypatch.setattr(limits, "BUFFERED_BYTES_MAX", 3000)  # the limit of `request_buffer_quota`
     async with serve() as server:
         incomplete = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 9999\r\n\r\n" + bytes(2000)
         _, writer = await asyncio.open_connection("127.0.0.1", server.port)
@@ -218,16 +218,16 @@ async def test_incomplete_bodies_share_a_memory_limit(monkeypatch):
 
 
 async def test_incomplete_requests_evict_largest_connection(monkeypatch):
-    monkeypatch.setattr(admission, "BUFFERED_BYTES_MAX", 5000)
+    monkeypatch.setattr(admission, "BUFFERED_BYTES_MAX", 5000)  # the limit of `buffers`
     head = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 9999\r\n\r\n"
     async with serve() as server:
         buffers = server.frontend._dispatcher.buffers
-        greedy, first = await asyncio.open_connection("127.0.0.1", server.port)
+        first_reader, first = await asyncio.open_connection("127.0.0.1", server.port)
         first.write(head + bytes(3000))
         await until(lambda: buffers.bytes > 3000)
         _, second = await asyncio.open_connection("127.0.0.1", server.port)
         second.write(head + bytes(2000))
-        assert await greedy.read() == b""
+        assert await first_reader.read() == b""
         assert (await http_request(server, "POST", "/v3/kv/put", {"key": "YQ==", "value": "a" * 2000}))[0] == 200
         first.close()
         second.close()
@@ -262,7 +262,7 @@ async def test_ambiguous_or_oversized_request_closes_connection(sent, status):
             response = b""
         if response:
             assert response.startswith(b"HTTP/1.1 %d " % status)
-        assert b'etcdserver"' not in response
+        assert b'etcdserver"' not in response  # a JSON key in the response to /version
         assert server.replica.proposed == []
         assert (await http_request(server, "GET", "/version"))[0] == 200
 
@@ -299,7 +299,7 @@ async def test_curl_large_body():
         assert json.loads(result.stdout)["header"]["revision"] == "2"
 
 
-async def test_reads_are_rejected_while_conversion_queue_is_full(monkeypatch):
+async def test_reads_are_rejected_while_json_conversion_queue_is_full(monkeypatch):
     started, release = threading.Event(), threading.Event()
     encode = json_codec.encode_message
 

@@ -320,6 +320,6 @@ MUTANTS: Final = (
     Mutant(
         "keeps a peer unusable after only its inbound stream reconnects",
         Edit(LinkState.opened, "if not missing:", "if direction is Direction.OUTBOUND and missing <= {_HEARTBEATS}:"),
-        test="tests/sim/test_scenarios.py::test_follower_serves_after_only_the_leaders_protocol_stream_is_reset",
+        test="tests/sim/test_scenarios.py::test_follower_serves_after_only_the_leaders_consensus_stream_is_reset",
     ),
 )

@@ -1,6 +1,6 @@
 """Leadership transfer (Raft thesis, §3.10).
 
-A `SingleNode` is one Paxos instance whose peers, disk and clock the test plays. Its methods return what the node
+A `SingleNode` is one Paxos instance whose peers, disk and clock the test drives. Its methods return what the node
 outputs in response.
 """
 

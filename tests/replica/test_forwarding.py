@@ -1,6 +1,8 @@
 """Forwarding of writes from a follower to the leader, and resending after rejection or loss.
 
-`cluster.run_until_idle` does not advance the clock, so no timer fires during it.
+`cluster.run_until_idle` does not advance the clock, so no timer fires during it. `cluster.run_iteration` runs one pass
+of a node's main loop. `cluster.elect_and_put_through_each` elects a leader, sends a warm-up put through each member,
+and returns the members with the leader first.
 """
 
 from kvproto.command_pb2 import CommandBatch
@@ -54,8 +56,8 @@ def test_follower_responds_to_write_learned_by_catch_up(cluster: Cluster) -> Non
         -1
     ]
     ballot = leader.replica.status().ballot
-    page = Decided((DecidedEntry(accept.slot, ballot, accept.value),), decided_end=Slot(accept.slot + 1))
-    follower.replica.receive(other.node_id, page, cluster.now)
+    decided = Decided((DecidedEntry(accept.slot, ballot, accept.value),), decided_end=Slot(accept.slot + 1))
+    follower.replica.receive(other.node_id, decided, cluster.now)
     cluster.run_until_idle()
     assert isinstance(follower.results[request_id], PutResponse)
     assert len(proposed_batches(cluster)) == before + 1

@@ -1,7 +1,8 @@
 """Client sessions on a replica: attachment, deduplication and expiry.
 
 A *session* gives a client's writes sequence numbers so that retries are applied once; it is unrelated to etcd's lease
-sessions. It is *attached* to the node that serves the client. Clients without one share the *node session*.
+sessions. It is *attached* to the node that serves the client. Each node also opens a *node session* of its own, for the
+writes of clients that have no session.
 """
 
 import pytest
@@ -129,7 +130,7 @@ def test_retry_of_acknowledged_sequence_has_unknown_outcome(cluster: Cluster) ->
     submit(leader, session, 1, 2)
     cluster.run_until_idle()
     entry = session_put(session, 3, "s3")
-    entry.acknowledged_below = 3
+    entry.acknowledged_below = 3  # The client has the responses to 1 and 2, so the replicas may discard them.
     leader.replica.writes.submit(session, [entry])
     cluster.run_until_idle()
     submit(leader, session, 2)
@@ -194,7 +195,7 @@ def test_only_unused_sessions_expire() -> None:
     started_at = cluster.now
     sequence = 0
     while unused in leader.store._sessions:
-        assert cluster.now - started_at < 8.0 * 1.3
+        assert cluster.now - started_at < 8.0 * 1.3, "expiry is more than 30% late"
         sequence += 1
         submit(leader, used, sequence)
         cluster.run(0.5)

@@ -38,7 +38,7 @@ def test_leader_accepts_own_proposals_beyond_cache_size() -> None:
 
 
 def test_follower_with_small_cache_needs_no_retransmission() -> None:
-    """Regression: a follower checked its cache limit before advancing to the `decided_end` carried by the Accept."""
+    """Regression: a follower checked its cache limit before it learned the decisions announced in the same Accept."""
     world = start_world(nodes=3, cached_slots_max=1, inflight_slots_max=1, batch_requests_max=1)
     leader = wait_for_election(world)
     requests = [send(world, leader, Put(b"k", b"%d" % number)) for number in range(8)]
@@ -52,7 +52,7 @@ def _assert_every_node_serves(world: World, *, within_s: float) -> None:
     assert all(isinstance(request.reply, PutResponse | RangeResponse) for request in requests)
 
 
-def test_follower_serves_after_only_the_leaders_protocol_stream_is_reset() -> None:
+def test_follower_serves_after_only_the_leaders_consensus_stream_is_reset() -> None:
     """Regression: losing the inbound stream marked the leader unusable until the outbound one reconnected."""
     world = start_world()
     leader = wait_for_election(world)
@@ -186,11 +186,11 @@ def test_batched_puts_expire_with_their_lease_after_a_failover() -> None:
 
 
 def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
-    """Entries from earlier releases, which lack the newer fields of `Entry`, keep their outcome."""
+    """Newer fields of `Entry` relax validation. An entry without them is rejected, as it was in earlier releases."""
     world = start_world()
     wait_for_election(world)
     node, replies = any_follower(world), []
-    # By default, both are rejected: 200 operations exceed the limit, and the alarm names no member (id 0).
+    # Without those fields, both fail: 200 operations exceed the limit, and the alarm names no member (id 0).
     txn = {"success": [{"request_put": {"key": b"k"}}, *[{"request_range": {"key": b"k"}}] * 199]}
     alarm = {"action": "ACTIVATE", "alarm": "NOSPACE"}
     # Each entry, with the revision and alarms expected after it.

@@ -38,7 +38,7 @@ def crash_and_reopen(store: Store) -> Store:
 
 
 def entry(command, **entry_fields: int) -> Entry:
-    """Wrap a request in a log entry. `entry_fields` sets other fields of `Entry`, such as the sender."""
+    """Wrap a request in a log entry. `entry_fields` sets other fields of `Entry`, such as `credential`."""
     return Entry(**{_ENTRY_FIELDS[command.DESCRIPTOR]: command}, **entry_fields)
 
 
@@ -107,6 +107,7 @@ def collect_garbage(store: Store) -> None:
 
 
 def verify(store: Store, rows_max: int = 3) -> None:
+    """Check all tables, `rows_max` rows at a time, and the in-memory key index for corruption."""
     verification = Verification()
     while not verification.step(store._connection, rows_max=rows_max):
         pass

@@ -6,7 +6,7 @@ node knowing. It validates each message, decision and read index against them.
 
 A *vote* is an acceptance in phase 2. A `LearnRecord` is not a vote, but a decided value copied from a peer. A long
 promise is sent in several *pages*. A *read lease* lets a leader serve reads without a heartbeat round, because a quorum
-has agreed not to elect another leader for some time.
+has agreed not to elect another leader for some time. A node's `decided_end` is the first slot that it has not decided.
 """
 
 from collections.abc import Callable, Collection, Iterable
@@ -77,6 +77,7 @@ class _Node:
     records: dict[Slot, AcceptRecord | LearnRecord] = field(default_factory=dict)
     copied_from_peers: dict[tuple[Slot, Ballot], Value] = field(default_factory=dict)
     recovered_ballot: Ballot = ZERO_BALLOT
+    """The promise that the node read from its disk when it last started."""
     decided_end: Slot = Slot(0)
     acked_rounds: dict[AcceptorId, _HeartbeatRound] = field(default_factory=dict)
     """This node's latest heartbeat round that each peer has acknowledged."""
@@ -242,12 +243,14 @@ class ConsensusChecker:
         node.reads[read_id] = (node.newest_round, self.decided_end)
 
     def on_read_ready(self, acceptor_id: AcceptorId, ready: ReadReady, *, previous_decided_end: Slot) -> None:
-        """Check a read index, and that a heartbeat round begun after the read or a read lease confirms it.
+        """Check that a read index covers all earlier decisions, and that the node has confirmed its leadership.
+
+        That takes either a read lease, or a quorum's replies to a heartbeat round that began after the read arrived.
 
         `previous_decided_end` is the node's `decided_end` before the decisions reported together with this read. A
         quorum of any configuration in effect from there to the node's current `decided_end` suffices.
 
-        The leader's own acceptor counts unless it has promised another node's ballot.
+        The leader's own acceptor counts towards the quorum unless it has promised another node's ballot.
         """
         node = self._nodes[acceptor_id]
         arrival_round, required = node.reads.pop(ready.read_id)
@@ -382,7 +385,7 @@ class ConsensusChecker:
         slot, ballot, value = accept.slot, accept.ballot, accept.value
         own = node.records.get(slot)
         if isinstance(own, LearnRecord):
-            return  # The slot is already decided. If that value differs, no quorum can accept this ballot.
+            return  # The slot is already decided. If another value was decided, no quorum can accept this ballot.
         highest = AcceptedEntry(slot, own.ballot, own.value) if own is not None and own.ballot < ballot else None
         start_slot = Slot(0)
         promised_by = self._promised_by.get(ballot, [])
@@ -429,6 +432,7 @@ class ConsensusChecker:
 
     def _count_vote(self, node: _Node, vote: AcceptRecord) -> None:
         slot, ballot, value = vote.slot, vote.ballot, vote.value
+        # A leader's own vote may be durable before it has sent any Accept, so there may be no proposal to compare with.
         if vote.ballot.acceptor_id != node.id or (slot, ballot) in self.proposals:
             proposed = self.proposals.get((slot, ballot))
             if proposed != value:

@@ -137,7 +137,7 @@ def unavailable(text: str = NO_LEADER, *, outcome_unknown: bool = False) -> Erro
 
 
 def expand_batch(batch: ClientBatch) -> ClientBatch:
-    """Return a copy of `batch` with its puts and gets, sent as parallel lists, expanded to one entry per call."""
+    """Return a copy of `batch` with one entry per call. The client packs puts and gets into one list per field."""
     expanded = ClientBatch()
     expanded.CopyFrom(batch)
     del expanded.entries[:]

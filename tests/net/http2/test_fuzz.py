@@ -26,7 +26,8 @@ def test_mutated_valid_frames():
         data = bytearray(b"".join(rng.choices(SEEDS, k=rng.randint(1, 3))))
         for _ in range(rng.randint(0, 4)):
             data[rng.randrange(len(data))] = rng.randrange(256)
-        fuzz_connection(bytes([rng.randrange(256)]) + data)  # the first byte selects the chunk size and the responses
+        # The first byte selects how many bytes the server receives at a time, and how it responds to calls.
+        fuzz_connection(bytes([rng.randrange(256)]) + data)
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ def install_on_node_1(files, certs) -> None:
         shutil.copy(source, target)
 
 
-# By expected error text: a function that damages node 1's files.
+# Maps the expected error text to a function that damages node 1's files.
 MISTAKES = {
     "key mismatch": lambda certs: shutil.copy(certs.node(2).key, certs.node(1).key),
     "expired on": lambda certs: Authority(certs.path).issue_node(1, days=-1),
@@ -70,7 +70,7 @@ def append_expired_ca(certs) -> None:
     certs.node(1).cert.write_bytes(certs.node(1).cert.read_bytes() + expired.read_bytes())
 
 
-# By expected error text: node 1's settings, and a change to its files. Node 2's certificate is revoked.
+# Maps the expected error text to node 1's settings and a change to its files. The test revokes node 2's certificate.
 REJECTED_BY_OTHERS = {
     "not signed by a trusted CA": ({"verify_own_certificate": False}, MISTAKES["not signed by a trusted CA"]),
     "allowed common name": (
@@ -117,6 +117,6 @@ async def test_expiring_certificate_is_logged(certs, caplog):
 def test_host_matching(certs):
     files = Authority(certs.path).issue_node(1, ["*.db.example", "Exact.example", "*.0.0.9"])
     [certificate] = parse_certificates(files.cert.read_bytes())
-    valid = ["a.db.example", "EXACT.example.", "[0::1]", "127.0.0.1"]
+    valid = ["a.db.example", "EXACT.example.", "[0::1]", "127.0.0.1"]  # `issue_node` always adds loopback addresses
     invalid = ["db.example", ".db.example", "a.b.db.example", "a.db.example.org", "10.0.0.9", "kvstore node 1", ""]
     assert [host for host in valid + invalid if certificate.check_hosts([host]) is None] == valid

@@ -36,7 +36,7 @@ def test_quiet_omits_trace() -> None:
 def test_json_output() -> None:
     result = json.loads(kv_sim("--rounds 2 -o json"))
     assert result["ok"] is True
-    # Before its first write, a node logs the session by which its retries are deduplicated.
+    # Before its first write, a node uses one slot to open a session, which lets replicas recognize its retried writes.
     assert [row["value"] for row in result["log"]] == ["open session", "put round1=alice", "put round2=alice"]
     assert result["messages"]["Accept"] == 3 * 2, "three slots, two followers"
     assert "\n".join(result["trace"]) in kv_sim("--rounds 2")

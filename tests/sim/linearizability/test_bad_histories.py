@@ -353,6 +353,7 @@ def test_initial_state_is_checked():
 
 @pytest.mark.parametrize("name", BAD_HISTORIES)
 def test_rejected_even_with_matching_log(name):
+    """The checker is also given a replica's log, which holds the history's writes in revision order."""
     _, operations = BAD_HISTORIES[name]
     writes = [op for op in operations if not isinstance(op.action, Range) and not isinstance(op.outcome, Failed)]
     writes.sort(key=lambda op: op.outcome.revision if isinstance(op.outcome, Response) else math.inf)

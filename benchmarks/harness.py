@@ -80,14 +80,14 @@ class Harness(ExitStack):
         return cluster
 
     def start_generator(self, cluster: Cluster, client: str | None = None) -> LoadGenerator:
-        """Start a load generator, by default with the asyncio client library of the cluster's store."""
+        """Start a load generator, by default with the asyncio client library for the cluster (kvstore or etcd)."""
         log_path = Path(tempfile.mkdtemp(dir=self.scratch)) / "generator.log"
         generator = LoadGenerator(client or cluster.async_library, cluster.endpoints_leader_first(), log_path=log_path)
         self.callback(generator.close)
         return generator
 
     def write_keys(self, cluster: Cluster, keys: int, *, value_bytes: int | None = None) -> None:
-        """Write each of `keys` keys once."""
+        """Fill the cluster with the given number of keys."""
         self.show_progress(f"writing {keys:,} keys")
         data = replace(workloads.plain_keys(self.settings, keys), value_bytes=value_bytes or self.settings.value_bytes)
         workloads.run(lambda runner: runner.write(data), cluster, self.settings)
@@ -108,7 +108,7 @@ class Harness(ExitStack):
     ) -> Rounds:
         """Run one of `benchmarks.load.workloads` on each cluster in alternating rounds."""
         return self.run_alternating(
-            {name: partial(workloads.run, workload, c, self.settings) for name, c in clusters.items()}
+            {name: partial(workloads.run, workload, cluster, self.settings) for name, cluster in clusters.items()}
         )
 
     def compare_generators(

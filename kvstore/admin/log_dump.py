@@ -1,4 +1,4 @@
-"""Decodes the acceptor log into JSON-compatible records, for `kv-admin dump_records-log`.
+"""Decodes the acceptor log into JSON-compatible records, for `kv-admin dump-log`.
 
 A corrupt log is dumped as far as it is readable. Each record is verified against its checksum and its predecessor's
 chain hash, a running hash of all records so far. The chain check is skipped after a corrupt record, so that one error

@@ -99,7 +99,7 @@ def check(ctx: click.Context, *, directory: Path, output: Literal["text", "json"
     ctx.exit(0 if all(result.ok for result in results) else 1)
 
 
-@cli.command("dump-log", epilog="\b\nExample:\n  kv-admin dump_records-log kv-data/1 --from 100 --to 110")
+@cli.command("dump-log", epilog="\b\nExample:\n  kv-admin dump-log kv-data/1 --from 100 --to 110")
 @_directory
 @click.option("--from", "from_slot", type=click.IntRange(min=0), metavar="SLOT", help="First slot to print.")
 @click.option("--to", "to_slot", type=click.IntRange(min=0), metavar="SLOT", help="Stop before this slot.")

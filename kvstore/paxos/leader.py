@@ -3,6 +3,10 @@
 `Proposer` owns this state and sends the messages. A value is *chosen* once a quorum has accepted it; the leader then
 *decides* the chosen values in slot order. A configuration (member list) is *active* while it applies to an undecided
 slot, and *retired* afterwards.
+
+`decided_end` is the first undecided slot, which the leader *announces* to its followers in Accepts and heartbeats. The
+slots below `phase_one.recovered_end` are *recovered*: earlier leaders may have used them, so phase 1 dictates their
+values.
 """
 
 from collections.abc import Iterator
@@ -21,7 +25,7 @@ class Proposal:
 
     value: Value
     resend_at: float
-    resend_s: float
+    resend_s: float  # the current retransmission timeout
     accepted_by: dict[AcceptorId, None] = field(default_factory=dict)
     chosen: bool = False
 
@@ -66,10 +70,11 @@ class LeaderState:
         self.reads: list[_WaitingRead] = []
         # Per follower, the send time of the latest heartbeat that it acknowledged.
         self._last_contact: dict[AcceptorId, float] = dict.fromkeys(phase_one.promised_by, now)
-        self.reports: dict[AcceptorId, MemberReport] = {}
+        self.reports: dict[AcceptorId, MemberReport] = {}  # each follower's progress, from its latest heartbeat reply
         self.elected_at = now
-        self._acked_heartbeats: dict[AcceptorId, float] = {}
-        self._lease_expiries: dict[AcceptorId, float] = {}  # on the leader's clock
+        self._acked_heartbeats: dict[AcceptorId, float] = {}  # the highest heartbeat number that each acknowledged
+        # A follower grants a *read lease* by agreeing to ignore other candidates until this time on the leader's clock.
+        self._lease_expiries: dict[AcceptorId, float] = {}
         self.rtt_sampled_at = now
         self.heartbeat_at = now  # the first heartbeat is due immediately
         self.announced_end = decided_end  # last decided_end sent to the followers
@@ -199,7 +204,7 @@ class LeaderState:
         return self._configurations.reached_by_quorum(decided_end, self._last_contact | {self._acceptor_id: now})
 
     def add_read(self, read_id: ReadId, *, index: Slot) -> None:
-        """Queue a read for the next heartbeat. One sent before the read arrived cannot confirm it."""
+        """Queue a read for the next heartbeat. A heartbeat sent before the read arrived cannot confirm it."""
         self.reads.append(_WaitingRead(read_id, self.heartbeat_number + 1, index))
 
     @property
@@ -225,8 +230,9 @@ class LeaderState:
             confirmed_number = inf
         if confirmed_number < self.reads[0].heartbeat_number:
             return []
-        # Recovered slots may contain a configuration whose voters chose later slots without any node that has promised
-        # so far. The right quorum is known only once those slots are decided and phase 1 covers the new voters.
+        # Recovered slots may contain a configuration with new voters. They may have chosen values in later slots that
+        # none of the promises so far reports. Reads therefore wait until the recovered slots are decided and a quorum
+        # of the new voters has promised.
         if decided_end < self.phase_one.recovered_end or self.configurations_lacking_promises(decided_end):
             return []
         # A retired configuration no longer confirms reads. It may have chosen values under another leader before the

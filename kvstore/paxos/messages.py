@@ -1,7 +1,7 @@
 """Messages between consensus nodes. Phase numbers follow "Paxos Made Simple", §2.2.
 
-A `decided_end` field is always the sender's first undecided slot. Prepare, Promise and Accepted wait for the sender's
-log write (see `durability`); all other messages are sent immediately.
+A `decided_end` field is always the sender's first undecided slot. Prepare, Promise and Accepted are sent only once the
+sender's log is on disk; all other messages are sent immediately.
 """
 
 from dataclasses import dataclass
@@ -31,7 +31,8 @@ class PreVoteReply:
 class Prepare:
     """Phase 1a for all slots ≥ `page_start`. Also requests the page of accepted values that starts there.
 
-    In a leadership transfer, `transferred_from` is the ballot of the old leader, which has given up its read lease.
+    In a leadership transfer, `transferred_from` is the ballot of the old leader. It releases the receiver from its
+    agreement with that leader to ignore other candidates (see `HeartbeatReply`).
     """
 
     ballot: Ballot
@@ -186,7 +187,7 @@ Content_co = TypeVar("Content_co", covariant=True)
 
 @dataclass(frozen=True, slots=True)
 class Envelope(Generic[Content_co]):
-    """A message and its destination. The replica layer also uses it for its own message types."""
+    """A message and its destination. It is generic because `kvstore.replica` also sends non-Paxos messages."""
 
     to: AcceptorId
     message: Content_co

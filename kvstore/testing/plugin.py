@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 _DEFAULT_NODES = 3
-_REFRESH_INTERVAL_S = 0.1
+_MEMBER_REFRESH_INTERVAL_S = 0.1
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -51,10 +51,12 @@ def kv_cluster(request: pytest.FixtureRequest, tmp_path: Path) -> "Iterator[InPr
 
 @pytest.fixture
 def kv_client(kv_cluster: "InProcessCluster") -> "Iterator[Client]":
-    """Provide a `Client` for `kv_cluster`, which follows added and removed nodes. If secured, it acts as root."""
+    """Provide a `Client` that follows `kv_cluster`'s membership changes. With `secure=True`, its user is root."""
     from kvclient import Client  # noqa: PLC0415
 
-    with Client(kv_cluster.endpoints, refresh_members=_REFRESH_INTERVAL_S, **kv_cluster.client_options) as client:
+    with Client(
+        kv_cluster.endpoints, refresh_members=_MEMBER_REFRESH_INTERVAL_S, **kv_cluster.client_options
+    ) as client:
         yield client
 
 

@@ -3,11 +3,13 @@
 `Link` streams Paxos messages, `Hello` returns this node's identity, `Join` adds the caller to the cluster, and
 `Snapshot` sends the database.
 
+Each peer opens one `Link` stream per *channel*: one for consensus messages and one for bulk data. A peer is identified
+by its *acceptor id*, which combines its node id with the number of times that its disk has been replaced. Its
+*incarnation* counts how often it has started.
+
 A `Link` stream delivers messages only after its handshake is accepted. It replaces the peer's previous stream on the
 same channel and all streams of older incarnations, so messages from before a restart never follow newer ones. Invalid
 input ends only the call that sent it.
-
-The *incarnation* counts a node's starts. Each peer has a channel for consensus messages and one for bulk data.
 
 A peer periodically *refreshes* (resends) its handshake to report its *log sequence*, the number of its last durable log
 record. The handshake's `storage_id` is the random id of the peer's data directory.
@@ -186,7 +188,8 @@ class PeerListener:
             return HandshakeRejection(_SHUTTING_DOWN)
         if not self._accepts_streams:
             return HandshakeRejection(_STILL_STARTING)
-        # `verify` has no side effects, so it can precede the certificate check and tell a replaced node why to exit.
+        # `verify` has no side effects, so it is safe to call before the certificate check. That way, a node that has
+        # been replaced learns that it must exit, even if its certificate no longer matches the member.
         rejection = self._verify(handshake)
         if rejection is None and certificate is not None:
             return self._certificate_checker.check_handshake(certificate, handshake)

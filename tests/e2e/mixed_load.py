@@ -23,7 +23,7 @@ _KEYS = [b"mixed/%d" % number for number in range(5)]
 
 
 class MixedLoad(Load):
-    """Many clients on few keys, so that their operations conflict. Each pauses `pause_s` on average between them."""
+    """Many clients that contend for a few keys. A client pauses for `pause_s` on average before each operation."""
 
     def __init__(self, cluster: LocalCluster, *, pause_s: float = 0.0) -> None:
         super().__init__(cluster)
@@ -127,6 +127,7 @@ def to_logged_slots(decided: list[Value]) -> list[linearizability.LoggedSlot]:
     for slot, value in enumerate(decided):
         if isinstance(value, Payload):
             batch = CommandBatch.FromString(value.data)
+            # One entry can hold many puts, which `expand_entries` separates.
             commands = tuple(_to_command(entry, seen) for entry in expand_entries(batch.entries))
         else:
             commands = (Command(Opaque(encode_value(value))),)

@@ -21,14 +21,14 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs("cc")]
 BLOCK_BYTES = 4096
 
 
-def drop_unsynced_blocks(directory: Path, synced: Path, rng: Random) -> int:
+def drop_unsynced_blocks(directory: Path, shadow_dir: Path, rng: Random) -> int:
     """Revert random unsynced blocks in a dead node's files, and return how many."""
     lost = 0
     for path in directory.iterdir():
         if path.name.endswith("-shm"):
             path.unlink()  # SQLite recreates its shared-memory file
             continue
-        shadow = synced / path.name
+        shadow = shadow_dir / path.name
         durable = shadow.read_bytes() if shadow.exists() else b""
         written = path.read_bytes()
         survival_rate = rng.choice((0.0, 0.5, 0.9))
@@ -47,13 +47,13 @@ def drop_unsynced_blocks(directory: Path, synced: Path, rng: Random) -> int:
     return lost
 
 
-def power_cycle(cluster: LocalCluster, node_ids: Sequence[int], load: WriteLoad, synced: Path, rng: Random) -> int:
+def power_cycle(cluster: LocalCluster, node_ids: Sequence[int], load: WriteLoad, shadow_dir: Path, rng: Random) -> int:
     """Simulate a power loss on some nodes, wait until they take writes again, and return the number of lost blocks."""
     blocks_lost = 0
     for node_id in node_ids:
         cluster.kill(node_id)
     for node_id in node_ids:
-        blocks_lost += drop_unsynced_blocks(cluster.node_dir(node_id), synced / str(node_id), rng)
+        blocks_lost += drop_unsynced_blocks(cluster.node_dir(node_id), shadow_dir / str(node_id), rng)
         cluster.restart(node_id)
     for node_id in node_ids:
         cluster.wait_serving(node_id)
@@ -67,13 +67,13 @@ def power_cycle(cluster: LocalCluster, node_ids: Sequence[int], load: WriteLoad,
     ("outages", "seed"), [(4, 1), pytest.param(200, 2, marks=[pytest.mark.long, pytest.mark.timeout(3600)])]
 )
 def test_acknowledged_writes_survive_power_loss(tmp_path: Path, outages: int, seed: int) -> None:
-    rng, synced = Random(seed), tmp_path / "synced"
+    rng, shadow_dir = Random(seed), tmp_path / "synced"
     for node_id in (1, 2, 3):
-        (synced / str(node_id)).mkdir(parents=True)
+        (shadow_dir / str(node_id)).mkdir(parents=True)
     environment = {
         "LD_PRELOAD": str(compile_preload_library("power_loss.c", tmp_path)),
         "POWER_LOSS_DATA_DIR": str(tmp_path / "cluster"),
-        "POWER_LOSS_SHADOW_DIR": str(synced),
+        "POWER_LOSS_SHADOW_DIR": str(shadow_dir),
     }
     blocks_lost = 0
     with run_cluster(tmp_path / "cluster", environment=environment) as cluster:
@@ -81,6 +81,6 @@ def test_acknowledged_writes_survive_power_loss(tmp_path: Path, outages: int, se
             load.wait_for_progress(requests=100)
             for number in range(outages):
                 node_ids = cluster.node_ids if number % 4 == 3 else (rng.choice(cluster.node_ids),)
-                blocks_lost += power_cycle(cluster, node_ids, load, synced, rng)
+                blocks_lost += power_cycle(cluster, node_ids, load, shadow_dir, rng)
         check_writes_and_disks(cluster, load.writes)
     assert blocks_lost >= outages, "too few blocks were lost for the test to be meaningful"

@@ -1,4 +1,7 @@
-"""A real kube-apiserver and controller manager on three members of `kvstore-etcd`, over mutual TLS."""
+"""A real kube-apiserver and controller manager on three kvstore members, over mutual TLS.
+
+The members run `kvstore-etcd`, the server command that accepts etcd's flags.
+"""
 
 import itertools
 import re
@@ -45,7 +48,7 @@ def test_control_plane_survives_leader_kill_replacement_and_compaction(members: 
         objects = ConfigMaps(plane, "test")
         objects.create(range(OBJECTS))
 
-        # All pages show the revision of the first.
+        # Later pages are read at the first page's revision, so they do not show the changes made in between.
         first_page = objects.read_page()
         assert len(first_page["items"]) == PAGE_SIZE
         plane.request("DELETE", f"{objects.path}/c1500")
@@ -89,7 +92,7 @@ def test_control_plane_survives_leader_kill_replacement_and_compaction(members: 
 
         plane.start_controllers("namespace")
         plane.run("kubectl", "delete", "namespace", "test")
-        assert count_keys(members, "/registry/configmaps/test/")["Count"] == 0
+        assert count_and_revision(members, "/registry/configmaps/test/")["Count"] == 0
 
 
 @pytest.mark.long
@@ -119,9 +122,10 @@ def test_control_plane_moves_from_etcd(members: KubeadmMembers, tmp_path: Path) 
         # 2. Stop the writers and import, once the apiserver's lease has expired.
         before, versions_before = list_objects(), resource_versions(objects.read_all())
         plane.stop()
-        until_blocking(lambda: count_keys(members, "/registry/masterleases/")["Count"] == 0)
+        until_blocking(lambda: count_and_revision(members, "/registry/masterleases/")["Count"] == 0)
         backup = tmp_path / "members/etcd.db"
-        report, in_etcd = import_etcd(backup), count_keys(members, "")
+        report, in_etcd = import_etcd(backup), count_and_revision(members, "")
+        # The import must print the same key count and revision that etcd has.
         assert set(in_etcd.values()) <= set(map(int, re.findall(r"\d+", report.replace(",", ""))))
 
         # 3. Restore on every member.
@@ -136,7 +140,7 @@ def test_control_plane_moves_from_etcd(members: KubeadmMembers, tmp_path: Path) 
 
         # 5. Check, and start the clients.
         until_blocking(lambda: members.etcdctl("endpoint", "health", "--cluster").returncode == 0)
-        assert count_keys(members, "") == in_etcd
+        assert count_and_revision(members, "") == in_etcd
         plane.start_apiserver(members.urls.values(), *members.apiserver_flags)
         plane.start_controllers(*CONTROLLERS)
         assert list_objects() == before
@@ -152,7 +156,7 @@ def test_control_plane_moves_from_etcd(members: KubeadmMembers, tmp_path: Path) 
         shutil.rmtree(data_dir := members.data_dir(name))
         data_dir.with_suffix(".old").rename(data_dir)
     members.start_etcd()
-    assert count_keys(members, "") == in_etcd
+    assert count_and_revision(members, "") == in_etcd
 
 
 @contextmanager
@@ -205,7 +209,7 @@ def reads_consistently_from_cache(plane: ControlPlane, objects: ConfigMaps) -> b
     return count() != before
 
 
-def count_keys(members: KubeadmMembers, prefix: str) -> dict[str, int]:
-    """Return the `Count` and the `Revision` that etcdctl prints."""
+def count_and_revision(members: KubeadmMembers, prefix: str) -> dict[str, int]:
+    """Return the number of keys under `prefix` as `Count`, and the store's revision as `Revision`."""
     result = members.etcdctl("get", prefix, "--prefix", "--count-only", "-w", "fields")
     return {name: int(re.search(rf'"{name}" : (\d+)', result.stdout)[1]) for name in ("Revision", "Count")}

@@ -1,7 +1,8 @@
 """Randomized cluster bootstrap with message loss, reordering, restarts and wiped disks.
 
-The initial members must agree on one set of *storage ids*, which identify their disks. The cluster id is its hash.
-Nodes poll each other with `Hello` calls. A node's `outcome` is the agreed identity, a failure, or None until it knows.
+The initial members must agree on one set of *storage ids*, which identify their disks. The cluster id is the hash of
+that set. Nodes poll each other with `Hello` calls. A node's `outcome` is None at first, and then becomes either the
+agreed `ClusterIdentity` or a failure.
 """
 
 from dataclasses import dataclass, field

@@ -4,7 +4,7 @@ Each `Edit(function, old, new)` patches source text. The named test, or else a r
 
 A *vote* is an acceptance in phase 2, whereas a *learned* value is a decided one that was copied from a peer. A value is
 *chosen* once a quorum has voted for it, even if no node knows that yet. The *window* limits a leader's undecided
-proposals. A large promise is sent in several *pages*.
+proposals. A large promise is sent in several *pages*. A node's *decided end* is its first undecided slot.
 """
 
 from typing import Final

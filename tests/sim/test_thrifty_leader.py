@@ -1,4 +1,4 @@
-"""A simulated leader that sends messages to its fastest majority at once, and delays those to the others.
+"""A *thrifty* leader sends messages at once only to the majority that answers fastest, and delays the others' copies.
 
 For each read, the leader confirms its leadership with a round of heartbeats.
 """

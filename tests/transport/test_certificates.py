@@ -36,14 +36,17 @@ def certs(tmp_path):
 
 
 def make_checker(overrides=None, **options) -> PeerCertificateChecker:
-    """Return the checks for `MEMBERS`, which each return an error or None. `overrides` is `--peer-addresses`."""
+    """Return a checker that knows `MEMBERS`. Its `check_*` methods return an error, or None on success.
+
+    `overrides` maps node ids to additional addresses, as the flag `--peer-addresses` does.
+    """
     certificate_checker = PeerCertificateChecker({}, overrides or {}, **options)
     certificate_checker.set_members(MEMBERS)
     return certificate_checker
 
 
 async def try_every_call(listener_tls, dialer_tls, caplog, *, claimed=MEMBERS) -> list[str | None]:
-    """Return the errors of Hello, Join, Snapshot and Link. The caller says that the members are `claimed`."""
+    """Return the errors of Hello, Join, Snapshot and Link. `claimed` is the member list that node 2 presents."""
     caplog.set_level(logging.INFO, logger="kvstore.transport.link")
     certificate_checker, source, destination, joins = make_checker(), FakeSource(), MemoryDestination(), []
     connector = Connector(dialer_tls).with_certificate_check(

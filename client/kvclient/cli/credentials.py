@@ -48,13 +48,13 @@ class CredentialOptions:
         options.update({"ca_cert": self.cacert or None, "cert": self.cert or None, "key": self.key or None})
         try:
             if self.user:
-                options["user"], options["password"] = self._login
+                options["user"], options["password"] = self._user_and_password
             return client_class(endpoints, **options)
         except ValueError as error:
             raise click.UsageError(str(error)) from None
 
     @functools.cached_property
-    def _login(self) -> tuple[str, str]:
+    def _user_and_password(self) -> tuple[str, str]:
         name, colon, password = (self.user or "").partition(":")
         if colon:
             return name, password

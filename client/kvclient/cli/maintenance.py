@@ -93,8 +93,8 @@ def hashkv(ctx: click.Context, *, rev: int) -> None:
             print_error(str(item.error))
     if any(item.error is not None for item in hashes):
         ctx.exit(ExitCode.FAILED)
-    by_compaction: dict[int, int] = {}
-    if any(by_compaction.setdefault(item.compact_revision, item.hash) != item.hash for item in hashes):
+    hash_by_compact_revision: dict[int, int] = {}
+    if any(hash_by_compact_revision.setdefault(item.compact_revision, item.hash) != item.hash for item in hashes):
         print_error("the hashes differ: at least one node has corrupt data")
         ctx.exit(ExitCode.NEGATIVE_RESULT)
 
@@ -195,7 +195,7 @@ def restore(ctx: click.Context, file: Path, data_dir: str, *, bump_revision: int
     if mark_compacted:
         options.append("--mark-compacted")
     code = run_command(
-        [os.fsencode(item) for item in (admin, "restore", str(file), "--data-dir", data_dir, *options)], {}
+        [os.fsencode(item) for item in (admin, "restore", str(file), "--data-dir", data_dir, *options)], environment={}
     )
     ctx.exit(ExitCode.FAILED if code == 1 else code)  # kv-admin exits with 1 on any failure
 

@@ -34,6 +34,8 @@ from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, ResponseData, Stream
 _WRITE_BYTES: Final = 1 << 20
 """Messages larger than this are not copied as a whole, and reach the socket in pieces of about this size."""
 
+_DATA_TYPE_AND_FLAGS: Final = bytes((DATA, 0))
+_NOT_COMPRESSED: Final = b"\0"  # the first byte of a gRPC message prefix
 _OK_TRAILERS: Final = trailers_block(0, "")
 # The length, type and flags of a frame. The stream id follows.
 _HEADERS_FRAME_START: Final = len(RESPONSE_HEADERS).to_bytes(3, "big") + bytes((HEADERS, END_HEADERS))
@@ -63,7 +65,7 @@ class Sender:
         self.blocked_bytes = 0
         """The size of the data that is blocked by flow control."""
         self.output_data_bytes = 0
-        """Bytes from `send` in the output buffer. `take_output` recognizes them as the only memoryviews in `_parts`."""
+        """The size of the data in the output buffer that came from `send`. Only this data is held as memoryviews."""
         self.data_frames_sent = 0
         self._parts: list[bytes | memoryview] = []
         self._awaiting_connection_window: dict[int, Stream] = {}
@@ -140,9 +142,9 @@ class Sender:
             return self._enqueue(stream_id, stream, parts if is_large else [b"".join(parts)])  # joined to share frames
         if isinstance(message, list) or len(message) > _WRITE_BYTES:
             parts = message if isinstance(message, list) else [message]  # the pieces of one message
-            return self._enqueue(stream_id, stream, [b"\0" + sum(map(len, parts)).to_bytes(4, "big"), *parts])
+            return self._enqueue(stream_id, stream, [_NOT_COMPRESSED + sum(map(len, parts)).to_bytes(4, "big"), *parts])
         size = len(message) + MESSAGE_PREFIX_BYTES
-        prefix = b"\0" + len(message).to_bytes(4, "big")
+        prefix = _NOT_COMPRESSED + len(message).to_bytes(4, "big")
         if (
             not stream.send_queue
             and size <= self.connection_window
@@ -153,7 +155,7 @@ class Sender:
             stream.send_window -= size
             self.data_frames_sent += 1
             self.output_data_bytes += len(message)
-            header = size.to_bytes(3, "big") + b"\0\0" + stream_id.to_bytes(4, "big")
+            header = size.to_bytes(3, "big") + _DATA_TYPE_AND_FLAGS + stream_id.to_bytes(4, "big")
             self._parts += (header + prefix, memoryview(message))
             return True
         return self._enqueue(stream_id, stream, [prefix + message])
@@ -203,7 +205,7 @@ class Sender:
         self.connection_window += increment
         if self.connection_window > WINDOW_MAX:
             raise Http2ConnectionError(
-                ErrorCode.FLOW_CONTROL_ERROR, f"connection_window too large: {self.connection_window} bytes"
+                ErrorCode.FLOW_CONTROL_ERROR, f"window too large: {self.connection_window} bytes"
             )
         return self._drain()
 
@@ -220,9 +222,7 @@ class Sender:
             raise Http2StreamError(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE with increment 0")
         stream.send_window += increment
         if stream.send_window > WINDOW_MAX:
-            raise Http2StreamError(
-                ErrorCode.FLOW_CONTROL_ERROR, f"connection_window too large: {stream.send_window} bytes"
-            )
+            raise Http2StreamError(ErrorCode.FLOW_CONTROL_ERROR, f"window too large: {stream.send_window} bytes")
         return bool(stream.send_queue) and self._drain_stream(stream_id, stream)
 
     def _drain_stream(self, stream_id: int, stream: Stream) -> bool:
@@ -246,7 +246,7 @@ class Sender:
         while ready and self.connection_window > 0:
             stream_id = next(iter(ready))
             stream = ready.pop(stream_id)
-            assert stream.send_queue, f"call {stream_id} is ready with nothing to send"
+            assert stream.send_queue, f"stream {stream_id} is ready with nothing to send"
             first = stream.send_queue[0]
             size = min(
                 len(first), self.connection_window, stream.send_window, self.peer_settings.frame_bytes_max, _WRITE_BYTES
@@ -260,7 +260,7 @@ class Sender:
             self.blocked_bytes -= size
             self.output_data_bytes += size
             self.data_frames_sent += 1
-            self._parts += (size.to_bytes(3, "big") + b"\0\0" + stream_id.to_bytes(4, "big"), first[:size])
+            self._parts += (size.to_bytes(3, "big") + _DATA_TYPE_AND_FLAGS + stream_id.to_bytes(4, "big"), first[:size])
             if not stream.send_queue:
                 drained.append(stream_id)
                 self._end_if_drained(stream_id, stream)

@@ -2,7 +2,8 @@
 
 The client's `SessionEngine` sends calls in batches on one stream. It tags each write with a session id and a sequence
 number, by which servers recognize a retry. `driver` plays the server and the clock.
-A write is in doubt if an unanswered attempt may have been applied.
+A write is in doubt if an unanswered attempt may have been applied. Before the engine replaces a session, it *drains*
+the stream: it waits for the outstanding responses.
 
 The first session has the id 7. `driver.open_stream` returns the id that the client asked to resume, or 0 for a new one.
 """

@@ -1,7 +1,7 @@
 // Shows the failure tolerance, the alarms and the members.
 //
-// Reachability and lag are the leader's view, which this node fetches. If no leader answers, they are absent,
-// and all that this node knows is which peers it is connected to.
+// The node that serves this page fetches each member's `is_reachable` and `lag_slots` from the leader. If no leader
+// answers, they are absent, and the node knows only which peers it is connected to (`is_connected`).
 
 import { badge, banner, element, formatInteger, formatSize, muted, plural, render, table } from "./view.js";
 
@@ -22,7 +22,7 @@ export function renderCluster(status, members) {
   const findName = id => nameOf(members.find(member => member.ID === id) ?? { ID: id });
   render("health", healthBanner(members.filter(isVoter), hasLeader));
 
-  // Unlike Maintenance.Alarm, the status lists alarms without a quorum.
+  // Unlike Maintenance.Alarm, Maintenance.Status lists the alarms even when the cluster has no quorum.
   const alarms = (status.errors ?? []).map(text => /(?:memberID:(\d+) )?alarm:(\w+)/.exec(text)).filter(Boolean);
   render("alarms", alarms.map(([, id, type]) =>
     banner("bad", `${type} alarm${id ? ` on ${findName(id)}` : ""}`, ALARM_ADVICE[type])));

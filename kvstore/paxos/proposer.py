@@ -4,8 +4,9 @@
 recovered in phase 1, and then takes new proposals. It steps down when it sees a higher ballot or loses its quorum. The
 proposer reaches the local acceptor only through messages, like any other acceptor.
 
-A value is *chosen* once a quorum has accepted it; the leader then *decides* the chosen values in slot order. A *joint
-quorum* is a majority of each configuration (member list) that applies to an undecided slot.
+A value is *chosen* once a quorum has accepted it; the leader then *decides* the chosen values in slot order, and
+`decided_end` is the first undecided slot. A configuration (member list) takes effect `reconfig_delay_slots` after the
+slot that holds it, so several can apply to the undecided slots. A *joint quorum* is a majority of each of them.
 """
 
 from math import inf
@@ -106,7 +107,10 @@ class Proposer:
                 )
 
     def on_promise(self, sender: AcceptorId, message: Promise, now: float) -> None:
-        """Request the promise's next page, or become leader if this page completes a quorum."""
+        """Record a promise, and become leader if it completes a quorum.
+
+        A promise that reports many votes is split into pages, each of which is requested with another Prepare.
+        """
         phase_one = self._phase_one
         if phase_one is None or phase_one.ballot != message.ballot or not phase_one.receive(sender, message):
             return
@@ -304,7 +308,8 @@ class Proposer:
         leader_state = self._leader_state
         if leader_state is None or message.ballot != leader_state.ballot:
             return
-        # After a restart the follower honours only the lease duration of the latest configuration.
+        # The lease duration may have been shortened since the reply was sent. If the follower restarts, it may
+        # ignore other candidates only for that shorter time.
         lease_s = min(message.lease_s, self._configurations.read_lease_s(self._learner.decided_end))
         lag_slots = max(0, self._learner.decided_end - message.decided_end)
         leader_state.record_heartbeat_reply(

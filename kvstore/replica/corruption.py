@@ -5,7 +5,7 @@ voters is corrupt and must stop serving. If all voters report and no hash has a 
 
 A check runs every `CHECK_INTERVAL_SLOTS` slots and at every slot that activates a CORRUPT alarm. A replica with an
 alarm can therefore trigger a check by activating it again, and clears it if its hash matches the majority's. This
-removes alarms that were decided late or whose cause an operator has repaired.
+removes an alarm that was decided only after the state had been rebuilt, or whose cause an operator has repaired.
 
 A hash covers the slots from its `start_slot` up to, but excluding, its `end`. Hashes with different algorithm versions
 or start slots, as after a rolling upgrade, are not compared (`kvstore.state.state_hash`).
@@ -114,7 +114,8 @@ class CorruptionCheck:
         self._write = write
         self._digests = DigestTable(acceptor_id)
         self._alarm = AlarmMember(memberID=node_id_of(acceptor_id), alarm=CORRUPT)
-        self._alarm_slot = Slot(0)  # of the last activation; only a match at or after it clears the alarm
+        # The slot of the check that the last activation triggered. An earlier check cannot clear the alarm.
+        self._alarm_slot = Slot(0)
         self._last_split_slot: Slot | None = None  # the last check that raised the alarm for lack of a majority
         self._last_cleared_slot: Slot | None = None  # the last check that cleared the alarm
         self._check_started = False  # whether an activation has triggered a check since the last `recheck`
@@ -128,7 +129,11 @@ class CorruptionCheck:
         self.recheck_at = -inf if self._has_alarm else inf
 
     def on_applied(self, end: Slot, configurations: ConfigurationSchedule) -> None:
-        """Broadcast the state hash if a check is due before slot `end`. Raises `StateCorrupt` on a mismatch."""
+        """Broadcast the state hash if a check is due now that the slots below `end` are applied.
+
+        Raises:
+            StateCorrupt: If the local hash differs from the majority's.
+        """
         activations = self._store.corrupt_alarm_activations
         if activations == self._activations_seen and end % CHECK_INTERVAL_SLOTS:
             return

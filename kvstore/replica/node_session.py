@@ -127,7 +127,10 @@ class NodeSession:
         return session in self._sessions
 
     def to_responses(self, session: int, results: list[tuple[int, Result]]) -> list[WriteApplied | WriteFailed]:
-        """Convert (sequence, result) pairs to responses. Requeue writes that an expired session certainly rejected."""
+        """Return the responses for these (sequence, result) pairs.
+
+        A write whose session has expired is queued again instead, if it is certain that it was never applied.
+        """
         responses: list[WriteApplied | WriteFailed] = []
         for sequence, result in results:
             request_id = self._request_ids.pop((session, sequence), 0)

@@ -43,14 +43,17 @@ class ReadLog:
 
 @dataclass(frozen=True, slots=True)
 class TruncateLog:
-    """Delete the slots below `first_slot`. A durable state contains them (the Safe truncation invariant)."""
+    """Delete the slots below `first_slot`. Their effects are durable in the state (the Safe truncation invariant)."""
 
     first_slot: Slot
 
 
 @dataclass(frozen=True, slots=True)
 class FetchSnapshot:
-    """Fetch a snapshot from `source`, which has truncated slots this replica needs. Repeats until one is installed."""
+    """Fetch a snapshot from `source`, which has truncated slots this replica needs.
+
+    The step is yielded repeatedly until a snapshot is installed.
+    """
 
     source: AcceptorId
 
@@ -151,7 +154,10 @@ class ReportLeadership:
 
 @dataclass(frozen=True, slots=True)
 class MembershipChanged:
-    """Store `configuration` with the log and connect to its members. Exit if this node can no longer be one."""
+    """Store `configuration` with the log and connect to its members.
+
+    Exit if it shows that this node was removed or replaced, or runs a release that is too old for the cluster.
+    """
 
     configuration: Configuration
 

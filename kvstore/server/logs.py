@@ -105,7 +105,7 @@ class _Formatter(logging.Formatter):
             return json.dumps(common | fields | ({"exception": traceback} if traceback else {}))
         pairs = " ".join(f"{key}={_quote(value)}" for key, value in fields.items())
         line = f"{timestamp} {record.levelname:<7} {_escape(record.getMessage())} {pairs}"
-        # Indented, so that only the start of a record can look like one.
+        # Traceback lines are indented, so that none can be mistaken for the start of a new record.
         return "\n    ".join((line, *map(_escape, traceback.splitlines())))
 
 

@@ -49,6 +49,7 @@ class WorldConfig:
         initial_members: Number of machines that form the cluster, or None for all. Nodes can join on the others later.
         reconfig_delay_slots: Number of slots after which a decided membership change takes effect.
         page_entries_max: Limit on the log entries in one Promise or catch-up message.
+        cached_slots_max: Limit on the decided slots that a node keeps in memory for lagging peers.
         apply_work_max: How much a node applies per loop iteration, in units of about one small row write.
         backlog_bytes_max: Size of decided but unapplied entries at which a node stops accepting new ones.
         latency_s: Mean one-way network latency.
@@ -56,7 +57,8 @@ class WorldConfig:
         blocks_on_log_writes: Whether a node's main loop blocks on each log write, instead of running on meanwhile.
         thrifty_leader: Whether a busy leader delays messages to members outside its fastest majority.
         read_lease_ms: Duration of the lease under which a leader reads without asking a quorum; 0 disables it.
-        clock_drift: Largest relative difference between two clocks' rates; 0 for exact clocks.
+        clock_drift: Largest relative difference between two clocks' rates, even under injected faults. With 0, there is
+            no such bound: clocks are exact unless a fault changes them.
         clock_drift_max: The drift that the nodes are configured to tolerate.
         state_checkpoint_chance: Probability that SQLite syncs the state database after a transaction.
         session_ttl_s: How long the store remembers an idle client, to deduplicate its retries.
@@ -250,7 +252,11 @@ class World:
             machine.start()
 
     def change_membership(self, machine_id: int, change: Change) -> list[ChangeOutcome | None]:
-        """Request a change through a running node. Return a list that will get the outcome, or None on a timeout."""
+        """Request a change through a running node.
+
+        Returns:
+            A list to which the outcome is appended once it is known. If the request times out, None is appended.
+        """
         outcomes: list[ChangeOutcome | None] = []
         self.machines[machine_id].change_membership(change, outcomes.append)
         return outcomes
@@ -279,7 +285,7 @@ class World:
                 self.cut(sender, to)
 
     def connect_only(self, links: Iterable[tuple[int, int]]) -> None:
-        """Replace all scripted cuts, leaving only the given (sender, receiver) links intact."""
+        """Undo the earlier calls of `cut`, then cut every link except the given (sender, receiver) pairs."""
         self.heal()
         connected = dict.fromkeys(links)
         for sender, to in self.network.links:
@@ -287,7 +293,7 @@ class World:
                 self.cut(sender, to)
 
     def heal(self) -> None:
-        """Undo all scripted cuts."""
+        """Restore the links cut through this class. The faults of a random plan stay in effect."""
         with self.reporting_violations():
             self.network.clear_fault(_SCRIPTED_FAULT_ID)
 

@@ -4,9 +4,9 @@ Each row has a CRC-32 over its content and sequence number, which detects corrup
 faulty disks, not attackers, and is about four times faster than BLAKE2b on large values.
 
 A checksum cannot detect missing rows, so each row also has a chain hash keyed by the previous row's. Two logs with the
-same hash at a sequence are equal up to there. The last hash is also kept in a separate file, and thus exposes a lost
-tail, a restored copy or another node's rows. Values enter the chain through their checksum, so each byte is read only
-once.
+same hash in a row are equal up to that row. The last hash is also kept in a separate file, and thus exposes a lost
+tail, a restored copy or another node's rows. The chain hash covers a row's checksum instead of its value, so each value
+is read only once.
 """
 
 import hashlib
@@ -75,7 +75,10 @@ def decode_value(encoded: bytes) -> Value:
 
 
 def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
-    """Return the stored form of a configuration. It is hashed, so it must never change within a cluster version."""
+    """Return the stored form of a configuration.
+
+    All replicas must compute the same hash of it, so the format may change only with `configuration.version`.
+    """
     return {
         "epoch": configuration.epoch,
         "voters": configuration.voters,
@@ -182,7 +185,10 @@ class TruncatedPrefix:
 
 
 def empty_prefix(*, node_id: NodeId, storage_id: bytes) -> TruncatedPrefix:
-    """Return the truncated prefix of a new log. Its hash covers `storage_id`, so no two logs share a chain hash."""
+    """Return the truncated prefix of a new log.
+
+    Its hash covers `storage_id`, the unique id generated for this log, so no two logs share a chain hash.
+    """
     chain_hash = hashlib.blake2b(
         storage_id + node_id.to_bytes(8, "little"), digest_size=CHAIN_HASH_BYTES, person=b"kv-acceptor-log"
     )
@@ -221,7 +227,7 @@ def verify_row(row: LogRow, *, sequence: int, chain_hash: bytes) -> None:
         raise BrokenChain(row.sequence, stored=stored, computed=computed.hex())
 
 
-def _next_chain_hash(  # noqa: PLR0917  called for every record
+def _next_chain_hash(  # noqa: PLR0917 - positional arguments are faster, and this runs for every record
     previous: bytes, sequence: int, kind: int, slot: int | None, ballot: Ballot, checksum: int
 ) -> bytes:
     content = _CHAIN_INPUT.pack(sequence, kind, -1 if slot is None else slot, ballot[0], ballot[1], checksum)

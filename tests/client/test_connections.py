@@ -54,7 +54,8 @@ def test_every_call_outlasts_a_frozen_cluster(tmp_path):
         for node_id in cluster.node_ids:
             cluster.pause(node_id)
         calls = [pool.submit(with_new_client, call) for call in CALLS.values()]
-        calls += [pool.submit(call, connected) for name, call in CALLS.items() if name != "grant"]  # not idempotent
+        # A lease grant is not idempotent, so a client that has already sent it to a frozen node cannot retry it.
+        calls += [pool.submit(call, connected) for name, call in CALLS.items() if name != "grant"]
         time.sleep(2.5)  # the outage: longer than the shortest lease, shorter than the clients' timeout
         for node_id in cluster.node_ids:
             cluster.resume(node_id)

@@ -2,6 +2,9 @@
 
 A node keeps its node id, but gets a new *acceptor id* with each new log. A *reset* replaces a corrupt log with an empty
 one. The member list's *epoch* increases with each change.
+
+`cluster.admit` runs the join protocol for a node without starting it. With `auto_join`, the node replaces the member
+that has its node id if there is one, and is otherwise added.
 """
 
 from dataclasses import replace

@@ -39,7 +39,7 @@ def test_catch_up_from_log() -> None:
     assert cluster.applied_values(3) == cluster.applied_values(1)
     reads = cluster.nodes[node(1)].log_reads
     assert reads[0] == LogRead(node(3), start=slot(0), end=slot(40))
-    # A record of a value learned by catch-up is the only kind that implies no promise.
+    # Promises and votes commit the acceptor to a ballot. The remaining records hold values learned by catch-up.
     learned = [r for r in cluster.nodes[node(3)].disk.records.values() if not r.implies_promise]
     assert [r.slot for r in learned] == list(range(40)), "learned values must be logged"
 
@@ -168,7 +168,7 @@ def test_one_request_at_a_time() -> None:
     scheduler = lagging_scheduler()
     assert request(scheduler, 0.0) == 3
     assert request(scheduler, 0.4) is None
-    assert scheduler.retry_at == 0.5
+    assert scheduler.retry_at == 0.5  # half the election timeout
 
 
 def test_timeout_rotates_source() -> None:

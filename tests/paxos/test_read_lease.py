@@ -155,7 +155,7 @@ def test_lease_read_covers_recovered_values() -> None:
     leader = cluster.leader()
     read_id = cluster.read(leader)
     cluster.run(0.3)
-    assert cluster.nodes[leader].reads_ready[read_id] >= 1
+    assert cluster.nodes[leader].reads_ready[read_id] >= 1, "the read must wait until slot 0 is applied"
     assert Payload(b"found") in cluster.checker.decided.values()
 
 
@@ -278,7 +278,7 @@ def test_only_holder_can_release_lease() -> None:
 
 
 def test_delayed_heartbeat_does_not_displace_newer_lease() -> None:
-    """Otherwise the old leader could release the new leader's lease by transferring leadership."""
+    """A transfer ends the holder's lease, so an old leader that became the holder could end the new leader's lease."""
     grants = ReadLeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), forgotten_grants_until=0.0)
     old, new = Ballot(1, AcceptorId(5)), Ballot(2, AcceptorId(1))
     assert grants.grant(new, now=9.5, until=10.0)

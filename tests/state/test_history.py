@@ -3,7 +3,8 @@
 The first write has revision 2. Methods named `*_in_steps` return generators, which `next` advances and `finish`
 completes.
 
-`store.collect_garbage` and `store.vacuum` do one step and return whether work remains. *Committed* refers to SQLite.
+`store.collect_garbage` and `store.vacuum` do one step and return whether work remains. A row is *committed* once its
+SQLite transaction is; the word does not refer to consensus here.
 """
 
 import sqlite3

@@ -18,7 +18,7 @@ from tests.waiting import WAIT_S
 
 
 class SecuredNode(FakeReplica):
-    """A node with the users "root", "alice", "bob" and "nobody", who has no permissions. The user "" is anonymous.
+    """A node with the users "root", "alice", "bob" and "nobody". The last has no permissions, and "" is anonymous.
 
     A `name` argument is an RPC's name without its service, such as "Put".
     """

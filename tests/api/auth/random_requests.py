@@ -34,7 +34,8 @@ class RandomRequests(Random):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
-        # One range per role and start key: with two, etcd may keep the old permission when one is granted again.
+        # Each role has only one range per start key. If two of its ranges started at the same key, granting one of
+        # them again could leave its old permission in place in etcd.
         self._grants = [(role, self.key_range(key)) for role in ROLES for key in KEYS]
 
     def request(self) -> Request:
@@ -45,7 +46,7 @@ class RandomRequests(Random):
         (user,) = self.choices(["root", "", "forger", *USERS], [root_weight, 1, 1, 9, 9, 9])
         method, fields = kind()
         if "range_end" in fields and self.random() < 0.1:
-            fields["range_end"] = self.choice(KEYS)  # possibly not after the start
+            fields["range_end"] = self.choice(KEYS)  # The range may now be empty or reversed.
         return Request("" if method == "Authenticate" else user, method, fields)
 
     def key_range(self, key: bytes = b"") -> dict:

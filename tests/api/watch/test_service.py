@@ -129,6 +129,7 @@ async def test_fan_out_does_not_pause_without_further_writes():
     for _ in range(watches):
         call.create(b"a", start_revision=1)
     async with asyncio.timeout(30):
+        # Each watch gets two responses: one confirms its creation, and one has the event.
         assert sum([len((await call.receive()).events) for _ in range(2 * watches)]) == watches
     await call.close()
 

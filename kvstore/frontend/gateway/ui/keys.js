@@ -136,7 +136,7 @@ function describeVersion({ value, version, mod_revision, lease }) {
   const details = `revision ${mod_revision} · ${formatSize(value.length)}${lease ? ` · lease ${hex(lease)}` : ""}`;
   return element("div", { class: "version" },
     element("div", { class: "row" }, element("b", {}, `Version ${version}`), muted(details), button),
-    element("pre", { tabindex: 0 }, escapeBytes(value, { bytesMax: PREVIEW_BYTES, isValue: true })),
+    element("pre", { tabindex: 0 }, escapeBytes(value, { bytesMax: PREVIEW_BYTES, multiline: true })),
     value.length > PREVIEW_BYTES && note(`Only the first ${formatSize(PREVIEW_BYTES)} are shown.`));
 }
 

@@ -79,10 +79,10 @@ export function toByteArray(bytes) {
   return new Uint8Array(bytes.length).map((_, index) => bytes.charCodeAt(index));
 }
 
-/** Show printable UTF-8 as it is, and any other byte as \xNN. `isValue` keeps line breaks, tabs and backslashes. */
-export function escapeBytes(bytes, { bytesMax = Infinity, isValue = false } = {}) {
+/** Show printable UTF-8 as it is, and any other byte as \xNN. `multiline` keeps line breaks, tabs and backslashes. */
+export function escapeBytes(bytes, { bytesMax = Infinity, multiline = false } = {}) {
   const text = bytes.slice(0, bytesMax).replace(CHARACTER, sequence => {
-    if (isValue && "\n\t\\".includes(sequence)) return sequence;
+    if (multiline && "\n\t\\".includes(sequence)) return sequence;
     if (sequence === "\\") return "\\\\";
     const character = sequence < "\x80" ? sequence : UTF8.decode(toByteArray(sequence));
     if (!UNPRINTABLE.test(character)) return character;

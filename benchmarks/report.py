@@ -36,7 +36,7 @@ def describe_run(settings: Settings, requirements: Iterable[str]) -> Json:
     try:
         git = partial(subprocess.check_output, cwd=ROOT, text=True, timeout=30)
         commit = git(["git", "rev-parse", "--short=12", "HEAD"]).strip()
-        if git(["git", "status", "--porcelain", "*.py"]):  # Results and pages change during a run.
+        if git(["git", "status", "--porcelain", "*.py"]):  # Only code counts: a run itself changes results and docs.
             commit += "+"  # marks uncommitted code changes
     except (OSError, subprocess.SubprocessError):
         commit = "unknown"
@@ -54,7 +54,7 @@ def describe_run(settings: Settings, requirements: Iterable[str]) -> Json:
             "sqlite": sqlite3.sqlite_version,
             **{name: find_version(name, settings) for name in ("grpcio", "protobuf", "uvloop", *requirements)},
         },
-        "settings": {name: value for name, value in asdict(settings).items() if name != "etcd"},
+        "settings": {name: value for name, value in asdict(settings).items() if name != "etcd"},  # omit etcd's path
     }
 
 
@@ -98,7 +98,7 @@ def format_table(suite: Suite, results: Mapping[str, Json]) -> str:
                 table.append(["" if index else name, row.label, row.value, target, row.cpu])
     if not runs:
         return "Not measured."
-    columns = [column for column in zip(*table, strict=True) if any(column[2:])]  # drop empty columns
+    columns = [column for column in zip(*table, strict=True) if any(column[2:])]  # keep those with data rows
     lines = [f"| {' | '.join(cells)} |" for cells in zip(*columns, strict=True)]
     return "\n".join([*lines, "", f"Measured {', '.join(sorted(runs))}."])
 

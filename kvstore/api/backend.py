@@ -41,13 +41,17 @@ class NodeLimits(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeStatus:
-    """A node's view of consensus. `leader` is a member id, or None if no leader is known."""
+    """A node's view of consensus. `leader` is a member id, or None if no leader is known.
+
+    `pending_voters` and `connected` hold acceptor ids, which combine a member id with the number of times that the
+    member's disk has been replaced.
+    """
 
     leader: int | None
     decided_end: int  # the first slot not known to be decided
     is_learner: bool
     pending_voters: tuple[int, ...] = ()
-    """Members whose promotion is decided but not yet in effect. They cannot make up for a stopped voter."""
+    """Members whose promotion is decided but not yet in effect. They do not count toward a quorum yet."""
     connected: frozenset[int] = frozenset()
     """This node and the peers to which it has working connections."""
     election_grace_s: float = 0.0
@@ -108,7 +112,7 @@ class Backend(StateBackend, Protocol):
         """Return the lease's remaining time in whole seconds, or -1 if it does not exist."""
 
     async def open_session(self, token_hash: bytes) -> int:
-        """Open a session and return its id. Resuming it takes the secret whose hash is `token_hash`."""
+        """Open a session and return its id. `token_hash` is the hash of the secret that is needed to resume it."""
 
     def attach_session(self, session: int, callback: SessionResultsCallback) -> None:
         """Deliver the session's results to `callback`, replacing any previous callback."""

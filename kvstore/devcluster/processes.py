@@ -56,7 +56,7 @@ def find_process(pid: int) -> Process | None:
 
 
 def is_alive(process: Process) -> bool:
-    """Return whether the process is running or paused. A zombie is dead, since its parent may be slow to reap it."""
+    """Return whether the process is running or paused. A zombie counts as dead, since reaping it may take long."""
     return _status(process) not in {psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD}
 
 

@@ -31,15 +31,18 @@ _BACKLOG: Final = 1024
 _TLS_HANDSHAKE_TIMEOUT_S: Final = 10.0
 TLS_HANDSHAKES_MAX: Final = 256
 _TLS_HANDSHAKE_MIN_S: Final = 1.0
-"""A younger handshake is not evicted, so that a crowd of real clients waits in the backlog instead of failing."""
-_PACE_PERIOD_S: Final = 0.02
+"""A handshake normally gets this long before it can be evicted.
+
+Thus a burst of clients waits in the backlog instead of failing.
+"""
+_PACE_PERIOD_S: Final = 0.02  # CPU time for TLS handshakes is rationed in periods of this length
 _PACE_CPU_S: Final = 0.005  # CPU time for handshakes in each period
 _ACCEPT_RETRY_S: Final = 0.1
 _ACCEPT_BATCH: Final = 8
 """Accepts per event loop iteration. Small, because an evicted connection frees its descriptor one iteration later."""
 _EVICTION_SAMPLE: Final = 256  # connections examined in one search for an idle one
 _IDLE_MIN_S: Final = 0.1
-"""A connection that was accepted or used more recently is not evicted."""
+"""A connection that was accepted or used within this many seconds is not evicted."""
 
 
 class ConnectionLimits(NamedTuple):
@@ -143,7 +146,7 @@ class _Connection:
 
 
 class _HandshakePacer:
-    """Limits handshakes to a share of the event loop's time, in which the remote hosts take turns."""
+    """Limits handshakes to a share of the event loop's time. The remote hosts take turns in using that share."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
@@ -378,7 +381,7 @@ class Listener:
 
 
 def _sample_idle(connections: OrderedDict[_Connection, None]) -> dict[_Connection, float]:
-    """Return since when connections have been idle. Each call examines a bounded number, in rotation."""
+    """Examine the first connections and move them to the end. Return the idle ones, with the time they became idle."""
     idle = {}
     for connection in list(islice(connections, _EVICTION_SAMPLE)):
         connections.move_to_end(connection)

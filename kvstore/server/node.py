@@ -9,7 +9,8 @@ and would starve next to a busy loop. Blocking also means that a stalled disk st
 write is replaced. Messages go to the sockets at once, and the task yields to the request handlers after responding, so
 that neither messages nor responses wait for the next log write.
 
-A *quarantined* node has found its state corrupt: it still votes, but serves no clients.
+A *quarantined* node has found its state corrupt: it still votes, but serves no clients. An `AcceptorId` combines a
+node id (etcd's member ID) with the number of times that the node's disk has been replaced.
 """
 
 import asyncio
@@ -69,7 +70,7 @@ _GATHER_PASSES_MAX = 16  # event loop passes spent collecting client requests fo
 _GATHER_REQUESTS_MAX = 512
 _INBOX_MAX = 65536  # queued peer messages and events
 _BACKUPS_MAX = 8  # each holds a file descriptor and a copy of the state on disk
-_ELECTION_GRACE_TIMEOUTS = 3  # as in etcd, require-leader streams end after this many timeouts without a leader
+_ELECTION_GRACE_TIMEOUTS = 3  # election timeouts without a leader until require-leader streams end, as in etcd
 
 
 class _Listeners:
@@ -91,7 +92,7 @@ class _Listeners:
 
 
 class _WakeupTimer:
-    """Sets an event at a deadline in monotonic seconds, which can be moved cheaply."""
+    """Sets an event at a deadline on the monotonic clock. Postponing the deadline is cheap."""
 
     def __init__(self, event: asyncio.Event) -> None:
         self._event = event
@@ -199,7 +200,7 @@ class Node(ClientRequests):
         self._add_to_inbox(lambda now: self.replica.link_lost(peer, now))
 
     def learn_configuration(self, configuration: Configuration) -> None:
-        """Pass a configuration that a peer knows to be decided to the replica."""
+        """Tell the replica of a decided configuration that a peer reported, if it is newer (has a higher epoch)."""
         if configuration.epoch > self.configuration().epoch:
             self._add_to_inbox(lambda _now: self.replica.membership.learn(configuration))
 
@@ -415,7 +416,7 @@ class Node(ClientRequests):
         self._has_work.set()
 
     async def _wait_for_work(self) -> None:
-        """Wait for input or the next deadline. Return at once if input is queued: other tasks have just run."""
+        """Wait for input or the next deadline. Queued input needs no yield first, as other tasks have just run."""
         if self.store.is_slot_partly_applied and not self.replica.is_quarantined:
             await asyncio.sleep(_APPLY_PAUSE_S)
             await yield_to_requests()

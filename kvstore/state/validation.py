@@ -1,8 +1,8 @@
-"""The request checks that need no state, and key intervals.
+"""Request checks that do not depend on the stored data, and the conversion of request ranges to key intervals.
 
 The API runs the checks before proposing, so an invalid request never enters the log. They run again on apply, because
 another release may have proposed the entry. Their order follows etcd, so a request with several faults gets the same
-error as there. Every `check_` function raises a subclass of `RequestRejected`.
+error as in etcd. Every `check_` function raises a subclass of `RequestRejected`.
 """
 
 from collections.abc import Iterable
@@ -87,7 +87,7 @@ def check_put(request: PutRequest) -> None:
 
 
 def is_plain_put(request: PutRequest) -> bool:
-    """Return whether the put has a key and no options, so that it is valid and can join a `PutBatch`."""
+    """Return whether the put has a key and no options, so that it is valid and can be batched with other puts."""
     return bool(request.key) and not (request.lease or request.prev_kv or request.ignore_value or request.ignore_lease)
 
 
@@ -113,7 +113,7 @@ class ParsedTxn:
 
 def parse_txn(request: TxnRequest, limits: StateLimits) -> ParsedTxn:
     """Return the parts of a transaction that has already passed `check_txn`."""
-    return _check_shape(
+    return _check_and_parse(
         request, written=[], operations_max=TXN_NESTED_OPERATIONS_MAX, depth_max=limits.txn_depth_max, remaining=inf
     )
 
@@ -133,20 +133,21 @@ def check_txn(
         The compares and the operations of both branches.
     """
     written: list[bytes | None] = []
-    parsed = _check_shape(
+    parsed = _check_and_parse(
         request,
         written,
         operations_max or limits.txn_operations_max,
         limits.txn_depth_max,
         TXN_NESTED_OPERATIONS_MAX if limit_total else inf,
     )
+    # Writes can conflict only if there is a delete (recorded as None) or two puts have the same key.
     if len(written) > 1 and (None in written or len(set(written)) < len(written)):
         _check_writes(parsed.success)
         _check_writes(parsed.failure)
     return parsed
 
 
-def _check_shape(
+def _check_and_parse(
     request: TxnRequest, written: list[bytes | None], operations_max: int, depth_max: int, remaining: float
 ) -> ParsedTxn:
     """Check sizes and operations. At most `remaining` compares and operations are allowed, nested ones included.
@@ -196,7 +197,7 @@ def _check_shape(
                 written.append(None)
                 parsed.append(("request_delete_range", delete))
             case "request_txn":
-                nested = _check_shape(
+                nested = _check_and_parse(
                     operation.request_txn, written, operations_max - operations, depth_max - 1, remaining - total
                 )
                 total += nested.total
@@ -240,8 +241,9 @@ def _check_overlaps(puts: dict[bytes, int], deletes: list[tuple[Interval, int]])
         DuplicateKey: If one operation puts a key that another deletes.
     """
     waiting = sorted(deletes, key=lambda delete: delete[0].start, reverse=True)
-    # Of the deletes that start at or before the key: the one that reaches furthest, and the furthest of any other
-    # operation. Each is (end, position of its operation in the branch).
+    # Among the deletes that start at or before the key, `furthest` has the highest end. `runner_up` has the highest end
+    # among those from a different operation, and is needed because an operation does not conflict with itself. Each is
+    # the pair (end, position of its operation in the branch).
     furthest = runner_up = (_end_sort_key(b""), -1)
     for key in sorted(puts):
         while waiting and waiting[-1][0].start <= key:

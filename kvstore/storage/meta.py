@@ -26,8 +26,10 @@ class LogMetadata:
     """All metadata of a log.
 
     Attributes:
-        identity: The log's owner. Its incarnation is 0 until initialization finishes.
-        truncated_prefix: A summary of the records that truncation has deleted.
+        identity: The log's owner. Its `storage_id` is unique to this log. Its `incarnation` counts how often the log
+            has been opened, and is 0 until initialization finishes.
+        truncated_prefix: A summary of the records that truncation has deleted. `sequence` is the number of the last
+            one, and `chain_hash` is the running hash of all records up to it.
         cluster_info: The cluster's settings and members, or None until the node belongs to a cluster.
         peer_log_sequences: The highest record number that each peer has reported for its own log. A peer that later
             reports a lower one has lost data.
@@ -110,9 +112,9 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
         "cluster_id": cluster_info.cluster_id.hex(),
         _STORAGE_IDS: {str(node): storage_id.hex() for node, storage_id in cluster_info.storage_ids.items()},
         "peers": {str(node): address for node, address in cluster_info.peers.items()},
-        "alpha": cluster_info.reconfig_delay_slots,
+        "alpha": cluster_info.reconfig_delay_slots,  # slots until a membership change takes effect
         "lease_ms": cluster_info.read_lease_ms,
-        "version": cluster_info.version,  # the initial cluster version
+        "version": cluster_info.version,  # the feature level at which the cluster started
         "generation": cluster_info.generation,  # how many logs this node had before
         "latest": cluster_info.latest_configuration and configuration_to_json(cluster_info.latest_configuration),
     }

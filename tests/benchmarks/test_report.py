@@ -15,6 +15,7 @@ from benchmarks.suites import scaling
 def test_targets_apply_to_the_ratio_of_medians() -> None:
     samples, baseline = [20, 30, 90], [10, 10, 20]
     arguments = ("Puts", samples, baseline, "/s")
+    # The parentheses hold the lowest and highest ratio of a sample to its baseline value.
     assert compare_samples(*arguments).value == "30.0/s vs 10.0/s: 3.00× (2.00–4.50)"
     assert [compare_samples(*arguments, target_ratio_min=target).meets_target for target in (3, 3.1)] == [True, False]
     assert [compare_samples(*arguments, target_ratio_max=target).meets_target for target in (3, 2.9)] == [True, False]

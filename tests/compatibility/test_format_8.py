@@ -4,7 +4,7 @@ Never regenerate `format-8.tar.xz`; add another archive for a new format. It was
 
 1. Put `key` three times, put `deleted`, put `leased` with a lease, compact at 3, delete `deleted` (session 2, sequence
    6). `backup.db` and `node/state.db` were saved here, at revision 7.
-2. Restart. Put `tail` and swap it in a transaction, put `tail-leased` with lease 2, put `revoked` with lease 3, revoke
+2. Restart. Put `tail` and compare-and-swap it, put `tail-leased` with lease 2, put `revoked` with lease 3, revoke
    lease 3, compact at 4, SIGKILL. These commands are only in the acceptor log.
 
 A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once.
@@ -141,6 +141,7 @@ def test_migration_interrupted_anywhere_loses_nothing(old: Path) -> None:
             if check_format(connection)["format_version"] != "8":
                 verify(Store(connection))
                 break
+            # The handler lets 100 * attempt instructions run by returning 0, and then aborts by returning 1.
             connection.set_progress_handler(itertools.chain([0] * 100 * attempt, itertools.repeat(1)).__next__, 1)
             with suppress(StateUnusable):
                 Store(connection)

@@ -79,15 +79,16 @@ class Network:
         self.hosts: list[Host] = []
         self._directory = directory
         self._cleanup = cleanup
-        self._numbers = itertools.count(2)
-        self._names = directory / "hosts"
-        self._names.touch()
+        self._numbers = itertools.count(2)  # the last byte of each host's address; the bridge has 1
+        self._hosts_file = directory / "hosts"
+        self._hosts_file.touch()
         self.set_host_names({})
 
     def set_host_names(self, addresses: Mapping[str, str]) -> None:
         """Make exactly these host names resolve."""
         lines = (f"{address} {name}\n" for name, address in {"localhost": "127.0.0.1", **addresses}.items())
-        with self._names.open("r+") as file:  # one write in place: hosts read the file at any time
+        # Hosts may read the file at any time, so it is never truncated. The padding overwrites the old content.
+        with self._hosts_file.open("r+") as file:
             file.write("".join(lines).ljust(4096))
 
     def add_host(self, *, user: str, mounts: Mapping[str, Path]) -> Host:
@@ -95,7 +96,7 @@ class Network:
         number = next(self._numbers)
         root, address = self._directory / f"host{number}", f"10.0.0.{number}"
         (root / "etc").mkdir(parents=True)
-        (root / "etc/hosts").hardlink_to(self._names)
+        (root / "etc/hosts").hardlink_to(self._hosts_file)
         (root / "etc/nsswitch.conf").write_text("hosts: files\n")
         shared = {"/usr", "/bin", "/lib", "/lib64", "/dev", "/proc", str(ROOT), sys.prefix, sys.base_prefix}
         mounts = {path: Path(path) for path in shared if Path(path).exists()} | dict(mounts)

@@ -55,7 +55,7 @@ def test_auth_survives_failover_password_reset_and_restore(cluster, tmp_path):
     assert etcdctl("--user=root:hunter-new", "user", "list") == "app\nroot\n"
     assert "authentication failed" in etcdctl(ROOT, "user", "list", fails=True)
     for node_id in cluster.node_ids:
-        assert post(cluster.endpoint(node_id), "kv/range", token, key="YXBwLzE=")["count"] == "1"  # app/1
+        assert post(cluster.endpoint(node_id), "kv/range", token, key="YXBwLzE=")["count"] == "1"  # the key is app/1
     cluster.stop()
 
     assert "argon2" not in kv_admin("dump-log", tmp_path / "cluster" / "1")  # password hashes are redacted
@@ -63,7 +63,7 @@ def test_auth_survives_failover_password_reset_and_restore(cluster, tmp_path):
     for path in tmp_path.rglob("*"):
         content = path.read_bytes() if path.is_file() else b""
         assert b"hunter" not in content, path
-        assert token[:32].encode() not in content, path
+        assert token[:32].encode() not in content, path  # the token's secret part
 
     kv_admin("restore", tmp_path / "backup", "--data-dir", tmp_path / "restored" / "1")
     with run_cluster(tmp_path / "restored", nodes=1) as restored:

@@ -92,7 +92,7 @@ def test_failure_tolerance_on_a_follower(page):
         expect(health).to_contain_text(re.compile(f"cannot tolerate another failure.*Missing: node{other}"))
         cluster.kill(other)
         client.put("survivor", "2")
-        expect(rows.nth(other - 1)).to_contain_text(re.compile(r"not responding[1-9]\d* entr"))
+        expect(rows.nth(other - 1)).to_contain_text(re.compile(r"not responding[1-9]\d* entr"))  # lag in entries
 
         cluster.kill(leader)
         page.reload()
@@ -186,7 +186,7 @@ def test_leases_and_lock_holders(page, client):
     post(page, client, "lock/lock", name=b64encode(b"jobs").decode(), lease=str(LARGEST_ID))
     client.put("jobs/1", "", lease=1)  # a waiter: its key sorts before the holder's, but is newer
     for number in range(100):
-        client.put(f"{number:03000}", "", lease=2)
+        client.put(f"{number:03000}", "", lease=2)  # 3000-byte keys make this lease too large to list
     visit(page, client, "leases")
     # Columns: name, holder's lease, value, fencing token (the key's create revision), number of waiters.
     expect(page.locator("#locks td")).to_have_text(["jobs", f"{LARGEST_ID:x}", "", "2", "1"])

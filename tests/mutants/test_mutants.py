@@ -1,4 +1,7 @@
-"""Every mutant (deliberate bug) is caught by a simulation seed or by the test that it names."""
+"""Every mutant (deliberate bug) is caught by a simulation seed or by the test that it names.
+
+A mutant consists of `Edit(function, old, new)` patches to source text. It is *stale* if it no longer fits the code.
+"""
 
 import subprocess
 import sys
@@ -25,7 +28,7 @@ def test_every_mutant_applies() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", [mutant for mutant in MUTANTS if not mutant.test], ids=_id)
 def test_a_seed_catches_the_mutant(mutant: Mutant) -> None:
-    """A saved seed that no longer works only makes this slower; `python -m tests.mutants` refreshes it."""
+    """The seed that `python -m tests.mutants` saved is tried first. If it misses the bug, other seeds are searched."""
     assert find_seed(mutant, load_seeds().get(mutant.description), range(1, SEEDS_MAX + 1)), (
         f"survives: {mutant.description}"
     )

@@ -1,7 +1,9 @@
 """Unit tests of `PhaseOne` (promises, value selection) and `LeaderState` (votes, quorum contact, read index).
 
 A value is *chosen* once a quorum has accepted it, even if no node knows that yet. A new leader must propose again in
-the slots [reported_decided_end, recovered_end).
+the slots [reported_decided_end, recovered_end): from the first slot that no promise reports as decided, through the
+last slot with a reported vote. A node's `decided_end` is its first undecided slot, and `first_slot` is the oldest slot
+in its log. A long promise is split into several messages, called *pages*.
 """
 
 import pytest

@@ -1,7 +1,8 @@
 """A node never serves unverified or corrupt data, and never loses a background task unnoticed.
 
 A node that finds its state corrupt *quarantines* itself: it serves no clients or snapshots, and restarts to rebuild the
-state. The *scrub* is its periodic background check for corruption.
+state. The *scrub* is its periodic background check for corruption. After a crash, a node *verifies* its state, that is,
+checks it for corruption, before it serves clients. `server.failure` resolves to the error that stops the node.
 """
 
 import asyncio
@@ -85,7 +86,7 @@ async def unstarted_server(config: ServerConfig) -> AsyncIterator[tuple[Server, 
 
 @pytest.fixture(scope="module")
 def template(tmp_path_factory: pytest.TempPathFactory) -> ServerConfig:
-    """Return a cleanly stopped single node that holds one key with a lease."""
+    """Return the configuration of a cleanly stopped single node that holds one key with a lease."""
     port = free_base_port(nodes=1)
     config = node_config(tmp_path_factory.mktemp("template") / "data", port)
 

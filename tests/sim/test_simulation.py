@@ -2,7 +2,8 @@
 
 A *plan* is a run's list of faults. After them, either all nodes or only a majority are *healed*: running and connected
 again. A *read lease* lets the leader read without asking a quorum. It is the only feature whose safety depends on
-clocks, so its checks count under the invariant "Clock independence".
+clocks, so its checks count under the invariant "Clock independence". `SimulationConfig.draw` picks random settings,
+with one of the cluster sizes in `nodes`. Its `world` part configures the simulated cluster.
 """
 
 import statistics
@@ -32,7 +33,7 @@ def reports() -> list[Report]:
 @pytest.mark.slow
 def test_every_invariant_is_checked(reports: list[Report]) -> None:
     for invariant in reports[0].checks:
-        if invariant != "Assertions":  # These are not counted.
+        if invariant != "Assertions":  # Reports do not count how many assert statements ran.
             assert sum(report.checks[invariant] for report in reports) > 0, invariant
 
 
@@ -46,10 +47,10 @@ def test_median_run_has_enough_activity(reports: list[Report]) -> None:
 
 @pytest.mark.slow
 def test_some_runs_use_read_leases(reports: list[Report]) -> None:
-    by_lease = [report for report in reports if report.read_lease_ms]
-    assert _SEEDS * 0.1 <= len(by_lease) <= _SEEDS * 0.5
-    assert all(report.lease_reads > 0 for report in by_lease)
-    assert statistics.median(report.lease_reads for report in by_lease) >= 20
+    runs_with_leases = [report for report in reports if report.read_lease_ms]
+    assert _SEEDS * 0.1 <= len(runs_with_leases) <= _SEEDS * 0.5
+    assert all(report.lease_reads > 0 for report in runs_with_leases)
+    assert statistics.median(report.lease_reads for report in runs_with_leases) >= 20
     assert sum(report.lease_reads for report in reports if not report.read_lease_ms) == 0
 
 

@@ -47,7 +47,7 @@ rarely_empty_keys = st.one_of(*[keys] * 20, st.just(b""))
 range_ends = st.one_of(st.just(b""), st.just(b"\0"), keys)
 values = st.sampled_from((b"", b"x", b"y", b"\xff\0"))
 read_revisions = st.one_of(st.just(0), st.integers(-1, 12))
-filters = st.one_of(st.just(0), st.just(0), st.integers(0, 12))
+revision_filters = st.one_of(st.just(0), st.just(0), st.integers(0, 12))
 flags = st.booleans()
 rarely = st.sampled_from((False, False, False, True))
 
@@ -74,10 +74,10 @@ ranges = st.builds(
     serializable=flags,
     keys_only=flags,
     count_only=rarely,
-    min_mod_revision=filters,
-    max_mod_revision=filters,
-    min_create_revision=filters,
-    max_create_revision=filters,
+    min_mod_revision=revision_filters,
+    max_mod_revision=revision_filters,
+    min_create_revision=revision_filters,
+    max_create_revision=revision_filters,
 )
 
 
@@ -112,8 +112,8 @@ def txns_of(operations: st.SearchStrategy[RequestOp]) -> st.SearchStrategy[TxnRe
     )
 
 
-simple = st.one_of(puts.map(op), deletes.map(op), ranges.map(op))
-operations = st.recursive(simple, lambda inner: st.one_of(simple, txns_of(inner).map(op)), max_leaves=6)
+non_txn_ops = st.one_of(puts.map(op), deletes.map(op), ranges.map(op))
+operations = st.recursive(non_txn_ops, lambda inner: st.one_of(non_txn_ops, txns_of(inner).map(op)), max_leaves=6)
 txns = txns_of(operations)
 reads = st.one_of(ranges, txns_of(ranges.map(op)))
 leases = st.one_of(
@@ -233,4 +233,4 @@ def check_surviving_rows(store, model):
     query = "SELECT CAST(key AS BLOB), CAST(value AS BLOB), mod_revision FROM current_keys"
     live = model.read(RangeRequest(key=b"\0", range_end=b"\0")).kvs
     assert store._connection.execute(query).fetchall() == [(kv.key, kv.value, kv.mod_revision) for kv in live]
-    verify(store, 1000)
+    verify(store, rows_max=1000)

@@ -62,7 +62,7 @@ def test_retry_gets_cached_response_without_reapplying(store, command, retry):
 
 
 def test_mutating_a_result_does_not_affect_the_cache(store):
-    """The API fills response headers with node-specific values."""
+    """This matters because the API writes node-specific values into the header of each result."""
     session = open_session(store)
     store.begin_applying()
     request = batch(entry(txn(success=[put(b"a")]), session=session, sequence=1))

@@ -1,7 +1,8 @@
 """The high-water file: immediate writes, background syncs and block rotation.
 
 The file holds a *mark*: the identity of a node's Paxos log and the number (`sequence`) of its last record, by which a
-restart detects lost records. Of its three blocks, one is durable, one may be syncing, and one takes new marks.
+restart detects lost records. Of its three blocks, one is durable, one may be syncing, and the *active* one takes
+new marks.
 """
 
 import os

@@ -1,7 +1,10 @@
 """`PeerLink`, the outbound connection to a peer: ordering, reconnection, handshake refresh, closing and overload.
 
 A link repeats its handshake to report the sequence number of the node's last log record, by which the peer detects a
-log that was rolled back. On the wire, a `numbered_message` is a CatchUp whose slot is the number.
+log that was rolled back. On the wire, a `numbered_message` is a CatchUp whose `page_start` is the number.
+
+A node has one link to each peer per *channel*: the consensus channel carries votes and heartbeats, and the bulk channel
+carries catch-up data and forwarded writes. A `dialer` holds the link under test and records its callbacks.
 """
 
 import asyncio

@@ -4,7 +4,8 @@ Like etcd's simple tokens, they expire only when unused. When a token is used wi
 replicates a later expiry time. A token has the form `<secret>.<log position when it was issued>`, so a node that does
 not know the token can tell whether its own state is merely behind.
 
-A *credential* is the number that identifies a user in the log; see `kvstore.state.auth`.
+A *credential* is the number that stands for a user and their current password in log entries. A password change gives
+the user a new number, which invalidates their tokens.
 """
 
 import asyncio

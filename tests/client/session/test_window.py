@@ -3,6 +3,9 @@
 The client's `SessionEngine` sends calls in batches on one stream. It tags each write with a session id and a sequence
 number, by which servers recognize a retry. `driver` plays the server and the clock.
 A write is in doubt if an unanswered attempt may have been applied.
+
+The *window* is the limit on unanswered requests and their bytes, which the server sets when the stream opens. Before
+it switches servers, the engine *drains* the stream: it stops sending and waits for the outstanding responses.
 """
 
 import pytest

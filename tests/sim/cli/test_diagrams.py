@@ -1,6 +1,7 @@
 """The text, Mermaid, SVG and HTML renderings of a `kv-sim` run are complete and legible.
 
 A `Recording` holds the run as arrows (messages) and marks (state changes). An idle heartbeat is one without effect.
+In `run_write_rounds`, each round is one client write.
 """
 
 import re
@@ -86,7 +87,7 @@ def test_trace_prints_or_counts_every_message() -> None:
 def test_trace_attributes_effects_to_messages() -> None:
     """Two followers each promise once and accept two slots.
 
-    The first slot opens the session by which the leader's retries are deduplicated, and the second holds the write. The
+    The first slot sets up the deduplication of retried writes, and the second holds the write itself. The
     trace marks the acceptance that completes a quorum as "chosen".
     """
     trace = "\n".join(run_write_rounds(rounds=1, seed=1).result.trace)

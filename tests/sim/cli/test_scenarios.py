@@ -45,6 +45,7 @@ def test_reconfiguration_replaces_the_leader_step_by_step(seed: int) -> None:
 
 @each_seed
 def test_duel_decides_both_values(seed: int) -> None:
+    """In this scenario, two nodes compete for leadership, each with a write of its own."""
     result = run_to_convergence("duel", seed)
     assert any("Accept " in line and "rejects" in line for line in result.trace)
     assert set(list_commands(result)) == {"put x=2", "put x=3"}

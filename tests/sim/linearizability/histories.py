@@ -77,7 +77,7 @@ class _Attempt:
     client: str
     invoked_at: float
     returned_at: float | None
-    effect_at: float | None
+    effect_at: float | None  # when the store executes the action, or None if it never does
     action: object
     session: int = 0
     sequence: int = 0
@@ -101,7 +101,7 @@ def make_history(
     probabilities of those outcomes for a write.
     """
     attempts: list[_Attempt] = []
-    free_at = [rng.random() for _ in range(clients)]
+    free_at = [rng.random() for _ in range(clients)]  # when each client can begin its next call
     revision_estimate = 1
     for number in range(operations):
         client = min(range(clients), key=free_at.__getitem__)

@@ -15,7 +15,7 @@ async function post(path, requests, signal) {
   const token = sessionStorage.getItem("token");
   const response = await fetch(`../v3/${path}`, {
     method: "POST",
-    // Without a leader, the calls that need one fail with "no leader" instead of timing out.
+    // Lease and auth calls need a leader. The "hasleader" header makes them fail rather than time out if there is none.
     headers: {
       ...(token && { Authorization: token }),
       ...(/^(lease|auth)\//.test(path) && { "Grpc-Metadata-hasleader": "true" }),
@@ -60,7 +60,7 @@ export async function* watch(ranges, bytesPerSecondMax, signal) {
         yield (result.events ?? []).map(event => ({ ...decodePair(event.kv), isDelete: event.type === "DELETE" }));
       }
       bytes += chunk.value.length;
-      // Let a large response finish, within reason, so that a busy prefix still shows some changes.
+      // Let a response of up to 4 MiB finish, so that a busy prefix still shows some changes.
       if (bytes > bytesPerSecondMax && (lines.length || partialLine.length > 4 << 20)) throw new TooLarge();
     }
     throw new Error("the node closed the stream");
@@ -87,7 +87,7 @@ export function prefixEnd(prefix) {
   return stem ? stem.slice(0, -1) + String.fromCharCode(stem.charCodeAt(stem.length - 1) + 1) : END;
 }
 
-/** Return the parts of `ranges` within [from, to). The server refuses a range that is only partly permitted. */
+/** Return the parts of `ranges` within [from, to). The server refuses a range if the user may read only part. */
 export function intersect(ranges, from, to) {
   return ranges
     .map(([start, end]) => [start > from ? start : from, end < to ? end : to])

@@ -24,7 +24,8 @@ class _LeaseClient:
 
     def __init__(self, channel: Any, count: int) -> None:
         self._channel = channel
-        self._ttl_s = 10 + count // 1500  # Long enough to grant all leases before the first expires.
+        # At 1500 grants per second or more, all leases are granted before the first expires.
+        self._ttl_s = 10 + count // 1500
         self._lease_ids = range(1, count + 1)
         self._ids_with_keys = self._lease_ids[:: max(1, count // _LEASES_WITH_KEYS)]
         self._renewed_at: dict[int, float] = {}

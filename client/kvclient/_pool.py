@@ -40,7 +40,7 @@ class Channel:
         self._is_closed = False
 
     async def connect(self, timeout_s: float) -> Connection | Failure:
-        """Return a usable connection. After `timeout_s` dialing continues, so that a retry can use a slow server."""
+        """Return a usable connection. Dialing continues after a timeout, so a later call may find it finished."""
         deadline = time.monotonic() + timeout_s
         while (connection := self._usable()) is None:
             if self._is_closed:
@@ -70,7 +70,11 @@ class Channel:
         return None
 
     async def _dial(self) -> Failure | None:
-        """Try each address without abandoning slow ones. Return None if one connects or none has failed yet."""
+        """Start connecting to each address in turn, while the earlier attempts continue.
+
+        Returns:
+            None if an attempt has succeeded or none has failed yet. Otherwise a failure, preferably one of TLS.
+        """
         self.connections = [connection for connection in self.connections if not connection.task.done()]
         if len(self.connections) >= CONNECTIONS_MAX:
             return self._failure(f"all {CONNECTIONS_MAX} connections are at their limit of concurrent calls")
@@ -170,6 +174,7 @@ class ConnectionPool:
         if self._context.credentials.user and is_stale_token(failure):
             if dict(stream.metadata).get("token", "") == self._token:
                 self._token = None
+            # The server did not act on the request, so a retry is as safe as if it had never been sent.
             return replace(failure, code=Code.UNAVAILABLE, was_sent=False)
         if failure.code is Code.UNAVAILABLE and is_host_name(failure.endpoint):
             for connection in self.channels[failure.endpoint].connections:

@@ -1,7 +1,7 @@
 """Request counts and latencies under etcd's `grpc_server_*` names, and the slow-request log.
 
 A request counts under its etcd method whether it arrives over gRPC, as JSON or inside kvclient's request stream.
-Requests that arrive together share one `Measurement`, so the cost is per batch.
+Requests that arrive together share one `Measurement`, so the overhead of measuring is paid once per batch.
 """
 
 import logging
@@ -27,6 +27,7 @@ _CODE_LABELS: Final[dict[int, str]] = {
     Code.CANCELLED: "Canceled",
 }
 _SERVER_STREAMS: Final = ("KV/RangeStream", "Maintenance/Snapshot", "Election/Observe", "Health/Watch")
+# These methods can wait indefinitely on a healthy node, so their latency is not recorded.
 _WAITS_FOR_OTHER_CLIENTS: Final = ("Lock", "Campaign")
 _PATH_BY_REQUEST_KIND: Final[dict[str | None, str]] = {
     "range": "/etcdserverpb.KV/Range",
@@ -79,7 +80,7 @@ class Measurement:
             duration_s = self._timers.clock() - self._started_at
             stats.latency.observe(duration_s, count)
             if duration_s > self._slow_s and count:
-                self._slow_s = inf  # one line per batch
+                self._slow_s = inf  # so that the batch is logged only once
                 self._log_slow(duration_s, count + self.pending, code)
 
     def abort(self, error: BaseException) -> None:

@@ -1,1 +1,5 @@
-"""The running node. `process` runs a `server`, which assembles the components, and `node` drives the replica."""
+"""The running node.
+
+The module `process` handles signals and fatal errors. `server` starts and stops storage, peer connections and the
+client API. `node` is the loop that performs the I/O for Paxos and the state machine.
+"""

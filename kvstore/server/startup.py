@@ -50,7 +50,7 @@ logger = logging.getLogger(__name__)
 
 _MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"
 _QUERY_TIMEOUT_S: Final = 2.0
-# The leader needs one election timeout to see that the node to replace is down.
+# A request to join in place of an existing member is slow: the leader needs an election timeout to see that it is down.
 _ELECTION_TIMEOUTS_PER_JOIN_CALL: Final = 5
 _JOIN_RETRY_S: Final = 0.2
 _FETCH_RETRY_S: Final = 1.0
@@ -86,7 +86,7 @@ class Startup:
 
     Args:
         config: The node's settings.
-        log: The node's acceptor log, which stores the outcome.
+        log: The node's acceptor log, which also stores the cluster that the node has formed or joined.
         store: The node's state machine.
         frontend: Tells clients and probes what the node is waiting for.
         tls: The node's credentials.
@@ -102,7 +102,7 @@ class Startup:
         self._log = log
         self._store = store
         self._frontend = frontend
-        # The reasons logged since `_reported_at`. Several alternate, because members are tried in turn.
+        # The reasons logged since `_reported_at`. There can be several, because each member may give its own.
         self._reported: set[str] = set()
         self._reported_at = -math.inf
 
@@ -118,7 +118,7 @@ class Startup:
                 raise kind(str(error)) from error
 
     async def bootstrap(self, bootstrap: ClusterBootstrap, rng: Random) -> ClusterInfo:
-        """Form a new cluster with the initial peers. The caller must answer their `Hello` RPCs meanwhile."""
+        """Form a new cluster with the initial peers. The caller must meanwhile answer their identity queries."""
         outcome = await bootstrap_cluster(bootstrap, self._connector, rng=rng, report=self._report)
         if isinstance(outcome, BootstrapFailure):
             if outcome.cluster_exists and self._config.auto_join:
@@ -173,9 +173,10 @@ class Startup:
             raise failure
 
     async def _check_cluster(self, cluster: ClusterInfo) -> None:
-        """Check a restarting member. The nodes that its flags name need not answer: they may be long gone."""
+        """Check that a restarting node is still a member, and that its flags do not point to another cluster."""
         if (reason := exit_reason(cluster.configuration, self._log.acceptor_id)) is not None:
             raise ClusterMismatch(reason)
+        # The nodes listed in the flags need not answer, because they may have been removed long ago.
         responses = await _list_members(self._client_connector, self._config.join)
         found = [f"{response.header.cluster_id:016x}" for response in responses]
         known = {*cluster.peers.values(), *cluster.configuration.addresses.values()}
@@ -238,7 +239,8 @@ class Startup:
             await asyncio.sleep(_JOIN_RETRY_S)
         if len(clusters := {f"{response.header.cluster_id:016x}" for response in responses}) > 1:
             raise ClusterMismatch(f"--join lists endpoints of different clusters: {', '.join(sorted(clusters))}")
-        # Members that have just answered come first. Others without a name have never started, or are still joining.
+        # Members that have just answered come first. Of the rest, those without a name are left out, because they have
+        # never started or are still joining.
         answered = [m for response in responses for m in response.members if response.header.member_id == m.ID]
         named = [m for response in responses for m in response.members if m.name]
         urls = [url for member in answered + named for url in member.peerURLs]

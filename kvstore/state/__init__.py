@@ -1,8 +1,8 @@
 """The replicated state machine: etcd's data model, stored in SQLite.
 
 `Store` applies decided slots and serves reads, and `open_state` opens its database. A write passes from `store` to
-`apply`, which deduplicates it (`sessions`), authorizes it (`auth`) and checks its cost (`cost_budget`). `txn` then
-executes it on the versioned keys in `mvcc`.
+`apply`, which deduplicates it (`sessions`), authorizes it (`auth`) and limits how much it may read and return
+(`cost_budget`). `txn` then executes it on the versioned keys in `mvcc`.
 """
 
 from kvstore.state.database.connection import open_state

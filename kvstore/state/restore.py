@@ -1,14 +1,14 @@
 """Conversion of a backup into the initial state of a new cluster.
 
 Keys, leases, users and roles are kept; members, the sessions that deduplicate retries, auth tokens and alarms are
-dropped. Slot numbers continue from the old cluster, so all nodes must restore the same backup. They
-compare its description, the *origin*, during *cluster bootstrap*, when they first connect to form the cluster.
+dropped. Slot numbers continue from the old cluster, so all nodes must restore the same backup. To check this, they
+compare a description of the backup (`origin`) during cluster bootstrap, when they first connect to form the cluster.
 
 Clients may have seen revisions that the backup lacks, so by default the new cluster *bumps* its revision (skips ahead)
 and marks its history compacted. A fixed increment would repeat revisions when one backup is restored twice. Instead,
 the first revision is the time of cluster bootstrap in microseconds since 1970: no cluster makes a million revisions per
-second, so all earlier clusters are behind it. Nodes are restored separately and only agree on that time when they first
-connect, so the default bump happens at the first start, in `finish_restore`.
+second, so all earlier clusters have lower revisions. Nodes are restored separately and only agree on that time when
+they first connect, so the default bump happens at the first start, in `finish_restore`.
 """
 
 import sqlite3
@@ -22,8 +22,9 @@ from kvstore.state.store import Store
 
 _RESTORED_FROM = "restored_from"
 _BUMP_PENDING = "revision_bump_pending"
+"""The `meta` row that requests the bump. It holds `applied_end`, the first unapplied slot, as of the restore."""
 _FALLBACK_BUMP = 1_000_000_000
-"""Used if the clock is behind the backup's revision. This is the increment that etcd's recovery guide suggests."""
+"""Added if the time in microseconds does not exceed the backup's revision. The value is from etcd's documentation."""
 _CLUSTER_TABLES = ("members", "configurations", "sessions", RESPONSES.name, "alarms")
 
 
@@ -37,7 +38,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_at_
     """
     connection.execute("BEGIN IMMEDIATE")
     for table in _CLUSTER_TABLES:
-        connection.execute(f"DELETE FROM {table}")  # noqa: S608  constants
+        connection.execute(f"DELETE FROM {table}")  # noqa: S608  the table names are constants
     for pattern in (f"{SESSION_TOKEN_ROW_PREFIX}*", AUTH_TOKEN_ROWS_GLOB, MEMBER_SET_ROW, _BUMP_PENDING):
         connection.execute("DELETE FROM meta WHERE name GLOB ?", (pattern,))
     progress = read_progress(connection)

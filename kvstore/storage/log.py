@@ -1,4 +1,4 @@
-"""The acceptor log, except for the storage that `SqliteAcceptorLog` and `MemoryAcceptorLog` each provide.
+"""The base class of the acceptor log. Its subclasses `SqliteAcceptorLog` and `MemoryAcceptorLog` store the records.
 
 The log stores promises, votes and learned values in append order. Each record has a *sequence* number, which is
 distinct from its slot: a slot can have several records, and a promise has no slot. A *learned* value is one that a peer
@@ -45,12 +45,15 @@ class AcceptorLog(ABC):
 
     @property
     def acceptor_id(self) -> AcceptorId:
-        """The id under which this log votes. It is final once `cluster_info` is stored."""
+        """The id under which the node votes. It is final once `cluster_info` is stored.
+
+        It combines the node id with a generation, which counts the replacements of the node's disk.
+        """
         return make_acceptor_id(self.identity.node_id, self.cluster_info.generation if self.cluster_info else 0)
 
     @property
     def replaced_log(self) -> ReplacedLog | None:
-        """The corrupt log that this one replaces, until `cluster_info` is stored."""
+        """The corrupt log that this one replaces, if any. Always None once `cluster_info` is stored."""
         return None if self.cluster_info else self._meta.replaced_log
 
     @property
@@ -86,7 +89,7 @@ class AcceptorLog(ABC):
         """
 
     def store_cluster_info(self, cluster_info: ClusterInfo) -> None:
-        """Durably store the result of cluster bootstrap, or raise `WrongCluster` on a conflict. Idempotent."""
+        """Durably store the cluster that was formed or joined, or raise `WrongCluster` on a conflict. Idempotent."""
         assert cluster_info.reconfig_delay_slots > 0, "reconfig_delay_slots must be positive"
         assert cluster_info.cluster_id, "the cluster id is empty"
         stored = self.cluster_info
@@ -137,6 +140,7 @@ class AcceptorLog(ABC):
 
 
 def _check_storage_id(cluster_info: ClusterInfo, identity: Identity) -> None:
+    """Raise `WrongCluster` unless the cluster has recorded the random id of this data directory for this node."""
     acceptor_id = make_acceptor_id(identity.node_id, cluster_info.generation)
     storage_id = cluster_info.configuration.storage_ids.get(acceptor_id)
     if storage_id != identity.storage_id:

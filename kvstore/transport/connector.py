@@ -1,6 +1,6 @@
 """Outgoing connections to other nodes. All are opened here, so all get the same certificate checks.
 
-grpcio makes the calls `Hello` (ask for a node's identity), `Join` (ask to become a member) and `Snapshot`.
+The RPCs `Hello` (ask for a node's identity), `Join` (ask to become a member) and `Snapshot` are made with grpcio.
 grpcio's TLS cannot check a revocation list or a node id, so it connects to a private Unix socket whose bytes are
 relayed over a connection that has already been verified.
 """
@@ -173,7 +173,7 @@ async def _dial(host: str, port: int, protocol: asyncio.Protocol) -> asyncio.Tra
 
 
 class _Relay(asyncio.Protocol):
-    """One of two connections that pass their bytes to each other, with backpressure. Either may be made first."""
+    """One of two connections that pass their bytes to each other, with backpressure. Either may connect first."""
 
     def __init__(self, other: "_Relay | None" = None) -> None:
         self.other: _Relay = other or _Relay(self)
@@ -240,13 +240,17 @@ def _private_socket() -> Iterator[tuple[socket.socket, str]]:
 
 
 async def _accept_own_process(listening: socket.socket, protocol: asyncio.Protocol) -> None:
-    """Accept one connection. Any process can reach an abstract socket, but no other may speak as this node."""
+    """Accept one connection from this process.
+
+    On Linux, any process can connect to an abstract socket, and could thereby make calls with this node's certificate.
+    """
     with listening:  # closed afterwards, so that a reconnecting grpcio fails at once
         while True:
             await wait_readable(listening)
             sock, _ = listening.accept()
             if sys.platform != "linux":
                 break
+            # The option's value is a 12-byte `struct ucred`: pid, uid and gid.
             pid, _, _ = struct.unpack("iII", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
             if pid == os.getpid():
                 break

@@ -1,4 +1,8 @@
-"""Log truncation on real nodes, and catching up from a snapshot when the missing slots have been truncated."""
+"""Log truncation on real nodes, and catching up from a snapshot when the missing slots have been truncated.
+
+Peers queue messages for a node that is down. The tests restart those peers, so that the node cannot catch up from the
+queued messages instead of a snapshot.
+"""
 
 import re
 from pathlib import Path
@@ -96,7 +100,8 @@ def test_repeated_snapshot_installs_under_load(cluster: LocalCluster) -> None:
             lagging = rng.choice(cluster.node_ids)
             installs = count_installed_snapshots(cluster, lagging)
             cluster.kill(lagging)
-            load.wait_for_progress(requests=600)  # at most three writes per slot, so this exceeds the log retention
+            # The three writers put at most three writes in a slot, so this fills more than the 100 slots a log retains.
+            load.wait_for_progress(requests=600)
             restart_to_drop_send_queues(cluster)
             load.wait_for_progress(requests=600)
             cluster.restart(lagging)

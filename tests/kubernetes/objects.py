@@ -13,7 +13,7 @@ PAGE_SIZE: Final = 500  # as in kubectl
 
 
 class ConfigMaps:
-    """The ConfigMaps of a namespace, which the constructor creates."""
+    """The ConfigMaps of one namespace. The constructor creates the namespace."""
 
     def __init__(self, plane: ControlPlane, namespace: str) -> None:
         plane.request("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})

@@ -4,7 +4,8 @@ Each `Edit(function, old, new)` patches source text. The named test, or else a r
 
 The *durability barrier* holds back messages until the log writes that they report are synced. A *vote* is an acceptance
 in phase 2; a *learned* value was copied from a peer that knew it to be decided. *Sessions* hold the responses that are
-cached for retried writes. *Commit* refers to SQLite, not consensus.
+cached for retried writes. *Commit* refers to SQLite, not consensus, and the *rows* that it stores are the
+versions of the keys.
 """
 
 from typing import Final

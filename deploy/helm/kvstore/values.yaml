@@ -12,13 +12,14 @@ image:
 # Further flags of kv-server, such as [--election-timeout-ms=2000].
 extraArgs: []
 
-# Each node's volume. Leave room for three times the data, since snapshots are copies. Fixed after installation.
+# Each node's volume. Leave room for three times the data, since each snapshot is a full copy of the database.
+# These settings cannot be changed after installation.
 storage:
   size: 32Gi
   className: "" # by default the cluster's default class
 
 tls:
-  enabled: true # fixed after installation
+  enabled: true # cannot be changed after installation
   requireClientCertificate: true # if false, enable authentication, or anyone can connect
   users: [] # each gets a client certificate in the Secret RELEASE-client-USER, as root always does
   extraHosts: [] # further DNS names at which clients reach the nodes
@@ -31,7 +32,7 @@ backup:
   enabled: true
   schedule: "17 */6 * * *"
   keep: 8
-  size: 80Gi # must hold keep + 1 backups
+  size: 80Gi # must have room for one more backup than `keep`
   className: ""
   existingClaim: "" # use this PersistentVolumeClaim instead of creating one
   shell: false # run the pod RELEASE-backup-shell, for `kubectl cp` to and from /backups

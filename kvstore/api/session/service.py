@@ -1,6 +1,6 @@
 """Opens and resumes sessions, in which the state machine deduplicates the retried writes of one kvclient.
 
-Session ids are sequential and repeat after a restore, so resuming a session also takes the cluster id and a random
+Session ids are sequential and repeat after a restore, so resuming a session also needs the cluster id and a random
 token. Only the token's hash is replicated: logs and backups do not reveal it. The sessions that a node opens for the
 writes of plain etcd clients have no token and cannot be resumed. A token ends in the id of the user who opened the
 session, and no other user can resume it.
@@ -88,7 +88,8 @@ class SessionService(Service):
         if self._owns_session(request, context):
             return
         # A rejection makes the client abandon the session, so it must not come from a node that has yet to apply the
-        # opening, or from a leftover node of a replaced cluster.
+        # command that opened the session, or that still belongs to the old cluster after a restore. Waiting for a read
+        # index ensures that this node is up to date and that its cluster has a quorum.
         with self.leader_monitor.fail_if_leaderless():
             await self.wait_for_read_index(Context())
         if request.cluster_id:
@@ -117,7 +118,7 @@ class SessionService(Service):
     async def _open_session(self, token: bytes, context: Context) -> int:
         """Open a session with a short timeout, so that the client of a leaderless node can soon try another."""
         if self.leader_monitor.is_leaderless:
-            raise NoLeader  # otherwise abandoned openings would pile up until there is a leader
+            raise NoLeader  # otherwise timed-out requests to open a session would pile up until there is a leader
         opening = self._backend.open_session(_hash_token(token))
         try:
             return await self._with_deadline(opening, Context(timeout_s=min(context.timeout_s, _OPEN_TIMEOUT_S)))

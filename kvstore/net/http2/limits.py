@@ -19,7 +19,7 @@ class BufferQuota:
     """Accounts for buffered headers and for incomplete or unconsumed messages. Small unary calls are not counted.
 
     Args:
-        parent: The server-wide quota, if this one belongs to a connection.
+        parent: The quota shared by all connections of the port, if this one belongs to a connection.
     """
 
     __slots__ = ("_parent", "bytes")

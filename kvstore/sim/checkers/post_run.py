@@ -23,7 +23,7 @@ from kvstore.sim.workloads.watchers import Watcher, WatchEvent
 
 
 class PostRunChecker:
-    """Checks client observations against the slots that some node applied before its construction."""
+    """Checks client observations against the slots that some node had applied when this checker was created."""
 
     def __init__(self, tracker: InvariantTracker, consensus: ConsensusChecker, state_checker: StateChecker) -> None:
         self._tracker = tracker
@@ -67,7 +67,7 @@ class PostRunChecker:
             watcher.check(events)
 
     def check_lock(self, lock: LockChecker) -> None:
-        """Check that the lock was always granted to its oldest waiter."""
+        """Check that the distributed lock for which the clients compete was always granted to its oldest waiter."""
         for model, _ in self._replay():
             lock.check(model)
         if not self._state_checker.leases.active:

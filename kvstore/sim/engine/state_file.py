@@ -15,6 +15,7 @@ from kvstore.state.limits import StateLimits
 from kvstore.state.store import Store
 
 _CHECKPOINTS_KEPT = 2
+_LAST_COMMIT_SURVIVES_CHANCE = 0.3  # in a power loss
 
 
 class StateFile:
@@ -59,7 +60,7 @@ class StateFile:
 
     def lose_power(self) -> None:
         """Reopen the database at the last commit or at a recent checkpoint."""
-        if self._rng.random() < 0.3:
+        if self._rng.random() < _LAST_COMMIT_SURVIVES_CHANCE:
             self.crash()
         else:
             # Until there are enough checkpoints, the empty database (None) counts as one.
@@ -73,7 +74,9 @@ class StateFile:
         self._reopen(content)
 
     def rows_ahead_of_progress(self) -> list[str]:
-        """Describe the rows that are newer than the `progress` row, although both must be committed together."""
+        """Describe the rows that are newer than the `progress` table says any row can be."""
+        # That table records the next slot to apply, the next row id in `revisions` (`rows_end`) and the number of
+        # sessions opened. It must be committed together with the rows, so anything reported here is a bug.
         applied_end, rows_end, sessions_opened = self.connection.execute(
             "SELECT applied_end, rows_end, sessions_opened FROM progress"
         ).fetchone()

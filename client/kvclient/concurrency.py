@@ -51,7 +51,7 @@ __all__ = [
 _TXN_METHOD = "/etcdserverpb.KV/Txn"
 # If the server does not answer an `acquire` whose timeout is shorter than this, it returns False instead of raising.
 _MIN_WAIT_TO_REPORT_OUTAGE_S = 0.5
-# A waiter gives up this much before its deadline, so that it can delete its key before its process may exit.
+# A waiter gives up this much before its deadline, to have time to delete its key: the caller may exit right afterwards.
 _LEAVE_QUEUE_RESERVE_S = 0.1
 
 
@@ -335,8 +335,8 @@ class Lock(LeaseHolder):
             server less than half a second and it did not answer in that time.
 
         Raises:
-            ValueError: If `timeout` is otherwise negative, or is combined with `blocking=False`.
-            NotAcquired: If the `wait` of `Client.lock` ended the wait.
+            ValueError: If `timeout` is negative but not -1, or is combined with `blocking=False`.
+            NotAcquired: If no `timeout` was given and the `wait` limit passed to `Client.lock` expired.
             LeaseLost: If the lock's lease was lost while waiting.
             KvError: If a request fails, for example because the cluster is unreachable.
         """

@@ -7,9 +7,9 @@ when its set of ids is complete and every peer has replied with the same set.
 
 Two nodes cannot finish with different sets. Suppose A finishes with S and B with T. A counts only replies to queries
 sent after its set last became S (`ids_version` counts the changes), so B held S at a time t after A's last change.
-Likewise, A held T at a time u after B's last change. But t precedes B's last change, and thus u; and u precedes A's
-last change, and thus t: a contradiction. A node announces the cluster id only after persisting it, so a crash before
-that is harmless.
+Likewise, A held T at a time u after B's last change. Since B ended with T, its last change came after t, so t < u.
+Since A ended with S, its last change came after u, so u < t, which is a contradiction. A node announces the cluster id
+only after persisting it, so a crash before that is harmless.
 
 A node that reaches an already bootstrapped peer adopts its set if the set contains the node's own storage id. A
 different id means that its data directory was replaced, so it may have lost promises and must not vote.

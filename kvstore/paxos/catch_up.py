@@ -1,7 +1,7 @@
 """Catch-up: how a lagging node chooses when, and from which peer, to fetch the decided slots that it has missed.
 
-Most messages carry their sender's `decided_end`. A node that sees a higher one than its own sends `CatchUp`, which the
-peer answers in `Learner.serve_catch_up`.
+Most messages carry their sender's `decided_end`, the slot below which it knows every decision. A node that sees a
+higher one than its own sends `CatchUp`, which the peer answers in `Learner.serve_catch_up`.
 """
 
 from kvstore.paxos.timeouts import AdaptiveTimeouts

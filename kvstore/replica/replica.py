@@ -3,7 +3,7 @@
 Each iteration, like raft's Ready cycle, proposes queued writes, sends messages, appends to the log, applies decided
 slots and responds to clients. It does no network or log I/O itself, but yields each such action as a *step* for its
 caller, the *driver*, to perform. Sending precedes appending so that the followers' disks work in parallel with ours;
-`Paxos` releases only messages that are safe to send (the Persist before send invariant). Messages that had to wait for
+`Paxos` releases only messages that do not depend on a log write still in progress. Messages that had to wait for
 the log are sent before applying, because the leader is waiting for them.
 
 A *session* numbers a client's writes so that retries are applied once; *sessionless* writes, such as those of etcd
@@ -100,7 +100,7 @@ class Replica:
         store: The state machine.
         configurations: The configurations in `store`.
         known_configuration: The newest configuration that is stored with the log.
-        encode_configurations: Serializes membership configurations for the store.
+        encode_configurations: Serializes membership configurations for the store, as (first slot, bytes) pairs.
         log_bytes: Size of the log at start-up.
     """
 
@@ -245,8 +245,8 @@ class Replica:
     def quarantine(self, reason: StateCorrupt) -> None:
         """Stop using a corrupt state machine and propose the CORRUPT alarm. Idempotent.
 
-        The replica no longer applies slots or responds to clients. It still votes, and leads until it is replaced,
-        because consensus does not depend on the state machine.
+        The replica no longer applies slots or responds to clients. It still votes, and a leader keeps leading until
+        another node takes over, because consensus does not depend on the state machine.
         """
         if self._corruption is None:
             self._corruption = reason
@@ -456,16 +456,16 @@ class Replica:
         return responses
 
     def _apply(self, decided: Sequence[DecidedValue], now: float) -> None:
-        has_remote_clients = self._applier.enqueue(decided)
+        peers_have_waiting_clients = self._applier.enqueue(decided)
         with self.store.timers.apply:
             size_bytes = self._applier.apply()
         self._maintenance.on_applied(now, size_bytes=size_bytes)
         self._leases.on_applied(now)
-        if has_remote_clients:
+        if peers_have_waiting_clients:
             self._paxos.announce_decided(now)
 
     def _write_internal(self, entry: Entry) -> None:
-        with suppress(Overloaded):  # the alarm checks run again later
+        with suppress(Overloaded):  # the periodic checks that submit these entries will try again
             self._node_session.add(entry)
 
     def _send(self, to: AcceptorId, message: Message | ReplicaMessage) -> None:

@@ -28,7 +28,8 @@ _DISK_ERROR_CODES: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_FULL, sqlite3.S
 async def serve(config: ServerConfig) -> None:
     """Run a node until SIGTERM or SIGINT, or, without `--auto-join`, until it is removed from its cluster.
 
-    Corruption that a rebuild can repair restarts the process. Any other failure of a running node exits with status 1.
+    A corrupt state database or a rolled-back acceptor log restarts the process, which repairs it at start-up. Any other
+    failure of a running node exits with status 1.
 
     Raises:
         ConfigError: If a port cannot be bound.
@@ -96,7 +97,7 @@ async def _idle(config: ServerConfig, stop: asyncio.Event) -> None:
 
 
 def _abort_process(error: BaseException) -> NoReturn:
-    sqlite_code = getattr(error.__cause__, "sqlite_errorcode", 0) & 0xFF
+    sqlite_code = getattr(error.__cause__, "sqlite_errorcode", 0) & 0xFF  # the low byte is the primary result code
     if isinstance(error, StorageError):
         logger.critical("storage failure; exiting", extra={"reason": error})
     elif isinstance(error, StateUnusable) and sqlite_code in _DISK_ERROR_CODES:

@@ -38,7 +38,8 @@ class LeaseTable:
     """Access to the `leases` table.
 
     Attributes:
-        highest_ballot: The highest (round, node id) in which an applied batch was proposed.
+        highest_ballot: The highest ballot, as (round, proposer's id), in which an applied batch was proposed. A batch
+            holds the commands of one slot.
     """
 
     def __init__(
@@ -50,7 +51,7 @@ class LeaseTable:
         self._pending: dict[int, _LeaseRow] = {}  # granted, but not yet written
         self._changed: dict[int, Lease] = {}
         self.highest_ballot = highest_ballot
-        self._batch_is_stale = False
+        self._batch_is_stale = False  # whether a later leader's batch was applied before the current one
 
     def all(self) -> list[Lease]:
         """Return the leases, sorted by id."""

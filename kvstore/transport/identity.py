@@ -23,12 +23,14 @@ from kvstore.transport.handshake import Handshake, HandshakeRejection
 
 
 class PeerCertificateChecker:
-    """The addresses by which members are recognized. Each check returns why it failed, or None.
+    """Checks certificates against the members' ids and addresses. Each check returns why it failed, or None.
 
     Args:
         initial: Peer addresses by `--id`, which apply until `set_members`.
-        overrides: Addresses from `--peer-addresses`. Each also applies until that member's listed address changes.
-        has_name_allowlist: Every connection has already passed one of the `--peer-cert-allowed-` flags.
+        overrides: Addresses from `--peer-addresses`. Each is accepted in addition to the address in the member list,
+            until that one changes.
+        has_name_allowlist: Whether a `--peer-cert-allowed-` flag is set, so that only certificates with an allowed
+            name get this far.
         is_unprivileged_user: Returns whether a common name identifies a user without the root role.
     """
 

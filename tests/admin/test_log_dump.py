@@ -86,8 +86,9 @@ def test_corruption_is_marked_and_other_records_are_dumped(
     (bad_index,) = (index for index, record in enumerate(records) if "corruption" in record)
     assert message in records[bad_index]["corruption"]
     rest = records[:bad_index] + records[bad_index + 1 :]
-    assert rest == original[:bad_index] + original[bad_index - len(rest) :]
-    assert RECORDS - lost_records_max <= len(rest) < RECORDS
+    lost_records = RECORDS - len(rest)
+    assert rest == original[:bad_index] + original[bad_index + lost_records :]
+    assert 0 < lost_records <= lost_records_max
 
 
 def test_text_output_marks_corruption_outside_slot_range(directory: Path) -> None:

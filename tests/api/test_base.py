@@ -25,7 +25,7 @@ from tests.state.helpers import entry, get, put, txn
 from tests.waiting import start_task
 
 MB = 1_000_000
-LEADER_METADATA = (("hasleader", "true"),)
+REQUIRE_LEADER = (("hasleader", "true"),)
 
 
 async def test_deadline_passes_results_and_errors_through():
@@ -83,7 +83,7 @@ async def test_deadline_applies_during_cleanup_of_cancelled_task():
 
 async def test_calls_and_streams_outlast_an_election(monkeypatch):
     monkeypatch.setattr(base, "NO_LEADER_DELAY_S", 0)  # how long sessions wait for a leader; must not apply here
-    replica, context = FakeReplica(), Context(metadata=LEADER_METADATA)
+    replica, context = FakeReplica(), Context(metadata=REQUIRE_LEADER)
     watches, creates = WatchService(replica), [WatchCreateRequest(key=b"a", start_revision=1)]
     streams = [_watch_events(watches, creates, context) for _ in range(2)]
     old_watch = await start_task(anext(streams[0]))
@@ -105,9 +105,9 @@ async def test_calls_and_streams_outlast_an_election(monkeypatch):
 @pytest.mark.parametrize(
     ("grace_s", "context"),
     [
-        (0.01, Context(metadata=LEADER_METADATA)),
-        (600, Context(timeout_s=0.02, metadata=LEADER_METADATA)),
-        (600, Context(metadata=(*LEADER_METADATA, ("kvstore-fail-fast", "true")))),
+        (0.01, Context(metadata=REQUIRE_LEADER)),
+        (600, Context(timeout_s=0.02, metadata=REQUIRE_LEADER)),
+        (600, Context(metadata=(*REQUIRE_LEADER, ("kvstore-fail-fast", "true")))),
     ],
     ids=["grace period", "deadline", "fail fast"],
 )
@@ -128,7 +128,7 @@ async def test_concurrent_reads_share_one_budget_per_iteration(replica):
         await asyncio.sleep(0)
         iterations += 1
     await asyncio.gather(*reads)
-    assert iterations >= 10  # with a budget each, all reads would finish at once
+    assert iterations >= 10  # if each read had its own budget, all would finish in one event loop iteration
 
 
 async def test_small_reads_are_not_paced():

@@ -114,7 +114,8 @@ def test_response_after_graceful_goaway_is_accepted_and_next_call_reconnects(con
 
     def go_away_and_respond(connection, stream):
         streams.append(stream)
-        connection.sendall(raw.frame(raw.GOAWAY, 0, 0, stream.to_bytes(4) + bytes(4)))
+        connection.sendall(raw.frame(raw.GOAWAY, 0, 0, stream.to_bytes(4) + ErrorCodes.NO_ERROR.to_bytes(4)))
+        # A gRPC message starts with a zero byte (uncompressed) and a four-byte length.
         raw.trailers(("grpc-status", "0"), body=len(PUT_OK.payload).to_bytes(5) + PUT_OK.payload)(connection, stream)
 
     with raw_server(go_away_and_respond) as closing:

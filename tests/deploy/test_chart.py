@@ -68,7 +68,7 @@ class Release:
     def wait_rollout(self, replicas: int, *, ready_min: int = 0) -> None:
         """Keep writing until all pods are up to date and ready. Then check each one's members and data.
 
-        At least `ready_min` of the running pods must have become ready, at any time during the rollout.
+        Throughout the rollout, at least `ready_min` of the running pods must have passed a readiness probe.
         """
         ids = [str(number + 1) for number in range(replicas)]
 

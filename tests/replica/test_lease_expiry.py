@@ -1,8 +1,8 @@
 """The leader's lease timers.
 
-`Lease(id, ttl)` with a TTL of 0 reports that a lease has ended. `take_due` returns the expiry to propose, and copies
+Passing `Lease(id, ttl_s=0)` reports that a lease has ended. `take_due` returns the expiry to propose, and copies
 `applied_end`, the number of applied log entries, into it. A lease is *stable*, and may be renewed, while no expiry in
-flight can end it. A new leader knows that only once `newest`, the highest ballot of an applied entry, is its own.
+flight can end it. A new leader knows that only once the highest ballot of any applied entry is its own.
 """
 
 from math import inf
@@ -154,4 +154,4 @@ def test_revoked_leases_are_purged_from_heap(monkeypatch: pytest.MonkeyPatch) ->
     for lease_id in range(1, 101):
         timers.on_applied([Lease(lease_id, ttl_s=1000)], highest_ballot=CURRENT_BALLOT, now=100.0)
         timers.on_applied([Lease(lease_id, ttl_s=0)], highest_ballot=CURRENT_BALLOT, now=100.0)
-    assert timers.next_deadline() == inf, "the heap is rebuilt after every fifth lease"
+    assert timers.next_deadline() == inf, "the heap is rebuilt after every fifth lease, including the 100th"

@@ -60,7 +60,7 @@ def test_key_set_agrees_with_enumeration():
     ranges = [
         (key, end)
         for key, end in product([b"a", b"a\0", b"b", b"c"], [b"", b"\0", b"b", b"c"])
-        if not b"\0" < end <= key
+        if not b"\0" < end <= key  # skip empty ranges; an end of b"" means one key, and b"\0" means no upper bound
     ]
     for one, other, asked in product(ranges, repeat=3):
         granted = [interval(*one), interval(*other)]

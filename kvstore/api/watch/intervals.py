@@ -54,7 +54,7 @@ class IntervalTree(Generic[T]):
         found = [] if item is None else [item]
         if self._ranges is None:
             return found
-        point = (False, key)
+        point: _End = (False, key)  # in the form of a bounded end, so that it can be compared with ends
         stack: list[_Node[T] | None] = [self._ranges]
         while stack:
             node = stack.pop()

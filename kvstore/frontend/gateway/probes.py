@@ -130,7 +130,7 @@ class Probes:
     async def _call(self, name: str, request: Message) -> Any:
         method = self._find_method(f"/etcdserverpb.{name}")
         assert method is not None, f"{name} is not served"
-        assert method.handler is not None, f"{name} is unary"
+        assert method.handler is not None, f"{name} is not unary"
         # INTERNAL is the node's own identity, which passes every permission check.
         return await method.handler(request, Context(timeout_s=_PROBE_TIMEOUT_S, credential=INTERNAL))
 
@@ -151,6 +151,7 @@ async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> HttpRes
 
 
 def _alarms(status: Any) -> list[tuple[int, str]]:
+    """Return the (member id, alarm name) pairs that a `StatusResponse` reports."""
     return [(int(match[1] or 0), match[2]) for error in status.errors if (match := _ALARM.match(error))]
 
 

@@ -22,7 +22,7 @@ _HANDSHAKE_RECORD: Final = b"\x16"
 _ALERT_RECORD: Final = b"\x15"
 _HTTP2_PREFACE_START: Final = b"PRI"
 _RECORD_BYTES_MAX: Final = 16384
-_WRITE_BYTES_MAX: Final = 256 << 10  # a `MemoryBIO` keeps the size of the most that it has ever held
+_WRITE_BYTES_MAX: Final = 256 << 10  # a `MemoryBIO` never shrinks, so large writes are encrypted in parts
 _LINGER_S: Final = 1.0
 
 
@@ -46,7 +46,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """The protocol of a socket, and the transport of the application. Call `handshake`, then `start`.
 
     If the other side has presented a certificate, `get_extra_info` also knows `certificate` (a `Certificate`),
-    `common_name` (if that identifies a user) and `is_peer` (whether it is a node's certificate).
+    `common_name` (if that identifies a user) and `is_peer` (whether it is valid for a server, as a node's must be).
     """
 
     _socket: asyncio.Transport
@@ -102,7 +102,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if not self.is_closing():
             self._socket.resume_reading()
         protocol.connection_made(self)
-        self.data_received(b"")
+        self.data_received(b"")  # deliver any data that arrived together with the end of the handshake
 
     async def linger(self) -> None:
         """Give the other side time to read why its handshake failed: closing now could reset the connection."""
@@ -238,7 +238,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         return True
 
     def write_eof(self) -> None:
-        """Half-close the socket. HTTP's own framing shows that nothing was cut off."""
+        """Half-close the socket without TLS's close_notify. HTTP's own framing shows that nothing was cut off."""
         self._is_half_closed = True
         self._socket.write_eof()
 
@@ -287,6 +287,7 @@ def _encode_refusal(reason: str, *, is_http2: bool) -> bytes:
     """Encode the reason for refusing a connection. With no SETTINGS before the GOAWAY, gRPC clients back off."""
     text = reason.encode()[:1000]
     if is_http2:
-        return frame(GOAWAY, 0, 0, bytes(4) + ErrorCode.INADEQUATE_SECURITY.to_bytes(4, "big") + text)
+        last_stream_id = bytes(4)  # zero: no request was processed
+        return frame(GOAWAY, 0, 0, last_stream_id + ErrorCode.INADEQUATE_SECURITY.to_bytes(4, "big") + text)
     head = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n"
     return b"%bContent-Length: %d\r\n\r\n%b\n" % (head, len(text) + 1, text)

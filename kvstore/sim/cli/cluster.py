@@ -34,7 +34,7 @@ def make_trace_config(nodes: int) -> WorldConfig:
 class ScriptedCluster:
     """A simulated cluster (`World`) under a script's control.
 
-    `echo` prints the trace as it grows. An idle heartbeat is one that has no effect.
+    `echo` prints the trace as it grows. `show_idle_heartbeats` makes it include heartbeats that have no effect.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class ScriptedCluster:
         return self.world.consensus_checker.decided_end >= self._setup_slots + slots
 
     def campaign(self, node: int) -> None:
-        """Make `node` start phase 1 immediately, skipping the pre-vote."""
+        """Make `node` start phase 1 immediately, skipping the pre-vote, by faking a leadership transfer to it."""
         transfer = Transfer(Ballot(sys.maxsize, AcceptorId(node)))  # The ballot only has to exceed the node's promise.
         self.world.machines[node].run_on_replica(lambda replica, now: replica.receive(AcceptorId(node), transfer, now))
 
@@ -142,11 +142,11 @@ class ScriptedCluster:
 
     def _is_stable(self) -> bool:
         leader = self.world.leader()
-        machines = [p for p in self.world.machines.values() if p.state is ProcessState.RUNNING]
+        machines = [m for m in self.world.machines.values() if m.state is ProcessState.RUNNING]
         return (
             leader is not None
-            and all(p.status().leader == self.world.machines[leader].acceptor_id for p in machines)
-            and self.world.caught_up(p.id for p in machines)
+            and all(m.status().leader == self.world.machines[leader].acceptor_id for m in machines)
+            and self.world.caught_up(m.id for m in machines)
         )
 
     def _open_session(self, node: MachineId) -> None:

@@ -132,7 +132,7 @@ def describe_message(message: events.AnyMessage) -> str:
             return f"Accepted {ballot} slots [{start}, {end})"
         case paxos.Nack(promised):
             return f"Nack, promised {promised}"
-        case paxos.Heartbeat():  # `heartbeat_number` numbers the heartbeats, and is unrelated to the ballot's round
+        case paxos.Heartbeat():  # the "round" printed here counts heartbeats, and is unrelated to the ballot's round
             return f"Heartbeat {message.ballot} round {message.heartbeat_number}, decided below {message.decided_end}"
         case paxos.HeartbeatReply():
             reply = (

@@ -5,8 +5,8 @@ request: by (session, sequence) if it has a session, otherwise by revision if th
 its action. Identical writes with unknown outcomes are matched in invocation order, which respects real time whenever
 any matching does.
 
-The pair (session, sequence) identifies a write across its retries, which the store applies once. Session 0 means that
-the write has no such id.
+The pair (session, sequence) is a *write id*: all retries of a write carry the same one, so that the store applies it
+only once. Session 0 means that the write has no such id.
 """
 
 from collections import defaultdict

@@ -107,7 +107,7 @@ def child_does_not_release_the_lock():
             assert os.wait()[1] == 0
             assert lock.is_held
             assert client.get(lock.key)
-        else:  # leaves the block, and exits normally
+        else:  # the child leaves the `with` block and exits normally
             assert not lock.is_held
             assert lock.wait_until_lost()
 
@@ -232,7 +232,7 @@ def gevent_patched_after_first_use():
 @scenario
 def exit_with_everything_open():
     class CallsWhenFinalized:
-        def __del__(self, suppress=suppress):
+        def __del__(self, suppress=suppress):  # globals may already be cleared at interpreter shutdown
             with suppress(Exception):
                 self.client.get("a")
 
@@ -259,6 +259,7 @@ def without_posix_or_grpcio():
     import selectors
     import signal
 
+    # A module that is None in `sys.modules` cannot be imported.
     sys.modules.update(dict.fromkeys(["fcntl", "grp", "grpc", "pwd", "resource", "termios", "uvloop"]))
     del os.fork, os.register_at_fork, select.poll, selectors.PollSelector, signal.pthread_sigmask, time.clock_gettime
     for name in [name for name in vars(time) if name.startswith("CLOCK_")]:

@@ -16,7 +16,10 @@ DISTINCT_GRAPHS = drop_isomorphic(generate_graphs())
 
 
 def test_graph_counts() -> None:
-    assert Counter(graph.nodes for graph in set(generate_graphs())) == {5: 1024, 3: 64}
+    assert Counter(graph.nodes for graph in set(generate_graphs())) == {
+        5: 2**10,  # every subset of the 10 two-way links
+        3: 2**6,  # every subset of the 6 one-way links
+    }
     # Only followers are interchangeable, so these are the graphs on five nodes rooted at the leader: OEIS A000666.
     assert sum(graph.nodes == 5 for graph in DISTINCT_GRAPHS) == 90
 

@@ -50,7 +50,11 @@ class ConnectionManager:
         reset_in_child.add(self)
 
     def reset_after_fork(self) -> object:
-        """Forget the connections, the session and the tasks without I/O. Return them for the caller to keep alive."""
+        """Forget the connections, the session and the tasks without I/O.
+
+        Returns:
+            The forgotten objects. A forked child keeps a reference to them, so that their finalizers do not run.
+        """
         inherited = (self._pool, self._pipeline, self._tasks)
         if self._pool is not None:
             self._pool.is_closed = True
@@ -60,7 +64,7 @@ class ConnectionManager:
         return inherited
 
     def pool(self) -> ConnectionPool:
-        """Return the connections, on the running loop. Raises `ClientClosed` after `close`."""
+        """Return the connection pool for the running event loop. Raises `ClientClosed` after `close`."""
         if self._closed:
             raise ClientClosed
         self._check_loop()
@@ -74,7 +78,7 @@ class ConnectionManager:
         if self._pool is not None and self._pool.loop is not asyncio.get_running_loop():
             if not self._pool.loop.is_closed():
                 raise RuntimeError("this AsyncClient is in use on another event loop; create one client per loop")
-            self.reset_after_fork()
+            self.reset_after_fork()  # the connections of a closed loop are as unusable as those of a parent process
 
     def pipeline(self) -> Pipeline | None:
         """Return the pipeline, or None if calls must be unary. Raises `ClientClosed` after `close`."""
@@ -166,7 +170,8 @@ class ConnectionManager:
                 result = _decode(call, response, attempt.endpoint)
                 if not isinstance(result, Failure):
                     if call.needs_leader and isinstance(response, bytes):
-                        # etcd ignores `required_id`. A write that it has applied must not be reported as failed.
+                        # etcd ignores `required_id`, so check here which cluster answered. Only a read fails on a
+                        # mismatch, because a write has been applied by now.
                         expected = required_id if call.is_read else 0
                         cluster.observe(_parse_cluster_id(response), endpoint=attempt.endpoint, expected=expected)
                     return result
@@ -189,7 +194,7 @@ class ConnectionManager:
         return tuple(await asyncio.gather(*map(fetch_status, self.context.endpoints)))
 
     async def call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T | Failure:
-        """Send `call` to one specific endpoint. The only retry is the one after a new login."""
+        """Send `call` to one specific endpoint. If the auth token is stale, log in again and retry once."""
         deadline = time.monotonic() + timeout_s
         response = await self._send(call, Attempt(endpoint, timeout_s=timeout_s))
         if isinstance(response, Failure) and is_stale_token(response):
@@ -207,7 +212,8 @@ class ConnectionManager:
     ) -> bytes | Failure:
         """Make one attempt.
 
-        With `can_fail_over`, give up early on connecting. With `is_repeatable`, give up early on a silent server.
+        With `can_fail_over`, connecting is limited to the connect timeout, which leaves time for another endpoint.
+        `is_repeatable` means that the call is safe to send again, so it may fail early if the server goes silent.
 
         Returns:
             The encoded response, or why the attempt failed.
@@ -279,7 +285,8 @@ def _decode(call: Call[T], response: bytes | Failure, endpoint: str) -> T | Fail
 
 
 def _parse_cluster_id(response: bytes) -> int:
-    """Read the cluster id of any etcd response: all have the header as field 1, and this type has no other field."""
+    """Read the cluster id of any etcd response."""
+    # Every response has its header in field 1. `LeaseRevokeResponse` has no other field, so it can parse them all.
     return LeaseRevokeResponse.FromString(response).header.cluster_id
 
 

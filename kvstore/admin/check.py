@@ -30,9 +30,10 @@ from kvstore.storage.recovery import check_same_owner, read_rows, verify_identit
 from kvstore.storage.schema import SQLITE_READ_ERRORS, format_sqlite_error
 
 _COPY_ATTEMPTS: Final = 10
+_PID_MAX: Final = 2**31 - 1
 _ROWS_PER_STEP: Final = 10_000
 _LOG_FILES: Final = ("high-water", "acceptor.db", "acceptor.db-wal")
-"""In copy order: the log may be ahead of its high-water mark, but never behind it."""
+"""The high-water mark is copied first, because a valid log may be ahead of its mark but never behind it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -124,7 +125,7 @@ def check_state(
             verification, steps = Verification(), count_steps(connection, rows_max=_ROWS_PER_STEP)
             for step in itertools.count(1):
                 is_done = verification.step(connection, rows_max=_ROWS_PER_STEP)
-                progress(step, max(step, steps))  # the node may write meanwhile
+                progress(step, max(step, steps))  # a running node may have added rows since they were counted
                 if is_done:
                     break
             counters = read_progress(connection)
@@ -163,4 +164,4 @@ def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | Stora
 
 def _is_running(data_dir: Path) -> bool:
     pid = (data_dir / "lock").read_text(errors="replace").strip() if (data_dir / "lock").exists() else ""
-    return pid.isdecimal() and 0 < int(pid) < 1 << 31 and psutil.pid_exists(int(pid))
+    return pid.isdecimal() and 0 < int(pid) <= _PID_MAX and psutil.pid_exists(int(pid))

@@ -21,11 +21,12 @@ class PhaseOne:
     """Collects promises for all slots ≥ `from_slot` at once ("Paxos Made Simple", §3).
 
     Attributes:
-        transferred_from: Ballot of the leader that requested this campaign, if any.
+        transferred_from: Ballot of the leader that is handing its leadership to this node, if any.
         resend_at: When to retransmit Prepare to the voters that have not promised.
         promised_by: Nodes whose promise has arrived in full. A promise can span several pages.
-        reported_decided_end: The highest `decided_end` in any promise. Its sender no longer reports votes for earlier
-            slots, so the leader must learn those slots and never propose in them.
+        reported_decided_end: One past the highest slot that the sender of any promise has decided or truncated from
+            its log. That sender reports no votes below it, so the leader must learn those slots and never propose in
+            them.
         recovered_end: One past the highest slot reported as accepted or decided.
         adopted: The highest-ballot vote reported for each slot. The leader must propose its value (§2.2, P2c).
     """

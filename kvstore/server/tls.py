@@ -26,14 +26,14 @@ class NodeTls(Collector):
     def __init__(self, config: ServerConfig) -> None:
         self._config = config
         self.client = (
-            TlsCredentials(config.client_tls, check_own_certificate=self._check_client_port)
+            TlsCredentials(config.client_tls, check_own_certificate=self._check_advertised_hosts)
             if config.client_tls
             else None
         )
         check_peer = partial(Certificate.check_node, node_id=config.node_id, addresses=[str(config.advertise_peer)])
         self.peer = TlsCredentials(config.peer_tls, check_own_certificate=check_peer) if config.peer_tls else None
         # A certificate for another node id is an error. One for another host only gets a warning.
-        if self.peer and (problem := self.peer.current.certificate.check_node(config.node_id, ())):
+        if self.peer and (problem := self.peer.current.certificate.check_node(config.node_id, addresses=())):
             raise TlsConfigError(f"{self.peer.config.cert_file}: {problem}")
         self._by_port = {port: tls for port, tls in (("client", self.client), ("peer", self.peer)) if tls}
 
@@ -66,6 +66,7 @@ class NodeTls(Collector):
             failures.add_metric([port], tls.handshake_failures)
         yield from (expiry, reload_failed, failures)
 
-    def _check_client_port(self, certificate: Certificate) -> str | None:
+    def _check_advertised_hosts(self, certificate: Certificate) -> str | None:
+        """Return why the certificate does not match the advertised HTTPS client URLs, or None if it does."""
         urls = [url for url in self._config.advertise_client.split(",") if url.startswith("https://")]
         return certificate.check_hosts([urlsplit(url).hostname or "" for url in urls]) if urls else None

@@ -2,12 +2,13 @@
 
 A write waits until a majority has voted for its Accept, and a linearizable read until a majority has answered a new
 heartbeat. The other members can therefore get a few milliseconds of Accepts together, which they handle with one
-wake-up and one fsync, and just the newest heartbeat. If a voter of the fastest majority stalls, requests wait
-`DELAY_MAX_S` longer once, and the voter that answers takes its place.
+wake-up and one fsync. Of consecutive delayed heartbeats, they get only the newest. If a voter of the fastest majority
+stalls, the pending requests wait up to `DELAY_MAX_S` longer, until another voter answers and takes its place.
 
 This only delays and drops messages, as any network may, so it cannot affect safety: a reply confirms only the reads
-that arrived before its heartbeat was built, and the leader counts a read lease from that time too. The term is from
-Moraru, Andersen and Kaminsky, "There Is More Consensus in Egalitarian Parliaments", 2013.
+that arrived before its heartbeat was built, and the leader's lease for local reads starts at that time too.
+
+"Thrifty" is from Moraru, Andersen and Kaminsky, "There Is More Consensus in Egalitarian Parliaments", 2013.
 """
 
 from collections.abc import Collection, Sequence
@@ -64,7 +65,7 @@ class ThriftySender:
         self._read_majority = _FastestMajority()
         self._write_majority = _FastestMajority()
         self._last_heartbeat: dict[AcceptorId, Heartbeat] = {}  # the last one that each peer got without delay
-        self._last_accept_at: dict[AcceptorId, float] = {}  # when each peer last got one without delay
+        self._last_accept_at: dict[AcceptorId, float] = {}  # when each peer last got an Accept without delay
         self._has_clients_until: dict[AcceptorId, float] = {}
 
     def observe(self, sender: AcceptorId, message: PeerMessage, voters: Collection[AcceptorId], now: float) -> None:
@@ -102,7 +103,7 @@ class ThriftySender:
         return selected
 
     def _can_wait(self, to: AcceptorId, message: PeerMessage, now: float) -> bool:
-        """Return whether the peer is not needed, and has just got a similar message without delay.
+        """Return whether the peer is outside the fastest majority and just got a similar message without delay.
 
         The second condition spares a quiet cluster any delay, and regularly lets all voters compete to be fastest.
         """

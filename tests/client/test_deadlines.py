@@ -62,7 +62,8 @@ async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
 async def test_acquire_gives_up_at_any_step(client, monkeypatch):
     async with client:
         await client.lock("job", FOREVER_S).acquire()
-        for requests in range(5):  # grant, enqueue, read the position, watch, revoke
+        # The waiter grants a lease, joins the lock's queue, reads its place in it, watches and revokes the lease.
+        for requests in range(5):
             async with AsyncClient(client.endpoints, timeout=FOREVER_S) as waiter, asyncio.timeout(WAIT_S):
                 with monkeypatch.context() as patch, suppress(Unavailable, UnknownOutcome):
                     begin_outage(patch, after_requests=requests)

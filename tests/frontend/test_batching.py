@@ -36,6 +36,10 @@ class Client(ClientServerPair):
     def send(self) -> None:
         self._writer.write(self.client.data_to_send())
 
+    def cancel(self, call: int) -> None:
+        """Queue the cancellation of a call, which is identified by its HTTP/2 stream id."""
+        self.client.reset_stream(call)
+
     async def statuses(self, *calls: int) -> list[Code]:
         """Send the queued calls, and wait for the gRPC status of each of `calls`."""
         self.send()
@@ -74,7 +78,7 @@ async def test_batch_shares_one_entry_or_read_index():
 
 async def test_leased_puts_share_an_entry_once_all_members_are_upgraded():
     """A batch of puts can carry leases only from cluster version `CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS` on."""
-    for version, entries in (
+    for version, expected_entries in (
         (CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS - 1, 3),
         (CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS, 1),
     ):
@@ -84,7 +88,7 @@ async def test_leased_puts_share_an_entry_once_all_members_are_upgraded():
             replica.apply(entry(grant(1)))
             calls = [client.call(put(b"k%d" % lease, lease=lease).SerializeToString()) for lease in (0, 9, 1)]
             assert await client.statuses(*calls) == [Code.OK, Code.NOT_FOUND, Code.OK]
-            assert len(replica.proposed) == entries
+            assert len(replica.proposed) == expected_entries
             assert [(kv.key, kv.lease) for kv in replica.store.range(get(b"k", b"l")).kvs] == [(b"k0", 0), (b"k1", 1)]
 
 
@@ -148,7 +152,7 @@ async def test_cancelling_one_call_does_not_cancel_batch():
         first, second, third = (client.call(put(b"k%d" % number).SerializeToString()) for number in range(3))
         client.send()
         await server.replica.has_blocked_calls.wait()
-        client.client.reset_stream(second)
+        client.cancel(second)
         client.send()
         server.replica.regain_quorum()
         assert await client.statuses(first, third) == [Code.OK, Code.OK]
@@ -202,6 +206,6 @@ async def test_call_cancelled_in_the_same_socket_read_never_starts():
         cancelled, kept = (
             client.call(LockRequest(name=name, lease=1).SerializeToString(), headers=lock) for name in (b"a", b"b")
         )
-        client.client.reset_stream(cancelled)
+        client.cancel(cancelled)
         assert await client.statuses(kept) == [Code.OK]
         assert [kv.key for kv in server.replica.store.range(get(b"a", b"c")).kvs] == [b"b/1"]

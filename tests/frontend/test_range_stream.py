@@ -18,7 +18,7 @@ KEYS = [b"k%d" % number for number in range(7)]
 
 def fill(replica: FakeReplica) -> None:
     for key in KEYS:
-        replica.apply(entry(put(key, bytes(400_000))))
+        replica.apply(entry(put(key, bytes(400_000))))  # large enough that the keys fill several pages
 
 
 async def read_pages(server: Server, request: RangeRequest) -> list[RangeResponse]:
@@ -49,7 +49,7 @@ async def test_errors() -> None:
             assert (await rpc_error(read_pages(server, request)))[0] == code
 
 
-async def test_stream_ignores_later_writes_until_they_are_compacted() -> None:
+async def test_stream_ignores_later_writes_and_fails_once_its_revision_is_compacted() -> None:
     replica = FakeReplica()
     fill(replica)
     fast, slow = (KvService(replica).range_stream(stream_of(get(b"k", b"l")), Context()) for _ in range(2))
@@ -59,6 +59,6 @@ async def test_stream_ignores_later_writes_until_they_are_compacted() -> None:
     assert [kv.key for page in pages for kv in page.range_response.kvs] == KEYS
     assert pages[-1].range_response.header.revision == 1 + len(KEYS)
     assert replica.read_index_requests == 2, "one ReadIndex wait per stream, not per page"
-    replica.apply(entry(compact(9)))
+    replica.apply(entry(compact(9)))  # the revision of the delete
     with pytest.raises(ApiError, match="compacted"):
         await anext(slow)

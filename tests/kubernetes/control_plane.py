@@ -54,7 +54,7 @@ class ControlPlane:
             f"--etcd-servers={','.join(etcd_urls)}",
             f"--bind-address={HOST}",
             f"--secure-port={self.port}",
-            "--advertise-address=192.0.2.1",  # never dialed, but loopback is refused
+            "--advertise-address=192.0.2.1",  # nothing connects to it, but the flag rejects a loopback address
             f"--tls-cert-file={cert}",
             f"--tls-private-key-file={key}",
             f"--token-auth-file={self.directory / 'tokens.csv'}",

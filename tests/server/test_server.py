@@ -35,7 +35,7 @@ def config(tmp_path: Path) -> Iterator[ServerConfig]:
     del base
 
 
-async def test_node_publishes_itself_and_stop_is_idempotent(config: ServerConfig) -> None:
+async def test_node_publishes_its_name_and_urls_and_stop_is_idempotent(config: ServerConfig) -> None:
     async with running_server(config) as (server, client), asyncio.timeout(WAIT_S):
         assert (await client.put("key", "value")).revision == 2
         while not (member := (await client.members())[0]).name:
@@ -50,6 +50,7 @@ async def test_node_publishes_itself_and_stop_is_idempotent(config: ServerConfig
 
 @pytest.mark.parametrize("flag", ["--listen-client", "--listen-peer"])
 async def test_bind_failure_names_the_flag(config: ServerConfig, monkeypatch: pytest.MonkeyPatch, flag: str) -> None:
+    # Skip the early check of the ports, so that the error comes from opening the listener itself.
     monkeypatch.setattr(server_module, "check_bind", lambda _address: None)
     address = config.listen_client if flag == "--listen-client" else config.listen_peer
     server = Server(config)

@@ -22,7 +22,7 @@ from tests.waiting import WAIT_S
 
 
 def random_batch(rng: Random, session: int) -> bytes:
-    """Build a batch that usually passes the first checks, so that it reaches the replica."""
+    """Build a batch that usually passes the server's input validation, so that it reaches the replica."""
     if rng.random() < 0.03:
         return rng.randbytes(20)
     batch = ClientBatch(acknowledged_below=abs(rng.choice(NUMBERS)))
@@ -75,7 +75,7 @@ def connect(cluster: InProcessCluster) -> list[grpc.Channel]:
     return [grpc.secure_channel(endpoint, tls) for endpoint in cluster.endpoints]
 
 
-@pytest.fixture(params=["open", pytest.param("secure", marks=pytest.mark.slow)])
+@pytest.fixture(params=["insecure", pytest.param("secure", marks=pytest.mark.slow)])
 def cluster(request) -> Iterator[InProcessCluster]:
     """Three nodes; teardown raises if one of them has failed."""
     with InProcessCluster(election_timeout_ms=1000, secure=request.param == "secure") as cluster:

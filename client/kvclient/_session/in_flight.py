@@ -17,7 +17,8 @@ from kvclient._retry import WRITE_RETRY_MARGIN_S, backoff_delay_s
 from kvclient._session.pending import Kind, PendingCall, State
 from kvclient.results import KeyValue
 
-REQUESTS_MAX: Final = 4096  # caps the server's window, and thus the span of unacknowledged sequence numbers
+# Limits the requests in flight and the span of unacknowledged sequence numbers, even if the server allows more.
+REQUESTS_MAX: Final = 4096
 DEFAULT_WINDOW_BYTES: Final = 3 * 512 * 1024  # used if the server announces no limit
 DRAIN_TIMEOUT_S: Final = 0.5  # how long a stream that is about to be replaced waits for outstanding responses
 SESSION_IDLE_MAX_S: Final = 300.0  # servers keep an idle session for ten minutes at least
@@ -136,7 +137,7 @@ class InFlightReads:
         window.requests_in_flight, window.bytes_in_flight = requests, size_bytes
 
     def on_stream_lost(self) -> list[PendingCall]:
-        """Clear the table and return the reads to resend."""
+        """Forget all reads, and return those to resend."""
         calls = [call for call in self.by_sequence.values() if call.state is not State.DONE]
         self.by_sequence.clear()
         return calls
@@ -201,7 +202,7 @@ class InFlightWrites:
         self.retries = deque(self.by_sequence.values())
 
     def drop_late_retries(self, now: float) -> None:
-        """Stop retrying unapplied writes near their deadline, so that they fail with a known outcome."""
+        """Stop retrying writes that are near their deadline and not in doubt, so they fail with a known outcome."""
         if self.retries:
             min_deadline = now + WRITE_RETRY_MARGIN_S
             self.retries = deque(call for call in self.retries if call.in_doubt or call.deadline >= min_deadline)

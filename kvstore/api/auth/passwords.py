@@ -1,8 +1,8 @@
 """Password hashing with Argon2id, at a bounded cost to the node.
 
 One thread computes one hash at a time, and sleeps after a wrong password. A flood of guesses therefore takes at most
-half a core and the memory of one hash. Hosts take turns, as do the user names tried from a host and the connections
-that try a name, so other logins wait for a few hashes rather than for the whole flood.
+half a core and the memory of one hash. Client hosts take turns at the thread. Within a host the user names take turns,
+and within a user name the connections do. Other logins thus wait for a few hashes rather than for the whole flood.
 """
 
 import asyncio
@@ -49,7 +49,7 @@ class PasswordChecker:
         """Wait until the client at `address`, a `host:port`, may call `hash` or `verify` for `user`.
 
         Raises:
-            TooManyLogins: If one of its queues is full.
+            TooManyLogins: If too many logins are waiting for this connection, user name or host, or in total.
         """
         host = address.rpartition(":")[0]
         limits = {  # only the head of each queue moves on to the next one
@@ -76,7 +76,10 @@ class PasswordChecker:
         return await asyncio.wrap_future(self._thread.submit(hash_password, password))
 
     async def verify(self, password_hash: str | None, password: str) -> bool:
-        """Return whether the password matches. An unknown user (None) fails as slowly, to hide which users exist."""
+        """Return whether the password matches.
+
+        For an unknown user, `password_hash` is None. That takes as long as a wrong password, to hide which users exist.
+        """
         return await asyncio.wrap_future(self._thread.submit(self._verify, password_hash, password))
 
     def _verify(self, password_hash: str | None, password: str) -> bool:

@@ -34,10 +34,11 @@ class JoinOptions:
 
 @dataclass(frozen=True, slots=True)
 class PeerRpc:
-    """A call to a machine's peer port. A handshake requests a snapshot. The reply is None if the call fails."""
+    """A call to a machine's peer port. The reply is None if the call fails."""
 
     machine_id: MachineId
     request: pb.JoinRequest | Handshake
+    """A request to join, or a request for a snapshot, which consists only of the caller's `Handshake`."""
 
 
 StartupSteps = Generator[PeerRpc | None, Any, None]
@@ -60,7 +61,7 @@ def join(log: MemoryAcceptorLog, store: Store, machine_id: MachineId, options: J
 
 
 def fetch_state(log: MemoryAcceptorLog, install: Callable[[MachineId, bytes], bool]) -> StartupSteps:
-    """Ask each member for a snapshot until `install` takes one. If none has any, refresh the member list."""
+    """Ask each member for a snapshot until `install` accepts one. If that fails, refresh the member list."""
     handshaker = LogHandshaker(log)
     peer_machines = machines_of_peers(log)
     for member, machine_id in peer_machines.items():

@@ -2,7 +2,8 @@
 
 A history is linearizable if its requests have a total order that respects real time and in which the reference model
 returns every recorded response. Every response carries a revision, so only the writes with an unknown outcome still
-need a position. `decided_log` takes it from the replicas' logs; without logs, `unknown_writes` searches for it.
+need a position in that order. The module `decided_log` takes it from the replicas' logs; without logs, the module
+`unknown_writes` searches for it.
 
 The write that created revision r has position 2r, and the requests that read that revision have position 2r + 1.
 An *operation* is one attempt by a client; a *request* groups an operation with its retries.
@@ -24,10 +25,11 @@ def check(history: History, logs: Logs | None = None) -> Verdict:
     Args:
         history: The operations of all clients.
         logs: The decided log of each replica. The logs must agree, contain every acknowledged write and contain no
-            phantom writes. With logs, the verdict is never inconclusive.
+            write that no client sent. With logs, the verdict is never inconclusive.
 
     Returns:
-        A verdict with the violations found. It is inconclusive if the search for unknown writes gave up.
+        A verdict with the violations found. It is inconclusive if the search for the positions of the writes with an
+        unknown outcome gave up.
 
     Raises:
         ValueError: If the history attaches keys to leases and `logs` is None. Only the logs record lease expiry.
@@ -36,8 +38,8 @@ def check(history: History, logs: Logs | None = None) -> Verdict:
     positions = [(request.position, request) for request in requests if request.response is not None]
     violations += _check_unique_revisions(requests)
     if logs is not None:
-        log_violations, unknown_writes = check_logs(history, requests, logs)
-        positions += [(2 * revision, request) for revision, request in unknown_writes.items()]
+        log_violations, unanswered_by_revision = check_logs(history, requests, logs)
+        positions += [(2 * revision, request) for revision, request in unanswered_by_revision.items()]
         return Verdict((*violations, *log_violations, *_check_real_time_order(positions)))
     if any(isinstance(request.action, Put) and request.action.lease for request in requests):
         raise ValueError("a history that uses leases can be checked only with the decided logs")

@@ -293,7 +293,7 @@ class Worker:
         )
 
     def _write_attempt(self, action: Write, session: int = 0, sequence: int = 0) -> Attempt:
-        """Omit `prev_kv` from every second put, to also cover responses that are cached as a bare revision."""
+        """Build an attempt. About half of the puts omit `prev_kv`, so that the store caches only their revision."""
         prev_kv = not (isinstance(action, Put) and action.value.endswith((b"0", b"2", b"4", b"6", b"8")))
         return Attempt(self._node, action, self._timeout_s, session, sequence, prev_kv=prev_kv)
 

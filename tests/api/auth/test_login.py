@@ -45,11 +45,12 @@ async def test_login_is_audited_and_leaves_no_secret_behind(tmp_path):
         ("admin", "Snapshot", "root", None),
     ]
     assert all(record["address"].startswith("127.0.0.1:") for record in records)
+    database_bytes = node._connection.serialize()
     for secret in ("hunter", token[:32]):
-        assert secret not in f"{records}{node.proposed}{node._connection.serialize()}"
+        assert secret not in f"{records}{node.proposed}{database_bytes}"
 
 
-async def test_password_change_overtakes_a_login(monkeypatch):
+async def test_login_fails_if_the_password_changes_while_it_is_verified(monkeypatch):
     async with secured_node() as node:
 
         async def verify_while_changed(*_) -> bool:
@@ -60,7 +61,7 @@ async def test_password_change_overtakes_a_login(monkeypatch):
         assert await node.outcome("", "Authenticate", name="alice") == LOGIN_FAILED
 
 
-async def test_token_works_on_a_node_that_has_not_applied_it():
+async def test_token_works_on_a_node_that_has_not_applied_the_login():
     async with secured_node() as issuer, secured_node() as lagging:
         await issuer.log_in("alice")
         lagging.tokens, lagging.unapplied_entries = issuer.tokens, issuer.proposed[-1:]
@@ -126,7 +127,7 @@ async def test_flood_of_guesses_is_bounded_and_lets_others_log_in():
 async def test_connection_that_floods_is_paused(monkeypatch):
     monkeypatch.setattr(passwords, "WAITING_PER_CONNECTION_MAX", 0)
     async with secured_node() as node:
-        for pause_s in (0.01, 3600):  # the second call shows that reading resumes
+        for pause_s in (0.01, 3600):  # the second call shows that the server reads again after the first pause
             monkeypatch.setattr(TooManyLogins, "PAUSE_S", pause_s)
             assert await node.outcome("", "Authenticate") == TooManyRequests().message
         paused = asyncio.create_task(node.outcome("alice", "Status"))

@@ -2,7 +2,8 @@
 
 The client's `SessionEngine` sends calls in batches on one stream. It tags each write with a session id and a sequence
 number, by which servers recognize a retry. `driver` plays the server and the clock.
-A write is in doubt if an unanswered attempt may have been applied.
+A write is in doubt if an unanswered attempt may have been applied. With `acknowledged_below`, the client tells the
+server that it no longer needs the responses to writes with lower sequence numbers.
 """
 
 import pytest
@@ -67,7 +68,7 @@ def test_unsent_calls_time_out_as_unavailable(driver):
     assert driver.take_batch() is None
 
 
-def test_timeout_reports_why_open_failed(driver):
+def test_timeout_reports_why_the_stream_could_not_be_opened(driver):
     write = put(deadline=3)
     driver.submit(write)
     driver.lose_stream(Failure(Code.UNAVAILABLE, "etcdserver: no leader", "a:1"))
@@ -120,7 +121,7 @@ def test_cancelled_write_counts_as_acknowledged(driver, where):
         driver.reject(sequence=1, error=unavailable())
     driver.engine.abandon(call)
     driver.submit(put())
-    driver.advance_clock(0.3)
+    driver.advance_clock(0.3)  # past any retry backoff
     batch = driver.take_batch()
     assert ([e.sequence for e in batch.entries], batch.acknowledged_below) == ([2], 2)
     driver.ack_put(sequence=1, revision=4)

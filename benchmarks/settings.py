@@ -23,7 +23,7 @@ class Settings:
         large_keys: Size of the large key space.
         value_bytes: Size of each value.
         overload_in_flight: Concurrency levels tried in search of the saturation point.
-        overload_factor: Multiple of the saturation point used as overload.
+        overload_factor: The overload benchmark runs at this multiple of the concurrency that saturates the cluster.
     """
 
     etcd: str = "etcd"

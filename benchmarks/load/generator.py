@@ -50,7 +50,7 @@ class LoadGenerator:
         return dict(self._call("run", timeout_s=timeout_s, **asdict(workload)))
 
     def start(self, workload: LibraryWorkload) -> None:
-        """Run a workload in the background until `stop`, without a warm-up. This needs an asyncio library."""
+        """Run a workload in the background until `stop`, without a warm-up. The client must use asyncio."""
         self._call("start", **asdict(replace(workload, seconds=math.inf, warmup_s=0.0)))
 
     def stop(self) -> Json:

@@ -88,8 +88,8 @@ fork_locks: set[Any] = set()
 neither a half-updated watch nor a lock inside OpenSSL that nobody will release."""
 
 _pid = os.getpid()
-_sockets: dict[socket.socket, tuple[int, os.stat_result]] = {}
-_inherited: list[object] = []
+_sockets: dict[socket.socket, tuple[int, os.stat_result]] = {}  # each socket's descriptor and its `fstat` result
+_inherited: list[object] = []  # keeps the results of `reset_after_fork` alive
 
 
 @contextmanager
@@ -111,7 +111,8 @@ def check_fork() -> None:
     _pid = os.getpid()
     fork_locks.clear()
     for descriptor, identity in list(_sockets.values()):
-        # The descriptor stays allocated, so that its inherited owner cannot later close an unrelated file.
+        # Point the descriptor at /dev/null instead of closing it. Otherwise its number could be reused, and the
+        # inherited socket object could later close an unrelated file.
         with suppress(OSError), open(os.devnull, "rb", buffering=0) as null:
             if os.path.samestat(identity, os.fstat(descriptor)):
                 os.dup2(null.fileno(), descriptor, inheritable=False)

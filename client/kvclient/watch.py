@@ -366,7 +366,8 @@ class AsyncWatch:
         self._connections = connections
         self._cursor = cursor
         if cursor.next_revision:
-            cursor.cluster_id = connections.context.cluster.id  # a start revision comes from an earlier response
+            # Assume that the start revision refers to the cluster that this client has talked to so far.
+            cursor.cluster_id = connections.context.cluster.id
         self._timeout_s = timeout_s
         self._buffer = EventBuffer(max(0, cursor.next_revision - 1))
         self._task: _WatchTask | None = None

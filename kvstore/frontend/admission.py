@@ -131,7 +131,7 @@ class Dispatcher:
         self.request_bytes_quota = Quota(IN_FLIGHT_BYTES_MAX)
         self.stream_quota = Quota(STREAMS_MAX)
         self.stopping: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.saw_request_while_stopping = False
+        self.saw_request_while_stopping = False  # lets the shutdown wait for clients to stop sending
         self.metrics = metrics
         self.bytes_received = self.bytes_sent = 0
 

@@ -13,7 +13,8 @@ rules of their own:
 - A ballot below the holder's gets no lease. An old leader's delayed heartbeat must not displace a newer grant.
 - A higher ballot gets no lease until the holder's expires or is released by a leadership transfer. After a membership
   change, other voters may have elected the new leader while the old one still relies on this grant.
-- Until then Prepare is ignored too, even for the promised ballot, since an Accept alone can raise the promise.
+- While the lease lasts, another candidate's Prepare is ignored even if its ballot is already the promised one, since an
+  Accept alone can raise the promised ballot.
 - Grants are not persisted, so a restarted acceptor ignores all candidates for one full lease duration.
 """
 

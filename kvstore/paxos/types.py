@@ -20,7 +20,8 @@ uses 0.
 Slot = NewType("Slot", int)
 """A log position, starting at 0. Each slot is one instance of Paxos."""
 
-# Per-process counters, starting at 1. Writes must reach the disk in id order.
+# Per-process counters, starting at 1, for log writes, proposals and read index requests.
+# Log writes must reach the disk in id order.
 WriteId = NewType("WriteId", int)
 ProposalId = NewType("ProposalId", int)
 ReadId = NewType("ReadId", int)
@@ -42,7 +43,8 @@ CLUSTER_VERSION_WITH_AUTH: Final = 4
 CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS: Final = 4
 """The version that added three optional fields to log entries.
 
-They hold the --max-txn-ops limit, the leases of a batch of puts, and whether an alarm may name no member (id 0).
+They hold the --max-txn-ops limit, the lease ids of a batch of puts, and a flag that permits an alarm with member ID 0,
+which stands for no member in particular.
 """
 
 
@@ -102,8 +104,8 @@ class Configuration:
         leaving: Learners that were voters and are being removed.
         removed: The last acceptor id of each node id that is no longer in use.
         version: The cluster version, which every member supports.
-        change_ids: Ids of the requests that led to the latest epochs, oldest first. The id is empty for a change that
-            the leader made by itself, such as an automatic promotion.
+        change_ids: Request ids of the most recent configuration changes, oldest first. The id is empty for a change
+            that the leader made by itself, such as an automatic promotion.
     """
 
     epoch: int

@@ -192,7 +192,7 @@ class ServerConfig:
     index_quota_bytes: int | None = None  # memory limit of the key index
     disk_free_min_bytes: int = DISK_FREE_MIN_MIB << 20
     auth_token_ttl_s: int = TOKEN_TTL_S
-    audit_log: Path | None = None  # by default in the data directory
+    audit_log: Path | None = None  # by default in the data directory; "-" means standard error
     watch_progress_s: float = PROGRESS_INTERVAL_S
     slow_apply_s: float = math.inf  # thresholds for warnings in the log
     slow_request_s: float = math.inf
@@ -432,7 +432,7 @@ def _default_host() -> str:
     """Return this machine's address on the default route, as etcd does, or the loopback address if there is none."""
     for family, remote in ((socket.AF_INET, "203.0.113.1"), (socket.AF_INET6, "2001:db8::1")):
         with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((remote, 9))  # selects a route and sends nothing
+            probe.connect((remote, 9))  # selects a route and sends nothing, so any remote address and port will do
             host: str = probe.getsockname()[0]
             return host if family == socket.AF_INET else f"[{host}]"
     return "127.0.0.1"

@@ -125,10 +125,10 @@ class MemoryAcceptorLog(AcceptorLog):
         return LogStats(commits=self._commits, records=self._index.records, bytes_on_disk=size)
 
     def close(self) -> None:
-        """Store pending peer sequences and close the log."""
+        """Store the highest sequence that each peer has reported for its own log, and close this log."""
         if not self._closed:
             self._closed = True
-            self._store_peers()
+            self._store_peer_sequences()
 
     def _read(self, sequence: int) -> LogRow | None:
         return self._disk.records.get(sequence)
@@ -145,13 +145,13 @@ class MemoryAcceptorLog(AcceptorLog):
             raise DiskFull("a memory disk", reason="simulated full disk")
 
     def _end_commit(self) -> None:
-        self._store_peers()
+        self._store_peer_sequences()
         self._disk.high_water.write(self._index.high_water_mark(self._meta.identity))
         self._commits += 1
 
     def _store(self, meta: LogMetadata) -> None:
         self._meta = self._disk.meta = meta
 
-    def _store_peers(self) -> None:
+    def _store_peer_sequences(self) -> None:
         if self._has_unstored_peer_sequences:
             self._store(replace(self._meta, peer_log_sequences=dict(self._peer_log_sequences)))

@@ -1,4 +1,7 @@
-"""The values that describe an acceptor log: its owner, its cluster and its contents."""
+"""The values that describe an acceptor log: its owner, its cluster and its contents.
+
+The acceptor log holds a node's Paxos promises and votes, like etcd's WAL.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -45,7 +48,8 @@ class ClusterInfo:
         reconfig_delay_slots: Number of slots after which a decided configuration takes effect.
         read_lease_ms: Read lease duration; 0 disables lease reads.
         version: The initial cluster version, which determines the commands and formats that members may use.
-        generation: How many earlier logs had this node's `--id`. The two numbers form the id under which it votes.
+        generation: How many earlier logs had this node's `--id`. The node votes under an id that combines its
+            `--id` with this number.
         latest_configuration: The newest configuration known to be decided, if the membership has changed. It is
             kept here because a node that has lost its state database must still find its peers.
     """
@@ -112,8 +116,8 @@ class RecoveredLog:
     """The acceptor state read from the log at startup.
 
     Attributes:
-        promised: Highest ballot promised or accepted. Ballots of learned values do not count.
-        accepted: Latest record of each requested slot.
+        promised: Highest ballot promised or accepted. Values that the node only learned to be chosen do not count.
+        accepted: Latest record of each slot, starting at the `from_slot` passed to `AcceptorLog.recover`.
         first_slot: The oldest slot that has not been truncated.
         log_end: One past the highest recorded slot.
     """
@@ -126,7 +130,7 @@ class RecoveredLog:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LogStats:
-    """The log's current size, and the number of commits since it was opened."""
+    """The log's current size, and the number of atomic disk writes (`commits`) since it was opened."""
 
     commits: int
     records: int

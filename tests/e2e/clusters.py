@@ -23,18 +23,10 @@ from tests.waiting import WAIT_S, until_blocking
 
 KV_SERVER = (sys.executable, "-m", "kvstore.cli.server")
 LONG_ELECTION_TIMEOUT = ("--election-timeout-ms", "5000")  # no spurious elections on a busy machine
-UNLIMITED_LOG_RETENTION = (
-    "--log-retention-slots",
-    "1000000000",
-    "--log-retention-mib",
-    "1000000",
-)  # keeps the whole Paxos log
-SHORT_LOG_RETENTION = (
-    "--log-retention-slots",
-    "100",
-    "--log-retention-mib",
-    "1",
-)  # a lagging node soon needs a snapshot
+# Keeps the whole Paxos log.
+UNLIMITED_LOG_RETENTION = ("--log-retention-slots", "1000000000", "--log-retention-mib", "1000000")
+# Keeps so little of the Paxos log that a lagging node soon needs a snapshot.
+SHORT_LOG_RETENTION = ("--log-retention-slots", "100", "--log-retention-mib", "1")
 PROMOTED_TO_VOTER = "promoted to voter"  # logged by a node that has joined or rejoined, once it votes
 TEST_KEY_COUNT = 50
 

@@ -72,7 +72,7 @@ async def pause_leader_during_reads(cluster: LocalCluster, leader: int) -> None:
         await asyncio.to_thread(cluster.pause, leader)
         stop.set()  # each reader's last read is still in flight
 
-        acknowledged = await put_until_acknowledged(majority_client)
+        put_revision = await put_until_acknowledged(majority_client)
         late = [asyncio.create_task(leader_client.get("key")) for _ in range(CONCURRENT_READS)]
         await put_until_acknowledged(majority_client)  # the late reads are sent during this round trip
         await asyncio.to_thread(cluster.resume, leader)
@@ -80,12 +80,12 @@ async def pause_leader_during_reads(cluster: LocalCluster, leader: int) -> None:
         early = [result for results in await asyncio.gather(*readers) for result in results]
         assert len(early) >= CONCURRENT_READS
         for result in await asyncio.gather(*late, return_exceptions=True):
-            assert isinstance(result, KvError) or is_fresh(result, acknowledged), f"stale: {result}"
-        assert is_fresh(await leader_client.get("key"), acknowledged)
+            assert isinstance(result, KvError) or is_fresh(result, put_revision), f"stale: {result}"
+        assert is_fresh(await leader_client.get("key"), put_revision)
 
 
-def is_fresh(result: KeyValue | BaseException | None, acknowledged: int) -> bool:
-    return isinstance(result, KeyValue) and result.mod_revision >= acknowledged
+def is_fresh(result: KeyValue | BaseException | None, put_revision: int) -> bool:
+    return isinstance(result, KeyValue) and result.mod_revision >= put_revision
 
 
 async def read_repeatedly(client: AsyncClient, *, until: asyncio.Event) -> list[KeyValue]:

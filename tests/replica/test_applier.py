@@ -19,7 +19,7 @@ NOT_FOUND = -1  # the TTL of an unknown lease
 
 
 @pytest.fixture(autouse=True)
-def one_key_per_step(monkeypatch: pytest.MonkeyPatch) -> None:
+def delete_one_key_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make deleting a few keys take as many iterations as deleting very many does."""
     monkeypatch.setattr("kvstore.state.mvcc.keyspace._PAGE_ROWS", 1)
 

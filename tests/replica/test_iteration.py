@@ -130,7 +130,7 @@ def test_iteration_is_due_once_node_session_opens() -> None:
 
 
 def test_iteration_is_due_once_forward_completes(cluster: Cluster) -> None:
-    """A follower holds back a small batch while a larger one is in flight, and must send it promptly afterwards."""
+    """A follower delays forwarding a small batch of writes until a larger one completes, but no longer."""
     _, follower, _ = cluster.elect_and_put_through_each()
     for number in range(4):
         follower.replica.write(put(f"a{number}"))
@@ -154,4 +154,5 @@ def test_decision_is_announced_immediately_to_forwarding_follower(cluster: Clust
     request_id = follower.replica.write(put("k"))
     cluster.run_until_idle()
     assert request_id in follower.results
+    # The leader announces the decision with one heartbeat to each follower.
     assert len(cluster.sent_messages(Heartbeat)) == heartbeats + 2

@@ -1,7 +1,8 @@
-"""etcd's Watch service: connects gRPC streams to the hub, which matches changes to watches in steps.
+"""etcd's Watch service: connects gRPC streams to the `WatchHub`, which matches changes to watches.
 
-Other requests are served between steps. If writes arrive while the hub is busy with earlier ones, the service also
-pauses after each step for as long as the step used the CPU, so that watches take about half of the event loop at most.
+The hub works in short steps, and other requests are served between them. If writes arrive while the hub is busy with
+earlier ones, the service also pauses after each step for as long as the step used the CPU, so that watches take about
+half of the event loop's time at most.
 """
 
 import asyncio
@@ -20,10 +21,10 @@ from kvstore.api.watch.hub import WatchHub
 from kvstore.state.auth import AccessDenied, PermissionDenied
 
 PROGRESS_INTERVAL_S: Final = 600.0
-_CONTENTION_S: Final = 0.1  # how long steps are followed by pauses after a write that found the hub busy
-_PAUSE_MIN_S: Final = 0.0005  # the loop's timers are no finer than a millisecond
+_CONTENTION_S: Final = 0.1  # after a write finds the hub busy, the service pauses between steps for this period
+_PAUSE_MIN_S: Final = 0.0005  # shorter pauses are skipped, because the loop's timers are no finer than a millisecond
 _DENIED_REASON: Final = f"rpc error: code = PermissionDenied desc = {PermissionDenied.message}"  # etcd's cancel reason
-_REQUESTS_PER_YIELD: Final = 4
+_REQUESTS_PER_YIELD: Final = 4  # a stream lets other tasks run after this many requests
 
 
 class WatchService(Service):
@@ -213,6 +214,7 @@ class _WatchCall:
 
     @property
     def _is_finished(self) -> bool:
+        """Whether the client has half-closed, has no watches, and has been sent all queued responses."""
         return self._is_half_closed and not self.stream.watch_count and not self.stream.has_control_responses
 
     def _deliver(self, responses: list[bytes]) -> None:

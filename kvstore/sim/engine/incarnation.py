@@ -144,7 +144,7 @@ class Incarnation:
         self._intercept = intercept
         self._shut_down = shut_down
         self._state_file = state_file
-        self._traced_durable_end = 0
+        self._traced_durable_end = 0  # the first slot after the last database checkpoint in the trace
         self.log = log
         self._acceptor_id = log.acceptor_id
         self.store = InstrumentedStore(
@@ -155,7 +155,7 @@ class Incarnation:
             on_iteration_end=self._on_slots_applied,
             on_state_commit=partial(state_checker.on_state_commit, machine_id),
         )
-        self._traced_applied_end = Slot(self.store.applied_end)
+        self._traced_applied_end = Slot(self.store.applied_end)  # the first slot not yet traced as applied
         self.replica = recover_replica(
             self.log,
             self.store,
@@ -178,7 +178,7 @@ class Incarnation:
         self.is_paused = False
         self._inbox: deque[ReceivedMessage | Callable[[float], object]] = deque()
         self._steps: Iterator[Step] | None = None
-        self._continuation: Callable[[], None] | None = None
+        self._continuation: Callable[[], None] | None = None  # finishes an iteration that a pause interrupted
         self._awaits_log_write = False
         self._iteration_scheduled = False
         self._timer_id = 0
@@ -266,7 +266,7 @@ class Incarnation:
     # The loop
 
     def run_iteration(self, *, blocks_on_log_writes: bool) -> None:
-        """Run an iteration now and set `blocks_on_log_writes`, for tests that drive the node without the scheduler."""
+        """Set `blocks_on_log_writes`, then run an iteration, for tests that drive the node without the scheduler."""
         self._blocks_on_log_writes = blocks_on_log_writes
         self._iterate()
 
@@ -409,10 +409,10 @@ class Incarnation:
         self._run_steps()
 
     def _hit_failpoint(self, point: str) -> None:
-        then = self.failpoint.hit(point)
-        if then is not None:
+        after_crash = self.failpoint.hit(point)
+        if after_crash is not None:
             self._kill(f"at {point}")
-            then()
+            after_crash()
             raise _Killed
 
     # Hooks for the checkers

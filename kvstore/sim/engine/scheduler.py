@@ -17,7 +17,7 @@ PostCallback = Callable[[Callable[[float], None]], None]
 
 
 def seeded_rng(seed: int, label: str) -> Random:
-    """Return a random generator that is independent of those with other labels. Saved seeds depend on the labels."""
+    """Return an independent random generator for each label. Renaming a label changes the run that a seed produces."""
     return Random(f"{seed} {label}")  # noqa: S311
 
 
@@ -27,11 +27,11 @@ class Scheduler:
     def __init__(self) -> None:
         self.now = 0.0
         """True time in seconds since the run began."""
-        self._queue: list[tuple[float, int, Callable[[], None]]] = []
+        self._queue: list[tuple[float, int, Callable[[], None]]] = []  # (time, scheduling order, callback)
         self._scheduled = 0
 
     def at(self, time: float, callback: Callable[[], None]) -> None:
-        """Run `callback` at `time`, or next if that has passed. It cannot be cancelled."""
+        """Run `callback` at `time`, or as soon as possible if that has passed. It cannot be cancelled."""
         self._scheduled += 1
         heapq.heappush(self._queue, (max(time, self.now), self._scheduled, callback))
 

@@ -1,8 +1,8 @@
 """Row checksums, and the tables that carry them.
 
 SQLite has no checksums: it returns a flipped bit as data, and `integrity_check` does not notice. Rows therefore end in
-a CRC-32, which detects disk faults but not tampering. `revisions` has its own, faster checksums (see `history_table`).
-All other tables are accessed through a `ChecksummedTable`.
+a CRC-32, which detects disk faults but not tampering. The `revisions` table, which holds the history of the keys, has
+its own, faster checksums (see `history_table`). All other tables are accessed through a `ChecksummedTable`.
 """
 
 import sqlite3
@@ -94,7 +94,10 @@ RESPONSES: Final = ChecksummedTable(
     key_length=2,
     without_rowid=True,
 )
-# One row of counters. `schema.Progress` describes the columns after `id`, in the same order.
+# One row of counters, read as `schema.Progress`. `applied_end` is the first unapplied slot, `swept_revision` is the
+# revision of the last completed garbage collection, and `rows_end` is the next row id in `revisions`. `leader_round`
+# and `leader_node` form the highest ballot in which applied writes were proposed. `state_hash` is a running digest of
+# all changes since the slot `hash_begun_at`.
 PROGRESS: Final = ChecksummedTable(
     "progress",
     {"id": int, "applied_end": int, "revision": int, "compacted_revision": int, "swept_revision": int, "rows_end": int}

@@ -119,10 +119,8 @@ def test_many_header_fields_count_toward_flood_limit():
     for stream_id in range(1, 100, 2):
         connection.receive(frame(HEADERS, END_HEADERS, stream_id, header_block()), now=0.0)
     assert not connection.closed
-    for stream_id in (
-        101,
-        103,
-    ):  # about 1,000 fields each, at 16 per token; the blocks differ, to miss the header cache
+    # Each block has about 1,000 fields, and 16 fields cost one token. The blocks differ so that neither is cached.
+    for stream_id in (101, 103):
         connection.receive(
             frame(HEADERS, END_HEADERS, stream_id, header_block() + b"\x90" * (900 + stream_id)), now=0.0
         )
@@ -187,8 +185,8 @@ def test_header_cache_is_bounded(size):
 def test_periodic_pings_are_allowed():
     connection = established_connection()
     ping = frame(PING, 0, 0, bytes(8))
-    for second in range(FLOOD_TOKENS_MAX + 1000):
-        connection.receive(ping, second / 2)
+    for number in range(FLOOD_TOKENS_MAX + 1000):
+        connection.receive(ping, now=number / 2)
         assert len(connection.take_output()) == len(ping)
 
 

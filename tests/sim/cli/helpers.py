@@ -45,7 +45,7 @@ def run_scenario(name: str, seed: int | None = None) -> Run:
 
 
 def run_write_rounds(*, seed: int, nodes: int = 3, **options: Any) -> Run:
-    """Run the `WriteRounds` script with these options, and check that it violates no invariant."""
+    """Run rounds of one write per proposer, and check that they violate no invariant. `options` go to `WriteRounds`."""
     return _run(WriteRounds(**options), ScriptedCluster(seed, make_trace_config(nodes)))
 
 

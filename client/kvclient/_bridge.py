@@ -48,8 +48,9 @@ class Bridge:
     arrive one at a time. Instead the loop wakes one thread, each thread wakes the next, and the last wakes the loop,
     which sends their new calls as one batch.
 
-    KeyboardInterrupt can stop the main thread at any point, and a greenlet can be killed, so the chain never depends
-    on them: they are woken together with their successor and wake the loop themselves.
+    KeyboardInterrupt can stop the main thread at any point, and a greenlet can be killed, so this chain of wakeups
+    never depends on such a caller. Whoever wakes it also wakes the next caller, and it wakes the loop itself when it
+    makes a call.
     """
 
     def __init__(self, connections: ConnectionManager) -> None:
@@ -59,7 +60,7 @@ class Bridge:
         _process.reset_in_child.add(self)
 
     def reset_after_fork(self) -> object:
-        """Forget the thread and its calls, and return the old state, which is kept so that no finalizer runs."""
+        """Forget the thread and its calls. Return the old state, which a forked child keeps so no finalizer runs."""
         inherited = vars(self).copy()
         self.pid = os.getpid()
         self._main_thread = threading.main_thread().ident
@@ -295,6 +296,7 @@ class _Waiter:
             self.lock.acquire()
 
     def wait(self) -> None:
+        # A caller with `wakes_next` is neither the main thread nor a greenlet, so it needs no timeout (-1).
         while not self.lock.acquire(timeout=-1 if self.wakes_next else _SIGNAL_POLL_S):
             if self.pid != os.getpid():  # unlike threads, greenlets live on in a child
                 message = "the process forked during the call, which continues in the parent"

@@ -40,11 +40,12 @@ CONNECTION_WINDOW_BYTES: Final = 1 << 30
 FRAME_BYTES_MAX: Final = 120 << 10
 STREAMS_MAX: Final = 128  # per connection, because h2 visits all streams whenever it opens one
 
-# A silent server is sent a probe, sooner if a response or event is awaited.
+# A silent server is probed with a frame that it must acknowledge: after `PROBE_AFTER_S` if a call is waiting for data,
+# and otherwise after `IDLE_PROBE_AFTER_S`.
 LIVENESS_TICK_S: Final = 0.25
 PROBE_AFTER_S: Final = 0.75
 IDLE_PROBE_AFTER_S: Final = 10.0  # a connection without any stream is closed instead
-PROBE_TIMEOUT_S: Final = 1.0  # if a probe is unanswered this long, calls that are safe to repeat move elsewhere
+PROBE_TIMEOUT_S: Final = 1.0  # if a probe is unanswered this long, repeatable calls fail so that they can be retried
 DEAD_AFTER_S: Final = 10.0  # after this much further silence, all other calls fail; also the limit for connecting
 SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe gets extra time for the data ahead of it
 
@@ -182,6 +183,7 @@ class Stream:
                 self.fail(_HTTP_STATUSES.get(http_status, Code.UNKNOWN), message)
         elif status != b"0":
             message = " ".join(unquote(headers.get(b"grpc-message", b"")).split())
+            # The status is cut short because `int` raises an error for a very long string of digits.
             self.fail(to_error_code(int(status[:9])) if status.isdigit() else Code.UNKNOWN, message)
         elif self._message_header:
             self.fail(Code.INTERNAL, "malformed response: truncated message")
@@ -397,7 +399,8 @@ class Connection(asyncio.BufferedProtocol):
                 if unflushed_bytes >= FRAME_BYTES_MAX:  # small buffers are reused, and stay in the CPU's cache
                     unflushed_bytes = 0
                     self._flush()
-        if stream.on_message or len(self._streams) <= 2:  # the caller batches by itself, or few calls are running
+        # Waiting gains nothing if few calls are running, or for a stream with `on_message`, whose owner sends batches.
+        if stream.on_message or len(self._streams) <= 2:
             self._flush()
         elif not self._flush_scheduled:  # concurrent calls share a system call
             self._flush_scheduled = True

@@ -3,6 +3,8 @@
 A task, a deadline and a wake-up per call would cost more than executing a small request. The frontend therefore passes
 calls that arrive together, on one connection and with equal headers, to their method's `BatchHandler`. Clients get the
 same responses as from the method's ordinary handler. A batch is not a transaction: each write has its own outcome.
+
+`_enforce_metadata` rejects calls whose gRPC metadata names another cluster, or requires a leader when there is none.
 """
 
 from collections.abc import Callable, Sequence
@@ -73,7 +75,7 @@ class BatchService(Service):
         return entries
 
     def _txn_entries(self, requests: Sequence[TxnRequest]) -> list[Entry]:
-        limit = self.replicated_txn_operations_max()
+        limit = self.replicated_txn_operations_max()  # logged so that all replicas enforce it; 0 means the default
         entries = [Entry(txn_operations_max=limit) if limit else Entry() for _ in requests]
         for entry, request in zip(entries, requests, strict=True):
             entry.txn.CopyFrom(request)  # the constructor would encode and decode it

@@ -131,7 +131,7 @@ class ClientRequests:
             raise
 
     async def open_session(self, token_hash: bytes) -> int:
-        """Replicate a new session, which the holder of the hashed token can resume, and return its id."""
+        """Replicate a new session and return its id. Resuming it requires the token whose hash is `token_hash`."""
         request_id = self.replica.writes.open_session(token_hash)
         self._wake_for_requests(1)
         (session,) = await self._session_opens.wait_all([request_id])
@@ -170,7 +170,7 @@ class ClientRequests:
 
         Raises:
             TooManyRequests: If the node is overloaded.
-            ApiError: If the node is quarantined.
+            ApiError: If the node has found its state corrupt and therefore serves no clients.
         """
         await self._reads.wait(self._start_request(self.replica.read), cleanup=self.replica.cancel_read)
 

@@ -4,9 +4,11 @@ A rejected command changes nothing except the session that caches the rejection.
 newer release and stops the replica, because skipping it would make the replicas diverge.
 
 A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once. A *put
-batch* is one entry with several puts of a session.
+batch* is one entry with several puts. A client no longer needs the responses numbered below `acknowledged_below`.
 
-Methods that return `Work` are generators that yield the cost of each step, so that the caller can pause them.
+Methods that return `Work` are generators that yield the cost of each step, so that the caller can pause them. These
+costs are estimates, in which writing a small row counts as 1. `CostBudget` is separate: it rejects commands that would
+read or return too much.
 """
 
 from google.protobuf.message import DecodeError, Message
@@ -246,6 +248,7 @@ class Executor:
         return response
 
     def _txn(self, request: TxnRequest, operations_max: int) -> Work[TxnResponse | EncodedTxnResponse]:
+        # Entries logged before `CostBudget` existed are also exempt from the limit on the total of nested operations.
         parsed = check_txn(request, self._limits, operations_max=operations_max, limit_total=self._budget.enforced)
         self._budget.begin_command()
         plan = yield from plan_txn(self._keyspace, parsed, self._budget)
@@ -260,6 +263,7 @@ class Executor:
 
     def _expire_leases(self, command: ExpireLeases) -> Work[LeasesExpired]:
         leases = self._keyspace.leases
+        # Skip a lease that a later leader may have renewed, or whose id was granted again after this was proposed.
         expired = [id_ for id_ in command.ids if leases.may_expire(id_, applied_end=command.applied_end)]
         revoked = []
         for lease_id in expired:

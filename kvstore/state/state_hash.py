@@ -1,8 +1,8 @@
 """A running hash that replicas compare to detect divergence. It advances once per slot.
 
 Each slot's digest covers the previous digest, the slot number and the slot's effects in order, so it does not depend on
-how slots are grouped into transactions. Effects are hashed in a tagged encoding defined here, never as protobuf or file
-bytes, which may differ between compatible releases (the Determinism invariant).
+how slots are grouped into SQLite transactions. Effects are hashed in a tagged encoding defined here, never as protobuf
+or file bytes, which may differ between compatible releases.
 
 Any change to the hashed bytes needs a new `HASH_VERSION`. A replica that finds another version on disk restarts the
 hash, so after a rolling upgrade each replica has its own start slot. Hashes are comparable only if version and start
@@ -18,7 +18,7 @@ from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work
 
 HASH_VERSION = 1
 RESTART_INTERVAL_SLOTS = 1_000_000
-"""A multiple of the interval at which replicas compare hashes, so they detect divergence before it is erased."""
+"""A multiple of the interval at which replicas compare hashes, so they see a divergence before the hash restarts."""
 
 DIGEST_SIZE = 32  # bytes
 EMPTY_DIGEST = bytes(DIGEST_SIZE)
@@ -49,7 +49,7 @@ class StateHash:
         self.digest = digest
         self.start_slot = start_slot
         self._parts: list[bytes] = []
-        # The digest starts with the length of a slot's effects, so they cannot be hashed as they occur. Once a slot has
+        # The total length of a slot's effects is hashed first, so they cannot be hashed as they occur. Once a slot has
         # filled the buffer, only the ids of its rows are kept, and `end_slot` reads those rows back.
         self._buffered_bytes = 0
         self._deferred: list[tuple[bytes, range]] = []  # row ids, each range with the effects that precede it
@@ -121,7 +121,7 @@ class StateHash:
             read_rows: Returns the rows with the given ids, in pages.
 
         Yields:
-            The cost of each page, so that the caller can pause. Writing a small row costs 1; hashing it, a quarter.
+            The cost of each page, so that the caller can pause. Hashing four small rows counts as 1.
         """
         effects = b"".join(self._parts)
         self._parts.clear()

@@ -4,8 +4,11 @@ As in etcd, a transaction is fully checked before it writes. First its compares,
 against the state before the transaction. Then the operations of the selected branches are checked. A rejection
 therefore needs no rollback. Ranges see the transaction's earlier writes, and all writes share one revision.
 
-A `RowHeader` holds the revisions, version and lease of one change of a key, and a *record* is its encoded `KeyValue`.
-Functions that return `Work` are generators that yield the cost of each step, so that the caller can pause them.
+Each change of a key is stored as a row. Its `RowHeader` holds the revisions, version and lease, and its *record* is the
+encoded `KeyValue`. `keyspace.visible_revision`, unlike `keyspace.revision`, counts the write in progress.
+
+Functions that return `Work` are generators that yield the cost of each step, so that the caller can pause them. One
+unit of work is about the cost of writing a small row.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -129,7 +132,7 @@ def plan_txn(
     """
     plan = yield from _choose_branches(keyspace, request, budget, pinned_revision)
     operations = list(_operations(plan)) if plan.nested else plan.operations
-    # The usual case skips `budget`: only puts that do not read the existing key, and few enough for a small response.
+    # `budget` is not charged if the response is small and all operations are puts that do not read the existing key.
     only_plain_puts = len(operations) * ITEM_OVERHEAD_BYTES <= SMALL_COMMAND_BYTES
     # etcd checks all puts before any range, which determines the error if both are invalid.
     for kind, operation in operations:
@@ -245,7 +248,7 @@ def _choose_branches(
     for kind, operation in plan.operations:
         if kind == "request_txn":
             plan.nested.append((yield from _choose_branches(keyspace, operation, budget, pinned_revision)))
-    yield 1 + (len(compares) + len(plan.operations)) // 4
+    yield 1 + (len(compares) + len(plan.operations)) // 4  # each costs a quarter of a unit
     return plan
 
 

@@ -78,6 +78,7 @@ def test_every_etcd_flag_is_declared_once_and_has_its_variable():
     _heading, _, flags = Path(__file__).with_name("etcd_flags.txt").read_text().partition("\n")
     for flag in flags.split():
         name = flag.removeprefix("experimental-")
+        # The name of a flag's environment variable is derived from the name of its parameter.
         assert declared.count((f"--{name}", name.replace("-", "_"))) == 1, flag
 
 
@@ -113,7 +114,7 @@ def test_config_file_replaces_flags_and_variables(config_or_exit_status, tmp_pat
     config = config_or_exit_status(main, "--name=b", ETCD_CONFIG_FILE="etcd.yaml", ETCD_DATA_DIR="other")
     assert (config.name, str(config.data_dir), config.txn_operations_max) == ("a", "a.etcd", 500)
     assert (config.auto_compaction.seconds, config.watch_progress_s) == (3600, 5)
-    assert "flags=name,data-dir" in capfd.readouterr().err
+    assert "flags=name,data-dir" in capfd.readouterr().err  # the log names the settings that were ignored
 
 
 @pytest.mark.parametrize("text", ["[", "- a", "max-txn-ops: many", "socket-options: 1", "discovery-srv: example.com"])

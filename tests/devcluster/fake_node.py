@@ -14,7 +14,7 @@ def main() -> None:
     own_id = arguments[arguments.index("--id") + 1]
     peers = dict(peer.split("=") for peer in arguments[arguments.index("--peers") + 1].split(","))
     host, peer_port = peers[own_id].split(":")
-    client_port = int(peer_port) - 1
+    client_port = int(peer_port) - 1  # as with etcd's 2379 and 2380
     if "--fail" in arguments:
         print("injected failure", file=sys.stderr)
         sys.exit(2)

@@ -2,7 +2,7 @@
 
 A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once. The puts
 of a `PutBatch` have consecutive sequence numbers. The helper `batch` is unrelated to `PutBatch`: it groups the entries
-of one slot.
+of one slot. With `acknowledged_below`, a client says that it no longer needs the responses below that sequence number.
 """
 
 import sqlite3
@@ -46,7 +46,11 @@ def split_puts(original: Entry) -> list[Entry]:
 
 
 def revisions(results: list) -> list:
-    """Reduce results to revisions and rejections, since a put may reuse the sequence of another kind of request."""
+    """Reduce results to revisions and rejections.
+
+    Whole responses cannot be compared: a put that reuses a transaction's sequence number gets that transaction's cached
+    response, of which a `PutBatchResult` keeps only the revision.
+    """
     groups = (result.results() if isinstance(result, PutBatchResult) else [result] for result in results)
     return [result if isinstance(result, Rejection) else result.header.revision for group in groups for result in group]
 

@@ -182,7 +182,8 @@ def test_truncation_keeps_promise_and_later_slots(disk: Disk) -> None:
         )
     )
     log.append(write(accept(slot=3, round_=7, data=b"three"), accept(slot=1, round_=8, data=b"new")))
-    log = disk.reopen()  # syncs the separate record of the log's end, beyond which nothing is truncated
+    # A separate file tracks the log's `sequence`, and truncation deletes only records up to its last synced value.
+    log = disk.reopen()  # syncs that file
 
     log.truncate(first_slot=Slot(2))
     log.append(write(accept(slot=4, round_=8, data=b"four")))

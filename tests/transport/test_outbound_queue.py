@@ -1,6 +1,7 @@
 """`OutboundQueue`: its limits, and which messages it drops when it is full.
 
-Among consensus messages the newest matter most, whereas later bulk messages build on earlier ones.
+A full queue of consensus messages (votes, heartbeats) drops the oldest, because the newest matter most. A full queue of
+bulk messages (catch-up data, forwarded writes) drops the new one, because later messages build on earlier ones.
 """
 
 from collections import deque

@@ -23,7 +23,8 @@ from kvstore.state.errors import RequestRejected
 from kvstore.state.resumable import Work
 from kvstore.state.validation import check_txn
 
-_REQUEST_BYTES_MAX: Final = 32 << 20  # total size of the batches with unfinished reads at which a stream stops reading
+_REQUEST_BYTES_MAX: Final = 32 << 20
+"""A stream receives no more requests while its batches with unfinished reads exceed this total size."""
 _GET_OVERHEAD_BYTES: Final = 32  # approximate size of a response without keys and values
 
 T = TypeVar("T")
@@ -171,7 +172,7 @@ class SessionReads:
                     parts, range_response = await self._read(
                         read.range, lambda: store.encoded_range_in_steps(read.range)
                     )
-                    if parts:
+                    if parts:  # the encoded key-value pairs of a large response
                         buffer.add_encoded_range(read.read_id, [*parts, range_response.SerializeToString()])
                         self._complete(measurement)
                         return

@@ -23,7 +23,7 @@ class SimulatedDisk:
 
     Attributes:
         acceptor_id: The acceptor that has run on the current log, if any.
-        is_rolled_back: Whether the log is an old copy that only peers can detect.
+        is_rolled_back: Whether the data directory was replaced with an older copy, which only peers can detect.
     """
 
     def __init__(
@@ -78,7 +78,7 @@ class SimulatedDisk:
         return log
 
     def on_acceptor_started(self, acceptor_id: AcceptorId) -> None:
-        """Record the id under which the open log votes."""
+        """Record the id under which the node votes with this log. A node gets a new acceptor id if it loses its log."""
         self.acceptor_id = acceptor_id
         self._checker.identity.on_start(acceptor_id, machine_id=self._machine_id, log_generation=self._log_generation)
 
@@ -142,6 +142,7 @@ class SimulatedDisk:
             if has_gap:
                 self._trace.emit(LogWriteLost(now, self._machine_id, write, reached_disk))
                 continue
+            # The process dies before it updates the high-water mark, a separate file that records where the log ends.
             self._files.append_without_mark(write)
             self._trace.emit(LogWritePersisted(now, self._machine_id, write, during_crash=True))
             assert self.acceptor_id is not None

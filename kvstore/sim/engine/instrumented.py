@@ -105,12 +105,12 @@ class InstrumentedStore(Store):
 
     def install(self, content: bytes) -> None:
         """Replace the state with a snapshot."""
-        assert self.detach(), "the database has no other readers"
+        assert self.detach(), "cannot close the database: another connection is reading it"
         self._file.replace(content)
         self.attach(self._file.connection)
 
     def end_applying(self) -> None:
-        """Report `applied_end` and the state hash at the end of a pass of the node's main loop."""
+        """Report the first unapplied slot and the state hash at the end of an iteration of the node's main loop."""
         super().end_applying()
         self._on_iteration_end(self.applied_end, self.state_hash)
 

@@ -1,9 +1,9 @@
 """Records: key-value pairs in the form in which they are both stored and sent.
 
-A *record* is etcd's `KeyValue` message, encoded as field 2 of an enclosing message. That is the number of
+A *record* is etcd's `KeyValue` message, encoded as field 2 of an enclosing message. That is the field number of
 `RangeResponse.kvs`, `Event.kv` and `PutResponse.prev_kv`, and protobuf parsers merge concatenated messages, so a
-response is built by joining records. They are encoded by hand to put the value last, where Python and SQL can slice it
-off without parsing. See https://protobuf.dev/programming-guides/encoding/.
+response is built by joining records. Records are encoded by hand to put the value last, where Python and SQL can slice
+it off without parsing. See https://protobuf.dev/programming-guides/encoding/.
 """
 
 from functools import lru_cache

@@ -170,7 +170,7 @@ def test_http2_error_prints_only_one_line(cli):
     with raw_server(raw.go_away_with_error) as broken:
         result = cli.run_process("--endpoints", broken.endpoint, "put", "a", "1")
     assert (result.code, result.out) == (4, b"")
-    error_line(result.err)
+    error_line(result.err)  # asserts that there is exactly one line
 
 
 def test_broken_pipe_exits_silently_with_141(cli):

@@ -68,6 +68,7 @@ def _check_frames(output: bytes) -> None:
     kind = None
     while output:
         assert kind != GOAWAY, "frame after GOAWAY"
+        # The 9-byte frame header starts with the payload length (3 bytes) and the frame type.
         kind, end = output[3], 9 + int.from_bytes(output[:3], "big")
         assert len(output) >= end, "truncated frame"
         output = output[end:]

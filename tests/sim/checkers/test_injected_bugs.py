@@ -25,7 +25,7 @@ def _nondeterministic_hash(patch: pytest.MonkeyPatch) -> None:
 
 
 def _commit_without_applied_end(patch: pytest.MonkeyPatch) -> None:
-    """Commit the responses cached for client retries, but not the matching `applied_end`.
+    """Commit the responses cached for client retries, but not `applied_end`, the first unapplied slot.
 
     Committing keys instead would not test the checker, because the store detects that by itself.
     """
@@ -44,8 +44,8 @@ def _commit_without_applied_end(patch: pytest.MonkeyPatch) -> None:
 def _drop_prev_kv(patch: pytest.MonkeyPatch) -> None:
     original = commands.execute_put
 
-    def execute_put(revisions: Any, request: Any, response: Any, budget: Any) -> int:
-        cost = original(revisions, request, response, budget)
+    def execute_put(keyspace: Any, request: Any, response: Any, budget: Any) -> int:
+        cost = original(keyspace, request, response, budget)
         response.ClearField("prev_kv")
         return cost
 

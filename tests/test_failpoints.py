@@ -1,4 +1,4 @@
-"""An armed failpoint kills the process at the configured hit."""
+"""After `arm("NAME=COUNT")`, the process kills itself when it has called `failpoint("NAME")` COUNT times."""
 
 import signal
 import subprocess

@@ -45,6 +45,7 @@ def _key_range(key: Text, range_end: Text, *, prefix: bool) -> KeyRange:
         raise ValueError("prefix and range_end are mutually exclusive")
     if prefix:
         return prefix_range(key)
+    # Keys cannot be empty, so a range with an empty start begins at the lowest key, a zero byte.
     return KeyRange(to_bytes(key) or (b"\0" if range_end else b""), to_bytes(range_end))
 
 
@@ -344,7 +345,7 @@ class Auth:
         range_end: Text = b"",
         timeout: float | None = None,
     ) -> None:
-        """Give a role access to keys, replacing its access to exactly the same keys.
+        """Give a role access to keys. This replaces any permission that it has for exactly the same key or range.
 
         Args:
             role: The role's name.

@@ -43,11 +43,12 @@ DEFAULT_TTL_S: Final = 10  # outlasts a leader election, yet frees a crashed hol
 RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thirds for retries
 RETRY_INTERVAL_S: Final = 0.05
 INTERRUPTED_WAIT_S: Final = 1.0  # how long to wait for a revocation after Ctrl-C or a cancellation
-CLOCK_CHECK_S: Final = 1.0  # the longest wait between checks, as asyncio's timers stop while the machine sleeps
+CLOCK_CHECK_S: Final = 1.0  # how often to read `clock`, since asyncio's timers stop while the machine is suspended
 
 T = TypeVar("T")
 
-# Leases expire while the machine sleeps, and only on Windows does `time.monotonic` count that time.
+# A lease can expire while this machine is suspended, so `clock` must count that time. CLOCK_BOOTTIME on Linux and
+# CLOCK_MONOTONIC on macOS do. `time.monotonic` does so only on Windows.
 _CLOCK_ID: Final = getattr(time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None)
 clock: Callable[[], float] = time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
 
@@ -362,7 +363,7 @@ class AsyncLeaseHolder:
             timeout: Maximum seconds to wait; None for no limit.
 
         Returns:
-            True if it was, or False on timeout.
+            True once the lease is lost or released, or False on timeout.
         """
         try:
             async with asyncio.timeout(timeout):
@@ -461,7 +462,7 @@ class LeaseHolder:
             timeout: Maximum seconds to wait; None for no limit.
 
         Returns:
-            True if it was, or False on timeout.
+            True once the lease is lost or released, or False on timeout.
         """
         return self._run(self._inner.wait_until_lost(timeout=timeout))
 

@@ -14,6 +14,7 @@ from kvstore.server.config import ConfigError
 F = TypeVar("F", bound=Callable[..., Any])
 
 _VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
+# As in etcd, a boolean flag may be given alone, which means true, or with a value.
 _BOOLEAN: Final[dict[str, Any]] = {"type": bool, "is_flag": False, "flag_value": "true", "metavar": "[true|false]"}
 _OPTIONS: Final = (
     click.option("--cert-file", metavar="FILE", help="Certificate of the client port. Reloaded when it changes."),
@@ -25,7 +26,7 @@ _OPTIONS: Final = (
     click.option("--peer-cert-file", metavar="FILE", help="Certificate for both ends of peer connections."),
     click.option("--peer-key-file", metavar="FILE", help="Private key of --peer-cert-file."),
     click.option("--peer-trusted-ca-file", metavar="FILE", help="CAs that sign peer certificates."),
-    click.option("--peer-client-cert-auth", **_BOOLEAN, help="Require peer certificates. Peer TLS always does."),
+    click.option("--peer-client-cert-auth", **_BOOLEAN, help="Require peer certificates. Implied by peer TLS."),
     click.option("--peer-crl-file", metavar="FILE", help="Revocation list for incoming and outgoing peer connections."),
     click.option("--peer-cert-allowed-cn", metavar="NAME,…", help="Peers need one of these as their CN."),
     click.option("--peer-cert-allowed-hostname", metavar="HOST,…", help="Peers need one of these as a SAN."),
@@ -96,7 +97,7 @@ class TlsFlags:
         client = replace(
             client,
             require_certificate=self.client_cert_auth is not False or bool(client.allowed_hostnames),
-            # The trusted CA must have signed the node's certificate only if both come from `directory`.
+            # If a flag names either file, the node's certificate may come from another CA than the clients' do.
             verify_own_certificate=not (self.cert_file or self.trusted_ca_file),
         )
         return client, peer

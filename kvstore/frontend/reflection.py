@@ -51,7 +51,8 @@ def _etcd_file(package: str, original: FileDescriptor, methods: Collection[Metho
         descriptor = file.service.add(name=service.rpartition(".")[2])
         for method in methods:
             if method.service == service:
-                is_streaming = method.stream_handler is not None  # declared bidirectional; the wire format is the same
+                # Every streaming method is declared bidirectional. A one-way stream has the same wire format.
+                is_streaming = method.stream_handler is not None
                 descriptor.method.add(
                     name=method.name,
                     input_type=_TYPE_NAMES[method.request_class.DESCRIPTOR.full_name],

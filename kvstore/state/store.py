@@ -1,14 +1,16 @@
 """The state machine's entry point: an MVCC store with etcd's data model, driven by decided slots.
 
 The store has no access to consensus, clients or a clock. Given the same batches, two stores hold the same data and the
-same state hash (the Determinism invariant).
+same state hash, a running digest of all changes.
 
 The replica applies slots between `begin_applying` and `end_applying`. They accumulate in one SQLite transaction until
-`commit_to_sqlite` (the Atomic apply invariant). That call can be infrequent, because the slots lost in a crash are
-replayed from the log. Reads through the store see every applied command, and never a partly applied one. Other
-connections see only what was committed to SQLite.
+`commit_to_sqlite`, so a crash never leaves part of a slot in the database. That call can be infrequent, because the
+slots lost in a crash are replayed from the log. Reads through the store see every applied command, and never a partly
+applied one. Other connections see only what was committed to SQLite.
 
 Methods named `*_in_steps` are generators that the caller can pause, so that long operations do not delay heartbeats.
+They yield the cost of each step in *units of work*, where one unit is about the cost of writing one small row.
+
 A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once.
 """
 
@@ -67,7 +69,7 @@ from kvstore.state.txn import execute_txn, plan_txn, txn_is_readonly
 from kvstore.state.validation import check_range, check_txn, parse_txn
 from kvstore.timing import StageTimers
 
-_PARSED_BYTES_MAX = 2048  # a smaller response is cheaper to parse than to send in parts
+_PARSED_BYTES_MAX = 2048  # up to this size, decoding a range's pairs is cheaper than sending them as separate parts
 
 
 T = TypeVar("T")
@@ -204,7 +206,7 @@ class Store:
 
     @property
     def highest_ballot(self) -> tuple[int, int]:
-        """The highest (round, node id) in which an applied batch was proposed; initially (0, 0)."""
+        """The highest (round, acceptor id) in which an applied batch was proposed; initially (0, 0)."""
         return self._leases.highest_ballot
 
     # Applying slots
@@ -279,7 +281,13 @@ class Store:
         return results
 
     def _select_limits(self, slot: int, batch: CommandBatch) -> None:
-        """Apply a batch under the limits that it was proposed under, so that replaying it gives the same state."""
+        """Select the limits on how much the batch may read and return.
+
+        They are the limits that its proposer recorded in `batch.origin`, so that a replay gives the same state.
+
+        Raises:
+            UnknownCommand: If they come from a newer release.
+        """
         version = batch.origin.cost_limits_version if batch.HasField("origin") else COST_LIMITS_VERSION
         if version > COST_LIMITS_VERSION:
             raise UnknownCommand(f"slot {slot} needs cost limits version {version}: upgrade this node")
@@ -301,7 +309,7 @@ class Store:
     def commit_to_sqlite(self) -> None:
         """Commit the SQLite transaction that holds the applied slots. This implies `end_applying`.
 
-        Does nothing while a slot is partly applied (the Atomic apply invariant).
+        Does nothing while a slot is partly applied, because only whole slots may be committed.
         """
         if self.is_slot_partly_applied:
             return
@@ -360,7 +368,7 @@ class Store:
 
         Args:
             connection: The database.
-            index: The index of another store that has just detached from this database. None loads it.
+            index: The index of another store that has just detached from this database. If None, it is rebuilt.
             in_background: See the constructor.
 
         Raises:
@@ -474,9 +482,9 @@ class Store:
 
     def is_within_quotas(self, *, database_bytes: int | None, index_bytes: int | None) -> bool:
         """Return whether the database's used pages and the key index's memory are within the given quotas."""
-        # Keys deleted at the compacted revision stay until a later one is compacted. If they counted, deleting and
-        # compacting would not end the NOSPACE alarm, which in turn prevents that later revision. They stay exempt
-        # until the garbage collection for the next compaction has finished.
+        # Keys deleted at the compacted revision stay in the index until a later revision is compacted. The NOSPACE
+        # alarm blocks the puts that would create that revision, so counting these keys could make the alarm permanent.
+        # They stay exempt until the garbage collection for the next compaction has finished.
         exempt_bytes = sum(map(self.key_index.deleted_bytes, {self.compacted_revision, self._gc.gc_revision}))
         if index_bytes is not None and self.key_index.memory_bytes - exempt_bytes > index_bytes:
             return False
@@ -523,8 +531,9 @@ class Store:
             The units of work done in each step.
 
         Returns:
-            The encoded pairs and a response with the other fields, or no parts and the whole response if it is small.
-            Concatenating the parts and the encoded response gives one valid message.
+            A list of byte strings that hold the pairs, and a response with the other fields. Concatenating the strings
+            and the encoded response gives one valid message. If the result is small, the list is empty and the
+            response holds the pairs too.
         """
         scan = yield from self._read(self._scan(request))
         response = scan.fill(RangeResponse(), with_pairs=scan.response_bytes <= _PARSED_BYTES_MAX)
@@ -681,7 +690,9 @@ class Store:
         return (yield from self._read(self._keyspace.lease_keys(lease_id)))
 
     def check_lease_in_steps(self, credential: int, lease_id: int, *, read: bool = False) -> Work[None]:
-        """Check that the user behind `credential` may write all keys of a lease, or read them if `read` is set.
+        """Check that a user may write all keys of a lease, or read them if `read` is set.
+
+        `credential` is the number by which `auth` identifies the user who sent the request.
 
         Returns:
             Resumable work that performs the check.
@@ -696,7 +707,7 @@ class Store:
         return self._leases.take_changes()
 
     def session_token_hash(self, session: int) -> bytes:
-        """Return the hash of the session's token, or empty bytes if no client may resume the session."""
+        """Return the hash of the secret that a client needs to resume the session, or empty bytes if none may."""
         with self._database.translated_errors():
             return self._sessions.token_hash(session)
 

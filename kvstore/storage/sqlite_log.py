@@ -4,7 +4,8 @@ Each `append` is one transaction with one fsync, followed by an update of the hi
 how far the log has been written, so that the next start can detect lost records.
 
 The log holds a node's Paxos promises and votes, like etcd's WAL. A *sequence* numbers a record in append order, and its
-*chain hash* covers all records up to it.
+*chain hash* covers all records up to it. The database also stores the *peer sequences*: the highest sequence that each
+peer has reported for its own log. A peer that later reports a lower one has lost data.
 """
 
 import sqlite3
@@ -48,7 +49,7 @@ _INSERT = (
 )
 _SELECT = "SELECT sequence, kind, slot, round, node, value, checksum, chain FROM records WHERE sequence = ?"
 _ROW_OVERHEAD_BYTES = 64
-_TRUNCATION_PAGES = 16  # about as many as a truncation rewrites
+_TRUNCATION_PAGES = 16  # roughly how many SQLite pages a truncation rewrites
 _PEER_SEQUENCE_INTERVAL = 64  # in commits; storing the peers' sequences makes a commit about a sixth slower
 
 
@@ -57,15 +58,16 @@ class SqliteAcceptorLog(AcceptorLog):
 
     @classmethod
     def open(cls, directory: Path, *, node_id: NodeId, read_lease_ms: int | None = None) -> Self:
-        """Lock the directory, initialize or verify its log, and increment its incarnation.
+        """Lock the directory, initialize or verify its log, and increment its incarnation (the count of opens).
 
         A log that fails these checks is left unchanged.
 
         Args:
             directory: The data directory, which is created if missing.
             node_id: The node that must own the log.
-            read_lease_ms: The configured duration. If given, it must equal the stored one, except on a node that
-                joined later, which takes the duration from the cluster.
+            read_lease_ms: How long the leader's lease for serving reads lasts, or 0 if a quorum confirms each read.
+                If given, it must equal the stored duration. That is not checked on a node that joined an existing
+                cluster, because such a node takes the duration from the cluster.
 
         Returns:
             The open log, which holds the directory's lock.
@@ -81,7 +83,7 @@ class SqliteAcceptorLog(AcceptorLog):
             check_owner(data, read_mark(data.high_water), node_id)  # before writing the lock file
             data.lock()
             undo.callback(data.unlock)
-            check_no_reset_pending(data)
+            check_no_reset_pending(data)  # fails if replacing a damaged log was interrupted
             mark = read_mark(data.high_water)
             if mark is not None and not data.database.exists():
                 raise LogIntegrityError(
@@ -186,7 +188,7 @@ class SqliteAcceptorLog(AcceptorLog):
             if self._has_unstored_peer_sequences and self._failure is None:
                 self._peer_sequences_due_at = self._commits
                 with suppress(DiskFull), self._transaction():
-                    pass  # The commit stores the peer sequences. Losing them only weakens rollback detection.
+                    pass  # The commit stores the peer sequences. Without them, a peer's data loss may go unnoticed.
 
     def abandon(self) -> None:
         """Close the files without committing anything more, as a process crash would. Idempotent."""

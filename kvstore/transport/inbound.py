@@ -64,9 +64,9 @@ class ReplyStream(StreamWriter):
         self.end()
 
     def start_acknowledging(self) -> None:
-        """Send an empty message whenever bytes arrive, at a limited rate.
+        """Send an empty message whenever bytes arrive, at a limited rate, to show the peer that the connection works.
 
-        Bytes count rather than messages, so that a large message on a slow link shows progress too.
+        This does not wait for a complete message, which could take long if it is large and the link is slow.
         """
         self.connection.acknowledge_on(self._stream_id)
 
@@ -113,11 +113,11 @@ class InboundConnection(Http2Socket[ReplyStream]):
         return f"{host}:{port}"
 
     def idle_since(self) -> float | None:
-        """Return None while a call is being served, and otherwise 0, so that the connection may be evicted."""
+        """Return None during a call. Otherwise return time 0, which lets the listener evict this connection."""
         return None if self._handlers else 0.0
 
     def disable_flood_protection(self) -> None:
-        """Exempt a verified peer from the HTTP/2 flood limit, which its many small frames would exceed."""
+        """Exempt a verified peer from HTTP/2 flood protection, which would take its many small frames for abuse."""
         self._connection.disable_flood_limit()
 
     def acknowledge_on(self, stream_id: int) -> None:

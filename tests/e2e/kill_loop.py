@@ -3,7 +3,7 @@
 A node gets SIGKILL either from this process or from itself at a failpoint (`KV_FAILPOINTS`), a named place in
 the code. A node that was started with a failpoint is called *armed*.
 
-Each cycle of 20 kills, half of them at failpoints, shuffles three patterns:
+A cycle has 20 kills, half of them at failpoints. It runs these three patterns in random order:
 
 - Kill one node, usually the leader, and restart it armed.
 - Kill the leader and then the next leader, and restart both armed. If they crash together, the quorum is lost.

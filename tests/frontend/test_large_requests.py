@@ -116,4 +116,4 @@ async def test_expensive_write_of_a_session_is_not_proposed():
         with pytest.raises(ResourceExhausted, match="too expensive"):
             await client.txn().then(Put("x", ""), *[Get("k00")] * 40).commit()
         await client.put("a", "2")
-    assert [proposal.sequence for proposal in replica.proposed] == [1, 3]
+    assert [proposal.sequence for proposal in replica.proposed] == [1, 3]  # the transaction was number 2

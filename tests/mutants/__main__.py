@@ -1,7 +1,8 @@
 """Check that every mutant (deliberate bug) is caught, by the test that it names or by a simulation seed.
 
-The saved seed is tried first, and others only if it is stale: it no longer catches the mutant. Each new seed is saved
-to caught.json at once, so an interrupted run loses nothing.
+A mutant is a set of edits to the source code. If it names no test, the simulator runs with the seed that caught it last
+time, which is saved in caught.json. If that seed no longer catches it, other seeds are tried. A new seed is saved at
+once, so an interrupted run loses nothing.
 
 A test or seed that also fails without the mutant does not count.
 """
@@ -30,10 +31,10 @@ def main() -> int:
     parser.add_argument("words", nargs="*", help="select mutants whose description contains one of these")
     parser.add_argument("--applies", action="store_true", help="only check that edits apply and named tests exist")
     parser.add_argument(
-        "--only", choices=("scripted", "seeded"), help="mutants with a named test (scripted) or without"
+        "--only", choices=("scripted", "seeded"), help="select mutants that name a test (scripted) or do not (seeded)"
     )
-    parser.add_argument("--seeds", type=int, default=30, help="seeds to try per stale mutant (default: %(default)s)")
-    parser.add_argument("--first-seed", type=int, default=1, help="where that search begins (default: %(default)s)")
+    parser.add_argument("--seeds", type=int, default=30, help="new seeds to try per mutant (default: %(default)s)")
+    parser.add_argument("--first-seed", type=int, default=1, help="first new seed to try (default: %(default)s)")
     parser.add_argument("--find-test", nargs="+", metavar="PATH", help="look here for a test that catches each mutant")
     parser.add_argument("--verbose", action="store_true", help="print the events that led to each violation")
     options = parser.parse_args()

@@ -1,7 +1,7 @@
 """Leader election: failover, pre-vote, campaigns, stepping down and the election timer.
 
-A `SingleNode` is one Paxos instance whose peers, disk and clock the test plays. Its methods return what the node
-outputs in response.
+A `SingleNode` is one Paxos instance whose peers, disk and clock the test simulates. Its methods return what the node
+outputs in response. Its `tick` advances the clock, by default to the node's next timer.
 """
 
 from random import Random
@@ -251,6 +251,7 @@ def test_large_promise_is_paged() -> None:
     cluster.sent.clear()
     cluster.run_until(lambda: bool(cluster.leaders()), within_s=4.0)
     pages, prepares = cluster.sent_by(2, Promise), cluster.sent_by(3, Prepare)
+    # Only node 2 still has the ten values. If node 3 won, it must have fetched them in five pages of two.
     assert cluster.leader() == 2 or ([p.next_page_start for p in pages] == [2, 4, 6, 8, None] and len(prepares) >= 5)
     cluster.run(0.5)
     assert cluster.applied_values(2)[:10] == cluster.applied_values(3)[:10] == [payload(str(n)) for n in range(10)]
@@ -454,7 +455,7 @@ def test_disconnected_leader_is_not_live() -> None:
 def test_leader_contact_cancels_pre_vote() -> None:
     election = make_election()
     election.start_pre_vote(node(1), 2.0)
-    assert election.pre_votes == {node(1): None}
+    assert election.pre_votes == {node(1): None}  # a dict used as a set: only the node itself has granted it
     election.on_leader_contact(2.1)
     assert election.pre_votes is None
 

@@ -1,8 +1,8 @@
-"""The node session, which carries sessionless writes: ordering, window, expiry and cancellation.
+"""The session that a node opens for clients that have none of their own, such as etcd clients.
 
-A *session* numbers writes so that retries are applied once. Clients without one, such as etcd's, share the node's. The
-*window* limits how far these sequence numbers may run ahead of the lowest one without a result. A *put batch* is one
-log entry with several puts.
+A *session* gives each write a sequence number and caches its response, so that a retried write is applied only once.
+The node sends only the writes in its *window*: the `responses_per_session_max` sequence numbers that start at the
+lowest one without a result. A *put batch* is one log entry with several puts.
 """
 
 import pytest
@@ -52,7 +52,7 @@ def test_entries_acknowledge_received_results() -> None:
     assert (entry.sequence, entry.acknowledged_below) == (7, 7)  # six puts came before
     cluster.stalled_disks.clear()
     cluster.run_until_idle()
-    assert node.store._sessions._sessions[entry.session].evicted_through == 6
+    assert node.store._sessions._sessions[entry.session].evicted_through == 6  # their responses are no longer cached
 
 
 @pytest.mark.parametrize(("count", "in_flight"), [(7, 7), (8, 8), (9, 8)])
@@ -103,7 +103,7 @@ def test_write_resent_into_expired_session_has_unknown_outcome(cluster: Cluster)
     assert len(forwards_of(cluster, "k")) == 2
     assert follower.failures == {request_id: WriteOutcome.UNKNOWN}
     assert follower.value("k") is None
-    assert isinstance(cluster.write(follower, put("l")), PutResponse), "in the next session"
+    assert isinstance(cluster.write(follower, put("l")), PutResponse), "later writes use a new session"
 
 
 def put_batch(*keys: str) -> Entry:

@@ -147,7 +147,7 @@ def test_interrupted_log_write_survives_or_is_lost_but_corrupts_nothing(blocks_o
         events = collect_events(world, LogWriteLost, LogWritePersisted, LogReset)
         world.crash(leader, power_lost=power_lost)
         world.restart(leader)
-        (event,) = events
+        (event,) = events  # a `LogReset` would mean that the node had to discard its whole log
         wait_until_caught_up(world)
         return type(event)
 

@@ -2,7 +2,8 @@
 
 The linearizability checker knows only reads and writes, so the rest is recorded in those terms:
 
-- A watch event is a read of its key that was invoked when the test started and returned the event's revision.
+- A watch event is recorded as a read of its key at the event's revision. Because events may arrive arbitrarily late,
+  that read begins at the start of the test.
 - The end of a lease is a delete of its only key. It begins when the lease is revoked or may first expire.
 """
 
@@ -26,7 +27,7 @@ _LEASED_PREFIX = b"mixed/leased/"
 
 
 class SoakLoad:
-    """Clients of the user `app`. `counts` has the number of operations by outcome, of events and of leases."""
+    """Clients of the user `app`. `counts` tallies operations by outcome, watch events, and leases that have ended."""
 
     def __init__(self, cluster: SoakCluster) -> None:
         self.recorder = Recorder()

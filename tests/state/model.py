@@ -66,7 +66,7 @@ class Model:
             match request:
                 case PutRequest():
                     self._check_put_shape(request)
-                    self._check_lease(request)
+                    self._check_lease(request)  # outside a transaction, this error precedes KEY_NOT_FOUND
                     self._check_put(request)
                     response = self._put(request)
                 case DeleteRangeRequest():
@@ -237,15 +237,16 @@ class Model:
         for branch in (request.success, request.failure):
             if has_conflict(branch):
                 raise Rejected(DUPLICATE_KEY)
-        choices, puts, ranges = [], [], []
-        self._plan(request, choices, puts, ranges)
+        compare_results, puts, ranges = [], [], []
+        self._plan(request, compare_results, puts, ranges)
         for put in puts:
             self._check_put(put)
         for range_ in ranges:
-            if range_.revision < (0 if self.compacted else -1):  # etcd's treatment of negative revisions
+            # Here etcd compares even a negative revision with its compacted revision, which starts at -1.
+            if range_.revision < (0 if self.compacted else -1):
                 raise Rejected(COMPACTED)
             self._check_range(range_, self.revision)
-        response = self._run(request, iter(choices))
+        response = self._run(request, iter(compare_results))
         response.header.revision = self._latest_revision()
         return response
 
@@ -263,10 +264,10 @@ class Model:
                 case other:
                     self._check_key(other)
 
-    def _plan(self, request, choices, puts, ranges):
+    def _plan(self, request, compare_results, puts, ranges):
         """Evaluate the compares against the state before the transaction, and collect the operations that will run."""
         succeeded = all(self._compare(compare) for compare in request.compare)
-        choices.append(succeeded)
+        compare_results.append(succeeded)
         for operation in request.success if succeeded else request.failure:
             match unwrap(operation):
                 case RangeRequest() as range_:
@@ -274,10 +275,10 @@ class Model:
                 case PutRequest() as put:
                     puts.append(put)
                 case TxnRequest() as txn:
-                    self._plan(txn, choices, puts, ranges)
+                    self._plan(txn, compare_results, puts, ranges)
 
-    def _run(self, request, choices):
-        response = TxnResponse(succeeded=next(choices))
+    def _run(self, request, compare_results):
+        response = TxnResponse(succeeded=next(compare_results))
         response.header.SetInParent()
         for operation in request.success if response.succeeded else request.failure:
             result = response.responses.add()
@@ -289,7 +290,7 @@ class Model:
                 case DeleteRangeRequest() as delete:
                     result.response_delete_range.CopyFrom(self._delete(delete))
                 case TxnRequest() as txn:
-                    result.response_txn.CopyFrom(self._run(txn, choices))
+                    result.response_txn.CopyFrom(self._run(txn, compare_results))
         return response
 
     def _compare(self, compare):

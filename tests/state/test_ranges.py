@@ -12,7 +12,13 @@ ALL = {"key": b"\0", "range_end": b"\0"}
 
 @pytest.fixture
 def store():
-    """A store at revision 7. As (create, mod, version, value): a = (2, 6, 2, 3), b = (3, 3, 1, 2), c = (7, 7, 1, 1)."""
+    """A store at revision 7 with three keys.
+
+    key  create_revision  mod_revision  version  value
+    a    2                6             2        3
+    b    3                3             1        2
+    c    7                7             1        1
+    """
     store = new_store()
     run_all(store, put(b"a", b"0"), put(b"b", b"2"), put(b"c", b"9"), delete(b"c"), put(b"a", b"3"), put(b"c", b"1"))
     assert store.revision == 7
@@ -157,7 +163,8 @@ def test_skip_links_shorten_historical_lookup():
     queries = []
     store._connection.set_trace_callback(queries.append)
     assert store.range(get(b"k", revision=6)).kvs[0].value == b"4"
-    skip_link_jumps, single_steps, revision_search = 2000 / 64, 64, 15  # a skip link passes 64 changes
+    # A skip link passes 64 changes. Before following links, a binary search finds the table row of the revision.
+    skip_link_jumps, single_steps, revision_search = 2000 / 64, 64, 15
     assert len(queries) < skip_link_jumps + single_steps + revision_search
 
 

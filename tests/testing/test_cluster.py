@@ -31,7 +31,7 @@ def cluster() -> Iterator[InProcessCluster]:
 
 
 def client_of(cluster: InProcessCluster, *node_ids: int, timeout: float = WAIT_S) -> Client:
-    """Connect to all nodes, or only to `node_ids`. The latter disables pipelining, which would follow the leader."""
+    """Connect to all nodes, or only to `node_ids`. A pipelined client would leave those nodes for the leader."""
     endpoints = [cluster.endpoint(i) for i in node_ids or cluster.node_ids]
     return Client(endpoints, timeout=timeout, pipelined=not node_ids)
 
@@ -78,7 +78,7 @@ def test_stop_releases_all_resources() -> None:
 def test_failed_start_releases_resources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster_module, "_START_ATTEMPTS", 1)
     base_port = cluster_module.free_base_port(nodes=3)
-    port = base_port + 20  # the last node's
+    port = base_port + 20  # node 3's client port, since each node has 10 ports
     with socket.create_server(("127.0.0.1", port)):
         monkeypatch.setattr(cluster_module, "free_base_port", lambda **_: base_port)
         cluster = InProcessCluster(tmp_path / "cluster")
@@ -159,7 +159,7 @@ def test_killed_node_is_unreachable_until_restart(cluster: InProcessCluster) -> 
         with pytest.raises(KvError):
             client.get("key", timeout=0.5)
         cluster.restart(victim)
-        until_blocking(lambda: get_value(client, "key", serializable=True) == b"value")  # once it is reapplied
+        until_blocking(lambda: get_value(client, "key", serializable=True) == b"value")  # after log replay
 
 
 def test_kill_releases_log_lock(cluster: InProcessCluster) -> None:
@@ -327,12 +327,14 @@ def test_fatal_node_error_raises_node_failed() -> None:
         victim = min(set(cluster.node_ids) - {cluster.leader()})
         cluster.kill(victim)
         with closing(sqlite3.connect(cluster.data_dir / str(victim) / "acceptor.db")) as log:
-            log.execute("CREATE TRIGGER broken BEFORE INSERT ON records BEGIN SELECT RAISE(FAIL, 'out of order'); END")
+            log.execute(
+                "CREATE TRIGGER broken BEFORE INSERT ON records BEGIN SELECT RAISE(FAIL, 'injected fault'); END"
+            )
         cluster.restart(victim)
         with client_of(cluster, *(i for i in cluster.node_ids if i != victim)) as client:
             retry(client.put, "key", "value")
         until_blocking(lambda: not cluster.is_alive(victim))
-        with pytest.raises(NodeFailed, match=f"node {victim} failed: .*out of order"):
+        with pytest.raises(NodeFailed, match=f"node {victim} failed: .*injected fault"):
             cluster.leader()
         until_blocking(lambda: is_free(cluster.endpoint(victim)))
         assert not cluster.is_alive(victim)

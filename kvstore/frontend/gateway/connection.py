@@ -164,7 +164,7 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection and discard its buffers."""
         self._transport.abort()
 
-    evict = abort  # how the listener frees a connection for a new client
+    evict = abort  # the listener calls this to make room for a new connection
 
     def idle_since(self) -> float | None:
         """Return the loop time of the last request, or None while one is in progress."""
@@ -217,7 +217,7 @@ class HttpConnection(asyncio.Protocol):
         self._on_closed()
 
     def _report_buffered(self) -> None:
-        """Update the server-wide count of buffered bytes. Above its limit, the largest connections are aborted."""
+        """Update the server-wide count of buffered bytes. Above its limit, the fullest connections are aborted."""
         unsent_bytes = 0 if self._can_write.is_set() else self._transport.get_write_buffer_size()
         self._dispatcher.buffers.update(self, self._request_buffer_quota.bytes + unsent_bytes)
 
@@ -371,6 +371,7 @@ class HttpConnection(asyncio.Protocol):
         self._send(h11.EndOfMessage())
 
     async def _send_results(self, method: Method, items: tuple[Message | bytes | list[bytes], ...]) -> None:
+        """Send one JSON line per item: a message, a serialized message, or a range response serialized in parts."""
         for item in items:
             response = method.response_class.FromString(item) if isinstance(item, bytes) else item
             text = await self._converter.encode_message(response)

@@ -1,7 +1,7 @@
 """The file format of `state.db`, and the code that creates and validates it.
 
 - `revisions`: every change of a key, in the order of application. `previous` is the id of the key's preceding row.
-- `leases`: the leases. Their keys, like the order of all keys, are only in the in-memory index.
+- `leases`: the leases. Listing the keys of a lease, or any keys in sorted order, needs the in-memory key index.
 - `sessions`, `answers`: the clients' sequence numbers and cached responses, which deduplicate retried writes.
 - `members`, `configurations`, `alarms`: cluster metadata.
 - `progress`: one row of counters, updated in the same transaction as the data, so that the two agree after a crash.
@@ -43,10 +43,10 @@ _STORED_LIMIT_NAMES = {  # fields of `StateLimits` that have another name in the
 
 
 class Progress(NamedTuple):
-    """The row of the `progress` table, in column order. Fields ending in `_end` are exclusive bounds."""
+    """The row of the `progress` table, in column order."""
 
-    applied_end: int = 0
-    revision: int = 1  # so that 0 can mean "now" in requests
+    applied_end: int = 0  # the first slot that has not been applied
+    revision: int = 1  # starts at 1 so that 0 can mean "now" in requests
     compacted_revision: int = 0
     gc_revision: int = 0  # revision of the last completed garbage collection
     next_row_id: int = 1  # in the `revisions` table; starts at 1 so that 0 can mean "none"
@@ -109,7 +109,8 @@ def check_format(connection: sqlite3.Connection) -> dict[str, str]:
         raise StateFormatError(f"not a state database: table meta is missing; found {sorted(tables)}")
     # Read the version first and without `META`, because other formats may lay out the table differently.
     row = connection.execute("SELECT * FROM meta WHERE name = 'format_version'").fetchone()
-    # An unknown version with a wrong checksum (the third column, if any) is corruption, which `META` reports below.
+    # The row is (name, value, checksum), or (name, value) in a format without checksums. An unknown version with a
+    # wrong checksum is corruption, which `META.read` reports below.
     if row is not None and row[1] not in _READABLE_FORMATS and (len(row) == 2 or table_row_checksum(row[:2]) == row[2]):
         raise StateFormatError(
             f"the state database has format {row[1]}, but this release reads format {FORMAT_VERSION}: start the node "
@@ -150,7 +151,7 @@ def create_schema(connection: sqlite3.Connection) -> None:
     for table in CHECKSUMMED_TABLES:
         if table.name not in existing:
             _create_table(db, table.name, table.columns, pk=table.key, without_rowid=table.without_rowid)
-    value = "substr(record, length(record) - value_length + 1)"
+    value = "substr(record, length(record) - value_length + 1)"  # `record` is an encoded pair that ends with the value
     pair = f"{_text_if_printable('r.key')} AS key, {_text_if_printable(value)} AS value"
     connection.execute(
         f"CREATE VIEW IF NOT EXISTS current_keys AS SELECT {pair},"  # noqa: S608 - constants

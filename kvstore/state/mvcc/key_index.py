@@ -22,13 +22,15 @@ _KEY_OVERHEAD_BYTES: Final = 210
 """Memory per key in addition to its length: two bytes objects, a dict entry and a list entry."""
 
 _LEASE_OVERHEAD_BYTES: Final = 60
-"""A key with a lease takes this much more, and its length once more."""
+"""Additional memory for a key that has a lease, not counting the second copy of the key that it also needs."""
 
 _SHARDS: Final = 64  # growing a single dict of millions of keys would stall the node for longer than a heartbeat
 _PAGE_KEY_BYTES = 1 << 20  # approximate limit on the total length of the keys in a page
-_LARGE_DELETE_BYTES = 4 << 10  # `deleted_bytes` may forget a revision that deleted less
+_LARGE_DELETE_BYTES = 4 << 10  # `KeyIndex.deleted_bytes` may return 0 instead of a size below this
+
+# The journal is a list of recent key creations and deletions, used to count keys at an older revision.
 _JOURNAL_BYTES_MAX = 8 << 20
-_JOURNAL_ENTRY_BYTES = 150
+_JOURNAL_ENTRY_BYTES = 150  # memory per entry in addition to the key's length
 _JOURNAL_ENTRIES_PER_KEY = 8  # scanning this many costs about as much as looking up one key
 
 # Fields of a packed header.
@@ -36,7 +38,7 @@ _ROW: Final = slice(0, 8)
 _REVISION: Final = slice(8, 16)
 _VERSION: Final = slice(24, 32)  # 0 in a tombstone
 _LEASE: Final = slice(32, 40)
-_ZERO: Final = bytes(8)
+_ZERO: Final = bytes(8)  # any of these fields with the value 0
 
 
 class KeyIndex:
@@ -66,7 +68,7 @@ class KeyIndex:
 
         Args:
             pages: The keys and packed headers of all rows, oldest first.
-            in_background: Insert keys one by one. That is slower than sorting them, which blocks all other threads.
+            in_background: Insert keys one by one. Sorting them all at once is faster, but blocks other threads.
         """
         rows = chain.from_iterable(starmap(zip, pages))
         if in_background:
@@ -295,7 +297,7 @@ class KeyIndex:
             self.discard_journal_before(self._journal[len(self._journal) // 8][0] + 1)
 
     def discard_journal_before(self, row_id_end: int) -> None:
-        """Free what `count_before` needs only for rows before `row_id_end`."""
+        """Discard the journal's entries for the rows before `row_id_end`."""
         if oldest := self._journal[: bisect_left(self._journal, (row_id_end,))]:
             del self._journal[: len(oldest)]
             self._journal_start = oldest[-1][0] + 1

@@ -32,7 +32,7 @@ _PAGE_BYTES = 1 << 20
 _SORTED_ROW_BYTES = 256  # Python's overhead for a row that waits to be sorted
 _UNLIMITED: Final = 2**63
 
-_ROW_AND_VALUE_LENGTH: Final = struct.Struct(">q40xI9x")  # two fields of a packed header
+_ROW_AND_VALUE_LENGTH: Final = struct.Struct(">q40xI9x")  # unpacks only `row` and `value_length` of a `ROW_HEADER`
 _SORT_FIELDS: Final[dict[int, str]] = {
     RangeRequest.VERSION: "version",
     RangeRequest.CREATE: "create_revision",
@@ -124,12 +124,19 @@ class RangeScan:
             size *= 4
 
     def _read_sorted(self, rest: Interval | None) -> Work[None]:
-        """Keep the rows that can still be within the limit. They arrive in key order, which the stable sort keeps."""
-        field = _SORT_FIELDS.get(self._request.sort_target)
+        """Read the range sorted by a field other than the key, dropping rows as they fall beyond the request's limit.
+
+        The rows arrive in key order and the sort is stable, so ties are broken by key.
+
+        Yields:
+            The cost of each step.
+        """
+        field = _SORT_FIELDS.get(self._request.sort_target)  # None when sorting by value
         rows: list[tuple[Any, bytes, bytes, int]] = []  # the value to sort by, key, packed header, size in bytes
         held_bytes = 0
 
         def sort() -> int:
+            """Sort the rows, keep one more than the limit, and return the bytes freed."""
             rows.sort(key=itemgetter(0), reverse=self._request.sort_order == RangeRequest.DESCEND)
             freed_bytes = sum(row[3] for row in rows[self._remaining + 1 :])
             del rows[self._remaining + 1 :]
@@ -146,7 +153,7 @@ class RangeScan:
                     held_bytes -= sort()
                 if held_bytes > RANGE_BYTES_MAX and self._bytes_max is None:
                     held_bytes -= sort()
-                    # Demand a margin, or else every further row would cause another sort.
+                    # Fail even if just under the size limit, where every further row would cause another sort.
                     self._check_size(held_bytes + held_bytes // 8)
                 if not field:
                     yield 1 + size // BYTES_PER_WORK_UNIT

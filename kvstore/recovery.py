@@ -62,13 +62,15 @@ class SnapshotNeeded(Exception):
 def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, read_lease_ms: int | None) -> SqliteAcceptorLog:
     """Open the acceptor log, resetting it if it is corrupt or was rolled back.
 
-    A node with a reset log must join the cluster again as a new acceptor (the Log integrity invariant).
+    A node with a reset log must join the cluster again as a new acceptor, because it has forgotten its promises and
+    votes (the Log integrity invariant).
 
     Args:
         directory: The data directory.
         node_id: The node that must own the log.
         has_peers: Whether the command line names other nodes. This matters only if the log's member list is unreadable.
-        read_lease_ms: The configured read lease, which must match the cluster's. None skips that check.
+        read_lease_ms: How long a leader may serve reads without contacting a quorum. It must match the cluster's
+            setting; None skips that check.
 
     Returns:
         The verified log, or an empty one after a reset.
@@ -291,7 +293,14 @@ def load_configurations(store: Store) -> tuple[EffectiveConfiguration, ...]:
 
 
 def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
-    """Truncate the log so that it holds the decided value of every applied slot it covers, and return the rest."""
+    """Truncate the log so that it holds the decided value of every applied slot that it covers.
+
+    Returns:
+        The log's promise and first slot, and its votes in the slots that are not applied yet.
+
+    Raises:
+        SnapshotNeeded: If slots are missing between the state and the log.
+    """
     applied_end = Slot(store.applied_end)
     recovered = log.recover(from_slot=applied_end)
     if recovered.first_slot > applied_end:
@@ -323,8 +332,8 @@ def _mark_decided(
 ) -> dict[Slot, AcceptedValue]:
     """Mark the slots before the member list `latest` as decided, if it makes this node the only voter.
 
-    To rebuild its state, the node could not decide those slots again, because their other voters have left. Its log is
-    known to hold the decided values: it proposed `latest` itself, after it had durably decided all of them.
+    A node that is rebuilding its state cannot run Paxos for those slots again, because their other voters have left.
+    Its log is known to hold the decided values: it proposed `latest` itself, after it had durably decided them all.
 
     Returns:
         `accepted`, with `learned` (known to be decided) set for those slots.

@@ -116,7 +116,8 @@ class MirrorUpdater:
 
     async def _run(self) -> None:
         must_list = False
-        with suppress(asyncio.CancelledError, ClientClosed):  # a stored traceback would keep connections alive
+        # A task that ends with an exception stores its traceback, which would keep the connections alive.
+        with suppress(asyncio.CancelledError, ClientClosed):
             while True:
                 try:
                     if must_list:
@@ -145,7 +146,7 @@ class MirrorUpdater:
             self.confirmed_at, self.error = started_at, None
 
     async def _follow(self) -> None:
-        """Apply the watch's events. Return if it is stuck behind the store."""
+        """Apply the watch's events. Return only when the watch lags behind the store and has stopped advancing."""
         cursor = WatchCursor(prefix_range(self._prefix), start_revision=self._revision + 1, prev_kv=False)
         watch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)
         cursor.cluster_id = self._cluster_id
@@ -326,7 +327,7 @@ class Mirror(_MirrorBase):
         """Wait until the mirror reflects `revision`, for example to read your own write.
 
         Args:
-            revision: The revision of a write. One outside the prefix takes up to `check_interval` to be noticed.
+            revision: The revision of a write. Noticing a write outside the prefix takes up to `check_interval`.
             timeout: Maximum seconds to wait; None for the mirror's timeout.
 
         Returns:

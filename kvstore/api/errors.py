@@ -32,7 +32,10 @@ class TimedOut(ApiError):
 
 
 class NoLeader(ApiError):
-    """The node knows no leader, and the call requires one: it has `hasleader` metadata or is kvclient's stream."""
+    """The node knows no leader, and the call requires one.
+
+    That applies to calls with `hasleader` metadata, and to the streaming RPC on which kvclient sends its requests.
+    """
 
     def __init__(self) -> None:
         super().__init__(Code.UNAVAILABLE, "etcdserver: no leader")

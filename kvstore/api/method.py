@@ -1,4 +1,4 @@
-"""The interface between the frontend and the API: RPC methods, their handlers, and the context of a call."""
+"""The interface between the frontend, which serves the client port, and the API: methods, handlers and contexts."""
 
 import asyncio
 import math
@@ -13,6 +13,7 @@ from kvproto.status import Code
 from kvstore.api.errors import ApiError
 from kvstore.state.auth import ANONYMOUS
 
+# Limits on the requests that the frontend passes to a `BatchHandler` at once.
 BATCH_REQUESTS_MAX: Final = 256
 BATCH_BYTES_MAX: Final = 1 << 20
 
@@ -33,7 +34,7 @@ class Context:
         timeout_s: The client's timeout.
         metadata: gRPC metadata, with lower-case keys.
         stopping: Completes when the server begins to shut down.
-        can_buffer_response: Returns False while too many unsent responses are buffered to build another large one.
+        can_buffer_response: Returns whether the buffers of unsent responses have room for another large one.
         caller: The client's address and certificate.
         credential: The number that stands for the authenticated user (see `kvstore.state.auth`).
         user: That user's name, for the audit log.

@@ -1,8 +1,8 @@
 """Connects the server side of an HTTP/2 connection to an asyncio socket.
 
-`_flush_soon` joins one event loop iteration's output in one write. While the socket's write buffer is full, reading and
-response streams are paused, so a slow client cannot make responses pile up in memory. A large response is written over
-several iterations, as fast as the socket takes it.
+`_flush_soon` combines the output of an event loop iteration into a single write. While the socket's write buffer is
+full, reading and response streams are paused, so a slow client cannot make responses pile up in memory. A large
+response is written over several iterations, as fast as the socket takes it.
 """
 
 import asyncio

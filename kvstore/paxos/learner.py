@@ -159,7 +159,12 @@ class Learner:
     # Serving lagging peers
 
     def serve_catch_up(self, requester: AcceptorId, request: CatchUp) -> Decided | SnapshotOffer | LogRead:
-        """Return a page of slots from memory, a `LogRead` if they are on disk, or a `SnapshotOffer` if truncated."""
+        """Answer a peer's request for decided slots.
+
+        Returns:
+            The first of those slots, as many as fit in a message, if they are in memory; a `LogRead` if the caller must
+            read them from disk; or a `SnapshotOffer` if the log no longer has them.
+        """
         start = request.page_start
         # Until it is truncated, the log below an installed snapshot may hold votes for values that were never chosen.
         first_slot = max(self._acceptor.first_slot, self._snapshot_end)

@@ -1,4 +1,4 @@
-"""Runs the commands of the Dockerfile and of the Compose file in namespaces, without a container engine."""
+"""Runs the commands of the Dockerfile and of the Compose file in Linux namespaces, without a container engine."""
 
 import json
 import os
@@ -78,7 +78,7 @@ def test_compose_cluster_survives_a_lost_volume(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_build_steps_produce_a_working_server(tmp_path: Path) -> None:
-    """Downloads the dependencies. This machine stands in for the base image."""
+    """This test downloads the dependencies. This machine stands in for the base image."""
     image = tmp_path / "image"
     (image / "src").mkdir(parents=True)
     context = (ROOT / "deploy/Dockerfile.dockerignore").read_text().split()

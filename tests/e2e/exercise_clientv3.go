@@ -144,6 +144,7 @@ func checkMaintenance(ctx context.Context, c *clientv3.Client) {
 	must(err)
 	size, err := io.Copy(io.Discard, snapshot)
 	must(err)
+	// A snapshot is a database whose size is a multiple of 512 bytes, followed by its 32-byte hash.
 	check(size%512 == 32, "snapshot size with SHA-256 trailer", size)
 
 	_, err = c.Put(ctx, "mirrored", "1")

@@ -38,7 +38,7 @@ class Administrator:
         self.metadata = []
 
     def send(self, name: str, fields: dict) -> object:
-        """Return the response without its header and token, or the error. A token is used for later calls."""
+        """Return the response without its header and token, or the error. Keep the token for later calls."""
         request, response = (getattr(rpc, f"Auth{name.removeprefix('Auth')}{kind}") for kind in ("Request", "Response"))
         stub = self.channel.unary_unary(f"/etcdserverpb.Auth/{name}", request.SerializeToString, response.FromString)
         try:

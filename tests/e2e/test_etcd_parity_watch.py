@@ -40,7 +40,7 @@ class WatchStream:
         self.channel = grpc.aio.insecure_channel(endpoint)
         self.call = self.channel.stream_stream("/etcdserverpb.Watch/Watch")()
         self.events: dict[int, list[rpc.Event]] = {}
-        self.compacted: dict[int, int] = {}
+        self.compacted: dict[int, int] = {}  # the compact revision that ended a watch, by watch id
         self.control_responses: list[rpc.WatchResponse] = []
         self._request_count = 0
         self.reader = asyncio.create_task(self._read())
@@ -57,7 +57,10 @@ class WatchStream:
             await call_rpc(self.channel, WRITES[type(request)], request)
 
     async def send(self, request: rpc.WatchRequest) -> None:
-        """Send a request and wait until it is processed. Some get no response, so a marker watch follows each."""
+        """Send a request and wait until it is processed.
+
+        Some requests get no response, so create an extra watch after each one and wait for its confirmation.
+        """
         self._request_count += 1
         start = len(self.control_responses)
         marker = rpc.WatchCreateRequest(key=b"unused", watch_id=1000 + self._request_count)

@@ -35,14 +35,14 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[int, Node]]
 
 def make_leader(nodes: dict[int, Node], node_id: int) -> None:
     """Make the node under test the leader, because a pipelined (streaming) client always moves to the leader."""
-    nodes[node_id].call_rpc("KV/Range", rpc.RangeRequest(key=b"catch up"))
+    nodes[node_id].call_rpc("KV/Range", rpc.RangeRequest(key=b"catch up"))  # waits until the node is up to date
     leader = nodes[node_id].call_rpc("Maintenance/Status", rpc.StatusRequest()).leader
     nodes[leader].call_rpc("Maintenance/MoveLeader", rpc.MoveLeaderRequest(targetID=node_id))
 
 
 def assert_replicas_agree(nodes: dict[int, Node]) -> None:
     for node in nodes.values():
-        node.call_rpc("KV/Range", rpc.RangeRequest(key=b"catch up"))
+        node.call_rpc("KV/Range", rpc.RangeRequest(key=b"catch up"))  # waits until the node is up to date
     assert len({node.call_rpc("Maintenance/HashKV", rpc.HashKVRequest()).hash for node in nodes.values()}) == 1
 
 

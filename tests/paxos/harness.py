@@ -62,7 +62,11 @@ def make_promise(
     decided_end: int = 0,
     first_slot: int = 0,
 ) -> Promise:
-    """Return a promise that, by default, is complete in one page and comes from a node with an empty log."""
+    """Return a promise that, by default, comes from a node with an empty log and fits in one message.
+
+    A longer promise is split into pages, each of which reports the votes from slot `page_start` on. `decided_end` is
+    the sender's first undecided slot, and `first_slot` is the oldest slot in its log.
+    """
     next_page = None if next_page_start is None else Slot(next_page_start)
     return Promise(in_ballot, Slot(page_start), accepted, next_page, Slot(decided_end), Slot(first_slot))
 
@@ -92,7 +96,7 @@ def configuration_of(*voters: int, epoch: int = 1, learners: tuple[int, ...] = (
 
 
 class SingleNode:
-    """One `Paxos` instance. Most methods give it an input and return the resulting effects."""
+    """One `Paxos` instance. Most methods give it an input and return its *effects*, such as messages and log writes."""
 
     def __init__(
         self,

@@ -1,7 +1,8 @@
 """etcd's Auth service: logins, and the administration of users and roles.
 
 Changes go through the log, with passwords replaced by their hashes. Queries are linearizable reads. Handlers raise
-`ApiError`.
+`ApiError`. `_enforce_metadata` fails a call whose gRPC metadata names another cluster, or requires a leader while there
+is none.
 """
 
 from collections.abc import AsyncIterator

@@ -47,7 +47,7 @@ _INGEST_ROWS_MAX: Final = 8192
 _STEP_BYTES_MAX: Final = 1 << 20
 _PAGE_COST: Final = 16  # fetching a history page counts as this many responses, plus its rows
 _ROWS_PER_RESPONSE: Final = 4  # reading this many history rows counts as one response
-_COMPACTED_TRIM_DIVISOR: Final = 32  # feeds with compacted events are trimmed at this fraction of their memory limit
+_COMPACTED_TRIM_DIVISOR: Final = 32  # divides the feeds' memory limit while they hold compacted events
 
 _NO_WATCH: Final = -1  # etcd's watch id for rejected creations and stream-wide progress responses
 _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
@@ -136,7 +136,8 @@ class Watch:
     feed: Feed
     next_revision: int  # the first revision that has not been sent
     fragment: bool
-    partial_revision: PartialRevision = field(default_factory=PartialRevision)  # only partly read from the history
+    # The events of a revision that is only partly read from the history. Its `next_row` is 0 if there is none.
+    partial_revision: PartialRevision = field(default_factory=PartialRevision)
     is_closed: bool = False
     is_idle: bool = True  # no event was sent in the current progress interval
     progress_due: bool = False
@@ -153,8 +154,8 @@ class WatchStream:
         self._next_id = 0
         self._control_responses: list[bytes] = []
         self._scheduled_watches: deque[Watch] = deque()  # watches that may have something to send
-        self._is_ready = False
-        self._is_queued = False
+        self._is_ready = False  # the client can accept a delivery
+        self._is_queued = False  # this stream is in the hub's queue of streams to serve
         self._unsynced: Watch | None = None  # the watch that last held up a progress response
 
     @property
@@ -410,7 +411,7 @@ class WatchHub:
         self._ingest_revision = self.revision + 1  # the first revision that is not fully ingested
         self._ingest_row = 0  # where to continue inside revision `_ingest_revision`, or 0 for its start
         self._matched_revision = self.revision  # the newest revision of which the feeds may have some events
-        self._feeds_to_wake: dict[Feed, int] = {}  # with the first new revision of each
+        self._feeds_to_wake: dict[Feed, int] = {}  # maps each feed to the first revision of its new events
         self._pin: RevisionPin | None = None  # while referenced, keeps compaction from deleting unread history
         self._pinned_until = 0  # the revision at which the pin is dropped
         self._inbox: deque[Change] = deque()
@@ -420,7 +421,7 @@ class WatchHub:
         self._progress_watches: dict[Watch, None] = {}
         self._watches_to_schedule: deque[Watch] = deque()
         self._ready_streams: deque[WatchStream] = deque()
-        self._progress_requests: dict[WatchStream, int] = {}
+        self._progress_requests: dict[WatchStream, int] = {}  # the revision that each stream must reach
         self._history = HistoryCache(backend, limits)
         self.response_budget = 0  # how many more responses the current step may build
         # Responses that other watches can reuse in this step, encoded without a watch id, by (feed, first revision).
@@ -564,7 +565,7 @@ class WatchHub:
         Raises:
             Compacted: If `revision` is no longer available.
         """
-        _, end, changes = self._history.page(revision, partial.next_row)
+        _, end, changes = self._history.page(revision, partial.next_row)  # `end` is the next (revision, row) to read
         encoded, store, prev_kv = partial.encoded, self.store, selection.prev_kv
         size = complete = 0  # complete: the number of events before `revision`
         for change in selection.filter(changes):
@@ -596,7 +597,7 @@ class WatchHub:
 
     @property
     def _has_changes_to_ingest(self) -> bool:
-        """Whether there are changes that did not fit into the inbox."""
+        """Whether there are applied changes that have not been copied to the inbox yet."""
         return self._ingest_revision <= self.store.revision
 
     def _ingest_page(self) -> None:

@@ -99,7 +99,7 @@ class TlsCredentials:
         return certificate.check_hosts(config.allowed_hostnames) if config.allowed_hostnames else None
 
     def check_revocation(self, chain: Sequence[Certificate], connection: asyncio.WriteTransport) -> str | None:
-        """Return which certificate in `chain` is revoked, or None. If one is revoked later, abort `connection`."""
+        """Return an error text if `chain` has a revoked certificate. If one is revoked later, abort `connection`."""
         self._connections[connection] = {certificate.serial for certificate in chain}
         return self._check_not_revoked(chain)
 
@@ -153,7 +153,7 @@ class TlsCredentials:
             lambda files: self._check_not_revoked([files.certificate, *files.intermediates]),
             _check_intermediates,
         ]
-        if self.config.verify_own_certificate:  # the certificate is also presented to nodes with the same settings
+        if self.config.verify_own_certificate:  # peers check this certificate against the same allowed names
             checks.append(lambda files: self.check_allowed(files.certificate))
         # Skipped if the CA file has changed: removing a CA must take effect even if it signed this node's certificate.
         if loaded.authorities == self.current.authorities:
@@ -170,6 +170,7 @@ class TlsCredentials:
         for certificate in (own, *self.current.intermediates, *self.current.authorities):
             remaining = certificate.not_after - datetime.now(UTC)
             # Short-lived certificates are usually renewed automatically, when a third of their life is left.
+            # Warn only when a quarter is left, which means that the renewal is overdue.
             if remaining < min(_EXPIRY_WARNING, (certificate.not_after - certificate.not_before) / 4):
                 path = config.trusted_ca_file if certificate in self.current.authorities else config.cert_file
                 message = "certificate expires soon" if remaining > timedelta() else "certificate has expired"

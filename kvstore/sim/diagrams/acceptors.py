@@ -14,11 +14,11 @@ class StateChange(TypedDict, total=False):
     """New values for some of a node's fields."""
 
     node: Required[int]
-    acceptor: int  # a replacement node has another acceptor id, and starts with an empty log
+    acceptor: int  # the acceptor id, which changes when the node's log is replaced by an empty one
     role: str
     is_paused: bool
     promised: str
-    applied_end: int
+    applied_end: int  # the first slot that the node has not applied
     entry: tuple[int, str, str]  # the slot, ballot and value to store
     decided: tuple[int, str]  # a slot and its value, which a node may apply before its own log has it
     snapshot_end: int  # a snapshot supersedes the entries below this slot

@@ -1,6 +1,7 @@
 """Conversions between the linearizability checker's model and the replica's protobuf messages.
 
-Put batches are expanded into single puts, so the checkers also verify that a batch behaves like its puts.
+A put batch is one log entry that holds several puts. It is expanded into single puts, so the checkers also verify that
+it behaves like them.
 
 A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
 their responses, so that a retry is not applied twice. A node owns one session for the writes of clients that have none.
@@ -125,9 +126,9 @@ def commands_of(
 ) -> tuple[Command, ...]:
     """Convert a decided value and its results to model commands.
 
-    Node-owned sessions do not appear in client histories. The first occurrence of such a request therefore becomes a
-    command without a session, and duplicates become `Opaque`, which the model skips. Lease expiries, revocations and
-    the lock service's writes are marked as having no matching client operation.
+    Node-owned sessions do not appear in client histories. The first occurrence of a write in such a session therefore
+    becomes a command without a session, and duplicates become `Opaque`, which the model skips. Lease expiries,
+    revocations and the lock service's writes are marked as having no matching client operation.
 
     Returns:
         The commands in apply order. A no-op or a configuration gives one `Opaque` command.

@@ -3,7 +3,7 @@
 Rows are checked against their checksums. A corrupt SQLite page can also hide rows silently, which only shows as a
 dangling reference, so the tables are checked against each other too:
 
-- `revisions` has as many rows as were written and not garbage-collected.
+- `revisions`, which holds one row per change of a key, has as many rows as were written and not garbage-collected.
 - After the compacted revision, row ids have no gaps and the previous row of each row's key exists.
 - The lease of every live key exists.
 - The counters in `progress` match the tables: `rows_end` is the next row id, and `applied_end` the next slot to apply.
@@ -26,7 +26,7 @@ from kvstore.state.mvcc.history_table import check_rows
 
 @dataclass(frozen=True, slots=True)
 class _Rule:
-    """A consistency rule. `violation` is an SQL condition on row `t`, with the fields of `Progress` as parameters."""
+    """A consistency rule. `violation` is an SQL condition on row `t`; its parameters are the `progress` counters."""
 
     message: str
     violation: str
@@ -75,7 +75,7 @@ _RULES: Final = {
     RESPONSES.name: (_Rule("cached response has no session", "t.session NOT IN (SELECT id FROM sessions)"),),
     "leases": (_Rule("lease was granted in an unapplied slot", "t.granted_in >= :applied_end"),),
 }
-_LINKS: Final = (
+_MISSING_ROW_RULES: Final = (
     _Rule(
         "gap in row ids",
         "t.id > 1 AND t.revision > :compacted_revision AND NOT EXISTS (SELECT 1 FROM revisions WHERE id = t.id - 1)",
@@ -89,7 +89,7 @@ _LINKS: Final = (
 _TABLES: Final = tuple(
     _TableScan(table.name, table.key, _RULES.get(table.name, ()), table.check) for table in CHECKSUMMED_TABLES
 )
-_HISTORY: Final = _TableScan("revisions", ("id",), _LINKS, check_rows)
+_HISTORY: Final = _TableScan("revisions", ("id",), _MISSING_ROW_RULES, check_rows)
 # These rules need the whole of `revisions` in one transaction, so they run once, for the single row of `progress`.
 _ROW_COUNT: Final = _Rule(
     "rows are missing from revisions",
@@ -136,7 +136,7 @@ _OLD_HISTORY: Final = _TableScan(
             "head is missing or stale",
             "NOT EXISTS (SELECT 1 FROM head h WHERE h.key = t.key AND h.row >= t.id)",
         ),
-        *_LINKS,
+        *_MISSING_ROW_RULES,
         _Rule(
             "leased key is missing from lease_keys",
             "t.lease != 0 AND EXISTS (SELECT 1 FROM head h WHERE h.key = t.key AND h.row = t.id)"
@@ -168,7 +168,7 @@ def _plan(connection: sqlite3.Connection, *, with_history: bool) -> list[_TableS
 
 
 def find_page_error(connection: sqlite3.Connection, *, with_indexes: bool = False) -> str | None:
-    """Run SQLite's check of the file's structure. Blocks.
+    """Run SQLite's check of the file's structure. This blocks until the whole file is checked.
 
     Args:
         connection: A state database.
@@ -223,7 +223,7 @@ class Verification:
                 self._scans = self._scans or _plan(connection, with_history=self._with_history)
                 self._after = self._scans[0].step(connection, self._after, rows_max)
                 if self._after is None and self._scans[0].table == "meta":
-                    read_auth_rows(connection)  # raises if a user or role is missing
+                    read_auth_rows(connection)  # `meta` holds the users and roles; this raises if one is missing
             finally:
                 connection.execute("ROLLBACK")
         except (sqlite3.DatabaseError, UnicodeDecodeError) as error:

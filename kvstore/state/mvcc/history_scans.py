@@ -1,6 +1,7 @@
 """Scans of the history in revision order: the events for watches, and etcd's HashKV.
 
-Each change of a key is a row of the history table, and its *record* is the encoded `KeyValue`.
+Each change of a key is a row of the history table, and its *record* is the encoded `KeyValue`. After a compaction,
+garbage collection deletes old rows gradually. From `first_intact_revision` on, it has deleted no change.
 """
 
 from contextlib import closing
@@ -23,7 +24,14 @@ class ChangeReader:
         self._next_revision = self._next_row = 0  # where the last read ended, and the next one usually starts
 
     def read(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
-        """Return a page of changes, as specified by `Store.changes`."""
+        """Return a page of changes, starting at row id `from_row`, or at the start of `from_revision` if that is 0.
+
+        The page ends with the revision in which a limit is reached, or inside one that exceeds a limit by itself.
+
+        Raises:
+            Compacted: If garbage collection may have deleted some of the changes.
+            StateCorrupt: If a row is missing.
+        """
         keyspace = self._keyspace
         # Compacted changes stay readable until they are collected, so an up-to-date watcher never misses any.
         if from_revision < self._gc.first_intact_revision:
@@ -63,6 +71,7 @@ class ChangeReader:
     def next_position(self, last: Change) -> tuple[int, int]:
         """Return the `from_revision` and `from_row` that follow `last`. The row is 0 at the start of a revision."""
         row = last.row + 1
+        # `_next_row` always starts a revision, so comparing with it can save the lookup.
         continues = self._next_row != row and row < self._keyspace.row_id_end_at(last.revision)
         return (last.revision, row) if continues else (last.revision + 1, 0)
 
@@ -71,6 +80,7 @@ class ChangeReader:
         if change.version == 1 or not change.previous:
             return b""
         rows = self._keyspace.rows
+        # `value_lengths` serves as an existence check: it omits the rows that have been deleted.
         if change.revision <= self._gc.first_intact_revision and not rows.value_lengths([change.previous]):
             return b""
         return rows.record(change.previous)

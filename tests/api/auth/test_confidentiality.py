@@ -78,8 +78,10 @@ def revealed_keys(message: Message) -> Iterator[bytes]:
                 yield from (bytes.fromhex(key.decode()) for key in re.findall(rb"<((?:[0-9a-f]{2})+)>", item))
 
 
-async def other_routes(client: DirectClient, request: Request, rng: RandomRequests) -> AsyncIterator[Message]:
-    """Send a KV request and a few gets over a session stream, as a batch of calls and as a RangeStream."""
+async def send_through_other_apis(
+    client: DirectClient, request: Request, rng: RandomRequests
+) -> AsyncIterator[Message]:
+    """Send `request` and three gets on a session stream. Repeat the gets as a batch, and a Range as a RangeStream."""
     context, keys = client.context(request.user), rng.sample(KEYS, 3)
     session = SessionClient(lambda batches, _: client.methods["Stream"].stream_handler(batches, context))
     try:
@@ -125,12 +127,12 @@ async def test_responses_hold_only_readable_keys(seed):
                 model.check(request, await client.call(request))
                 model.update(request)
             if request.method in {"Range", *SESSION_WRITES} and rng.random() < 0.3:
-                await check_all(request, other_routes(client, request, rng))
+                await check_all(request, send_through_other_apis(client, request, rng))
             if method := {"Watch": "Watch", "Leader": "Observe"}.get(request.method):
                 streams.append(tasks.create_task(check_all(request, client.responses(request._replace(method=method)))))
                 if len(streams) > 20:
                     streams.pop(0).cancel()
-            for _ in range(8):  # events that are on their way arrive before the next revocation
+            for _ in range(8):  # let pending events arrive before the next request can revoke a permission
                 await asyncio.sleep(0)
         for stream in streams:
             stream.cancel()

@@ -1,4 +1,7 @@
-"""`kv-client bench` and its latency histogram. `session_server` fakes kvstore's streaming RPC for batched calls."""
+"""`kv-client bench` and its latency histogram.
+
+`session_server` fakes the *session stream*, kvstore's streaming RPC for batched calls. `server` lacks that RPC.
+"""
 
 import json
 import re

@@ -2,7 +2,8 @@
 
 The client's `SessionEngine` sends calls in batches on one stream. It tags each write with a session id and a sequence
 number, by which servers recognize a retry. `driver` plays the server and the clock.
-A write is in doubt if an unanswered attempt may have been applied. An error is definite if no attempt was.
+A write is in doubt if an unanswered attempt may have been applied. An error is definite if it guarantees that no
+attempt was applied.
 """
 
 import pytest
@@ -37,7 +38,7 @@ def test_rejection_maps_to_a_definite_error(driver, code, text, kind):
     assert type(call.future.outcome) is kind
     assert call.future.outcome.message == text
     driver.submit(put())
-    assert driver.take_batch().acknowledged_below == 2
+    assert driver.take_batch().acknowledged_below == 2  # the client no longer waits for sequence number 1
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,6 @@
-"""The read lease checker detects violations in scripted events, and reports them as "Clock independence".
+"""The read lease checker detects violations in scripted events.
+
+It reports them under "Clock independence", the invariant that only read leases may rely on clocks for safety.
 
 In each heartbeat reply, an acceptor *grants* the leader a period in which it will not help elect another one. With
 grants from a quorum, the leader reads without a round trip. `LOW_BALLOT` is node 1's and `HIGH_BALLOT` is node 2's.

@@ -30,7 +30,7 @@ async def start_task(call: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
     return task
 
 
-def until_blocking(condition: Callable[[], T]) -> T:
+def block_until(condition: Callable[[], T]) -> T:
     """Poll `condition` without an event loop, and return its first true value."""
     deadline = time.monotonic() + WAIT_S
     while not (value := condition()):

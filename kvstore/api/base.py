@@ -1,6 +1,6 @@
 """The base class of the API services, with their deadlines and their detection of a missing leader.
 
-A slow operation is a `Work` generator, which yields the cost of each step so that `ReadPacer` can pause it and let
+A slow operation is a `Resumable` generator, which yields the cost of each step so that `ReadPacer` can pause it and let
 other requests run. The *election grace period* is how long a node without a leader assumes that an ordinary election is
 under way.
 """
@@ -24,7 +24,7 @@ from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
 from kvstore.state.errors import LimitExceeded, RequestRejected
 from kvstore.state.limits import TXN_OPERATIONS_MAX
 from kvstore.state.results import Rejection, Result
-from kvstore.state.resumable import Work
+from kvstore.state.resumable import Resumable
 from kvstore.state.txn import txn_may_be_expensive
 
 REQUEST_TIMEOUT_S: Final = 7.0  # etcd's default: five seconds plus two election timeouts
@@ -194,7 +194,7 @@ class Service:
         """The monitor that ends streams with etcd's require-leader option."""
         return NoLeaderMonitor(self._backend, waits_for_election=True)
 
-    async def _enforce_metadata(self, context: Context) -> None:
+    async def _check_leader_and_cluster_id(self, context: Context) -> None:
         """Enforce the require-leader and cluster id metadata. Handlers call this before validating the request."""
         if context.requires_leader and self._backend.status().leader is None:
             await self._wait_for_election(context)
@@ -270,7 +270,7 @@ class Service:
             return
         store = self._backend.store
 
-        def dry_run() -> Work[None]:
+        def dry_run() -> Resumable[None]:
             # Permissions come first: a dry run evaluates the comparisons, so its duration reveals values.
             return self.authorized_read(request, store.dry_run_txn_in_steps(request), context)
 
@@ -284,12 +284,12 @@ class Service:
         except RequestRejected:
             pass
 
-    def authorized_read(self, request: Message, read: Work[T], context: Context) -> Work[T]:
+    def authorized_read(self, request: Message, read: Resumable[T], context: Context) -> Resumable[T]:
         """Check the permissions for `request` at the moment when `read` starts, and run it or raise `AccessDenied`."""
         self._backend.store.auth.check(context.credential, request)
         return (yield from read)
 
-    async def _authorize(self, check: Callable[[], Work[None] | None], context: Context) -> None:
+    async def _authorize(self, check: Callable[[], Resumable[None] | None], context: Context) -> None:
         """Run an authorization check, and retry it after catching up if it fails: the permission may be very recent.
 
         Raises:
@@ -325,7 +325,7 @@ class Service:
     async def _delete_compacted_rows(self) -> None:
         """Delete all compacted rows, yielding to other requests between steps."""
 
-        def steps() -> Work[None]:
+        def steps() -> Resumable[None]:
             while self._backend.store.collect_garbage(rows_max=_GC_STEP_ROWS):
                 yield _GC_STEP_ROWS
 

@@ -3,8 +3,6 @@
 A task, a deadline and a wake-up per call would cost more than executing a small request. The frontend therefore passes
 calls that arrive together, on one connection and with equal headers, to their method's `BatchHandler`. Clients get the
 same responses as from the method's ordinary handler. A batch is not a transaction: each write has its own outcome.
-
-`_enforce_metadata` rejects calls whose gRPC metadata names another cluster, or requires a leader when there is none.
 """
 
 from collections.abc import Callable, Sequence
@@ -52,7 +50,7 @@ class BatchService(Service):
         self, to_entries: Callable[[Sequence[Any]], list[Entry]], accepts: Callable[[Any], bool] = lambda _: True
     ) -> BatchHandler:
         async def write(requests: Sequence[Any], context: Context) -> BatchResponses:
-            await self._enforce_metadata(context)
+            await self._check_leader_and_cluster_id(context)
             return self._encode_writes(await self._write_all(to_entries(requests), context))
 
         return BatchHandler(accepts, write)
@@ -112,7 +110,7 @@ class BatchService(Service):
 
     async def _get(self, gets: Sequence[RangeRequest], context: Context) -> BatchResponses:
         """Read all keys after waiting once for the local state to reach the leader's read index."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
         return self._encode_gets(gets, context)
 

@@ -141,7 +141,7 @@ class WaitQueues(Service):
             TooManyRequests: If `WAITERS_MAX` calls are already waiting on this node.
             KeyDeleted: If the key is deleted during the wait, for example because its lease expires.
         """
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         await self._require_permission(_queue_range(name), context)
         if self._waiters + len(self._cleanups) >= WAITERS_MAX:
             raise TooManyRequests

@@ -2,7 +2,7 @@
 
 Requests are validated before they are proposed, so an invalid one never enters the log. Nor do ranges and read-only
 transactions: they wait for the leader's read index, unless they are serializable, and then read the local state. A long
-read is a generator (`Work`) that pauses for other requests, and sees only the revision at which it started.
+read is a generator (`Resumable`) that pauses for other requests, and sees only the revision at which it started.
 
 Handlers raise `ApiError`. They first enforce the call's gRPC metadata, with which a client can require a leader or a
 particular cluster id. Over gRPC, most small requests are served by `kvstore.api.batch` instead, with the same
@@ -35,7 +35,7 @@ from kvstore.api.method import Context
 from kvstore.state import txn_is_readonly
 from kvstore.state.errors import RequestRejected
 from kvstore.state.mvcc.ranges import has_revision_filters
-from kvstore.state.resumable import Work, finish
+from kvstore.state.resumable import Resumable, finish
 from kvstore.state.validation import check_delete_range, check_put, check_range, check_size, check_txn
 
 _STREAM_PAGE_BYTES: Final = 1 << 20
@@ -95,14 +95,14 @@ class KvService(Service):
         page.header.revision, page.count = revision, count
         yield RangeStreamResponse(range_response=self._fill_header(page))
 
-    async def _range(self, read: Callable[[RangeRequest], Work[T]], request: RangeRequest, context: Context) -> T:
-        await self._enforce_metadata(context)
+    async def _range(self, read: Callable[[RangeRequest], Resumable[T]], request: RangeRequest, context: Context) -> T:
+        await self._check_leader_and_cluster_id(context)
         try:
             check_range(request)
             if not request.serializable:
                 await self.wait_for_read_index(context)
 
-            def start() -> Work[T]:
+            def start() -> Resumable[T]:
                 return _with_capacity_check(self.authorized_read(request, read(request), context), context)
 
             return await self.pacer.run_with_memory_limit(start) if request.range_end else finish(start())
@@ -111,7 +111,7 @@ class KvService(Service):
 
     async def put(self, request: PutRequest, context: Context) -> PutResponse:
         """Write a key."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         try:
             check_put(request)
             check_size(request, self._backend.limits.request_bytes_max)
@@ -121,7 +121,7 @@ class KvService(Service):
 
     async def delete_range(self, request: DeleteRangeRequest, context: Context) -> DeleteRangeResponse:
         """Delete a key or a range of keys."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         try:
             check_delete_range(request)
             check_size(request, self._backend.limits.request_bytes_max)
@@ -133,7 +133,7 @@ class KvService(Service):
 
     async def txn(self, request: TxnRequest, context: Context) -> TxnResponse:
         """Execute a transaction. It bypasses the log if no branch can write."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         try:
             operations_max = self._backend.limits.txn_operations_max
             check_txn(request, self._backend.store.limits, operations_max=operations_max)
@@ -141,7 +141,7 @@ class KvService(Service):
                 if not _is_serializable(request):
                     await self.wait_for_read_index(context)
 
-                def start() -> Work[TxnResponse]:
+                def start() -> Resumable[TxnResponse]:
                     read = self._backend.store.read_txn_in_steps(request, operations_max)
                     return _with_capacity_check(self.authorized_read(request, read, context), context)
 
@@ -155,14 +155,14 @@ class KvService(Service):
 
     async def compact(self, request: CompactionRequest, context: Context) -> CompactionResponse:
         """Compact the history. With `physical`, also wait until this node has deleted the old rows."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         response = await self._write(Entry(compaction=request), CompactionResponse, context)
         if request.physical:
             await self._delete_compacted_rows()
         return self._fill_header(response)  # the term may have changed meanwhile
 
 
-def _with_capacity_check(work: Work[T], context: Context) -> Work[T]:
+def _with_capacity_check(work: Resumable[T], context: Context) -> Resumable[T]:
     """Reject a read if too many responses are unsent when it starts: small requests can have huge responses."""
     if not context.can_buffer_response():
         raise TooManyRequests

@@ -3,8 +3,7 @@
 Grants and revocations are replicated writes. Keep-alive and time-to-live requests bypass the log and are forwarded to
 the leader, which owns the lease timers (`kvstore.replica.leases`).
 
-`Work` is a generator that yields the cost of each step, so that it can be paused for other requests. The inherited
-`_enforce_metadata` rejects a call whose gRPC metadata names another cluster, or requires a leader when there is none.
+`Resumable` is a generator that yields the cost of each step, so that it can be paused for other requests.
 """
 
 import asyncio
@@ -33,7 +32,7 @@ from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.state.auth import PermissionDenied
 from kvstore.state.errors import RequestRejected
-from kvstore.state.resumable import Work
+from kvstore.state.resumable import Resumable
 
 RENEWALS_MAX: Final = 1024  # a stream stops reading requests while this many renewals are queued or unanswered
 _ORDERING_TIMEOUT_S: Final = 0.25
@@ -52,12 +51,12 @@ class LeaseService(Service):
 
     async def grant(self, request: LeaseGrantRequest, context: Context) -> LeaseGrantResponse:
         """Grant a lease, with a random id if the request has none."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         return await self._write(grant_entry(request), LeaseGrantResponse, context)
 
     async def revoke(self, request: LeaseRevokeRequest, context: Context) -> LeaseRevokeResponse:
         """Revoke a lease and delete its keys."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         return await self._write(Entry(lease_revoke=request), LeaseRevokeResponse, context)
 
     async def keep_alive(
@@ -71,7 +70,7 @@ class LeaseService(Service):
         Yields:
             One response per request, with a TTL of 0 if the lease is gone.
         """
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         leader_guard = self._require_leader_monitor.fail_if_leaderless if context.requires_leader else nullcontext
         batches = _batch_requests(requests)
         pending: dict[asyncio.Task[Mapping[int, int]], list[int]] = {}
@@ -114,7 +113,9 @@ class LeaseService(Service):
             await self._authorize(lambda: self._check_lease_permissions(lease_ids, context), context)
         return await self._with_deadline(self._backend.keep_alive(lease_ids), context)
 
-    def _check_lease_permissions(self, lease_ids: list[int], context: Context, *, read: bool = False) -> Work[None]:
+    def _check_lease_permissions(
+        self, lease_ids: list[int], context: Context, *, read: bool = False
+    ) -> Resumable[None]:
         """Deny access unless the caller may write all keys of the leases, or read them if `read` is set."""
         if not self._backend.store.auth.permissions(context.credential).is_root:
             for lease_id in lease_ids:
@@ -123,7 +124,7 @@ class LeaseService(Service):
 
     async def time_to_live(self, request: LeaseTimeToLiveRequest, context: Context) -> LeaseTimeToLiveResponse:
         """Return a lease's remaining time. As in etcd, an unknown lease yields a TTL of -1 and no error."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         remaining_s = await self._with_deadline(self._backend.time_to_live(request.ID), context)
         await self.wait_for_read_index(context)
         try:
@@ -135,7 +136,7 @@ class LeaseService(Service):
 
     def _describe(
         self, request: LeaseTimeToLiveRequest, remaining_s: int, context: Context
-    ) -> Work[LeaseTimeToLiveResponse]:
+    ) -> Resumable[LeaseTimeToLiveResponse]:
         store = self._backend.store
         permissions = store.auth.permissions(context.credential)
         response = LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
@@ -152,7 +153,7 @@ class LeaseService(Service):
 
     async def leases(self, _request: LeaseLeasesRequest, context: Context) -> LeaseLeasesResponse:
         """List all leases, ordered by id. As in etcd, the caller needs read permission for all their keys."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
         store = self._backend.store
         response = LeaseLeasesResponse(leases=[LeaseStatus(ID=lease.id) for lease in store.leases()])

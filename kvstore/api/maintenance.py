@@ -44,7 +44,7 @@ class MaintenanceService(Service):
 
     async def status(self, request: StatusRequest, context: Context) -> StatusResponse:
         """Return the local status, which needs no leader. Paxos slots are reported as Raft indexes."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         status = self._backend.status()
         store = self._backend.store
         response = StatusResponse(
@@ -78,7 +78,7 @@ class MaintenanceService(Service):
 
     async def alarm(self, request: AlarmRequest, context: Context) -> AlarmResponse:
         """Activate, deactivate or list alarms."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         if request.action != AlarmRequest.GET:
             # Older releases reject an alarm for member 0 (no member in particular), and all replicas must agree.
             is_upgraded = self._backend.configuration().version >= CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
@@ -102,7 +102,7 @@ class MaintenanceService(Service):
         Raises:
             ApiError: Always.
         """
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         if request.action == DowngradeRequest.CANCEL:
             raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: no inflight downgrade job")
         if not re.fullmatch(r"\d+\.\d+(\.\d+)?", request.version):
@@ -111,7 +111,7 @@ class MaintenanceService(Service):
 
     async def hash(self, _request: HashRequest, context: Context) -> HashResponse:
         """Return the state hash, which is equal on all nodes that have applied the same slots."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         await self._wait_for_slot_boundary()
         store = self._backend.store
         response = HashResponse(hash=int.from_bytes(store.state_hash[:4], "big"))
@@ -120,7 +120,7 @@ class MaintenanceService(Service):
 
     async def hash_kv(self, request: HashKVRequest, context: Context) -> HashKVResponse:
         """Hash the key history up to a revision. Hashes are comparable if their compact revisions are equal."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         await self._delete_compacted_rows()  # the hash covers all stored rows, and each node deletes at its own pace
         store = self._backend.store
         try:
@@ -136,7 +136,7 @@ class MaintenanceService(Service):
         self, _requests: AsyncIterator[SnapshotRequest], context: Context
     ) -> AsyncIterator[SnapshotResponse]:
         """Stream a copy of `state.db`, followed by its SHA-256. The copy includes at least the header's revision."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         await self._catch_up(context)
         await self._wait_for_slot_boundary()  # a partly applied slot cannot be committed to `state.db`
         revision = self._backend.store.revision
@@ -158,7 +158,7 @@ class MaintenanceService(Service):
         Raises:
             ApiError: If this node is not the leader, the target is not a voter, or the transfer times out.
         """
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         leader = self._backend.status().leader
         if leader != self._backend.header_fields().member_id:
             raise ApiError(Code.FAILED_PRECONDITION, "etcdserver: not leader")

@@ -1,7 +1,7 @@
 """Bounds on the time and memory that long reads take away from other requests.
 
-A long read is a generator (`Work`) that yields the cost of each step in *work units*. One unit is about the cost of
-writing one small row; see `kvstore.state.resumable`.
+A long read is a generator (`Resumable`) that yields the cost of each step in *work units*. One unit is about the cost
+of writing one small row; see `kvstore.state.resumable`.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ from itertools import accumulate
 from typing import Final, TypeVar
 
 from kvstore.state.errors import LimitExceeded, RequestRejected
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Work
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Resumable
 
 _SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_WORK_UNIT  # a read up to this size is never restarted
 _READ_MEMORY_UNITS_MAX: Final = (64 << 20) // BYTES_PER_WORK_UNIT  # the memory allowance of all unfinished reads
@@ -40,7 +40,7 @@ async def yield_to_requests() -> None:
             return
 
 
-def is_cheap(dry_run: Work[None]) -> bool:
+def is_cheap(dry_run: Resumable[None]) -> bool:
     """Return whether a dry run ends almost immediately and without exceeding a limit."""
     with closing(dry_run), suppress(RequestRejected):
         try:
@@ -60,7 +60,7 @@ class ReadPacer:
         self._large_read_queue = asyncio.Lock()
         self._work_queue = asyncio.Lock()
 
-    async def run_with_memory_limit(self, start: Callable[[], Work[T]]) -> T:
+    async def run_with_memory_limit(self, start: Callable[[], Resumable[T]]) -> T:
         """Run a read whose response may be large, with a bound on the memory of all such reads.
 
         Unfinished reads share an allowance. The first one to outgrow it carries on. Any other discards its partial
@@ -74,7 +74,7 @@ class ReadPacer:
         async with self._large_read_queue:
             return await self.run(start())
 
-    def _within_allowance(self, work: Work[T]) -> Work[T]:
+    def _within_allowance(self, work: Resumable[T]) -> Resumable[T]:
         """Charge `work` to the shared allowance. The units that it has spent bound the memory that it holds."""
         units = 0
         try:
@@ -99,7 +99,7 @@ class ReadPacer:
         finally:
             self._has_large_read = False
 
-    async def run(self, work: Work[T]) -> T:
+    async def run(self, work: Resumable[T]) -> T:
         """Run a resumable read to its end.
 
         All reads share one budget per event loop iteration and queue once it is spent, so the

@@ -3,8 +3,8 @@
 Slots that do not fit into an iteration's budget wait in a backlog, and the first of them may be suspended in the middle
 of a command. Consensus does not depend on the state machine, so heartbeats and votes continue meanwhile.
 
-The budget is in work units of about one small row write each; `Work` is a generator that yields the units it spends.
-The store's `durable_end` is its first slot that is not synced to disk.
+The budget is in work units of about one small row write each; `Resumable` is a generator that yields the units it
+spends. The store's `durable_end` is its first slot that is not synced to disk.
 """
 
 from collections import Counter, deque
@@ -25,7 +25,7 @@ from kvstore.replica.reconfiguration import Membership
 from kvstore.replica.writes import Proposals, WritePipeline
 from kvstore.state.apply import decode_batch
 from kvstore.state.members import MemberSet
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Work
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Resumable
 from kvstore.state.store import Store
 
 _SLOT_OVERHEAD_BYTES: Final = 1024
@@ -73,7 +73,7 @@ class Applier:
         self._membership = membership
         self._backlog: deque[_QueuedSlot] = deque()
         self._backlog_bytes = 0
-        self._suspended: Work[None] | None = None
+        self._suspended: Resumable[None] | None = None
         self._ending_leases_by_slot: deque[list[int]] = deque()  # the leases that each waiting slot may end
         self._ending_leases: Counter[int] = Counter()
         self.highest_backlog_ballot = (0, 0)
@@ -171,7 +171,7 @@ class Applier:
             self._index_backlog()
         return size_bytes
 
-    def _apply_slot(self, queued: _QueuedSlot) -> Work[None]:
+    def _apply_slot(self, queued: _QueuedSlot) -> Resumable[None]:
         slot, batch, _, configuration = queued
         encoded = members = None
         if configuration is not None and self._schedule.decide(slot, configuration):

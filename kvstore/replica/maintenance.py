@@ -150,7 +150,7 @@ class BatchCommitter:
             self.next_deadline, self._bytes = inf, 0
 
 
-class GarbageCollector:
+class GarbageCollectionScheduler:
     """Deletes compacted rows and then vacuums free pages, in steps small enough not to delay clients."""
 
     def __init__(self, store: Store) -> None:
@@ -189,7 +189,7 @@ class MaintenanceScheduler:
         self._store = store
         self._slot_sampler = CounterSampler(age_s=config.session_ttl_s)
         self._compactor = AutoCompactor(config.history)
-        self._collector = GarbageCollector(store)
+        self._collector = GarbageCollectionScheduler(store)
         self._quota = QuotaMonitor(config, store)
         self._committer = BatchCommitter(store)
         self._truncation_target = first_slot

@@ -6,7 +6,7 @@ not covered: messages travel as objects and snapshots arrive in one piece.
 
 `Simulation` draws a cluster, a workload and a fault plan from a seed. The same seed always gives the same trace:
 
-    simulation = Simulation(seed, SimulationConfig.draw(seed, nodes=(5,), kinds=(FaultKind.CRASH,)))
+    simulation = Simulation(seed, SimulationConfig.from_seed(seed, nodes=(5,), kinds=(FaultKind.CRASH,)))
     simulation.trace.subscribe(lambda event: print(format_event(event)))
     report = simulation.run()
 

@@ -68,7 +68,7 @@ class Simulation:
 
     def __init__(self, seed: int, config: SimulationConfig | None = None) -> None:
         self.seed = seed
-        self.config = config or SimulationConfig.draw(seed)
+        self.config = config or SimulationConfig.from_seed(seed)
         self.world = World(seed, self.config.world)
         self.trace = self.world.trace
         self.nemesis = Nemesis(self.world, self.config.plan)

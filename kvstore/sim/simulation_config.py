@@ -54,7 +54,7 @@ class SimulationConfig:
     await_lease_expiry: bool = True
 
     @classmethod
-    def draw(
+    def from_seed(
         cls,
         seed: int,
         *,

@@ -6,9 +6,9 @@ newer release and stops the replica, because skipping it would make the replicas
 A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once. A *put
 batch* is one entry with several puts. A client no longer needs the responses numbered below `acknowledged_below`.
 
-Methods that return `Work` are generators that yield the cost of each step, so that the caller can pause them. These
-costs are estimates, in which writing a small row counts as 1. `CostBudget` is separate: it rejects commands that would
-read or return too much.
+Methods that return `Resumable` are generators that yield the cost of each step, so that the caller can pause them.
+These costs are estimates, in which writing a small row counts as 1. `CostBudget` is separate: it rejects commands that
+would read or return too much.
 """
 
 from google.protobuf.message import DecodeError, Message
@@ -45,7 +45,7 @@ from kvstore.state.results import (
     Response,
     Result,
 )
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 from kvstore.state.sessions import Sessions
 from kvstore.state.txn import (
     check_put_key,
@@ -108,7 +108,7 @@ class Executor:
         self._limits = limits
         self._budget = budget
 
-    def apply(self, slot: int, entry: Entry) -> Work[Result]:
+    def apply(self, slot: int, entry: Entry) -> Resumable[Result]:
         """Apply one entry of the batch decided in `slot`, or return the cached result if it is a retry."""
         if entry.HasField("put_batch"):
             return self._apply_put_batch(slot, entry)
@@ -116,7 +116,7 @@ class Executor:
 
     def _apply(
         self, slot: int, entry: Entry, session: int, sequence: int, acknowledged_below: int
-    ) -> Work[CommandResult]:
+    ) -> Resumable[CommandResult]:
         if not session:
             return _decoded((yield from self._execute(slot, entry)))
         try:
@@ -137,7 +137,7 @@ class Executor:
             yield logical_size(result) // BYTES_PER_WORK_UNIT
         return result
 
-    def _apply_put_batch(self, slot: int, entry: Entry) -> Work[PutBatchResult]:
+    def _apply_put_batch(self, slot: int, entry: Entry) -> Resumable[PutBatchResult]:
         """Apply the puts in bulk if all are new and none can fail, otherwise one by one."""
         puts = entry.put_batch
         keys, values = puts.keys[:], puts.values[:]
@@ -162,7 +162,7 @@ class Executor:
             {index: result for index, result in enumerate(results) if isinstance(result, Rejection)},
         )
 
-    def _may_attach(self, credential: int, leases: set[int]) -> Work[bool]:
+    def _may_attach(self, credential: int, leases: set[int]) -> Resumable[bool]:
         """Return whether all leases exist and the credential permits attaching keys to them."""
         if self._auth.is_enabled:
             try:
@@ -171,7 +171,7 @@ class Executor:
                 return False
         return all(lease in self._keyspace.leases for lease in leases)
 
-    def _execute(self, slot: int, entry: Entry) -> Work[CommandResult | EncodedTxnResponse]:
+    def _execute(self, slot: int, entry: Entry) -> Resumable[CommandResult | EncodedTxnResponse]:
         try:
             if self._auth.is_enabled:
                 yield from self._auth.authorize(entry)
@@ -194,7 +194,7 @@ class Executor:
         self._keyspace.end_write()
         return response
 
-    def _dispatch(self, slot: int, entry: Entry) -> Work[Response]:
+    def _dispatch(self, slot: int, entry: Entry) -> Resumable[Response]:
         match entry.WhichOneof("command"):
             case "delete_range":
                 return (yield from self._delete_range(entry.delete_range))
@@ -237,7 +237,7 @@ class Executor:
             self._budget.begin_command()
             self._budget.charge_put(request)
 
-    def _delete_range(self, request: DeleteRangeRequest) -> Work[DeleteRangeResponse]:
+    def _delete_range(self, request: DeleteRangeRequest) -> Resumable[DeleteRangeResponse]:
         check_delete_range(request)
         self._budget.begin_command()
         yield from self._budget.charge_delete(request)
@@ -247,7 +247,7 @@ class Executor:
         self._budget.check_response()
         return response
 
-    def _txn(self, request: TxnRequest, operations_max: int) -> Work[TxnResponse | EncodedTxnResponse]:
+    def _txn(self, request: TxnRequest, operations_max: int) -> Resumable[TxnResponse | EncodedTxnResponse]:
         # Entries logged before `CostBudget` existed are also exempt from the limit on the total of nested operations.
         parsed = check_txn(request, self._limits, operations_max=operations_max, limit_total=self._budget.enforced)
         self._budget.begin_command()
@@ -261,7 +261,7 @@ class Executor:
         self._budget.check_response()
         return response
 
-    def _expire_leases(self, command: ExpireLeases) -> Work[LeasesExpired]:
+    def _expire_leases(self, command: ExpireLeases) -> Resumable[LeasesExpired]:
         leases = self._keyspace.leases
         # Skip a lease that a later leader may have renewed, or whose id was granted again after this was proposed.
         expired = [id_ for id_ in command.ids if leases.may_expire(id_, applied_end=command.applied_end)]
@@ -272,7 +272,7 @@ class Executor:
             yield 2
         return LeasesExpired(tuple(revoked))
 
-    def _revoke(self, lease_id: int) -> Work[bool]:
+    def _revoke(self, lease_id: int) -> Resumable[bool]:
         """Delete a lease and, in one revision, its keys. Return whether the lease existed."""
         keyspace, leases = self._keyspace, self._keyspace.leases
         if leases.get(lease_id) is None:

@@ -9,7 +9,8 @@ Writes are authorized when they are applied. A node that has not heard of a revo
 All data is held in memory, and stored as JSON in the rows of the `meta` table whose names start with `auth/`. Every
 change of a row enters the hash by which replicas compare their states. Passwords and tokens are stored only as hashes.
 
-A check that returns `Work` is a generator. It yields the cost of each step, so that the caller can pause a long check.
+A check that returns `Resumable` is a generator. It yields the cost of each step, so that the caller can pause a long
+check.
 """
 
 import json
@@ -27,7 +28,7 @@ from kvstore.state.database.tables import META, delete_meta_value
 from kvstore.state.errors import LimitExceeded, RequestRejected, StateCorrupt, UnknownCommand
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.permissions import UNRESTRICTED, Grant, Permissions, flatten
-from kvstore.state.resumable import Work
+from kvstore.state.resumable import Resumable
 from kvstore.state.state_hash import StateHash
 
 ANONYMOUS: Final = 0
@@ -173,7 +174,7 @@ class Auth:
         if not self.permissions(credential).is_root:
             raise PermissionDenied
 
-    def check_lease(self, credential: int, lease_id: int, *, read: bool = False) -> Work[None]:
+    def check_lease(self, credential: int, lease_id: int, *, read: bool = False) -> Resumable[None]:
         """Raise `AccessDenied` unless the credential may write all keys of a lease (read them, if `read`)."""
         permissions = self.permissions(credential)
         if permissions.is_root or (not read and self._lease_writers.get(lease_id) is permissions):
@@ -200,7 +201,7 @@ class Auth:
             return False
         return permissions.is_root or permissions.writable.covers_all(keys)
 
-    def authorize(self, entry: Entry) -> Work[None]:
+    def authorize(self, entry: Entry) -> Resumable[None]:
         """Raise `AccessDenied` unless the entry, which is about to be applied, is permitted."""
         command = entry.WhichOneof("command")
         if command is None or command in _NODE_COMMANDS:
@@ -219,7 +220,7 @@ class Auth:
         if leases:
             yield from self.authorize_leases(entry.credential, leases)
 
-    def authorize_leases(self, credential: int, leases: set[int]) -> Work[None]:
+    def authorize_leases(self, credential: int, leases: set[int]) -> Resumable[None]:
         """Raise `AccessDenied` unless the credential may use the leases. Required before attaching keys to them."""
         permissions = self.permissions(credential)
         for lease_id in sorted(leases):

@@ -33,7 +33,7 @@ from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
 from kvstore.state.mvcc.keyspace import Keyspace, RevisionPin
 from kvstore.state.mvcc.ranges import match_filters
-from kvstore.state.resumable import Work
+from kvstore.state.resumable import Resumable
 from kvstore.state.validation import Interval, Operation, interval
 
 # Reads are priced in points. Passing over an index entry costs one, as counting a key or skipping a deleted one does.
@@ -103,12 +103,12 @@ class CostBudget:
                 return previous
         return len(request.value)
 
-    def charge_delete(self, request: DeleteRangeRequest) -> Work[None]:
+    def charge_delete(self, request: DeleteRangeRequest) -> Resumable[None]:
         """Charge for the pairs that a delete returns. Deleting itself is free, however many keys it removes."""
         if self.enforced and request.prev_kv:
             yield from self._charge_range(RangeRequest(key=request.key, range_end=request.range_end))
 
-    def charge_compare(self, compare: Compare) -> Work[None]:
+    def charge_compare(self, compare: Compare) -> Resumable[None]:
         """Charge for a compare of a range or of a value. All others are free."""
         if not self.enforced:
             return
@@ -121,7 +121,7 @@ class CostBudget:
             self._charge_key(compare.key, with_value=True, returned=False)
             yield 1
 
-    def charge_operations(self, operations: Iterable[Operation]) -> Work[None]:
+    def charge_operations(self, operations: Iterable[Operation]) -> Resumable[None]:
         """Charge for the operations that a transaction will run, given in order and including nested ones."""
         if not self.enforced:
             return
@@ -201,7 +201,7 @@ class CostBudget:
         )
         return length
 
-    def _charge_range(self, request: RangeRequest, *, after_write: bool = False) -> Work[None]:
+    def _charge_range(self, request: RangeRequest, *, after_write: bool = False) -> Resumable[None]:
         if not request.range_end and request.revision <= 0:
             self._charge_key(request.key, with_value=_reads_values(request), returned=not request.count_only)
             return
@@ -212,7 +212,7 @@ class CostBudget:
             sizes = sorted(sizes, reverse=True)[: request.limit]
         self._charge(response_bytes=sum(sizes))
 
-    def _charge_scan(self, request: RangeRequest, *, matches_max: int = 0) -> Work[list[int]]:
+    def _charge_scan(self, request: RangeRequest, *, matches_max: int = 0) -> Resumable[list[int]]:
         """Charge for reading a range.
 
         With a positive `matches_max`, keys beyond that many matches cost only their index entries, as in a count.
@@ -261,7 +261,7 @@ class CostBudget:
             yield self._take_work_units()
         return sizes
 
-    def _charge_index(self, keys: Interval, row_id_end: int | None = None) -> Work[tuple[int, int]]:
+    def _charge_index(self, keys: Interval, row_id_end: int | None = None) -> Resumable[tuple[int, int]]:
         """Charge for one pass over the index. Count its keys, and those changed from row `row_id_end` on."""
         self._charge(_SCAN_POINTS)
         index, compacted = self._keyspace.index, self._compacted
@@ -317,7 +317,7 @@ class CostBudget:
                 _KEY_POINTS, read_bytes=size, response_bytes=0 if request.count_only else size + ITEM_OVERHEAD_BYTES
             )
 
-    def _charge_overlaps(self, deletes: list[Interval]) -> Work[None]:
+    def _charge_overlaps(self, deletes: list[Interval]) -> Resumable[None]:
         """Charge for the keys that several deletes pass over. Only the first pass over a key is free."""
         covered: bytes | None = b""  # the furthest end of the deletes so far; None is unbounded
         for start, end in sorted(deletes, key=lambda keys: keys.start):

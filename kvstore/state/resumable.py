@@ -13,7 +13,7 @@ from typing import Final, TypeAlias, TypeVar
 
 T = TypeVar("T")
 
-Work: TypeAlias = Generator[int, None, T]
+Resumable: TypeAlias = Generator[int, None, T]
 
 BYTES_PER_WORK_UNIT: Final = 2048
 """Reading or writing this many bytes of keys and values costs one unit."""
@@ -22,7 +22,7 @@ WORK_PER_ITERATION: Final = 512
 """Default budget for one event loop iteration: a fraction of the default heartbeat interval."""
 
 
-def finish(work: Work[T]) -> T:
+def finish(work: Resumable[T]) -> T:
     """Run `work` to its end without pausing and return its result."""
     try:
         while True:

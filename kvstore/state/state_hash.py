@@ -14,7 +14,7 @@ import struct
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, repeat
 
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
 HASH_VERSION = 1
 RESTART_INTERVAL_SLOTS = 1_000_000
@@ -113,7 +113,7 @@ class StateHash:
                 data = field.encode() if isinstance(field, str) else field
                 self._parts += (_BYTES.pack(_BYTES_TAG, len(data)), data)
 
-    def end_slot(self, slot: int, read_rows: Callable[[range], Iterable[list[_Row]]]) -> Work[None]:
+    def end_slot(self, slot: int, read_rows: Callable[[range], Iterable[list[_Row]]]) -> Resumable[None]:
         """Add the effects of `slot`, which may be none, to the digest.
 
         Args:

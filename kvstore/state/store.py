@@ -62,7 +62,7 @@ from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.mvcc.keyspace import Keyspace, RevisionPin
 from kvstore.state.mvcc.ranges import RangeScan
 from kvstore.state.results import Result
-from kvstore.state.resumable import Work, finish
+from kvstore.state.resumable import Resumable, finish
 from kvstore.state.sessions import Sessions
 from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION, StateHash
 from kvstore.state.txn import execute_txn, plan_txn, txn_is_readonly
@@ -238,7 +238,7 @@ class Store:
         *,
         configuration: bytes | None = None,
         members: MemberSet | None = None,
-    ) -> Work[list[Result]]:
+    ) -> Resumable[list[Result]]:
         """Apply the value decided in a slot: a batch, a configuration, or neither for a no-op.
 
         Args:
@@ -509,7 +509,7 @@ class Store:
         """Run `range_in_steps` to its end without pausing."""
         return finish(self.range_in_steps(request))
 
-    def range_in_steps(self, request: RangeRequest) -> Work[RangeResponse]:
+    def range_in_steps(self, request: RangeRequest) -> Resumable[RangeResponse]:
         """Read a range as of the revision at which the work starts.
 
         Yields:
@@ -524,7 +524,7 @@ class Store:
         """
         return (yield from self._read(self._scan(request))).fill(RangeResponse())
 
-    def encoded_range_in_steps(self, request: RangeRequest) -> Work[tuple[list[bytes], RangeResponse]]:
+    def encoded_range_in_steps(self, request: RangeRequest) -> Resumable[tuple[list[bytes], RangeResponse]]:
         """Read like `range_in_steps`, but leave the pairs encoded as they are stored.
 
         Yields:
@@ -539,17 +539,17 @@ class Store:
         response = scan.fill(RangeResponse(), with_pairs=scan.response_bytes <= _PARSED_BYTES_MAX)
         return scan.parts, response
 
-    def range_page_in_steps(self, request: RangeRequest, bytes_max: int) -> Work[RangeResponse]:
+    def range_page_in_steps(self, request: RangeRequest, bytes_max: int) -> Resumable[RangeResponse]:
         """Read like `range_in_steps`, but stop with `more` after about `bytes_max`, and count only the pairs read."""
         return (yield from self._read(self._scan(request, bytes_max))).fill(RangeResponse())
 
-    def _scan(self, request: RangeRequest, bytes_max: int | None = None) -> Work[RangeScan]:
+    def _scan(self, request: RangeRequest, bytes_max: int | None = None) -> Resumable[RangeScan]:
         check_range(request)
         scan = RangeScan(self._keyspace, request, current_revision=self.revision, bytes_max=bytes_max)
         yield from scan.run(with_count=bytes_max is None)
         return scan
 
-    def _read(self, work: Work[T]) -> Work[T]:
+    def _read(self, work: Resumable[T]) -> Resumable[T]:
         """Run a resumable read. Translate its SQLite errors, and end it if a snapshot replaces the database."""
         index = self.key_index
         try:
@@ -567,7 +567,7 @@ class Store:
             work.close()
         raise ReadInterruptedBySnapshot
 
-    def dry_run_txn_in_steps(self, request: TxnRequest) -> Work[None]:
+    def dry_run_txn_in_steps(self, request: TxnRequest) -> Resumable[None]:
         """Check a validated transaction against the current state without executing it.
 
         Yields:
@@ -586,7 +586,7 @@ class Store:
         with self._database.translated_errors():
             return KvHash(self._keyspace, revision)
 
-    def hash_kv_in_steps(self, scan: KvHash) -> Work[int]:
+    def hash_kv_in_steps(self, scan: KvHash) -> Resumable[int]:
         """Compute the hash that `begin_hash_kv` started.
 
         Returns:
@@ -597,7 +597,7 @@ class Store:
         """
         return self._read(scan.run())
 
-    def read_txn_in_steps(self, request: TxnRequest, operations_max: int = 0) -> Work[TxnResponse]:
+    def read_txn_in_steps(self, request: TxnRequest, operations_max: int = 0) -> Resumable[TxnResponse]:
         """Run a read-only transaction. All its compares and ranges see the revision at which the work starts.
 
         Args:
@@ -675,7 +675,7 @@ class Store:
         with self._database.translated_errors():
             return self._leases.get(lease_id)
 
-    def lease_keys_in_steps(self, lease_id: int) -> Work[list[bytes]]:
+    def lease_keys_in_steps(self, lease_id: int) -> Resumable[list[bytes]]:
         """List a lease's keys as of the revision at which the work starts.
 
         Yields:
@@ -689,7 +689,7 @@ class Store:
         """
         return (yield from self._read(self._keyspace.lease_keys(lease_id)))
 
-    def check_lease_in_steps(self, credential: int, lease_id: int, *, read: bool = False) -> Work[None]:
+    def check_lease_in_steps(self, credential: int, lease_id: int, *, read: bool = False) -> Resumable[None]:
         """Check that a user may write all keys of a lease, or read them if `read` is set.
 
         `credential` is the number by which `auth` identifies the user who sent the request.

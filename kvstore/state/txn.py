@@ -7,8 +7,8 @@ therefore needs no rollback. Ranges see the transaction's earlier writes, and al
 Each change of a key is stored as a row. Its `RowHeader` holds the revisions, version and lease, and its *record* is the
 encoded `KeyValue`. `keyspace.visible_revision`, unlike `keyspace.revision`, counts the write in progress.
 
-Functions that return `Work` are generators that yield the cost of each step, so that the caller can pause them. One
-unit of work is about the cost of writing a small row.
+Functions that return `Resumable` are generators that yield the cost of each step, so that the caller can pause them.
+One unit of work is about the cost of writing a small row.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -36,7 +36,7 @@ from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
 from kvstore.state.mvcc.keyspace import BULK_ROWS_MIN, Keyspace
 from kvstore.state.mvcc.ranges import RangeScan
 from kvstore.state.results import EncodedTxnResponse
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 from kvstore.state.validation import Interval, Operation, ParsedTxn, interval
 
 _COMPARED_KEYS_PER_STEP = 256
@@ -108,7 +108,7 @@ class Plan:
 
 def plan_txn(
     keyspace: Keyspace, request: ParsedTxn, budget: CostBudget, pinned_revision: int | None = None
-) -> Work[Plan]:
+) -> Resumable[Plan]:
     """Choose the branches of a transaction and raise any rejection, without writing.
 
     Args:
@@ -192,7 +192,7 @@ def execute_put(keyspace: Keyspace, request: PutRequest, response: PutResponse, 
 
 def execute_delete_range(
     keyspace: Keyspace, request: DeleteRangeRequest, response: DeleteRangeResponse, budget: CostBudget
-) -> Work[None]:
+) -> Resumable[None]:
     """Delete the keys of a validated request as part of the write transaction in progress."""
     deleted, with_previous = 0, request.prev_kv
     if request.range_end:
@@ -217,7 +217,7 @@ def _previous_record(keyspace: Keyspace, key: bytes, header: RowHeader, budget: 
 
 def _scan(
     keyspace: Keyspace, request: RangeRequest, budget: CostBudget, pinned_revision: int | None
-) -> Work[RangeScan]:
+) -> Resumable[RangeScan]:
     """Read a range, or stop early once the command's response has exceeded its size limit."""
     scan = RangeScan(keyspace, request, current_revision=pinned_revision, bytes_max=budget.response_bytes_left)
     if budget.response_bytes_left >= 0:
@@ -228,7 +228,7 @@ def _scan(
 
 def _choose_branches(
     keyspace: Keyspace, request: ParsedTxn, budget: CostBudget, pinned_revision: int | None
-) -> Work[Plan]:
+) -> Resumable[Plan]:
     compares = request.compares
     for compare in compares:
         if compare.range_end or compare.target == _VALUE:
@@ -270,7 +270,7 @@ def _check_revision(keyspace: Keyspace, revision: int) -> None:
 
 def execute_txn(
     keyspace: Keyspace, plan: Plan, budget: CostBudget, pinned_revision: int | None = None
-) -> Work[TxnResponse]:
+) -> Resumable[TxnResponse]:
     """Run the result of `plan_txn`. Only a read-only transaction may still raise `LimitExceeded`."""
     response = TxnResponse()
     yield from _execute(keyspace, plan, response, budget, pinned_revision)
@@ -280,7 +280,7 @@ def execute_txn(
     return response
 
 
-def execute_puts(keyspace: Keyspace, plan: Plan) -> Work[EncodedTxnResponse]:
+def execute_puts(keyspace: Keyspace, plan: Plan) -> Resumable[EncodedTxnResponse]:
     """Run a plan with `only_puts`. Their responses are all the same, so only one is encoded."""
     count = len(plan.operations)
     if count < BULK_ROWS_MIN:
@@ -300,7 +300,7 @@ def execute_puts(keyspace: Keyspace, plan: Plan) -> Work[EncodedTxnResponse]:
 
 def _execute(
     keyspace: Keyspace, plan: Plan, response: TxnResponse, budget: CostBudget, pinned_revision: int | None
-) -> Work[None]:
+) -> Resumable[None]:
     response.header.SetInParent()  # a nested transaction's header stays empty, as in etcd
     response.succeeded = plan.succeeded
     nested = iter(plan.nested)
@@ -322,7 +322,7 @@ def _execute(
                 raise AssertionError(f"unknown operation {other} passed validation")
 
 
-def _holds_for_range(keyspace: Keyspace, compare: Compare, pinned_revision: int | None) -> Work[bool]:
+def _holds_for_range(keyspace: Keyspace, compare: Compare, pinned_revision: int | None) -> Resumable[bool]:
     """Return whether the compare holds for every key in its range or, if there is none, for an absent key."""
     found = False
     row_id_end = keyspace.row_id_end_at(pinned_revision or keyspace.revision)

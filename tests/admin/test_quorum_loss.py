@@ -14,7 +14,7 @@ from kvclient import Client, ClusterChanged
 from kvstore.cli.admin import cli
 from kvstore.recovery import open_log
 from kvstore.storage.errors import DirectoryUnusable
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 
 def force_new_cluster(directory: Path, answer: str = "y") -> Result:
@@ -53,7 +53,7 @@ def test_survivor_becomes_a_cluster_that_others_join(kv_cluster, caplog):
         assert client.put("key", "new").revision > revision + 1_000_000  # the revision was bumped
         caplog.clear()
         kv_cluster.restart(1)  # an old member neither disturbs the new cluster nor gets into it
-        until_blocking(lambda: "rejected peer handshake" in caplog.text)
+        block_until(lambda: "rejected peer handshake" in caplog.text)
         assert [member.member_id for member in client.members()] == [2, 4]
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from kvclient import Client, KvError, RequestRejected
 
 from kvstore.net.ports import free_base_port
-from tests.waiting import until_blocking
+from tests.waiting import block_until
 
 ETCD = shutil.which("etcd")
 
@@ -39,7 +39,7 @@ class EtcdProcess:
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
         with Client(self.endpoint, timeout=0.5, pipelined=False, **self._certificates) as client:
-            until_blocking(lambda: _is_serving(client))
+            block_until(lambda: _is_serving(client))
 
     def kill(self) -> None:
         self._process.kill()

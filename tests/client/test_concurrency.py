@@ -9,7 +9,7 @@ import pytest
 from kvclient import AsyncClient, Client, LeaseLost, NotAcquired
 from kvclient._connection import ConnectionManager
 
-from tests.waiting import until_blocking
+from tests.waiting import block_until
 
 ETCDCTL = shutil.which("etcdctl")
 
@@ -33,7 +33,7 @@ def test_mutual_exclusion_and_increasing_tokens(client, endpoint):
     with client.lock("job") as lock, ThreadPoolExecutor(4) as pool:
         tokens.append(lock.fencing_token)
         workers = [pool.submit(work, number) for number in range(4)]
-        until_blocking(lambda: queue_length(client, "job") == 5)
+        block_until(lambda: queue_length(client, "job") == 5)
         assert len(tokens) == 1
         lock.release()
         for worker in workers:
@@ -76,7 +76,7 @@ def test_waiter_fails_if_its_key_is_deleted(client, endpoint):
 
     with client.lock("job"), ThreadPoolExecutor(1) as pool:
         future = pool.submit(wait)
-        until_blocking(lambda: queue_length(client, "job") == 2)
+        block_until(lambda: queue_length(client, "job") == 2)
         last = max(client.get_prefix("job/"), key=lambda kv: kv.create_revision)
         client.delete_prefix("job/")
         with pytest.raises(LeaseLost, match=f"job: {last.key.decode()} was deleted"):
@@ -88,7 +88,7 @@ def test_lock_interoperates_with_etcdctl(client, endpoint):
     command = [str(ETCDCTL), f"--endpoints={endpoint}", "lock", "job", "echo", "etcdctl has it"]
     with client.lock("job"):
         other = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
-        until_blocking(lambda: queue_length(client, "job") == 2)
+        block_until(lambda: queue_length(client, "job") == 2)
         with pytest.raises(NotAcquired):
             client.lock("job", wait=0.1).__enter__()
         assert other.poll() is None
@@ -167,7 +167,7 @@ def test_acquire_and_release_behave_like_threading_lock(client):
             other.acquire(*arguments)
     with ThreadPoolExecutor() as pool:
         waiter = pool.submit(other.acquire, timeout=60)
-        until_blocking(lambda: queue_length(client, "job") == 2)
+        block_until(lambda: queue_length(client, "job") == 2)
         assert not other.is_held
         held.release()
         assert waiter.result() is True

@@ -34,7 +34,7 @@ from tests.client.servers import (
     scripted_server,
     unused_endpoint,
 )
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 NO_LEADER = Reject(StatusCode.UNAVAILABLE, "etcdserver: no leader")
 NOT_PROPOSED = Reject(StatusCode.UNAVAILABLE, "etcdserver: not proposed: the leader could not be reached in time")
@@ -231,9 +231,9 @@ def test_write_fails_over_after_idle_disconnect(connect):
     with api_server() as first, api_server() as second:
         client = connect([first.endpoint, second.endpoint])
         client.put("a", "1")
-        until_blocking(lambda: is_connected(client, first.endpoint))
+        block_until(lambda: is_connected(client, first.endpoint))
         first.stop()
-        until_blocking(lambda: not is_connected(client, first.endpoint))
+        block_until(lambda: not is_connected(client, first.endpoint))
         client.put("a", "2")
         assert (first.proposed_writes, second.proposed_writes) == (1, 1)
 
@@ -241,9 +241,9 @@ def test_write_fails_over_after_idle_disconnect(connect):
 def test_reconnects_after_server_restart(connect, server):
     client = connect(server.endpoint, timeout=WAIT_S)
     client.put("a", "1")
-    until_blocking(lambda: is_connected(client, server.endpoint))
+    block_until(lambda: is_connected(client, server.endpoint))
     server.stop()
-    until_blocking(lambda: not is_connected(client, server.endpoint))
+    block_until(lambda: not is_connected(client, server.endpoint))
     with pytest.raises(Unavailable):
         client.put("a", "2", timeout=0.2)
     server.start()

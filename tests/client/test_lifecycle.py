@@ -11,7 +11,7 @@ from kvclient import AsyncClient, Client, ClientClosed, KvError, UnknownOutcome
 
 from tests.client.servers import Hang, scripted_server, unused_endpoint
 from tests.client.session.stream_servers import ignore_batch, stream_server
-from tests.waiting import WAIT_S, until, until_blocking
+from tests.waiting import WAIT_S, block_until, until
 
 
 def test_threads_share_a_client(server, connect):
@@ -51,7 +51,7 @@ def test_close_fails_calls_in_other_threads(server):
     with ThreadPoolExecutor() as pool:
         operations = (lambda: client.get("a"), lambda: client.put("a", "1"), client.members)
         get, put, members = (pool.submit(operation) for operation in operations)
-        until_blocking(lambda: server.replica.blocked_calls == 3)
+        block_until(lambda: server.replica.blocked_calls == 3)
         client.close()
         assert type(get.exception(WAIT_S)) is ClientClosed
         assert type(put.exception(WAIT_S)) is UnknownOutcome
@@ -277,7 +277,7 @@ def test_garbage_collection_closes_the_client(server):
     client.put("a", "1")
     background_loop = client._bridge._loop
     del client
-    until_blocking(background_loop.is_closed)
+    block_until(background_loop.is_closed)
 
 
 def test_thread_blocking_after_its_call_does_not_stall_wakeups():

@@ -8,7 +8,7 @@ from kvclient._context import ClientContext
 from kvclient._endpoints import EndpointSelector
 
 from tests.client.cli.runner import CliRunner, error_line
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 
 def member_at(endpoint: str, *, is_learner: bool = False) -> Member:
@@ -38,9 +38,9 @@ def test_change_without_a_quorum_is_a_definite_failure(kv_cluster, kv_client):
     kv_cluster.kill(dead)
     with pytest.raises(Unavailable, match=f"not responding: {dead}"):
         kv_client.membership.remove(alive, timeout=WAIT_S)
-    until_blocking(lambda: [m.member_id for m in kv_client.members() if not m.is_reachable] == [dead])
+    block_until(lambda: [m.member_id for m in kv_client.members() if not m.is_reachable] == [dead])
     kv_cluster.kill(alive)
-    until_blocking(lambda: [m.is_reachable for m in kv_client.members(serializable=True)] == [None] * 3)
+    block_until(lambda: [m.is_reachable for m in kv_client.members(serializable=True)] == [None] * 3)
 
 
 @pytest.mark.kv_cluster(nodes=1)
@@ -67,11 +67,11 @@ def test_client_outlives_its_configured_node(connect, kv_cluster):
     with client.watch("key") as watch:
         client.put("key", "before")
         endpoint = kv_cluster.endpoint(kv_cluster.add())
-        until_blocking(lambda: endpoint in client.endpoints)
+        block_until(lambda: endpoint in client.endpoints)
         kv_cluster.remove(1)
         client.put("key", "after")
         assert [next(watch).value for _ in range(2)] == [b"before", b"after"]
-    until_blocking(lambda: client.endpoints == (endpoint,))
+    block_until(lambda: client.endpoints == (endpoint,))
 
 
 def test_refresh_keeps_proxies_and_drops_departed_members():

@@ -7,7 +7,7 @@ import pytest
 from kvclient import AsyncClient, AsyncWatch, Client, Delete, KvError, Put, _calls
 from kvclient.watch import _has_reliable_progress
 
-from tests.waiting import WAIT_S, until, until_blocking
+from tests.waiting import WAIT_S, block_until, until
 
 
 @pytest.mark.kv_cluster(nodes=1)
@@ -17,7 +17,7 @@ def test_confirms_freshness_without_reading_the_prefix(kv_client, monkeypatch):
         ranges, range_ = [], _calls.rpc.RangeRequest
         monkeypatch.setattr(_calls.rpc, "RangeRequest", lambda **fields: ranges.append(fields) or range_(**fields))
         revision, written_at = kv_client.put("elsewhere", "").revision, time.monotonic()
-        until_blocking(lambda: time.monotonic() - written_at > mirror.staleness)
+        block_until(lambda: time.monotonic() - written_at > mirror.staleness)
         assert mirror.revision == revision
         assert not any(fields["range_end"] for fields in ranges)
 
@@ -82,11 +82,11 @@ def test_serves_old_contents_without_a_quorum_and_recovers(kv_cluster, kv_client
         late = client.mirror("", timeout=2)
         with pytest.raises(KvError):
             late.get("k")
-        until_blocking(lambda: mirror.error is not None)
+        block_until(lambda: mirror.error is not None)
         assert time.monotonic() - partitioned_at <= mirror.staleness
         assert mirror["k"] == b"1"
         kv_cluster.heal()
         kv_client.put("k", "2", timeout=WAIT_S)
-        until_blocking(lambda: mirror["k"] == b"2" and mirror.error is None and mirror.staleness < 1)
+        block_until(lambda: mirror["k"] == b"2" and mirror.error is None and mirror.staleness < 1)
         assert late["k"] == b"2"
     assert mirror["k"] == b"2"

@@ -11,7 +11,7 @@ from kvclient.keys import prefix_range, single_key
 from kvclient.watch import EventBuffer, WatchCursor
 from kvproto.etcd import rpc_pb2 as rpc
 
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 
 def test_events_arrive_in_order_from_watch_start(client):
@@ -74,7 +74,7 @@ def test_progress_notifications_advance_the_revision(connect, real_etcd):
     with client.watch("a") as watch:
         client.put("b", "1")
         last = client.put("b", "2")
-        until_blocking(lambda: watch.next(timeout=0.1) is None and watch.revision == last.revision)
+        block_until(lambda: watch.next(timeout=0.1) is None and watch.revision == last.revision)
 
 
 def test_next_returns_none_on_timeout(client):

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.net.tls.authority import Authority
 from tests.deploy.hosts import NEEDS_NAMESPACES, ROOT, private_network
-from tests.waiting import until_blocking
+from tests.waiting import block_until
 
 pytestmark = NEEDS_NAMESPACES
 
@@ -53,7 +53,7 @@ def test_commands_form_a_cluster_and_back_it_up(tmp_path: Path) -> None:
             host = hosts[machine.name] = network.add_host(user=SERVICE_USER, mounts=mounts)
             host.start(settings(SERVER, "ExecStart"))
         network.set_host_names({name: host.address for name, host in hosts.items()})
-        until_blocking(lambda: "ready to serve" in host.log.read_text())
+        block_until(lambda: "ready to serve" in host.log.read_text())
         assert host.run("curl", "-fs", "--retry", "60", "--retry-delay", "1", "127.0.0.1:2381/readyz") == "ok\n"
 
         host.env = dict(pair.split("=") for pair in settings(BACKUP, "Environment"))

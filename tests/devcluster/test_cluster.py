@@ -16,7 +16,7 @@ from kvstore.devcluster.cluster import Health, LocalCluster, ProcessState
 from kvstore.devcluster.processes import Process, find_process, is_alive, reap, send_signal, spawn, wait_until
 from kvstore.devcluster.state import ClusterError
 from kvstore.net.ports import free_base_port, is_free
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 FAKE_SERVER = (sys.executable, "-SE", str(Path(__file__).with_name("fake_node.py")))
 
@@ -116,9 +116,9 @@ def test_restart_stops_running_node(cluster: LocalCluster) -> None:
 
 def test_restart_environment_applies_once(cluster: LocalCluster) -> None:
     cluster.restart(1, environment={"KV_FAKE": "override"})
-    until_blocking(lambda: "KV_FAKE is override" in cluster.log_tail(1))
+    block_until(lambda: "KV_FAKE is override" in cluster.log_tail(1))
     cluster.restart(1)
-    until_blocking(lambda: "KV_FAKE is default" in cluster.log_tail(1))
+    block_until(lambda: "KV_FAKE is default" in cluster.log_tail(1))
 
 
 def test_kv_variables_are_not_inherited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -126,7 +126,7 @@ def test_kv_variables_are_not_inherited(tmp_path: Path, monkeypatch: pytest.Monk
     cluster = LocalCluster(tmp_path / "data", nodes=1, base_port=free_base_port(nodes=1), server_command=FAKE_SERVER)
     cluster.start()
     try:
-        until_blocking(lambda: "KV_FAKE is None" in cluster.log_tail(1))
+        block_until(lambda: "KV_FAKE is None" in cluster.log_tail(1))
     finally:
         cluster.stop()
 

@@ -18,7 +18,7 @@ from kvclient import Client
 from kvstore.net.ports import free_base_port
 from tests.docs.pages import PAGES, ROOT, Page, parse_console
 from tests.e2e.clusters import environment_without_kv_settings
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl", "curl")]
 
@@ -60,7 +60,7 @@ class Shell:
             self._start(command)
         elif command == "kv-cluster up":
             self._start(f"{command} --base-port {self._base_port}")
-            until_blocking(lambda: "KV_ENDPOINTS" in (self._directory / "servers.out").read_text())
+            block_until(lambda: "KV_ENDPOINTS" in (self._directory / "servers.out").read_text())
         else:
             output = subprocess.check_output(
                 command, shell=True, text=True, timeout=2 * WAIT_S, cwd=self._directory, env=self._env
@@ -137,7 +137,7 @@ def test_security_guide_then_other_clients_survive_rotation_and_leader_kill(shel
     with Client(list(urls.values()), ca_cert=ca, cert=cert, key=key, timeout=WAIT_S) as client:
         use_clients(1, "before")
         shell.run("kv-admin certs node 1 2 3 && kv-admin certs client billing")
-        until_blocking(lambda: all(map(serves_newest_certificate, urls)))
+        block_until(lambda: all(map(serves_newest_certificate, urls)))
         leader = next(member.member_id for member in client.members() if member.role == "leader")
         shell.servers[leader - 1].kill()
         shell.servers[leader - 1].wait()

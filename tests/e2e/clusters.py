@@ -19,7 +19,7 @@ from kvstore import failpoints
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.devcluster.processes import send_signal
 from kvstore.net.ports import free_base_port
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 KV_SERVER = (sys.executable, "-m", "kvstore.cli.server")
 LONG_ELECTION_TIMEOUT = ("--election-timeout-ms", "5000")  # no spurious elections on a busy machine
@@ -116,7 +116,7 @@ def read_output(cluster: LocalCluster, node_id: int) -> str:
 
 
 def wait_for_output(cluster: LocalCluster, node_id: int, text: str, *, count: int = 1) -> None:
-    until_blocking(lambda: read_output(cluster, node_id).count(text) >= count)
+    block_until(lambda: read_output(cluster, node_id).count(text) >= count)
 
 
 def status_of(cluster: LocalCluster, node_id: int, *, timeout_s: float = WAIT_S) -> Any:
@@ -133,7 +133,7 @@ def statuses(cluster: LocalCluster) -> dict[int, rpc.StatusResponse]:
 
 def leader_of(cluster: LocalCluster) -> int:
     """Wait for a leader and return its id. If several nodes claim to lead, the highest ballot wins."""
-    ballots = until_blocking(lambda: {i: s.raftTerm for i, s in statuses(cluster).items() if s.leader == i})
+    ballots = block_until(lambda: {i: s.raftTerm for i, s in statuses(cluster).items() if s.leader == i})
     return max(ballots, key=lambda node_id: (ballots[node_id], node_id))
 
 
@@ -154,7 +154,7 @@ def kill_at_once(cluster: LocalCluster, node_ids: Sequence[int]) -> None:
     """Send SIGKILL to all of the nodes before waiting for any of them."""
     for process in [cluster.process(node_id) for node_id in node_ids]:
         send_signal(process, signal.SIGKILL)
-    until_blocking(lambda: not any(map(cluster.is_alive, node_ids)))
+    block_until(lambda: not any(map(cluster.is_alive, node_ids)))
 
 
 def set_test_keys_to(cluster: LocalCluster, *values: int) -> None:
@@ -182,7 +182,7 @@ def wait_converged(cluster: LocalCluster) -> None:
         positions = [(status.raftAppliedIndex, status.header.revision) for status in statuses(cluster).values()]
         return len(positions) == len(cluster.node_ids) and len(set(positions)) == 1
 
-    until_blocking(has_converged)
+    block_until(has_converged)
 
 
 def check_test_keys_on_all_nodes(cluster: LocalCluster, *, value: int) -> None:

@@ -17,7 +17,7 @@ from kvclient import AsyncClient, KvError, Put, UnknownOutcome
 
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import peers_of
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 
 class Outcome(enum.Enum):
@@ -67,7 +67,7 @@ class Load(abc.ABC):
     def wait_for_progress(self, *, requests: int = 200) -> None:
         """Wait until this many more requests have been acknowledged."""
         target = self.acknowledged + requests
-        until_blocking(lambda: self.acknowledged >= target or self._future.done())
+        block_until(lambda: self.acknowledged >= target or self._future.done())
         assert not self._future.done(), self._future.result()  # raises the error that has ended the load
 
     def _connect(self, node_id: int) -> AsyncClient:

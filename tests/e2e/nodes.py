@@ -14,7 +14,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 from tests.e2e.clusters import KV_SERVER, call_rpc, environment_without_kv_settings
 from tests.http_client import fetch_status_and_body
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 KVSTORE_ETCD = (sys.executable, "-m", "kvstore.cli.etcd")  # kvstore with etcd's command line
 
@@ -82,7 +82,7 @@ class Node:
             assert self.process.poll() is None, "the node has exited"
             return text in self.http(path)
 
-        until_blocking(has_text)
+        block_until(has_text)
 
     def wait_voting(self) -> "Node":
         """Wait until `/readyz` succeeds, which means that the node has caught up and votes."""

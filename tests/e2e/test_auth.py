@@ -11,7 +11,7 @@ from kvclient import Client
 from tests.e2e.clusters import kv_admin, leader_of, peers_of, run_cluster, wait_for_output
 from tests.e2e.etcdctl import Etcdctl
 from tests.state.accounts import DENIED, NO_USER
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl")]
 
@@ -46,7 +46,7 @@ def test_auth_survives_failover_password_reset_and_restore(cluster, tmp_path):
     Etcdctl(cluster.endpoint(leader))(ROOT, "snapshot", "save", str(tmp_path / "backup"))
 
     cluster.kill(leader)
-    until_blocking(lambda: etcdctl.run(APP, "put", "app/1", "two").returncode == 0)
+    block_until(lambda: etcdctl.run(APP, "put", "app/1", "two").returncode == 0)
     (tmp_path / "password").write_text("hunter-new\n")
     kv_admin("reset-root-password", tmp_path / "cluster" / str(leader), "--password-file", tmp_path / "password")
     (tmp_path / "password").unlink()
@@ -88,12 +88,12 @@ def test_clients_keep_and_add_watches_after_their_tokens_expire(tmp_path):
             print("watch --rev=1 a", file=etcdctl.stdin, flush=True)
             old = client.watch("a", start_revision=1)
             client.put("a", "first")
-            until_blocking(lambda: "first" in output.read_text())
+            block_until(lambda: "first" in output.read_text())
             time.sleep(4.1)  # twice the token TTL; polling for the expiry would keep the token alive
             print("watch --rev=1 b", file=etcdctl.stdin, flush=True)
             new = client.watch("b", start_revision=1)
             client.put("b", "second")
-            until_blocking(lambda: "second" in output.read_text())
+            block_until(lambda: "second" in output.read_text())
             client.put("a", "third")
-            until_blocking(lambda: "third" in output.read_text())
+            block_until(lambda: "third" in output.read_text())
             assert [next(watch).value for watch in (old, new, old)] == [b"first", b"second", b"third"]

@@ -11,7 +11,7 @@ from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import connect, followers_of, leader_of
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_writes_and_disks
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -23,7 +23,7 @@ def kill_leaders(cluster: LocalCluster, progress) -> None:
 
     def wait_for_progress() -> None:
         target = progress() + 3
-        until_blocking(lambda: progress() > target)
+        block_until(lambda: progress() > target)
 
     for _ in range(KILLS):
         wait_for_progress()

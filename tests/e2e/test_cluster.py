@@ -33,7 +33,7 @@ from tests.e2e.clusters import (
 )
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_writes_and_disks
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 pytestmark = pytest.mark.e2e
 
@@ -103,7 +103,7 @@ def test_full_restart_keeps_data_revisions_and_ballots(cluster: LocalCluster, cl
 def test_quorum_loss_allows_only_serializable_reads(cluster: LocalCluster, clients: Clients, remaining: str) -> None:
     clients[1].put("key", "old")
     survivor = leader_of(cluster) if remaining == "leader" else followers_of(cluster)[0]
-    until_blocking(lambda: get_value(clients[survivor], "key", serializable=True) == b"old")
+    block_until(lambda: get_value(clients[survivor], "key", serializable=True) == b"old")
     down = peers_of(cluster, survivor)
     for node_id in down:
         cluster.kill(node_id)
@@ -116,7 +116,7 @@ def test_quorum_loss_allows_only_serializable_reads(cluster: LocalCluster, clien
     assert str(caught.value).startswith(cluster.endpoint(survivor))
 
     # A leader steps down after one election timeout without a quorum.
-    until_blocking(lambda: cluster.health(survivor) is Health.NOT_SERVING)
+    block_until(lambda: cluster.health(survivor) is Health.NOT_SERVING)
     with pytest.raises(NoLeader, match="etcdserver: no leader"):
         client.put("key", "newer", timeout=timeout_s)
     with pytest.raises((NoLeader, DeadlineExceeded)):

@@ -10,7 +10,7 @@ from playwright.sync_api import Error, Page, expect
 
 from kvstore.testing.cluster import InProcessCluster
 from tests.browser import checked_page, chromium
-from tests.waiting import until_blocking
+from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("chromium")]
 
@@ -116,7 +116,7 @@ def test_charts_and_alarms(page, client):
         client.put("key", "value")
         return all(re.search(r"[1-9]", text) for text in page.locator(".chart b").all_inner_texts())
 
-    until_blocking(shows_traffic)
+    block_until(shows_traffic)
     # The pairs are histogram buckets: [upper bound, cumulative count].
     median = "import('./charts.js').then(charts => charts.quantile(0.5, [[1, 2], [3, 6], [Infinity, 10]]))"
     assert page.evaluate(median) == 2.5

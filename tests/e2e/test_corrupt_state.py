@@ -30,7 +30,7 @@ from tests.e2e.clusters import (
     wait_for_output,
 )
 from tests.storage.helpers import flip
-from tests.waiting import until_blocking
+from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -38,7 +38,7 @@ DELAYED_VERIFY_SERVER = (sys.executable, str(Path(__file__).with_name("delayed_v
 
 
 def wait_for_value(cluster: LocalCluster, node_id: int, value: int) -> None:
-    until_blocking(lambda: list(read_local_test_keys(cluster, node_id).values()) == [b"%d" % value] * TEST_KEY_COUNT)
+    block_until(lambda: list(read_local_test_keys(cluster, node_id).values()) == [b"%d" % value] * TEST_KEY_COUNT)
 
 
 def alarm_actions(cluster: LocalCluster, victim: int) -> list[int]:
@@ -50,7 +50,7 @@ def alarm_actions(cluster: LocalCluster, victim: int) -> list[int]:
 
 
 def check_rebuilt(cluster: LocalCluster, victim: int, *, value: int) -> None:
-    until_blocking(lambda: alarm_actions(cluster, victim)[-1:] == [AlarmRequest.DEACTIVATE])
+    block_until(lambda: alarm_actions(cluster, victim)[-1:] == [AlarmRequest.DEACTIVATE])
     assert alarm_actions(cluster, victim)[0] == AlarmRequest.ACTIVATE
     wait_for_value(cluster, victim, value)
     assert "state database is corrupt" in read_output(cluster, victim)
@@ -99,7 +99,7 @@ def test_clients_fail_over_during_verification(tmp_path: Path) -> None:
         expected = [b"0"] * TEST_KEY_COUNT
         victim = followers_of(cluster)[0]
         state = cluster.node_dir(victim) / "state.db"
-        until_blocking(lambda: count_rows(state) == TEST_KEY_COUNT)
+        block_until(lambda: count_rows(state) == TEST_KEY_COUNT)
         cluster.kill(victim)
         with closing(sqlite3.connect(state)) as connection:
             connection.execute("INSERT INTO leases VALUES (1, 60, 0, 0)")  # the last column is the checksum

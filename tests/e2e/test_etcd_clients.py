@@ -19,7 +19,7 @@ from kvstore.net.ports import HOST, free_base_port
 from tests.e2e.clusters import leader_of, peers_of
 from tests.e2e.etcdctl import Etcdctl
 from tests.e2e.nodes import KVSTORE_ETCD, Node
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -92,7 +92,7 @@ def test_etcdctl(shared_cluster: LocalCluster, tmp_path: Path) -> None:
     snapshot = tmp_path / "snapshot.db"
     assert Etcdctl(shared_cluster.endpoint(1))("snapshot", "save", str(snapshot)) == f"Snapshot saved at {snapshot}\n"
     with etcdctl.stream("make-mirror", "--prefix=k", "--dest-prefix=mirrored/", shared_cluster.endpoint(2)):
-        until_blocking(lambda: etcdctl("get", "mirrored/") == "mirrored/\nv\n")
+        block_until(lambda: etcdctl("get", "mirrored/") == "mirrored/\nv\n")
     successor = leader_of(shared_cluster) % 3 + 1
     assert etcdctl("move-leader", str(successor)).endswith(f"to {successor}\n")
     assert leader_of(shared_cluster) == successor

@@ -12,7 +12,7 @@ from google.protobuf.json_format import MessageToDict
 
 from tests.e2e.etcdctl import Etcdctl
 from tests.e2e.nodes import KVSTORE_ETCD, Node, unstarted_nodes
-from tests.waiting import until_blocking
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.e2e
 
@@ -29,7 +29,7 @@ def start_first_member(program: Sequence[str], node: Node) -> None:
 
 def wait_started(node: Node, *names: str) -> None:
     node.wait_probe('"health":"true"', "/health")
-    until_blocking(lambda: {member.name for member in node.member_rpc("List").members} == set(names))
+    block_until(lambda: {member.name for member in node.member_rpc("List").members} == set(names))
 
 
 def add_member(member: Node, name: str, node: Node) -> dict[str, str]:
@@ -128,10 +128,10 @@ def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> 
         )
         wait_started(one, "a", "b")
         # etcd refuses changes during the first seconds of a connection.
-        until_blocking(lambda: Etcdctl(two.client_address).run("member", "remove", f"{first_member:x}").returncode == 0)
+        block_until(lambda: Etcdctl(two.client_address).run("member", "remove", f"{first_member:x}").returncode == 0)
         one.wait_exit(status=0)
         # A write also makes the removal durable in etcd.
-        until_blocking(lambda: Etcdctl(two.client_address).run("put", "other", "value").returncode == 0)
+        block_until(lambda: Etcdctl(two.client_address).run("put", "other", "value").returncode == 0)
         wait_started(two.restart(**environment), "a")
         assert two.get_test_key() == "value"
 

@@ -27,7 +27,7 @@ from tests.e2e.clusters import (
     set_test_keys_to,
     wait_for_output,
 )
-from tests.waiting import until_blocking
+from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("cc")]
 
@@ -64,7 +64,7 @@ def disk(library: Path, tmp_path: Path) -> FailingDisk:
 
 def wait_for_exit(cluster: LocalCluster, node_id: int) -> str:
     """Wait for a node to exit and return its last log line."""
-    until_blocking(lambda: not cluster.is_alive(node_id))
+    block_until(lambda: not cluster.is_alive(node_id))
     return read_output(cluster, node_id).splitlines()[-1]
 
 
@@ -99,7 +99,7 @@ def test_io_error_stops_node(
     assert cluster.exit_code(victim) == 1
     disk.repair()
     cluster.restart(victim)
-    until_blocking(lambda: len(read_local_test_keys(cluster, victim)) >= acknowledged)
+    block_until(lambda: len(read_local_test_keys(cluster, victim)) >= acknowledged)
 
 
 def test_io_error_at_startup_names_the_file(tmp_path: Path, disk: FailingDisk) -> None:
@@ -178,4 +178,4 @@ def test_short_writes_are_completed(tmp_path: Path, disk: FailingDisk) -> None:
             cluster.kill(node_id)
         for node_id in cluster.node_ids:
             cluster.restart(node_id)
-        until_blocking(lambda: all(len(read_local_test_keys(cluster, i)) == 100 for i in cluster.node_ids))
+        block_until(lambda: all(len(read_local_test_keys(cluster, i)) == 100 for i in cluster.node_ids))

@@ -7,7 +7,7 @@ import pytest
 from kvclient import Client, KvError
 
 from tests.e2e.clusters import connect, fill_disk, get_value, run_cluster, wait_for_output
-from tests.waiting import until_blocking
+from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("mount")]
 
@@ -27,16 +27,16 @@ def test_full_disk_rejects_puts_until_space_is_freed(small_disk: Path) -> None:
     with run_cluster(small_disk / "cluster", nodes=1, flags=flags) as cluster, connect(cluster) as client:
         process = cluster.process(1)
         # The node sets disk space aside in this file, and releases it to keep running when the disk fills up.
-        until_blocking((small_disk / "cluster" / "1" / "reserve").exists)
+        block_until((small_disk / "cluster" / "1" / "reserve").exists)
         for number in range(3):
             client.put("kept", str(number))
             client.put("deleted", str(number))
             fill_disk(small_disk / "filler")
-            until_blocking(lambda: rejects_put(client))
+            block_until(lambda: rejects_put(client))
             assert get_value(client, "kept") == b"%d" % number
             assert client.delete("deleted")
             (small_disk / "filler").unlink()
-            until_blocking(lambda: not rejects_put(client))
+            block_until(lambda: not rejects_put(client))
         assert cluster.process(1) == process
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.net.ports import PORTS_PER_NODE, free_base_port, is_free
 from tests.e2e.kv_cluster_command import RunningCluster, cluster_up
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -40,7 +40,7 @@ def test_kill_restart_pause_resume_and_down(cluster: RunningCluster) -> None:
     assert " paused " in cluster.status_row(3)
     assert cluster.kv_client("get", "key") == "without node 2\n"
     assert cluster.run("resume", "3") == "node 3 is running\n"
-    until_blocking(lambda: " serving " in cluster.status_row(3))
+    block_until(lambda: " serving " in cluster.status_row(3))
     unknown_node = cluster.run_unchecked("pause", "9")
     assert unknown_node.returncode == 1
     assert unknown_node.stderr.startswith("Error: there is no node 9")

@@ -17,7 +17,7 @@ import kvstore
 from kvstore.paxos.types import LATEST_CLUSTER_VERSION
 from tests.e2e.clusters import KV_SERVER, crash_at_failpoint
 from tests.e2e.nodes import Node, peer_list
-from tests.waiting import until_blocking
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.e2e
 
@@ -92,7 +92,7 @@ def test_learner_serves_reads_and_votes_only_once_promoted(nodes: Nodes) -> None
 
     two.kill()
     one.put_test_key("second")
-    until_blocking(lambda: not details_of(one, 2).is_reachable)
+    block_until(lambda: not details_of(one, 2).is_reachable)
     assert details_of(one, 2).lag_slots > 0
     assert "in sync with leader" in rejected_change(one, "Promote", ID=2)
 
@@ -194,7 +194,7 @@ def test_overlapping_change_is_refused(nodes: Nodes) -> None:
             one.member_rpc("Remove", ID=node_id)
         return bool(errors)
 
-    until_blocking(changes_overlap)
+    block_until(changes_overlap)
 
 
 @pytest.mark.slow
@@ -204,19 +204,19 @@ def test_members_move_one_by_one_and_all_at_once(nodes: Nodes) -> None:
     bootstrap(one)
     command_one = (*one.command, "--listen-client", one.client_address)
     one.run((*command_one, "--advertise-peer", nodes[3].peer_address)).wait_voting()
-    until_blocking(lambda: one.peer_addresses() == {1: nodes[3].peer_address})
+    block_until(lambda: one.peer_addresses() == {1: nodes[3].peer_address})
 
     command_two = two.join("--listen-client", two.client_address, node_id=2, via=one).wait_voting().command
     # Node 2 must vote from its new address, or the cluster would have no quorum to record that address.
     two.run((*command_two, "--listen-peer", nodes[4].peer_address)).wait_voting()
-    until_blocking(lambda: one.peer_addresses() == {1: nodes[3].peer_address, 2: nodes[4].peer_address})
+    block_until(lambda: one.peer_addresses() == {1: nodes[3].peer_address, 2: nodes[4].peer_address})
 
     one.kill()
     moved = ("--peer-addresses", peer_list(nodes[5], nodes[6]))
     two.run((*command_two, "--listen-peer", nodes[6].peer_address, *moved))
     one.run((*command_one, *moved)).wait_voting()
-    until_blocking(lambda: all("updated this node's peer address" in node.output for node in (one, two)))
-    until_blocking(lambda: one.peer_addresses() == {1: nodes[5].peer_address, 2: nodes[6].peer_address})
+    block_until(lambda: all("updated this node's peer address" in node.output for node in (one, two)))
+    block_until(lambda: one.peer_addresses() == {1: nodes[5].peer_address, 2: nodes[6].peer_address})
 
     # Move node 1 back as one would in etcd: update the member's URL first, then restart the node there.
     two.wait_voting().member_rpc("Update", ID=1, peerURLs=[f"http://{one.peer_address}"])
@@ -242,7 +242,7 @@ def test_joiner_reports_that_peers_cannot_reach_it(nodes: Nodes) -> None:
     one, two, typo, *_ = nodes.values()
     bootstrap(one)
     two.join("--advertise-peer", typo.peer_address, "--listen-client", two.client_address, node_id=2, via=one)
-    until_blocking(lambda: "peers cannot reach this node" in two.output)
+    block_until(lambda: "peers cannot reach this node" in two.output)
     assert "peers cannot reach" not in one.output
     two.join(node_id=2, via=one).wait_voting()
 
@@ -264,7 +264,7 @@ def test_rolling_upgrade_then_old_nodes_are_refused(nodes: Nodes, tmp_path: Path
     one.restart(**upgraded).wait_voting().put_test_key("mixed")
     assert f"cluster_version={LATEST_CLUSTER_VERSION + 1}" not in one.output
     assert two.restart(**upgraded).wait_voting().get_test_key() == "mixed"
-    until_blocking(lambda: f"cluster_version={LATEST_CLUSTER_VERSION + 1}" in two.output)
+    block_until(lambda: f"cluster_version={LATEST_CLUSTER_VERSION + 1}" in two.output)
 
     both_versions = (
         f"supports version {LATEST_CLUSTER_VERSION}, but the cluster is at version {LATEST_CLUSTER_VERSION + 1}"

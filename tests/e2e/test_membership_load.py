@@ -26,7 +26,7 @@ from tests.e2e.clusters import (
     wait_converged,
 )
 from tests.e2e.mixed_load import MixedLoad
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -97,7 +97,7 @@ def test_cluster_grows_and_shrinks_until_no_original_node_is_left(tmp_path: Path
 
         def check_progress() -> None:
             load.wait_for_progress()
-            until_blocking(lambda: set(client.endpoints) == set(cluster.endpoints))
+            block_until(lambda: set(client.endpoints) == set(cluster.endpoints))
             holders = client.get_prefix("lock/")
             assert lock.is_held
             assert list(holders) == [holder]
@@ -132,9 +132,9 @@ def replace_with_kill(cluster: LocalCluster, node_id: int, victim: str, rng: Ran
         cluster.replace(node_id)
         choices = {"joiner": [node_id], "peer": [rng.choice(peers_of(cluster, node_id))], "all": list(cluster.node_ids)}
         killed = choices.get(victim) or [leader_of(cluster)]
-        until_blocking((cluster.node_dir(node_id) / "acceptor.db").exists)  # skip the interpreter's start-up
+        block_until((cluster.node_dir(node_id) / "acceptor.db").exists)  # skip the interpreter's start-up
         milestone = rng.choice(MILESTONES)
-        until_blocking(lambda: milestone in read_output(cluster, node_id)[offset:])
+        block_until(lambda: milestone in read_output(cluster, node_id)[offset:])
         time.sleep(rng.uniform(0, 0.15))  # varies the moment of the kill
         kill_at_once(cluster, killed)
         point = f"{victim} after {milestone or 'start'}"

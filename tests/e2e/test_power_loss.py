@@ -14,7 +14,7 @@ from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import compile_preload_library, run_cluster
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_writes_and_disks
-from tests.waiting import until_blocking
+from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("cc")]
 
@@ -59,7 +59,7 @@ def power_cycle(cluster: LocalCluster, node_ids: Sequence[int], load: WriteLoad,
         cluster.wait_serving(node_id)
         load.reconnect(node_id)
     targets = {node_id: load.acknowledged_by_node[node_id] + 20 for node_id in node_ids}
-    until_blocking(lambda: all(load.acknowledged_by_node[i] >= target for i, target in targets.items()))
+    block_until(lambda: all(load.acknowledged_by_node[i] >= target for i, target in targets.items()))
     return blocks_lost
 
 

@@ -22,7 +22,7 @@ from kvproto.session_pb2 import ClientBatch, Open
 from kvstore.admin.restore import restore
 from kvstore.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import connect, get_value, kv_admin, run_cluster, script_path
-from tests.waiting import WAIT_S, start_task, until_blocking
+from tests.waiting import WAIT_S, block_until, start_task
 
 pytestmark = pytest.mark.e2e
 
@@ -158,7 +158,7 @@ def test_restore_ends_leases_locks_and_elections(single_node: LocalCluster, monk
         command += ["lock", "lock", "--ttl", str(TTL_S)]
         waiter = stack.enter_context(subprocess.Popen(command, stderr=subprocess.PIPE, text=True))
         stack.callback(waiter.kill)
-        until_blocking(lambda: clients[4].get_prefix("lock/").count == 2)
+        block_until(lambda: clients[4].get_prefix("lock/").count == 2)
 
         restore_all(single_node, back_up(single_node))
 
@@ -213,7 +213,7 @@ def test_manually_copied_backup_is_rejected(single_node: LocalCluster) -> None:
         file.unlink()
     backup.rename(single_node.node_dir(1) / "state.db")
     single_node.restart(1)
-    until_blocking(lambda: not single_node.is_alive(1))
+    block_until(lambda: not single_node.is_alive(1))
     assert "kv-admin restore" in single_node.log_tail(1)
 
 
@@ -224,6 +224,6 @@ def test_mirror_rolls_back_with_the_cluster(single_node: LocalCluster) -> None:
     with connect(single_node) as client, client.mirror("") as mirror:
         assert mirror.wait_for(client.put("lost", "soon").revision)
         restore_all(single_node, backup)
-        until_blocking(lambda: mirror == {"saved": b"yes"})
+        block_until(lambda: mirror == {"saved": b"yes"})
         client.put("new", "yes")
-        until_blocking(lambda: "new" in mirror)
+        block_until(lambda: "new" in mirror)

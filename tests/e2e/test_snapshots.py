@@ -30,7 +30,7 @@ from tests.e2e.clusters import (
 )
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_read_back, check_revision_order
-from tests.waiting import until_blocking
+from tests.waiting import block_until
 
 pytestmark = pytest.mark.e2e
 
@@ -118,7 +118,7 @@ def test_repeated_snapshot_installs_under_load(cluster: LocalCluster) -> None:
 def test_crash_during_snapshot_install(cluster: LocalCluster, point: str) -> None:
     (lagging,) = kill_followers_and_truncate_log(cluster, last_value=6)
     cluster.restart(lagging, environment=crash_at_failpoint(point))
-    until_blocking(lambda: not cluster.is_alive(lagging))
+    block_until(lambda: not cluster.is_alive(lagging))
     cluster.restart(lagging)
     check_test_keys_on_all_nodes(cluster, value=6)
 
@@ -135,7 +135,7 @@ def test_crash_during_log_truncation(cluster: LocalCluster, point: str) -> None:
         set_test_keys_to(cluster, 0)
         return not cluster.is_alive(victim)
 
-    until_blocking(crashes_after_writes)
+    block_until(crashes_after_writes)
     cluster.restart(victim)
     set_test_keys_to(cluster, 1)
     check_test_keys_on_all_nodes(cluster, value=1)

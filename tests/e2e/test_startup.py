@@ -21,7 +21,7 @@ from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
 from tests.e2e.clusters import KV_SERVER, connect, environment_without_kv_settings, run_cluster, set_test_keys_to
 from tests.e2e.nodes import Node, peer_list
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -204,7 +204,7 @@ def test_peers_differ_between_nodes(nodes: dict[int, Node]) -> None:
     one, two, three, *_ = nodes.values()
     one.start("--id=1", "--peers", peer_list(one, two))
     two.start("--id=2", "--peers", peer_list(one, two, three))
-    exited = until_blocking(lambda: [node for node in (one, two) if node.process.poll() is not None])
+    exited = block_until(lambda: [node for node in (one, two) if node.process.poll() is not None])
     for node in exited:
         last = node.wait_exit(status=2).splitlines()[-1]
         assert last.startswith("kv-server: --peers differ: ")
@@ -216,7 +216,7 @@ def test_peers_differ_between_nodes(nodes: dict[int, Node]) -> None:
 @pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])
 def test_signal_stops_serving_node(nodes: dict[int, Node], stop_signal: signal.Signals) -> None:
     node = nodes[1].start("--id=1", "--peers", peer_list(nodes[1]))
-    until_blocking(lambda: f"ready to serve client requests on {node.client_address}" in node.output)
+    block_until(lambda: f"ready to serve client requests on {node.client_address}" in node.output)
     node.process.send_signal(stop_signal)
     node.wait_exit(status=0)
 
@@ -224,7 +224,7 @@ def test_signal_stops_serving_node(nodes: dict[int, Node], stop_signal: signal.S
 @pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])
 def test_signal_stops_bootstrapping_node(nodes: dict[int, Node], stop_signal: signal.Signals) -> None:
     node = nodes[1].start("--id=1", "--peers", peer_list(nodes[1], nodes[2]), "--log-level=debug")
-    until_blocking(lambda: re.search(f"peer did not answer.*{nodes[2].peer_address}", node.output))
+    block_until(lambda: re.search(f"peer did not answer.*{nodes[2].peer_address}", node.output))
     node.process.send_signal(stop_signal)
     node.wait_exit(status=0)
 

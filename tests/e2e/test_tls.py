@@ -16,7 +16,7 @@ from kvstore.net.ports import free_base_port
 from kvstore.net.tls.authority import ensure_certificates
 from tests.e2e.clusters import environment_without_kv_settings, script_path
 from tests.e2e.kv_cluster_command import cluster_up
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -65,7 +65,7 @@ def test_handshake_flood_causes_no_election_and_spares_connected_clients(secure_
                 sock.sendall(client_hello)
             if number % 20 == 0:
                 client.put("flood", str(number))
-        until_blocking(lambda: "too many TLS handshakes" in log.read_text())
+        block_until(lambda: "too many TLS handshakes" in log.read_text())
         assert [member.member_id for member in client.members() if member.role == "leader"] == [leader]
         assert "closing an idle connection" not in log.read_text()[log_offset:]
 
@@ -88,7 +88,7 @@ def test_clients_work_through_ca_rotation_and_leader_kill(secure_cluster, tmp_pa
     def wait_for_reloads(count: int) -> None:
         """Wait until both ports of all nodes have reloaded their files `count` times."""
         logs = [cluster.log_path(node_id) for node_id in cluster.node_ids]
-        until_blocking(lambda: all(log.read_text().count("reloaded TLS") >= 2 * count for log in logs))
+        block_until(lambda: all(log.read_text().count("reloaded TLS") >= 2 * count for log in logs))
 
     use_clients(cluster.endpoint(1))
     # Rotate in three steps: trust both CAs, switch to the new certificates, stop trusting the old CA.

@@ -14,7 +14,7 @@ from examples import demo, fibonacci, leader_election
 from examples.leader_election import ELECTION, JOURNAL, append_entry, verify_journal
 from kvstore.testing.cluster import InProcessCluster
 from tests.http_client import fetch_status_and_body
-from tests.waiting import until_blocking
+from tests.waiting import block_until
 
 
 def run_example(example: ModuleType, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -130,11 +130,11 @@ def test_web_application_follows_its_configuration(
             url = server.stdout.readline().split()[-1]
             assert fetch_status_and_body(url) == "200 Hello, world!\n"
             kv_client.put("shop/config/greeting", "Hej")
-            until_blocking(lambda: fetch_status_and_body(url) == "200 Hej, world!\n")
+            block_until(lambda: fetch_status_and_body(url) == "200 Hej, world!\n")
             kv_cluster.kill(1)
-            until_blocking(lambda: fetch_status_and_body(f"{url}/health").startswith("503"))
+            block_until(lambda: fetch_status_and_body(f"{url}/health").startswith("503"))
             assert fetch_status_and_body(url) == "200 Hej, world!\n"
             kv_cluster.restart(1)
-            until_blocking(lambda: fetch_status_and_body(f"{url}/health").startswith("200"))
+            block_until(lambda: fetch_status_and_body(f"{url}/health").startswith("200"))
         finally:
             server.kill()

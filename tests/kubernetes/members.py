@@ -11,7 +11,7 @@ from pathlib import Path
 import yaml
 
 from tests.deploy.hosts import Network
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 
 def kubeadm_container(directory: Path, name: str, address: str, **extra_args: str) -> dict:
@@ -107,10 +107,10 @@ class KubeadmMembers:
             self.etcdctl("member", "add", name, f"--peer-urls={self._peer_urls[name]}")
             return bool(self._member_id(name))
 
-        until_blocking(is_removed)
-        until_blocking(is_added)
+        block_until(is_removed)
+        block_until(is_added)
         self.start_kvstore(name, state="existing")
-        until_blocking(lambda: self.etcdctl("member", "list").stdout.count(", false") == 3)  # no learner
+        block_until(lambda: self.etcdctl("member", "list").stdout.count(", false") == 3)  # no learner
 
     def leader(self) -> str:
         """Wait for a leader and return its name."""
@@ -119,7 +119,7 @@ class KubeadmMembers:
             rows = json.loads(self.etcdctl("endpoint", "status", "-wjson").stdout)
             return [r["Endpoint"] for r in rows if r["Status"].get("leader") == r["Status"]["header"]["member_id"]]
 
-        urls = until_blocking(leader_urls)
+        urls = block_until(leader_urls)
         return next(name for name, url in self.urls.items() if url in urls)
 
     def etcdctl(self, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -135,5 +135,5 @@ class KubeadmMembers:
         return next((member["ID"] for member in members if member["peerURLs"] == [self._peer_urls[name]]), None)
 
     def _wait_healthy(self) -> None:
-        until_blocking(lambda: self.etcdctl("endpoint", "health").returncode == 0)
+        block_until(lambda: self.etcdctl("endpoint", "health").returncode == 0)
         assert all(host.process.poll() is None for host in self.hosts.values()), "a member has exited"

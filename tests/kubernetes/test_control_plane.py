@@ -19,7 +19,7 @@ from tests.deploy.hosts import NEEDS_NAMESPACES, private_network
 from tests.kubernetes.control_plane import TIMEOUT_S, ControlPlane, KubernetesError, control_plane
 from tests.kubernetes.members import KubeadmMembers
 from tests.kubernetes.objects import PAGE_SIZE, ConfigMaps, resource_versions
-from tests.waiting import until_blocking
+from tests.waiting import block_until
 
 pytestmark = [
     *NEEDS_NAMESPACES,
@@ -77,7 +77,7 @@ def test_control_plane_survives_leader_kill_replacement_and_compaction(members: 
             assert watched == sorted({*watched, *acknowledged})
 
         scale_deployment(plane, replicas=5)
-        until_blocking(lambda: reads_consistently_from_cache(plane, objects))
+        block_until(lambda: reads_consistently_from_cache(plane, objects))
         before = objects.read_all()
 
         # A new apiserver finds the same objects. Its compaction expires the continue token of `first_page`.
@@ -85,7 +85,7 @@ def test_control_plane_survives_leader_kill_replacement_and_compaction(members: 
         flags = ("--etcd-compaction-interval=2s", "--delete-collection-workers=32")
         plane.start_apiserver(members.urls.values(), *members.apiserver_flags, *flags)
         revision = first_page["metadata"]["resourceVersion"]
-        until_blocking(lambda: "has been compacted" in members.etcdctl("get", "key", f"--rev={revision}").stderr)
+        block_until(lambda: "has been compacted" in members.etcdctl("get", "key", f"--rev={revision}").stderr)
         with pytest.raises(KubernetesError, match=r"410 .*Expired"):
             objects.read_page(first_page)
         assert plane.request("GET", objects.path)["items"] == before
@@ -122,7 +122,7 @@ def test_control_plane_moves_from_etcd(members: KubeadmMembers, tmp_path: Path) 
         # 2. Stop the writers and import, once the apiserver's lease has expired.
         before, versions_before = list_objects(), resource_versions(objects.read_all())
         plane.stop()
-        until_blocking(lambda: count_and_revision(members, "/registry/masterleases/")["Count"] == 0)
+        block_until(lambda: count_and_revision(members, "/registry/masterleases/")["Count"] == 0)
         backup = tmp_path / "members/etcd.db"
         report, in_etcd = import_etcd(backup), count_and_revision(members, "")
         # The import must print the same key count and revision that etcd has.
@@ -139,7 +139,7 @@ def test_control_plane_moves_from_etcd(members: KubeadmMembers, tmp_path: Path) 
         members.start_kvstore()
 
         # 5. Check, and start the clients.
-        until_blocking(lambda: members.etcdctl("endpoint", "health", "--cluster").returncode == 0)
+        block_until(lambda: members.etcdctl("endpoint", "health", "--cluster").returncode == 0)
         assert count_and_revision(members, "") == in_etcd
         plane.start_apiserver(members.urls.values(), *members.apiserver_flags)
         plane.start_controllers(*CONTROLLERS)
@@ -190,7 +190,7 @@ def wait_for_more(acknowledged: list[int]) -> None:
 def scale_deployment(plane: ControlPlane, replicas: int) -> None:
     """Scale the deployment `web`, and wait until the controllers have created its pods."""
     plane.request("PATCH", "/apis/apps/v1/namespaces/default/deployments/web", {"spec": {"replicas": replicas}})
-    until_blocking(lambda: len(plane.request("GET", PODS)["items"]) == replicas)
+    block_until(lambda: len(plane.request("GET", PODS)["items"]) == replicas)
 
 
 def reads_consistently_from_cache(plane: ControlPlane, objects: ConfigMaps) -> bool:

@@ -12,7 +12,7 @@ import pytest
 from tests.e2e.clusters import script_path
 from tests.e2e.nodes import unstarted_nodes
 from tests.kubernetes.members import kubeadm_container
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
@@ -63,7 +63,7 @@ def test_kubeadm_init_then_join_as_a_learner(tmp_path: Path) -> None:
         nodes[1].run((*inside, script_path("kvstore-etcd"), *first["command"][1:]))
         for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
             url = "http://{host}:{containerPort}{path}".format(**first[probe]["httpGet"], **first["ports"][0])
-            until_blocking(lambda url=url: curl(url) == "ok\n")
+            block_until(lambda url=url: curl(url) == "ok\n")
         assert etcdctl("127.0.0.1", "put", "key", "value") == "OK\n"
         read = ("--data", '{"key": "a2V5"}')  # "key" in base64
         assert curl(*read, *identity, "https://127.0.0.1:2379/v3/kv/range")
@@ -79,9 +79,9 @@ def test_kubeadm_init_then_join_as_a_learner(tmp_path: Path) -> None:
         ]
         nodes[2].run((*inside, script_path("kvstore-etcd"), *second["command"][1:]))
         # The last column of the member list is IS LEARNER.
-        until_blocking(
+        block_until(
             lambda: f"started, cp1, {url}, https://192.0.2.2:2379, true" in etcdctl("192.0.2.1", "member", "list")
         )
-        until_blocking(lambda: etcdctl("192.0.2.1", "member", "promote", f"{added['member']['ID']:x}"))
-        until_blocking(lambda: curl(*identity, "https://192.0.2.2:2381/readyz") == "ok\n")
+        block_until(lambda: etcdctl("192.0.2.1", "member", "promote", f"{added['member']['ID']:x}"))
+        block_until(lambda: curl(*identity, "https://192.0.2.2:2381/readyz") == "ok\n")
         assert etcdctl("192.0.2.2", "get", "key") == "key\nvalue\n"

@@ -57,7 +57,7 @@ class _StepTimeout(BaseException):
 
 def _run(seed: int, *, membership_profile: bool) -> Detection | None:
     simulation = Simulation(
-        seed, SimulationConfig.draw(seed, nodes=(4, 5), membership_profile=True) if membership_profile else None
+        seed, SimulationConfig.from_seed(seed, nodes=(4, 5), membership_profile=True) if membership_profile else None
     )
     try:
         with _cpu_timer():

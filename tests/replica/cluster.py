@@ -131,7 +131,7 @@ class Member(Machine):
         """Sessions opened through this node, by request number."""
         self.session_results: dict[tuple[int, int], list[Result]] = {}
         """Results of the sessions attached to (served by) this node, by (session, sequence)."""
-        self.quarantine_steps: list[StateQuarantined] = []
+        self.quarantine_reports: list[StateQuarantined] = []
         super().start()
 
     def run_iteration(self, *, stalled: bool) -> list[Step]:
@@ -156,7 +156,7 @@ class Member(Machine):
             case ReportLeadership(change):
                 self.leadership_changes.append(change)
             case StateQuarantined():
-                self.quarantine_steps.append(step)
+                self.quarantine_reports.append(step)
             case MembershipChanged():
                 pass  # The links of a scripted cluster are fixed.
             case _:

@@ -3,8 +3,8 @@
 Replicas compare hashes of their states at the same slots (log positions). One that differs from the majority is
 *quarantined*: it still votes, but applies nothing and serves no clients. A *split* means that no hash has a majority.
 
-A member's `quarantine_steps` lists the reports of its quarantine since it last started: one when the quarantine begins,
-and another, with `alarm_decided` set, once the cluster has agreed on its CORRUPT alarm.
+A member's `quarantine_reports` lists the reports of its quarantine since it last started: one when the quarantine
+begins, and another, with `alarm_decided` set, once the cluster has agreed on its CORRUPT alarm.
 """
 
 import pytest
@@ -128,7 +128,7 @@ def test_split_rejects_writes_until_a_majority_matches() -> None:
         cluster.run(0.05)
     for member in members:
         assert alarmed_ids(member) == [1, 2, 3]
-        assert not member.quarantine_steps
+        assert not member.quarantine_reports
     assert isinstance(cluster.write(leader, put("key")), Rejection)
 
     state = leader.take_snapshot()
@@ -143,8 +143,8 @@ def test_diverged_replica_is_quarantined_and_clears_alarm_after_repair() -> None
     cluster, leader, victim, other = cluster_with_published_members()
     make_hash_diverge(victim)
     assert_puts_succeed(cluster, leader)
-    assert [step.alarm_decided for step in victim.quarantine_steps] == [False, True]
-    assert "state hash mismatch" in str(victim.quarantine_steps[0].reason)
+    assert [step.alarm_decided for step in victim.quarantine_reports] == [False, True]
+    assert "state hash mismatch" in str(victim.quarantine_reports[0].reason)
     assert alarmed_ids(leader) == alarmed_ids(other) == [victim.node_id]
     applied_end = victim.store.applied_end
     request_id = victim.replica.write(put("key"))
@@ -158,7 +158,7 @@ def test_diverged_replica_is_quarantined_and_clears_alarm_after_repair() -> None
     cluster.start(victim.node_id)
     cluster.run_until(lambda: not alarmed_ids(leader))
     cluster.run_until(cluster.converged)
-    assert not victim.quarantine_steps
+    assert not victim.quarantine_reports
 
 
 def test_quarantined_leader_keeps_leading_and_voting() -> None:
@@ -166,7 +166,7 @@ def test_quarantined_leader_keeps_leading_and_voting() -> None:
     cluster.crash(offline.node_id)
     leader.replica.quarantine(StateCorrupt("injected"))
     cluster.run_until(lambda: alarmed_ids(other) == [leader.node_id])
-    assert [step.alarm_decided for step in leader.quarantine_steps] == [False, True]
+    assert [step.alarm_decided for step in leader.quarantine_reports] == [False, True]
     assert leader.replica.transfer_leadership(cluster.now) == other.node_id
     cluster.run_until(lambda: other.replica.status().leader == other.node_id)
     assert_puts_succeed(cluster, other)

@@ -11,7 +11,7 @@ from kvproto.status import Code
 
 from kvstore.replica import maintenance
 from kvstore.replica.config import RETAIN_ALL, HistoryRetention
-from kvstore.replica.maintenance import AutoCompactor, CounterSampler, GarbageCollector
+from kvstore.replica.maintenance import AutoCompactor, CounterSampler, GarbageCollectionScheduler
 from kvstore.state import Store, open_state
 from kvstore.state.errors import Compacted
 from kvstore.state.results import Rejection
@@ -114,7 +114,9 @@ def test_garbage_collection_outpaces_writes_and_resumes_after_restart() -> None:
     store = new_store()
     apply_batches(store, *(batch(entry(put_request(b"k"))) for _ in range(5000)), batch(entry(compact(5001))))
     # The first collector is abandoned unfinished after three runs, as by a restart. The second must finish in ten.
-    for restart, (collector, steps_max) in enumerate(((GarbageCollector(store), 3), (GarbageCollector(store), 10))):
+    for restart, (collector, steps_max) in enumerate(
+        ((GarbageCollectionScheduler(store), 3), (GarbageCollectionScheduler(store), 10))
+    ):
         for step in range(steps_max):
             collector.run_due(float(step))
             apply_batches(
@@ -133,7 +135,7 @@ def test_garbage_collection_shrinks_database_and_wal(tmp_path: Path) -> None:
             run(store, put_request(b"k", bytes(100_000)))
             store.commit_to_sqlite()
     run(store, compact(store.revision))
-    collector, now = GarbageCollector(store), 0.0
+    collector, now = GarbageCollectionScheduler(store), 0.0
     while collector.next_deadline < inf:
         collector.run_due(now)
         now += 1.0
@@ -149,7 +151,7 @@ def test_garbage_collection_shrinks_database_and_wal(tmp_path: Path) -> None:
 def test_garbage_collection_pauses_between_steps() -> None:
     store = new_store()
     apply_batches(store, *(batch(entry(put_request(b"k"))) for _ in range(1000)))
-    collector = GarbageCollector(store)
+    collector = GarbageCollectionScheduler(store)
     collector.run_due(0.0)
     assert collector.next_deadline == inf
     run(store, compact(1001))
@@ -163,7 +165,7 @@ def test_garbage_collection_pauses_between_steps() -> None:
 
 def test_compacted_changes_stay_readable_for_watchers_until_next_iteration() -> None:
     store = new_store()
-    collector = GarbageCollector(store)
+    collector = GarbageCollectionScheduler(store)
     apply_batches(store, batch(entry(put_request(b"k"))), batch(entry(put_request(b"k"))), batch(entry(compact(3))))
     collector.run_due(0.0)
     assert [change.revision for change in store.changes(from_revision=2, rows_max=9, bytes_max=99)] == [2, 3]

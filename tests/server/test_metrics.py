@@ -18,7 +18,7 @@ from kvstore.storage import SqliteAcceptorLog
 from kvstore.testing.cluster import InProcessCluster
 from tests.metrics import scrape
 from tests.server.helpers import node_config
-from tests.waiting import WAIT_S, start_task, until_blocking
+from tests.waiting import WAIT_S, block_until, start_task
 
 # The client sends either etcd's unary RPCs, or all its requests over one stream (the session stream).
 each_protocol = pytest.mark.parametrize("pipelined", [True, False], ids=["session stream", "unary"])
@@ -125,7 +125,7 @@ def cluster(tmp_path):
 @pytest.mark.slow
 def test_partitioned_node_stops_voting_lags_and_leaves_no_request_open(cluster):
     def wait_for(condition, node_id=None):
-        until_blocking(lambda: condition(scrape(cluster.endpoint(node_id or cluster.leader()))))
+        block_until(lambda: condition(scrape(cluster.endpoint(node_id or cluster.leader()))))
 
     def tolerates(failures):
         return lambda metric: (

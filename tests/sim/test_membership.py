@@ -98,7 +98,7 @@ def test_wiped_node_rejoins_only_with_the_replace_flag() -> None:
 @pytest.mark.slow
 def test_membership_profile_completes_several_changes() -> None:
     reports = [
-        Simulation(seed, SimulationConfig.draw(seed, nodes=(4, 5), membership_profile=True)).run()
+        Simulation(seed, SimulationConfig.from_seed(seed, nodes=(4, 5), membership_profile=True)).run()
         for seed in range(1, 41)
     ]
     assert statistics.median(sum(report.membership_changes.values()) for report in reports) >= 5

@@ -2,8 +2,8 @@
 
 A *plan* is a run's list of faults. After them, either all nodes or only a majority are *healed*: running and connected
 again. A *read lease* lets the leader read without asking a quorum. It is the only feature whose safety depends on
-clocks, so its checks count under the invariant "Clock independence". `SimulationConfig.draw` picks random settings,
-with one of the cluster sizes in `nodes`. Its `world` part configures the simulated cluster.
+clocks, so its checks count under the invariant "Clock independence". `SimulationConfig.from_seed` picks random
+settings, with one of the cluster sizes in `nodes`. Its `world` part configures the simulated cluster.
 """
 
 import statistics
@@ -56,7 +56,7 @@ def test_some_runs_use_read_leases(reports: list[Report]) -> None:
 
 @pytest.mark.slow
 def test_read_lease_runs_keep_clock_drift_bounded() -> None:
-    seed = next(seed for seed in range(1, 100) if SimulationConfig.draw(seed).world.read_lease_ms)
+    seed = next(seed for seed in range(1, 100) if SimulationConfig.from_seed(seed).world.read_lease_ms)
     simulation = Simulation(seed)
     world, drift_max = simulation.world, PaxosConfig(acceptor_id=AcceptorId(1)).clock_drift_max
     assert not any(fault.kind is FaultKind.CLOCK_JUMP for fault in simulation.config.plan)
@@ -79,13 +79,13 @@ def test_every_fault_kind_and_healing_mode_occurs(reports: list[Report]) -> None
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", FaultKind)
 def test_single_fault_kind(kind: FaultKind) -> None:
-    report = Simulation(21, SimulationConfig.draw(21, nodes=(5,), kinds=(kind,))).run()
+    report = Simulation(21, SimulationConfig.from_seed(21, nodes=(5,), kinds=(kind,))).run()
     assert report.faults[kind] == sum(report.faults.values()) > 0
 
 
 @pytest.mark.slow
 def test_leader_is_stable_without_faults() -> None:
-    simulation = Simulation(22, SimulationConfig.draw(22, nodes=(3,), kinds=()))
+    simulation = Simulation(22, SimulationConfig.from_seed(22, nodes=(3,), kinds=()))
     report = simulation.run()
     assert (report.leader_changes, sum(report.faults.values())) == (0, 0)
 
@@ -112,14 +112,14 @@ def test_invariants_hold_for_many_seeds(first: int) -> None:
 @pytest.mark.parametrize("nodes", [1, 2, 4])
 @_TEN_SEEDS
 def test_single_node_and_even_sized_clusters(seed: int, nodes: int) -> None:
-    Simulation(seed, SimulationConfig.draw(seed, nodes=(nodes,))).run()
+    Simulation(seed, SimulationConfig.from_seed(seed, nodes=(nodes,))).run()
 
 
 @_TEN_SEEDS
 def test_lease_reads_while_leaders_and_configurations_change(seed: int) -> None:
     """Leaders are cut off while they hold a lease, followers restart, and the members change."""
     kinds = (FaultKind.MEMBERSHIP, FaultKind.LEADERSHIP_TRANSFER, FaultKind.ISOLATION, FaultKind.RESTART_LOOP)
-    config = SimulationConfig.draw(seed, nodes=(3, 4, 5), kinds=kinds[:1])
+    config = SimulationConfig.from_seed(seed, nodes=(3, 4, 5), kinds=kinds[:1])
     plan = tuple(
         replace(fault, kind=kind, targets_leader=kind is not FaultKind.RESTART_LOOP, detected_after_s=0.0)
         for fault, kind in zip(config.plan, cycle(kinds))
@@ -137,7 +137,7 @@ def test_lease_reads_while_leaders_and_configurations_change(seed: int) -> None:
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 8))])
 def test_invariants_hold_with_a_tiny_apply_budget_and_backlog(seed: int) -> None:
     """Nodes pause in the middle of applying a slot, and can queue only a few decided slots."""
-    config = SimulationConfig.draw(seed, nodes=(3,))
+    config = SimulationConfig.from_seed(seed, nodes=(3,))
     world = replace(config.world, apply_work_max=1 + seed % 3, backlog_bytes_max=4096)
     assert Simulation(seed, replace(config, world=world)).run().completed_operations > 0
 
@@ -152,7 +152,7 @@ def hash_of(store: Store) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_replicas_agree_after_compaction_under_faults(seed: int) -> None:
-    config = SimulationConfig.draw(seed, nodes=(3,))
+    config = SimulationConfig.from_seed(seed, nodes=(3,))
     timeout_s = config.world.election_timeout_s
     simulation = Simulation(seed, replace(config, world=replace(config.world, compaction_retention_s=2 * timeout_s)))
     simulation.run()

@@ -21,7 +21,7 @@ from kvstore.storage.errors import DirectoryLocked
 from kvstore.testing import cluster as cluster_module
 from kvstore.testing.cluster import ClusterError, InProcessCluster, NodeFailed
 from tests.e2e.clusters import get_value, retry
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ def test_stop_releases_all_resources() -> None:
         cluster.restart(1)
         cluster.kill(2)
     assert set(threading.enumerate()) <= threads
-    until_blocking(lambda: open_files() <= descriptors)  # gRPC closes its sockets in threads that Python does not see
+    block_until(lambda: open_files() <= descriptors)  # gRPC closes its sockets in threads that Python does not see
     assert all(is_free(address) for address in addresses)
     assert not scratch.exists()
 
@@ -159,7 +159,7 @@ def test_killed_node_is_unreachable_until_restart(cluster: InProcessCluster) -> 
         with pytest.raises(KvError):
             client.get("key", timeout=0.5)
         cluster.restart(victim)
-        until_blocking(lambda: get_value(client, "key", serializable=True) == b"value")  # after log replay
+        block_until(lambda: get_value(client, "key", serializable=True) == b"value")  # after log replay
 
 
 def test_kill_releases_log_lock(cluster: InProcessCluster) -> None:
@@ -333,10 +333,10 @@ def test_fatal_node_error_raises_node_failed() -> None:
         cluster.restart(victim)
         with client_of(cluster, *(i for i in cluster.node_ids if i != victim)) as client:
             retry(client.put, "key", "value")
-        until_blocking(lambda: not cluster.is_alive(victim))
+        block_until(lambda: not cluster.is_alive(victim))
         with pytest.raises(NodeFailed, match=f"node {victim} failed: .*injected fault"):
             cluster.leader()
-        until_blocking(lambda: is_free(cluster.endpoint(victim)))
+        block_until(lambda: is_free(cluster.endpoint(victim)))
         assert not cluster.is_alive(victim)
     finally:
         with pytest.raises(NodeFailed):

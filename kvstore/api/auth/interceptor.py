@@ -127,7 +127,7 @@ class AuthInterceptor(Service):
             pass
         # This node may be lagging. It catches up before it rejects a caller.
         if self._tokens.is_newer_than_local_state(token):
-            await self._enforce_metadata(context)
+            await self._check_leader_and_cluster_id(context)
             await self.wait_for_read_index(context)
         await self._authorize(lambda: self._identify(policy, token, context), context)
 

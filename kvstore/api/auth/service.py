@@ -1,8 +1,7 @@
 """etcd's Auth service: logins, and the administration of users and roles.
 
 Changes go through the log, with passwords replaced by their hashes. Queries are linearizable reads. Handlers raise
-`ApiError`. `_enforce_metadata` fails a call whose gRPC metadata names another cluster, or requires a leader while there
-is none.
+`ApiError`.
 """
 
 from collections.abc import AsyncIterator
@@ -43,7 +42,7 @@ class AuthService(Service):
     async def authenticate(self, request: rpc.AuthenticateRequest, context: Context) -> rpc.AuthenticateResponse:
         """Exchange a user name and password for a token."""
         _check_size(request)
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         user = await self._with_deadline(self._verify_login(request, context), context)
         try:
             # The token stands for the password's id rather than the user's, so a new password invalidates it.
@@ -70,7 +69,7 @@ class AuthService(Service):
 
     async def change(self, request: Any, context: Context) -> Message:
         """Serve any method that changes users or roles, or that enables or disables authentication."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         _check_size(request)
         if (version := self._backend.configuration().version) < CLUSTER_VERSION_WITH_AUTH:
             text = (
@@ -137,7 +136,7 @@ class AuthService(Service):
     @asynccontextmanager
     async def _current_auth_state(self, context: Context) -> AsyncIterator[Auth]:
         """Yield the up-to-date auth state, and convert its errors to `ApiError`."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         await self.wait_for_read_index(context)
         try:
             yield self._backend.store.auth

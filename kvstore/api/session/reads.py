@@ -20,7 +20,7 @@ from kvstore.api.metrics import BatchMeasurements, Measurement, RequestMetrics
 from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX, ResponseBuffer
 from kvstore.state import Rejection, txn_is_readonly
 from kvstore.state.errors import RequestRejected
-from kvstore.state.resumable import Work
+from kvstore.state.resumable import Resumable
 from kvstore.state.validation import check_txn
 
 _REQUEST_BYTES_MAX: Final = 32 << 20
@@ -195,10 +195,10 @@ class SessionReads:
         buffer.read_bytes += response.ByteSize()
         self._complete(measurement)
 
-    async def _read(self, request: Message, start: Callable[[], Work[T]]) -> T:
+    async def _read(self, request: Message, start: Callable[[], Resumable[T]]) -> T:
         """Run a read. It may have to queue, so permissions and the buffer's capacity are checked when it starts."""
 
-        def start_unless_full() -> Work[T | None]:
+        def start_unless_full() -> Resumable[T | None]:
             if self._buffer.is_full_for_reads:
                 return None
             return (yield from self._service.authorized_read(request, start(), self._context))

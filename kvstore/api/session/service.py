@@ -47,7 +47,7 @@ class SessionService(Service):
         Raises:
             ApiError: If the client violates the protocol, or the session cannot be opened or resumed.
         """
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         first = await anext(batches, None)
         if first is None:
             return

@@ -56,7 +56,7 @@ class WatchService(Service):
 
     async def watch(self, requests: AsyncIterator[WatchRequest], context: Context) -> AsyncGenerator[tuple[bytes, ...]]:
         """Yield tuples of encoded `WatchResponse` messages. A half-closed stream continues while it has watches."""
-        await self._enforce_metadata(context)
+        await self._check_leader_and_cluster_id(context)
         if self._progress_timer is None:
             self._schedule_progress()
         call = _WatchCall(self, self._hub, context)

@@ -37,7 +37,7 @@ class _Job:
     membership_profile: bool
 
     def draw_config(self) -> SimulationConfig:
-        config = SimulationConfig.draw(
+        config = SimulationConfig.from_seed(
             self.seed, nodes=self.nodes, kinds=self.faults, membership_profile=self.membership_profile
         )
         if self.fault_ids is None:

@@ -13,7 +13,7 @@ from kvstore.sim.engine.state_file import StateFile
 from kvstore.state.limits import StateLimits
 from kvstore.state.members import MemberSet
 from kvstore.state.results import Result
-from kvstore.state.resumable import Work
+from kvstore.state.resumable import Resumable
 from kvstore.state.store import Store
 
 
@@ -91,7 +91,7 @@ class InstrumentedStore(Store):
         *,
         configuration: bytes | None = None,
         members: MemberSet | None = None,
-    ) -> Work[list[Result]]:
+    ) -> Resumable[list[Result]]:
         """Apply a slot, yielding wherever the node may pause the work, and report its results."""
         results = yield from super().apply_in_steps(slot, batch, configuration=configuration, members=members)
         self._on_apply(Slot(slot), batch, results)

@@ -12,7 +12,7 @@ from kvstore.state.errors import Compacted, StateCorrupt
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_table import Change
 from kvstore.state.mvcc.keyspace import Keyspace, RevisionPin
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
 
 class ChangeReader:
@@ -111,7 +111,7 @@ class KvHash:
         self._row_id_end = keyspace.row_id_end_at(self.hashed_revision)
         self._pin = RevisionPin(keyspace, self.compacted_revision)
 
-    def run(self) -> Work[int]:
+    def run(self) -> Resumable[int]:
         """Hash the rows and return the result. After each page, yield its cost so that the caller can pause."""
         checksum = 0
         for page in self._keyspace.logical_rows(range(self._row_id_end)):

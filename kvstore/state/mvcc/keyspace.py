@@ -6,7 +6,7 @@ only the keys that have changed since, by following their rows' links backwards.
 revision is converted to an exclusive bound on row ids by bisection.
 
 A *write transaction* consists of the writes between two calls of `end_write`. They share one new revision. Methods that
-return `Work` yield their cost, so that the caller can pause them (see `kvstore.state.resumable`).
+return `Resumable` yield their cost, so that the caller can pause them (see `kvstore.state.resumable`).
 
 A *record* is a row's encoded `KeyValue`. A key's rows form a skip list, which `RowHeader` describes.
 """
@@ -23,7 +23,7 @@ from kvstore.state.leases import LeaseTable
 from kvstore.state.mvcc.encoding import encode_record, encode_tombstones, value_of
 from kvstore.state.mvcc.history_table import ROW_HEADER, SKIP_LINK_INTERVAL, HistoryTable, RowHeader, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work, finish
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, finish
 from kvstore.state.state_hash import StateHash
 from kvstore.state.validation import Interval
 
@@ -142,7 +142,7 @@ class Keyspace:
 
     def page(
         self, span: Interval, row_id_end: int, size: int, *, descending: bool = False
-    ) -> Work[tuple[list[bytes], list[bytes], Interval | None]]:
+    ) -> Resumable[tuple[list[bytes], list[bytes], Interval | None]]:
         """Examine up to `size` keys of an interval as they were before row `row_id_end`, which must be pinned.
 
         Yields:
@@ -161,7 +161,7 @@ class Keyspace:
             keys, headers = list(compress(keys, headers)), list(filter(None, headers))
         return keys, headers, rest
 
-    def _walk_back(self, headers: list[bytes], row_id_end: int) -> Work[list[bytes]]:
+    def _walk_back(self, headers: list[bytes], row_id_end: int) -> Resumable[list[bytes]]:
         """Replace each packed header by its key's last one below `row_id_end`, or by empty bytes for an absent key."""
         positions: Sequence[int] = range(len(headers))
         while positions:
@@ -182,7 +182,7 @@ class Keyspace:
             yield (len(positions) + 3) // 4
         return headers
 
-    def count(self, span: Interval, row_id_end: int) -> Work[int]:
+    def count(self, span: Interval, row_id_end: int) -> Resumable[int]:
         """Count the keys of an interval that were live before row `row_id_end`, which must be pinned."""
         if (known := self.index.count_before(span, row_id_end)) is not None:
             count, changes_examined = known
@@ -208,7 +208,7 @@ class Keyspace:
             yield keys
             start = keys[-1] + b"\0"
 
-    def lease_keys(self, lease_id: int) -> Work[list[bytes]]:
+    def lease_keys(self, lease_id: int) -> Resumable[list[bytes]]:
         """List the keys attached to a lease as of the revision at which the work starts.
 
         The index knows only current leases, so keys that change during the scan are taken from their previous rows.
@@ -311,7 +311,7 @@ class Keyspace:
         self._first_unfinished_row, self.revision = self.rows.next_row_id, revisions[-1]
         return revisions
 
-    def delete(self, keys: list[bytes]) -> Work[None]:
+    def delete(self, keys: list[bytes]) -> Resumable[None]:
         """Append tombstones for a page of live keys."""
         revision = self.revision + 1
         if len(keys) < BULK_ROWS_MIN:

@@ -2,8 +2,8 @@
 
 The key index supplies the keys and their *headers*: the revisions, version, lease and value length. Counts, filters and
 `keys_only` need nothing else. The pairs of a response are the stored *records* (encoded `KeyValue` messages), joined
-unparsed. A *row* is one stored change of one key; row ids increase with revisions. Methods that return `Work` yield the
-estimated cost of each step, in units of about one small row write, so that the caller can pause them.
+unparsed. A *row* is one stored change of one key; row ids increase with revisions. Methods that return `Resumable`
+yield the estimated cost of each step, in units of about one small row write, so that the caller can pause them.
 
 `count` is the number of keys in the range, regardless of `limit` and the revision filters. There are two differences
 from etcd. Ties in the sort order are broken by key, so that all replicas agree. And the limit always applies after
@@ -24,7 +24,7 @@ from kvstore.state.limits import ITEM_OVERHEAD_BYTES, RANGE_BYTES_MAX
 from kvstore.state.mvcc.encoding import encode_record
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
 from kvstore.state.mvcc.keyspace import Keyspace, RevisionPin
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Work
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 from kvstore.state.validation import Interval, interval
 
 _PAGE_ROWS = 1000
@@ -80,7 +80,7 @@ class RangeScan:
         self._more = False
         self._count = 0
 
-    def run(self, *, with_count: bool = True) -> Work[None]:
+    def run(self, *, with_count: bool = True) -> Resumable[None]:
         """Read the range. Without `with_count`, the response counts only its own pairs."""
         request, keyspace = self._request, self._keyspace
         has_filters = has_revision_filters(request)
@@ -114,7 +114,7 @@ class RangeScan:
             )
             self.response_bytes = len(key) + ITEM_OVERHEAD_BYTES + (0 if request.keys_only else header.value_length)
 
-    def _read_by_key(self, rest: Interval | None) -> Work[None]:
+    def _read_by_key(self, rest: Interval | None) -> Resumable[None]:
         descending = self._request.sort_order == RangeRequest.DESCEND
         size = self._remaining + 1  # one more key shows whether to set `more`
         while rest is not None and not self._more:
@@ -123,7 +123,7 @@ class RangeScan:
             yield from self._add(keys, headers)
             size *= 4
 
-    def _read_sorted(self, rest: Interval | None) -> Work[None]:
+    def _read_sorted(self, rest: Interval | None) -> Resumable[None]:
         """Read the range sorted by a field other than the key, dropping rows as they fall beyond the request's limit.
 
         The rows arrive in key order and the sort is stable, so ties are broken by key.
@@ -166,7 +166,7 @@ class RangeScan:
 
     def _page(
         self, span: Interval, size: int, *, descending: bool = False
-    ) -> Work[tuple[list[bytes], list[bytes], Interval | None]]:
+    ) -> Resumable[tuple[list[bytes], list[bytes], Interval | None]]:
         """Run `Keyspace.page` and apply the request's filters."""
         keys, headers, rest = yield from self._keyspace.page(span, self._row_id_end, size, descending=descending)
         if has_revision_filters(self._request):
@@ -175,7 +175,7 @@ class RangeScan:
             yield len(matches) // 16
         return keys, headers, rest
 
-    def _add(self, keys: Sequence[bytes], headers: Sequence[bytes]) -> Work[None]:
+    def _add(self, keys: Sequence[bytes], headers: Sequence[bytes]) -> Resumable[None]:
         """Append pairs to the response, up to the request's limit, in parts of about `_PAGE_BYTES`."""
         if len(keys) > self._remaining:
             self._more = True

@@ -12,7 +12,7 @@ from kvclient.cli.common import ExitCode
 
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
 from tests.e2e.clusters import kv_admin
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 
 @pytest.fixture
@@ -116,7 +116,7 @@ def test_certificates_from_options_url_and_environment(kv_cluster, monkeypatch, 
         with shop.mirror("") as mirror:  # a local copy of the keys, kept up to date by a watch
             admin.auth.revoke_permission("shop", "shop/", prefix=True)
             revision = admin.put("shop/k", "new").revision
-            until_blocking(lambda: isinstance(mirror.error, PermissionDenied))
+            block_until(lambda: isinstance(mirror.error, PermissionDenied))
             assert mirror == {"k": b"v"}
             admin.auth.grant_permission("shop", "read", "shop/", prefix=True)
             assert mirror.wait_for(revision)

@@ -21,7 +21,7 @@ from kvclient import Client
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.net.ports import free_base_port
 from tests.e2e.clusters import leader_of
-from tests.waiting import WAIT_S, until_blocking
+from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
@@ -77,7 +77,7 @@ def web_server(command: str, client: Client, directory: Path) -> Iterator[Callab
 def test_gevent_worker_serves_requests_while_one_waits(client, tmp_path, preload):
     with ThreadPoolExecutor(8) as pool, web_server(f"{GUNICORN} -k gevent -w 1 {preload}", client, tmp_path) as get:
         waiting = pool.submit(get, "/wait")
-        until_blocking(lambda: client.get("waiting") or waiting.done())
+        block_until(lambda: client.get("waiting") or waiting.done())
         assert sorted(pool.map(get, ["/"] * 30)) == list(range(1, 31))
         assert waiting.result() == 1
 

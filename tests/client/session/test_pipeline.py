@@ -33,7 +33,7 @@ from kvproto.session_pb2 import Error, ServerBatch
 from tests.client.servers import api_server, expect_error_at_deadline, unused_endpoint
 from tests.client.session.driver import add_put_results
 from tests.client.session.stream_servers import AbortStream, FakeStore, ignore_batch, serve, stream_server
-from tests.waiting import WAIT_S, start_task, until, until_blocking
+from tests.waiting import WAIT_S, block_until, start_task, until
 
 # Lifts the cap on the stall timeout, after which a client leaves a silent server, in case the test machine is slow.
 pytestmark = pytest.mark.usefixtures("no_stall_failover")
@@ -297,11 +297,11 @@ def test_close_fails_calls_in_other_threads():
     with stream_server(on_batch=ignore_batch) as server, ThreadPoolExecutor() as pool:
         client = Client(server.endpoint, timeout=WAIT_S * 10)
         get, put = pool.submit(client.get, "a"), pool.submit(client.put, "a", "1")
-        until_blocking(lambda: sum(len(batch.reads) + len(batch.entries) for batch in server.batches) == 2)
+        block_until(lambda: sum(len(batch.reads) + len(batch.entries) for batch in server.batches) == 2)
         client.close()
         assert type(get.exception(WAIT_S)) is ClientClosed
         assert type(put.exception(WAIT_S)) is UnknownOutcome
-        until_blocking(lambda: server.open_streams == 0)
+        block_until(lambda: server.open_streams == 0)
         for operation in (lambda: client.get("a"), lambda: client.put("a", "1"), client.status):
             with pytest.raises(ClientClosed):
                 operation()
@@ -322,7 +322,7 @@ def test_async_close_fails_pending_calls(loop):
 
     with stream_server(on_batch=ignore_batch) as server:
         loop.run(scenario(server))
-        until_blocking(lambda: server.open_streams == 0)
+        block_until(lambda: server.open_streams == 0)
 
 
 def test_no_unary_fallback_once_a_session_exists(connect):
@@ -363,8 +363,8 @@ def test_client_switches_to_the_leader(connect):
     ):
         client = connect(follower.endpoint, timeout=WAIT_S)
         client.put("a", "1")
-        until_blocking(lambda: leader.open_streams == 1)
-        until_blocking(lambda: follower.open_streams == 0)
+        block_until(lambda: leader.open_streams == 1)
+        block_until(lambda: follower.open_streams == 0)
         client.put("a", "2")
         assert leader.requested_sessions == [1], "the session is resumed"
         assert leader.write_ids[-1] == (1, 2)
@@ -380,7 +380,7 @@ def test_client_follows_leader_change(connect):
         client = connect(first.endpoint, timeout=WAIT_S)
         client.put("a", "1")
         first.push(leader_at(other.endpoint))
-        until_blocking(lambda: first.open_streams == 0)
+        block_until(lambda: first.open_streams == 0)
         client.put("a", "2")
         assert (first.write_ids, other.write_ids) == ([(1, 1)], [(1, 2)])
 
@@ -399,8 +399,8 @@ def test_wrong_leader_hint_is_tried_once(connect):
     with stream_server(store) as other, stream_server(store, open_reply=leader_at(other.endpoint)) as follower:
         client = connect(follower.endpoint, timeout=WAIT_S)
         client.put("a", "1")
-        until_blocking(lambda: bool(other.requested_sessions))
-        until_blocking(lambda: other.open_streams == 0)
+        block_until(lambda: bool(other.requested_sessions))
+        block_until(lambda: other.open_streams == 0)
         for _ in range(3):
             client.put("a", "1")
             follower.push(leader_at(other.endpoint))

@@ -3,7 +3,7 @@
     python examples/leader_election.py
 
 `client.election(...).campaign(...)` blocks until the candidate is elected. The candidate then leads for as long as its
-lease is kept alive. Each new leader gets a higher fencing token.
+lease is kept alive. Each new leader gets a higher fencing token, which is the create revision of its election key.
 
 A leader that is paused or partitioned loses its lease without noticing. The pause can fall between a leadership check
 and the action that depends on it, so no client-side check is sufficient. Each write must therefore be a transaction

@@ -84,6 +84,7 @@ class _Update:
         return txn.when(Compare.mod(self._key) == revision).then(write).otherwise(Get(self._key))
 
     def record_result(self, result: TxnResult) -> bool:
+        """Return whether the write succeeded. After a conflict, keep the current value for the next attempt."""
         if not result.succeeded:
             (read,) = result.results
             assert isinstance(read, RangeResult)

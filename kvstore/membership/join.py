@@ -5,7 +5,7 @@ idempotent, so the node can be interrupted anywhere. It stores the reply, fetche
 the leader promotes it.
 
 A node that has *reset* its corrupt log, that is, replaced it with an empty one, joins in the same way. It is a new
-acceptor, so the promises that it has lost belong to an id that never votes again (the Stable identity invariant).
+acceptor, so the promises that it has lost belong to an id that never votes again.
 
 A *storage id* identifies one acceptor log (a node's WAL) and changes if that log is recreated. An *acceptor id* is the
 id under which that log votes: it combines the node id with a *generation*, which counts that node's earlier logs.
@@ -59,14 +59,15 @@ class Joiner:
         has_applied_entries: Whether the state database has applied any log entry.
         is_learner: Remain a learner instead of being promoted after catching up.
         replace: Take over from the member with the same node id.
-        auto_join: Replace that member if there is one, and otherwise be added, even after a removal.
+        auto_join: Take over from the member with the same node id if there is one. Otherwise join as a new member,
+            even if this node was removed earlier. A member that has reset its log can replace only its own old log.
         version: Highest cluster version that the node supports.
 
     Attributes:
         waiting_for: Why the last attempt did not succeed.
 
     Raises:
-        JoinFailed: If the state is of unknown origin, or no member's address is known.
+        JoinFailed: If the state database holds data that may be another cluster's, or no member's address is known.
     """
 
     def __init__(
@@ -97,7 +98,8 @@ class Joiner:
             address=address,
             storage_id=log.identity.storage_id,
             is_learner=is_learner,
-            # A reset node may still have --replace among its flags, but must not evict a node that has replaced it.
+            # A node that has reset its log may still have --replace among its flags. Ignore the flag, so that the node
+            # cannot evict another one that has replaced it in the meantime.
             replace=replace and not must_rejoin(log),
             replaced_storage_ids=replaced_log.storage_ids if replaced_log else (),
             was_member=must_rejoin(log) and not auto_join,
@@ -169,6 +171,7 @@ class Joiner:
             self._add_seeds(_started_addresses(configuration))
             return
         join = self.request.join
+        # With `auto_join`, only a refusal tells the node that it must ask to replace instead of add, or vice versa.
         wrong_guess = RefusalReason.NOT_FOUND if join.replace else RefusalReason.ID_EXISTS
         if self._may_add_or_replace and refusal.reason is wrong_guess:
             join.replace = not join.replace

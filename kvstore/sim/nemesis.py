@@ -33,7 +33,7 @@ _CORRUPTORS: Final[Mapping[FaultKind, Callable[[LogFiles, Random], bool]]] = {
 
 
 class Nemesis:
-    """Executes a fault plan. `fired` counts the faults that took effect; a crash of a stopped node does not."""
+    """Executes a fault plan. `fired` counts, by kind, the faults that took effect."""
 
     def __init__(self, world: World, plan: tuple[Fault, ...]) -> None:
         self._world = world
@@ -193,6 +193,7 @@ class Nemesis:
             return None
 
         def flap(*, cut: bool) -> None:
+            # Stop once the fault has ended. The first call, at `fault.at`, comes before it is recorded as active.
             if fault.id not in self._active and self._world.scheduler.now > fault.at:
                 return
             if cut:
@@ -263,6 +264,7 @@ class Nemesis:
         scale_s = self._world.config.election_timeout_s
 
         def kill() -> None:
+            # The first call, at `fault.at`, comes before the fault is recorded as active.
             if fault.id in self._active or self._world.scheduler.now <= fault.at:
                 machine.kill("restart loop")
                 self._world.scheduler.after(scale_s * rng.uniform(0.01, 0.2), start)

@@ -3,10 +3,10 @@
 A command is measured before it writes anything, so a rejection needs no rollback. The measurement reads lengths
 instead of values, stops at the first limit, and gives an upper bound on what the command then costs.
 
-Every replica must get the same result (the Determinism invariant). Only logical quantities are therefore counted: live
+Every replica must get the same result. Only logical quantities are therefore counted: live
 keys, the lengths of keys and values, and history since the compacted revision. Rows awaiting garbage collection, caches
-and encoded sizes never count. Any change to a limit or to the way of counting needs a new `COST_LIMITS_VERSION`, and
-batches that carry an older one must keep their outcome.
+and encoded sizes never count. Any change to a limit or to the way of counting needs a new `COST_LIMITS_VERSION`. Each
+slot's batch of commands records that version, and batches with an older one must keep their outcome.
 
 Batches of version 0 predate the limits. Their writes may have been acknowledged, so they are never rejected. If
 a response of theirs is too large, the writes are applied and only the response is dropped.
@@ -47,7 +47,7 @@ _SLOT_LIMIT_FACTOR: Final = 4
 """A slot may cost as much as this many commands at their limits. After that it accepts only small commands."""
 
 _SKIPPED_VALUE_DIVISOR: Final = 256
-"""Even an unread value is charged a little. That is part of limits version 1, so old batches depend on it."""
+"""A value that a scan skips is charged its length divided by this. The outcome of logged batches depends on it."""
 
 _PAGE_KEYS: Final = 1024
 
@@ -60,7 +60,7 @@ _REMEDY: Final = "use narrower ranges, or read the keys with paginated Range req
 class CostBudget:
     """Account for the commands of one slot, one command at a time.
 
-    Methods that scan are generators, which pause after each page. All `charge_` methods raise `LimitExceeded`.
+    Methods that scan are generators, which pause after each page. Any `charge_` method may raise `LimitExceeded`.
 
     Args:
         keyspace: The key space.
@@ -79,7 +79,8 @@ class CostBudget:
     def begin_slot(self, *, enforced: bool) -> None:
         """Reset all counters."""
         self.enforced = enforced
-        self._compacted = self._keyspace.compacted_revision  # a compaction within the slot counts from the next one
+        # A compaction within this slot does not lower the charges until the next slot.
+        self._compacted = self._keyspace.compacted_revision
         self._tombstones_passed = 0
         self._slot_points = self._slot_read_bytes = self._slot_response_bytes = self._unmeasured_response_bytes = 0
         self._points = self._read_bytes = self._response_bytes = self._actual_response_bytes = 0
@@ -109,7 +110,7 @@ class CostBudget:
             yield from self._charge_range(RangeRequest(key=request.key, range_end=request.range_end))
 
     def charge_compare(self, compare: Compare) -> Resumable[None]:
-        """Charge for a compare of a range or of a value. All others are free."""
+        """Charge for a compare of a range or of a value. Other compares are free and must not be passed in."""
         if not self.enforced:
             return
         if compare.range_end:
@@ -253,7 +254,7 @@ class CostBudget:
             for key, packed, matches in zip(page, headers, match_filters(request, headers), strict=True):
                 value_length = make_header(ROW_HEADER.unpack(packed)).value_length
                 read_bytes = value_length if matches and reads_values else value_length // _SKIPPED_VALUE_DIVISOR
-                self._charge(_KEY_POINTS - 1, read_bytes=read_bytes)
+                self._charge(_KEY_POINTS - 1, read_bytes=read_bytes)  # `_charge_index` has already charged one point
                 if matches:
                     if 0 < matches_max == len(sizes):
                         return sizes  # the range reads one more match to learn whether there are more
@@ -262,7 +263,14 @@ class CostBudget:
         return sizes
 
     def _charge_index(self, keys: Interval, row_id_end: int | None = None) -> Resumable[tuple[int, int]]:
-        """Charge for one pass over the index. Count its keys, and those changed from row `row_id_end` on."""
+        """Charge for one pass over the index entries in `keys`.
+
+        Yields:
+            The units of work done in each step.
+
+        Returns:
+            The number of entries charged, and the number of keys whose newest row has an id of at least `row_id_end`.
+        """
         self._charge(_SCAN_POINTS)
         index, compacted = self._keyspace.index, self._compacted
         # Page boundaries depend on garbage collection, so only the totals are charged, capped just beyond the limit.
@@ -275,10 +283,12 @@ class CostBudget:
             charged = page
             if compacted and index.count_deleted(Interval(start, keys.end if rest is None else rest.start)):
                 headers = zip(page, map(ROW_HEADER.unpack, index.headers(page)), strict=True)
+                # Tombstones (version 0) from before the compacted revision are garbage, so they are not charged.
                 charged = [key for key, (_, revision, _, version, *_) in headers if version or revision >= compacted]
             entries += len(charged)
             key_bytes += sum(map(len, charged))
             if row_id_end is not None:
+                # The first field of a header is the row id.
                 changed += sum([ROW_HEADER.unpack(header)[0] >= row_id_end for header in index.headers(page)])
             yield 1 + len(page) // 8
             if self._gc is not None and self._gc.is_due:

@@ -1,6 +1,7 @@
 """Connection state of a node's peers. Free of I/O, so that the simulator runs it too.
 
-Each node dials each peer once per channel, so a pair of nodes has four connections, which fail independently. The
+Each node dials each peer twice: the consensus *channel* carries votes and heartbeats, and the bulk channel carries
+catch-up data and forwarded writes. A pair of nodes therefore has four connections, which fail independently. The
 replica only needs to know whether a peer is usable. This module derives that from the individual connections.
 """
 

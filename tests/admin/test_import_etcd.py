@@ -103,6 +103,7 @@ def test_comparison_finds_lost_events(source: Client, tmp_path: Path, monkeypatc
         if stage == "copying" and done == total:
             source.put("other", "")
             source.delete(b"\xff\xff\xff")
+            # The last change must be one that the watch delivers, or the import would wait for it and time out.
             if not deletes:
                 source.put("other", "")
 

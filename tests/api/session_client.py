@@ -1,7 +1,7 @@
 """A minimal client that calls the session stream handler directly.
 
 The *session stream* is kvclient's RPC for pipelined requests. Writes carry a sequence number, by which retries are
-deduplicated, and reads a number that identifies their response.
+deduplicated, while each read carries a number that identifies its response.
 """
 
 import asyncio
@@ -49,6 +49,7 @@ class SessionClient:
     async def receive(self) -> ServerBatch:
         async with asyncio.timeout(WAIT_S):
             batch = await anext(self._responses)
+        # The handler yields a batch with large range responses as a list of already encoded parts.
         return ServerBatch.FromString(b"".join(batch)) if isinstance(batch, list) else batch
 
     async def receive_write(self) -> WriteResponse:

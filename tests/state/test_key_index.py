@@ -174,7 +174,7 @@ def test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key():
 @pytest.mark.parametrize("flips", [100, pytest.param(10_000, marks=pytest.mark.long)])
 @pytest.mark.parametrize("while_running", [False, True])
 def test_bit_flip_in_the_rows_never_changes_a_response(flips, while_running):
-    """No verification runs: loading the index and the reads themselves have to detect the flip."""
+    """The test does not call `verify`, so the flip must be detected while the index is loaded or by a read."""
     store, rng = store_with_keys(70), Random(flips)
     run_all(store, *(put(b"key/%05d" % n) for n in range(20)), delete(b"key/0003", b"key/0004"), compact(75))
     collect_garbage(store)

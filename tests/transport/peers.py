@@ -220,7 +220,7 @@ async def send_handshake(call: Any, **changes: Any) -> pb.HandshakeReply:
 
 
 async def next_reply(call: Any) -> Any:
-    """Return the next message that is not an acknowledgement, or EOF."""
+    """Return the next message that is not an acknowledgement (an empty message), or EOF."""
     while (raw := await call.read()) == b"":
         pass
     return raw

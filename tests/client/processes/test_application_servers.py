@@ -91,7 +91,7 @@ def test_celery_prefork_worker(client, tmp_path):
     command = f"celery -A {__package__}.celery_tasks worker --pool prefork -c 2 --without-mingle --without-gossip"
     with client.watch("counter") as watch, running(command, client, tmp_path) as worker:
         assert [int(watch.next(timeout=WAIT_S).value) for _ in range(20)] == list(range(1, 21))
-        assert int(client.get("imported-by").value) == worker.pid, "the client was used before the fork"
+        assert int(client.get("imported-by").value) == worker.pid, "the parent must use the client before it forks"
 
 
 @pytest.mark.parametrize(("increments", "kills"), [(120, 1), pytest.param(10_000, 5, marks=pytest.mark.long)])

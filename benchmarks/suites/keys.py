@@ -45,11 +45,12 @@ def _summarize_footprint(data: Json) -> Iterator[Row]:
 
 
 def _compare_sizes(factor: float, target_ratio_min: float | None = None) -> Benchmark:
-    """Return a benchmark of kvstore's puts over `factor` times the large key space, against the default key space."""
+    """Return a benchmark that compares puts over `factor * settings.large_keys` keys and over `settings.keys` keys."""
 
     def measure(harness: Harness) -> Json:
         settings = harness.settings
         keys = round(factor * settings.large_keys)
+        # The suite's other benchmarks fill the shared cluster with `large_keys` keys, so smaller sizes need a new one.
         large = harness.shared_cluster(KvStoreCluster) if factor >= 1 else harness.start_cluster()
         variants = {
             "large": partial(workloads.run, partial(workloads.puts, keys=keys), large, settings),

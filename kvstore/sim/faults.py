@@ -23,7 +23,7 @@ FAILPOINTS: Final = (
     "apply.after",
     "truncate.before",
 )
-"""Where a node can be made to crash: as it writes its log to disk, sends messages, applies or truncates the log."""
+"""Where a node can be made to crash: as it writes its log, sends messages, applies entries or truncates the log."""
 
 
 Links = tuple[tuple[MachineId, MachineId], ...]
@@ -72,7 +72,7 @@ class FaultKind(enum.Enum):
     CLOCK_JUMP = "clock jump"
     # Log corruption
     LOST_DISK = "lost disk"
-    LOST_FILE = "lost file"
+    LOST_FILE = "lost file"  # either the log or the file that records its length disappears
     BIT_FLIP = "bit flip"
     TRUNCATED_LOG = "truncated log"
     LOST_WRITE = "lost write"  # the drive loses records that it reported as synced

@@ -1,8 +1,8 @@
 """Snapshot installation: how a node that lags behind its peers' truncated logs catches up.
 
 The snapshot is downloaded to a temporary file, verified and indexed while the node keeps voting and serving. Once it is
-durable, a single rename between two iterations of the node loop makes it the state database. The pause therefore
-does not depend on the snapshot's size, and a crash leaves either the old database or the new one.
+durable, a single rename between two iterations of the node's main loop makes it the state database. The node therefore
+pauses for a time that does not depend on the snapshot's size, and a crash leaves either the old database or the new.
 """
 
 import asyncio
@@ -176,7 +176,7 @@ class SnapshotFetcher:
         await asyncio.to_thread(unused_index.release)
 
     def _prepare(self) -> tuple[int, KeyIndex]:
-        """Verify the download and migrate it if needed. Return its `applied_end` and its key index."""
+        """Verify the download and upgrade its file format if needed. Return its first unapplied slot and key index."""
         self._incoming.verify()
         with closing(open_state(self._incoming.path)) as connection:
             store = Store(connection, self._store.limits, in_background=True)

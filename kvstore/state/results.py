@@ -93,10 +93,10 @@ class PutBatchResult:
 
 @dataclass(slots=True)
 class EncodedTxnResponse:
-    """The response of a transaction that ran only `puts` puts without `prev_kv`. Sessions cache it without parsing."""
+    """The response of a transaction that ran only puts without `prev_kv`. Sessions cache it without parsing it."""
 
     revision: int
-    puts: int
+    puts: int  # the number of puts
     encoded: bytes
 
 

@@ -3,8 +3,9 @@
 It is rebuilt from verified records at every start. An index on disk would cost an extra page write per append, and a
 flipped bit in it could silently hide a vote.
 
-A *sequence* numbers a record in append order. A slot can have several records. The *high-water mark* records the log's
-end in a separate file, to detect lost records. A `LEARN` record holds a value that a peer reported as decided.
+A record's `sequence` is its number in append order, and its `chain_hash` covers it and all earlier records. A slot can
+have several records. The *high-water mark* stores the log's end in a separate file, to detect lost records.
+A `LEARN` record holds a value that a peer reported as decided.
 """
 
 from array import array

@@ -1,1 +1,1 @@
-"""Best-effort messaging and snapshot transfer between nodes, over gRPC. Start at `transport`."""
+"""Best-effort messaging and snapshot transfer between nodes, over gRPC. The main module is `transport`."""

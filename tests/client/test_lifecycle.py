@@ -70,7 +70,7 @@ def test_close_fails_pending_status():
 
 def test_close_racing_with_calls_raises_only_client_closed(server):
     for _ in range(10):
-        client = Client(server.endpoint, pipelined=False)
+        client = Client(server.endpoint, pipelined=False)  # makes one unary RPC per call
         barrier = threading.Barrier(5)
 
         def work(client=client, barrier=barrier) -> str:

@@ -1,4 +1,4 @@
-"""Secured clusters of real processes: other clients, failover, rotation, floods and kubeadm's certificates."""
+"""TLS clusters of real processes: etcd clients, failover, CA rotation, handshake floods and kubeadm's certificates."""
 
 import contextlib
 import re
@@ -79,6 +79,7 @@ def test_clients_work_through_ca_rotation_and_leader_kill(secure_cluster, tmp_pa
 
     def use_clients(endpoint: str) -> None:
         assert run_with_exports(secure_cluster, "etcdctl", "--command-timeout=30s", "put", "a", "b") == "OK\n"
+        # "YQ==" and "Yg==" are "a" and "b" in base64.
         assert '"Yg=="' in run_with_exports(
             secure_cluster, *curl, f"https://{endpoint}/v3/kv/range", "-d", '{"key": "YQ=="}'
         )
@@ -86,7 +87,7 @@ def test_clients_work_through_ca_rotation_and_leader_kill(secure_cluster, tmp_pa
         run_with_exports(secure_cluster, *etcd3, PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION="python")
 
     def wait_for_reloads(count: int) -> None:
-        """Wait until both ports of all nodes have reloaded their files `count` times."""
+        """Wait until every node has reloaded the TLS files of its client port and its peer port `count` times."""
         logs = [cluster.log_path(node_id) for node_id in cluster.node_ids]
         block_until(lambda: all(log.read_text().count("reloaded TLS") >= 2 * count for log in logs))
 

@@ -14,6 +14,8 @@ from tests.paxos.harness import ballot, payload, slot
 
 
 class AcceptorHarness:
+    """An acceptor and its `barrier`, which batches its records into log writes and tracks which are on disk."""
+
     def __init__(self, promised: Ballot = ZERO_BALLOT, accepted: dict[Slot, AcceptedValue] | None = None) -> None:
         self.barrier = DurabilityBarrier(durable_promise=promised)
         self.acceptor = Acceptor(self.barrier, promised=promised, accepted=accepted or {}, first_slot=Slot(0))

@@ -1,7 +1,7 @@
 """Regression tests for the Agreement invariant: a value that lost its slot must never be treated as decided.
 
-A `SingleNode` is one Paxos instance whose peers, disk and clock the test plays. Its methods return what the node
-outputs in response.
+A `SingleNode` is one Paxos node for which the test simulates the peers, disk and clock. Its methods return what the
+node outputs in response. A node knows that all slots below its `decided_end` are decided.
 """
 
 import pytest
@@ -132,7 +132,7 @@ def test_recovered_votes_below_decided_end_are_ignored() -> None:
     follower.receive(1, Prepare(ballot(2, by=1), slot(0)))
     (promise,) = messages_of(follower.complete_log_writes(), Promise)
     assert promise.accepted == (AcceptedEntry(slot(1), ballot(1, by=3), payload("b")),)
-    assert follower.receive(1, CatchUp(slot(0))).log_reads != ()
+    assert follower.receive(1, CatchUp(slot(0))).log_reads != ()  # slot 0 is served from disk, not from memory
 
 
 def test_promise_without_votes_survives_restart() -> None:

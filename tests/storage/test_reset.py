@@ -101,7 +101,7 @@ def test_reset_gives_a_new_storage_id_and_remembers_the_old_one(
 def test_log_reset_by_format_1_is_usable_only_if_it_had_recovered(
     directory: Path, has_finished: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Earlier releases emptied a corrupt log in place and flagged that in its metadata.
+    """Releases that used file format 1 emptied a corrupt log in place and flagged that in its metadata.
 
     They wrote a RECOVERY_DONE record once peers had supplied the lost votes.
     """

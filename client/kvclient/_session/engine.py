@@ -313,7 +313,7 @@ class SessionEngine:
                 else:
                     batch.add_read(call)
             else:
-                if not call.sequence:
+                if not call.sequence:  # 0 means that the write has no sequence number yet
                     if next_sequence >= sequence_limit:
                         break
                     call.sequence = sequence = next_sequence
@@ -359,7 +359,7 @@ class SessionEngine:
                 requests -= 1
                 size_bytes -= call.size_bytes
             if state is not _DONE:
-                if call.parse is parse_put:  # testing for Kind.PUT would miss puts with a lease
+                if call.parse is parse_put:  # true of every put, whereas Kind.PUT excludes puts with a lease
                     call.state = _DONE
                     results.append((call, PutResult(revision)))
                 else:
@@ -401,7 +401,8 @@ class SessionEngine:
         if rejection.session_expired and not call.is_read:
             self._on_session_expired(call, rejection.message, now)
         elif self._can_log_in and is_stale_token(failure):
-            # The session has cached this rejection as the outcome of all attempts, so a write is renumbered.
+            # For a write, the server has cached this rejection under its sequence number. No attempt was applied,
+            # and the retry needs a new number.
             self._finish(call)
             call.sequence, call.in_doubt = 0, False
             call.state, call.failure = _QUEUED, failure

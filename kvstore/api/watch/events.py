@@ -93,7 +93,10 @@ class PartialRevision:
 
 
 class Page(NamedTuple):
-    """The changes from position `start` up to `end`. A position is (revision, row); row 0 starts the revision."""
+    """The changes from position `start` up to `end`.
+
+    A position is (revision, row id). The row id 0 stands for the start of the revision.
+    """
 
     start: tuple[int, int]
     end: tuple[int, int]

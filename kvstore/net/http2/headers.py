@@ -222,7 +222,7 @@ class HeaderReader:
 
 
 def _resizes_table(block: bytes) -> bool:
-    """Return whether the block has a table size update, which is only allowed at its start."""
+    """Return whether the block has a table size update (leading bits 001), which is only allowed at its start."""
     return bool(block) and block[0] & 0xE0 == 0x20
 
 
@@ -255,6 +255,7 @@ def trailers_only_block(status: int, text: str) -> bytes:
 
 
 def _percent_encode(text: str) -> str:
+    """Escape "%" (0x25) and every byte that is not printable ASCII."""
     return "".join(
         chr(byte) if 0x20 <= byte <= 0x7E and byte != 0x25 else f"%{byte:02X}" for byte in text.encode("utf-8")
     )

@@ -1,4 +1,7 @@
-"""Checks of client leases and of the lock built on them. See `read_leases` for the leader's read lease."""
+"""Checks of client leases and of the lock built on them.
+
+The `read_leases` module checks the unrelated lease under which a leader serves reads locally.
+"""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -42,7 +45,7 @@ class LeaseChecker:
     Args:
         tracker: Counts the checks.
         read_clocks: Returns the time on each node's clock. If the simulation bounds clock drift, TTLs must hold in
-            true (simulator) time, so it returns that for every node.
+            the simulator's true time, so the function returns the true time for every node.
     """
 
     def __init__(self, tracker: InvariantTracker, read_clocks: Callable[[], ClockReadings]) -> None:
@@ -51,6 +54,7 @@ class LeaseChecker:
         self._leases: dict[int, _Lease] = {}
         """The latest lease with each id, including expired ones."""
         self.active: dict[int, None] = {}
+        """The ids of the leases that have neither expired nor been revoked, as an ordered set."""
         self._requests: dict[int, tuple[int, ClockReadings, _Lease | None]] = {}
         """By call id: the lease id, the arrival time, and the lease if it was active then."""
 

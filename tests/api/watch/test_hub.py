@@ -3,6 +3,9 @@
 The watch hub queues applied changes in an *inbox*, matches them to watches, and caches the recent events in *feeds*.
 The event "5 b=4 (2)" is a put of b=4 at revision 5 with the previous value 2, and "6 -b" is a deletion. As in etcd,
 watch id -1 addresses the whole stream.
+
+`harness.write` applies all its commands in one slot and does not run the hub. `harness.write_and_deliver` applies each
+command in its own slot and runs the hub after each.
 """
 
 import pytest

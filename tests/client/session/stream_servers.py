@@ -135,7 +135,8 @@ class StreamServer:
     Attributes:
         on_first_batches: One handler for each of the first batches.
         on_batch: The handler for all later batches.
-        open_reply: Merged into the response to Open. An `AbortStream` replaces it, and None withholds it.
+        open_reply: Merged into the response to a stream's first message, which opens the session. An `AbortStream`
+            replaces that response, and None withholds it.
         requested_sessions: The session id requested by each stream.
     """
 

@@ -12,6 +12,7 @@ groups:
           runbook: docs/guides/runbook.md#kvstorenodedown
 
       - alert: KvstoreNoLeader
+        # `0 * up` supplies a zero for each node that is down, so that the alert also fires when all of them are.
         expr: max by (job, namespace) (etcd_server_is_leader{job=~".*kvstore.*"} or 0 * up{job=~".*kvstore.*"}) == 0
         for: 30s
         labels: { severity: critical }
@@ -101,6 +102,7 @@ groups:
           runbook: docs/guides/runbook.md#kvstoreindexquotanear
 
       - alert: KvstoreCorruption
+        # A "quarantined" node has stopped serving clients because its database is corrupt.
         expr: |
           max by (job, namespace) (
             kvstore_alarm_active{job=~".*kvstore.*", alarm="CORRUPT"}

@@ -76,7 +76,7 @@ class Follower:
                 self._election.set_leader(None, message.ballot)
             self._acceptor.prepare(message.ballot)
         if sender != self._acceptor_id and self._election.leader is None:
-            # Every page request shows progress, so give the candidate more time.
+            # The candidate sends a Prepare for each page. Each one shows progress, so give it more time.
             self._election.end_pre_vote()
             self._election.reset_timer(now)
         entries, next_page_start = self._acceptor.read_page(
@@ -111,7 +111,7 @@ class Follower:
         is_within_lookahead = message.slot < self._learner.decided_end + lookahead_slots
         if (
             is_within_lookahead
-            # A ballot that the promise allows can still be stale and carry a value that lost.
+            # The slot may have been decided with another value, in a higher ballot that this node never promised.
             and not self._learner.conflicts_with_decided(message.slot, message.value)
             and self._acceptor.accept(message.ballot, message.slot, message.value)
         ):
@@ -121,7 +121,7 @@ class Follower:
     # Following
 
     def on_heartbeat(self, sender: AcceptorId, message: Heartbeat, now: float) -> None:
-        """Learn the leader's `decided_end`, confirm its leadership and grant a read lease if leases are enabled."""
+        """Learn which slots are decided, confirm the sender's leadership and grant a read lease if enabled."""
         if message.ballot < self._acceptor.promised:
             self._outbox.send(sender, Nack(self._acceptor.promised))
             return

@@ -88,7 +88,10 @@ class Router:
         self._reachable.pop(acceptor_id, None)
 
     def dispatch(self, now: float) -> None:
-        """Dispatch all requests that are due. Lease requests precede reads, because serving them starts a read."""
+        """Dispatch all requests that are due.
+
+        Lease requests go before reads, because the leader queues a read to confirm its leadership for each of them.
+        """
         self._expire_backoff(now)
         self._leases.tick(now)
         if self._awaits_reply:
@@ -176,7 +179,7 @@ class Router:
 
     @property
     def _forward_is_due(self) -> bool:
-        """Whether to forward now: as many writes are queued as are in flight, or a full batch."""
+        """Whether to forward now: the queue holds a full batch, or at least as many writes as are in flight."""
         queued = self._writes.queued_count
         return queued > 0 and queued >= min(self._writes.sent_count, self._config.batch_requests_max)
 

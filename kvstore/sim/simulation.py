@@ -134,7 +134,10 @@ class Simulation:
         return self.config.await_lease_expiry and bool(self.world.state_checker.leases.active)
 
     def _check_deadlines(self) -> None:
-        """Check the deadlines for recovery and lease expiry. Each election restarts all lease TTLs."""
+        """Check the deadlines for recovery and lease expiry. Each election restarts all lease TTLs.
+
+        The recovery timeout first counts from healing. After that recovery, it counts from the deadline for leases.
+        """
         config, next_at = self.config.world, self.world.scheduler.next_at
         leases_deadline = self._healed_at
         if self._recovery_s is not None:

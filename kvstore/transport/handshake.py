@@ -5,11 +5,11 @@ wiped node has a new *storage id*, the random id of its data directory. A restor
 the number of its last durable log record: each node reports it periodically, and its peers persist the highest value. A
 node's *incarnation* counts its starts.
 
-Each side brings the newest configuration (member list) that it knows to be decided. The one with the higher *epoch*,
+The listener compares its newest decided configuration (member list) with the dialer's. The one with the higher *epoch*,
 which counts membership changes, says who is a member. A lagging node thus admits a leader that it has never heard of,
 and a removed node learns of its removal when it dials.
 
-An acceptor id combines the node id (`--id`) with a *generation* that grows with each replacement.
+An acceptor id combines the node id (`--id`) with a *generation* that counts replacements of the node's disk.
 """
 
 import enum

@@ -44,7 +44,7 @@ def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
         client.delete("gone")
         result = admin("check", directory / "1")
         assert (result.exit_code, "failed" in result.output) == (0, False), result.output
-        cluster.restart(1)  # commits the state; leaving the `with` block crashes the node
+        cluster.restart(1)  # commits state.db, which the crash at the end of the `with` block would not
     return directory / "1"
 
 
@@ -81,6 +81,7 @@ def test_check_detects_log_bit_flip(directory: Path) -> None:
 def test_check_suggests_rebuild_only_for_corruption(directory: Path) -> None:
     state = directory / "state.db"
     state.write_bytes(b"this is no database" * 100)
+    # The first result is about the log, and the second about state.db.
     assert "kv-admin rebuild" in json.loads(admin("check", directory, "-o", "json").output)[1]["detail"]
     state.unlink()
     state.mkdir()
@@ -139,7 +140,7 @@ def test_rebuild_rejects_log_reset_on_single_node(directory: Path) -> None:
 
 
 def test_log_with_an_oversized_txn_from_before_the_limits_is_replayed(tmp_path: Path, monkeypatch) -> None:
-    """A release without work limits may have logged and acknowledged a transaction with a 1 GB response.
+    """Older releases did not limit a transaction's cost, so their logs may hold one with a 1 GB response.
 
     The patches make the node log one. Both `kv-admin recover` and a restart must then apply its put.
     """

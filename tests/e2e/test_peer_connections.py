@@ -25,7 +25,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 _RECOVERY_S = 2.0
 _TICK_S = 0.005
-_ALL = _PROTOCOL_TO_FOLLOWER, _BULK_TO_FOLLOWER, _PROTOCOL_TO_LEADER, _BULK_TO_LEADER = range(4)
+# Indexes into `links` in `ProxiedCluster.check`.
+_ALL = _CONSENSUS_TO_FOLLOWER, _BULK_TO_FOLLOWER, _CONSENSUS_TO_LEADER, _BULK_TO_LEADER = range(4)
 
 
 class ProxiedCluster:
@@ -55,7 +56,7 @@ class ProxiedCluster:
                     getattr(connection, fault)()
         await until(lambda: not any(proxy.black_hole_next for proxy in self._proxies.values()))
 
-        # Counting ticks discounts the time for which a loaded machine does not schedule processes.
+        # Each wait counts as at most `_TICK_S`, to leave out time in which a busy machine does not run this process.
         probe, started_at, waited_s = asyncio.create_task(self._probe_all_nodes()), time.monotonic(), 0.0
         while not probe.done():
             assert waited_s < _RECOVERY_S, f"no service after {fault} of connections {indexes}"
@@ -83,7 +84,7 @@ class ProxiedCluster:
 
 @contextlib.asynccontextmanager
 async def proxied_cluster(data_dir: Path) -> AsyncIterator[ProxiedCluster]:
-    """Run three nodes whose advertised peer ports are proxies. Node N really listens on the port of a node N + 3."""
+    """Run three nodes with proxies on their advertised peer ports. Node N listens on a port reserved for node N + 3."""
     base = free_base_port(nodes=6)
     # Node N's ports start at base + (N - 1) * PORTS_PER_NODE, and the second is its advertised peer port.
     # The server's arguments begin with "--id N", so $2 is N.
@@ -107,5 +108,5 @@ async def test_nodes_recover_quickly_from_connection_faults(tmp_path: Path) -> N
             for indexes in (*([index] for index in _ALL), _ALL):
                 await cluster.check(fault, indexes)
         for fault in ("half_close", "stall_downstream", "stall_handshake"):
-            for indexes in ([_PROTOCOL_TO_FOLLOWER], _ALL):
+            for indexes in ([_CONSENSUS_TO_FOLLOWER], _ALL):
                 await cluster.check(fault, indexes)

@@ -3,8 +3,8 @@
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
 A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
-their responses, so that a retry is not applied twice. Responses at or below the session's *floor* are evicted. A slot
-that takes long to apply is *suspended* between iterations of the node's main loop.
+their responses, so that a retry is not applied twice. A slot that takes long to apply is *suspended* between
+iterations of the node's main loop.
 """
 
 from typing import Final
@@ -67,7 +67,7 @@ MUTANTS: Final = (
         test="tests/replica/test_applier.py::test_renewal_waits_for_a_decided_revoke",
     ),
     Mutant(
-        "denies a lease whose grant is in a suspended slot",
+        "reports a lease as missing while its grant is in a suspended slot",
         Edit(LeaseManager.send_replies, " if i in self._timers", ""),
         test="tests/replica/test_applier.py::test_renewal_waits_for_a_decided_grant",
     ),
@@ -97,7 +97,7 @@ MUTANTS: Final = (
         test="tests/state/test_sessions.py::test_retry_of_older_request_gets_its_own_response",
     ),
     Mutant(
-        "treats a request at the session floor as new",
+        "treats a retry as new if its response was the last one evicted",
         Edit(Sessions.lookup, "if sequence <= session.evicted_through:", "if sequence < session.evicted_through:"),
         test="tests/state/test_sessions.py::test_count_limit_evicts_oldest_responses",
     ),
@@ -150,7 +150,7 @@ MUTANTS: Final = (
         test="tests/state/test_sessions.py::test_eviction_ties_are_broken_by_session_id",
     ),
     Mutant(
-        "adopts a session opened by an earlier incarnation",
+        "adopts a session that the node opened before it restarted",
         Edit(WritePipeline._complete_open, " and request.incarnation == self._config.incarnation", ""),
         test="tests/replica/test_write_failover.py"
         "::test_write_of_previous_incarnation_does_not_complete_reused_request_id",

@@ -35,7 +35,7 @@ class Packet:
 
 @dataclass(slots=True)
 class Node:
-    """One node. Only `disk` and `synced_end`, the durable end of its state machine, survive a crash."""
+    """One node. A crash keeps only the log on `disk` and the effects of the slots below `synced_end`."""
 
     config: PaxosConfig
     clock_rate: float
@@ -176,7 +176,7 @@ class Cluster:
         node.synced_end = node.applied_end
 
     def truncate_log(self, node_id: AcceptorId) -> None:
-        """Truncate the log up to the end of the node's state machine on disk."""
+        """Drop the slots from the log whose effects the node's state machine has made durable."""
         node = self.nodes[node_id]
         end = node.synced_end
         if end <= node.first_slot:
@@ -369,7 +369,10 @@ class Cluster:
         self.sent.append(self.network[-1])
 
     def _stored_configurations(self, node: Node) -> tuple[EffectiveConfiguration, ...]:
-        """Return the configurations that the node's state machine would hold."""
+        """Return the configurations that the node's state machine would hold: the current one and any upcoming ones.
+
+        Each takes effect at `from_slot`, which is `reconfig_delay_slots` after the slot that decided it.
+        """
         schedule = [
             entry
             for entry in self.checker.configurations

@@ -2,8 +2,8 @@
 
 A read must see all slots below its index. *Recovered* slots are those in which a new leader finds votes in phase 1.
 
-A `SingleNode` is one Paxos instance whose peers, disk and clock the test plays. Its methods return what the node
-outputs in response.
+A `SingleNode` is one Paxos instance whose peers, disk and clock the test simulates. Its methods return what the node
+outputs in response. A configuration (member list) decided in slot s takes effect at slot s + `reconfig_delay_slots`.
 """
 
 from dataclasses import replace

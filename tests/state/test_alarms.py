@@ -98,7 +98,7 @@ def test_alarms_are_deduplicated_and_filtered_by_member_and_type(store):
     assert run(store, AlarmRequest(action="GET", alarm=NOSPACE)) == alarm_response((1, NOSPACE), (3, NOSPACE))
     assert run(store, AlarmRequest(action="GET", memberID=1)) == alarm_response((1, NOSPACE), (1, CORRUPT))
     assert run(store, deactivate(2, NOSPACE)) == alarm_response()
-    assert run(store, deactivate(0, NOSPACE)) == alarm_response((1, NOSPACE), (3, NOSPACE))
+    assert run(store, deactivate(0, NOSPACE)) == alarm_response((1, NOSPACE), (3, NOSPACE))  # 0 means all members
     assert store.alarms() == list(alarm_response((1, CORRUPT)).alarms)
 
 

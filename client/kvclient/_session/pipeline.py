@@ -55,6 +55,7 @@ class Pipeline:
         self._engine = SessionEngine(
             endpoint=self._selector.endpoint,
             stall_timeout_s=context.stall_timeout_s,
+            # A host name may resolve to several servers.
             single_endpoint=context.single_endpoint and not is_host_name(context.endpoints[0]),
             can_log_in=bool(context.credentials.user),
             rng=context.rng,
@@ -160,11 +161,11 @@ class Pipeline:
                 self._shut_down(failure, failure.as_error(StreamUnsupported))
                 return
             self._context.cluster.observe(parse_new_cluster_id(failure), endpoint=stream.endpoint)
-            if stream is not self._stream:
+            if stream is not self._stream:  # a change of the cluster id drops all streams
                 return
             self._fail_over(failure)
             if stream.first_batch is None and failure.code is Code.NOT_FOUND:
-                self._engine.on_resume_rejected(failure)
+                self._engine.on_resume_rejected(failure)  # the server no longer knows the session
             elif is_access_denied(failure):
                 self._engine.fail_all(failure)
             self._advance()
@@ -315,7 +316,11 @@ class _SessionStream:
         self._rpc.send(batch.SerializeToString())
 
     def prepare_retry(self, failure: Failure) -> Failure:
-        """Discard a stale auth token or suspect connection. Return `failure`, made retryable if due to the token."""
+        """Discard the auth token or the connection if it may have caused `failure`.
+
+        Returns:
+            The failure, which is made retryable if a stale token caused it.
+        """
         return self._pool.prepare_retry(self._rpc, failure)
 
     def stop(self) -> "asyncio.Task[None]":

@@ -286,10 +286,12 @@ class _Backend:
         return [await self.write(entry)]
 
     async def wait_for_read_index(self) -> None:
+        # Any linearizable read waits for the read index, so the key does not matter.
         await self._request(RangeRequest(key=b"\0", count_only=True))
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
         (lease_id,) = lease_ids
+        # A lease that does not exist has TTL 0 in the response, but the caller expects -1.
         return {lease_id: (await self._request(LeaseKeepAliveRequest(ID=lease_id))).TTL or -1}
 
     def header_fields(self) -> HeaderFields:

@@ -15,8 +15,8 @@ DEFAULT_TIMEOUT_S = 5.0
 CONNECT_TIMEOUT_MAX_S = 0.5
 CONNECT_TIMEOUT_MIN_S = 0.05
 
-# Fail over when a server with requests in flight sends nothing for this long. With a single endpoint, wait until the
-# connection is certainly dead.
+# Fail over when a server with requests in flight sends nothing for this long. With a single endpoint, there is no other
+# server to try, so the client waits much longer before it reconnects.
 STALL_TIMEOUT_MIN_S = 0.25
 STALL_TIMEOUT_MAX_S = 2.0
 STALL_TIMEOUT_SINGLE_S = 10.0
@@ -111,7 +111,7 @@ class ClientContext:
         self.preferred_index = self.endpoints.index(preferred) if preferred in self.endpoints else 0
 
     def trusted_addresses(self, urls: Iterable[str]) -> list[str]:
-        """Return as `host:port` those of the URLs, which a server has advertised, that the client may connect to.
+        """Return the `host:port` of each advertised URL that the client may connect to.
 
         With TLS, each server proves its name in the handshake. Without it, only configured endpoints get credentials.
         """

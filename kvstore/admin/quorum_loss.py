@@ -136,7 +136,7 @@ def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSumma
     Args:
         data_dir: The node's data directory.
         confirm: Called with the node's id and the data that would be kept. If it raises, nothing is changed. It is not
-            called when an interrupted swap is finished.
+            called if this run only completes the file swap of an earlier, interrupted run.
 
     Raises:
         AdminError: If the directory has no usable state.

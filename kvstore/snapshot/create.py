@@ -166,7 +166,7 @@ class SnapshotCache:
             if self._create_task is None or self._create_task.done():
                 self.clear()
                 self._create_task = asyncio.create_task(self._create(), name="snapshot")
-            # If the peer disconnects, the task continues for its next attempt.
+            # If the peer disconnects, the task keeps running, so that the peer's next attempt can use the snapshot.
             snapshot = await asyncio.shield(self._create_task)
         if self._node.corruption is not None:
             raise Quarantined

@@ -13,7 +13,7 @@ The leader records it in every batch that it proposes, so that a later release r
 """
 
 READ_KEYS_MAX: Final = 100_000
-"""Keys that one command may read. A key that is only counted or skipped costs a fraction."""
+"""Keys that one command may read. A key that is only counted or skipped is charged as a fraction of a key."""
 
 READ_BYTES_MAX: Final = 64 << 20
 """Bytes of keys and values that one command may read, whether or not it returns them."""
@@ -27,10 +27,10 @@ TXN_NESTED_OPERATIONS_MAX: Final = 40_000
 """Compares and operations in one transaction, counting all branches and nested transactions."""
 
 SMALL_COMMAND_BYTES: Final = 64 << 10
-"""Reads and responses up to this size are exempt from the limits that concurrent commands share."""
+"""Reads and responses up to this size are exempt from limits on the total of many commands, such as a batch."""
 
 RESPONSE_CACHE_BYTES_MAX: Final = 256 << 20
-"""Logical size of the responses cached by all sessions, beyond which a large response evicts the oldest ones."""
+"""Logical size of the responses cached by all sessions. Beyond it, the least recently used sessions lose theirs."""
 
 
 RANGE_BYTES_MAX: Final = 256 << 20
@@ -66,5 +66,5 @@ class StateLimits:
 
     def __post_init__(self) -> None:
         assert min(self.txn_operations_max, self.sessions_max, self.responses_per_session_max) >= 1, self
-        assert 1 <= self.txn_depth_max <= 24, self  # a transaction takes up to four of protobuf's 100 levels
+        assert 1 <= self.txn_depth_max <= 24, self  # each nesting takes up to four of protobuf's 100 levels
         assert self.response_bytes_per_session_max >= 0, self

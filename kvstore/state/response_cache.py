@@ -58,7 +58,7 @@ def logical_size(result: CommandResult) -> int:
     if type(result) is DeleteRangeResponse:
         return sum(map(_pair_size, result.prev_kvs))
     if type(result) is Rejection and result.outcome_unknown:
-        # This replaces a response that was dropped as too large. It must cause the same evictions.
+        # This rejection stands in for a response that was too large, and must cause the same evictions as it would.
         return RESPONSE_BYTES_MAX
     return 0
 

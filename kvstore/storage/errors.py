@@ -184,7 +184,7 @@ class UnrecoverableLog(StorageError):
 
 
 class LogWriteFailed(StorageError):
-    """The contents of the disk are unknown. The process must exit, because a retried fsync can falsely succeed."""
+    """A write failed with an unknown effect. The process must exit, because a retried fsync can falsely succeed."""
 
     def __init__(self, path: Path, *, reason: str) -> None:
         super().__init__(f"cannot write {path}: {reason}; stopping because durability cannot be guaranteed")

@@ -50,8 +50,9 @@ class PeerTransport:
         handle_hello: Answers `Hello`, a request for this node's identity.
         handle_join: Answers `Join`, a request to become a member.
         on_configuration: Called with the newest configuration that a peer knows, which may be an old one.
-        on_up: Called when a peer becomes usable, as defined by `LinkState`.
-        on_lost: Called when a peer stops being usable.
+        on_up: Called when a peer becomes usable: both connections to it and its consensus connection to this node
+            are open.
+        on_lost: Called when a peer stops being usable, and whenever its consensus connection to this node closes.
         on_log_rollback: Called with the reason when a peer has seen a higher log sequence than this process has
             reported, which means that the log was restored from an old copy.
         on_stale_incarnation: Called with the reason when a peer has seen a later incarnation of this node: the log is

@@ -27,6 +27,7 @@ def connect(request) -> Iterator[Callable]:
 
 @pytest.fixture
 def server() -> Iterator[ApiServer]:
+    """Serve the real etcd API on top of a fake replica."""
     with api_server() as server:
         yield server
 
@@ -50,7 +51,10 @@ def endpoint(request) -> Iterator[str]:
 
 @pytest.fixture
 def client(request, endpoint) -> Iterator:
-    """Connect the sync client to kvstore or the asyncio client to etcd. Both share their protocol code."""
+    """Connect the sync client to kvstore or the asyncio client to etcd.
+
+    The two clients share their protocol code, so the other two combinations are left out.
+    """
     is_etcd = request.node.callspec.params["endpoint"] == "etcd"
     with client_factory("async" if is_etcd else "sync") as connect:
         yield connect(endpoint)

@@ -1,7 +1,8 @@
 """Restoring real nodes from a backup, and its effect on clients that stay connected to the same addresses.
 
-A *session* here is the server-side record by which retried writes are applied only once, not a lease. A pipelined
-client opens its own; a node opens one for the writes that it receives through etcd's unary RPCs.
+A *session* here is the server-side record by which retried writes are applied only once, not a lease. A *pipelined*
+client (the default) sends its requests over one gRPC stream and opens its own session. Other clients use etcd's unary
+RPCs, and their writes share a session that the node opens.
 """
 
 import asyncio

@@ -1,7 +1,10 @@
 """Adding, promoting, moving and removing members, and raising the cluster version.
 
 A configuration's *epoch* increases by one with each change. *Padding* is the no-ops that advance the log to the slot
-where a decided configuration takes effect. `via` is the node that receives a request.
+where a decided configuration takes effect.
+
+`cluster.change` sends a request to node `via` (by default the leader) and waits for its outcome.
+`cluster.change_membership(node, change)` does not wait: it returns a list to which the reply will be appended.
 """
 
 from dataclasses import replace
@@ -59,7 +62,7 @@ def test_next_leader_finishes_a_removal() -> None:
     cluster.drop_if = is_padding
     replies = cluster.change_membership(2, RemoveMember(5))
     cluster.run_for(0.5)
-    assert configuration_of(cluster[2]).leaving == (5,)
+    assert configuration_of(cluster[2]).leaving == (5,)  # demoted to a learner, which is the first step of a removal
     assert not replies
     cluster.power_off(1)
     cluster.drop_if = lambda *_: False

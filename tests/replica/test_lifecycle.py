@@ -1,6 +1,7 @@
 """Leadership transfer, stored configurations, restarts and catch-up.
 
-A configuration is a member list, numbered by its `epoch`.
+A configuration is a member list, numbered by its `epoch`. A node's *state* is its key-value database, and `applied_end`
+is the first slot not yet applied to it. `put` writes an empty value by default.
 """
 
 from dataclasses import replace

@@ -3,6 +3,8 @@
 A *session* numbers a client's writes so that retries are applied once; *sessionless* writes share the node's own
 session. A `Forward` carries a follower's writes to the leader. `cancel` returns whether a write is certain never to be
 proposed. `put` writes an empty value by default.
+
+A *batch* is the entries that are proposed in one slot. A *put batch* is a single entry that holds several puts.
 """
 
 import pytest
@@ -283,6 +285,7 @@ def test_cancelled_requests_do_not_accumulate_without_leader(cluster: Cluster) -
         replica.writes.submit(7, [session_put(7, sequence, f"k{number}") for sequence in range(1, 11)])
         replica.writes.detach(7)
     assert cluster[1].pending_writes == 0
+    # Each queue is purged once it holds about a thousand cancelled requests.
     assert len(replica._node_session._queued) < 2_000
     assert replica.writes.queued_count < 2_000
     assert not replica._reads._queued
@@ -309,7 +312,7 @@ def test_open_session_is_resent_until_applied() -> None:
     ((_, resent),) = pipeline.take_forwards(now=5.0)
     assert list(resent.entries) == list(batch.entries)
     assert list(pipeline.take_results()) == []
-    assert pipeline.next_resend() == 6.0
+    assert pipeline.next_resend() == 6.0  # one second after the last send
     pipeline.resend_overdue(5.9)
     assert pipeline.queued_count == 0
     pipeline.resend_overdue(6.0)

@@ -30,7 +30,7 @@ from tests.state.helpers import (
 )
 
 LEASE = 7
-ALL = (b"k", b"l")
+ALL = (b"k", b"l")  # the key range that covers every key of `filled_store`
 DELETIONS = pytest.mark.parametrize(
     "command",
     [
@@ -96,7 +96,7 @@ def test_readers_never_see_a_half_applied_command(command):
 @pytest.mark.usefixtures("one_key_per_step")
 def test_a_half_applied_command_is_never_committed():
     store = filled_store()
-    run(store, compact(1))
+    run(store, compact(1))  # makes garbage collection due
     before, change_count = visible_state(store), store.key_change_count
     work = start(store, delete(*ALL))
     while store.key_change_count < change_count + 5:  # until five of the ten keys are deleted
@@ -109,6 +109,7 @@ def test_a_half_applied_command_is_never_committed():
 @pytest.mark.parametrize("steps_before_writes", range(0, 24, 3))
 def test_a_paused_read_stays_at_its_revision(steps_before_writes, monkeypatch):
     monkeypatch.setattr("kvstore.state.mvcc.keyspace._PAGE_ROWS", 2)
+    # `interleave` applies one of these after each step of the read. For None it applies nothing.
     writes = [None] * steps_before_writes + [put(b"k09", b"new"), put(b"k10", lease=LEASE), revoke(LEASE), put(b"a")]
     store = filled_store()
     assert interleave(store, store.read_txn_in_steps(READ_TXN), writes) == read_txn(filled_store(), READ_TXN)
@@ -147,4 +148,4 @@ def test_gc_of_large_values_takes_several_steps():
     store = filled_store(20, value=bytes(1 << 20))
     run(store, delete(*ALL))
     run(store, compact(store.revision))
-    assert store.collect_garbage(rows_max=1000)
+    assert store.collect_garbage(rows_max=1000)  # True means that garbage remains

@@ -2,6 +2,7 @@
 
 Node 2 dials node 1, and presents its storage id (the id of its data directory), incarnation (number of starts) and log
 sequence (number of its last log record). A configuration is a member list, and its epoch counts membership changes.
+A handshake's `version` is the highest cluster version that its sender supports.
 
 Each `Channel` (consensus messages or bulk transfers) has its own connection.
 """

@@ -169,7 +169,7 @@ class JsonConverter:
         return await self._run(len(body), lambda: decode_requests(body, method))
 
     async def encode_message(self, message: Message | list[bytes]) -> bytes:
-        """Run `encode_message` without blocking the event loop."""
+        """Run `encode_message` without blocking the event loop. A list is a range response in serialized parts."""
         if isinstance(message, list):
             return await self._run(sum(map(len, message)), lambda: _encode_range_parts(message))
         return await self._run(message.ByteSize(), lambda: encode_message(message))

@@ -21,12 +21,12 @@ _GOAWAY_TEXT_OFFSET: Final = 8  # the text follows the last stream id and the er
 _RESPONSE_BYTES_MAX: Final = 1 << 20
 _STATUS_NAMES: Final = {str(code.value): code.name for code in Code}
 _pack_data_header: Final = Struct(">LxL").pack  # the first word is a 24-bit length and the type (DATA is 0)
-_pack_message_prefix: Final = Struct(">xL").pack
+_pack_message_prefix: Final = Struct(">xL").pack  # gRPC's compression flag (0) and the message length
 
 
 def goaway_text(data: bytes) -> str | None:
-    """Return the explanation in a GOAWAY frame, if a server's first bytes are one."""
-    is_goaway = data[3:4] == bytes([frames.GOAWAY])
+    """Return the explanation in a GOAWAY frame, or None if `data` does not start with such a frame."""
+    is_goaway = data[3:4] == bytes([frames.GOAWAY])  # the frame type follows the three length bytes
     return data[frames.FRAME_HEADER_BYTES + _GOAWAY_TEXT_OFFSET :].decode(errors="replace") if is_goaway else None
 
 

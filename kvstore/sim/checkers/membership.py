@@ -1,9 +1,11 @@
 """Checks of the Stable identity, Log integrity and Reconfiguration invariants (see `invariants`).
 
 A *configuration* is a member list, numbered by its *epoch*. It is *chosen* once a quorum has accepted it, even if no
-node knows that yet. It binds each acceptor to the storage id of its log. The simulated disk reports every loss when it
-is injected, and numbers each log that it creates, so the checks rely neither on a node detecting the loss nor on
-storage ids being unique.
+node knows that yet. It takes effect at a later slot, `from_slot`. It binds each acceptor to one disk by recording its
+*storage id*, a random id that is created with the acceptor's log.
+
+The simulated disk tells the checker whenever a fault corrupts or destroys a log, and numbers the logs that it creates
+(`log_generation`). The checks therefore rely neither on a node detecting the loss nor on storage ids being unique.
 """
 
 from collections.abc import Sequence
@@ -137,7 +139,7 @@ class ReconfigurationChecker:
 
     def _check_acknowledgement(self, acceptor_id: AcceptorId, configuration: Configuration) -> None:
         self._checks["Reconfiguration"] += 1
-        # A node that is dropped answers at once, because it exits. It was no longer a voter.
+        # A node that the change removes may answer early, because it is about to exit and has already stopped voting.
         if acceptor_id in configuration.members and (
             configuration.leaving or not self.is_durably_in_effect(configuration)
         ):

@@ -214,6 +214,7 @@ def connectivity(context: click.Context, *, graph: Graph | None, reduced: bool, 
 
 
 def _print_table(results: list[GraphResult]) -> None:
+    # Each group is one row. Its key is (is unnamed, label, quorum-connected node count), so named graphs sort first.
     groups: dict[tuple[bool, str, int], list[GraphResult]] = {}
     for result in results:
         graph = result.graph

@@ -1,6 +1,7 @@
 """A simulated machine: its disk, its clock and the node that runs on it, across restarts and replacements.
 
-An *incarnation* is one run of the node's process, from start to crash. Its *state* is the key-value database.
+An *incarnation* is one run of the node's process, from start to crash. It runs a loop, and each *iteration* handles
+the inputs queued in its inbox. Except in `ProcessState` and `Machine.state`, *state* means the key-value database.
 """
 
 import contextlib
@@ -59,7 +60,7 @@ from kvstore.state.store import Store
 from kvstore.storage.memory_log import MemoryAcceptorLog
 from kvstore.transport.handshake import Handshake
 
-_INBOX_MAX: Final = 2000  # queued inputs at which packets are dropped
+_INBOX_MAX: Final = 2000  # packets are dropped while the inbox holds this many inputs
 
 
 class ProcessState(enum.Enum):
@@ -158,7 +159,7 @@ class Machine:
             yield from join(log, Store(self._state_file.connection, self._settings.limits), self.id, options)
         assert log.cluster_info is not None
         while not (reason := exit_reason(log.cluster_info.configuration, log.acceptor_id)):
-            # No fault destroys only the state, so a snapshot must never be needed to fill a gap before the log.
+            # No simulated fault destroys the state but keeps the log, so the log must have the next slot to apply.
             applied_end = self._state_checker.applied_end(self.id)
             self._state_checker.check_log_start(self.id, self.disk.first_slot, applied_end=applied_end)
             with contextlib.suppress(SnapshotNeeded):
@@ -177,7 +178,7 @@ class Machine:
         except JoinFailed as error:
             self._shut_down(str(error))
         else:
-            if call is None:
+            if call is None:  # The generator asks for a pause before it retries.
                 self._scheduler.after(self._settings.paxos.heartbeat_s / 2, partial(self._continue_startup, startup))
             else:
                 self._send_rpc(call, partial(self._continue_startup, startup))
@@ -402,7 +403,7 @@ class Machine:
         if rejection is None:
             return True
         self.incarnation.learn_configuration(rejection.configuration)
-        # The peer has seen a longer log or a later start of this node, so its disk was restored from an old copy.
+        # The peer has seen a longer log or a later start of this node, so our disk was restored from an old copy.
         if rejection.log_sequence_seen or rejection.incarnation_seen:
             self.kill(f"handshake rejected by node {listener.id}")
             self.disk.mark_stale(rejection.reason)
@@ -410,7 +411,7 @@ class Machine:
         return False
 
     def serve_peer(self, request: pb.JoinRequest | Handshake, respond: Callable[[object], None]) -> None:
-        """Answer a starting node's request to join or, given a handshake, for a snapshot. None means unavailable."""
+        """Answer a join request, or a handshake that asks for a snapshot. Respond with None if unable to serve it."""
         if self.state is not ProcessState.RUNNING:
             respond(None)
         elif isinstance(request, Handshake):

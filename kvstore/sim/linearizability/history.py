@@ -151,7 +151,11 @@ class Violation:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """Result of a check. `inconclusive` is the conflict left unresolved if the search hit its step limit."""
+    """Result of a check.
+
+    A checker may have to search for an order of the writes with unknown outcome that explains every response. If it
+    gives up at its step limit, `inconclusive` is the apparent violation that it could not explain.
+    """
 
     violations: tuple[Violation, ...] = ()
     inconclusive: Violation | None = None
@@ -201,7 +205,7 @@ class Request:
             case Delete():
                 return bool(response.count)
             case CompareAndSwap():
-                # Only a missing key compares equal to 0, and deleting a missing key changes nothing.
+                # A value of None deletes the key. If its version or revision was 0, there was no key to delete.
                 return bool(response.succeeded) and (action.value is not None or action.expected != 0)
 
     @property

@@ -93,6 +93,7 @@ def test_checker_treats_regranted_id_as_new_lease(harness: LeaseHarness) -> None
 @pytest.fixture
 def checker() -> LockChecker:
     """Alice holds the lock until time 2, with fencing token 5."""
+    # The checker compares the times at which clients hold the lock only if clock drift is bounded.
     checker = LockChecker(InvariantTracker(), bounded_drift=True)
     checker.on_acquire("alice", lock_response(b"lock/1", revision=5), now=0.1, until=2.0)
     return checker

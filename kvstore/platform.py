@@ -18,7 +18,7 @@ _MACOS_PERSIST_TIMEOUT: Final = 0x40
 _MACOS_TCP_RXT_CONNDROPTIME: Final = 0x80
 _MACOS_OPEN_MAX: Final = 10_240
 
-# CLOCK_MONOTONIC counts sleep on macOS, but not on Linux.
+# CLOCK_MONOTONIC includes the time that the machine was suspended on macOS, but not on Linux.
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
@@ -69,7 +69,7 @@ def allocate(fd: int, size_bytes: int) -> None:
 def monotonic_clock() -> float:
     """Return monotonic seconds, including any that the machine spent suspended.
 
-    `time.monotonic` stops during suspend, so a leader would wake up trusting an expired read lease.
+    `time.monotonic` stops during suspend, so a leader would wake up and serve reads under an expired leader lease.
     """
     return time.clock_gettime(_CLOCK)
 

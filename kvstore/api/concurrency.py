@@ -182,7 +182,7 @@ class WaitQueues(Service):
                 await self._with_deadline(self._backend.keep_alive([lease]), Context())
 
     async def _wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
-        # The put may be applied after the call has ended, and only its response says what to delete then.
+        # The put may be applied after the call has ended, so it keeps running: the cleanup needs its response.
         enqueue = asyncio.create_task(self._enqueue(name, lease, value, Context(credential=context.credential)))
         try:
             entry = await self._with_deadline(asyncio.shield(enqueue), context)
@@ -238,7 +238,10 @@ class WaitQueues(Service):
                     del self._blocked[interrupt]
 
     def _interrupt_unauthorized(self) -> None:
-        """Wake the waiters that may no longer write their key. Those that may not read it lose their watch."""
+        """Wake the waiters that may no longer write their key.
+
+        A waiter that loses read access needs no interrupt, because the watch service cancels its watch.
+        """
         auth = self._backend.store.auth
         if (version := (auth.is_enabled, auth.revision)) != self._auth_version:
             self._auth_version = version
@@ -256,7 +259,8 @@ class WaitQueues(Service):
     async def _undo_enqueue(self, enqueue: asyncio.Task[_QueueEntry]) -> None:
         """Delete the key of an abandoned call if that call created it, or took it over from another abandoned call.
 
-        Otherwise a retry with the same lease may have overtaken this put, and may be holding the lock.
+        In any other case the key stays: a retry with the same lease may have written it before this call's put was
+        applied, and may now be holding the lock.
         """
         with suppress(ApiError):
             entry = await enqueue
@@ -274,7 +278,7 @@ class WaitQueues(Service):
         pending_delete = (key, entry.leader_key.rev, entry.version)
         self._pending_deletes.add(pending_delete)
         try:
-            with suppress(ApiError):  # if the node cannot write at all, the key ends with its lease
+            with suppress(ApiError):  # if the node cannot write at all, the key stays until its lease expires
                 while True:
                     with suppress(TooManyRequests, LeadershipLost):
                         request = TxnRequest(compare=[unchanged], success=[delete])

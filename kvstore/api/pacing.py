@@ -16,7 +16,7 @@ from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Res
 _SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_WORK_UNIT  # a read up to this size is never restarted
 _READ_MEMORY_UNITS_MAX: Final = (64 << 20) // BYTES_PER_WORK_UNIT  # the memory allowance of all unfinished reads
 _UNPACED_UNITS: Final = 64  # a read this cheap, like any ordinary request, does not count towards WORK_PER_ITERATION
-_YIELD_PASSES: Final = 16  # a pass is one iteration of the event loop
+_YIELD_ITERATIONS: Final = 16
 _YIELD_MAX_S: Final = 0.05
 
 T = TypeVar("T")
@@ -27,21 +27,21 @@ class _ReadMemoryFull(Exception):
 
 
 async def yield_to_requests() -> None:
-    """Let the event loop run several passes between two slices of long work.
+    """Let the event loop run several iterations between two slices of long work.
 
-    A request needs about a dozen passes to get from its socket to its response. With one pass per slice, a lease
-    renewal would wait for a dozen slices on every node that it visits.
+    A request needs about a dozen iterations to get from its socket to its response. With one iteration per slice, a
+    lease renewal would wait for a dozen slices on every node that it visits.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + _YIELD_MAX_S
-    for _ in range(_YIELD_PASSES):
+    for _ in range(_YIELD_ITERATIONS):
         await asyncio.sleep(0)
         if loop.time() >= deadline:
             return
 
 
 def is_cheap(dry_run: Resumable[None]) -> bool:
-    """Return whether a dry run ends almost immediately and without exceeding a limit."""
+    """Return whether a request's dry run ends within `_UNPACED_UNITS` of work and does not raise `LimitExceeded`."""
     with closing(dry_run), suppress(RequestRejected):
         try:
             return all(total <= _UNPACED_UNITS for total in accumulate(dry_run))
@@ -56,22 +56,23 @@ class ReadPacer:
     def __init__(self) -> None:
         self._units_since_yield = 0
         self._shared_read_units = 0
-        self._has_large_read = False
-        self._large_read_queue = asyncio.Lock()
+        self._has_read_over_allowance = False
+        self._restart_queue = asyncio.Lock()
         self._work_queue = asyncio.Lock()
 
     async def run_with_memory_limit(self, start: Callable[[], Resumable[T]]) -> T:
         """Run a read whose response may be large, with a bound on the memory of all such reads.
 
-        Unfinished reads share an allowance. The first one to outgrow it carries on. Any other discards its partial
-        response and queues to start again, so at most two large responses are being built at a time.
+        Unfinished reads share an allowance. One read at a time may exceed it and continue. Any other that exceeds it
+        discards its partial response and starts again. Restarted reads run one after another, so at most two large
+        responses are being built at a time.
 
         Returns:
             The result of the attempt that finished.
         """
         with suppress(_ReadMemoryFull):
             return await self.run(self._within_allowance(start()))
-        async with self._large_read_queue:
+        async with self._restart_queue:
             return await self.run(start())
 
     def _within_allowance(self, work: Resumable[T]) -> Resumable[T]:
@@ -91,19 +92,19 @@ class ReadPacer:
         finally:
             self._shared_read_units -= units
         self._units_since_yield += cost
-        if self._has_large_read:
+        if self._has_read_over_allowance:
             raise _ReadMemoryFull
-        self._has_large_read = True
+        self._has_read_over_allowance = True
         try:
             return (yield from work)
         finally:
-            self._has_large_read = False
+            self._has_read_over_allowance = False
 
     async def run(self, work: Resumable[T]) -> T:
         """Run a resumable read to its end.
 
-        All reads share one budget per event loop iteration and queue once it is spent, so the
-        length of an iteration does not depend on how many run at once.
+        All reads share one work budget per event loop iteration. Once it is spent, they wait for a later iteration, so
+        the length of an iteration does not depend on how many reads run at once.
 
         Returns:
             The value that `work` returns.

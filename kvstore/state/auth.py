@@ -103,7 +103,7 @@ class Auth:
     """The auth state. Its attributes are read-only for other classes.
 
     Attributes:
-        is_enabled: Whether requests are authorized.
+        is_enabled: Whether the permissions of requests are checked.
         revision: Counts the changes of users and roles, as etcd's auth revision does.
         users: The users by name.
         roles: The permissions of each role, sorted by key.
@@ -130,7 +130,8 @@ class Auth:
     def _reset_caches(self) -> None:
         self._owners = {credential: user for user in self.users.values() for credential in (user.id, user.password_id)}
         self._permissions: dict[int, Permissions] = {}
-        # Permissions known to cover all keys of a lease. Otherwise attaching n keys would take n² checks.
+        # Maps a lease id to permissions that are known to allow writing all its keys. Without this cache, attaching
+        # n keys to a lease would take n² checks.
         self._lease_writers: dict[int, Permissions] = {}
 
     # Authorization
@@ -183,7 +184,7 @@ class Auth:
         for keys in self._keyspace.lease_key_pages(lease_id):
             if not permitted.covers_all(keys):
                 raise PermissionDenied
-            yield 1 + len(keys) // 8
+            yield 1 + len(keys) // 8  # eight checks cost one unit of work
 
     def may_get(self, credential: int, keys: Sequence[bytes]) -> bool:
         """Return whether the credential permits reading all `keys`. Faster than `check_get` for each."""
@@ -194,7 +195,7 @@ class Auth:
         return permissions.is_root or permissions.readable.covers_all(keys)
 
     def may_put(self, credential: int, keys: Sequence[bytes]) -> bool:
-        """Return whether the credential permits puts without options to all `keys`."""
+        """Return whether the credential permits puts to all `keys`, assuming that they use no lease or `prev_kv`."""
         try:
             permissions = self.permissions(credential)
         except AccessDenied:

@@ -61,8 +61,8 @@ class HighWaterFile:
     """Writes marks to an existing file and syncs them on a background thread.
 
     Attributes:
-        durable_sequence: Log sequence of the last synced mark. A power failure can revert the file to that mark, so the
-            log must not be truncated beyond it.
+        durable_sequence: The `sequence` of the last synced mark. A power failure can revert the file to that mark, so
+            truncation must not delete later records from the log.
     """
 
     def __init__(self, path: Path, *, fdatasync: Callable[[int], None] = platform.fdatasync) -> None:
@@ -254,7 +254,7 @@ def _decode(data: bytes) -> tuple[int, HighWaterMark] | None:
     if hashlib.blake2b(content, digest_size=_CHECKSUM_BYTES).digest() != checksum:
         return None
     write_number, node, storage_id, incarnation, length, cluster, *position = _BODY.unpack_from(content, _PREFIX.size)
-    sequence, chain_hash, ballot_round, ballot_node, highest, first = position
+    sequence, chain_hash, ballot_round, ballot_acceptor, highest, first = position
     mark = HighWaterMark(
         node_id=NodeId(node),
         storage_id=storage_id,
@@ -262,7 +262,7 @@ def _decode(data: bytes) -> tuple[int, HighWaterMark] | None:
         cluster_id=cluster[:length] or None,
         sequence=sequence,
         chain_hash=chain_hash,
-        promised=Ballot(ballot_round, AcceptorId(ballot_node)),
+        promised=Ballot(ballot_round, AcceptorId(ballot_acceptor)),
         highest_slot=highest,
         first_slot=Slot(first),
     )

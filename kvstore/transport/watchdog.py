@@ -17,9 +17,10 @@ from kvstore.transport.handshake import PROTOCOL_VERSION
 from kvstore.transport.wire import HELLO_TIMEOUT_S, IDLE_TIMEOUT_S, KEEPALIVE_S
 
 _PROBE_AFTER_S: Final = 2.5 * KEEPALIVE_S
-"""Silence after which the peer is probed. It is checked once per keepalive interval, so the third check probes.
+"""Silence after which the peer is probed.
 
-If the probe is answered, the fourth check reports the stall, which is before the default election timeout.
+The watchdog wakes once per keepalive interval, so it probes after three silent intervals. If the probe is answered, it
+reports the stall one interval later, before the default election timeout has passed.
 """
 
 

@@ -41,7 +41,7 @@ def add_member(member: Node, name: str, node: Node) -> dict[str, str]:
 def normalize(value: Any) -> Any:
     """Mask the values that differ between clusters, and sort lists, which are ordered by member id.
 
-    etcd has no revision in the header of a member list.
+    The revision is dropped, because etcd has none in the header of a member list.
     """
     if isinstance(value, list):
         return sorted(map(normalize, value), key=str)
@@ -117,7 +117,7 @@ def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> 
 
         environment = add_member(one, "a", two)
         assert environment["ETCD_INITIAL_CLUSTER_STATE"] == "existing"
-        # `etcdctl member list` is linearizable, and etcd has no quorum now.
+        # Use the RPC: `etcdctl member list` needs a quorum, which etcd lacks until the second member starts.
         unstarted = [(m.peerURLs, m.clientURLs, m.isLearner) for m in one.member_rpc("List").members if not m.name]
         assert unstarted == [([f"http://{two.peer_address}"], [], False)]
         wait_started(two.start_with_etcd_flags(program, **environment), "a", "b")
@@ -127,7 +127,7 @@ def test_grow_from_one_member_to_two(tmp_path: Path, program: Sequence[str]) -> 
             **environment | {"ETCD_NAME": "b", "ETCD_INITIAL_ADVERTISE_PEER_URLS": f"http://{one.peer_address}"}
         )
         wait_started(one, "a", "b")
-        # etcd refuses changes during the first seconds of a connection.
+        # etcd refuses membership changes until its peers have been connected for a few seconds.
         block_until(lambda: Etcdctl(two.client_address).run("member", "remove", f"{first_member:x}").returncode == 0)
         one.wait_exit(status=0)
         # A write also makes the removal durable in etcd.

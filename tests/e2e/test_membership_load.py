@@ -31,7 +31,7 @@ from tests.waiting import WAIT_S, block_until
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 FAST_FAILOVER = ("--heartbeat-ms", "50", "--election-timeout-ms", "400")
-# For each failpoint, the most times that the new node may reach it before it crashes there.
+# For each failpoint, an upper bound for n: the new node crashes on reaching it for the nth time, with n random.
 FAILPOINTS = {
     "join.replied": 1,
     "snapshot.fetched": 1,
@@ -42,7 +42,8 @@ FAILPOINTS = {
     "apply.after": 20,
     "send.after": 20,
 }
-MILESTONES = ("", "joined the cluster", "ready to serve")  # log lines of the new node after which to kill
+# The victim is killed after the new node has logged one of these texts. The empty one matches at once.
+MILESTONES = ("", "joined the cluster", "ready to serve")
 # "joiner" is the new node, "peer" any other, and "failpoint" lets the new node kill itself.
 VICTIMS = ("failpoint", "leader", "joiner", "peer", "failpoint", "all")
 

@@ -99,7 +99,7 @@ def test_rules_fire_on_synthetic_series(tmp_path):
 
 @contextmanager
 def run_prometheus(directory, cluster):
-    """Scrape a secured cluster as the guide says, but more often and with alerts that fire at once.
+    """Scrape a secured cluster as the monitoring guide says, but more often and with alerts that fire at once.
 
     Yields:
         A function that returns the labels of a query's results, except those whose value is NaN.
@@ -166,7 +166,7 @@ def test_prometheus_answers_every_query_and_fires_on_killed_node_and_full_disk(t
 
         def firing():
             names = {row["alertname"].removeprefix("Kvstore") for row in query('ALERTS{alertstate="firing"}')}
-            # A busy machine can cause these, and they look back for minutes.
+            # A busy machine can cause these, and they keep firing for minutes afterwards.
             return names - {"DiskSlow", "RequestsSlow", "RequestsFailing", "EventLoopLagging", "FrequentElections"}
 
         def wait_for_alerts(*names):

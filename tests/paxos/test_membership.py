@@ -3,8 +3,8 @@
 A configuration (member list) is *active* while it applies to an undecided slot. A *joint quorum* is a majority of each
 active one.
 
-A `SingleNode` is one Paxos instance whose peers, disk and clock the test plays. Its methods return what the node
-outputs in response.
+A `SingleNode` is one Paxos instance whose peers, disk and clock the test simulates. Its methods return what the node
+outputs in response. `decided_end` is the first slot that a node does not know to be decided.
 """
 
 import itertools
@@ -90,7 +90,7 @@ def test_joint_quorum_covers_all_active_configurations() -> None:
     assert schedule.members(slot(6)) == (3, 4, 5)
 
 
-def test_quorum_floor_is_the_highest_value_that_a_joint_quorum_has_reached() -> None:
+def test_reached_by_quorum_is_the_highest_value_that_a_joint_quorum_has_reached() -> None:
     schedule = make_schedule((0, configuration_of(1, 2, 3)))
     assert schedule.reached_by_quorum(slot(0), {node(1): 9.0, node(2): 5.0, node(3): 1.0}) == 5.0
     assert schedule.reached_by_quorum(slot(0), {node(1): 9.0}) == float("-inf")

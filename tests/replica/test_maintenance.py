@@ -1,4 +1,8 @@
-"""Background maintenance: auto-compaction, garbage collection, the quota and batched SQLite commits."""
+"""Background maintenance: auto-compaction, garbage collection, the quota and batched SQLite commits.
+
+A store's `applied_end`, `sqlite_committed_end` and `durable_end` are the first log slots that it has not yet applied,
+committed to SQLite and synced to disk, respectively.
+"""
 
 from contextlib import closing
 from math import inf
@@ -141,7 +145,7 @@ def test_garbage_collection_shrinks_database_and_wal(tmp_path: Path) -> None:
         now += 1.0
     run(store, put_request(b"k"))
     store.commit_to_sqlite()
-    assert store.durable_end == store.applied_end - 1
+    assert store.durable_end == store.applied_end - 1  # the collector's checkpoint covers all but the last put
     size_bytes, wal_bytes = ((tmp_path / name).stat().st_size for name in ("state.db", "state.db-wal"))
     assert size_bytes < 500_000
     assert wal_bytes < 6_000_000
@@ -199,7 +203,7 @@ def test_nospace_alarm_blocks_writes_until_disarmed(quota: dict[str, int]) -> No
     assert [member.store.alarms() for member in members] == [[], [], []]
 
 
-def test_iterations_share_one_delayed_commit() -> None:
+def test_consecutive_writes_share_one_delayed_sqlite_commit() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect_and_put_through_each()
     cluster.run(1.0)

@@ -155,7 +155,7 @@ def test_rolled_back_database_is_detected(directory: Path, tmp_path: Path) -> No
 @pytest.mark.parametrize("file", ["acceptor.db", "high-water"])
 @pytest.mark.parametrize("node_id", [1, 2], ids=["of another cluster", "of another node"])
 def test_foreign_file_is_reported_with_its_owner(directory: Path, tmp_path: Path, file: str, node_id: int) -> None:
-    """A node may discard a corrupt log. Mixed files are an operator error, and not corruption until one is removed."""
+    """Files from different logs are an operator error. If reported as corruption, the node might discard them."""
     open_sqlite(tmp_path / "other", node_id).close()
     shutil.copy(tmp_path / "other" / file, directory / file)
     before = contents(directory)

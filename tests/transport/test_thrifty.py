@@ -1,6 +1,7 @@
 """A *thrifty* leader, node 1, sends at once to its fastest majority only, and to the other members at a deadline.
 
-Linearizable reads wait for a majority to answer a heartbeat.
+Linearizable reads wait for a majority to answer a heartbeat. A message's `decided_end` announces that all earlier slots
+are decided.
 """
 
 from dataclasses import replace
@@ -104,5 +105,6 @@ def test_decision_does_not_overtake_its_accept(after_write: ThriftySender) -> No
 def test_follower_gets_accepts_at_once_while_it_has_clients(after_write: ThriftySender, message) -> None:
     after_write.observe(4, message, VOTERS, now=0.0)
     assert recipients(after_write, accept(11)) == [2, 3, 4]
+    # The first Accept after a pause goes to everyone. The next shows that node 4 no longer counts as having clients.
     assert set(recipients(after_write, accept(12), now=CLIENTS_IDLE_S)) == set(PEERS)
     assert recipients(after_write, accept(13), now=CLIENTS_IDLE_S) == [2, 3]

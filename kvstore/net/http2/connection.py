@@ -46,7 +46,7 @@ from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, CallRejected, Event, Stream, UnaryCallReceived
 
 _RECEIVE_WINDOW_BYTES: Final = 16 << 20
-_SETTINGS_FLOOD_TOKENS: Final = 10
+_SETTINGS_FLOOD_TOKENS: Final = 10  # the base cost of a SETTINGS frame in the token bucket of `FloodLimiter`
 
 
 class _PartialHeaders(NamedTuple):
@@ -133,7 +133,7 @@ class ServerConnection:
         self._sender.write_frame(frame(GOAWAY, 0, 0, last + code.to_bytes(4, "big") + text.encode("utf-8")))
 
     def partly_received(self) -> set[Hashable]:
-        """Identify everything that the client has begun to send and is free to finish.
+        """Identify everything that the client has begun to send and that flow control does not keep it from finishing.
 
         Returns:
             Identifiers that stay the same while more bytes arrive, so comparing two results detects a slow sender.
@@ -183,9 +183,9 @@ class ServerConnection:
         """Process all complete frames, and return the offset of the remaining bytes."""
         calls, header_cache, end = self.calls, self._header_reader.cache, len(data)
         while end - offset >= FRAME_HEADER_BYTES:
-            high, low, kind, flags, stream_id = unpack_frame_header(data, offset)
+            size_high, size_low, kind, flags, stream_id = unpack_frame_header(data, offset)
             begin = offset + FRAME_HEADER_BYTES
-            size = high << 8 | low
+            size = size_high << 8 | size_low
             offset = begin + size
             if size > FRAME_BYTES_MAX:
                 raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"frame too large: {size} bytes")
@@ -259,13 +259,13 @@ class ServerConnection:
 
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
         assert self._partial_headers is not None
-        block_id, block_flags, _ = self._partial_headers
-        if stream_id != block_id:
-            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"CONTINUATION on stream {stream_id}, not {block_id}")
+        expected, headers_flags, _ = self._partial_headers
+        if stream_id != expected:
+            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"CONTINUATION on stream {stream_id}, not {expected}")
         self._flood_limiter.spend(1)
         self._buffer_header_fragment(payload)
         if flags & END_HEADERS:
-            self._on_header_block(block_flags, stream_id, self._take_partial_headers())
+            self._on_header_block(headers_flags, stream_id, self._take_partial_headers())
 
     def _buffer_header_fragment(self, part: bytes) -> None:
         assert self._partial_headers is not None

@@ -57,7 +57,7 @@ class Label:
 
 @dataclass(slots=True)
 class Placement:
-    """The position of an event. An arrow runs from `from_y` to `y`; a fault is placed at both its ends."""
+    """The position of an event. An arrow runs from `from_y` to `y`; a fault's start and end are two events."""
 
     point: TimelinePoint
     label: Label

@@ -129,7 +129,7 @@ class Recording:
 
     Attributes:
         timeline: Delivered or dropped arrows, faults, and marks that no message caused, in time order.
-        points: Everything that happened, in order, even if it took no simulated time.
+        points: Every mark, and the starts and ends of arrows and faults, in the order in which they are drawn.
         state_changes: All changes of acceptor state. The first `initial_state_change_count` of them precede
             `started_at`.
         initial_roles: Marks for the nodes that were leader or candidate at `started_at`.

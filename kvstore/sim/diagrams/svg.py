@@ -68,7 +68,7 @@ _LEGEND_SYMBOLS: Final = {
     "candidate": ("bar", "#93c5fd"),
 }
 _HEADING_PX: Final = 26
-_CROP_PX: Final = TOP_PX - 14  # The HTML page shows the participants' names in its header instead.
+_CROP_PX: Final = TOP_PX - 14  # The HTML page cuts off the participants' names, and shows them in its own header.
 _STYLE: Final = """
 text { font: 11px ui-monospace, Menlo, Consolas, "DejaVu Sans Mono", monospace; fill: currentColor; }
 svg { color: #1f2937; text-rendering: geometricPrecision; }
@@ -293,7 +293,7 @@ def _draw_state_span(layout: Layout, span: StateSpan) -> str:
 
 
 def _draw_fault_bar(layout: Layout, span: FaultSpan, index: int) -> str:
-    x = 84 + 5 * (index % 7)
+    x = 84 + 5 * (index % 7)  # seven bars fit side by side between the timestamps and the first lifeline
     y1 = layout.y(span.since)
     y2 = layout.y(span.until if span.until is not None else layout.recording.now)
     return (

@@ -1,10 +1,10 @@
 """Randomized tests of etcd's watch guarantees: ordered, unique, reliable, atomic, resumable and bookmarkable.
 
-Clients start at random revisions, stall, disconnect and resume. Tiny limits make them switch between feeds and history
-pages. In the end, each must have received exactly the matching events of the full history.
+Clients start at random revisions, stall, disconnect and resume. Tiny limits make them switch between cached events
+and the database. In the end, each must have received exactly the matching events of the full history.
 
-A *feed* is the in-memory cache of recent events that watches with the same keys and options share. *History pages* are
-read from the database.
+A *feed* is the in-memory cache of recent events that watches with the same keys and options share. Older events are
+read from the database in pages.
 
 The *hub* matches changes to watches, a bounded amount per `step`. A watcher's *bookmark* is the revision up to which it
 has received everything. The hub's *inbox* holds the changes that it has yet to match.

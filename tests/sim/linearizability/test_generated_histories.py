@@ -3,6 +3,8 @@
 `check` orders operations by revision, and `find_linearization` tries every order. With `sessions`, clients retry writes
 under an id that lets the store deduplicate them. Given the replicas' `logs`, `check` also verifies the history against
 them. An *unknown write* is one whose outcome the client never learned. An empty store is at revision 1.
+
+`get` reads the key "k" by default, so with `range_end=b"l"` it reads all keys that start with "k".
 """
 
 import time

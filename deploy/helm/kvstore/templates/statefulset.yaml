@@ -3,7 +3,7 @@
 {{- range $id := untilStep 1 (int (add1 .Values.replicas)) 1 }}
   {{- $peers = append $peers (printf "%d=%s-%d.%s:2380" $id $.Release.Name $id $domain) }}
 {{- end }}
-# A new cluster forms only if every node in this list is empty. The list is outside the pod template, so that scaling
+# A new cluster forms only if no node in this list has any data. The list is outside the pod template, so that scaling
 # restarts no pod.
 apiVersion: v1
 kind: ConfigMap
@@ -72,7 +72,7 @@ spec:
             - --key-file=/etc/kvstore/node/tls.key
             - --peer-cert-file=/etc/kvstore/node/tls.crt
             - --peer-key-file=/etc/kvstore/node/tls.key
-            # A shared CA may also sign other servers' certificates.
+            # A shared CA may also sign other servers' certificates, so require a name from the one that all nodes use.
             - --peer-cert-allowed-hostname={{ .Release.Name }}-1.{{ $domain }}
             - --client-cert-auth={{ .Values.tls.requireClientCertificate }}
             {{- else }}

@@ -311,7 +311,7 @@ async def gets(runner: Runner, *, in_flight: int = 256) -> Json:
 
 
 async def pages(runner: Runner, *, older: bool = False) -> Json:
-    """Read pages that start at random keys; with `older`, at a revision since which a fifth of the keys changed."""
+    """Read pages that start at random keys. With `older`, update a fifth of the keys, then read as of before that."""
     data, revision = await _prepare_objects(runner), 0
     if older:
         revision = await runner.wait_applied()
@@ -320,7 +320,10 @@ async def pages(runner: Runner, *, older: bool = False) -> Json:
 
 
 async def uncached_pages(runner: Runner) -> Json:
-    """Read pages from anywhere in the large key space. Ranges are bounded, since etcd counts their keys one by one."""
+    """Read pages from anywhere in a large dataset, by default of a million keys.
+
+    Each request's range is kept short, because etcd counts all keys in the range one by one, even beyond the limit.
+    """
     data = await runner.write_missing(plain_keys(runner.settings, runner.settings.large_keys))
 
     async def read(channel: Channel) -> None:
@@ -353,7 +356,7 @@ async def counts(runner: Runner) -> Json:
 
 
 class _WatchStream:
-    """A stream with `watches` equal watches of a dataset. Checks their order and the last event of each response."""
+    """A stream of identical watches on a dataset. Checks the revision and value of each response's last event."""
 
     def __init__(
         self, channel: Channel, data: Dataset, *, watches: int = 1, start_revision: int = 0, prev_kv: bool = False
@@ -395,9 +398,9 @@ class _WatchStream:
 
 
 async def watch_fan_out(runner: Runner) -> Json:
-    """Put a key that has many watches. Each put waits for the previous one's events, so they cannot be combined."""
+    """Put a key that has many watches. Each put waits for the previous one's events, to prevent event batching."""
     data, watches = replace(await _unused_keys(runner), count=1), runner.settings.keys // _WATCH_STREAMS
-    # The watches are divided evenly among the streams.
+    # `settings.keys` serves here as the total number of watches, which are divided evenly among the streams.
     streams = [_WatchStream(runner.channels[i % _CONNECTIONS], data, watches=watches) for i in range(_WATCH_STREAMS)]
     await asyncio.gather(*(stream.wait(0) for stream in streams))
     put_counts = itertools.count(1)
@@ -422,7 +425,8 @@ async def watch_replay(runner: Runner, *, prev_kv: bool = False) -> Json:
             Dataset(b"replay/", 4 * runner.settings.bulk_keys, runner.settings.value_bytes)
         )
         first = (await _range(runner.channels[0], rpc.RangeRequest(key=data.key(0)))).kvs[0]
-        start = max(1, first.create_revision - 100)  # Concurrent batches may have overtaken the first.
+        # Start a little earlier, because concurrent transactions may have committed before the one with key 0.
+        start = max(1, first.create_revision - 100)
 
     async def replay() -> int:
         return await _WatchStream(runner.channels[0], data, start_revision=start, prev_kv=prev_kv).wait(data.count)
@@ -453,7 +457,7 @@ async def mixed(runner: Runner) -> Json:
     result = await runner.repeat(send, in_flight=64)
     load_end = time.perf_counter()
     await asyncio.gather(*(stream.wait(updates) for stream in streams))
-    # A store must not gain by letting its watches fall behind.
+    # Count the time that the watches took to catch up, so that a store gains nothing by letting them fall behind.
     result["per_second"] /= 1 + (time.perf_counter() - load_end) / runner.settings.seconds
     return result
 

@@ -72,7 +72,7 @@ def is_host_name(endpoint: str) -> bool:
         ipaddress.ip_address(split_endpoint(endpoint)[0])
     except ValueError:
         return True
-    return "%" in endpoint  # the interface of a link-local IPv6 address
+    return "%" in endpoint  # in a link-local address such as fe80::1%eth0, the interface name needs resolving
 
 
 class EndpointSelector:

@@ -71,6 +71,7 @@ class MaintenanceService(Service):
         return response
 
     def _describe_caller(self, caller: CallerDetails, context: Context) -> None:
+        """Fill in the calling user's name and readable key ranges, which are an extension to etcd's API."""
         auth = self._backend.store.auth
         caller.user = context.user if auth.is_enabled else ""
         for start, end in auth.permissions(context.credential).readable:
@@ -80,7 +81,8 @@ class MaintenanceService(Service):
         """Activate, deactivate or list alarms."""
         await self._check_leader_and_cluster_id(context)
         if request.action != AlarmRequest.GET:
-            # Older releases reject an alarm for member 0 (no member in particular), and all replicas must agree.
+            # Older releases reject an alarm for member 0 (no member in particular). All replicas must reach the same
+            # result, so the entry allows it only once the whole cluster is upgraded.
             is_upgraded = self._backend.configuration().version >= CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
             return await self._write(Entry(alarm=request, allows_member_zero=is_upgraded), AlarmResponse, context)
         # Listing bypasses the log, because `etcdctl endpoint health` does it with every probe.
@@ -170,7 +172,8 @@ class MaintenanceService(Service):
 
     async def _wait_for_slot_boundary(self) -> None:
         """Wait until no log slot is partly applied. Applying a large one takes several event loop passes."""
-        while self._backend.store.is_slot_partly_applied:  # noqa: ASYNC110  the next slot may start one event loop pass later
+        # Check on every pass, because the gap between two slots may last only one.
+        while self._backend.store.is_slot_partly_applied:  # noqa: ASYNC110
             await asyncio.sleep(0)
 
     async def _catch_up(self, context: Context) -> None:

@@ -4,7 +4,7 @@ Slots that do not fit into an iteration's budget wait in a backlog, and the firs
 of a command. Consensus does not depend on the state machine, so heartbeats and votes continue meanwhile.
 
 The budget is in work units of about one small row write each; `Resumable` is a generator that yields the units it
-spends. The store's `durable_end` is its first slot that is not synced to disk.
+spends. The store's `applied_end` is its first slot that is not applied, and `durable_end` the first not synced to disk.
 """
 
 from collections import Counter, deque
@@ -40,7 +40,7 @@ class _QueuedSlot(NamedTuple):
 
 
 def member_set(configuration: Configuration) -> MemberSet:
-    """Return the voters' node ids (etcd's member ids), and each member's generation: how often it was replaced."""
+    """Return the voters' node ids (etcd's member ids), and how often each member's disk was replaced."""
     return MemberSet(
         voters=sorted(map(node_id_of, configuration.voters)),
         generations={node_id_of(member): generation_of(member) for member in configuration.members},
@@ -48,7 +48,7 @@ def member_set(configuration: Configuration) -> MemberSet:
 
 
 class Applier:
-    """Feeds decided slots to the store, and their results to the write pipeline and the corruption check."""
+    """Feeds decided slots to the store, hands the results to waiting writes and notifies the corruption check."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class Applier:
         self._ending_leases_by_slot: deque[list[int]] = deque()  # the leases that each waiting slot may end
         self._ending_leases: Counter[int] = Counter()
         self.highest_backlog_ballot = (0, 0)
-        """The highest ballot, as (round, node), of any batch that had to wait in the backlog."""
+        """The highest ballot, as (round, acceptor id), of any batch that had to wait in the backlog."""
         self.load_configurations(configurations)
 
     def load_configurations(self, configurations: tuple[EffectiveConfiguration, ...]) -> None:
@@ -86,10 +86,10 @@ class Applier:
             configurations, reconfig_delay_slots=self._paxos.config.reconfig_delay_slots
         )
         self.unsynced_configuration_slot: float = self._schedule.newest.from_slot
-        """Where the newest configuration takes effect, or inf once `sync_configuration` has made that durable."""
+        """The slot at which the newest configuration takes effect, or inf once all earlier slots are synced to disk."""
 
     def sync_configuration(self) -> None:
-        """Sync the state in which the newest configuration is in effect to disk, and report that to `Paxos`.
+        """Sync the store to disk up to the slot at which the newest configuration takes effect, and tell `Paxos`.
 
         An open read transaction, such as a backup's, can block SQLite's checkpoint. A later call then tries again.
         """
@@ -151,7 +151,8 @@ class Applier:
         if resumed is None:
             self._store.begin_applying()
         else:
-            # Keep iterations short during a long slot, because a lease renewal needs several of them to finish.
+            # A slot that spans iterations gets a smaller budget. A lease renewal takes several iterations, so long
+            # ones would delay it.
             budget = min(budget, WORK_PER_ITERATION)
         while self._backlog and budget > 0:
             work = resumed or self._apply_slot(self._backlog[0])
@@ -163,7 +164,8 @@ class Applier:
             else:
                 slot_bytes = self._dequeue()
                 size_bytes += slot_bytes
-                # SQLite can commit only between slots. Stop after a resumed slot, or a backlog could keep it waiting.
+                # SQLite can commit only between slots. Stop after finishing a resumed slot: otherwise every iteration
+                # might end in the middle of a slot, and nothing would be committed.
                 budget = 0 if resumed else budget - 1 - slot_bytes // BYTES_PER_WORK_UNIT
         if self._suspended is None:
             self._store.end_applying()
@@ -196,7 +198,7 @@ class Applier:
         return size_bytes
 
     def _index_backlog(self) -> None:
-        """Record what lease renewals need to know about slots that have to wait. Most slots never get here."""
+        """Update `highest_backlog_ballot` and `_ending_leases`, which decide whether a lease may be renewed."""
         while len(self._ending_leases_by_slot) < len(self._backlog):
             batch = self._backlog[len(self._ending_leases_by_slot)].batch
             lease_ids: list[int] = []

@@ -7,9 +7,10 @@ renewal. If the leader of ballot b acknowledged a renewal, no leader can expire 
 - A later leader was elected after the renewal arrived, because a quorum confirmed b after that (as for a linearizable
   read). A new leader restarts every lease with its full TTL.
 - An earlier leader may have left an `ExpireLeases` on one acceptor. Renewals occupy no slot, so a third leader could
-  recover that value at any later time. A leader therefore renews only after a batch of its own ballot is applied. All
-  values recovered in its phase 1 precede that batch, and after it the state machine ignores expiries from lower ballots
-  (each batch records the ballot that first proposed it). An idle leader's first batch is an empty `ExpireLeases`.
+  recover that value at any later time. To make it harmless, each batch (the commands in one slot) records the ballot
+  that first proposed it, and a leader renews only after a batch of its own ballot is applied. All values recovered in
+  its phase 1 precede that batch, and after it the state machine ignores expiries from lower ballots. A leader that has
+  nothing else to propose uses an empty `ExpireLeases` as its first batch.
 
 If decided slots are waiting to be applied, it is enough that this batch is among them. The leader then renews only the
 leases that none of those slots revokes or expires.
@@ -80,7 +81,11 @@ class LeaseTimers:
             self._rebuild_heap()  # drops the entries of revoked leases
 
     def take_due(self, now: float, *, applied_end: int) -> ExpireLeases | None:
-        """Return the expiry that the caller must propose immediately, if any. At most one is in flight."""
+        """Return the expiry that the caller must propose immediately, if any. At most one is in flight.
+
+        The expiry carries `applied_end`, the first unapplied slot, so that it spares a new lease that is granted with
+        the same id in that slot or later.
+        """
         if self._ballot is None or self._own_batch_proposed or self._expiring:
             return None
         if not self._own_batch_decided and self._ttls:

@@ -9,7 +9,7 @@ acknowledges responses and when the cache exceeds its count or size limit. A req
 unknown outcome. A request above it without a cached response is new. Sessions are evicted in LRU order at
 `StateLimits.sessions_max`, and expired by a command from the leader. These decisions are made after each command and
 never depend on encoded sizes, so replicas agree however they group slots into SQLite transactions. Only the deletion of
-rows waits for `flush`.
+rows waits for `flush`. The limits count a response's *logical size*: its keys and values plus a fixed amount per item.
 
 The response to a put without `prev_kv` is just a revision. Such responses are packed into one column of the session's
 row, because a row each would cost more than the put itself.
@@ -110,7 +110,8 @@ class Sessions:
         self._changed: dict[int, _Session] = {}
         self._dropped: list[int] = []
         # Results are encoded immediately, because the API later fills their headers with node-specific values.
-        # This maps (session, sequence) to the other columns of the `RESPONSES` table.
+        # This maps (session, sequence) to the other columns of the `RESPONSES` table: (kind, number, weight, body).
+        # `kind` names the result's type, and `number` is an integer field of the result, usually its revision.
         self._unflushed: dict[tuple[int, int], tuple[str, int, int, bytes]] = {}
 
     def open(self, slot: int, token_hash: bytes) -> SessionOpened:
@@ -188,7 +189,7 @@ class Sessions:
         return None
 
     def admit_put_batch(self, session_id: int, sequence: int, count: int, slot: int, acknowledged_below: int) -> bool:
-        """Do `lookup` for `count` consecutive requests if all are certainly new, and return whether they are."""
+        """Return whether `count` consecutive puts are certainly new. If so, update the session as `lookup` does."""
         session = self._sessions.get(session_id)
         if session is None or sequence <= session.highest_sequence or sequence + count - 1 > _INTEGER_MAX:
             return False
@@ -213,7 +214,7 @@ class Sessions:
         if size:
             insort(session.sizes, (sequence, size))
             session.cached_bytes += size
-        self._advance(session, sequence, 1)
+        self._on_responses_cached(session, sequence, 1)
         if size:
             # `enforced` is false for log entries from releases that had no cache limit across all sessions.
             if size > SMALL_COMMAND_BYTES and self._budget.enforced:
@@ -227,7 +228,8 @@ class Sessions:
         large = [session for session in self._sessions.values() if session.cached_bytes > SMALL_COMMAND_BYTES]
         total = 0
         for session in sorted(large, key=lambda session: (session.last_slot, session.id), reverse=True):
-            # The cap makes an oversized response count the same as the rejection that may have replaced it.
+            # A response above `RESPONSE_BYTES_MAX` may have been replaced by an error, whose logical size is exactly
+            # that limit. Capping the size here leads to the same evictions in both cases.
             total += min(session.cached_bytes, RESPONSE_BYTES_MAX)
             if total > RESPONSE_CACHE_BYTES_MAX:
                 session.evicted_through = max(session.evicted_through, session.sizes[-1][0])
@@ -238,7 +240,7 @@ class Sessions:
         """Cache the revisions of the puts that `admit_put_batch` admitted."""
         session = self._sessions[session_id]
         session.puts.add(sequence, revisions.start, len(revisions))
-        self._advance(session, sequence, len(revisions))
+        self._on_responses_cached(session, sequence, len(revisions))
 
     def _touch(self, session: _Session, sequence: int, slot: int, acknowledged_below: int) -> None:
         self._changed[session.id] = session
@@ -247,11 +249,11 @@ class Sessions:
             self._sessions[session.id] = self._sessions.pop(session.id)
         if acknowledged_below > session.evicted_through + 1:  # an eviction cannot be undone
             session.evicted_through = max(session.evicted_through, min(acknowledged_below, sequence) - 1)
-        # `flush` deletes the evicted responses. Stop counting them, to agree with a replica that has restarted.
+        # Stop counting evicted responses now. A replica that restarted after `flush` deleted them would not count them.
         while session.sizes and session.sizes[0][0] <= session.evicted_through:
             session.cached_bytes -= session.sizes.pop(0)[1]
 
-    def _advance(self, session: _Session, sequence: int, count: int) -> None:
+    def _on_responses_cached(self, session: _Session, sequence: int, count: int) -> None:
         self._hash.add_responses(session.id, sequence, count)
         newest = sequence + count - 1
         if newest > session.highest_sequence:

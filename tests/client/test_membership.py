@@ -55,6 +55,7 @@ def test_member_commands(kv_cluster, monkeypatch):
     assert [row[2:4] for row in rows] == [["leader", "yes"], ["joining", "no"], ["learner", "no"]]
     assert rows[1][5] == "http://127.0.0.1:3"
     cli.ok("member", "remove", "7")
+    # The error for an unknown member lists the existing ones.
     for command, reason in [("promote 8", "has not joined"), ("remove 1", "last voter"), ("remove 7", "nodes 1, 8")]:
         result = cli("member", *command.split())
         assert result.code == 3  # the exit status of a failure that changed nothing

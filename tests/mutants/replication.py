@@ -103,13 +103,13 @@ MUTANTS: Final = (
     ),
     Mutant(
         "caches only the newest response",
-        Edit(Sessions._advance, "newest - self._limits.responses_per_session_max", "newest - 1"),
+        Edit(Sessions._on_responses_cached, "newest - self._limits.responses_per_session_max", "newest - 1"),
         test="tests/state/test_sessions.py::test_sequences_may_come_out_of_order",
     ),
     Mutant(
         "never evicts cached responses",
         Edit(
-            Sessions._advance,
+            Sessions._on_responses_cached,
             "session.evicted_through = max(session.evicted_through, newest - self._limits.responses_per_session_max)",
             "pass",
         ),

@@ -4,8 +4,9 @@ Start-up, the main loop, the disks and the invariant checkers are the simulator'
 and never run, so nothing happens unless the test asks for it.
 
 An *iteration* is one pass of a node's main loop, and its *steps* are the I/O that the replica asks for. A *session*
-numbers a client's writes so that retries are applied once; *sessionless* writes share the *node session*. A node is
-*quarantined* once it has found its state corrupt.
+numbers a client's writes so that retries are applied once; *sessionless* writes, whose clients have none, use a session
+that the node opens for itself (`NodeSession`). A node is *quarantined* once it has found its state corrupt. An
+*incarnation* is one run of a node's process.
 """
 
 import sqlite3
@@ -142,12 +143,13 @@ class Member(Machine):
         self.incarnation.run_iteration(blocks_on_log_writes=not stalled)
         while not stalled and self._disk_events.step():
             pass
-        return self.iterations[-1] or self.iterations.pop()
+        return self.iterations[-1] or self.iterations.pop()  # an iteration without steps is not kept
 
     def observe(self, step: Step) -> None:
         self.iterations[-1].append(step)
 
     def intercept(self, step: Step, /) -> bool:
+        """Record a step, and return True if the simulator should not perform it."""
         self.observe(step)
         match step:
             case Respond(responses):
@@ -358,9 +360,9 @@ class Cluster:
             self.deliver_all()
             progressed = False
             for member in self.up:
-                has_commits = bool(member.disk.pending_writes) and member.node_id not in self.stalled_disks
+                has_disk_writes = bool(member.disk.pending_writes) and member.node_id not in self.stalled_disks
                 steps = self.run_iteration(member.node_id)
-                progressed = progressed or has_commits or bool(steps) or member.replica.next_deadline() <= self.now
+                progressed = progressed or has_disk_writes or bool(steps) or member.replica.next_deadline() <= self.now
             if not progressed and not self.in_flight:
                 return
         raise AssertionError(f"still busy: {self.in_flight[:5]}")

@@ -1,6 +1,7 @@
 """Writes in flight during leader changes and restarts are applied exactly once.
 
-A node numbers its writes in a deduplication *session*, by which the state machine recognizes retries.
+A node numbers its writes in a deduplication *session*, by which the state machine recognizes retries. An *incarnation*
+is one run of a node's process. `elect` and `elect_and_put_through_each` return the leader, then the followers.
 """
 
 from kvproto.etcd.rpc_pb2 import PutResponse

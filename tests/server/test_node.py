@@ -189,7 +189,7 @@ def test_listeners_are_notified_of_leader_changes(cluster: InProcessCluster) -> 
 
     for node in nodes_of(cluster):
         run(cluster, listen(node))
-    cluster.partition(1, 2, 3)
+    cluster.partition(1, 2, 3)  # isolates every node
     run(cluster, until(lambda: list(leaders.values()) == [None] * 3))
     cluster.heal()
     run(
@@ -289,6 +289,6 @@ def test_leader_sends_a_write_before_syncing_its_own_log(cluster: InProcessClust
 
         monkeypatch.setattr(leader._log, "append", record_queues)
         await leader.write(put(b"key"))
-        assert set(queued) == {0}
+        assert set(queued) == {0}, "no message may still be waiting to be sent when the log write begins"
 
     run(cluster, check(node_of(cluster, cluster.leader())))

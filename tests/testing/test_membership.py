@@ -36,7 +36,7 @@ def test_learner_is_no_part_of_a_quorum(kv_cluster, kv_client):
     kv_cluster.replace(learner)
     assert [member.role for member in kv_client.members()] == ["leader", "learner"]
     kv_client.membership.remove(learner, timeout=WAIT_S)
-    block_until(lambda: not kv_cluster.is_alive(learner))  # and teardown reports no failure
+    block_until(lambda: not kv_cluster.is_alive(learner))  # the fixture must not report this exit as a failure
 
 
 def test_node_ids_stay_within_the_reserved_ports():

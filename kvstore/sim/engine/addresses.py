@@ -25,7 +25,8 @@ def bootstrapped_cluster(
     """Return what the initial members agree on when they form a cluster.
 
     Args:
-        initial_members: The initial members, each with the generator from which its storage id is drawn.
+        initial_members: The initial members, each with the generator that draws its storage id, the random id of its
+            data directory.
         reconfig_delay_slots: Number of slots after which a decided membership change takes effect.
         read_lease_ms: Duration of the leader's read lease; 0 disables it.
     """
@@ -42,6 +43,7 @@ def machines_of_peers(log: MemoryAcceptorLog) -> dict[AcceptorId, MachineId]:
     """Return the machine of each acceptor that the owner of `log` dials: the other members that have ever started."""
     assert log.cluster_info is not None, "the node has not joined"
     configuration = log.cluster_info.configuration
+    # A member that was added but has never started has no storage id yet.
     return {
         member: machine_of(configuration.addresses[member])
         for member in configuration.members

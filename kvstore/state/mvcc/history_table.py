@@ -75,19 +75,19 @@ HISTORY_COLUMNS: Final[dict[str, type]] = {
 }
 _WIDTH: Final = len(HISTORY_COLUMNS)
 
-_GARBAGE_COLLECTED_COUNT: Final = (
-    "rows_collected"  # in the `meta` table: the number of rows that garbage collection has deleted
-)
+# Under this key, the `meta` table holds the number of rows that garbage collection has deleted.
+_GARBAGE_COLLECTED_COUNT_KEY: Final = "rows_collected"
 
 _PENDING_BYTES_MAX = 4 << 20
 _PENDING_ROW_BYTES = 2048  # added to each buffered row's size, so that the byte limit also bounds the row count
 _ROWS_PER_INSERT = 64
-# If the records of one multi-row INSERT exceed this, they are inserted one by one, so that copies fit the CPU cache.
+# A multi-row INSERT copies all its records at once. Above this size the copies would not fit the CPU cache, so the
+# rows are inserted one by one.
 _COPIED_BYTES_MAX = 256 << 10
 _RECORD_CACHE_BYTES = 48 << 20
 _HEADER_CACHE_BYTES = 8 << 20
 _CACHE_ENTRY_BYTES = 130  # an integer, the header of a bytes object and a dict slot
-_LOAD_ROWS = 128
+_ROWS_PER_FETCH = 128
 
 _HEADERS = "SELECT t.id, head_checksum, head, t.key"
 _RECORDS = "SELECT t.id, record_checksum, record"
@@ -161,7 +161,8 @@ class HistoryTable:
         for start in range(0, len(self._pending), step):
             columns = self._pending[start : start + step]
             if sum(map(len, columns[_WIDTH - 1 :: _WIDTH])) <= _COPIED_BYTES_MAX:
-                # sqlite3 searches for an adapter for each `bytes`, which takes longer than copying a small one.
+                # Pass `head`, `key` and `record` as bytearrays. For each `bytes` parameter, sqlite3 searches for an
+                # adapter, which takes longer than copying a small value.
                 for blob in range(_WIDTH - 3, _WIDTH):
                     columns[blob::_WIDTH] = map(bytearray, columns[blob::_WIDTH])
                 if len(columns) == step:
@@ -225,6 +226,7 @@ class HistoryTable:
     def value_lengths(self, rows: list[int]) -> dict[int, int]:
         """Return which of the rows still exist, with unverified value lengths for estimating work."""
         self.flush()
+        # The SQL expression yields a number even if corruption has changed the column's type.
         return dict(self._select("SELECT t.id, ifnull(value_length + 0, 0)", rows))
 
     def _select(self, columns: str, rows: list[int]) -> sqlite3.Cursor:
@@ -269,7 +271,7 @@ class HistoryTable:
         """
         count = last = 0
         with closing(self._connection.execute(f"{_HEADERS} FROM revisions t ORDER BY id")) as cursor:
-            while page := cursor.fetchmany(_LOAD_ROWS):
+            while page := cursor.fetchmany(_ROWS_PER_FETCH):
                 rows, checksums, headers, keys = zip(*page, strict=True)
                 try:
                     is_intact = tuple(map(crc32, keys, map(crc32, headers, rows))) == checksums
@@ -297,11 +299,11 @@ def check_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str
 
 def write_garbage_collected_count(connection: sqlite3.Connection, count: int) -> None:
     """Record how many rows were deleted on purpose. Any further missing row is corruption."""
-    META.write(connection, [(_GARBAGE_COLLECTED_COUNT, str(count))])
+    META.write(connection, [(_GARBAGE_COLLECTED_COUNT_KEY, str(count))])
 
 
 def _read_garbage_collected_count(connection: sqlite3.Connection) -> int:
-    return int(read_meta_value(connection, _GARBAGE_COLLECTED_COUNT) or 0)
+    return int(read_meta_value(connection, _GARBAGE_COLLECTED_COUNT_KEY) or 0)
 
 
 def _verify_headers(cursor: sqlite3.Cursor) -> Iterator[tuple[int, bytes, bytes]]:

@@ -85,6 +85,7 @@ async def test_session_ignores_a_claimed_identity():
         for sequence, claim in enumerate((INTERNAL, node.store.auth.users["root"].id), start=1):
             batch = await exchange(stream, session_put(sequence, b"b/1", credential=claim))
             assert [write.error.message for write in batch.writes] == [DENIED]
+        # Only the leader may propose `expire_leases`.
         smuggled = ClientBatch(entries=[Entry(session=1, sequence=3, expire_leases={"ids": [7]})])
         assert "unsupported" in await outcome_of(exchange(stream, smuggled))
 
@@ -102,7 +103,7 @@ async def test_session_belongs_to_its_user():
     async with secured_node() as node:
         _, resume = await open_session(node, "alice")
         assert await node.outcome("alice", "Stream", open=resume) == "ok"
-        for token in (resume.token, resume.token[:16]):  # with and without the user's id
+        for token in (resume.token, resume.token[:16]):  # a session's token is 16 random bytes, then its user's id
             resume.token = token
             for user in ("bob", "root"):
                 assert "cannot resume" in await node.outcome(user, "Stream", open=resume)
@@ -210,7 +211,10 @@ async def test_user_attaches_keys_only_to_leases_without_foreign_keys():
 
 
 async def test_denied_transaction_does_not_reveal_a_comparison_by_its_delay():
-    """An expensive branch makes a node consult the leader first (ReadIndex), which a client can notice."""
+    """If the comparison selects a branch that reads much data, the node first consults the leader (ReadIndex).
+
+    From that delay, alice could learn the result of comparing a key that she may not read.
+    """
     async with secured_node() as node:
         node.apply_all([Entry(put=put(b"b/%d" % i, b"m" * 4000), credential=INTERNAL) for i in range(500)])
 

@@ -1,7 +1,8 @@
 """`Client` and `AsyncClient` against fake servers that reorder responses, fail, lose sessions and change leaders.
 
 The clients send calls in batches on one stream. They identify each write by (session id, sequence number), so that
-servers can recognize a retry. A request for session 0 asks for a new session.
+servers can recognize a retry. A request for session 0 asks for a new session. A server's *window*
+(`requests_max`) limits how many requests a client may have outstanding.
 """
 
 import asyncio
@@ -35,7 +36,8 @@ from tests.client.session.driver import add_put_results
 from tests.client.session.stream_servers import AbortStream, FakeStore, ignore_batch, serve, stream_server
 from tests.waiting import WAIT_S, block_until, start_task, until
 
-# Lifts the cap on the stall timeout, after which a client leaves a silent server, in case the test machine is slow.
+# A client leaves a server that stays silent for the *stall timeout*, a fraction of the client's timeout. This fixture
+# raises the upper limit on the stall timeout, so that a slow test machine causes no failovers.
 pytestmark = pytest.mark.usefixtures("no_stall_failover")
 
 
@@ -185,7 +187,7 @@ def test_fails_over_when_open_fails(connect):
     for first in (
         AbortStream(text="etcdserver: no leader"),
         AbortStream(grpc.StatusCode.INTERNAL, "internal error"),
-        None,
+        None,  # the server never answers the request to open a session
     ):
         with stream_server(store, open_reply=first) as bad, stream_server(store) as good:
             client = connect([bad.endpoint, good.endpoint], timeout=6.0)  # makes the stall timeout 2 s

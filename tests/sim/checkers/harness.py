@@ -17,7 +17,10 @@ OTHER_VALUE = Payload(CommandBatch(origin={"acceptor_id": 1}).SerializeToString(
 
 
 def make_promise(ballot: Ballot, *accepted: AcceptedEntry, next_page_start: Slot | None = None) -> Promise:
-    """Return the promise of an acceptor that has decided nothing. With `next_page_start`, it is only the first part."""
+    """Return the promise of an acceptor that has decided nothing.
+
+    A long promise is split into several messages. `next_page_start` is the slot at which the next one would continue.
+    """
     return Promise(ballot, SLOT_0, accepted, next_page_start=next_page_start, decided_end=SLOT_0, first_slot=SLOT_0)
 
 

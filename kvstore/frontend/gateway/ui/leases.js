@@ -9,12 +9,15 @@ import { code, element, errorNote, formatInteger, hex, link, muted, note, plural
 const PAGE_ROWS = 50;
 const KEYS_SHOWN = 3;
 const SCANNED_KEYS_MAX = 2000;
-const LEASE_BYTES_MAX = 256 << 10;
+const LEASE_BYTES_MAX = 256 << 10; // limits the response that lists one lease's keys
 const REFRESH_MS = 3000;
 
-/** Show the page until `signal` aborts. `view` holds the URL's `prefix`, `from` (a key) and `offset` (in leases). */
+/**
+ * Show the page until `signal` aborts. `view` holds the URL's parameters: `prefix` selects leases by their keys,
+ * `from` is the key at which the scan for leases starts, and `offset` is the number of leases to skip.
+ */
 export function openLeases(view, readable, signal) {
-  const oversized = new Set(); // leases whose keys are not requested again
+  const oversized = new Set(); // ids of leases with too many keys to fetch
   render("leases", note("Loading…"));
   poll(REFRESH_MS, signal, () => refresh(view, readable, oversized, signal), error =>
     render("leases", errorNote(`Cannot show leases, whose timers are kept by the leader: ${error.message}`)));
@@ -63,7 +66,7 @@ async function findLeases({ prefix, from }, readable, signal) {
 
 const covers = (ranges, from, to) => ranges.some(([start, end]) => start <= from && to <= end);
 
-/** Add the time to live and, unless they are known or too many, the keys. */
+/** Fetch a lease's time to live. Also fetch its keys, unless they are already known or there are too many. */
 async function describeLease({ ID, keys }, oversized, signal) {
   const wantsKeys = !keys && !oversized.has(ID);
   try {

@@ -64,9 +64,10 @@ class TrailingDigest:
 
 
 async def _download(connections: ConnectionManager, file: BinaryIO, progress: Progress | None) -> int:
-    """Try the endpoints until the client's timeout has passed, and each at least once: a download can take longer."""
+    """Download a snapshot from the first endpoint that can provide one, and return its size."""
     context = connections.context
     selector = EndpointSelector(context.endpoints, first_index=context.preferred_index, rng=context.rng)
+    # The deadline limits only retries. It neither interrupts a download nor keeps an endpoint from being tried once.
     deadline = time.monotonic() + context.timeout_s
     reported = None
     while isinstance(result := await _download_from(connections, selector.endpoint, file, progress), Failure):
@@ -167,7 +168,8 @@ class AsyncMaintenance:
         """Transfer leadership to another member. See `Maintenance.move_leader`."""
         timeout_s = self._connections.context.timeout_or_default(timeout)
         deadline = time.monotonic() + timeout_s
-        statuses = await self._connections.fetch_statuses(timeout_s / 2)  # an unresponsive node takes this long
+        # An unresponsive node uses up this call's whole timeout, so keep half of the time for the transfer.
+        statuses = await self._connections.fetch_statuses(timeout_s / 2)
         leaders = [status for status in statuses if status.member_id == status.leader != 0]
         if not leaders:
             text = "the leader is not among the endpoints"

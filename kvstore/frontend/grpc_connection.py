@@ -1,7 +1,7 @@
 """The server side of a gRPC connection: turns events from `kvstore.net.http2` into handler calls.
 
 A unary call that arrives complete takes a fast path. Such calls from one socket read share a task if their headers are
-equal and the method's `BatchHandler` accepts them. Cancelling one of several calls does not stop its execution.
+equal and the method's `BatchHandler` accepts them. A call that shares a task is executed even if it is cancelled.
 
 All other calls are handled as streams, with backpressure in both directions: unconsumed requests keep the client's
 flow-control window closed, and unread responses block the handler.
@@ -257,7 +257,10 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._report_buffered()
 
     def _report_buffered(self) -> None:
-        """Report incomplete requests and unsent responses. The socket's buffer counts only while it is full."""
+        """Count this connection's incomplete requests and unsent responses toward the server-wide limit on buffers.
+
+        The socket's write buffer counts only while it is full.
+        """
         assert self._transport is not None
         buffered_bytes = self._connection.unsent_response_bytes + self._connection.buffered_request_bytes
         if self._paused and not self._transport.is_closing():
@@ -306,7 +309,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._start_batch(batch)
 
     def _start_batch(self, batch: _Batch) -> None:
-        """Run the calls as a batch, or individually if the quota does not cover them all."""
+        """Run the calls as a batch, or individually if together they exceed the quota for requests in progress."""
         count, size = len(batch.requests), batch.size
         if self._admission.try_acquire(count, size):
             key = batch if count > 1 else batch.stream_ids[0]  # a lone call can be cancelled
@@ -356,7 +359,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                         if len(response) > _FLUSH_THRESHOLD_BYTES:
                             self._flush()  # so that `_can_buffer_response` counts it before the next one is built
                     completed += 1
-                self._flush()  # now, because the node may be about to block on its disk
+                self._flush()  # do not defer this: a disk write may be about to block the event loop
             except Exception as error:
                 api_error = self._dispatcher.to_api_error(error, method.path)
                 measurement.end(len(stream_ids) - completed, api_error.code)
@@ -372,11 +375,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._streams[stream_id] = _StreamCall(stream_id, method, headers, self._calls, self._flush_streams)
 
     def _flush_streams(self) -> None:
-        """Write the first output of an event loop pass at once, and whatever follows it together in the next pass."""
+        """Flush at once on the first call in an event loop iteration. Later calls share one deferred flush."""
         if self._flush_scheduled:
             return
         if self._connection.has_output:
-            self._flush()  # now, because the node may be about to block on its disk
+            self._flush()  # do not defer this: a disk write may be about to block the event loop
             self._flush_soon()
         else:
             self._report_buffered()
@@ -394,7 +397,10 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._start_stream(stream_id, stream)
 
     def _start_stream(self, stream_id: int, stream: _StreamCall) -> None:
-        """Start the handler once a message or half-close arrives. grpcio loses the status of a call ended earlier."""
+        """Start the handler once a message or half-close arrives.
+
+        If the server ended the call before that, a grpcio client would lose the call's status.
+        """
         if stream.method is None:
             del self._streams[stream_id]
             self._calls.end(stream_id, Code.UNIMPLEMENTED, f"unknown method {stream.headers.path}")
@@ -425,6 +431,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     # Responses
 
     def _send_response(self, stream_id: int, data: bytes | list[bytes]) -> None:
+        """Send an encoded response. A large one may be given as a list of its parts."""
         self._calls.respond(stream_id, data)
         if isinstance(data, list) or len(data) > _FLUSH_THRESHOLD_BYTES:
             self._flush()  # so that `_can_buffer_response` counts it before the next one is built

@@ -10,6 +10,7 @@ from kvstore.net import bind_socket
 
 HOST: Final = "127.0.0.1"
 PORTS_PER_NODE: Final = 10
+_NODES_PER_BLOCK: Final = 10
 _CLIENT_AND_PEER_OFFSETS: Final = (0, 1)  # from a node's first port
 
 
@@ -47,7 +48,7 @@ def free_base_port(*, nodes: int = 3) -> ReservedBasePort:
         OSError: If no free block is found.
     """
     rng = random.SystemRandom()  # two test runs with the same seed must not try the same ports in the same order
-    for base in rng.sample(range(10_000, 32_000, PORTS_PER_NODE * 10), k=200):
+    for base in rng.sample(range(10_000, 32_000, PORTS_PER_NODE * _NODES_PER_BLOCK), k=200):
         try:
             reserved = ReservedBasePort(base)
         except OSError:

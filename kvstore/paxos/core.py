@@ -160,7 +160,7 @@ class Paxos:
         return self._proposer.confirm_leadership()
 
     def announce_decided(self, now: float) -> None:
-        """Send `decided_end` to the followers with the next effects instead of after `announce_delay_s`."""
+        """Send `decided_end` to the followers with the next effects instead of after `config.announce_delay_s`."""
         self._advance_clock(now)
         self._proposer.announce_decided(self._now)
 
@@ -315,7 +315,7 @@ class Paxos:
         return self._proposer.needs_padding
 
     def progress(self) -> ClusterProgress | None:
-        """Return the members' latest reports, or None if this node is not the leader."""
+        """Return each member's progress as of its last heartbeat reply, or None if this node is not the leader."""
         return self._proposer.progress()
 
     def best_successor(self) -> AcceptorId | None:
@@ -370,7 +370,7 @@ class Paxos:
                 self._on_catch_up(sender, message)
             case Decided():
                 self._on_decided(sender, message)
-            case SnapshotOffer():
+            case SnapshotOffer():  # the peer's log no longer has the requested slots; the driver fetches the snapshot
                 self._catch_up.on_response(made_progress=False, peers=self._catch_up_peers)
             case Transfer():
                 self._follower.on_transfer(message, self._now)
@@ -406,7 +406,8 @@ class Paxos:
             self._proposer.step_down(self._now)
         if self._follower.start_pre_vote(self._now) or was_candidate:
             return
-        # A non-voter without a leader may have been promoted in a slot that it has not learned yet.
+        # No pre-vote started, because this node is not a voter. It may have been promoted in a slot that it has not
+        # learned yet, so it asks a peer for newer slots.
         self._election.reset_timer(self._now)
         source = self._catch_up.next_probe_target(self._catch_up_peers)
         if source is not None:

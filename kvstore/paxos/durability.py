@@ -1,7 +1,7 @@
 """Stable storage: log records and the durability barrier ("Paxos Made Simple", §2.5).
 
-The Persist before send invariant requires that a Promise, an Accepted or a new ballot leaves a node only after it is on
-disk. The `Paxos` class enforces this itself: its caller, which does all I/O, does not see such a message until it has
+A Promise, an Accepted or a new ballot may leave a node only after it is on disk (the invariant named Persist before
+send). The `Paxos` class enforces this itself: its caller, which does all I/O, does not see such a message until it has
 reported the write as durable.
 
 A value is *chosen* once a quorum has accepted it, and *decided* on a node that knows this and all earlier values.

@@ -82,7 +82,7 @@ class ServerMetrics(Collector):
         if node is not None:
             status = node.status()
             has_leader, is_leader, is_learner = status.leader is not None, node.is_leader, status.is_learner
-            # A backlogged replica is too far behind with applying to accept further proposals.
+            # A backlogged replica has so many decided slots left to apply that it accepts no further proposals.
             is_voting = has_leader and not is_learner and not node.replica.is_backlogged
         states = {each.value: each is state for each in NodeState}
         yield _gauge_by("state", "kvstore_node_state", "1 for the node's current state.", states)

@@ -1,7 +1,8 @@
 """Startup of the acceptor log: initialize a new one, verify an existing one, or reset a corrupt one.
 
-A node that cannot verify its log must not vote (the Log integrity invariant). A reset gives it an empty log with a
-new storage id, with which it joins the cluster again as a new acceptor (`kvstore.membership.join`).
+Each log has a unique *storage id*, by which peers detect a replaced disk, and an *incarnation*, which counts how often
+it has been opened. A node that cannot verify its log must not vote (the Log integrity invariant). A reset gives it an
+empty log with a new storage id, with which it joins the cluster again as a new acceptor (`kvstore.membership.join`).
 
 The *high-water mark* records the log's end in a separate file, to detect lost commits. A *sequence* numbers a record in
 append order, and its *chain hash* covers all records up to it.
@@ -34,7 +35,7 @@ from kvstore.storage.records import RECOVERY_DONE, LogRow, TruncatedPrefix, veri
 from kvstore.storage.schema import translate_errors
 from kvstore.storage.types import STORAGE_ID_BYTES, STORAGE_ID_TIME_BYTES, Identity, ReplacedLog
 
-_RESET_FILE: Final = "acceptor.db.reset"
+_RESET_FILE: Final = "acceptor.db.reset"  # the new, empty database, until it replaces the corrupt one
 
 
 # Initialization
@@ -45,8 +46,9 @@ def load_or_create(
 ) -> LogMetadata:
     """Return the log's metadata, creating a node identity first if the directory is new.
 
-    Initialization has three durable steps: the database with incarnation 0 (here), the high-water file, and incarnation
-    1. It can resume after a crash at any step, because the identity is not used until the log is open.
+    Initialization has three durable steps: this function creates the database with incarnation 0, and the caller then
+    creates the high-water file and raises the incarnation to 1. Initialization can resume after a crash at any step,
+    because the identity is not used until the log is open.
 
     Raises:
         LogIntegrityError: If the database or the high-water file was lost.
@@ -255,7 +257,7 @@ def build_reset_meta(
         # A second reset before the node has finished rejoining: the cluster may know it by either storage id.
         replaced_log = replace(meta.replaced_log, storage_ids=(*meta.replaced_log.storage_ids, sources[0].storage_id))
     else:
-        cluster_id = max(source.cluster_id or b"" for source in sources)
+        cluster_id = max(source.cluster_id or b"" for source in sources)  # empty only if no source has one
         replaced_log = ReplacedLog(
             storage_ids=(sources[0].storage_id,),
             cluster_id=cluster_id,

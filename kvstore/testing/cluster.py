@@ -116,7 +116,7 @@ class InProcessCluster:
         data_dir: A missing or empty directory, which keeps its data from `stop` to the next `start`. By default, a
             temporary directory that `stop` removes.
         nodes: Number of nodes, from 1 to 9.
-        secure: Use mutual TLS, and enable authentication with a user root. See `client_options`.
+        secure: Use mutual TLS, and enable authentication with the user "root". See `client_options`.
         heartbeat_ms: Heartbeat interval in milliseconds.
         election_timeout_ms: Election timeout in milliseconds. The default is short, for fast failover.
 
@@ -143,7 +143,7 @@ class InProcessCluster:
         self._base_port: int | None = None
         self._members: dict[NodeId, _Member] = {}
         self._failures: list[tuple[NodeId, BaseException]] = []
-        self._exit_tasks: set[asyncio.Future[None]] = set()
+        self._exit_tasks: set[asyncio.Future[None]] = set()  # these shut down nodes that failed or were removed
         self._blocked_links: set[tuple[NodeId, NodeId]] = set()
         self._loop: _LoopThread | None = None
         self._temp_dir: Path | None = None
@@ -543,7 +543,8 @@ class InProcessCluster:
 
 
 def _peer_address(base_port: int, node_id: NodeId) -> str:
-    return f"{HOST}:{base_port + PORTS_PER_NODE * (node_id - 1) + 1}"
+    client_port = base_port + PORTS_PER_NODE * (node_id - 1)
+    return f"{HOST}:{client_port + 1}"
 
 
 def _knows_leader(server: Server) -> bool:

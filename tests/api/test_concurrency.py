@@ -225,7 +225,7 @@ async def test_call_abandoned_while_enqueuing_leaves_no_key(kind, attempts):
     node.regain_quorum()
 
     await until(lambda: len(asyncio.all_tasks()) == 1)  # the background cleanup has finished
-    assert node.store.revision > attempts
+    assert node.store.revision > attempts  # the abandoned puts were applied
     assert node.queue == []
 
 

@@ -1,4 +1,7 @@
-"""Leases and keys with a TTL against kvstore and etcd, and unit tests of the lease deadline and cancel scope."""
+"""Leases and keys with a TTL against kvstore and etcd, and unit tests of the lease deadline and cancel scope.
+
+A `CancelScope` interrupts the body of `async with client.lease(...)` when the lease is lost.
+"""
 
 import asyncio
 import time
@@ -112,7 +115,7 @@ async def test_lease_loss_cancels_the_async_block(endpoint):
 
 def test_put_with_ttl_expires(client):
     client.put("session", "ada", ttl=2)
-    with client.watch("session", start_revision=3) as watch:
+    with client.watch("session", start_revision=3) as watch:  # the put was revision 2
         (lease,) = client.leases.all()
         assert client.get("session").lease == lease
         assert next(watch) == Event(b"session", 3, kv=None)
@@ -138,7 +141,7 @@ def test_transaction_put_with_lease(client):
 def test_deadline_counts_from_the_request_time():
     deadline = LeaseDeadline()
     deadline.reset(9, requested_at=100.0)
-    assert (deadline.expires_at, deadline.renew_at) == (109.0, 103.0)
+    assert (deadline.expires_at, deadline.renew_at) == (109.0, 103.0)  # renewal is due after a third of the TTL
     deadline.reset(9, requested_at=103.0)
     assert (deadline.expires_at, deadline.renew_at) == (112.0, 106.0)
     deadline.reset(0, requested_at=106.0)
@@ -184,13 +187,13 @@ def test_cancel_scope_exits_normally():
 
 async def test_cancel_scope_absorbs_undelivered_cancellation():
     assert await run_in_scope(return_immediately, cancels=True) is False
-    await asyncio.sleep(0)
+    await asyncio.sleep(0)  # would raise if the cancellation were still pending
 
 
 async def test_cancel_scope_preserves_block_error():
     with pytest.raises(ValueError, match="block failed"):
         await run_in_scope(raise_error, cancels=True)
-    await asyncio.sleep(0)
+    await asyncio.sleep(0)  # would raise if the cancellation were still pending
 
 
 @pytest.mark.parametrize("cancels", [True, False])

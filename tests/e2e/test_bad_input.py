@@ -56,7 +56,7 @@ def error_of(channel: grpc.Channel, method: str, request: Any) -> tuple[grpc.Sta
 
 def put_of_size(size: int) -> rpc.PutRequest:
     """Return a put request that serializes to exactly `size` bytes."""
-    request = rpc.PutRequest(key=b"large", value=b"x" * (size - 20))
+    request = rpc.PutRequest(key=b"large", value=b"x" * (size - 20))  # leaves room for the key and the field headers
     request.value += b"x" * (size - request.ByteSize())
     assert request.ByteSize() == size
     return request
@@ -115,6 +115,7 @@ def test_invalid_kv_requests(channel: grpc.Channel) -> None:
 
 @pytest.mark.parametrize("method", ["KV/Put", "KV/Range", "KV/Txn", "Maintenance/Status", "Cluster/MemberList"])
 def test_malformed_protobuf(channel: grpc.Channel, method: str) -> None:
+    # The first is an endless varint. The others end with a field header that announces more bytes than follow.
     for garbage in (b"\xff" * 64, b"\x0a\xff\xff\xff\xff\x0f", os.urandom(512) + b"\x0a\x7f"):
         code, text = error_of(channel, method, garbage)
         assert code is grpc.StatusCode.INTERNAL
@@ -229,9 +230,9 @@ def test_invalid_handshake_fields(peer_channel: tuple[int, grpc.Channel]) -> Non
         rejection_reason(acceptor_id=node_id, storage_id=storage_ids[node_id])
         == f"two nodes are running with node id {node_id}"
     )
-    wiped = rejection_reason(storage_id=b"\x01" * 16)
-    assert storage_ids[other].hex() in wiped
-    assert (b"\x01" * 16).hex() in wiped
+    wrong_storage_id_reason = rejection_reason(storage_id=b"\x01" * 16)
+    assert storage_ids[other].hex() in wrong_storage_id_reason
+    assert (b"\x01" * 16).hex() in wrong_storage_id_reason
     assert rejection_reason(incarnation=0).startswith(f"node {other} has incarnation 0, below the last seen")
 
 

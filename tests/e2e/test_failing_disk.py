@@ -151,7 +151,7 @@ def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: Faili
 def test_io_error_during_snapshot_install(
     short_retention_cluster: LocalCluster, disk: FailingDisk, failure: str
 ) -> None:
-    """An error in the downloaded file only discards it; an error while replacing state.db stops the node."""
+    """A node discards a downloaded snapshot after an I/O error in it, but exits if it cannot replace state.db."""
     cluster = short_retention_cluster
     (lagging,) = kill_followers_and_truncate_log(cluster, last_value=6)
     disk.fail("truncate state.db.incoming")

@@ -1,6 +1,7 @@
 """Search for a simulation seed that catches a mutant (a deliberate bug).
 
-Membership mutants get the runs of `kv-sim check --profile membership --nodes 4,5`, and all others the default runs.
+Mutants of the membership code are simulated as by `kv-sim check --profile membership --nodes 4,5`. All others are
+simulated with the default settings.
 """
 
 import signal
@@ -66,7 +67,7 @@ def _run(seed: int, *, membership_profile: bool) -> Detection | None:
                 if not simulation.step():
                     return None
     except InvariantViolation as violation:
-        if is_out_of_date(violation):
+        if is_out_of_date(violation):  # the mutant's patch uses a name that no longer exists
             raise
         return Detection(seed, violation.invariant, str(violation))
     except _StepTimeout:

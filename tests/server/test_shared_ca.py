@@ -28,7 +28,7 @@ NODE_HOST = "127.0.0.1"
 
 
 def use_host_certificates(monkeypatch, **settings) -> None:
-    """Give nodes certificates without a node id, and add `settings` to those of their peer port."""
+    """Give nodes peer certificates that name a host but no node id, and add `settings` to their peer TLS config."""
     configure = InProcessCluster._configure
 
     def configure_with_host(cluster, node_id, **flags):
@@ -72,6 +72,11 @@ def victim():
 async def test_client_cannot_join_copy_data_or_forge_members(
     victim, caplog, *, name, host, member_id, join_refusal, stream_refusal
 ):
+    """An attacker, whose certificate has the common name `name` and is valid for `host`, poses as `member_id`.
+
+    `join_refusal` is part of the error for its Join call, and `stream_refusal` is part of the errors for its snapshot
+    download and its stream of Paxos messages.
+    """
     connector = Connector(tls_credentials(victim.certs, issue_for_host(victim.certs, host, name)))
     address = peer_address(victim, 1)
 

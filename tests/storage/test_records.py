@@ -79,7 +79,7 @@ def test_random_appends_and_restarts_match_model(history: list[list[Record] | No
 
         for log in start():
             recovered = log.recover(from_slot=Slot(0))
-            assert log.sequence == record_count
+            assert log.sequence == record_count  # records are numbered from 1 in append order
             assert recovered.promised == promised
             assert recovered.accepted == newest
             assert list(recovered.accepted) == sorted(newest)

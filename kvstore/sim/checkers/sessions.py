@@ -22,7 +22,7 @@ class _Outcome(enum.Enum):
 
 @dataclass(slots=True)
 class _Session:
-    last_slot: int
+    last_used_slot: int
     highest_sequence: int = 0
     evicted_through: int = 0
     """Responses at or below this sequence may be evicted."""
@@ -57,15 +57,16 @@ class SessionModel:
     def must_know_outcome(self, session: int, sequence: int) -> bool:
         """Return whether a node that still waits for this request must be able to learn its outcome.
 
-        Only the size limit can evict such a response: a node never has more requests pending than a session caches,
-        and never acknowledges a request that is still pending.
+        Here the node is the session's client. Only the limit on cached bytes can evict a response that it awaits: it
+        never has more requests pending than a session caches responses, and it never tells the store that it has
+        received a response that it still awaits.
         """
         state = self._sessions.get(session)
         return state is not None and sequence > state.evicted_for_size_through
 
     def _open(self, slot: int, result: CommandResult) -> str | None:
         if len(self._sessions) >= self._limits.sessions_max:
-            del self._sessions[min(self._sessions, key=lambda id_: (self._sessions[id_].last_slot, id_))]
+            del self._sessions[min(self._sessions, key=lambda id_: (self._sessions[id_].last_used_slot, id_))]
         if not isinstance(result, SessionOpened) or result.session <= self._newest_id:
             return f"expected a new session id above {self._newest_id}"
         self._newest_id = result.session
@@ -74,7 +75,7 @@ class SessionModel:
 
     def _expire(self, unused_since: int, result: CommandResult) -> str | None:
         before = len(self._sessions)
-        self._sessions = {id_: s for id_, s in self._sessions.items() if s.last_slot >= unused_since}
+        self._sessions = {id_: s for id_, s in self._sessions.items() if s.last_used_slot >= unused_since}
         dropped = before - len(self._sessions)
         if result == SessionsExpired(dropped):
             return None
@@ -91,7 +92,7 @@ class SessionModel:
         if session is None:
             return _Outcome.EXPIRED
         sequence = entry.sequence
-        session.last_slot = slot
+        session.last_used_slot = slot
         # The entry also acknowledges the responses that the client has received, which may then be evicted.
         session.evicted_through = max(session.evicted_through, min(entry.acknowledged_below, sequence) - 1)
         if sequence <= session.evicted_through:

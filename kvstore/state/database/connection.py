@@ -19,10 +19,11 @@ _CACHE_KIB = 16 * 1024
 PAGE_BYTES = 16 << 10  # a 4 KiB page holds only one value of 2 kB, and each page costs system calls
 _CHECKPOINT_BYTES = 4 << 20
 _WAL_BYTES = 5 << 20
-_NORMAL = 1  # what `PRAGMA synchronous` reads back for NORMAL
+_SYNCHRONOUS_NORMAL = 1  # what `PRAGMA synchronous` reads back for NORMAL
 _INCREMENTAL_VACUUM = 2  # the `PRAGMA auto_vacuum` mode that can release free pages in steps
 _BUSY_TIMEOUT_MS = 5000  # the default of `sqlite3.connect`
-_USED_PAGES_PER_FREE_PAGE = 4  # vacuuming leaves this reserve, since new rows would otherwise grow the file again
+# Vacuuming keeps one free page for this many used ones, since new rows would otherwise grow the file again.
+_USED_PAGES_PER_FREE_PAGE = 4
 
 
 def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
@@ -43,8 +44,9 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
         connection = sqlite3.connect(path, isolation_level=None, cached_statements=256)
         try:
             platform.enable_full_fsync(connection)
+            # `page_size` and `auto_vacuum` affect only a new file.
             connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
-            connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL_VACUUM}")  # both affect only a new file
+            connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL_VACUUM}")
             (journal_mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
             connection.execute("PRAGMA synchronous = NORMAL")
             (synchronous,) = connection.execute("PRAGMA synchronous").fetchone()
@@ -53,10 +55,10 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
             connection.execute("PRAGMA secure_delete = FAST")  # some builds would write zeros to every freed page
             connection.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
             connection.execute(f"PRAGMA journal_size_limit = {_WAL_BYTES}")  # shrink a WAL that grew in a long read
-            if (journal_mode, synchronous) != ("wal", _NORMAL):
+            if (journal_mode, synchronous) != ("wal", _SYNCHRONOUS_NORMAL):
                 raise StateFormatError(
                     f"{os.fspath(path)}: journal_mode and synchronous read back as {(journal_mode, synchronous)}, "
-                    f"expected {('wal', _NORMAL)}"
+                    f"expected {('wal', _SYNCHRONOUS_NORMAL)}"
                 )
             _allocate_wal(connection, f"{os.fspath(path)}-wal")
         except BaseException:
@@ -102,8 +104,9 @@ class Database:
     def on_error(self, error: sqlite3.Error) -> StateUnusable:
         """Translate an SQLite error. Unless it is corruption, close the connection, so that all later use fails too.
 
-        On a full disk or an I/O error, SQLite rolls back the open transaction, even during a read, whose error reaches
-        only one client. A later commit would record the lost slots as applied.
+        On a full disk or an I/O error, SQLite rolls back the open transaction, even if the failing statement is a read.
+        Only the reading client would see that error, so if the connection stayed open, a later commit would record the
+        rolled-back slots as applied.
 
         Returns:
             The error to raise. Once the connection is closed, it is always the one that closed it.

@@ -5,7 +5,7 @@ once: exactly once if it returned a result, and never if it raised anything othe
 
 The session stream is kvstore's RPC for batched calls. Its session, unlike etcd's lease-based one, lets servers
 recognize a retried write by its sequence number. `acknowledged_below` is the lowest sequence number whose response the
-client still awaits.
+client still awaits. The session engine is the client's side of this protocol, without any I/O.
 """
 
 from collections import Counter
@@ -31,8 +31,8 @@ class ServerModel:
     def __init__(self) -> None:
         self.revision = 0
         self.last_session = 0
-        self.sessions: dict[int, dict[int, int]] = {}
-        self.acknowledged: dict[int, int] = {}
+        self.sessions: dict[int, dict[int, int]] = {}  # for each session, the revisions by sequence number
+        self.acknowledged: dict[int, int] = {}  # for each session, the highest acknowledged sequence number
         self.applied: Counter[bytes] = Counter()
         self.revisions: dict[bytes, int] = {}
 
@@ -69,6 +69,8 @@ class ServerModel:
 
 
 class Stream:
+    """One session stream: its undelivered responses, and the number of writes that await a response."""
+
     def __init__(self) -> None:
         self.responses: list[WriteResponse] = []
         self.in_flight = 0
@@ -131,6 +133,7 @@ class ExactlyOnce(RuleBasedStateMachine):
     @precondition(lambda self: self.stream is not None)
     @rule()
     def switch_server(self):
+        """Stop sending, and reconnect unless the client still waits for responses on the current stream."""
         self.driver.engine.pause(self.driver.now)
         if self.driver.engine.is_drained(self.driver.now):
             self.driver.close_stream()

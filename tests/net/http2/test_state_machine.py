@@ -25,7 +25,7 @@ class Call:
     responses: list[bytes] = field(default_factory=list)
     client_ended: bool = False
     server_ended: bool = False
-    saw_half_close: bool = False
+    saw_half_close: bool = False  # the server has seen that the client ended its requests
     reset: bool = False
 
 
@@ -38,62 +38,62 @@ class ConnectionMachine(RuleBasedStateMachine):
         self.pair = ClientServerPair()
         self.calls: dict[int, Call] = {}
 
-    @rule(target=open_calls, data=MESSAGES, extra=st.sampled_from(["", "a", "b"]), chunk_size=CHUNK_SIZES)
-    def open_stream(self, data: bytes, extra: str, chunk_size: int) -> int:
-        call = self.pair.call(headers=(*REQUEST_HEADERS, ("extra", extra)), end=False)
-        self.calls[call] = Call()
-        self._send(call, data)
+    @rule(target=open_calls, data=MESSAGES, header_value=st.sampled_from(["", "a", "b"]), chunk_size=CHUNK_SIZES)
+    def open_stream(self, data: bytes, header_value: str, chunk_size: int) -> int:
+        stream_id = self.pair.call(headers=(*REQUEST_HEADERS, ("extra", header_value)), end=False)
+        self.calls[stream_id] = Call()
+        self._send(stream_id, data)
         self._exchange(chunk_size)
-        return call
+        return stream_id
 
     @rule(target=half_closed_calls, data=MESSAGES, chunk_size=CHUNK_SIZES)
     def call_unary(self, data: bytes, chunk_size: int) -> int:
-        call = self.pair.call(end=False)
-        self.calls[call] = Call()
-        self._send(call, data)
-        self.pair.client.end_stream(call)
-        self.calls[call].client_ended = True
+        stream_id = self.pair.call(end=False)
+        self.calls[stream_id] = Call()
+        self._send(stream_id, data)
+        self.pair.client.end_stream(stream_id)
+        self.calls[stream_id].client_ended = True
         self._exchange(chunk_size)
-        return call
+        return stream_id
 
-    @rule(call=open_calls, data=MESSAGES, chunk_size=CHUNK_SIZES)
-    def send_request(self, call: int, data: bytes, chunk_size: int) -> None:
-        if not self._is_closed(call) and not self.calls[call].client_ended:
-            self._send(call, data)
+    @rule(stream_id=open_calls, data=MESSAGES, chunk_size=CHUNK_SIZES)
+    def send_request(self, stream_id: int, data: bytes, chunk_size: int) -> None:
+        if not self._is_closed(stream_id) and not self.calls[stream_id].client_ended:
+            self._send(stream_id, data)
             self._exchange(chunk_size)
 
-    @rule(target=half_closed_calls, call=consumes(open_calls))
-    def half_close(self, call: int) -> int:
-        if not self._is_closed(call):
-            self.pair.client.end_stream(call)
-            self.calls[call].client_ended = True
+    @rule(target=half_closed_calls, stream_id=consumes(open_calls))
+    def half_close(self, stream_id: int) -> int:
+        if not self._is_closed(stream_id):
+            self.pair.client.end_stream(stream_id)
+            self.calls[stream_id].client_ended = True
             self._exchange()
-        return call
+        return stream_id
 
-    @rule(call=open_calls | half_closed_calls)
-    def cancel(self, call: int) -> None:
-        if not self._is_closed(call):
-            self.pair.client.reset_stream(call)
-            self.calls[call].reset = True
+    @rule(stream_id=open_calls | half_closed_calls)
+    def cancel(self, stream_id: int) -> None:
+        if not self._is_closed(stream_id):
+            self.pair.client.reset_stream(stream_id)
+            self.calls[stream_id].reset = True
             self._exchange()
 
-    @rule(call=open_calls | half_closed_calls, data=MESSAGES)
-    def send_response(self, call: int, data: bytes) -> None:
-        if not self.calls[call].server_ended:
-            self.pair.server.calls.send(call, data)
-            self.calls[call].responses.append(data)
+    @rule(stream_id=open_calls | half_closed_calls, data=MESSAGES)
+    def send_response(self, stream_id: int, data: bytes) -> None:
+        if not self.calls[stream_id].server_ended:
+            self.pair.server.calls.send(stream_id, data)
+            self.calls[stream_id].responses.append(data)
 
-    @rule(call=half_closed_calls, data=MESSAGES)
-    def respond_unary(self, call: int, data: bytes) -> None:
-        if not self.calls[call].server_ended and not self.calls[call].responses:
-            self.pair.server.calls.respond(call, data)
-            self.calls[call].responses.append(data)
-            self.calls[call].server_ended = True
+    @rule(stream_id=half_closed_calls, data=MESSAGES)
+    def respond_unary(self, stream_id: int, data: bytes) -> None:
+        if not self.calls[stream_id].server_ended and not self.calls[stream_id].responses:
+            self.pair.server.calls.respond(stream_id, data)
+            self.calls[stream_id].responses.append(data)
+            self.calls[stream_id].server_ended = True
 
-    @rule(call=open_calls | half_closed_calls, status=st.sampled_from([Code.OK, Code.NOT_FOUND]))
-    def end(self, call: int, status: Code) -> None:
-        self.pair.server.calls.end(call, status, "" if status is Code.OK else "why")
-        self.calls[call].server_ended = True
+    @rule(stream_id=open_calls | half_closed_calls, status=st.sampled_from([Code.OK, Code.NOT_FOUND]))
+    def end(self, stream_id: int, status: Code) -> None:
+        self.pair.server.calls.end(stream_id, status, "" if status is Code.OK else "why")
+        self.calls[stream_id].server_ended = True
 
     @rule(window=st.sampled_from([0, 1, 5, 70_000]))
     def change_windows(self, window: int) -> None:
@@ -124,22 +124,22 @@ class ConnectionMachine(RuleBasedStateMachine):
         assert self.pair.server.calls.streams == {}
         assert self.pair.server.unsent_response_bytes == 0
 
-    def _send(self, call: int, data: bytes) -> None:
+    def _send(self, stream_id: int, data: bytes) -> None:
         """Send a request message, waiting for flow control as needed."""
         wire = grpc_message(data)
         client = self.pair.client
         while wire:
-            window = min(client.local_flow_control_window(call), client.max_outbound_frame_size)
-            client.send_data(call, wire[:window])
+            window = min(client.local_flow_control_window(stream_id), client.max_outbound_frame_size)
+            client.send_data(stream_id, wire[:window])
             wire = wire[window:]
             if wire:
                 self._exchange()
-                if self._is_closed(call):
+                if self._is_closed(stream_id):
                     return
-        self.calls[call].sent.append(data)
+        self.calls[stream_id].sent.append(data)
 
-    def _is_closed(self, call: int) -> bool:
-        return self.calls[call].reset or call in self.pair.ended or call in self.pair.reset
+    def _is_closed(self, stream_id: int) -> bool:
+        return self.calls[stream_id].reset or stream_id in self.pair.ended or stream_id in self.pair.reset
 
     def _exchange(self, chunk_size: int = 1 << 20) -> None:
         self.pair.exchange(chunk_size=chunk_size)

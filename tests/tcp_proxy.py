@@ -10,7 +10,9 @@ from math import inf
 from google.protobuf.message import DecodeError
 from kvproto import paxos_pb2 as pb
 
-_PREFACE_BYTES, _FRAME_HEADER_BYTES, _GRPC_HEADER_BYTES = 24, 9, 5
+_HTTP2_PREFACE_BYTES = 24
+_FRAME_HEADER_BYTES = 9  # a 3-byte payload length, then the type, flags and stream id
+_GRPC_HEADER_BYTES = 5
 _READ_BYTES = 4096
 
 
@@ -26,7 +28,7 @@ class ProxiedConnection:
     @property
     def handshake(self) -> pb.Handshake:
         """The peer protocol's handshake in the first HTTP/2 DATA frame; empty if there is none."""
-        data = self.first_bytes[_PREFACE_BYTES:]
+        data = self.first_bytes[_HTTP2_PREFACE_BYTES:]
         while len(data) >= _FRAME_HEADER_BYTES:
             end = _FRAME_HEADER_BYTES + int.from_bytes(data[:3])
             if data[3] == 0:  # the frame type DATA
@@ -38,7 +40,7 @@ class ProxiedConnection:
     def reset(self) -> None:
         for writer in (self.dialer, self.listener):
             if not writer.is_closing():
-                linger = struct.pack("ii", 1, 0)
+                linger = struct.pack("ii", 1, 0)  # lingering for 0 seconds makes the close send RST
                 writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
             writer.transport.abort()
 

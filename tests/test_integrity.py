@@ -35,7 +35,7 @@ async def test_descriptor_exhaustion_is_not_corruption(
 
 
 def test_failed_attempts_do_not_count_as_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The background check (scrub) limits its CPU share by sleeping for a multiple of the reported time."""
+    """The background check (scrub) limits its CPU share by sleeping for a multiple of the time that a check took."""
     now = 0.0
     durations = iter((5.0, 2.0))
 
@@ -61,7 +61,8 @@ def test_shutdown_marker_is_valid_once_and_only_for_unchanged_file(tmp_path: Pat
     mark_clean_shutdown(state_db)
     os.utime(state_db, ns=(0, 0))
     assert not consume_shutdown_marker(state_db)
-    state_db.with_name("state-closed").write_bytes(b"\xff is not UTF-8")
+    marker = state_db.with_name("state-closed")
+    marker.write_bytes(b"\xff is not UTF-8")
     assert not consume_shutdown_marker(state_db)
 
 

@@ -1,1 +1,1 @@
-"""Load generation for kvstore and etcd, with one minimal gRPC client (`workloads`) or their Python libraries."""
+"""Load generation for kvstore and etcd, through either a minimal gRPC client or a Python client library."""

@@ -46,7 +46,7 @@ from kvstore.paxos.types import NODE_ID_MAX, AcceptorId, Configuration, NodeId, 
 
 _DETAILS_TIMEOUT_S: Final = 2.0
 _PEER_URL: Final = re.compile(r"https?://(\[[0-9a-fA-F:.]{2,45}\]|[\w.-]{1,253}):(\d{1,5})", re.ASCII)
-_WILDCARDS: Final = ("0.0.0.0:", "[::]:")
+_WILDCARD_PREFIXES: Final = ("0.0.0.0:", "[::]:")
 
 _INVALID_URLS: Final = (Code.INVALID_ARGUMENT, "given member URLs are invalid")
 _ETCD_ERRORS: Final = {
@@ -126,7 +126,8 @@ class ClusterService(Service):
 
     async def _change(self, change: Change, context: Context) -> list[Member]:
         """Carry out a change and return the resulting members, or raise `ApiError`."""
-        # Unlike a write, a change is not authorized when applied, so the check here needs up-to-date users and roles.
+        # A write's permissions are checked when it is applied. Those of a membership change are checked only here, so
+        # this node's users and roles must be up to date.
         await self.wait_for_read_index(context)
         await self._authorize(lambda: self._backend.store.auth.check_root(context.credential), context)
         outcome = await self._with_deadline(self._backend.change_members(change), context)
@@ -159,9 +160,10 @@ class ClusterService(Service):
                 isLearner=role in (MemberDetails.LEARNER, MemberDetails.LEAVING),
                 details=MemberDetails(role=role, is_connected=acceptor_id in status.connected) if with_roles else None,
             )
-            if not (address := configuration.addresses[acceptor_id]).startswith(_WILDCARDS):
+            if not (address := configuration.addresses[acceptor_id]).startswith(_WILDCARD_PREFIXES):
                 member.peerURLs.append(f"{self._scheme}://{address}")
             attributes = published.get(member.ID)
+            # A joining member is listed without a name, so that etcd's clients see it as unstarted.
             if attributes is not None and (with_roles or role != MemberDetails.JOINING):
                 member.name = attributes.name
                 member.clientURLs.extend(attributes.client_urls)
@@ -190,7 +192,7 @@ def _parse_member_id(member_id: int, context: Context) -> NodeId:
 def _parse_peer_urls(urls: Sequence[str], scheme: str, context: Context) -> str:
     """Return the `host:port` of a member's only peer URL, or raise `ApiError`."""
     match = _PEER_URL.fullmatch(urls[0].strip()) if len(urls) == 1 and f"{scheme}://" in urls[0] else None
-    if match is None or not 0 < int(match[2]) < 65536 or f"{match[1]}:" in _WILDCARDS:
+    if match is None or not 0 < int(match[2]) < 65536 or f"{match[1]}:" in _WILDCARD_PREFIXES:
         details = f"expected one {scheme}://HOST:PORT that peers can reach, got {','.join(urls)[:300]!r}"
         raise _etcd_error(*_INVALID_URLS, details, context)
     return f"{match[1]}:{int(match[2])}"

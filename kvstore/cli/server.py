@@ -100,16 +100,15 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 @click.option(
     "--auto-join",
     is_flag=True,
-    help="For orchestrators. If all nodes in --peers are empty, they form a cluster, so keep that list complete: "
-    "an outdated one can create a second cluster. "
-    "Otherwise an empty node joins, or replaces the failed member with its --id. A removed node idles instead of "
-    "exiting, and joins again at its next start.",
+    help="For orchestrators. If no node in --peers has data, they form a new cluster. Otherwise a node without data "
+    "joins the existing cluster, or replaces the failed member with its --id. Keep --peers complete: an outdated list "
+    "can create a second cluster. A removed node idles instead of exiting, and joins again at its next start.",
 )
 @click.option(
     "--listen-client",
     metavar="HOST:PORT",
     help="Address to listen on for clients.  [default: this node's peer address, with the port minus 1; "
-    "on 127.0.0.1 without --id]",
+    "without --id, the host is 127.0.0.1]",
 )
 @click.option(
     "--listen-peer",

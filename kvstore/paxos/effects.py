@@ -108,7 +108,7 @@ class MemberReport(NamedTuple):
     sent_at: float  # when the leader sent the heartbeat
     decided_end: Slot  # the member's first undecided slot
     lag_slots: int
-    durable_epoch: int  # the newest configuration that is in effect in the member's state on disk
+    durable_epoch: int  # epoch of the configuration in effect in the member's state machine, as saved on disk
     version: int  # the highest cluster version that the member supports
 
 

@@ -59,7 +59,8 @@ class Election:
 
     def follow(self, ballot: Ballot, now: float) -> None:
         """Follow the leader of `ballot`, unless a leader with a higher ballot is still live."""
-        # Returning to a lower ballot is safe: the caller checked the promise, and following promises nothing.
+        # Returning to a lower ballot is safe: the caller has checked that it is not below the promised ballot, and
+        # following a leader does not change what this node has promised.
         if ballot >= self.ballot or not self.has_live_leader(now):
             self.set_leader(ballot.acceptor_id, ballot)
             self.on_leader_contact(now)

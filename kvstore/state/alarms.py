@@ -57,7 +57,8 @@ class Alarms:
 
         Args:
             request: The action, member and alarm type.
-            allows_member_zero: Whether NOSPACE may be activated for member 0, which is no member.
+            allows_member_zero: Whether NOSPACE may be activated with member id 0, meaning no member in particular.
+                It is false for log entries from older releases, which rejected such a request.
 
         Returns:
             The alarms that were activated, deactivated or listed.

@@ -174,10 +174,10 @@ async def test_state_machine_rejection_keeps_code_and_message(method, request_, 
     assert await api_error(getattr(KvService(FakeReplica()), method)(request_, Context())) == (code, text)
 
 
-ONE_OF_EACH = [("range", get(b"a")), ("put", put(b"a")), ("delete_range", delete(b"a")), ("txn", txn())]
+SAMPLE_CALLS = [("range", get(b"a")), ("put", put(b"a")), ("delete_range", delete(b"a")), ("txn", txn())]
 
 
-@pytest.mark.parametrize(("method", "request_"), ONE_OF_EACH)
+@pytest.mark.parametrize(("method", "request_"), SAMPLE_CALLS)
 async def test_require_leader_fails_without_leader(method, request_, replica):
     replica.has_leader = False
 
@@ -190,7 +190,7 @@ async def test_require_leader_fails_without_leader(method, request_, replica):
     assert replica.read_index_requests == 0
 
 
-@pytest.mark.parametrize(("method", "request_"), ONE_OF_EACH)
+@pytest.mark.parametrize(("method", "request_"), SAMPLE_CALLS)
 def test_require_leader_succeeds_with_leader(method, request_):
     asyncio.run(getattr(KvService(FakeReplica()), method)(request_, REQUIRE_LEADER))
 
@@ -200,7 +200,7 @@ def test_only_the_first_value_of_hasleader_counts(metadata):
     assert not Context(metadata=metadata).requires_leader
 
 
-@pytest.mark.parametrize(("method", "request_"), [*ONE_OF_EACH, ("txn", txn(success=[put(b"a")]))])
+@pytest.mark.parametrize(("method", "request_"), [*SAMPLE_CALLS, ("txn", txn(success=[put(b"a")]))])
 @pytest.mark.parametrize(("server_s", "client_s"), [(0.01, 3600), (3600, 0.01)])
 async def test_request_ends_at_shorter_timeout(method, request_, server_s, client_s, replica):
     replica.lose_quorum()
@@ -211,7 +211,7 @@ async def test_request_ends_at_shorter_timeout(method, request_, server_s, clien
 
 
 async def test_raised_transaction_limit_waits_for_all_members_to_be_upgraded():
-    """In older cluster versions, a log entry cannot carry `--max-txn-ops`."""
+    """A raised `--max-txn-ops` reaches the replicas in a field of the log entry, which older releases do not know."""
     replica, request = FakeReplica(), txn(success=[put(b"%d" % number) for number in range(200)])
     replica.limits = NodeLimits(txn_operations_max=200)
     replica.members = replace(replica.members, version=CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS - 1)

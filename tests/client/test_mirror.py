@@ -14,9 +14,10 @@ from tests.waiting import WAIT_S, block_until, until
 def test_confirms_freshness_without_reading_the_prefix(kv_client, monkeypatch):
     monkeypatch.setattr("kvclient.mirror._WATCH_STALL_TIMEOUT_S", WAIT_S)
     with kv_client.mirror("c/", check_interval=0.01) as mirror:
-        ranges, range_ = [], _calls.rpc.RangeRequest
-        monkeypatch.setattr(_calls.rpc, "RangeRequest", lambda **fields: ranges.append(fields) or range_(**fields))
+        ranges, original = [], _calls.rpc.RangeRequest
+        monkeypatch.setattr(_calls.rpc, "RangeRequest", lambda **fields: ranges.append(fields) or original(**fields))
         revision, written_at = kv_client.put("elsewhere", "").revision, time.monotonic()
+        # Wait until the mirror reports that its contents are newer than the write.
         block_until(lambda: time.monotonic() - written_at > mirror.staleness)
         assert mirror.revision == revision
         assert not any(fields["range_end"] for fields in ranges)
@@ -77,7 +78,7 @@ def test_serves_old_contents_without_a_quorum_and_recovers(kv_cluster, kv_client
     with Client(kv_cluster.endpoints) as client:
         mirror = client.mirror("", check_interval=0.05, timeout=2)
         assert mirror["k"] == b"1"
-        kv_cluster.partition(1, 2, 3)
+        kv_cluster.partition(1, 2, 3)  # isolates every node
         partitioned_at = time.monotonic()
         late = client.mirror("", timeout=2)
         with pytest.raises(KvError):

@@ -171,7 +171,7 @@ def test_assertions_disabled() -> None:
 
 
 def test_wiped_data_dir(cluster: LocalCluster) -> None:
-    """A wiped node has lost its promises and must not vote (the Log integrity invariant)."""
+    """A wiped node has lost its promises and must not vote."""
     cluster.terminate(3)
     shutil.rmtree(cluster.node_dir(3))
 

@@ -23,7 +23,7 @@ from tests.e2e.load import Outcome, Write
 from tests.waiting import WAIT_S
 
 _OPS_MAX = 128  # the server's default limit on operations per transaction
-_HISTORY_PER_TXN = 8_000_000  # reads times revisions; keeps a transaction within the server's read limits
+_TXN_COST_MAX = 8_000_000  # cost is estimated as the number of reads multiplied by the store's number of revisions
 _LOG_PAGE_BYTES = 1 << 24
 
 
@@ -66,7 +66,7 @@ def kill_and_read_disks(cluster: LocalCluster) -> list[NodeDisk]:
     after the clients have stopped (by an election, for example), so the disks may end at different slots.
     """
     with connect(cluster) as client:
-        retry(client.get, "linearizable read barrier")
+        retry(client.get, "linearizable read barrier")  # any key will do; the node first applies all decided slots
     applied = max(status_of(cluster, node_id).raftAppliedIndex for node_id in cluster.node_ids)
 
     def saved() -> list[int]:
@@ -101,7 +101,7 @@ def read_disk(directory: Path, node_id: int) -> NodeDisk:
 
 
 def check_disks_agree(disks: Sequence[NodeDisk]) -> None:
-    """Check the Agreement and Determinism invariants: the logs match, and each state equals a replay of the log."""
+    """Check that the logs match, and that each node's state equals a replay of the log."""
     reference = max(disks, key=lambda disk: disk.applied_end)
     for disk in disks:
         for slot, (expected, actual) in enumerate(zip(reference.decided, disk.decided, strict=False)):
@@ -144,7 +144,7 @@ def check_read_back(endpoint: str, writes: Sequence[Write]) -> None:
     """Check that a node returns every acknowledged write when it is read at its revision."""
     reads = [(write, key) for write in writes if write.outcome is Outcome.ACKNOWLEDGED for key in write.keys]
     # The server limits a transaction's cost, and a read at an old revision costs more the longer the history is.
-    batch_size = min(_OPS_MAX, 1 + _HISTORY_PER_TXN // max(write.revision for write in writes))
+    batch_size = min(_OPS_MAX, 1 + _TXN_COST_MAX // max(write.revision for write in writes))
     with grpc.insecure_channel(endpoint) as channel:
         for start in range(0, len(reads), batch_size):
             batch = reads[start : start + batch_size]

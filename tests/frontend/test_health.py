@@ -61,11 +61,11 @@ async def test_shutdown_ends_watches():
         assert await watch.read() is grpc.aio.EOF
 
 
-async def test_close_during_send_is_reported():
+async def test_watch_reports_not_serving_if_service_closes_while_it_sends():
     service = health.HealthService()
     service.set_serving(True)
-    _, method = service.methods()
-    watch = method.stream_handler(stream_of(request()), Context())
+    _check_method, watch_method = service.methods()
+    watch = watch_method.stream_handler(stream_of(request()), Context())
     assert (await anext(watch)).status == Response.SERVING
     service.close()
     assert [response.status async for response in watch] == [Response.NOT_SERVING]

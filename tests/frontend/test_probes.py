@@ -33,7 +33,7 @@ CONDITIONS = {
     "peer corrupt": (lambda s: raise_alarm(s, "CORRUPT", 2), HEALTH_FAILING_IF_CORRUPT),
     "majority corrupt": (lambda s: raise_alarm(s, "CORRUPT", 2, 3), HEALTH_FAILING_IF_CORRUPT | READY),
     "learner": (lambda s: setattr(s.replica, "is_learner", True), READY - {"/readyz/data_corruption"}),
-    "verifying": (lambda s: s.frontend.suspend("verifying"), HEALTH | READY),
+    "API suspended": (lambda s: s.frontend.suspend("verifying"), HEALTH | READY),
 }
 
 

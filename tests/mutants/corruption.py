@@ -2,8 +2,8 @@
 
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
-Log records are numbered by a *sequence*. The *high-water mark* is a separate file with the latest one, which reveals a
-lost end of the log.
+Each log record has a sequence number. The *high-water mark* is a separate file that stores the latest sequence number,
+so that records missing from the end of the log are noticed. A node's *incarnation* counts how often it opened its log.
 """
 
 from typing import Final

@@ -1,8 +1,9 @@
 """Adaptive timeouts (RFC 6298) and validation of the settings that bound them.
 
 The retransmission timeout (RTO) for reaching a quorum is the smoothed round-trip time (SRTT) plus four times its
-variation (RTTVAR), or three times the first sample. The election timeout is at least twice the RTO. A Prepare or Accept
-is resent after `resend_s`: the RTO, but at least three heartbeat intervals.
+variation (RTTVAR). After a single sample, that comes to three times the sample. The code calls the RTO
+`round_trip_timeout_s`, and caps it at 5 seconds with the settings used here. The election timeout is at least twice the
+RTO. A Prepare or Accept is resent after `resend_s`: the RTO, but at least three heartbeat intervals.
 """
 
 import pytest
@@ -68,7 +69,11 @@ def test_follower_adopts_leader_estimate() -> None:
 
 
 def test_one_pre_vote_is_timed_at_a_time() -> None:
-    """The integers are pre-vote ids. A reply to the timed pre-vote returns all responders, including the candidate."""
+    """The integers are pre-vote ids.
+
+    For the pre-vote whose round trip is being measured, `on_pre_vote_reply` returns the candidate and all nodes that
+    have replied so far. For any other, it returns nothing.
+    """
     timeouts = make_timeouts()
     timeouts.on_pre_vote_sent(1, NODE_1, now=0.0)
     timeouts.on_pre_vote_sent(2, NODE_1, now=0.6)
@@ -76,12 +81,13 @@ def test_one_pre_vote_is_timed_at_a_time() -> None:
     assert list(timeouts.on_pre_vote_reply(1, NODE_2)) == [NODE_1, NODE_2]
     assert list(timeouts.on_pre_vote_reply(1, NODE_2)) == [NODE_1, NODE_2]
     assert list(timeouts.on_pre_vote_reply(1, NODE_3)) == [NODE_1, NODE_2, NODE_3]
-    timeouts.on_pre_vote_quorum(1.5)
+    timeouts.on_pre_vote_quorum(now=1.5)
     assert timeouts.round_trip_timeout_s == pytest.approx(4.5)
     assert timeouts.on_pre_vote_reply(1, NODE_2) == ()
 
 
 def test_timing_of_unanswered_pre_vote_expires() -> None:
+    """A new measurement starts only once the previous one is older than the maximum RTO."""
     timeouts = make_timeouts()
     timeouts.on_pre_vote_sent(1, NODE_1, now=0.0)
     timeouts.on_pre_vote_sent(2, NODE_1, now=5.0)

@@ -1,6 +1,6 @@
 """Log retention limits and truncation.
 
-The log is truncated by *segments* of about 1/32 of its limit.
+The log is truncated one *segment* at a time: a run of slots that reaches 1/32 of the limit on slots or on bytes.
 """
 
 from collections.abc import Callable
@@ -31,7 +31,7 @@ def test_newest_slots_are_retained(size_of: Callable[[int], int], retained_min: 
         assert slot + 1 - retention.first_slot <= retained_max
         if slot > 400:
             assert slot + 1 - retention.first_slot >= retained_min
-    # A segment fills at 1,000 bytes, which is 5 slots of 200 bytes. The log also starts with 32 segments.
+    # At 200 bytes per slot, the 1,000 slots form segments of 5. `LogRetention` also creates 32 segments at startup.
     assert len(first_slots) <= 1000 // 5 + 32, "truncation advances by segments"
 
 
@@ -41,6 +41,7 @@ def test_log_size_at_startup_counts() -> None:
     )
     assert retention.first_slot == 1000
     retention.on_applied(Slot(2010), size_bytes=16_000)
+    # To make room for 16,000 bytes, about half of the 1,000 initial slots are dropped.
     assert 1490 <= retention.first_slot <= 1550
 
 

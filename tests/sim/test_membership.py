@@ -2,7 +2,7 @@
 
 A replacement keeps the old node's `--id`, but Paxos knows it by a new acceptor id, made of that id and a *generation*
 that counts replacements. A configuration (member list) is numbered by its *epoch*. `world.join(n)` erases machine `n`
-and starts a node on it with `--join`.
+and starts a node on it with `--join`. A new configuration takes effect `reconfig_delay_slots` after it is decided.
 """
 
 import statistics
@@ -97,6 +97,7 @@ def test_wiped_node_rejoins_only_with_the_replace_flag() -> None:
 
 @pytest.mark.slow
 def test_membership_profile_completes_several_changes() -> None:
+    """`membership_profile` selects short runs with few client operations and many membership changes."""
     reports = [
         Simulation(seed, SimulationConfig.from_seed(seed, nodes=(4, 5), membership_profile=True)).run()
         for seed in range(1, 41)

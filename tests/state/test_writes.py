@@ -166,7 +166,7 @@ def test_compares(store, compare, holds):
         (txn(success=[txn(success=[put(b"a")]), txn(success=[delete(b"a")])]), DUPLICATE_KEY),
         (txn(success=[delete(b"a"), txn(success=[txn(failure=[put(b"a")])])]), DUPLICATE_KEY),
         (txn(failure=[txn(success=[put(b"a"), put(b"a")])]), DUPLICATE_KEY),
-        # the limits are 128 operations, shared with nested transactions, and 16 levels
+        # a transaction may have 128 operations, minus those of the enclosing ones, and be nested 16 levels deep
         (txn(success=[put(b"%d" % i) for i in range(129)]), TOO_MANY),
         (txn(failure=[get(b"a")] * 129), TOO_MANY),
         (txn(compare=[Compare(key=b"a")] * 129), TOO_MANY),
@@ -175,6 +175,7 @@ def test_compares(store, compare, holds):
     ],
 )
 def test_invalid_command_is_rejected_without_side_effects(store, command, rejection):
+    """`model_result` converts a rejection to (gRPC status name, message)."""
     run_all(store, put(b"a", b"1"), put(b"gone"), delete(b"gone"))
     rows = [line for line in dump(store) if '"progress"' not in line]  # that table counts applied slots
     assert model_result(run(store, command)) == rejection
@@ -190,7 +191,7 @@ def test_invalid_command_is_rejected_without_side_effects(store, command, reject
         txn(success=[txn(success=[put(b"a")], failure=[delete(b"a")])]),
         txn(success=[delete(b"a"), delete(b"a", b"c")]),
         txn(success=[put(b"a"), delete(b"b", b"a")]),  # an empty range
-        txn(success=[put(b"c"), delete(b"a", b"c")]),  # half open
+        txn(success=[put(b"c"), delete(b"a", b"c")]),  # the end of a range is exclusive
         txn(success=[put(b"a\0"), delete(b"a")]),
         txn(success=[put(b"%d" % i) for i in range(128)]),
         txn(success=[txn(success=[get(b"a")] * 127)]),

@@ -44,7 +44,7 @@ async def apply_root_password(data_dir: Path, backend: Backend, audit: AuditLog)
     """Replicate the password that `request_root_password` left, if any, retrying until there is a quorum."""
     path = data_dir / _FILE_NAME
     try:
-        extract_parameters(password_hash := path.read_text())
+        extract_parameters(password_hash := path.read_text())  # raises ValueError if the hash is malformed
     except FileNotFoundError:
         return
     except (OSError, ValueError) as error:

@@ -2,7 +2,8 @@
 
 Mermaid has no time axis, so messages appear in order of delivery, each followed by a note with its effects.
 
-In the recording of a simulation, an arrow is a message and a mark is a state change at one node.
+In the recording of a simulation, an arrow is a message and a mark is a state change at one node. The exception is a
+mark of the kind `NOTE`, which is commentary and is drawn across all nodes.
 """
 
 import itertools
@@ -34,6 +35,7 @@ def _coalesce(statements: list[str]) -> list[str]:
     for statement, repeats in itertools.groupby(statements):
         times = len(list(repeats))
         note, _, text = statement.partition(": ")
+        # A comma, as in "Note over n1,n3", means that the note spans several participants.
         if note.startswith("Note over") and "," not in note and result and result[-1].startswith(f"{note}: "):
             result[-1] += f", {text}"
         else:

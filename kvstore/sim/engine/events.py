@@ -1,7 +1,7 @@
 """Trace events, the `Trace` that publishes them, and the client calls that they describe.
 
-Events name a node by the id of its machine. They are formatted only on demand, by `event_text`. An *iteration* is one
-pass of a node's main loop, which handles everything in its inbox.
+Events name a node by the id of its machine. They are formatted only on demand, by the module `event_text`. An
+*iteration* is one pass of a node's main loop, which handles everything in its inbox.
 """
 
 import enum
@@ -39,8 +39,9 @@ _RECENT_EVENTS_MAX: Final = 60
 MachineId = int
 """Numbers the simulated machines, starting at 1.
 
-An initial member's node id and acceptor id equal the id of its machine. A node that joins later can have any node id,
-so that an old node and its replacement can run at the same time.
+A node also has a node id (its `--id`) and an acceptor id (the node id combined with a count of disk replacements). For
+an initial member, all three ids are equal. A node that joins later can have any node id, so that an old node and its
+replacement can run at the same time on different machines.
 """
 
 AnyMessage = Message | ReplicaMessage
@@ -54,7 +55,8 @@ Reply = Result | RangeResponse | LeaseKeepAliveResponse | LockResponse | UnlockR
 class Attempt:
     """A request that a client sends to one node, without retries.
 
-    `session` and `sequence` identify a write across its attempts, or are 0. `OpenSession` asks for a new session id.
+    All attempts of one write carry the same `session` id and `sequence` number, so that the store applies it only once.
+    Both are 0 if the client does not number the request. The action `OpenSession` asks for a new session id.
     """
 
     node: MachineId
@@ -205,7 +207,10 @@ class LeadershipChanged(_NodeEvent):
 
 @dataclass(frozen=True, slots=True)
 class ProcessStarted(_NodeEvent):
-    """A process started, and recovered `promised` and `decided_end` from disk. The first `incarnation` is 1."""
+    """A process started, and recovered `promised` and `decided_end` from disk.
+
+    `decided_end` is the first undecided slot. `incarnation` numbers the starts, beginning at 1.
+    """
 
     acceptor: AcceptorId
     incarnation: int
@@ -304,7 +309,7 @@ class ClientCalled(_Event):
 
 @dataclass(frozen=True, slots=True)
 class ClientReturned(_Event):
-    """A call completed or timed out. Session, lease and lock calls carry the raw reply."""
+    """A call completed or timed out. For session, lease and lock calls, `outcome` is the node's `Reply` as is."""
 
     client: str
     call_id: int

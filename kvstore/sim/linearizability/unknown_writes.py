@@ -2,15 +2,18 @@
 
 Every revision up to the highest one in any response was created by an acknowledged write or by an *unknown write* (one
 whose outcome is unknown). Revisions of the second kind are called *gaps*. An unknown write can fill a gap if it was
-invoked before any later request returned, changes the state there, and contradicts no response.
+invoked by the time the first response with that revision or a higher one arrived, changes the state at that revision,
+and contradicts no response.
 
-An *entry* is a `KeyValue`. `history.entries` and `history.revision` are the store's state before the first request.
+An *entry* is a `KeyValue`. `history.entries` and `history.revision` are the store's state before the first request. A
+request's `operations` are its attempts: the first one and any retries.
 
-`_Observations` indexes the entries that clients read. Each names the revision that wrote it, which exposes phantom and
-duplicate writes without a search and leaves most gaps a single candidate. `_Search` then replays the revisions in
-order, fills each gap with the most likely candidate and backtracks on a conflict.
+`_Observations` indexes the entries that clients read. An entry's `mod_revision` tells which revision wrote it. Without
+any search, this exposes values that no client wrote and writes that were applied twice, and narrows most gaps down to
+one candidate.
 
-The search is exhaustive up to a step limit. At the limit the verdict is inconclusive.
+`_Search` then replays the revisions in order, fills each gap with the most likely candidate and backtracks on a
+conflict. The search is exhaustive up to a step limit. At the limit the verdict is inconclusive.
 """
 
 import math
@@ -43,7 +46,8 @@ from kvstore.sim.linearizability.model import (
 
 _STEPS_MIN = 100_000
 _STEPS_PER_REVISION = 10
-# Missing keys are only a hint for the search. Skipping them for wide ranges keeps indexing linear.
+# Knowing that a key was absent from a response only guides the search. To keep indexing linear, absences are not
+# recorded for a range that covers more than this many keys that an unknown write may have deleted.
 _MISSING_KEYS_PER_RANGE_MAX = 32
 
 
@@ -242,7 +246,7 @@ class _Search:
             group = _WriteGroup(None if range_end else action.key, is_delete=pair is None)
             self._groups.setdefault((action.key, range_end, group.is_delete), group).indexes.append(index)
             self._indexes_by_pair[pair].append(index)
-        self._undo_stack: list[tuple[ApplyResult, int | None]] = []  # With the index of the unknown write, if any.
+        self._undo_stack: list[tuple[ApplyResult, int | None]] = []  # (result, index of the unknown write or None)
         self._choice_points: list[_ChoicePoint] = []
         self._used_mask = 0  # Bit i is set while unknown write i fills a gap.
         self._dead_ends: set[object] = set()
@@ -361,6 +365,7 @@ class _Search:
             return entry.mod_revision if entry.version > current.version + known_writes else math.inf
         # The key is missing at the read, or is created between the gap and the read.
         delete_by = read_revision if entry is None else entry.create_revision
+        # An acknowledged write before that point may already explain the absence. The creation itself does not count.
         if self._observations.count_writes(group.key, revision, delete_by - (entry is not None)):
             return unlikely if group.is_delete else harmless
         return delete_by if group.is_delete and current is not None else unlikely

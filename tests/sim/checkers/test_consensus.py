@@ -1,7 +1,8 @@
 """The simulator's checkers detect violations in scripted Paxos events.
 
 A failure message starts with the name of the violated invariant. `LOW_BALLOT` is node 1's and `HIGH_BALLOT` is node
-2's. A value is *chosen* once a quorum has accepted it, even if no node knows that yet.
+2's. A value is *chosen* once a quorum has accepted it, even if no node knows that yet. `decided_end` and
+`applied_end` are the first slots that a node has not yet decided and applied, respectively.
 """
 
 from typing import Any
@@ -66,6 +67,7 @@ def test_detects_promise_lost_in_restart(harness: CheckerHarness) -> None:
 
 
 def test_detects_needless_reset_and_votes_with_corrupt_log(harness: CheckerHarness) -> None:
+    """A node may reset (discard) its log only if that log has lost data, and must not vote with such a log."""
     with pytest.raises(CheckFailed, match="Persist before send"):
         harness.consensus.identity.on_log_reset(NODE_3)
     harness.persist(NODE_3, PromiseRecord(HIGH_BALLOT))
@@ -104,6 +106,7 @@ def test_detects_two_values_for_one_ballot_and_slot(harness: CheckerHarness) -> 
 
 
 def test_detects_proposal_without_complete_promises(harness: CheckerHarness) -> None:
+    """A promise can span several messages. One with `next_page_start` is not the last."""
     harness.persist(NODE_1, PromiseRecord(LOW_BALLOT))
     with pytest.raises(CheckFailed, match="Value selection"):
         harness.consensus.on_send(NODE_1, Accept(LOW_BALLOT, SLOT_0, VALUE, decided_end=SLOT_0))
@@ -220,6 +223,7 @@ def test_detects_divergent_or_partially_committed_state(harness: CheckerHarness)
 
 
 def test_detects_proposal_beyond_window(harness: CheckerHarness) -> None:
+    """The harness allows a leader at most two undecided proposals at a time."""
     harness.elect(LOW_BALLOT)
     for slot in (SLOT_0, SLOT_1):
         harness.consensus.on_send(NODE_1, Accept(LOW_BALLOT, slot, VALUE, decided_end=SLOT_0))

@@ -78,7 +78,8 @@ def test_acknowledged_responses_are_evicted(model: SessionModel) -> None:
     assert model.apply(1, request(session=1, sequence=1), RESPONSE) is None
     assert model.apply(1, request(session=1, sequence=2, acknowledged_below=2), RESPONSE) is None
     assert model.apply(1, request(session=1, sequence=1), EVICTED) is None
-    assert model.must_know_outcome(session=1, sequence=1), "a node must not acknowledge a request that is still pending"
+    # This eviction does not excuse an unknown outcome: a node never acknowledges a request that it still waits for.
+    assert model.must_know_outcome(session=1, sequence=1)
 
 
 def test_responses_are_evicted_at_size_limit(model: SessionModel) -> None:
@@ -105,7 +106,7 @@ def test_least_recently_used_session_is_evicted(model: SessionModel) -> None:
 def test_only_idle_sessions_expire(model: SessionModel) -> None:
     assert model.apply(1, OPEN_SESSION, SessionOpened(session=2)) is None
     expire = Entry(expire_sessions=ExpireSessions(unused_since_slot=1))
-    assert model.apply(2, expire, SessionsExpired(1)) is None
+    assert model.apply(2, expire, SessionsExpired(1)) is None, "one session is idle"
     assert model.apply(3, request(session=1, sequence=1), EXPIRED) is None
     assert model.apply(3, request(session=2, sequence=1), RESPONSE) is None
     assert model.apply(4, expire, SessionsExpired(1)) is not None, "no idle session is left"
@@ -128,6 +129,7 @@ def test_checker_detects_premature_eviction(checker: StateChecker) -> None:
 
 
 def test_checker_detects_needless_unknown_outcome(checker: StateChecker) -> None:
+    """A node may report an unknown outcome if the session does not exist, but not while the response is cached."""
     apply_first_request(checker)
     checker.on_unknown_outcome(NODE_1, request(session=2, sequence=1))
     with pytest.raises(CheckFailed, match="Exactly once"):

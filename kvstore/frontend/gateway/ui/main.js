@@ -1,4 +1,4 @@
-// The console's entry point: signs in, polls the cluster's status, and opens the page that the URL fragment names.
+// The web console's entry point: signs in, polls the cluster's status, and opens the page that the URL fragment names.
 
 import { call, decodeRange, poll } from "./api.js";
 import { updateCharts } from "./charts.js";
@@ -55,7 +55,8 @@ function renderIdentity() {
 
 function openPage() {
   pageController.abort();
-  // A hidden tab gives up its watch: browsers allow only six connections to a node, for all tabs together.
+  // A hidden tab opens no page, because the keys page holds a connection to watch for changes, and browsers allow only
+  // six connections to a node for all tabs together.
   if (!caller || document.hidden || sessionController.signal.aborted) return;
   pageController = new AbortController();
   const [requested, query] = location.hash.slice(1).split("?");
@@ -76,7 +77,7 @@ async function showLogin(reason) {
   sessionController.abort();
   pageController.abort();
   sessionStorage.removeItem("token");
-  for (const id of ["identity", "keys", "history", "changes", "leases"]) render(id);
+  for (const id of ["identity", "keys", "history", "changes", "leases"]) render(id); // empties the element
   byId("content").hidden = byId("switch-user").hidden = true;
   byId("login").hidden = false;
   byId("login").elements.name.focus();

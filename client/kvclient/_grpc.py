@@ -143,10 +143,10 @@ class Stream:
             return Failure(Code.INTERNAL, "expected exactly one response message", self._connection.endpoint)
         return response
 
-    def fail(self, code: Code, message: str, *, was_sent: bool = True) -> None:
+    def fail(self, code: Code, message: str, *, maybe_processed: bool = True) -> None:
         """End the RPC with an error, unless it has ended."""
         if not self._has_ended:
-            self._end(Failure(code, message, self._connection.endpoint, was_sent), reset=True)
+            self._end(Failure(code, message, self._connection.endpoint, maybe_processed), reset=True)
 
     def on_data(self, data: memoryview, flow_controlled_bytes: int) -> None:
         """Split response data into messages. The caller may reuse the buffer afterwards."""
@@ -281,7 +281,7 @@ class Connection(asyncio.BufferedProtocol):
         """Fail all RPCs with the given status and close the socket."""
         if self.failure is not None or self.loop.is_closed():
             return
-        self.failure = Failure(code, reason, self.endpoint, was_sent=False)
+        self.failure = Failure(code, reason, self.endpoint, maybe_processed=False)
         self._is_draining = True
         for stream in list(self._streams.values()):
             stream.fail(code, reason)
@@ -491,7 +491,7 @@ class Connection(asyncio.BufferedProtocol):
         """Drain the connection. The server guarantees that it ignores later streams (RFC 9113, section 8.7)."""
         reason = "the server is closing the connection" + (f": {' '.join(detail.split())}" if detail else "")
         for stream in [stream for stream in self._streams.values() if stream.id > last_stream_id]:
-            stream.fail(Code.UNAVAILABLE, reason, was_sent=False)
+            stream.fail(Code.UNAVAILABLE, reason, maybe_processed=False)
         self._is_draining = True
         if not self._streams:
             self.close(reason)
@@ -505,7 +505,7 @@ class Connection(asyncio.BufferedProtocol):
                 stream.fail(Code.UNKNOWN, "the response has no gRPC status")
             case events.StreamReset() if stream:
                 message = f"the server reset the stream with HTTP/2 error {int(event.error_code or 0)}"
-                stream.fail(Code.UNAVAILABLE, message, was_sent=event.error_code != ErrorCodes.REFUSED_STREAM)
+                stream.fail(Code.UNAVAILABLE, message, maybe_processed=event.error_code != ErrorCodes.REFUSED_STREAM)
             case events.RemoteSettingsChanged():
                 self._on_settings(event)
             case events.WindowUpdated():

@@ -115,7 +115,7 @@ class Channel:
         return addresses[first:] + addresses[:first]
 
     def _failure(self, message: str) -> Failure:
-        return Failure(Code.UNAVAILABLE, message, self._endpoint, was_sent=False)
+        return Failure(Code.UNAVAILABLE, message, self._endpoint, maybe_processed=False)
 
 
 class ConnectionPool:
@@ -165,9 +165,9 @@ class ConnectionPool:
             login = self._login  # shared by all calls, and independent of their deadlines
             await asyncio.wait([login], timeout=deadline - time.monotonic())
             if not login.done():
-                return Failure(Code.UNAVAILABLE, "timed out logging in", endpoint, was_sent=False)
+                return Failure(Code.UNAVAILABLE, "timed out logging in", endpoint, maybe_processed=False)
             if failure := login.result():
-                return replace(failure, was_sent=False)
+                return replace(failure, maybe_processed=False)
 
     def prepare_retry(self, stream: Stream, failure: Failure) -> Failure:
         """Discard a stale token or suspect connection. Return `failure`, made retryable if the token caused it."""
@@ -175,7 +175,7 @@ class ConnectionPool:
             if dict(stream.metadata).get("token", "") == self._token:
                 self._token = None
             # The server did not act on the request, so a retry is as safe as if it had never been sent.
-            return replace(failure, code=Code.UNAVAILABLE, was_sent=False)
+            return replace(failure, code=Code.UNAVAILABLE, maybe_processed=False)
         if failure.code is Code.UNAVAILABLE and is_host_name(failure.endpoint):
             for connection in self.channels[failure.endpoint].connections:
                 if connection.is_usable and self.loop.time() - connection.started_at > NEXT_ADDRESS_AFTER_S:

@@ -69,12 +69,12 @@ _CONNECTION_FAILURES: dict[Code, type[KvError]] = {
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """The gRPC status of a failed attempt. `was_sent` is False if the server certainly did not act on the request."""
+    """The gRPC status of a failed attempt, and whether the server may have acted on the request."""
 
     code: Code
     message: str
     endpoint: str
-    was_sent: bool = True
+    maybe_processed: bool = True
 
     def as_error(self, error_type: type[KvError]) -> KvError:
         """Return an exception of the given type that carries this status."""
@@ -108,7 +108,7 @@ def decide_retry(failure: Failure, *, is_read: bool) -> RetryDecision:
     error = to_error(failure)
     if _is_rejection(failure):
         return RetryDecision(Retry.NEVER, switch_endpoint=False, error=error)
-    if is_read or not failure.was_sent:
+    if is_read or not failure.maybe_processed:
         if _was_closed(failure):
             return RetryDecision(Retry.NEVER, switch_endpoint=False, error=error)
         retry = Retry.ANY_ENDPOINT if failure.code in _CONNECTION_FAILURES else Retry.UNTRIED_ENDPOINT
@@ -171,7 +171,7 @@ def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure
             return 0
         if failure.message.startswith("timed out"):
             return 1
-        return 3 if failure.was_sent or failure.message.startswith(TLS_FAILED) else 2
+        return 3 if failure.maybe_processed or failure.message.startswith(TLS_FAILED) else 2
 
     return earlier if earlier is not None and rank(earlier) > rank(later) else later
 

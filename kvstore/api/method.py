@@ -23,7 +23,7 @@ class Caller(NamedTuple):
 
     address: str = ""  # host:port
     common_name: str = ""  # from a verified client certificate
-    is_peer: bool = False  # the certificate belongs to a cluster member
+    has_server_certificate: bool = False  # its certificate is also valid for a server, as every node's is
 
 
 @dataclass(slots=True)

@@ -159,7 +159,9 @@ class Dispatcher:
 def identify_caller(transport: asyncio.BaseTransport) -> Caller:
     """Return a client's address, its certificate's common name, and whether that is a cluster node's certificate."""
     host, port, *_ = transport.get_extra_info("peername") or ("", 0)
-    return Caller(f"{host}:{port}", client_common_name(transport) or "", bool(transport.get_extra_info("is_peer")))
+    return Caller(
+        f"{host}:{port}", client_common_name(transport) or "", bool(transport.get_extra_info("has_server_certificate"))
+    )
 
 
 def parse_request(method: Method, data: bytes) -> Message:

@@ -28,7 +28,7 @@ def begin_outage(monkeypatch, *, after_requests: int) -> None:
 
     async def open_or_fail(pool, endpoint, *arguments, **options):
         if next(allowed, None) is None:
-            return Failure(Code.UNAVAILABLE, "cannot connect", endpoint, was_sent=False)
+            return Failure(Code.UNAVAILABLE, "cannot connect", endpoint, maybe_processed=False)
         return await open_stream(pool, endpoint, *arguments, **options)
 
     monkeypatch.setattr(ConnectionPool, "open", open_or_fail)

@@ -107,7 +107,7 @@ def test_failure_classification(row):
 
 
 def test_unsent_write_is_retried():
-    decision = decide_retry(Failure(Code.UNAVAILABLE, "cannot connect", "host:1", was_sent=False), is_read=False)
+    decision = decide_retry(Failure(Code.UNAVAILABLE, "cannot connect", "host:1", maybe_processed=False), is_read=False)
     assert (decision.retry, type(decision.error)) == (Retry.ANY_ENDPOINT, Unavailable)
 
 

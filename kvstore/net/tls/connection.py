@@ -46,7 +46,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     """The protocol of a socket, and the transport of the application. Call `handshake`, then `start`.
 
     If the other side has presented a certificate, `get_extra_info` also knows `certificate` (a `Certificate`),
-    `common_name` (if that identifies a user) and `is_peer` (whether it is valid for a server, as a node's must be).
+    `common_name` (if that identifies a user) and `has_server_certificate` (whether a server could use it too).
     """
 
     _socket: asyncio.Transport
@@ -138,7 +138,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
                     chain += parse_certificates(issuer.public_bytes().encode())
         except ValueError as error:
             return f"malformed certificate: {error}"
-        self._info = {"certificate": certificate, "is_peer": certificate.names_a_server}
+        self._info = {"certificate": certificate, "has_server_certificate": certificate.names_a_server}
         if config.identifies_users and certificate.common_name:
             self._info["common_name"] = certificate.common_name
         return self._credentials.check_revocation(chain, self) or check(certificate)

@@ -72,7 +72,7 @@ async def test_certificate_identifies_a_user_unless_there_is_a_token():
     async with secured_node() as node:
         write = node.methods["Put"].handler
         await write(put(b"a/1"), Context(caller=Caller(common_name="alice")))
-        peer = Caller(common_name="node1", is_peer=True)
+        peer = Caller(common_name="node1", has_server_certificate=True)
         await node.methods["MemberList"].handler(MemberListRequest(), Context(caller=peer))
         for caller, user in ((Caller(common_name="bob"), ""), (Caller(common_name="root"), "bob"), (peer, "")):
             with pytest.raises(ApiError, match=DENIED):

@@ -111,7 +111,7 @@ def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:
     The state is kept, and so is the cluster id: the node can neither join another cluster nor bootstrap one.
     """
     data = DataDirectory(directory)
-    meta = try_read_meta(data.database, immutable=not data.database_wal.exists())  # creates no WAL
+    meta = try_read_meta(data.acceptor_db, immutable=not data.acceptor_db_wal.exists())  # creates no WAL
     is_removed = meta and meta.cluster_info and meta.cluster_info.configuration.find(node_id) is None
     if is_removed and reset_log(directory, node_id=node_id):
         logger.warning("this node was removed from the cluster; joining it again with a new acceptor log")
@@ -120,7 +120,7 @@ def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:
 def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool) -> None:
     """Raise `UnrecoverableLog` if the other members could never admit a replacement for this node."""
     data = DataDirectory(directory)
-    meta = try_read_meta(data.database, immutable=not data.database_wal.exists())  # creates no WAL
+    meta = try_read_meta(data.acceptor_db, immutable=not data.acceptor_db_wal.exists())  # creates no WAL
     if meta is not None and meta.cluster_info is not None:
         configuration = meta.cluster_info.configuration
         has_peers = len(configuration.storage_ids) > 1

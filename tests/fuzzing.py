@@ -6,8 +6,9 @@ from random import Random
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+# 4097 is just above several of the server's limits, such as the number of requests in flight.
 NUMBERS = (0, 1, 2, 3, 4, 5, 4097, -1, 2**31 - 1, -(2**63), 2**63 - 2, 2**63 - 1, 2**63, 2**64 - 2, 2**64 - 1)
-KEYS = (b"a", b"a", b"b", b"c", b"\0", b"\xff", b"")
+KEYS = (b"a", b"a", b"b", b"c", b"\0", b"\xff", b"")  # b"a" is listed twice to make it likelier
 TEXTS = ("", "a", "alice", "\0", "é\n", "x" * 300, "127.0.0.1:1", "a:²", "a..b:1", "[:1", "http://[", "http://a:99999")
 _VALUES = {FieldDescriptor.TYPE_BYTES: KEYS, FieldDescriptor.TYPE_STRING: TEXTS}
 
@@ -32,7 +33,7 @@ def randomize(message: Message, rng: Random, depth: int = 4) -> None:
                 setattr(message, field.name, bool(value) if isinstance(current, bool) else value)
     if rng.random() < 0.03:
         groups = rng.randrange(94, 100)  # protobuf stops parsing at 100 levels
-        message.MergeFromString(b"\xa3\x06" * groups + b"\xa4\x06" * groups)  # start and end tags of group 100
+        message.MergeFromString(b"\xa3\x06" * groups + b"\xa4\x06" * groups)  # tags that start and end a group field
 
 
 def mutate(data: bytes, rng: Random) -> bytes:

@@ -27,11 +27,11 @@ from kvstore.storage.directory import DataDirectory, sync_directory
 
 _SCRATCH_PREFIX: Final = "state.db.restoring-"
 _DIGEST_BYTES: Final = 32
-_PAGE_BYTES: Final = 512  # the size of every SQLite file is a multiple of this
+_SQLITE_PAGE_BYTES_MIN: Final = 512  # the size of every SQLite file is a multiple of this
 _BBOLT_MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")  # identifies etcd's database format
 _BBOLT_MAGIC_OFFSET: Final = 16
 _CHUNK_BYTES: Final = 1 << 20
-_REVISION_MAX: Final = 1 << 62  # after a bump; leaves half of the int64 range for later writes
+_REVISION_MAX: Final = 1 << 62  # the limit for --bump-revision's result; leaves half of int64 for later writes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,7 +56,8 @@ def restore(
     Args:
         backup: The backup file.
         data_dir: A missing or empty directory, or the root of an empty volume.
-        bump_revision: Amount to add to the revision. None derives the revision from the clock at the first start.
+        bump_revision: Amount to add to the revision. If None, the new cluster derives its revision from the clock when
+            it first starts.
         mark_compacted: Mark history compacted even if `bump_revision` is 0. Any bump implies this.
         progress: Called with the size in bytes of each copied chunk.
 
@@ -141,7 +142,7 @@ def _extract_database(source: BinaryIO, target: BinaryIO, backup: Path, progress
             "result, and copy that with `kv-admin import-etcd`"
         )
     size = os.fstat(source.fileno()).st_size
-    has_digest = size % _PAGE_BYTES == _DIGEST_BYTES
+    has_digest = size % _SQLITE_PAGE_BYTES_MIN == _DIGEST_BYTES
     remaining = size - _DIGEST_BYTES if has_digest else size
     digest = hashlib.sha256()
     while chunk := source.read(min(_CHUNK_BYTES, remaining)):

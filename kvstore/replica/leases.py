@@ -28,10 +28,11 @@ from kvstore.replica.steps import LeaseTtlResult
 from kvstore.state import Store
 
 _NO_LEASE = -1  # the remaining time reported for a lease that does not exist
-_CANCELLED_MAX = 1024  # leases of cancelled requests tolerated in the queue before it is purged
-_RETRIED_MAX = 64  # retried messages whose late replies still count
-# A longer gap between loop iterations is a stall. A lease with the minimum TTL of 2 s that is renewed after a third of
-# it survives any shorter gap.
+# The queue is purged once the leases in cancelled requests outnumber those in pending requests by more than this.
+_CANCELLED_MAX = 1024
+_RETRIED_MAX = 64  # how many retried messages are remembered, so that late replies to them can be used
+# A gap of more than this between two iterations of the node's loop is a stall. Shorter gaps are harmless: even with the
+# minimum TTL of 2 s, a client that renews after a third of the TTL does so while its lease has 1.33 s left.
 _STALL_S = 1.2
 _STALL_GRACE_S = 1.0  # how long no lease expires after a stall
 _STALL_GRACE_MAX_S = 10.0
@@ -64,7 +65,7 @@ class LeaseRequests:
         """Request ids by lease id, for renewals (True) and time-to-live queries (False)."""
         self._in_flight: dict[int, _InFlight] = {}
         self._retried: dict[int, _InFlight] = {}
-        """Recently retried messages. Their replies still count, so that a slow leader makes progress too."""
+        """Recently retried messages. Late replies to them are used, so that requests complete with a slow leader."""
         self._results: list[LeaseTtlResult] = []
 
     def add(self, lease_ids: Sequence[int], *, renew: bool) -> int:
@@ -277,7 +278,8 @@ class LeaseManager:
     def next_due(self) -> float:
         """Return when to call `take_due` next."""
         if self._timers.needs_own_batch:
-            # A new leader cannot renew leases until a proposal of its own is decided, so do not delay that proposal.
+            # A new leader cannot renew leases until a batch of commands that it proposed itself is decided.
+            # `take_due` supplies a command for that purpose, so it must not be delayed.
             return self._timers.next_deadline()
         if self._applier.has_backlog:
             # An expiry affects only leases granted in fully applied slots, and a slot may now be partly applied.

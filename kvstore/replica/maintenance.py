@@ -4,8 +4,8 @@ Every replica commits its state machine's SQLite transaction, collects garbage, 
 The leader also expires unused sessions and compacts MVCC history. Its clock decides when, but both take effect through
 the log, so that all replicas agree whatever their own clocks say.
 
-A *session* numbers a client's writes so that retries are applied once. The store's `durable_end` is its first slot that
-is not synced to disk.
+A *session* numbers a client's writes so that retries are applied once. The store's `applied_end` is the first slot that
+it has not applied, and its `durable_end` is the first slot whose effects it has not synced to disk.
 """
 
 from collections import deque
@@ -107,7 +107,7 @@ class QuotaMonitor:
         self._next_check_at = -inf
 
     def check(self, now: float) -> Entry | None:
-        """Return the entry that activates this node's NOSPACE alarm, if a quota is exceeded and it is not active."""
+        """If a quota is exceeded and this node's NOSPACE alarm is off, return the entry that activates the alarm."""
         store = self._store
         if now < self._next_check_at or store.applied_end == self._applied_end:
             return None
@@ -210,7 +210,7 @@ class MaintenanceScheduler:
         self._compactor.on_leadership_changed()
 
     def on_applied(self, now: float, *, size_bytes: int) -> None:
-        """Account for the `size_bytes` of batches that this iteration applied."""
+        """Record that this iteration of the node's loop applied slots with a total size of `size_bytes`."""
         self._committer.on_applied(now, size_bytes=size_bytes)
         self.log_retention.on_applied(Slot(self._store.applied_end), size_bytes=size_bytes)
 

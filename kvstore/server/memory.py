@@ -24,8 +24,8 @@ def tune_memory(loop: asyncio.AbstractEventLoop) -> None:
     gc.freeze()
     gc.set_threshold(20_000, 50, 100)
     if _IS_GLIBC:
-        # By default, large buffers go back to the kernel when they are freed. The page faults of the next ones cost
-        # more than copying a large value does.
+        # By default, large buffers go back to the kernel when they are freed. Each new buffer then causes page faults,
+        # which cost more than copying a large value into it.
         _libc.mallopt(_M_MMAP_THRESHOLD, 32 << 20)
         _libc.mallopt(_M_TRIM_THRESHOLD, 64 << 20)
         # Otherwise each worker thread has its own heap, which keeps the megabytes that a snapshot once needed.

@@ -58,7 +58,7 @@ class Administrator:
         return True
 
     def replace_elsewhere(self, machine: Machine, rng: Random) -> bool:
-        """Start a replacement for a node on a spare machine, and return False if there is none."""
+        """Start a replacement for a node on a spare machine, and return False if that is not possible."""
         spares = self._spare_machines()
         if machine.acceptor_id is None or not spares or self._has_undetected_rollback():
             return False
@@ -72,7 +72,7 @@ class Administrator:
         if not machine.is_up or self._has_undetected_rollback():
             return False
         lost = consensus.identity.acceptors_with_lost_log | self._replacing | {machine.acceptor_id}
-        # Until the newest configuration is durably in effect, the previous one needs a quorum too.
+        # The previous configuration needs a quorum too, until the newest one would stay in effect after a power loss.
         is_settled = self._world.reconfiguration_checker.is_durably_in_effect(consensus.newest_configuration)
         for entry in consensus.configurations[-1 if is_settled else -2 :]:
             staying = {voter for voter in entry.configuration.voters if node_id_of(voter) not in self._removing}

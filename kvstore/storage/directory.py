@@ -26,7 +26,7 @@ from kvstore.storage.errors import DirectoryLocked, DirectoryUnusable
 
 logger = logging.getLogger(__name__)
 
-# How the names of all files that kvstore creates in a data directory begin.
+# The name of every file that kvstore creates in a data directory starts with one of these.
 _OWN_PREFIXES = (
     "acceptor.db",
     "audit.log",
@@ -60,8 +60,8 @@ class DataDirectory:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.database = path / "acceptor.db"
-        self.database_wal = path / "acceptor.db-wal"
+        self.acceptor_db = path / "acceptor.db"
+        self.acceptor_db_wal = path / "acceptor.db-wal"
         self.high_water = path / "high-water"
         self.state = path / "state.db"
         self.new_cluster = path / "new-cluster"  # exists while `kv-admin force-new-cluster` swaps the files
@@ -114,7 +114,7 @@ class DataDirectory:
 
     def bytes_on_disk(self) -> int:
         """Return the total size of the acceptor log's files."""
-        files = (self.database, self.database_wal, self.high_water)
+        files = (self.acceptor_db, self.acceptor_db_wal, self.high_water)
         return sum(file.stat().st_size for file in files if file.exists())
 
 

@@ -89,7 +89,7 @@ def create_high_water_file(data: DataDirectory, meta: LogMetadata) -> HighWaterM
 def check_owner(data: DataDirectory, mark: HighWaterMark | None, node_id: NodeId) -> None:
     """Raise `WrongNode` or `MixedFiles`, without modifying any file, if `mark` belongs to another node."""
     if mark is not None and mark.node_id != node_id:
-        meta = try_read_meta(data.database, immutable=True)
+        meta = try_read_meta(data.acceptor_db, immutable=True)
         if meta is not None:
             check_same_owner(data.path, mark, meta.identity)
         raise WrongNode(data.path, stored=mark.node_id, given=node_id)
@@ -223,9 +223,9 @@ def reset_log(directory: Path, *, node_id: NodeId | None = None) -> bool:
     data = DataDirectory(directory)
     data.lock()
     try:
-        with translate_errors(data.database):
+        with translate_errors(data.acceptor_db):
             if not (data.path / _RESET_FILE).exists():
-                mark, old_meta = _try_read_mark(data.high_water), try_read_meta(data.database)
+                mark, old_meta = _try_read_mark(data.high_water), try_read_meta(data.acceptor_db)
                 meta = build_reset_meta(mark, old_meta, node_id=node_id, storage_id=_new_storage_id())
                 if meta is None:
                     return False
@@ -269,7 +269,7 @@ def build_reset_meta(
 
 def _prepare_reset(data: DataDirectory, meta: LogMetadata) -> None:
     """Atomically create the new database beside the old one. From then on the old one is never opened again."""
-    new = data.database.with_name(f"{data.database.name}.new")
+    new = data.acceptor_db.with_name(f"{data.acceptor_db.name}.new")
     for leftover in data.path.glob(f"{new.name}*"):
         leftover.unlink()
     with closing(schema.connect(new)) as connection:
@@ -282,11 +282,11 @@ def _finish_reset(data: DataDirectory) -> None:
     """Move the new database into place. Opening it creates its high-water file, as for any new log."""
     data.high_water.unlink(missing_ok=True)
     for suffix in ("-wal", ""):
-        old = data.database.with_name(data.database.name + suffix)
+        old = data.acceptor_db.with_name(data.acceptor_db.name + suffix)
         if old.exists():
-            old.rename(data.database.with_name(f"{data.database.name}.damaged{suffix}"))
+            old.rename(data.acceptor_db.with_name(f"{data.acceptor_db.name}.damaged{suffix}"))
     sync_directory(data.path)
-    (data.path / _RESET_FILE).rename(data.database)
+    (data.path / _RESET_FILE).rename(data.acceptor_db)
     sync_directory(data.path)
 
 
@@ -297,7 +297,7 @@ def read_node_id(directory: Path) -> NodeId | None:
     data = DataDirectory(directory)
     if (mark := _try_read_mark(data.high_water)) is not None:
         return mark.node_id
-    meta = try_read_meta(data.database) or try_read_meta(data.path / _RESET_FILE, immutable=True)
+    meta = try_read_meta(data.acceptor_db) or try_read_meta(data.path / _RESET_FILE, immutable=True)
     return None if meta is None else meta.identity.node_id
 
 

@@ -85,12 +85,12 @@ class SqliteAcceptorLog(AcceptorLog):
             undo.callback(data.unlock)
             check_no_reset_pending(data)  # fails if replacing a damaged log was interrupted
             mark = read_mark(data.high_water)
-            if mark is not None and not data.database.exists():
+            if mark is not None and not data.acceptor_db.exists():
                 raise LogIntegrityError(
                     "the database is missing", in_mark=f"sequence {mark.sequence}", in_database="nothing"
                 )
-            with translate_errors(data.database):
-                connection = schema.connect(data.database)
+            with translate_errors(data.acceptor_db):
+                connection = schema.connect(data.acceptor_db)
                 undo.callback(connection.close)
                 meta = load_or_create(connection, data, mark, node_id)
                 check_same_owner(directory, mark, meta.identity)
@@ -100,7 +100,7 @@ class SqliteAcceptorLog(AcceptorLog):
                     _check_read_mode(directory, meta, read_lease_ms)
                 mark = mark or create_high_water_file(data, meta)
                 verify_identity(meta.identity, mark)
-                rows = read_rows(connection, truncated_prefix=meta.truncated_prefix, path=data.database)
+                rows = read_rows(connection, truncated_prefix=meta.truncated_prefix, path=data.acceptor_db)
                 undo.callback(rows.close)  # An unfinished cursor keeps the database locked after the connection closes.
                 index = verify_log(rows, truncated_prefix=meta.truncated_prefix, mark=mark)
                 high_water = HighWaterFile(data.high_water)
@@ -161,7 +161,7 @@ class SqliteAcceptorLog(AcceptorLog):
         index.truncate(truncated_prefix)
         self._meta = replace(self._meta, truncated_prefix=truncated_prefix)
         self._write_high_water_mark()
-        with translate_errors(self.directory.database):
+        with translate_errors(self.directory.acceptor_db):
             pages_to_release = schema.count_pages_to_release(connection)
         if pages_to_release:
             with suppress(DiskFull), self._transaction():  # the next truncation tries again
@@ -202,7 +202,7 @@ class SqliteAcceptorLog(AcceptorLog):
 
     def _begin_incarnation(self) -> None:
         self._meta = replace(self._meta, identity=replace(self.identity, incarnation=self.identity.incarnation + 1))
-        schema.allocate_wal(self._connection, self.directory.database_wal)
+        schema.allocate_wal(self._connection, self.directory.acceptor_db_wal)
         with self._transaction():
             schema.migrate(self._connection)
             write_identity(self._connection, self._meta.identity)
@@ -237,7 +237,7 @@ class SqliteAcceptorLog(AcceptorLog):
     def _transaction(self) -> Iterator[None]:
         """Commit the body. `DiskFull` rolls it back; after `LogWriteFailed`, every later write fails too."""
         if self._failure is not None:
-            raise LogWriteFailed(self.directory.database, reason=f"an earlier write failed: {self._failure}")
+            raise LogWriteFailed(self.directory.acceptor_db, reason=f"an earlier write failed: {self._failure}")
         try:
             self._connection.execute("BEGIN IMMEDIATE")
             yield
@@ -259,9 +259,9 @@ class SqliteAcceptorLog(AcceptorLog):
         except sqlite3.Error as rollback_error:
             error = rollback_error
         if is_disk_full(error):
-            return DiskFull(self.directory.database, reason=str(error))
+            return DiskFull(self.directory.acceptor_db, reason=str(error))
         self._failure = str(error)
-        return LogWriteFailed(self.directory.database, reason=self._failure)
+        return LogWriteFailed(self.directory.acceptor_db, reason=self._failure)
 
     def _write_high_water_mark(self) -> None:
         try:
@@ -281,7 +281,7 @@ class SqliteAcceptorLog(AcceptorLog):
         assert not busy, "checkpoint blocked despite the exclusive lock"
 
     def _read(self, sequence: int) -> LogRow | None:
-        with translate_errors(self.directory.database):
+        with translate_errors(self.directory.acceptor_db):
             found = self._connection.execute(_SELECT, (sequence,)).fetchall()
         return LogRow._make(found[0]) if found else None
 

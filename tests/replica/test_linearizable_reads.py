@@ -1,7 +1,7 @@
 """Linearizable reads on leaders and followers: batching, retries and leader changes.
 
 A read is *allowed* once the local state is recent enough to serve it. `allowed_reads` maps its request id to the node's
-`applied_end` at that moment.
+`applied_end` (its first unapplied slot) at that moment.
 """
 
 import pytest

@@ -21,7 +21,8 @@ from tests.waiting import WAIT_S
 
 def random_call(rng: Random, cluster_id: bytes) -> tuple[str, bytes]:
     """Return a method and a plausible request, of which some fields or bytes are random."""
-    # A storage id identifies a data directory, so a random one is never a member's. An incarnation counts starts.
+    # A storage id identifies a data directory, so a random one is never a member's.
+    # `incarnation` is the number of times that the sender has started.
     node_id = rng.randrange(1, 4)
     sender = {"protocol_version": LATEST_CLUSTER_VERSION, "storage_id": rng.randbytes(16)}
     handshake = pb.Handshake(
@@ -45,7 +46,7 @@ def test_random_peer_requests_leave_the_node_serving(count, caplog):
     rng = Random(count)
     with InProcessCluster(nodes=1) as cluster, Client(cluster.endpoints, timeout=WAIT_S) as client:
         host, client_port = cluster.endpoint(1).split(":")
-        port = int(client_port) + 1
+        port = int(client_port) + 1  # the peer port
         with grpc.insecure_channel(f"{host}:{port}") as channel:
             cluster_id = pb.HelloReply.FromString(channel.unary_unary(wire.HELLO_METHOD)(b"")).cluster_id
         assert cluster_id

@@ -87,6 +87,7 @@ def test_empty_state_passes(store):
         # `sessions` and `answers` cache responses for retries, and `progress` is one row of counters.
         ("DELETE FROM sessions", "has no session"),
         ("DELETE FROM progress", "progress has 0 rows"),
+        # Each row has a checksum, so it does not matter which column is changed.
         ("UPDATE sessions SET floor = floor + 1", "mismatch in table sessions"),
         ("UPDATE answers SET weight = 0", "mismatch in table answers"),
         ("UPDATE leases SET ttl_s = ttl_s + 1", "mismatch in table leases"),

@@ -115,6 +115,7 @@ class AuthInterceptor(Service):
         """Set the context's credential, and raise `ApiError` unless it satisfies the policy."""
         if policy is Policy.PUBLIC or context.credential == INTERNAL:  # INTERNAL: the node's own calls
             return
+        # A caller counts as a peer if its certificate is also valid for a server, as every node's is.
         if policy is Policy.USER_OR_PEER and context.caller.has_server_certificate:
             return
         token = find_token(context)

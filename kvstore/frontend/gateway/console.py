@@ -12,7 +12,8 @@ from typing import Final
 from kvstore.frontend.gateway.probes import HttpResponse
 
 _CONTENT_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
-# Keys and values are untrusted. With Trusted Types required and none allowed, scripts cannot parse strings as markup.
+# Keys and values are untrusted. The browser is told to require Trusted Types but to allow no way of creating them, so
+# scripts cannot parse strings as markup.
 _POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
     "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
@@ -32,6 +33,6 @@ def console_responses() -> Mapping[str, HttpResponse]:
         for file in (files("kvstore.frontend.gateway") / "ui").iterdir()
         if (content_type := _CONTENT_TYPES.get(file.name.rpartition(".")[2]))
     }
-    # Relative, like all of the console's URLs, so that a proxy can serve it under any path.
+    # The redirect is relative, like all of the console's URLs, so that a proxy can serve the console under any path.
     redirect = HttpResponse(302, "text/plain", b"The console is at /ui/\n", (("Location", "ui/"),))
     return responses | {"/ui": redirect, "/ui/": responses["/ui/index.html"]}

@@ -6,9 +6,11 @@ only the keys that have changed since, by following their rows' links backwards.
 revision is converted to an exclusive bound on row ids by bisection.
 
 A *write transaction* consists of the writes between two calls of `end_write`. They share one new revision. Methods that
-return `Resumable` yield their cost, so that the caller can pause them (see `kvstore.state.resumable`).
+return `Resumable` are generators that the caller can pause. They yield the estimated cost of each step in units of
+work. One unit is about the cost of writing a small row, so counts of cheaper operations are divided by a constant.
 
-A *record* is a row's encoded `KeyValue`. A key's rows form a skip list, which `RowHeader` describes.
+A *record* is a row's encoded `KeyValue`. A row links to its key's preceding row in `previous`. To shorten long walks,
+`skip_count` numbers a key's rows modulo `SKIP_LINK_INTERVAL`, and `skip_link` leads to the last earlier row numbered 0.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -28,7 +30,7 @@ from kvstore.state.state_hash import StateHash
 from kvstore.state.validation import Interval
 
 BULK_ROWS_MIN = 8
-"""From this many rows on, it is faster to compute each of their columns at once than to write them one by one."""
+"""From this many rows on, it is faster to build them together, column by column, than one row at a time."""
 
 _PAGE_ROWS = 512
 _PAGE_BYTES = 1 << 20
@@ -143,7 +145,9 @@ class Keyspace:
     def page(
         self, span: Interval, row_id_end: int, size: int, *, descending: bool = False
     ) -> Resumable[tuple[list[bytes], list[bytes], Interval | None]]:
-        """Examine up to `size` keys of an interval as they were before row `row_id_end`, which must be pinned.
+        """Examine up to `size` keys of an interval as they were before row `row_id_end`.
+
+        The caller must hold a `RevisionPin` for the revision that it reads.
 
         Yields:
             The units of work done in each step.
@@ -183,7 +187,7 @@ class Keyspace:
         return headers
 
     def count(self, span: Interval, row_id_end: int) -> Resumable[int]:
-        """Count the keys of an interval that were live before row `row_id_end`, which must be pinned."""
+        """Count the keys of an interval that were live before row `row_id_end`. Like `page`, this needs a pin."""
         if (known := self.index.count_before(span, row_id_end)) is not None:
             count, changes_examined = known
             yield 1 + changes_examined // 128

@@ -1,6 +1,7 @@
 """gRPC calls, flow control and message framing, mostly tested against the independent `h2` client.
 
-A pair's `events` come from the server. Its `headers`, `data`, `trailers` and `ended` record what the client received.
+A `ClientServerPair` connects that client to our server. Its `events` are those that the server emitted, and its
+`headers`, `data`, `trailers` and `ended` record what the client received.
 """
 
 import gzip
@@ -276,7 +277,7 @@ def test_messages_are_reassembled_from_any_chunks(sent: list[bytes], sizes: list
     received: list[bytes] = []
     offset = 0
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(stream, "_PIECES_MAX", 3)
+        patch.setattr(stream, "_PIECES_MAX", 3)  # the reader joins its buffered chunks once it has this many
         while offset < len(raw):
             size = sizes[offset % len(sizes)]
             received += reader.feed(raw[offset : offset + size])

@@ -1,5 +1,6 @@
 {{- /* Refuses settings and upgrades that would break the cluster. Renders nothing. */}}
 {{- $replicas := int .Values.replicas }}
+{{- /* Kubernetes limits a CronJob's name to 52 characters, and ours is the release name plus "-backup". */}}
 {{- if gt (len .Release.Name) 45 }}
   {{- fail "the release name must have at most 45 characters" }}
 {{- end }}
@@ -13,7 +14,7 @@
   {{- if eq $.Values.tls.enabled (has "--insecure" (first .spec.template.spec.containers).args) }}
     {{- fail "tls.enabled cannot change in a rolling update; uninstall, which keeps the data, and install again" }}
   {{- end }}
-  {{- /* The pod of a removed member is not ready. */}}
+  {{- /* Scaling down may delete only the pods of removed members, which are not ready. A pod's number is its node id. */}}
   {{- range $id := untilStep (int .spec.replicas) $replicas -1 }}
     {{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $.Release.Name $id) }}
     {{- range dig "status" "conditions" list $pod }}

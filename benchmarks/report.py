@@ -119,7 +119,7 @@ def draw_charts(results: Mapping[str, Json], directory: Path) -> None:
 
 
 def _draw_workloads(axes: Any, results: Mapping[str, Json]) -> None:
-    """Draw each row's `times_better`, the factor by which kvstore is better than etcd."""
+    """Draw each row's `times_better`, the factor by which kvstore is better than etcd, unless it is NaN (unset)."""
     rows: list[Row] = []
     versions = set()
     for suite in (compare.SUITE, keys.SUITE, compare.FAILOVER_SUITE):
@@ -143,7 +143,10 @@ def _draw_workloads(axes: Any, results: Mapping[str, Json]) -> None:
 
 
 def _draw_keys(axes: Any, results: Mapping[str, Json]) -> None:
-    """Draw put throughput by key count, relative to a baseline run with `small_keys` keys."""
+    """Draw put throughput by key count, relative to a baseline run of kvstore with few keys.
+
+    `small_keys` is that run's key count, and `times_better` is the throughput divided by that run's.
+    """
     points: dict[int, float] = {}
     for name, benchmark in keys.SUITE.benchmarks.items():
         if name in results and name.startswith("keys-"):

@@ -189,7 +189,7 @@ class ClusterChangedUnknownOutcome(ClusterChanged, UnknownOutcome):
 
 
 class NotAcquired(KvError):
-    """A lock or leadership was not acquired within `wait` seconds."""
+    """A lock or leadership was not acquired within the time allowed by the call's `wait` argument."""
 
 
 class ClientClosed(KvError):

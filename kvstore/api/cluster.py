@@ -143,6 +143,7 @@ class ClusterService(Service):
         if self._backend.status().leader is not None:
             with suppress(ApiError):
                 context = replace(context, timeout_s=min(context.timeout_s / 2, _DETAILS_TIMEOUT_S))
+                # `ListMembers` changes nothing. It is sent like a change so that the leader answers it.
                 outcome = await self._with_deadline(self._backend.change_members(ListMembers()), context)
         members = {member.ID: member for member in self._members(outcome.configuration, with_roles=True)}
         for progress in outcome.progress:
@@ -180,6 +181,7 @@ def _role(configuration: Configuration, acceptor_id: AcceptorId, status: NodeSta
         return MemberDetails.LEADER if node_id_of(acceptor_id) == status.leader else MemberDetails.VOTER
     if acceptor_id in configuration.leaving:  # no longer votes, and is about to be removed
         return MemberDetails.LEAVING
+    # `promoting` lists the learners that become voters automatically once they have caught up.
     return MemberDetails.JOINING if acceptor_id in configuration.promoting else MemberDetails.LEARNER
 
 

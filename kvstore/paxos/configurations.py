@@ -69,7 +69,7 @@ class ConfigurationSchedule:
         """The configuration decided last, which may not be in effect yet."""
         return self._entries[-1]
 
-    def prune(self, decided_end: Slot) -> None:
+    def drop_superseded(self, decided_end: Slot) -> None:
         """Drop configurations that are no longer active."""
         while len(self._entries) > 1 and self._entries[1].from_slot <= decided_end:
             del self._entries[0]
@@ -93,11 +93,11 @@ class ConfigurationSchedule:
             floors.append(descending[configuration.quorum_size - 1])
         return min(floors)
 
-    def members(self, decided_end: Slot) -> tuple[AcceptorId, ...]:
+    def active_members(self, decided_end: Slot) -> tuple[AcceptorId, ...]:
         """Return the voters and learners of all active configurations."""
         return tuple(dict.fromkeys([m for c in self.active(decided_end) for m in c.members]))
 
-    def voters(self, decided_end: Slot) -> tuple[AcceptorId, ...]:
+    def active_voters(self, decided_end: Slot) -> tuple[AcceptorId, ...]:
         """Return the voters of all active configurations."""
         return tuple(dict.fromkeys(v for c in self.active(decided_end) for v in c.voters))
 

@@ -435,7 +435,7 @@ class Paxos:
     @property
     def _catch_up_peers(self) -> tuple[AcceptorId, ...]:
         """The other members, plus the leader if it joined in a configuration that this node has not learned yet."""
-        members = self._learner.configurations.members(self._learner.decided_end)
+        members = self._learner.configurations.active_members(self._learner.decided_end)
         peers = tuple(member for member in members if member != self._acceptor_id)
         leader = self._election.leader
         if leader is None or leader == self._acceptor_id or leader in peers:

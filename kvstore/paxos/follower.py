@@ -217,10 +217,10 @@ class Follower:
 
     @property
     def _is_voter(self) -> bool:
-        voters = self._learner.configurations.voters(self._learner.decided_end)
+        voters = self._learner.configurations.active_voters(self._learner.decided_end)
         return self._acceptor_id in voters
 
     @property
     def _other_voters(self) -> tuple[AcceptorId, ...]:
-        voters = self._learner.configurations.voters(self._learner.decided_end)
+        voters = self._learner.configurations.active_voters(self._learner.decided_end)
         return tuple(voter for voter in voters if voter != self._acceptor_id)

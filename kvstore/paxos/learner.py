@@ -8,7 +8,8 @@ A node learns that a value is chosen in one of three ways:
 
 A value is *chosen* once a quorum has accepted it. A slot (log position) is *decided* once this node knows its chosen
 value and all earlier ones; `decided_end` is the first slot that is not. A stored value is marked `learned` if it is
-known to be chosen. If it replaces a different value, its slot is decided only once that log write is durable.
+known to be chosen. If it replaces a different value, its slot is decided only once that log write is durable,
+which `Acceptor.is_safe_to_decide` checks.
 """
 
 from collections.abc import Callable
@@ -41,7 +42,7 @@ class Learner:
         self.configurations = ConfigurationSchedule(
             recovered.configurations, reconfig_delay_slots=config.reconfig_delay_slots
         )
-        self.configurations.prune(recovered.decided_end)
+        self.configurations.drop_superseded(recovered.decided_end)
         self.decided_end = recovered.decided_end
         self.cache_start = recovered.decided_end  # first decided slot still in memory
         self.durable_epoch = 0  # number of the newest member list that is in effect in the state machine on disk
@@ -70,7 +71,7 @@ class Learner:
         self.decided_end = Slot(slot + 1)
         if isinstance(value, Configuration):
             self.configurations.decide(slot, value)
-        self.configurations.prune(self.decided_end)
+        self.configurations.drop_superseded(self.decided_end)
         self._cached_bytes += size_of(value)
         while (
             self.decided_end - self.cache_start > self._config.cached_slots_max
@@ -199,7 +200,7 @@ class Learner:
         self.configurations = ConfigurationSchedule(
             configurations, reconfig_delay_slots=self._config.reconfig_delay_slots
         )
-        self.configurations.prune(decided_end)
+        self.configurations.drop_superseded(decided_end)
         self.decide_learned()
 
     def on_log_truncated(self, first_slot: Slot) -> None:

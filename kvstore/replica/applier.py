@@ -177,7 +177,7 @@ class Applier:
         slot, batch, _, configuration = queued
         encoded = members = None
         if configuration is not None and self._schedule.decide(slot, configuration):
-            self._schedule.prune(Slot(slot + 1))
+            self._schedule.drop_superseded(Slot(slot + 1))
             self.unsynced_configuration_slot = self._schedule.newest.from_slot
             stored = self._encode_configurations(self._schedule.entries())
             self._store.set_configurations(stored)

@@ -91,6 +91,7 @@ def _evict_oldest(by_slot: dict[Slot, Any]) -> None:
 
 def corrupt_alarm_entry(acceptor_id: AcceptorId, *, deactivate: bool = False) -> Entry:
     """Return the idempotent entry that activates or deactivates a node's CORRUPT alarm."""
+    # The `INTERNAL` credential marks it as the node's own request, which passes every permission check.
     action = AlarmRequest.DEACTIVATE if deactivate else AlarmRequest.ACTIVATE
     return Entry(
         credential=INTERNAL, alarm=AlarmRequest(action=action, memberID=node_id_of(acceptor_id), alarm=CORRUPT)
@@ -143,7 +144,7 @@ class CorruptionCheck:
                 self.recheck_at = -inf
         digest = StateDigest(end, self._store.state_hash, HASH_VERSION, Slot(self._store.state_hash_start_slot))
         self._digests.add_local(digest, configurations.at(end).voters)
-        for member in configurations.members(end):
+        for member in configurations.active_members(end):
             if member != self._acceptor_id:
                 self._send(member, digest)
         self._evaluate()
@@ -176,7 +177,7 @@ class CorruptionCheck:
         if split_slot not in (None, self._last_split_slot) and not self._has_alarm:
             self._last_split_slot = split_slot
             self._write(corrupt_alarm_entry(self._acceptor_id))
-        if self.recheck_at < inf:
+        if self.recheck_at < inf:  # A recheck is scheduled, so this node may have an alarm to clear.
             match_slot = self._digests.find_majority_match(since=self._alarm_slot)
             if match_slot not in (None, self._last_cleared_slot) and self._has_alarm:
                 self._last_cleared_slot = match_slot

@@ -328,7 +328,7 @@ class ServerConfig:
             node_id=own_id,
             peers=members,
             may_bootstrap=is_standalone or (peers is not None and join is None and not replace),
-            # An empty --join becomes ",", which fails to parse, instead of meaning no endpoints.
+            # An empty --join must be an error. The parser accepts "" but rejects ",".
             join=() if join is None else tuple(parse_client_urls(join or ",", flag="--join", tls=client_tls)),
             learner=learner,
             replace=replace,

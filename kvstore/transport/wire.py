@@ -23,7 +23,10 @@ FRAME_BYTES_MAX: Final = 64 << 20
 """Size limit of a frame, and therefore of a message."""
 
 IDLE_TIMEOUT_S: Final = 8
-"""How long a silent connection is kept. It is closed sooner if a probe on a new connection finds the peer alive."""
+"""How long a silent connection is kept.
+
+It is closed sooner if the peer answers `Hello` on a new connection, which suggests that only the old one is broken.
+"""
 
 KEEPALIVE_S: Final = 0.2
 """Interval of keepalives. gRPC's own pings are not used: they queue behind data, and so time out on a slow link."""

@@ -38,6 +38,7 @@ class EtcdProcess:
     def start(self) -> None:
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(self._command, stdout=log, stderr=log)
+        # etcd lacks the streaming RPC that a pipelined client uses.
         with Client(self.endpoint, timeout=0.5, pipelined=False, **self._certificates) as client:
             block_until(lambda: _is_serving(client))
 

@@ -188,7 +188,7 @@ def test_read_index_covers_retired_configuration() -> None:
     leader.add_read(ReadId(1), index=slot(0))
     leader.heartbeat_number = 1
     schedule.decide(slot(0), configuration_of(1, epoch=2))
-    schedule.prune(slot(9))
+    schedule.drop_superseded(slot(9))
     assert leader.take_confirmed_reads(slot(9), now=0.0) == [ReadReady(ReadId(1), index=slot(8))]
 
 

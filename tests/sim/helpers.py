@@ -77,7 +77,7 @@ def send(
     client = world.add_client(f"client{len(world.clients) + 1}")
 
     def script() -> Script:
-        reply = yield from client.perform(Attempt(node_id, action, timeout_s, serializable=serializable))
+        reply = yield from client.send_and_record(Attempt(node_id, action, timeout_s, serializable=serializable))
         assert reply is not None
         request.replies.append(reply)
 

@@ -3,8 +3,9 @@
 A put batch is one log entry that holds several puts. It is expanded into single puts, so the checkers also verify that
 it behaves like them.
 
-A session is unrelated to etcd's lease-based one: it numbers a client's writes with a *sequence*, and the store caches
-their responses, so that a retry is not applied twice. A node owns one session for the writes of clients that have none.
+A *session* keeps a retried write from being applied twice: each write carries a session id and a sequence number, under
+which the store caches its response. It is unrelated to etcd's lease-based sessions. Each node has a session of its own,
+which it uses for the writes of clients that have not opened one.
 """
 
 from collections.abc import Callable, Iterable, Iterator

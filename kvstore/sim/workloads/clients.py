@@ -106,7 +106,7 @@ class Client:
         self.completed_operations += isinstance(outcome, Response)
         self.recorder.record_return(operation, outcome, at=self.scheduler.now)
 
-    def perform(self, attempt: Attempt) -> Generator[Attempt, Reply | None, Reply | None]:
+    def send_and_record(self, attempt: Attempt) -> Generator[Attempt, Reply | None, Reply | None]:
         """Send a request once, record it for the checkers if it reads or writes keys, and return the reply."""
         action = attempt.action
         if isinstance(action, Action) and not attempt.serializable:
@@ -162,7 +162,7 @@ def write_until_success(client: Client, node: MachineId, *, timeout_s: float) ->
     """Write through `node` until one write succeeds."""
     for number in count(1):
         action = Put(KEY_PREFIX + b"probe", f"{client.name}.{number}".encode())
-        if response_of((yield from client.perform(Attempt(node, action, timeout_s)))):
+        if response_of((yield from client.send_and_record(Attempt(node, action, timeout_s)))):
             return
         yield Sleep(timeout_s / 10)
 
@@ -243,7 +243,7 @@ class Worker:
         serializable = self._rng.random() < 0.2
         for _ in range(_ATTEMPTS_MAX):
             attempt = Attempt(self._node, action, self._timeout_s, serializable=serializable)
-            if response := response_of((yield from self._client.perform(attempt))):
+            if response := response_of((yield from self._client.send_and_record(attempt))):
                 if not action.range_end:
                     self._last_reads[action.key] = response
                 return
@@ -279,7 +279,7 @@ class Worker:
                 self._client.record_return(operation, response)
                 if self._rng.random() < 0.1:  # Resend the completed write, which must get the same response.
                     self._switch_node()
-                    yield from self._client.perform(self._write_attempt(action, session, sequence))
+                    yield from self._client.send_and_record(self._write_attempt(action, session, sequence))
                 return
             self._switch_node()
             never_proposed = never_proposed and isinstance(reply, Failed)

@@ -65,7 +65,7 @@ class LeaseHolder:
         self._keys = keys
         self._lease_lifetime_s = lease_lifetime_s
         self._timeout_s = timeout_s
-        self._first_id = 1000 * holder_id
+        self._first_lease_id = 1000 * holder_id  # Each holder has its own range of lease ids.
         self._lease = 0
         """The current lease id, or 0."""
         self._renewed_at = 0.0
@@ -82,7 +82,7 @@ class LeaseHolder:
             yield Sleep(self._rng.expovariate(1 / _MEAN_PAUSE_S))
             if self._owner.stopping:
                 return
-            request = LeaseGrantRequest(ID=self._first_id + self._rng.randrange(_LEASE_IDS), TTL=LEASE_TTL_S)
+            request = LeaseGrantRequest(ID=self._first_lease_id + self._rng.randrange(_LEASE_IDS), TTL=LEASE_TTL_S)
             requested_at = self._owner.scheduler.now
             reply = yield Attempt(self._any_node(self._owner), request, self._timeout_s)
             if not isinstance(reply, LeaseGrantResponse):
@@ -99,7 +99,7 @@ class LeaseHolder:
             if lease and self._rng.random() < 0.3:
                 reply = yield Attempt(self._any_node(self._owner), LeaseRevokeRequest(ID=lease), self._timeout_s)
                 if isinstance(reply, Unknown):
-                    self._use_other_ids()
+                    self._switch_lease_ids()
 
     def _hold_lock(self) -> Script:
         """Try to acquire the lock. Sometimes leave it locked until the lease ends."""
@@ -116,10 +116,10 @@ class LeaseHolder:
             reply = yield Attempt(self._any_node(self._owner), UnlockRequest(key=response.key), self._timeout_s)
             if isinstance(reply, Unknown):
                 self._lease = 0
-                self._use_other_ids()
+                self._switch_lease_ids()
 
-    def _use_other_ids(self) -> None:
-        self._first_id += _LEASE_IDS
+    def _switch_lease_ids(self) -> None:
+        self._first_lease_id += _LEASE_IDS
 
     def _put(self) -> Script:
         """Put a key with the lease: either one that has this holder's id as a suffix, or one that all share."""
@@ -128,7 +128,7 @@ class LeaseHolder:
             key += b"/of%d" % self._holder_id
         self._values_written += 1
         action = Put(KEY_PREFIX + key, f"{self._owner.name}.{self._values_written}".encode(), self._lease)
-        yield from self._owner.perform(Attempt(self._any_node(self._owner), action, self._timeout_s))
+        yield from self._owner.send_and_record(Attempt(self._any_node(self._owner), action, self._timeout_s))
 
     def _keep_alive(self) -> Script:
         while True:
@@ -151,9 +151,9 @@ class LeaseHolder:
 
     def _until_renewal_s(self) -> float:
         rng, now = self._renewer.rng, self._renewer.scheduler.now
-        last_moment = self._renewed_at + self._lease_lifetime_s + rng.uniform(-0.005, 0.01)
-        if self._lease and last_moment > now and rng.random() < 0.5:
-            return last_moment - now
+        near_expiry = self._renewed_at + self._lease_lifetime_s + rng.uniform(-0.005, 0.01)
+        if self._lease and near_expiry > now and rng.random() < 0.5:
+            return near_expiry - now
         return rng.uniform(0.1, 0.6) * LEASE_TTL_S
 
     def _any_node(self, client: Client) -> MachineId:

@@ -14,7 +14,8 @@ const VERSIONS_MAX = 5;
 const HISTORY_BYTES_MAX = 1 << 20;
 const PREVIEW_BYTES = 16 << 10;
 const CHANGES_MAX = 20;
-const WATCH_BYTES_PER_S = 64 << 10; // encoding JSON is expensive for the node
+const CHANGE_PREVIEW_BYTES = 24;
+const WATCH_BYTES_PER_S = 64 << 10; // limited because encoding events as JSON is expensive for the server
 const REFRESH_MS = 2000;
 
 let recent = {}; // the recent changes, which are kept while the prefix stays the same
@@ -126,7 +127,8 @@ async function describeHistory(view, signal) {
 const revisionBefore = pair => String(BigInt(pair.mod_revision) - 1n);
 
 function describeVersion({ value, version, mod_revision, lease }) {
-  // The label differs by revision, so `render` never keeps a button that would download another version.
+  // `render` reuses an element, with its old click handler, if its attributes are unchanged. The revision in the label
+  // prevents it from reusing the button of another version.
   const button = element("button", { "aria-label": `Download revision ${mod_revision}` }, "Download");
   button.addEventListener("click", () => {
     const href = URL.createObjectURL(new Blob([toByteArray(value)], { type: "application/octet-stream" }));
@@ -168,7 +170,7 @@ function renderChanges(view) {
     change.mod_revision,
     change.isDelete ? badge("bad", "delete") : badge("good", "put"),
     link("keys", { ...view, key: change.key, revision: change.isDelete && revisionBefore(change) }, code(change.key)),
-    code(change.value, 24),
+    code(change.value, CHANGE_PREVIEW_BYTES),
   ]);
   render("changes", rows.length > 0 && table(["Revision", "Event", "Key", "Value"], rows));
 }

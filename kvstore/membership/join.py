@@ -44,7 +44,7 @@ class JoinFailed(Exception):
 
 
 def must_rejoin(log: AcceptorLog) -> bool:
-    """Return whether the log replaces a member's corrupt one and has not been admitted yet."""
+    """Return whether the log replaces a member's corrupt one and has not been admitted to the cluster yet."""
     return log.replaced_log is not None and log.replaced_log.was_member
 
 
@@ -102,6 +102,7 @@ class Joiner:
             # cannot evict another one that has replaced it in the meantime.
             replace=replace and not must_rejoin(log),
             replaced_storage_ids=replaced_log.storage_ids if replaced_log else (),
+            # With `was_member`, the cluster refuses a node that it has removed, instead of adding it again.
             was_member=must_rejoin(log) and not auto_join,
             version=version,
         )
@@ -203,7 +204,7 @@ def store_reported_membership(log: AcceptorLog, reply: pb.JoinReply) -> None:
 
 
 def parse_join_request(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | pb.JoinReply:
-    """Return the change that a member must request for a joining node, or the reply if no change is needed."""
+    """Return the membership change to propose, or the reply if the request is invalid or only asks for the members."""
     join, refusal = join_from_wire(request.join), None
     if request.cluster_id not in (b"", cluster.cluster_id):
         message = _describe_wrong_cluster(stored=request.cluster_id, reached=cluster.cluster_id)

@@ -120,14 +120,14 @@ class LeaseTimers:
     def __contains__(self, lease_id: int) -> bool:
         return lease_id in self._ttls
 
-    def is_stable(self, lease_id: int) -> bool:
+    def has_no_expiry_in_flight(self, lease_id: int) -> bool:
         """Return whether no command in flight can expire the lease. Required by `renew` and `remaining_s`."""
         return lease_id not in self._ttls or (self._own_batch_decided and lease_id not in self._expiring)
 
     def renew(self, lease_id: int, now: float) -> int | None:
         """Restart the lease and return its TTL in seconds, or None if it does not exist."""
         assert self._ballot is not None
-        assert self.is_stable(lease_id)
+        assert self.has_no_expiry_in_flight(lease_id)
         ttl_s = self._ttls.get(lease_id)
         if ttl_s is not None:
             self._deadlines[lease_id] = now + ttl_s
@@ -136,7 +136,7 @@ class LeaseTimers:
     def remaining_s(self, lease_id: int, now: float) -> float | None:
         """Return the seconds until the lease expires, or None if it does not exist."""
         assert self._ballot is not None
-        assert self.is_stable(lease_id)
+        assert self.has_no_expiry_in_flight(lease_id)
         deadline = self._deadlines.get(lease_id)
         return None if deadline is None else max(0.0, deadline - now)
 

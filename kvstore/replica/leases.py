@@ -4,10 +4,9 @@ Each node, the leader included, batches its clients' requests into `LeaseTtl` me
 timeout. The leader replies after a linearizable read that started after the message arrived. If a command in flight may
 end a lease, the reply for that lease waits until the command is applied.
 
-A renewal does not wait for the apply backlog. Once leadership is confirmed, the leader renews every lease that exists
-and that no slot in the backlog may end: applying those slots could not change the response.
-
-The *apply backlog* holds the slots that are decided but not yet applied.
+A renewal does not wait for the *apply backlog*, the slots that are decided but not yet applied. Once leadership is
+confirmed, the leader renews every lease that exists and that no slot in the backlog may end: applying those slots could
+not change the response.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -201,7 +200,7 @@ class LeaseManager:
         self._grace_start = self._grace_end = -inf
 
     def tick(self, now: float) -> None:
-        """Note the start of an iteration. After a stall, pause expiry to serve the renewals that arrived meanwhile.
+        """Note the start of a loop iteration. After a stall, pause expiry to serve the renewals that are waiting.
 
         Further stalls extend the pause only up to a limit, so that leases still expire on a leader that is always slow.
         """
@@ -238,7 +237,7 @@ class LeaseManager:
     def send_replies(self, now: float) -> None:
         """Reply to the requests for which leadership is confirmed."""
         if self._awaiting_read and self._applier.has_backlog:
-            for read_id in self._reads.confirmed_up_to(self._applier.decided_end):
+            for read_id in self._reads.confirmed_reads_needing_only_slots_below(self._applier.decided_end):
                 if (pending := self._awaiting_read.get(read_id)) is not None:
                     # A lease that is unknown so far may be granted in the backlog.
                     self._serve(pending, [i for i in pending.lease_ids if i in self._timers], now)
@@ -291,7 +290,7 @@ class LeaseManager:
         timers = self._timers
         remaining_s = {}
         for lease_id in lease_ids:
-            if timers.is_stable(lease_id) and not self._applier.may_end_lease(lease_id):
+            if timers.has_no_expiry_in_flight(lease_id) and not self._applier.may_end_lease(lease_id):
                 seconds = timers.renew(lease_id, now) if pending.renew else timers.remaining_s(lease_id, now)
                 remaining_s[lease_id] = _NO_LEASE if seconds is None else int(seconds)
         if remaining_s:

@@ -142,13 +142,17 @@ class LinearizableReads:
         """Remove and return the ids of the reads whose index the state has reached."""
         if not self._awaiting_apply:
             return []
-        allowed = [request_id for request_id in self.confirmed_up_to(applied_end) if request_id in self._pending]
+        allowed = [
+            request_id
+            for request_id in self.confirmed_reads_needing_only_slots_below(applied_end)
+            if request_id in self._pending
+        ]
         self._awaiting_apply = [(index, ids) for index, ids in self._awaiting_apply if index > applied_end]
         for request_id in allowed:
             del self._pending[request_id]
         return allowed
 
-    def confirmed_up_to(self, end: Slot) -> list[int]:
+    def confirmed_reads_needing_only_slots_below(self, end: Slot) -> list[int]:
         """Return the ids of confirmed reads that need only the slots below `end`."""
         return [request_id for index, ids in self._awaiting_apply if index <= end for request_id in ids]
 

@@ -14,7 +14,7 @@ from kvstore.devcluster.cluster import LocalCluster
 from kvstore.paxos.types import Payload, Value
 from kvstore.sim import linearizability
 from kvstore.sim.linearizability import Action, Command, CompareAndSwap, Delete, Opaque, Put, Range, Response
-from kvstore.sim.workloads.actions import expand_entries
+from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.storage.records import encode_value
 from tests.e2e.load import Load
 
@@ -127,8 +127,8 @@ def to_logged_slots(decided: list[Value]) -> list[linearizability.LoggedSlot]:
     for slot, value in enumerate(decided):
         if isinstance(value, Payload):
             batch = CommandBatch.FromString(value.data)
-            # One entry can hold many puts, which `expand_entries` separates.
-            commands = tuple(_to_command(entry, seen) for entry in expand_entries(batch.entries))
+            # One entry can hold many puts, which `expand_put_batches` separates.
+            commands = tuple(_to_command(entry, seen) for entry in expand_put_batches(batch.entries))
         else:
             commands = (Command(Opaque(encode_value(value))),)
         slots.append((slot, commands))

@@ -16,7 +16,7 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Context
 from kvstore.frontend.admission import Quota, QuotaShare
 from kvstore.paxos.types import CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS
-from kvstore.sim.workloads.actions import expand_entries
+from kvstore.sim.workloads.actions import expand_put_batches
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
 from tests.frontend.helpers import Server, connect, serve
 from tests.net.http2.helpers import REQUEST_HEADERS, ClientServerPair
@@ -56,7 +56,7 @@ async def http2_client(server: Server):
 
 
 def puts_proposed(server: Server) -> list[bytes]:
-    return [proposal.put.key for proposal in expand_entries(server.replica.proposed)]
+    return [proposal.put.key for proposal in expand_put_batches(server.replica.proposed)]
 
 
 async def test_batch_shares_one_entry_or_read_index():

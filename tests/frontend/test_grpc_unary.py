@@ -17,7 +17,7 @@ from kvstore.api import ApiError
 from kvstore.frontend import Frontend
 from kvstore.frontend.admission import MESSAGE_BYTES_MAX
 from kvstore.net.http2.frames import ACK, PING, frame
-from kvstore.sim.workloads.actions import expand_entries
+from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from kvstore.state.mvcc.encoding import varint
 from tests.api.fake_replica import header
@@ -185,7 +185,7 @@ async def test_requests_over_quota_are_rejected():
         server.replica.regain_quorum()
         await asyncio.gather(*calls)
         await assert_idle_and_serving(server)
-        assert sum(1 for _ in expand_entries(server.replica.proposed)) == 3
+        assert sum(1 for _ in expand_put_batches(server.replica.proposed)) == 3
 
 
 @pytest.mark.parametrize("name", ["KV/Put", "KV/Range"])

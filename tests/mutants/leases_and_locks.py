@@ -25,7 +25,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "renews a lease whose expiry is proposed",
-        Edit(LeaseTimers.is_stable, " and lease_id not in self._expiring", ""),
+        Edit(LeaseTimers.has_no_expiry_in_flight, " and lease_id not in self._expiring", ""),
         test="tests/replica/test_lease_expiry.py::test_lease_is_unstable_while_expiry_is_in_flight",
     ),
     Mutant("expires a renewed lease at its old deadline", Edit(LeaseTimers.take_due, "if due_at > now:", "if False:")),

@@ -196,7 +196,7 @@ class Cluster:
         self.call(node_id, lambda paxos: paxos.on_persisted(write.write_id, self.clock(node_id)))
         return True
 
-    def complete_log_write_on_each(self, *, among: Collection[AcceptorId] | None = None) -> bool:
+    def complete_one_log_write_per_node(self, *, among: Collection[AcceptorId] | None = None) -> bool:
         """Complete one write on each node, or each of `among`. Return False if none was pending."""
         persisted = 0
         for node_id in self.up:
@@ -217,7 +217,7 @@ class Cluster:
     def step(self) -> bool:
         """Deliver one message or, if there is none, complete one log write per node. Return False if idle."""
         if not self.network:
-            return self.complete_log_write_on_each()
+            return self.complete_one_log_write_per_node()
         self.deliver()
         return True
 
@@ -299,7 +299,7 @@ class Cluster:
         for _ in range(steps_max):
             if self.network:
                 self.deliver(0)
-            elif not self.complete_log_write_on_each(among=working_disks):
+            elif not self.complete_one_log_write_per_node(among=working_disks):
                 return
         raise AssertionError(f"still busy after {steps_max} steps: {self.network[:5]}")
 

@@ -1,7 +1,7 @@
 """Catch-up of a lagging node from a peer's cache, log or snapshot.
 
 A `SingleNode` is one Paxos instance whose peers, disk and clock the test plays. Its methods return what the node
-outputs in response.
+outputs in response. A `decided_end` of n means that every slot below n is decided.
 """
 
 from kvstore.paxos.catch_up import CatchUpScheduler
@@ -221,7 +221,7 @@ def test_lagging_leader_learns_the_slots_that_a_promise_reports_as_decided() -> 
     cluster.heal()
     cluster.transfer_leadership(1, target=3)
     while cluster.leaders() != [3]:
-        assert cluster.complete_log_write_on_each() or cluster.network
+        assert cluster.complete_one_log_write_per_node() or cluster.network
         if cluster.network:
             cluster.deliver()
     cluster.propose(3, b"next")

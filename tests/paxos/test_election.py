@@ -302,7 +302,7 @@ def test_paged_phase_1_may_outlast_election_timeout() -> None:
         cluster.propose(1, b"%d" % number)
     for _ in range(len(cluster.network)):
         cluster.deliver(0)
-    while cluster.complete_log_write_on_each():
+    while cluster.complete_one_log_write_per_node():
         pass
     cluster.network.clear()
     for node_id in cluster.up:
@@ -316,7 +316,7 @@ def test_paged_phase_1_may_outlast_election_timeout() -> None:
         cluster.pass_time(0.05)  # message latency
         for _ in range(len(cluster.network)):
             cluster.deliver(0)
-        cluster.complete_log_write_on_each()
+        cluster.complete_one_log_write_per_node()
     assert cluster.now - start > 4.0, "phase 1 should span several election timeouts"
 
 

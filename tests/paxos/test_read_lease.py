@@ -145,7 +145,7 @@ def test_lease_read_covers_recovered_values() -> None:
     cluster.isolate(3)
     cluster.propose(1, b"found")
     while not any(isinstance(packet.message, Accept) for packet in cluster.network):
-        cluster.complete_log_write_on_each()
+        cluster.complete_one_log_write_per_node()
     cluster.deliver(next(i for i, p in enumerate(cluster.network) if p.to == 2))
     cluster.complete_log_write(AcceptorId(2))
     cluster.isolate(1)

@@ -50,7 +50,7 @@ from kvstore.sim.engine.machine import Machine
 from kvstore.sim.engine.network import Network
 from kvstore.sim.engine.scheduler import Clock, Scheduler
 from kvstore.sim.engine.state_file import StateFile
-from kvstore.sim.workloads.actions import expand_entries
+from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.state.limits import StateLimits
 from kvstore.state.results import Result
 from kvstore.storage.memory_log import MemoryAcceptorLog
@@ -454,4 +454,4 @@ def lose_forwards(cluster: Cluster, member: Member) -> None:
 
 
 def _count_puts(batch: CommandBatch, key: str) -> int:
-    return sum(entry.put.key == key.encode() for entry in expand_entries(batch.entries))
+    return sum(entry.put.key == key.encode() for entry in expand_put_batches(batch.entries))

@@ -73,10 +73,10 @@ def test_overdue_lease_is_renewable_until_expiry_is_proposed() -> None:
 def test_lease_is_unstable_while_expiry_is_in_flight() -> None:
     timers = leader_timers(Lease(LEASE_ID, ttl_s=10), Lease(OTHER_ID, ttl_s=20))
     timers.take_due(now=110.0, applied_end=50)
-    assert not timers.is_stable(LEASE_ID)
-    assert timers.is_stable(OTHER_ID)
+    assert not timers.has_no_expiry_in_flight(LEASE_ID)
+    assert timers.has_no_expiry_in_flight(OTHER_ID)
     timers.on_applied([Lease(LEASE_ID, ttl_s=0)], highest_ballot=CURRENT_BALLOT, now=110.1)
-    assert timers.is_stable(LEASE_ID)
+    assert timers.has_no_expiry_in_flight(LEASE_ID)
     assert timers.renew(LEASE_ID, now=110.1) is None
     assert timers.remaining_s(LEASE_ID, now=110.1) is None
 
@@ -112,15 +112,15 @@ def test_leases_are_unstable_until_own_batch_is_applied() -> None:
     """To get an entry of its own ballot applied, a new leader proposes an empty expiry at once (deadline -inf)."""
     timers = LeaseTimers(clock_drift_max=0.0)
     timers.on_elected(CURRENT_BALLOT, [Lease(LEASE_ID, ttl_s=10)], now=100.0)
-    assert not timers.is_stable(LEASE_ID)
-    assert timers.is_stable(OTHER_ID), "this lease does not exist"
+    assert not timers.has_no_expiry_in_flight(LEASE_ID)
+    assert timers.has_no_expiry_in_flight(OTHER_ID), "this lease does not exist"
     assert timers.next_deadline() == -inf
     assert timers.take_due(now=100.0, applied_end=50) == ExpireLeases(applied_end=50)
     assert timers.next_deadline() == inf
     timers.on_applied([], highest_ballot=OLD_BALLOT, now=100.1)
-    assert not timers.is_stable(LEASE_ID)
+    assert not timers.has_no_expiry_in_flight(LEASE_ID)
     timers.on_applied([], highest_ballot=CURRENT_BALLOT, now=100.2)
-    assert timers.is_stable(LEASE_ID)
+    assert timers.has_no_expiry_in_flight(LEASE_ID)
     assert timers.next_deadline() == 110.0
 
 
@@ -143,7 +143,7 @@ def test_regranted_id_gets_a_new_deadline() -> None:
     timers = leader_timers(Lease(LEASE_ID, ttl_s=10))
     timers.take_due(now=110.0, applied_end=50)
     timers.on_applied([Lease(LEASE_ID, ttl_s=5)], highest_ballot=CURRENT_BALLOT, now=111.0)
-    assert timers.is_stable(LEASE_ID)
+    assert timers.has_no_expiry_in_flight(LEASE_ID)
     assert timers.take_due(now=115.9, applied_end=51) is None
     assert timers.take_due(now=116.0, applied_end=51) == ExpireLeases(ids=[LEASE_ID], applied_end=51)
 

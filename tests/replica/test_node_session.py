@@ -12,7 +12,7 @@ from kvproto.etcd.rpc_pb2 import PutResponse
 from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import Forward, ForwardRejected
 from kvstore.replica.steps import WriteOutcome
-from kvstore.sim.workloads.actions import expand_entries
+from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.state.results import PutBatchResult
 from tests.replica.cluster import Cluster, Member, forwards_of, lose_forwards, proposed_batches, put
 
@@ -30,7 +30,7 @@ def test_first_write_opens_node_session(cluster: Cluster) -> None:
     request_ids += [follower.replica.write(put(f"l{number}")) for number in range(3)]
     cluster.run_until_idle()
     assert list(follower.results) == request_ids
-    entries = [entry for batch in proposed_batches(cluster) for entry in expand_entries(batch.entries)]
+    entries = [entry for batch in proposed_batches(cluster) for entry in expand_put_batches(batch.entries)]
     assert [entry.WhichOneof("command") for entry in entries] == ["open_session", *["put"] * 6]
     assert entries[0].open_session.acceptor_id == follower.node_id
     assert [entry.session for entry in entries[1:]] == [1] * 6
@@ -62,7 +62,7 @@ def test_writes_in_flight_are_limited_to_window(count: int, in_flight: int) -> N
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
     request_ids = [follower.replica.write(put(f"k{number}")) for number in range(count)]
     cluster.run_until_idle()
-    assert sum(len(list(expand_entries(packet.message.batch.entries))) for packet in cluster.held) == in_flight
+    assert sum(len(list(expand_put_batches(packet.message.batch.entries))) for packet in cluster.held) == in_flight
     cluster.release_held_messages()
     cluster.run_until_idle()
     assert all(isinstance(follower.results[request_id], PutResponse) for request_id in request_ids)
@@ -128,7 +128,7 @@ def test_put_batch_waits_until_it_fits_window() -> None:
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
     request_ids = [follower.replica.write(entry) for entry in (put_batch("a", "b", "c"), put_batch("d", "e"), put("f"))]
     cluster.run_until_idle()
-    assert sum(len(list(expand_entries(packet.message.batch.entries))) for packet in cluster.held) == 3
+    assert sum(len(list(expand_put_batches(packet.message.batch.entries))) for packet in cluster.held) == 3
     assert follower.replica.next_deadline() > cluster.now, "must not spin while the window is full"
     cluster.release_held_messages()
     cluster.run_until(lambda: set(request_ids) <= set(follower.results))

@@ -12,7 +12,7 @@ from kvproto.etcd.rpc_pb2 import PutResponse
 from kvstore.replica.messages import Forward
 from kvstore.replica.steps import Respond, SessionResults
 from kvstore.replica.writes import WritePipeline
-from kvstore.sim.workloads.actions import expand_entries
+from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.state.results import Rejection
 from tests.replica.cluster import Cluster, Member, put, replica_config, session_put
 
@@ -179,7 +179,9 @@ def test_resent_writes_keep_their_order() -> None:
     list(pipeline.take_forwards(now=0.0))
     pipeline.submit(SESSION, [session_put(SESSION, 6, "k")])
     pipeline.resend([proposal])
-    retry = [entry.sequence for _, batch in pipeline.take_forwards(now=2.0) for entry in expand_entries(batch.entries)]
+    retry = [
+        entry.sequence for _, batch in pipeline.take_forwards(now=2.0) for entry in expand_put_batches(batch.entries)
+    ]
     assert retry == [1, 2, 3, 4, 5, 6]
     pipeline.resend([proposal])
     assert pipeline.queued_count == 6, "the proposal's entries must not be requeued twice"

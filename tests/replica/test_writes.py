@@ -16,7 +16,7 @@ from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import Forward, ForwardRejected
 from kvstore.replica.write_queue import Submission, coalesce_puts
 from kvstore.replica.writes import ProposedBatch, ReceivedForward, WritePipeline
-from kvstore.sim.workloads.actions import expand_entries
+from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.state.results import PutBatchResult, SessionOpened
 from tests.replica.cluster import RETRY_S, Cluster, put, replica_config, session_put
 
@@ -127,7 +127,7 @@ def test_forwards_respect_batch_limits(count: int, sizes: list[int]) -> None:
     pipeline = make_pipeline(batch_requests_max=4)
     pipeline.submit(SESSION, local_puts(*range(1, count + 1)))
     forwards = list(pipeline.take_forwards(now=0.0))
-    assert [len(list(expand_entries(batch.entries))) for _, batch in forwards] == sizes
+    assert [len(list(expand_put_batches(batch.entries))) for _, batch in forwards] == sizes
     assert len({number for number, _ in forwards}) == len(sizes)
     assert pipeline.queued_count == 0
 
@@ -423,7 +423,7 @@ def test_only_consecutive_plain_puts_of_a_session_are_coalesced() -> None:
     lengths = [len(entry.put_batch.keys) for entry in coalesced]
     assert lengths == [0, 2, 0, 2, 2, 0, 0, 0, 2, 0, 0, 0]  # 0: not a put batch
     assert coalesced[4].acknowledged_below == 4
-    assert list(expand_entries(coalesced)) == list(expand_entries(entries))
+    assert list(expand_put_batches(coalesced)) == list(expand_put_batches(entries))
 
 
 def test_puts_of_different_users_are_never_coalesced() -> None:

@@ -87,7 +87,7 @@ class Receiver:
     handshakes: list[Handshake] = field(default_factory=list)
     lost_peers: list[AcceptorId] = field(default_factory=list)
     incarnations: dict[AcceptorId, int] = field(default_factory=dict)
-    sequences: dict[AcceptorId, int] = field(default_factory=dict)
+    last_log_sequences: dict[AcceptorId, int] = field(default_factory=dict)
 
     def verify(self, handshake: Handshake) -> HandshakeRejection | None:
         return verify_handshake(
@@ -97,14 +97,14 @@ class Receiver:
                 cluster_id=CLUSTER_ID,
                 configuration=CONFIGURATION,
                 incarnation_seen=self.incarnations.get(handshake.acceptor_id, 0),
-                log_sequence_seen=self.sequences.get(handshake.acceptor_id, 0),
+                log_sequence_seen=self.last_log_sequences.get(handshake.acceptor_id, 0),
             ),
         )
 
     def on_handshake(self, handshake: Handshake) -> None:
         self.handshakes.append(handshake)
         self.incarnations[handshake.acceptor_id] = handshake.incarnation
-        self.sequences[handshake.acceptor_id] = handshake.log_sequence
+        self.last_log_sequences[handshake.acceptor_id] = handshake.log_sequence
 
     def on_messages(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
         self.batches += 1

@@ -48,7 +48,7 @@ async def test_messages_arrive_once_in_order_and_batched(channel: Channel) -> No
         await until(lambda: len(receiver.messages) == 100)
         for number in range(100, 300, 10):
             dialer.send_numbered(*range(number, number + 10))
-            assert not dialer.link.queue, "flushing needs no pass of the event loop"
+            assert not dialer.link.queue, "the messages must be sent without waiting for the event loop"
         await until(lambda: len(receiver.messages) == 300)
 
         assert receiver.messages == [(DIALER_ID, numbered_message(number)) for number in range(300)]
@@ -211,7 +211,7 @@ async def test_handshake_refresh_reports_log_growth(monkeypatch: pytest.MonkeyPa
             dialer.handshake = dataclasses.replace(dialer.handshake, log_sequence=10 + number)
             dialer.send_numbered(number)
             await until(lambda number=number: len(receiver.messages) == number + 1)
-            assert receiver.sequences[DIALER_ID] <= 10 + number
+            assert receiver.last_log_sequences[DIALER_ID] <= 10 + number
         sequences = [handshake.log_sequence for handshake in receiver.handshakes]
         assert sequences == sorted(set(sequences))
         assert sequences[-1] >= 18
@@ -231,7 +231,7 @@ async def test_delayed_bulk_handshake_is_not_mistaken_for_rollback(monkeypatch: 
         consensus.send_numbered(2)
         await until(lambda: receiver.received_numbers() == [1, 2])
 
-        assert receiver.verify(in_flight) is None
+        assert receiver.verify(in_flight) is None, "the handshake must not be rejected"
 
 
 async def test_blocked_bulk_channel_does_not_delay_consensus_channel() -> None:
@@ -337,6 +337,7 @@ async def test_close_before_start_is_idempotent() -> None:
     ("channel", "expected"), [(Channel.CONSENSUS, [*range(90, 100)]), (Channel.BULK, [*range(10)])]
 )
 async def test_queue_overflow_is_dropped_and_counted(channel: Channel, expected: list[int]) -> None:
+    """The consensus channel drops its oldest messages, and the bulk channel drops the newest."""
     async with running_listener() as (receiver, address):
         await receiver.listener.close(grace_s=0)
         async with running_link(address, channel=channel, messages_max=10) as dialer:

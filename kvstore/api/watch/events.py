@@ -1,8 +1,8 @@
 """Building blocks of the hub that matches changes to watches: limits, filters, event encoding, history cache.
 
-An event is encoded as a `WatchResponse` that contains nothing else, by wrapping the encoded `KeyValue` that the store
-keeps (its *record*). Protobuf parsers merge concatenated messages, so a response is built by joining an encoded header
-and any number of encoded events.
+An event is encoded as a `WatchResponse` that contains nothing else, by wrapping the change's *record*: its
+`KeyValue`, which the store keeps already encoded as the field `Event.kv`. Protobuf parsers merge concatenated messages,
+so a response is built by joining an encoded header and any number of encoded events.
 
 The hub works in *steps* of bounded length, between which the node serves other requests. A `Change` is one row of the
 MVCC history; its `version` is 0 for a deletion.

@@ -80,7 +80,7 @@ class LeaseChecker:
         lease_at_arrival = self._leases.get(lease_id) if lease_id in self.active else None
         self._requests[call_id] = lease_id, self._read_clocks(), lease_at_arrival
 
-    def on_success(self, call_id: int) -> None:
+    def on_granted_or_renewed(self, call_id: int) -> None:
         """Check a successful response, which may leave a node after the lease has expired."""
         lease_id, requested_at, _ = self._requests.pop(call_id)
         lease = self._leases.get(lease_id)

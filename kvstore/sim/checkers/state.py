@@ -20,7 +20,7 @@ from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import ClockReadings, LeaseChecker
 from kvstore.sim.checkers.sessions import SessionModel
 from kvstore.sim.engine.events import MachineId
-from kvstore.sim.workloads.actions import expand_entries, expand_results
+from kvstore.sim.workloads.actions import expand_put_batches, expand_results
 from kvstore.state.limits import StateLimits
 from kvstore.state.response_cache import encode_result
 from kvstore.state.results import CommandResult, Rejection, Result, SessionOpened
@@ -170,7 +170,7 @@ class StateChecker:
         self._encoded[slot] = encoded
         self.results[slot] = responses
         proposer = self._consensus.identity.machine_of(AcceptorId(batch.origin.acceptor_id))
-        entries = expand_entries(batch.entries)
+        entries = expand_put_batches(batch.entries)
         for index, (entry, result, response) in enumerate(zip(entries, responses, encoded, strict=True)):
             if isinstance(result, SessionOpened) and entry.open_session.acceptor_id:
                 self._node_sessions.add(result.session)
@@ -191,7 +191,7 @@ class StateChecker:
         """Return whether a node opened this session itself, for the writes of clients that have no session."""
         return session in self._node_sessions and session not in self._client_sessions
 
-    def on_client_session(self, session: int) -> None:
+    def on_client_session_opened(self, session: int) -> None:
         """Record that a session was opened at a client's request."""
         self._client_sessions.add(session)
 
@@ -278,7 +278,7 @@ class StateChecker:
         if self._latest_successful_confirmation <= self._renewals.pop(call_id):
             self._fail("Lease lifetime", f"node {machine_id} responds to a renewal without confirming leadership")
         if found:
-            self.leases.on_success(call_id)
+            self.leases.on_granted_or_renewed(call_id)
         else:
             self.leases.on_not_found(call_id)
 

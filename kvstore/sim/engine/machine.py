@@ -50,7 +50,7 @@ from kvstore.sim.engine.startup import (
     JoinOptions,
     PeerRpc,
     StartupSteps,
-    fetch_state,
+    fetch_first_snapshot,
     join,
 )
 from kvstore.sim.engine.state_file import StateFile, applied_end_of
@@ -165,7 +165,7 @@ class Machine:
             with contextlib.suppress(SnapshotNeeded):
                 self._run(log)
                 return
-            yield from fetch_state(log, self._install_first_snapshot)
+            yield from fetch_first_snapshot(log, self._install_first_snapshot)
         self._shut_down(reason)
 
     def _continue_startup(self, startup: StartupSteps, reply: object = None) -> None:

@@ -67,19 +67,19 @@ class RequestHandler:
         self._session_opens: dict[int, Call] = {}
         self._reads: dict[int, Call] = {}
         self._renewals: dict[int, Call] = {}
-        self._changes: dict[int, Callable[[ChangeOutcome | None], None]] = {}
+        self._membership_changes: dict[int, Callable[[ChangeOutcome | None], None]] = {}
 
     def request_change(self, change: Change, respond: Callable[[ChangeOutcome | None], None]) -> int:
         """Start a membership change and return its request id. `respond` gets None if the outcome is unknown."""
         request_id = self._replica.membership.request(change)
-        self._changes[request_id] = respond
+        self._membership_changes[request_id] = respond
         return request_id
 
     def cancel_change(self, request_id: int) -> None:
         """Give up on a membership change, unless it has been answered."""
-        if request_id in self._changes:
+        if request_id in self._membership_changes:
             self._replica.membership.cancel(request_id)
-            self._changes.pop(request_id)(None)
+            self._membership_changes.pop(request_id)(None)
 
     def register(self, call: Call) -> None:
         """Record a call on arrival, so that it fails if the process crashes before `handle`."""
@@ -90,7 +90,7 @@ class RequestHandler:
         try:
             match request := call.request:
                 case Entry() if request.session:
-                    self._submit(call, request)
+                    self._submit_session_write(call, request)
                 case Entry() if request.HasField("open_session"):
                     self._session_opens[self._replica.writes.open_session()] = call
                 case Entry():
@@ -142,7 +142,7 @@ class RequestHandler:
                     for call in self._session_writes.pop((session, sequence), []):
                         self._respond(call, result)
             case SessionReady(request_id, session):
-                self._checker.on_client_session(session)
+                self._checker.on_client_session_opened(session)
                 call = self._session_opens.pop(request_id)
                 self._respond(call, SessionOpened(session))
             case LeaseTtlResult(request_id, left_s):
@@ -152,8 +152,8 @@ class RequestHandler:
                 self._checker.on_renewal_response(self._machine_id, call.id, found=ttl_s >= 0)
                 self._respond(call, LeaseKeepAliveResponse(ID=lease_id, TTL=max(ttl_s, 0)))
             case MembershipResult(request_id, outcome):
-                if request_id in self._changes:
-                    self._changes.pop(request_id)(outcome)
+                if request_id in self._membership_changes:
+                    self._membership_changes.pop(request_id)(outcome)
             case ReadAllowed(request_id):
                 self._checker.on_read_allowed(self._machine_id, request_id, applied_end=self._store.applied_end)
                 call = self._reads.pop(request_id)
@@ -167,16 +167,22 @@ class RequestHandler:
     def pending_requests(self) -> int:
         """The number of requests that the replica has accepted and not completed, including abandoned ones."""
         reads = len(self._reads) + len(self._renewals)
-        return len(self._writes) + len(self._session_writes) + len(self._session_opens) + len(self._changes) + reads
+        return (
+            len(self._writes)
+            + len(self._session_writes)
+            + len(self._session_opens)
+            + len(self._membership_changes)
+            + reads
+        )
 
     def process_ended(self) -> None:
         """Fail all waiting calls with an unknown outcome."""
         for call in list(self._waiting):
             self._respond(call, Unknown("the node's process ended"))
-        for request_id in list(self._changes):
+        for request_id in list(self._membership_changes):
             self.cancel_change(request_id)
 
-    def _submit(self, call: Call, entry: Entry) -> None:
+    def _submit_session_write(self, call: Call, entry: Entry) -> None:
         self._replica.writes.attach(entry.session)  # makes this node accept the session's writes and report results
         self._replica.writes.submit(entry.session, [entry])
         self._session_writes.setdefault((entry.session, entry.sequence), []).append(call)
@@ -185,7 +191,7 @@ class RequestHandler:
         call = self._writes.get(request_id)
         if call is not None:
             if isinstance(reply, LeaseGrantResponse):
-                self._checker.leases.on_success(call.id)
+                self._checker.leases.on_granted_or_renewed(call.id)
             self._respond(call, reply)
 
     def _respond_to_range(self, call: Call, request: RangeRequest) -> None:

@@ -60,7 +60,7 @@ def join(log: MemoryAcceptorLog, store: Store, machine_id: MachineId, options: J
         yield None
 
 
-def fetch_state(log: MemoryAcceptorLog, install: Callable[[MachineId, bytes], bool]) -> StartupSteps:
+def fetch_first_snapshot(log: MemoryAcceptorLog, install: Callable[[MachineId, bytes], bool]) -> StartupSteps:
     """Ask each member for a snapshot until `install` accepts one. If that fails, refresh the member list."""
     handshaker = LogHandshaker(log)
     peer_machines = machines_of_peers(log)

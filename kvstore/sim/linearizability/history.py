@@ -7,8 +7,8 @@ An operation has one of three outcomes:
 - `Unknown`: it may take effect at most once, at any time after its invocation.
 
 A client may give each write an id: its *session* (a client id, not etcd's lease-based session) and a *sequence* number.
-Operations with the same (session, sequence) are attempts of one `Request`, which takes effect once and has one response
-(the Exactly once invariant). A retry without a session is a separate request; record the first attempt as `Unknown`.
+Operations with the same (session, sequence) are attempts of one `Request`, which must take effect at most once and have
+one response. A retry without a session is a separate request; record the first attempt as `Unknown`.
 
 A history must include every writer, because a change without a matching operation is reported as a phantom write. It
 must not include serializable reads or reads of past revisions. All times must come from one monotonic clock.
@@ -205,7 +205,7 @@ class Request:
             case Delete():
                 return bool(response.count)
             case CompareAndSwap():
-                # A value of None deletes the key. If its version or revision was 0, there was no key to delete.
+                # A value of None deletes the key. A successful comparison with 0 means that the key did not exist.
                 return bool(response.succeeded) and (action.value is not None or action.expected != 0)
 
     @property

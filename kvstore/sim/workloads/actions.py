@@ -51,7 +51,7 @@ _TARGETS: Final = {
 _NAMES: Final = {target: name for name, target in _TARGETS.items()}
 
 
-def expand_entries(entries: Iterable[Entry]) -> Iterator[Entry]:
+def expand_put_batches(entries: Iterable[Entry]) -> Iterator[Entry]:
     """Yield the entries, with each put batch expanded into single puts."""
     for entry in entries:
         if not entry.HasField("put_batch"):
@@ -70,7 +70,7 @@ def expand_entries(entries: Iterable[Entry]) -> Iterator[Entry]:
 
 
 def expand_results(results: Iterable[Result]) -> Iterator[CommandResult]:
-    """Yield one result for each entry of `expand_entries`."""
+    """Yield one result for each entry of `expand_put_batches`."""
     for result in results:
         if isinstance(result, PutBatchResult):
             yield from result.results()
@@ -138,7 +138,7 @@ def commands_of(
         return (Command(Opaque(repr(value).encode())),)
     batch = CommandBatch.FromString(value.data)
     commands = []
-    for index, (entry, result) in enumerate(zip(expand_entries(batch.entries), results, strict=True)):
+    for index, (entry, result) in enumerate(zip(expand_put_batches(batch.entries), results, strict=True)):
         session, sequence, rejected = entry.session, entry.sequence, isinstance(result, Rejection)
         if isinstance(result, LeasesExpired):
             commands += [Command(EndLease(lease_id), from_client=False) for lease_id in result.lease_ids]

@@ -44,7 +44,7 @@ class RowHeader(NamedTuple):
 
 
 ROW_HEADER: Final = struct.Struct(">6qIqB")
-"""A packed `RowHeader`, which takes a third of the memory. Packed headers compare like their row ids."""
+"""A packed `RowHeader`, which takes a third of the tuple's memory. Packed headers compare like their row ids."""
 
 _pack, _unpack = ROW_HEADER.pack, ROW_HEADER.unpack
 

@@ -17,7 +17,7 @@ from kvclient.keys import single_key
 from kvclient.transaction import Compare, Put, TransactionBuilder
 from kvproto.session_pb2 import ClientBatch, Error, Opened, ServerBatch
 
-from kvstore.sim.workloads.actions import expand_entries
+from kvstore.sim.workloads.actions import expand_put_batches
 
 ENDPOINT = "a:1"
 STALL_TIMEOUT_S = 1.0
@@ -141,7 +141,7 @@ def expand_batch(batch: ClientBatch) -> ClientBatch:
     expanded = ClientBatch()
     expanded.CopyFrom(batch)
     del expanded.entries[:]
-    expanded.entries.extend(expand_entries(batch.entries))
+    expanded.entries.extend(expand_put_batches(batch.entries))
     expanded.ClearField("gets")
     for number, key in zip(batch.gets.read_ids, batch.gets.keys, strict=True):
         expanded.reads.add(read_id=number).range.key = key

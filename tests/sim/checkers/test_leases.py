@@ -25,7 +25,7 @@ class LeaseHarness:
     def grant(self, lease_id: int = LEASE_ID) -> None:
         self.request(lease_id)
         self.checker.on_apply(NODE_1, Entry(), LeaseGrantResponse(ID=lease_id, TTL=LEASE_TTL_S))
-        self.checker.on_success(self._calls)
+        self.checker.on_granted_or_renewed(self._calls)
 
     def request(self, lease_id: int = LEASE_ID) -> int:
         """Report the arrival of a grant or renewal request, and return its call id."""
@@ -61,7 +61,7 @@ def test_checker_measures_ttl_from_renewal_request(harness: LeaseHarness) -> Non
     harness.request()  # never answered, so it guarantees nothing
     renewal = harness.request()
     harness.now = 1.9
-    harness.checker.on_success(renewal)
+    harness.checker.on_granted_or_renewed(renewal)
     harness.now = 3.4
     with pytest.raises(CheckFailed, match=r"1\.9\d* s after"):
         harness.expire()
@@ -73,7 +73,7 @@ def test_checker_detects_renewal_after_expiry(harness: LeaseHarness) -> None:
     harness.now = 2.0
     harness.expire()
     with pytest.raises(CheckFailed, match=r"1\.0\d* s after"):
-        harness.checker.on_success(late)
+        harness.checker.on_granted_or_renewed(late)
 
 
 def test_checker_detects_active_lease_reported_missing(harness: LeaseHarness) -> None:

@@ -66,6 +66,7 @@ def break_value_selection(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make new leaders propose no-ops instead of the values reported in promises."""
 
     def ignore_value(self: PhaseOne, entry: AcceptedEntry) -> None:
+        # Extend the range of slots that the new leader must fill, but do not remember the slot's value.
         self.recovered_end = max(self.recovered_end, Slot(entry.slot + 1))
 
     monkeypatch.setattr(PhaseOne, "_adopt", ignore_value)

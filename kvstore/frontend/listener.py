@@ -1,6 +1,7 @@
 """The client-facing server: accepts connections, detects their protocol and shuts down gracefully.
 
 gRPC and HTTP/1.1 share one port, with or without TLS, because the HTTP/2 preface is not a valid HTTP/1.1 request.
+A *probe* is an HTTP request from a monitoring system, such as a health check.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ from kvstore.frontend.health import HealthService
 from kvstore.frontend.reflection import reflection_method
 from kvstore.net import Listener, Spawn, connection_limits
 from kvstore.net.http2 import PREFACE
-from kvstore.net.tls import TlsCredentials, warn_if_tls
+from kvstore.net.tls import TlsCredentials, warn_if_tls_on_plaintext_port
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.limits import REQUEST_BYTES_MAX
 
@@ -85,7 +86,7 @@ class _ProtocolSniffer(asyncio.Protocol):
         if len(self._buffer) < len(PREFACE) and PREFACE.startswith(self._buffer):
             return  # may still be either protocol
         transport = self._transport
-        warn_if_tls(self._buffer, transport)
+        warn_if_tls_on_plaintext_port(self._buffer, transport)
         connections = self._connections
         is_http2 = self._buffer.startswith(PREFACE)
         make = self._make_grpc if is_http2 else self._make_http
@@ -159,7 +160,7 @@ class Frontend:
         self._connections = _Connections()
         make_grpc = partial(GrpcConnection, dispatcher)
         make_http = partial(HttpConnection, dispatcher, probes, converter, trusted_hosts=trusted_hosts)
-        make_probe = partial(make_http, probes_only=True)
+        make_probe = partial(make_http, probes_only=True)  # a port for probes treats all input as HTTP/1.1
         metrics.register(FrontendMetrics(dispatcher, lambda: self.connections))
         # Probes have their own connection limit, so that clients cannot crowd out a liveness probe.
         self._probe_listener = Listener(

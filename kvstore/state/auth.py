@@ -7,7 +7,8 @@ password or deleting a user invalidates every token, open stream and unapplied l
 Writes are authorized when they are applied. A node that has not heard of a revocation therefore cannot let one through.
 
 All data is held in memory, and stored as JSON in the rows of the `meta` table whose names start with `auth/`. Every
-change of a row enters the hash by which replicas compare their states. Passwords and tokens are stored only as hashes.
+change of a row is added to the hash by which replicas compare their states. Passwords and tokens are stored only as
+hashes.
 
 A check that returns `Resumable` is a generator. It yields the cost of each step, so that the caller can pause a long
 check.
@@ -411,6 +412,7 @@ def _parse_grant(request: rpc.AuthRoleGrantPermissionRequest) -> Grant:
     if not request.HasField("perm"):
         raise AuthRejected("permission not given", Code.INVALID_ARGUMENT)
     key, end, kind = request.perm.key, request.perm.range_end, request.perm.permType
+    # The end must be above the key, unless it is empty (a single key) or a zero byte (no upper bound).
     if not key or b"\0" < end <= key or kind not in rpc.Permission.Type.values():
         raise AuthRejected("invalid auth management", Code.INVALID_ARGUMENT)
     return Grant(key, end, kind)
@@ -426,7 +428,7 @@ def read_auth_rows(connection: sqlite3.Connection) -> dict[str, dict[str, Any]]:
         StateCorrupt: If a row is damaged or missing. A lost status row must not pass for disabled authentication.
     """
     rows: dict[str, dict[str, Any]] = {"status": {}, "user": {}, "role": {}, "token": {}}
-    for path, value in META.read(connection, "NOT INDEXED"):  # a damaged index could hide all of them
+    for path, value in META.read(connection, "NOT INDEXED"):  # a damaged index could hide all auth rows
         if path.startswith("auth/"):
             _, kind, name = path.split("/", 2)
             rows[kind][json.loads(name)] = json.loads(value)

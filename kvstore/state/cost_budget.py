@@ -166,7 +166,7 @@ class CostBudget:
         if self._actual_response_bytes > RESPONSE_BYTES_MAX:
             raise ResponseDropped
 
-    def check_read_only_response(self) -> None:
+    def check_read_only_response_size(self) -> None:
         """Raise `LimitExceeded` if the response of a read-only transaction is incomplete.
 
         Such a transaction is measured on the newest state, which can hold less than the revision that it reads.

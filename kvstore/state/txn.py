@@ -4,8 +4,11 @@ As in etcd, a transaction is fully checked before it writes. First its compares,
 against the state before the transaction. Then the operations of the selected branches are checked. A rejection
 therefore needs no rollback. Ranges see the transaction's earlier writes, and all writes share one revision.
 
-Each change of a key is stored as a row. Its `RowHeader` holds the revisions, version and lease, and its *record* is the
-encoded `KeyValue`. `keyspace.visible_revision`, unlike `keyspace.revision`, counts the write in progress.
+Each change of a key is stored as a row. Its `RowHeader` holds the revisions, version and lease. Its *record* is the
+`KeyValue`, encoded as the protobuf field `PutResponse.prev_kv`; `as_prev_kv` changes the field number to that of
+`DeleteRangeResponse.prev_kvs`.
+
+`keyspace.visible_revision`, unlike `keyspace.revision`, counts the write in progress.
 
 Functions that return `Resumable` are generators that yield the cost of each step, so that the caller can pause them.
 One unit of work is about the cost of writing a small row.
@@ -78,7 +81,7 @@ def _operation_is_readonly(operation: RequestOp) -> bool:
 def txn_may_be_expensive(request: TxnRequest) -> bool:
     """Return whether the transaction has a range of keys, a nested transaction, or more than a few reads."""
     reads = 0
-    for compare in request.compare[:]:
+    for compare in request.compare[:]:  # iterating over a slice is faster than over the protobuf container
         if compare.range_end:
             return True
         reads += 1
@@ -275,7 +278,7 @@ def execute_txn(
     response = TxnResponse()
     yield from _execute(keyspace, plan, response, budget, pinned_revision)
     if pinned_revision is not None:
-        budget.check_read_only_response()
+        budget.check_read_only_response_size()
     response.header.revision = pinned_revision or keyspace.visible_revision
     return response
 

@@ -105,7 +105,7 @@ class LogIndex:
         return HighWaterMark(
             node_id=identity.node_id,
             storage_id=identity.storage_id,
-            incarnation=identity.incarnation,
+            incarnation=identity.incarnation,  # the number of times that the node has started
             cluster_id=identity.cluster_id,
             sequence=self.sequence,
             chain_hash=self.chain_hash,

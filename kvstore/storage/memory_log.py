@@ -19,7 +19,7 @@ from kvstore.storage.index import LogIndex
 from kvstore.storage.log import AcceptorLog
 from kvstore.storage.meta import LogMetadata
 from kvstore.storage.records import LogRow, build_rows
-from kvstore.storage.recovery import build_reset_meta, verify_files_present, verify_identity, verify_log
+from kvstore.storage.recovery import build_reset_meta, verify_files_present, verify_identity_against_mark, verify_log
 from kvstore.storage.types import STORAGE_ID_BYTES, LogStats
 
 
@@ -84,7 +84,7 @@ class MemoryAcceptorLog(AcceptorLog):
         if meta.identity.node_id != node_id:
             raise WrongNode("a memory disk", stored=meta.identity.node_id, given=node_id)
         mark = disk.high_water.mark or LogIndex(meta.truncated_prefix).high_water_mark(meta.identity)
-        verify_identity(meta.identity, mark)
+        verify_identity_against_mark(meta.identity, mark)
         index = verify_log(disk.records.values(), truncated_prefix=meta.truncated_prefix, mark=mark)
         identity = replace(meta.identity, incarnation=meta.identity.incarnation + 1)
         disk.meta = replace(meta, identity=identity)

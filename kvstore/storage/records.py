@@ -86,11 +86,11 @@ def configuration_to_json(configuration: Configuration) -> dict[str, Any]:
         "addresses": {str(member): address for member, address in configuration.addresses.items()},
         "lease_ms": configuration.read_lease_ms,
         "storage_ids": {str(member): storage_id.hex() for member, storage_id in configuration.storage_ids.items()},
-        "promoting": configuration.promoting,
-        "leaving": configuration.leaving,
+        "promoting": configuration.promoting,  # learners that become voters once they have caught up
+        "leaving": configuration.leaving,  # former voters that are being removed
         "removed": configuration.removed,
         "version": configuration.version,
-        "change_ids": configuration.change_ids,
+        "change_ids": configuration.change_ids,  # request ids of the most recent configuration changes
     }
 
 
@@ -172,7 +172,7 @@ def verify_checksum(row: LogRow) -> None:
 class TruncatedPrefix:
     """The start of the hash chain, and a summary of the truncated records up to and including `sequence`.
 
-    `was_reset_in_place` is set only in logs of format 1. The kvstore releases that wrote that format emptied a corrupt
+    `was_reset_in_place` is set only in logs written by old kvstore releases. Those releases emptied a corrupt
     log and let the node continue as the same acceptor, whereas it now rejoins as a new one. Such a node has forgotten
     its votes, unless a RECOVERY_DONE record shows that it has since recovered them from its peers.
     """

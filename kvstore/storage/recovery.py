@@ -124,7 +124,7 @@ def verify_files_present(
     return meta
 
 
-def verify_identity(stored: Identity, mark: HighWaterMark) -> None:
+def verify_identity_against_mark(stored: Identity, mark: HighWaterMark) -> None:
     """Raise `LogIntegrityError` if the database has another identity or an older incarnation than `mark`."""
     if stored.storage_id != mark.storage_id or stored.node_id != mark.node_id:
         raise LogIntegrityError("the identities differ", in_mark=_owner(mark), in_database=_owner(stored))

@@ -38,7 +38,7 @@ from kvstore.storage.recovery import (
     create_high_water_file,
     load_or_create,
     read_rows,
-    verify_identity,
+    verify_identity_against_mark,
     verify_log,
 )
 from kvstore.storage.schema import is_disk_full, translate_errors
@@ -99,7 +99,7 @@ class SqliteAcceptorLog(AcceptorLog):
                 if read_lease_ms is not None:
                     _check_read_mode(directory, meta, read_lease_ms)
                 mark = mark or create_high_water_file(data, meta)
-                verify_identity(meta.identity, mark)
+                verify_identity_against_mark(meta.identity, mark)
                 rows = read_rows(connection, truncated_prefix=meta.truncated_prefix, path=data.acceptor_db)
                 undo.callback(rows.close)  # An unfinished cursor keeps the database locked after the connection closes.
                 index = verify_log(rows, truncated_prefix=meta.truncated_prefix, mark=mark)

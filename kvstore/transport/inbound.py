@@ -25,7 +25,7 @@ from kvstore.net.http2 import (
     ServerConnection,
     UnaryCallReceived,
 )
-from kvstore.net.tls import Certificate, warn_if_tls
+from kvstore.net.tls import Certificate, warn_if_tls_on_plaintext_port
 from kvstore.transport.wire import FRAME_BYTES_MAX, KEEPALIVE_S
 
 _ACK_INTERVAL_S: Final = KEEPALIVE_S / 2
@@ -140,7 +140,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
     def data_received(self, data: bytes) -> None:
         """Acknowledge incoming bytes if due, and dispatch the events that they complete."""
         if not self._calls.last_stream_id and self._transport is not None:  # no call has been opened yet
-            warn_if_tls(data, self._transport)
+            warn_if_tls_on_plaintext_port(data, self._transport)
         now = self._loop.time()
         if now >= self._next_ack_at and self._ack_stream_id in self._handlers:
             self._next_ack_at = now + _ACK_INTERVAL_S

@@ -24,6 +24,8 @@ from kvstore.storage.memory_log import MemoryAcceptorLog, MemoryDisk
 T = TypeVar("T")
 
 ELECTION_TIMEOUT_S = 1.0  # the default of PaxosConfig
+_CATCH_UP_ENTRIES_MAX = 16  # in one reply to a lagging node
+_ROUNDING_MARGIN_S = 1e-9  # ensures that a deadline is reached despite floating-point error
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +37,7 @@ class Packet:
 
 @dataclass(slots=True)
 class Node:
-    """One node. A crash keeps only the log on `disk` and the effects of the slots below `synced_end`."""
+    """One node. A crash keeps only the log on `disk` and the result of applying the slots below `synced_end`."""
 
     config: PaxosConfig
     clock_rate: float
@@ -176,7 +178,7 @@ class Cluster:
         node.synced_end = node.applied_end
 
     def truncate_log(self, node_id: AcceptorId) -> None:
-        """Drop the slots from the log whose effects the node's state machine has made durable."""
+        """Drop from the log the slots that the node's state machine has durably applied."""
         node = self.nodes[node_id]
         end = node.synced_end
         if end <= node.first_slot:
@@ -310,7 +312,7 @@ class Cluster:
         while self.now < end:
             deadlines = [self.time_at(n, self.paxos(n).next_deadline()) for n in self.up]
             soonest = min(deadlines, default=end)
-            self.pass_time(min(max(soonest - self.now, step_min_s), max(end - self.now, 0.0) + 1e-9))
+            self.pass_time(min(max(soonest - self.now, step_min_s), max(end - self.now, 0.0) + _ROUNDING_MARGIN_S))
             self.run_until_idle()
 
     def run_until(self, condition: Callable[[], bool], *, within_s: float) -> float:
@@ -325,7 +327,7 @@ class Cluster:
     def elect(self, node_id: int) -> None:
         """Make the node the leader of a healthy cluster that has none."""
         paxos = self.paxos(node_id)
-        self.now = max(self.now, self.time_at(node_id, paxos.next_deadline()) + 1e-9)
+        self.now = max(self.now, self.time_at(node_id, paxos.next_deadline()) + _ROUNDING_MARGIN_S)
         self.tick(node_id)
         self.run_until_idle()
         assert paxos.status().role is Role.LEADER
@@ -357,9 +359,9 @@ class Cluster:
             self._send(node_id, envelope.to, envelope.message)
         for read in effects.log_reads:
             node.log_reads.append(read)
-            entries = node.log.read_decided(read.start, read.end, bytes_max=1 << 20)[:16]
+            entries = node.log.read_decided(read.start, read.end, bytes_max=1 << 20)[:_CATCH_UP_ENTRIES_MAX]
             # A state machine that got ahead of the log before a crash leaves a hole, which only a snapshot can fill.
-            reply = Decided(entries, read.end) if entries else SnapshotOffer(read.end, read.end)
+            reply = Decided(entries, read.end) if entries else SnapshotOffer(first_slot=read.end, decided_end=read.end)
             self._send(node_id, read.requester, reply)
 
     def _send(self, sender: AcceptorId, to: AcceptorId, message: Message) -> None:

@@ -1,6 +1,9 @@
 """No request of a non-member on the peer port can stop a node. The port has no TLS here, so every request is parsed.
 
 Members are trusted to follow Paxos. The decoding of their messages is fuzzed in `tests/transport/test_codec.py`.
+
+The port has four gRPC methods: Link carries the messages between two members, Snapshot downloads a snapshot, Hello
+exchanges node and cluster ids, and Join admits a new node.
 """
 
 import socket

@@ -49,7 +49,7 @@ def collect_events(world: World, *kinds: type[Event]) -> list[Event]:
 
 
 def wait_for_election(world: World) -> int:
-    """Wait for a leader that all live members follow, and return its machine id."""
+    """Wait for a leader that all live members follow, and return its node id."""
 
     def has_leader() -> bool:
         leader = world.leader()

@@ -59,6 +59,7 @@ def template() -> sqlite3.Connection:
         run(store, put(b"big/%02d" % n, bytes(MB)))
     assert run(store, put(b"hot")).header.revision == OLD_REVISION
     run(store, delete(*DELETED))
+    # Each put of a `PutBatch` takes one sequence number, so this batch must start above 10,000.
     run(store, PutBatch(keys=[b"hot"] * 500, values=[b""] * 500), session=session, sequence=20_000)
     return connection
 
@@ -200,7 +201,7 @@ def test_sessions_share_a_limit_on_cached_responses(store, monkeypatch):
 def test_compacted_tombstones_are_neither_charged_nor_rescanned(store):
     """Without the compaction, this request is rejected: see "tombstones" in `EXPENSIVE`."""
     run(store, compact(store.revision))
-    result, units = run_counting(store, fan_out(get(*DELETED)))
+    result, units = run_and_count_work(store, fan_out(get(*DELETED)))
     assert result.succeeded
     assert units < 300_000
 
@@ -273,7 +274,7 @@ FAN_OUTS = st.builds(fan_out, RANGES | DELETES | COMPARES, REPEATS, REPEATS)
 TXNS = st.tuples(PUTS | DELETES | RANGES, FAN_OUTS, RANGES).map(lambda operations: txn(success=operations))
 
 
-def run_counting(store: Store, request):
+def run_and_count_work(store: Store, request):
     """Return the result and its cost in the store's own units of work, which do not depend on the machine's load."""
     session = run(store, OpenSession()).session
     results = []
@@ -305,8 +306,8 @@ def test_search_for_expensive_requests(request_, compacted):
         pass
     change_count = collected.key_change_count
 
-    result, units = run_counting(collected, request_)
-    other, _ = run_counting(uncollected, request_)
+    result, units = run_and_count_work(collected, request_)
+    other, _ = run_and_count_work(uncollected, request_)
     for connection in connections:
         connection.close()
 
@@ -345,6 +346,6 @@ def test_extreme_integers_never_stop_a_replica(entries):
     assert crash_and_reopen(store).state_hash == store.state_hash
 
 
-def test_old_read_of_one_key_is_not_charged_for_changes_of_other_keys(store: Store) -> None:
+def test_read_at_old_revision_is_not_charged_for_changes_of_other_keys(store: Store) -> None:
     run(store, put(b"small/0000"))
     assert not is_rejected(run(store, fan_out(get(b"small/0000", revision=OLD_REVISION))))

@@ -2,7 +2,7 @@
 
 from kvstore.net.tls.certificate import Certificate, CertificateCheck
 from kvstore.net.tls.config import CertsDirectory, TlsConfig, TlsConfigError
-from kvstore.net.tls.connection import TlsError, TlsTransport, client_common_name, warn_if_tls
+from kvstore.net.tls.connection import TlsError, TlsTransport, client_common_name, warn_if_tls_on_plaintext_port
 from kvstore.net.tls.credentials import TlsCredentials
 
 __all__ = [
@@ -15,5 +15,5 @@ __all__ = [
     "TlsError",
     "TlsTransport",
     "client_common_name",
-    "warn_if_tls",
+    "warn_if_tls_on_plaintext_port",
 ]

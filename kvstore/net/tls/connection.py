@@ -35,7 +35,7 @@ def client_common_name(transport: asyncio.BaseTransport) -> str | None:
     return cast("str | None", transport.get_extra_info("common_name"))
 
 
-def warn_if_tls(first_bytes: bytes, transport: asyncio.BaseTransport) -> None:
+def warn_if_tls_on_plaintext_port(first_bytes: bytes, transport: asyncio.BaseTransport) -> None:
     """Log the mistake if the first bytes on a plaintext connection begin a TLS handshake."""
     if first_bytes.startswith(_HANDSHAKE_RECORD):
         host, *_ = transport.get_extra_info("peername") or ("unknown",)

@@ -1,7 +1,8 @@
 """Deletion of the history that compaction has made unreadable.
 
-Each change of a key is a row of the history table. Its header links to the `previous` row of that key, and has version
-0 if it is a tombstone. A *pinned* revision is one that a running read still needs.
+Each change of a key is a row of the history table. Its header holds its id (`row`), which increases with each change,
+and the id of the `previous` row of that key. A row with version 0 is a tombstone.
+A *pinned* revision is one that a running read still needs.
 """
 
 from dataclasses import dataclass
@@ -78,7 +79,7 @@ class GarbageCollector:
                 garbage.append(header.previous)
             if not header.version and header.row < current.first_row_of_revision:
                 garbage.append(header.row)
-                self._keyspace.index.forget(key, header.row)
+                self._keyspace.index.remove_tombstone(key, header.row)
             current.next_row = header.row + 1
             size += lengths.get(header.previous, 0)
             if size >= _GC_BYTES_MAX:

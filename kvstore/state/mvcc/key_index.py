@@ -303,7 +303,7 @@ class KeyIndex:
             self._journal_start = oldest[-1][0] + 1
             self._journal_bytes -= sum([len(entry[1]) for entry in oldest]) + len(oldest) * _JOURNAL_ENTRY_BYTES
 
-    def forget(self, key: bytes, tombstone_row: int) -> None:
+    def remove_tombstone(self, key: bytes, tombstone_row: int) -> None:
         """Remove a key whose tombstone is being garbage-collected, unless the key has a newer row."""
         shard = self._shards[hash(key) % _SHARDS]
         if int.from_bytes(shard[key][_ROW]) == tombstone_row:

@@ -20,7 +20,7 @@ class EtcdProcess:
 
     def __init__(self, directory: Path, *flags: str, **certificates: Path) -> None:
         self._certificates = certificates
-        port = free_base_port(nodes=1)
+        self._port = port = free_base_port(nodes=1)  # keeps the ports reserved while etcd is down
         peer = f"http://127.0.0.1:{port + 1}"
         self.endpoint = f"127.0.0.1:{port}"
         url = f"{'https' if certificates else 'http'}://{self.endpoint}"

@@ -49,8 +49,8 @@ class Bridge:
     which sends their new calls as one batch.
 
     KeyboardInterrupt can stop the main thread at any point, and a greenlet can be killed, so this chain of wakeups
-    never depends on such a caller. Whoever wakes it also wakes the next caller, and it wakes the loop itself when it
-    makes a call.
+    never depends on such a caller. The thread that wakes such a caller also wakes the next one, and each call from such
+    a caller wakes the loop directly.
     """
 
     def __init__(self, connections: ConnectionManager) -> None:

@@ -8,7 +8,8 @@ A waiter succeeds only after a linearizable read has found its key and no older 
 afterwards, so writes to other systems should carry a fencing token. The key's create revision (`LeaderKey.rev`) and
 the response's `header.revision` both increase from one holder to the next; either can serve as the token.
 
-Cleanup after a failed call uses `INTERNAL`, the node's own credential, because the caller may have lost access.
+Cleanup after a failed call uses `INTERNAL_CREDENTIAL`, the node's own credential, because the caller may have lost
+access.
 """
 
 import asyncio
@@ -57,7 +58,7 @@ from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.method import Context
 from kvstore.api.watch import WatchService
-from kvstore.state.auth import INTERNAL
+from kvstore.state.auth import INTERNAL_CREDENTIAL
 
 WAITERS_MAX: Final = 1024
 _IMPLICIT_LEASE_TTL_S: Final = 60
@@ -169,7 +170,7 @@ class WaitQueues(Service):
                 raise KeyDeleted(key.key)
         except BaseException:
             with suppress(ApiError):
-                await self._leases.revoke(LeaseRevokeRequest(ID=lease), Context(credential=INTERNAL))
+                await self._leases.revoke(LeaseRevokeRequest(ID=lease), Context(credential=INTERNAL_CREDENTIAL))
             raise
         finally:
             renewer.cancel()
@@ -282,7 +283,7 @@ class WaitQueues(Service):
                 while True:
                     with suppress(TooManyRequests, LeadershipLost):
                         request = TxnRequest(compare=[unchanged], success=[delete])
-                        await self._backend.write(Entry(txn=request, credential=INTERNAL))
+                        await self._backend.write(Entry(txn=request, credential=INTERNAL_CREDENTIAL))
                         return
                     await asyncio.sleep(_DEQUEUE_RETRY_S)
         finally:

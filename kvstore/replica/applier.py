@@ -85,19 +85,19 @@ class Applier:
         self._schedule = ConfigurationSchedule(
             configurations, reconfig_delay_slots=self._paxos.config.reconfig_delay_slots
         )
-        self.unsynced_configuration_slot: float = self._schedule.newest.from_slot
+        self.unpersisted_configuration_slot: float = self._schedule.newest.from_slot
         """The slot at which the newest configuration takes effect, or inf once all earlier slots are synced to disk."""
 
-    def sync_configuration(self) -> None:
+    def persist_configuration(self) -> None:
         """Sync the store to disk up to the slot at which the newest configuration takes effect, and tell `Paxos`.
 
         An open read transaction, such as a backup's, can block SQLite's checkpoint. A later call then tries again.
         """
-        if self._store.durable_end < self.unsynced_configuration_slot:
+        if self._store.durable_end < self.unpersisted_configuration_slot:
             self._store.checkpoint()
-        if self._store.durable_end >= self.unsynced_configuration_slot:
+        if self._store.durable_end >= self.unpersisted_configuration_slot:
             self._paxos.on_configuration_durable(self._schedule.newest.configuration.epoch)
-            self.unsynced_configuration_slot = inf
+            self.unpersisted_configuration_slot = inf
 
     @property
     def has_backlog(self) -> bool:
@@ -178,7 +178,7 @@ class Applier:
         encoded = members = None
         if configuration is not None and self._schedule.decide(slot, configuration):
             self._schedule.drop_superseded(Slot(slot + 1))
-            self.unsynced_configuration_slot = self._schedule.newest.from_slot
+            self.unpersisted_configuration_slot = self._schedule.newest.from_slot
             stored = self._encode_configurations(self._schedule.entries())
             self._store.set_configurations(stored)
             encoded, members = stored[-1][1], member_set(configuration)

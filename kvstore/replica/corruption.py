@@ -21,7 +21,7 @@ from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember, AlarmRequest
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.types import AcceptorId, Slot, node_id_of
 from kvstore.replica.messages import StateDigest
-from kvstore.state.auth import INTERNAL
+from kvstore.state.auth import INTERNAL_CREDENTIAL
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.state_hash import HASH_VERSION
 from kvstore.state.store import Store
@@ -91,10 +91,11 @@ def _evict_oldest(by_slot: dict[Slot, Any]) -> None:
 
 def corrupt_alarm_entry(acceptor_id: AcceptorId, *, deactivate: bool = False) -> Entry:
     """Return the idempotent entry that activates or deactivates a node's CORRUPT alarm."""
-    # The `INTERNAL` credential marks it as the node's own request, which passes every permission check.
+    # The credential marks it as the node's own request, which passes every permission check.
     action = AlarmRequest.DEACTIVATE if deactivate else AlarmRequest.ACTIVATE
     return Entry(
-        credential=INTERNAL, alarm=AlarmRequest(action=action, memberID=node_id_of(acceptor_id), alarm=CORRUPT)
+        credential=INTERNAL_CREDENTIAL,
+        alarm=AlarmRequest(action=action, memberID=node_id_of(acceptor_id), alarm=CORRUPT),
     )
 
 

@@ -19,7 +19,7 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest, CompactionR
 from kvstore.paxos.types import Slot, node_id_of
 from kvstore.replica.config import HistoryRetention, ReplicaConfig
 from kvstore.replica.log_truncation import LogRetention
-from kvstore.state.auth import INTERNAL
+from kvstore.state.auth import INTERNAL_CREDENTIAL
 from kvstore.state.store import Store
 
 _SAMPLES_PER_AGE: Final = 8  # samples that a `CounterSampler` takes per `age_s`
@@ -119,7 +119,8 @@ class QuotaMonitor:
             return None
         self._next_check_at = now + _ALARM_RETRY_S
         return Entry(
-            credential=INTERNAL, alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=self._node_id, alarm=NOSPACE)
+            credential=INTERNAL_CREDENTIAL,
+            alarm=AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=self._node_id, alarm=NOSPACE),
         )
 
 
@@ -202,7 +203,7 @@ class MaintenanceScheduler:
             yield Entry(expire_sessions=ExpireSessions(unused_since_slot=slot))
         revision = self._compactor.poll(now, revision=store.revision, compacted_revision=store.compacted_revision)
         if revision is not None:
-            yield Entry(credential=INTERNAL, compaction=CompactionRequest(revision=revision))
+            yield Entry(credential=INTERNAL_CREDENTIAL, compaction=CompactionRequest(revision=revision))
 
     def on_leadership_changed(self) -> None:
         """Reset the timers that run only on the leader."""

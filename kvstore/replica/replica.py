@@ -351,8 +351,8 @@ class Replica:
             yield ReportLeadership(leadership)
         if self.store.is_slot_partly_applied:
             return  # a slot is half applied; the store commits, syncs and collects garbage only between slots
-        if self.store.applied_end >= self._applier.unsynced_configuration_slot:
-            self._applier.sync_configuration()
+        if self.store.applied_end >= self._applier.unpersisted_configuration_slot:
+            self._applier.persist_configuration()
         first_slot = self._maintenance.prepare_truncation()
         if first_slot is not None and first_slot > self._paxos.status().first_slot:
             yield TruncateLog(first_slot)

@@ -20,7 +20,7 @@ from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, AlarmRequest
 from kvstore import platform
 from kvstore.api import ApiError
 from kvstore.server.node import Node
-from kvstore.state.auth import INTERNAL
+from kvstore.state.auth import INTERNAL_CREDENTIAL
 
 logger = logging.getLogger(__name__)
 
@@ -97,7 +97,9 @@ class DiskSpaceMonitor:
     async def _update_alarm(self, node: Node, action: AlarmRequest.AlarmAction, node_id: int) -> None:
         try:
             await node.write(
-                Entry(credential=INTERNAL, alarm=AlarmRequest(action=action, memberID=node_id, alarm=NOSPACE))
+                Entry(
+                    credential=INTERNAL_CREDENTIAL, alarm=AlarmRequest(action=action, memberID=node_id, alarm=NOSPACE)
+                )
             )
         except ApiError as error:
             task = asyncio.current_task()

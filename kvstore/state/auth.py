@@ -33,7 +33,7 @@ from kvstore.state.resumable import Resumable
 from kvstore.state.state_hash import StateHash
 
 ANONYMOUS: Final = 0
-INTERNAL: Final = 1
+INTERNAL_CREDENTIAL: Final = 1
 """The credential of a node that acts on its own behalf. No client can obtain it."""
 
 ROOT: Final = "root"
@@ -119,7 +119,7 @@ class Auth:
         status = rows["status"].get("", {})
         self.is_enabled: bool = status.get("enabled", False)
         self.revision: int = status.get("revision", 1)
-        self._last_credential: int = status.get("last_credential", INTERNAL)
+        self._last_credential: int = status.get("last_credential", INTERNAL_CREDENTIAL)
         self.users = {name: User(**fields) for name, fields in rows["user"].items()}
         self.roles: dict[str, list[Grant]] = {
             name: [Grant(bytes.fromhex(key), bytes.fromhex(end), kind) for key, end, kind in grants]
@@ -147,7 +147,7 @@ class Auth:
         Raises:
             AccessDenied: If the credential is anonymous or revoked.
         """
-        if not self.is_enabled or credential == INTERNAL:
+        if not self.is_enabled or credential == INTERNAL_CREDENTIAL:
             return UNRESTRICTED
         if (permissions := self._permissions.get(credential)) is None:
             if (user := self._owners.get(credential)) is None:

@@ -53,12 +53,14 @@ def test_leader_address_selection():
 
     def select(*urls: str, now: float = 0.0) -> str | None:
         return selector.leader_address(
-            ClientContext("a:1", timeout_s=1).trusted_addresses(urls), connected="a:1", now=now
+            ClientContext("a:1", timeout_s=1).usable_addresses(urls), connected="a:1", now=now
         )
 
     assert select("http://elsewhere:1", "http://b:1") == "b:1", "configured endpoints are preferred"
     assert select("http://elsewhere:1/") == "elsewhere:1"
-    assert select() is select("http://a:1") is select("https://b:1") is select("unix:x") is None
+    assert select() is None
+    assert select("http://a:1") is None, "the client is already connected to it"
+    assert select("https://b:1") is select("unix:x") is None, "this client speaks only plaintext TCP"
     for address, seconds in (("b:1", BAD_HINT_ENDPOINT_TTL_S), ("elsewhere:1", BAD_HINT_TTL_S)):
         selector.mark_bad_hint(address, now=5.0)
         assert select(address, now=5.0) is select(address, now=4.9 + seconds) is None

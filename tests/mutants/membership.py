@@ -67,8 +67,8 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reports a configuration as durable without a checkpoint",
-        Edit(Applier.sync_configuration, "self._store.checkpoint()", "pass"),
-        Edit(Applier.sync_configuration, "self._store.durable_end >= self.unsynced_configuration_slot", "True"),
+        Edit(Applier.persist_configuration, "self._store.checkpoint()", "pass"),
+        Edit(Applier.persist_configuration, "self._store.durable_end >= self.unpersisted_configuration_slot", "True"),
     ),
     Mutant("promotes a learner that has not caught up", Edit(_check_health, "if voter in current.voters:", "if True:")),
     Mutant(

@@ -85,7 +85,7 @@ def interleave(store: Store, work, commands):
         return done.value
 
 
-def model_result(result):
+def to_model_format(result):
     """Convert a rejection to (status name, message) and an expiry to its lease count, like `tests.state.model`."""
     match result:
         case Rejection(code, text):

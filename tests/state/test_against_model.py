@@ -33,10 +33,10 @@ from tests.state.helpers import (
     entry,
     grant,
     lease_keys,
-    model_result,
     new_store,
     op,
     read_txn,
+    to_model_format,
     verify,
 )
 from tests.state.model import Model
@@ -193,7 +193,7 @@ def run_on_both(requests, commit_flags, *, after_commit=lambda _store: None):
         else:
             slots.append(batch(entry(request)))
             (result,) = store.apply(store.applied_end, slots[-1])
-            assert model_result(result) == model.apply(request)
+            assert to_model_format(result) == model.apply(request)
             assert store.revision == model.revision
         if commit:
             store.commit_to_sqlite()

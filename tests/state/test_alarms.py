@@ -16,16 +16,16 @@ from tests.state.helpers import (
     delete,
     get,
     grant,
-    model_result,
     new_store,
     put,
     revoke,
     run,
     run_all,
+    to_model_format,
     txn,
 )
 
-# Rejections as `model_result` returns them: (gRPC status name, message).
+# Rejections as `to_model_format` returns them: (gRPC status name, message).
 NO_SPACE = ("RESOURCE_EXHAUSTED", "etcdserver: mvcc: database space exceeded")
 CORRUPTED = ("DATA_LOSS", "etcdserver: corrupt cluster")
 
@@ -60,7 +60,7 @@ def test_nospace_blocks_only_commands_that_add_data(store):
     run(store, activate(2, NOSPACE))
     nested = txn(failure=[txn(success=[get(b"a"), put(b"a")])])
     for command in (put(b"a"), grant(9), txn(success=[put(b"b")]), nested):
-        assert model_result(run(store, command)) == NO_SPACE
+        assert to_model_format(run(store, command)) == NO_SPACE
     assert run(store, txn(success=[delete(b"b"), get(b"a")])).succeeded
     assert run(store, delete(b"a")).deleted == 1
     for command in (compact(3), revoke(7), ExpireLeases(ids=[8])):
@@ -76,7 +76,7 @@ def test_nospace_rejects_each_put_of_a_batch(store):
     run(store, activate(1, NOSPACE))
     puts = run(store, PutBatch(keys=[b"a", b"b"], values=[b"", b""]), session=session, sequence=1)
     assert isinstance(puts, PutBatchResult)
-    assert [model_result(one) for one in puts.results()] == [NO_SPACE, NO_SPACE]
+    assert [to_model_format(one) for one in puts.results()] == [NO_SPACE, NO_SPACE]
 
 
 def test_corrupt_majority_blocks_all_writes(store):
@@ -85,10 +85,10 @@ def test_corrupt_majority_blocks_all_writes(store):
     assert run(store, delete(b"b")).deleted == 0
     run(store, activate(3, CORRUPT))
     for change in (put(b"a"), delete(b"a"), txn(success=[get(b"a")]), grant(8), revoke(7), compact(2)):
-        assert model_result(run(store, change)) == CORRUPTED
+        assert to_model_format(run(store, change)) == CORRUPTED
     assert store.range(get(b"a")).count == 1
     run(store, deactivate(1, CORRUPT))
-    assert model_result(run(store, put(b"a"))) == NO_SPACE
+    assert to_model_format(run(store, put(b"a"))) == NO_SPACE
 
 
 def test_alarms_are_deduplicated_and_filtered_by_member_and_type(store):
@@ -104,7 +104,7 @@ def test_alarms_are_deduplicated_and_filtered_by_member_and_type(store):
 
 @pytest.mark.parametrize("member_id", [0, 9, 2**64 - 1])
 def test_activation_requires_known_member_and_type(store, member_id):
-    assert model_result(run(store, activate(member_id, NOSPACE))) == ("NOT_FOUND", "etcdserver: member not found")
+    assert to_model_format(run(store, activate(member_id, NOSPACE))) == ("NOT_FOUND", "etcdserver: member not found")
     assert run(store, activate(1, NONE)) == alarm_response()
     assert store.alarms() == []
 
@@ -119,4 +119,4 @@ def test_alarms_are_persistent_hashed_and_retryable():
     run(other, activate(1, CORRUPT), session=sessions[1], sequence=1)
     assert store.state_hash != other.state_hash
     reopened = Store(connection)
-    assert model_result(run(reopened, put(b"a"))) == NO_SPACE
+    assert to_model_format(run(reopened, put(b"a"))) == NO_SPACE

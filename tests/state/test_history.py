@@ -26,11 +26,11 @@ from tests.state.helpers import (
     delete,
     entry,
     get,
-    model_result,
     new_store,
     put,
     run,
     run_all,
+    to_model_format,
     txn,
     verify,
 )
@@ -51,7 +51,7 @@ def test_compaction_advances_oldest_readable_revision(store):
         run(store, put(b"a", value))
     assert run(store, compact(3)) == CompactionResponse(header=ResponseHeader(revision=4))
     for revision, rejection in ((3, COMPACTED), (2, COMPACTED), (0, COMPACTED), (-1, COMPACTED), (5, FUTURE)):
-        assert model_result(run(store, compact(revision))) == rejection
+        assert to_model_format(run(store, compact(revision))) == rejection
     with pytest.raises(Compacted, match="has been compacted"):
         read(store, b"a", 2)
     assert (store.compacted_revision, read(store, b"a", 3), read(store, b"a", 4)) == (3, [b"3"], [b"4"])

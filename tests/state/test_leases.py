@@ -1,7 +1,7 @@
 """Lease grants, key attachment, revocation and expiry in the state machine.
 
 `grant(7)` grants lease 7 for 60 s. An entry with the `session` and `sequence` of an earlier one is a retry. A ballot is
-written as (round, acceptor id). `model_result` converts a rejection to (status name, message).
+written as (round, acceptor id). `to_model_format` converts a rejection to (status name, message).
 """
 
 import pytest
@@ -18,12 +18,12 @@ from tests.state.helpers import (
     get,
     grant,
     lease_keys,
-    model_result,
     new_store,
     put,
     revoke,
     run,
     run_all,
+    to_model_format,
     txn,
 )
 from tests.state.model import LEASE_EXISTS, LEASE_NOT_FOUND
@@ -31,7 +31,7 @@ from tests.state.model import LEASE_EXISTS, LEASE_NOT_FOUND
 
 def test_duplicate_grant_is_rejected(store):
     assert run(store, grant(7, 60)) == LeaseGrantResponse(header=ResponseHeader(revision=1), ID=7, TTL=60)
-    assert model_result(run(store, grant(7, 5))) == LEASE_EXISTS
+    assert to_model_format(run(store, grant(7, 5))) == LEASE_EXISTS
     assert (store.leases(), store.lease(7), store.lease(8)) == ([Lease(7, 60)], Lease(7, 60), None)
 
 
@@ -42,8 +42,8 @@ def test_ttl_is_raised_to_the_minimum(store, ttl_s, granted):
 
 
 def test_grant_rejects_huge_ttl_and_zero_id(store):
-    assert model_result(run(store, grant(7, 9_000_000_001))) == ("OUT_OF_RANGE", "etcdserver: too large lease TTL")
-    assert model_result(run(store, grant(0))) == LEASE_NOT_FOUND
+    assert to_model_format(run(store, grant(7, 9_000_000_001))) == ("OUT_OF_RANGE", "etcdserver: too large lease TTL")
+    assert to_model_format(run(store, grant(0))) == LEASE_NOT_FOUND
     assert store.leases() == []
 
 
@@ -57,8 +57,8 @@ def test_key_is_attached_to_lease_of_latest_put(store):
     run(store, put(b"stays", b"new", ignore_lease=True))
     assert (lease_keys(store, 7), lease_keys(store, -8)) == ([b"stays"], [b"moves"])
     assert store.range(get(b"moves")).kvs[0].lease == -8
-    assert model_result(run(store, put(b"a", lease=9))) == LEASE_NOT_FOUND
-    assert model_result(run(store, txn(success=[put(b"a"), put(b"b", lease=9)]))) == LEASE_NOT_FOUND
+    assert to_model_format(run(store, put(b"a", lease=9))) == LEASE_NOT_FOUND
+    assert to_model_format(run(store, txn(success=[put(b"a"), put(b"b", lease=9)]))) == LEASE_NOT_FOUND
     assert store.range(get(b"a")).count == 0
 
 
@@ -73,7 +73,7 @@ def test_revoke_deletes_keys_in_order_in_one_revision(store, monkeypatch):
     assert [(c.revision, c.version, c.key) for c in changes] == [(8, 0, bytes([key])) for key in b"abcde"]
     assert store.range(get(b"\0", b"\0")).count == 1
     assert (store.leases(), lease_keys(store, 7)) == ([], [])
-    assert model_result(run(store, revoke(7))) == LEASE_NOT_FOUND
+    assert to_model_format(run(store, revoke(7))) == LEASE_NOT_FOUND
 
 
 def test_revoking_empty_lease_keeps_revision(store):

@@ -15,13 +15,13 @@ from tests.state.helpers import (
     dump,
     entry,
     get,
-    model_result,
     new_store,
     op,
     put,
     read_txn,
     run,
     run_all,
+    to_model_format,
     txn,
 )
 from tests.state.model import DUPLICATE_KEY, EMPTY_KEY, FUTURE, KEY_NOT_FOUND, LEASE_NOT_FOUND
@@ -175,10 +175,10 @@ def test_compares(store, compare, holds):
     ],
 )
 def test_invalid_command_is_rejected_without_side_effects(store, command, rejection):
-    """`model_result` converts a rejection to (gRPC status name, message)."""
+    """`to_model_format` converts a rejection to (gRPC status name, message)."""
     run_all(store, put(b"a", b"1"), put(b"gone"), delete(b"gone"))
     rows = [line for line in dump(store) if '"progress"' not in line]  # that table counts applied slots
-    assert model_result(run(store, command)) == rejection
+    assert to_model_format(run(store, command)) == rejection
     assert store.revision == 4
     assert [line for line in dump(store) if '"progress"' not in line] == rows
 

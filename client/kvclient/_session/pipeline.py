@@ -204,7 +204,7 @@ class Pipeline:
         stream = self._stream
         if stream is None or leader.is_this_node or not leader.node_id or self._leader_stream is not None:
             return
-        addresses = self._context.trusted_addresses(leader.client_urls)
+        addresses = self._context.usable_addresses(leader.client_urls)
         target = self._selector.leader_address(addresses, connected=stream.endpoint, now=self.loop.time())
         if target is not None:
             self._leader_stream = self._open(target)

@@ -20,7 +20,14 @@ from kvstore.api.backend import Backend
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import BatchResponses, Context, Method, Policy
-from kvstore.state.auth import ANONYMOUS, DENIAL_MESSAGES, INTERNAL, AccessDenied, InvalidToken, PermissionDenied
+from kvstore.state.auth import (
+    ANONYMOUS,
+    DENIAL_MESSAGES,
+    INTERNAL_CREDENTIAL,
+    AccessDenied,
+    InvalidToken,
+    PermissionDenied,
+)
 
 
 class AuthInterceptor(Service):
@@ -113,7 +120,7 @@ class AuthInterceptor(Service):
 
     async def _enforce_policy(self, policy: Policy, context: Context) -> None:
         """Set the context's credential, and raise `ApiError` unless it satisfies the policy."""
-        if policy is Policy.PUBLIC or context.credential == INTERNAL:  # INTERNAL: the node's own calls
+        if policy is Policy.PUBLIC or context.credential == INTERNAL_CREDENTIAL:  # the node's own calls
             return
         # A caller counts as a peer if its certificate is also valid for a server, as every node's is.
         if policy is Policy.USER_OR_PEER and context.caller.has_server_certificate:

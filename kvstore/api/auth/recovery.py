@@ -17,7 +17,7 @@ from kvstore.api.auth.audit import AuditLog
 from kvstore.api.auth.passwords import hash_password
 from kvstore.api.backend import Backend
 from kvstore.api.errors import ApiError
-from kvstore.state.auth import INTERNAL, ROOT
+from kvstore.state.auth import INTERNAL_CREDENTIAL, ROOT
 
 logger = logging.getLogger(__name__)
 
@@ -54,7 +54,9 @@ async def apply_root_password(data_dir: Path, backend: Backend, audit: AuditLog)
         try:
             await backend.wait_for_read_index()
             if ROOT in backend.store.auth.users:
-                await backend.write(Entry(auth=AuthCommand(reset_root_password=password_hash), credential=INTERNAL))
+                await backend.write(
+                    Entry(auth=AuthCommand(reset_root_password=password_hash), credential=INTERNAL_CREDENTIAL)
+                )
                 audit.record("admin", method="ResetRootPassword", outcome="ok")
                 logger.warning("reset the root password")
             else:

@@ -17,7 +17,7 @@ from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_l
 
 from kvstore.api import ETCD_API_VERSION, ApiError, Context, Method, NoLeader, NotReady
 from kvstore.api.errors import Quarantined
-from kvstore.state.auth import INTERNAL
+from kvstore.state.auth import INTERNAL_CREDENTIAL
 
 PUBLIC_PATHS: Final = ("health", "livez", "readyz", "version", "metrics")
 """The first path segments of these routes. They need no authentication, so they must reveal no keys or values."""
@@ -131,8 +131,8 @@ class Probes:
         method = self._find_method(f"/etcdserverpb.{name}")
         assert method is not None, f"{name} is not served"
         assert method.handler is not None, f"{name} is not unary"
-        # INTERNAL is the node's own identity, which passes every permission check.
-        return await method.handler(request, Context(timeout_s=_PROBE_TIMEOUT_S, credential=INTERNAL))
+        # INTERNAL_CREDENTIAL is the node's own identity, which passes every permission check.
+        return await method.handler(request, Context(timeout_s=_PROBE_TIMEOUT_S, credential=INTERNAL_CREDENTIAL))
 
 
 async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> HttpResponse:

@@ -86,13 +86,13 @@ class StateChecker:
         applied_end: int,
         state_hash: bytes,
         power_lost: bool,
-        uncommitted_rows: list[str],
+        rows_from_unapplied_slots: list[str],
         exceeded_limits: Sequence[str] = (),
     ) -> None:
         """Check the state that a starting process finds.
 
-        `uncommitted_rows` describes database rows that are newer than the last recorded commit, and `exceeded_limits`
-        the session limits that the database exceeds. Both must be empty.
+        `rows_from_unapplied_slots` describes database rows written by slots from `applied_end` on, and
+        `exceeded_limits` the session limits that the database exceeds. Both must be empty.
         """
         node = self._nodes[machine_id]
         self._checks["Atomic apply"] += 1
@@ -105,9 +105,10 @@ class StateChecker:
                 "Atomic apply",
                 f"node {machine_id} committed up to {node.sqlite_committed_end} but restarted at {applied_end}",
             )
-        if uncommitted_rows:
+        if rows_from_unapplied_slots:
             self._fail(
-                "Atomic apply", f"node {machine_id} has rows beyond applied_end {applied_end}: {uncommitted_rows}"
+                "Atomic apply",
+                f"node {machine_id} has rows beyond applied_end {applied_end}: {rows_from_unapplied_slots}",
             )
         self._checks["Bounded resources"] += 1
         if exceeded_limits:

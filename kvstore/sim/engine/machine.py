@@ -131,7 +131,7 @@ class Machine:
             applied_end=applied_end,
             state_hash=state_hash,
             power_lost=self._power_lost,
-            uncommitted_rows=self._state_file.rows_ahead_of_progress(),
+            rows_from_unapplied_slots=self._state_file.rows_from_unapplied_slots(),
             exceeded_limits=self._state_file.exceeded_limits(self._settings.limits),
         )
         self._power_lost = False

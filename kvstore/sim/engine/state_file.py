@@ -73,7 +73,7 @@ class StateFile:
         """Replace the file with a copy while the node is down, as an operator would."""
         self._reopen(content)
 
-    def rows_ahead_of_progress(self) -> list[str]:
+    def rows_from_unapplied_slots(self) -> list[str]:
         """Describe the rows that are newer than the `progress` table says any row can be."""
         # That table records the next slot to apply, the next row id in `revisions` (`rows_end`) and the number of
         # sessions opened. It must be committed together with the rows, so anything reported here is a bug.

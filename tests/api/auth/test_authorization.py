@@ -1,8 +1,9 @@
 """Permissions on every path to the data, and revocation while streams and calls are open.
 
-alice may read and write a/, read r/ and write w/. bob may read and write b/. The user "" is anonymous, and INTERNAL is
-the node's own identity. The node applies its `unapplied_entries` only when it catches up with the leader. A
-*session* is kvclient's request stream (the method "Stream"), which deduplicates writes by sequence number.
+alice may read and write a/, read r/ and write w/. bob may read and write b/. The user "" is anonymous, and
+INTERNAL_CREDENTIAL is the node's own identity. The node applies its `unapplied_entries` only when it catches up with
+the leader. A *session* is kvclient's request stream (the method "Stream"), which deduplicates writes by sequence
+number.
 """
 
 import asyncio
@@ -13,7 +14,7 @@ from kvproto.etcd.rpc_pb2 import LeaseKeepAliveRequest, MemberListRequest, Watch
 from kvproto.session_pb2 import ClientBatch, Open
 
 from kvstore.api import ApiError, Caller, Context
-from kvstore.state.auth import INTERNAL
+from kvstore.state.auth import INTERNAL_CREDENTIAL
 from tests.api.auth.helpers import SecuredNode, outcome_of, secured_node
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, REVOCATIONS, auth_entry, permit
 from tests.state.helpers import get, op, put, txn
@@ -82,7 +83,7 @@ async def test_certificate_identifies_a_user_unless_there_is_a_token():
 async def test_session_ignores_a_claimed_identity():
     async with secured_node() as node:
         stream, _ = await open_session(node, "alice")
-        for sequence, claim in enumerate((INTERNAL, node.store.auth.users["root"].id), start=1):
+        for sequence, claim in enumerate((INTERNAL_CREDENTIAL, node.store.auth.users["root"].id), start=1):
             batch = await exchange(stream, session_put(sequence, b"b/1", credential=claim))
             assert [write.error.message for write in batch.writes] == [DENIED]
         # Only the leader may propose `expire_leases`.
@@ -139,7 +140,7 @@ async def test_revocation_ends_only_that_users_watch(revocation, error):
         alice, root = node.stream("alice", "Watch"), node.stream("root", "Watch")
         for stream in (alice, root):
             assert not (await exchange(stream, WatchRequest(create_request={"key": b"a/1"}))).canceled
-        node.apply_all([revocation, Entry(put=put(b"a/1"), credential=INTERNAL)])
+        node.apply_all([revocation, Entry(put=put(b"a/1"), credential=INTERNAL_CREDENTIAL)])
         assert await outcome_of(alice.read()) == error
         assert (await root.read()).events
 
@@ -216,7 +217,7 @@ async def test_denied_transaction_does_not_reveal_a_comparison_by_its_delay():
     From that delay, alice could learn the result of comparing a key that she may not read.
     """
     async with secured_node() as node:
-        node.apply_all([Entry(put=put(b"b/%d" % i, b"m" * 4000), credential=INTERNAL) for i in range(500)])
+        node.apply_all([Entry(put=put(b"b/%d" % i, b"m" * 4000), credential=INTERNAL_CREDENTIAL) for i in range(500)])
 
         async def consults_leader(user: str, guess: bytes) -> bool:
             before, compare = (

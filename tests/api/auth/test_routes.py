@@ -11,7 +11,7 @@ from kvstore.api import Policy
 from kvstore.frontend.gateway.connection import ROUTES
 from kvstore.frontend.gateway.console import console_responses
 from kvstore.frontend.gateway.probes import PUBLIC_PATHS
-from kvstore.state.auth import INTERNAL
+from kvstore.state.auth import INTERNAL_CREDENTIAL
 from tests.api.auth.helpers import SecuredNode, secured_node
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER
 from tests.state.helpers import grant, put
@@ -41,8 +41,8 @@ REQUESTS = ANY_USER | PRIVILEGED
 
 
 def store_secret(node: SecuredNode) -> None:
-    node.apply(Entry(lease_grant=grant(7), credential=INTERNAL))
-    node.apply(Entry(put=put(KEY["key"], b"secret", lease=7), credential=INTERNAL))
+    node.apply(Entry(lease_grant=grant(7), credential=INTERNAL_CREDENTIAL))
+    node.apply(Entry(put=put(KEY["key"], b"secret", lease=7), credential=INTERNAL_CREDENTIAL))
 
 
 async def test_every_rpc_is_listed():

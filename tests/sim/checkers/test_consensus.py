@@ -214,12 +214,14 @@ def test_detects_divergent_or_partially_committed_state(harness: CheckerHarness)
     harness.state_checker.on_state_commit(NODE_1, applied_end=0, state_hash=b"a")
     with pytest.raises(CheckFailed, match="Atomic apply"):
         harness.state_checker.on_state_commit(NODE_1, applied_end=1, state_hash=b"a")
-    start: dict[str, Any] = {"state_hash": b"a", "power_lost": False, "uncommitted_rows": []}
+    start: dict[str, Any] = {"state_hash": b"a", "power_lost": False, "rows_from_unapplied_slots": []}
     harness.state_checker.on_start(NODE_1, applied_end=0, **start)
     with pytest.raises(CheckFailed, match="Atomic apply"):
         harness.state_checker.on_start(NODE_1, applied_end=3, **start)
     with pytest.raises(CheckFailed, match="Atomic apply"):
-        harness.state_checker.on_start(NODE_1, applied_end=0, **start | {"uncommitted_rows": ["revisions row 7"]})
+        harness.state_checker.on_start(
+            NODE_1, applied_end=0, **start | {"rows_from_unapplied_slots": ["revisions row 7"]}
+        )
 
 
 def test_detects_proposal_beyond_window(harness: CheckerHarness) -> None:

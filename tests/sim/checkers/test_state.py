@@ -161,7 +161,7 @@ def test_checker_detects_session_tables_over_limit(checker: StateChecker) -> Non
     RESPONSES.write(file.connection, [(*key, "put", 1, 0, b"") for key in ((1, 3), (4, 1))])
     found = file.exceeded_limits(LIMITS)
     assert found == ["sessions: 3", "responses per session: 3", "orphaned responses: 1"]
-    start: dict[str, Any] = {"applied_end": 0, "state_hash": b"", "power_lost": False, "uncommitted_rows": []}
+    start: dict[str, Any] = {"applied_end": 0, "state_hash": b"", "power_lost": False, "rows_from_unapplied_slots": []}
     with pytest.raises(CheckFailed, match="Bounded resources"):
         checker.on_start(NODE_1, **start, exceeded_limits=found)
 

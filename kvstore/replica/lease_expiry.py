@@ -29,7 +29,7 @@ from kvstore.paxos.types import Ballot
 from kvstore.state import Lease
 
 _EXPIRED_MAX = 256  # leases per `ExpireLeases` entry
-_SCANNED_MAX = 4096  # heap entries examined per `take_due`
+_SCANNED_MAX = 4096  # heap entries examined per `take_due_expiry`
 _SLEW_MAX_S = 1.0  # the largest offset that NTP corrects gradually
 _LONG_TERM_DRIFT = 0.001  # clock error as a fraction of the TTL
 
@@ -80,7 +80,7 @@ class LeaseTimers:
         if len(self._heap) > 2 * len(self._deadlines) + _SCANNED_MAX:
             self._rebuild_heap()  # drops the entries of revoked leases
 
-    def take_due(self, now: float, *, applied_end: int) -> ExpireLeases | None:
+    def take_due_expiry(self, now: float, *, applied_end: int) -> ExpireLeases | None:
         """Return the expiry that the caller must propose immediately, if any. At most one is in flight.
 
         The expiry carries `applied_end`, the first unapplied slot, so that it spares a new lease that is granted with
@@ -110,7 +110,7 @@ class LeaseTimers:
         return not self._own_batch_decided
 
     def next_deadline(self) -> float:
-        """Return when to call `take_due` next."""
+        """Return when to call `take_due_expiry` next."""
         if self._ballot is None or self._own_batch_proposed or self._expiring:
             return inf
         if not self._own_batch_decided and self._ttls:

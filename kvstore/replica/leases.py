@@ -270,15 +270,15 @@ class LeaseManager:
             self._store.take_lease_changes(), highest_ballot=Ballot(round_, AcceptorId(acceptor_id)), now=now
         )
 
-    def take_due(self, now: float) -> ExpireLeases | None:
+    def take_due_expiry(self, now: float) -> ExpireLeases | None:
         """Return the expiry to propose immediately, if any. Call only if Paxos can take another proposal."""
-        return self._timers.take_due(now, applied_end=self._store.applied_end)
+        return self._timers.take_due_expiry(now, applied_end=self._store.applied_end)
 
-    def next_due(self) -> float:
-        """Return when to call `take_due` next."""
+    def next_expiry_at(self) -> float:
+        """Return when to call `take_due_expiry` next."""
         if self._timers.needs_own_batch:
             # A new leader cannot renew leases until a batch of commands that it proposed itself is decided.
-            # `take_due` supplies a command for that purpose, so it must not be delayed.
+            # `take_due_expiry` supplies a command for that purpose, so it must not be delayed.
             return self._timers.next_deadline()
         if self._applier.has_backlog:
             # An expiry affects only leases granted in fully applied slots, and a slot may now be partly applied.

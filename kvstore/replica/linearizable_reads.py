@@ -87,7 +87,7 @@ class LinearizableReads:
         """Return when the oldest `ReadIndex` in flight times out."""
         return min([sent_at for _, sent_at in self._in_flight.values()]) + timeout_s if self._in_flight else inf
 
-    def take_group(self) -> ReadGroup:
+    def take_all_queued(self) -> ReadGroup:
         """Dequeue all reads, for the leader to confirm together."""
         group = ReadGroup(list(self._queued), self._queued_remote)
         self._queued, self._queued_remote = {}, []
@@ -110,7 +110,7 @@ class LinearizableReads:
         self._requeue(group.request_ids)
         return group.remote
 
-    def take_remote(self) -> list[RemoteReader]:
+    def take_follower_requests(self) -> list[RemoteReader]:
         """Dequeue the followers' requests, for a node that is not the leader to reject."""
         remote, self._queued_remote = self._queued_remote, []
         return remote

@@ -195,7 +195,7 @@ class MaintenanceScheduler:
         self._committer = BatchCommitter(store)
         self._truncation_target = first_slot
 
-    def take_due(self, now: float) -> Iterator[Entry]:
+    def take_due_commands(self, now: float) -> Iterator[Entry]:
         """Yield the session expiries and compactions for the leader to propose. They tolerate loss and duplication."""
         store = self._store
         slot = self._slot_sampler.poll(now, counter=store.applied_end)

@@ -187,7 +187,7 @@ class Replica:
                     self._iteration.snapshot_source = sender
                 self._paxos.receive(sender, message, now)
 
-    def is_redundant(self, message: Message | ReplicaMessage) -> bool:
+    def is_redundant_vote(self, message: Message | ReplicaMessage) -> bool:
         """Return whether `message` can be dropped without effect. Safe to call during an iteration."""
         return isinstance(message, Accepted) and self._paxos.is_redundant_vote(message)
 

@@ -56,7 +56,7 @@ class Router:
         """Handle a follower's request or the leader's reply."""
         match message:
             case Forward():
-                if not self._writes.receive(ReceivedForward.of(sender, message.message_id, message.batch)):
+                if not self._writes.try_queue_forward(ReceivedForward.of(sender, message.message_id, message.batch)):
                     self._send(sender, ForwardRejected(message.message_id))
             case ForwardRejected():
                 self._writes.requeue_forward(message.message_id)
@@ -141,9 +141,9 @@ class Router:
         if self._awaits_reply:
             timeout_s = self._retry_timeout_s
             deadline = min(deadline, self._reads.next_retry(timeout_s), self._leases.requests.next_retry(timeout_s))
-        lease_due = self._leases.next_due()
-        if lease_due < deadline and self._paxos.proposal_capacity:
-            deadline = lease_due
+        expiry_due = self._leases.next_expiry_at()
+        if expiry_due < deadline and self._paxos.proposal_capacity:
+            deadline = expiry_due
         if self._backoff_until > -inf:
             has_queued = self._writes.queued_count or self._reads.has_queued or self._leases.requests.has_queued
             return min(deadline, self._backoff_until) if has_queued else deadline
@@ -151,24 +151,24 @@ class Router:
 
     def _dispatch_reads(self, now: float) -> None:
         if self._paxos.is_leader:
-            self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_group())
+            self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_all_queued())
             return
-        for reader in self._reads.take_remote():
+        for reader in self._reads.take_follower_requests():
             self._send(reader.acceptor_id, ReadIndexReply(reader.message_id, confirmed=False, index=Slot(0)))
         if self._reads.has_queued_local and (leader := self._available_leader()) is not None:
             self._send(leader, ReadIndex(self._reads.start_request(now)))
 
     def _dispatch_writes(self, now: float) -> None:
         if self._paxos.is_leader:
-            for entry in self._maintenance.take_due(now):
+            for entry in self._maintenance.take_due_commands(now):
                 self._writes.submit_internal(entry)
-            lease_due = self._leases.next_due() <= now and self._paxos.proposal_capacity
-            if lease_due and (expired := self._leases.take_due(now)) is not None:
+            expiry_due = self._leases.next_expiry_at() <= now and self._paxos.proposal_capacity
+            if expiry_due and (expired := self._leases.take_due_expiry(now)) is not None:
                 self._proposals.propose(self._writes.single_entry_batch(Entry(expire_leases=expired)), now)
             if not self._applier.has_backlog:  # backpressure: decide slots no faster than they are applied
                 self._proposals.propose_queued(now)
             return
-        for forwarded in self._writes.take_received():
+        for forwarded in self._writes.take_received_forwards():
             self._send(forwarded.sender, ForwardRejected(forwarded.message_id))
         if self._forward_is_due and (leader := self._available_leader()) is not None:
             self._forward(leader, now)
@@ -181,7 +181,7 @@ class Router:
     def _forward_is_due(self) -> bool:
         """Whether to forward now: the queue holds a full batch, or at least as many writes as are in flight."""
         queued = self._writes.queued_count
-        return queued > 0 and queued >= min(self._writes.sent_count, self._config.batch_requests_max)
+        return queued > 0 and queued >= min(self._writes.in_flight_count, self._config.batch_requests_max)
 
     def _expire_backoff(self, now: float) -> None:
         if now >= self._backoff_until:

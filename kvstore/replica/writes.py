@@ -162,7 +162,7 @@ class WritePipeline:
         self._purge_cancelled()
         return sequence > attached.highest_sent
 
-    def receive(self, forwarded: ReceivedForward) -> bool:
+    def try_queue_forward(self, forwarded: ReceivedForward) -> bool:
         """Queue a forward, or return False if it does not fit. An empty queue takes any size, to avoid starvation."""
         if (
             self._received_forwards.request_count
@@ -183,7 +183,7 @@ class WritePipeline:
         return self._pending_count
 
     @property
-    def sent_count(self) -> int:
+    def in_flight_count(self) -> int:
         """The number of local requests in flight. Cancellations make it approximate."""
         return max(0, self._pending_count - self._local_queue.request_count)
 
@@ -246,7 +246,7 @@ class WritePipeline:
             _add_entries(batch, coalesce_puts(local))
             yield message_id, batch
 
-    def take_received(self) -> list[ReceivedForward]:
+    def take_received_forwards(self) -> list[ReceivedForward]:
         """Dequeue all received forwards, for a node that is not the leader to reject."""
         return self._received_forwards.take_all()
 

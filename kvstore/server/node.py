@@ -186,7 +186,7 @@ class Node(ClientRequests):
         voters, now = self.configuration().voters, monotonic_clock()
         for message in messages:
             self._thrifty_sender.observe(sender, message, voters, now)
-            if not self.replica.is_redundant(message):  # a vote beyond the quorum changes nothing
+            if not self.replica.is_redundant_vote(message):  # a vote beyond the quorum changes nothing
                 self._add_to_inbox(partial(self.replica.receive, sender, message))
 
     def link_up(self, peer: AcceptorId) -> None:

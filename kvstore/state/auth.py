@@ -137,7 +137,7 @@ class Auth:
 
     # Authorization
 
-    def owner(self, credential: int) -> User | None:
+    def user_with_credential(self, credential: int) -> User | None:
         """Return the user that a credential belongs to, unless it was revoked."""
         return self._owners.get(credential)
 

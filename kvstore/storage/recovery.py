@@ -1,7 +1,7 @@
 """Startup of the acceptor log: initialize a new one, verify an existing one, or reset a corrupt one.
 
 Each log has a unique *storage id*, by which peers detect a replaced disk, and an *incarnation*, which counts how often
-it has been opened. A node that cannot verify its log must not vote (the Log integrity invariant). A reset gives it an
+it has been opened. A node that cannot verify its log must not vote: it may have forgotten votes. A reset gives it an
 empty log with a new storage id, with which it joins the cluster again as a new acceptor (`kvstore.membership.join`).
 
 The *high-water mark* records the log's end in a separate file, to detect lost commits. A *sequence* numbers a record in

@@ -28,7 +28,10 @@ MUTANTS: Final = (
         Edit(LeaseTimers.has_no_expiry_in_flight, " and lease_id not in self._expiring", ""),
         test="tests/replica/test_lease_expiry.py::test_lease_is_unstable_while_expiry_is_in_flight",
     ),
-    Mutant("expires a renewed lease at its old deadline", Edit(LeaseTimers.take_due, "if due_at > now:", "if False:")),
+    Mutant(
+        "expires a renewed lease at its old deadline",
+        Edit(LeaseTimers.take_due_expiry, "if due_at > now:", "if False:"),
+    ),
     Mutant(
         "stops expiring leases after the first batch",
         Edit(LeaseTimers.on_applied, "self._expiring.pop(lease_id, None)", "pass"),

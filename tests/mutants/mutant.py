@@ -114,14 +114,14 @@ def _undefined_globals(function: FunctionType) -> set[str]:
     return used - function.__globals__.keys() - vars(builtins).keys()
 
 
-def is_out_of_date(error: BaseException | None) -> bool:
+def is_missing_name_in_edit(error: BaseException | None) -> bool:
     """Return whether `error` comes from an edit that uses a missing name, and not from the bug that it describes."""
     if error is None:
         return False
     # An AttributeError on None points to a wrong value, which the bug may cause, rather than to a missing name.
     if isinstance(error, NameError) or (isinstance(error, AttributeError) and error.obj is not None):
         return traceback.extract_tb(error.__traceback__)[-1].filename == _EDITED_FILENAME
-    return is_out_of_date(error.__cause__)
+    return is_missing_name_in_edit(error.__cause__)
 
 
 @cache

@@ -73,7 +73,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "proposes expiries while a slot is suspended",
-        Edit(LeaseManager.next_due, "self._applier.has_backlog", "False"),
+        Edit(LeaseManager.next_expiry_at, "self._applier.has_backlog", "False"),
         test="tests/replica/test_applier.py::test_lease_granted_in_a_long_slot_still_expires",
     ),
     # Sessions
@@ -204,17 +204,17 @@ MUTANTS: Final = (
         "reads without confirming leadership",
         Edit(
             Router._dispatch_reads,
-            "self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_group())",
+            "self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_all_queued())",
             "self._reads._awaiting_apply.append((self._paxos.status().decided_end, "
-            "self._reads.take_group().request_ids))",
+            "self._reads.take_all_queued().request_ids))",
         ),
     ),
     Mutant(
         "adds a read to an earlier leadership confirmation",
         Edit(
             Router._dispatch_reads,
-            "self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_group())",
-            "group, before = self._reads.take_group(), list(self._reads._confirming.values())\n"
+            "self._reads.track_confirmation(self._paxos.confirm_leadership(now), self._reads.take_all_queued())",
+            "group, before = self._reads.take_all_queued(), list(self._reads._confirming.values())\n"
             "        if before:\n"
             "            before[-1].request_ids.extend(group.request_ids)\n"
             "            before[-1].remote.extend(group.remote)\n"

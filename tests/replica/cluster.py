@@ -260,14 +260,14 @@ class Cluster:
             inflight_slots_max=paxos_config.inflight_slots_max,
             elapsed_s=lambda _: self.now,
         )
-        states = StateChecker(
+        state_checker = StateChecker(
             InvariantTracker(),
             nodes,
             self.consensus,
             self.settings.limits,
             read_clocks=lambda: dict.fromkeys(nodes, self.now),
         )
-        self.state_checker = states if check_state else Mock(spec=states)
+        self.state_checker = state_checker if check_state else Mock(spec=state_checker)
         self.members = {node_id: Member(node_id, self) for node_id in nodes}
         for node_id in self.members:
             self.start(node_id)

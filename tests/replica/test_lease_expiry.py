@@ -1,6 +1,6 @@
 """The leader's lease timers.
 
-Passing `Lease(id, ttl_s=0)` reports that a lease has ended. `take_due` returns the expiry to propose, and copies
+Passing `Lease(id, ttl_s=0)` reports that a lease has ended. `take_due_expiry` returns the expiry to propose, and copies
 `applied_end`, the number of applied log entries, into it. A lease is *stable*, and may be renewed, while no expiry in
 flight can end it. A new leader knows that only once the highest ballot of any applied entry is its own.
 """
@@ -30,8 +30,8 @@ def leader_timers(*leases: Lease, now: float = 100.0) -> LeaseTimers:
 def test_lease_expires_exactly_at_ttl() -> None:
     timers = leader_timers(Lease(LEASE_ID, ttl_s=10), Lease(OTHER_ID, ttl_s=20))
     assert timers.next_deadline() == 110.0
-    assert timers.take_due(now=109.99, applied_end=50) is None
-    assert timers.take_due(now=110.0, applied_end=50) == ExpireLeases(ids=[LEASE_ID], applied_end=50)
+    assert timers.take_due_expiry(now=109.99, applied_end=50) is None
+    assert timers.take_due_expiry(now=110.0, applied_end=50) == ExpireLeases(ids=[LEASE_ID], applied_end=50)
     timers.on_applied([Lease(LEASE_ID, ttl_s=0)], highest_ballot=CURRENT_BALLOT, now=110.1)
     assert timers.next_deadline() == 120.0
 
@@ -43,8 +43,8 @@ def test_expiry_allows_for_clock_drift() -> None:
     assert timers.next_deadline() == 105.0  # the TTL is stretched to 4 s / (1 - 0.2)
     assert timers.remaining_s(LEASE_ID, now=104.5) == 0.0
     assert timers.renew(LEASE_ID, now=104.5) == 4
-    assert timers.take_due(now=109.4, applied_end=50) is None
-    assert timers.take_due(now=109.5, applied_end=50) == ExpireLeases(ids=[LEASE_ID], applied_end=50)
+    assert timers.take_due_expiry(now=109.4, applied_end=50) is None
+    assert timers.take_due_expiry(now=109.5, applied_end=50) == ExpireLeases(ids=[LEASE_ID], applied_end=50)
 
 
 def test_drift_margin_is_capped_for_long_ttls() -> None:
@@ -58,21 +58,21 @@ def test_renewal_restarts_ttl() -> None:
     timers = leader_timers(Lease(LEASE_ID, ttl_s=10))
     assert timers.renew(LEASE_ID, now=109.0) == 10
     assert timers.remaining_s(LEASE_ID, now=111.5) == 7.5
-    assert timers.take_due(now=110.0, applied_end=50) is None
+    assert timers.take_due_expiry(now=110.0, applied_end=50) is None
     assert timers.next_deadline() == 119.0
-    assert timers.take_due(now=119.0, applied_end=50) == ExpireLeases(ids=[LEASE_ID], applied_end=50)
+    assert timers.take_due_expiry(now=119.0, applied_end=50) == ExpireLeases(ids=[LEASE_ID], applied_end=50)
 
 
 def test_overdue_lease_is_renewable_until_expiry_is_proposed() -> None:
     timers = leader_timers(Lease(LEASE_ID, ttl_s=10))
     assert timers.remaining_s(LEASE_ID, now=115.0) == 0.0
     assert timers.renew(LEASE_ID, now=115.0) == 10
-    assert timers.take_due(now=115.0, applied_end=50) is None
+    assert timers.take_due_expiry(now=115.0, applied_end=50) is None
 
 
 def test_lease_is_unstable_while_expiry_is_in_flight() -> None:
     timers = leader_timers(Lease(LEASE_ID, ttl_s=10), Lease(OTHER_ID, ttl_s=20))
-    timers.take_due(now=110.0, applied_end=50)
+    timers.take_due_expiry(now=110.0, applied_end=50)
     assert not timers.has_no_expiry_in_flight(LEASE_ID)
     assert timers.has_no_expiry_in_flight(OTHER_ID)
     timers.on_applied([Lease(LEASE_ID, ttl_s=0)], highest_ballot=CURRENT_BALLOT, now=110.1)
@@ -84,11 +84,11 @@ def test_lease_is_unstable_while_expiry_is_in_flight() -> None:
 def test_one_bounded_expiry_is_in_flight_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease_expiry, "_EXPIRED_MAX", 2)
     timers = leader_timers(Lease(1, ttl_s=12), Lease(2, ttl_s=10), Lease(3, ttl_s=11))
-    assert timers.take_due(now=200.0, applied_end=50) == ExpireLeases(ids=[2, 3], applied_end=50)
+    assert timers.take_due_expiry(now=200.0, applied_end=50) == ExpireLeases(ids=[2, 3], applied_end=50)
     assert timers.next_deadline() == inf
-    assert timers.take_due(now=200.0, applied_end=50) is None
+    assert timers.take_due_expiry(now=200.0, applied_end=50) is None
     timers.on_applied([Lease(2, ttl_s=0), Lease(3, ttl_s=0)], highest_ballot=CURRENT_BALLOT, now=200.0)
-    assert timers.take_due(now=200.0, applied_end=51) == ExpireLeases(ids=[1], applied_end=51)
+    assert timers.take_due_expiry(now=200.0, applied_end=51) == ExpireLeases(ids=[1], applied_end=51)
 
 
 def test_heap_scan_is_bounded_per_call(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,9 +96,9 @@ def test_heap_scan_is_bounded_per_call(monkeypatch: pytest.MonkeyPatch) -> None:
     timers = leader_timers(Lease(1, ttl_s=10), Lease(2, ttl_s=10), Lease(3, ttl_s=10), Lease(4, ttl_s=10))
     for lease_id in (1, 2, 3):
         timers.renew(lease_id, now=105.0)
-    assert timers.take_due(now=110.0, applied_end=50) is None
+    assert timers.take_due_expiry(now=110.0, applied_end=50) is None
     assert timers.next_deadline() == 110.0
-    assert timers.take_due(now=110.0, applied_end=50) == ExpireLeases(ids=[4], applied_end=50)
+    assert timers.take_due_expiry(now=110.0, applied_end=50) == ExpireLeases(ids=[4], applied_end=50)
 
 
 def test_reelection_restarts_ttl() -> None:
@@ -115,7 +115,7 @@ def test_leases_are_unstable_until_own_batch_is_applied() -> None:
     assert not timers.has_no_expiry_in_flight(LEASE_ID)
     assert timers.has_no_expiry_in_flight(OTHER_ID), "this lease does not exist"
     assert timers.next_deadline() == -inf
-    assert timers.take_due(now=100.0, applied_end=50) == ExpireLeases(applied_end=50)
+    assert timers.take_due_expiry(now=100.0, applied_end=50) == ExpireLeases(applied_end=50)
     assert timers.next_deadline() == inf
     timers.on_applied([], highest_ballot=OLD_BALLOT, now=100.1)
     assert not timers.has_no_expiry_in_flight(LEASE_ID)
@@ -128,7 +128,7 @@ def test_leader_without_leases_proposes_nothing() -> None:
     timers = LeaseTimers(clock_drift_max=0.0)
     timers.on_elected(CURRENT_BALLOT, [], now=100.0)
     assert timers.next_deadline() == inf
-    assert timers.take_due(now=1000.0, applied_end=50) is None
+    assert timers.take_due_expiry(now=1000.0, applied_end=50) is None
 
 
 def test_follower_has_no_timers() -> None:
@@ -136,16 +136,16 @@ def test_follower_has_no_timers() -> None:
     timers.on_leadership_lost()
     timers.on_applied([Lease(OTHER_ID, ttl_s=10)], highest_ballot=NEWER_BALLOT, now=101.0)
     assert timers.next_deadline() == inf
-    assert timers.take_due(now=1000.0, applied_end=50) is None
+    assert timers.take_due_expiry(now=1000.0, applied_end=50) is None
 
 
 def test_regranted_id_gets_a_new_deadline() -> None:
     timers = leader_timers(Lease(LEASE_ID, ttl_s=10))
-    timers.take_due(now=110.0, applied_end=50)
+    timers.take_due_expiry(now=110.0, applied_end=50)
     timers.on_applied([Lease(LEASE_ID, ttl_s=5)], highest_ballot=CURRENT_BALLOT, now=111.0)
     assert timers.has_no_expiry_in_flight(LEASE_ID)
-    assert timers.take_due(now=115.9, applied_end=51) is None
-    assert timers.take_due(now=116.0, applied_end=51) == ExpireLeases(ids=[LEASE_ID], applied_end=51)
+    assert timers.take_due_expiry(now=115.9, applied_end=51) is None
+    assert timers.take_due_expiry(now=116.0, applied_end=51) == ExpireLeases(ids=[LEASE_ID], applied_end=51)
 
 
 def test_revoked_leases_are_purged_from_heap(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -232,7 +232,7 @@ def test_retried_reads_precede_newer_ones() -> None:
     reads.on_reply(request, confirmed=True, index=Slot(0))
     assert reads.take_allowed(Slot(9)) == [], "a reply to a request that has timed out is ignored"
     reads.add_remote(RemoteReader(NodeId(2), message_id=7))
-    group = reads.take_group()
+    group = reads.take_all_queued()
     assert group.request_ids == [*older, newer]
     assert group.remote == [RemoteReader(NodeId(2), message_id=7)]
 

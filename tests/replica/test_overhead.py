@@ -56,7 +56,7 @@ def test_single_put_stays_within_call_and_iteration_budget(cluster: Cluster) -> 
         run_iteration(leader.node_id)
         while cluster.in_flight:
             packet = cluster.in_flight[0]
-            if cluster[packet.to].replica.is_redundant(packet.message):  # a vote for slots that are already decided
+            if cluster[packet.to].replica.is_redundant_vote(packet.message):  # its slots are already decided
                 cluster.in_flight.pop(0)
                 continue
             with profiles[packet.to]:

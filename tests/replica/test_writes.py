@@ -81,8 +81,8 @@ def test_oversized_entry_gets_its_own_slot() -> None:
 @pytest.mark.parametrize(("count", "sizes"), [(1, [4]), (2, [4, 1])])
 def test_forwarded_and_local_entries_share_a_slot(count: int, sizes: list[int]) -> None:
     pipeline = make_pipeline(batch_requests_max=4)
-    assert pipeline.receive(make_forward(2, 1, 2))
-    assert pipeline.receive(make_forward(3, 1))
+    assert pipeline.try_queue_forward(make_forward(2, 1, 2))
+    assert pipeline.try_queue_forward(make_forward(3, 1))
     pipeline.submit(SESSION, local_puts(*range(1, count + 1)))
     assert take_batch_sizes(pipeline) == sizes
 
@@ -92,15 +92,15 @@ def test_forwarded_and_local_entries_share_a_slot(count: int, sizes: list[int]) 
 )
 def test_forward_is_never_split(limit: dict[str, int]) -> None:
     pipeline = make_pipeline(**limit)
-    assert pipeline.receive(make_forward(2, 1, 2))
-    assert pipeline.receive(make_forward(3, 1, 2))
+    assert pipeline.try_queue_forward(make_forward(2, 1, 2))
+    assert pipeline.try_queue_forward(make_forward(3, 1, 2))
     assert take_batch_sizes(pipeline) == [2, 2]
 
 
 def test_local_and_forwarded_entries_alternate() -> None:
     pipeline = make_pipeline(batch_requests_max=2)
     for number in range(3):
-        assert pipeline.receive(make_forward(2, 2 * number + 1, 2 * number + 2, number=number))
+        assert pipeline.try_queue_forward(make_forward(2, 2 * number + 1, 2 * number + 2, number=number))
     pipeline.submit(SESSION, local_puts(*range(1, 7)))
     proposals = take_batches(pipeline)
     assert [p.batch.entries[0].session for p in proposals] == [2, 1, 2, 1, 2, 1]
@@ -267,10 +267,10 @@ def test_overloaded_leader_rejects_forward_and_follower_retries() -> None:
 def test_oversized_forward_fits_an_empty_queue() -> None:
     """`OpenSession` entries do not count against the follower's limit, so a forward can exceed the leader's."""
     pipeline = make_pipeline(pending_requests_max=2)
-    assert pipeline.receive(make_forward(2, 1, 2, 3))
-    assert not pipeline.receive(make_forward(2, 4))
+    assert pipeline.try_queue_forward(make_forward(2, 1, 2, 3))
+    assert not pipeline.try_queue_forward(make_forward(2, 4))
     assert take_batch_sizes(pipeline) == [3]
-    assert pipeline.receive(make_forward(2, 4))
+    assert pipeline.try_queue_forward(make_forward(2, 4))
 
 
 def test_cancelled_requests_do_not_accumulate_without_leader(cluster: Cluster) -> None:

@@ -143,7 +143,7 @@ class AuthInterceptor(Service):
         """Set the credential from the local state, or raise `AccessDenied`. A token overrides a certificate."""
         auth = self._backend.store.auth
         if token:
-            user = auth.owner(credential := self._tokens.validate_and_renew(token) or ANONYMOUS)
+            user = auth.user_with_credential(credential := self._tokens.validate_and_renew(token) or ANONYMOUS)
         else:
             user = auth.users.get(context.caller.common_name)
             credential = ANONYMOUS if user is None else user.id

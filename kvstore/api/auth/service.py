@@ -106,7 +106,7 @@ class AuthService(Service):
     async def user_get(self, request: rpc.AuthUserGetRequest, context: Context) -> rpc.AuthUserGetResponse:
         """Return a user's roles, to root or to that user."""
         async with self._current_auth_state(context) as auth:
-            if (caller := auth.owner(context.credential)) is None or caller.name != request.name:
+            if (caller := auth.user_with_credential(context.credential)) is None or caller.name != request.name:
                 auth.check_root(context.credential)
             return rpc.AuthUserGetResponse(header=self._header(), roles=auth.user(request.name).roles)
 
@@ -119,7 +119,7 @@ class AuthService(Service):
     async def role_get(self, request: rpc.AuthRoleGetRequest, context: Context) -> rpc.AuthRoleGetResponse:
         """Return a role's permissions, to root or to a user that has the role."""
         async with self._current_auth_state(context) as auth:
-            if (caller := auth.owner(context.credential)) is None or request.role not in caller.roles:
+            if (caller := auth.user_with_credential(context.credential)) is None or request.role not in caller.roles:
                 auth.check_root(context.credential)
             grants = auth.role(request.role)
         response = rpc.AuthRoleGetResponse(header=self._header())

@@ -104,7 +104,7 @@ class SessionService(Service):
             )
 
     def _user_id(self, context: Context) -> bytes:
-        user = self._backend.store.auth.owner(context.credential)
+        user = self._backend.store.auth.user_with_credential(context.credential)
         return b"" if user is None else user.id.to_bytes(8)
 
     def _owns_session(self, request: Open, context: Context) -> bool:

@@ -205,7 +205,7 @@ class Incarnation:
 
     def post(self, item: ReceivedMessage | Callable[[float], object]) -> None:
         """Queue a message, or a callback that takes the node's time, for the next iteration."""
-        if isinstance(item, ReceivedMessage) and self.replica.is_redundant(item.message):
+        if isinstance(item, ReceivedMessage) and self.replica.is_redundant_vote(item.message):
             return
         self._inbox.append(item)
         self.wake()
@@ -327,7 +327,7 @@ class Incarnation:
                 if self._awaits_log_write or self._ended:
                     return
             if self._thrifty and self._clock.now() >= self._thrifty.deadline:
-                self._send(())
+                self._send(())  # There are no new messages, but delayed ones are due.
         except _Killed:
             return
         self._steps = None

@@ -202,7 +202,7 @@ class Machine:
         return RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self._settings.paxos.election_timeout_s
 
     def _install_first_snapshot(self, source: MachineId, content: bytes) -> bool:
-        if not applied_end_of(content):
+        if not applied_end_of(content):  # The source has not applied any slot yet.
             return False
         self._state_file.replace(content)
         end, state_hash = self._state_file.read_progress(self._settings.limits)

@@ -68,6 +68,7 @@ async def test_random_json(count, caplog):
             if rng.random() < 0.2:
                 await status_of(node, mutate(request, rng), half_close=True)
             if not status or any(record.exc_info for record in caplog.records):
+                # The end of the log identifies the exception, so each distinct one is reported once.
                 failures[caplog.text[-60:]] = f"{request[:400]} {caplog.text[-500:]}"
     assert not failures, "\n".join(failures.values())
 

@@ -59,7 +59,7 @@ def last_frame(output: bytes) -> tuple[int, int, bytes]:
         offset = end
 
 
-def expand_events(events: Iterable[object]) -> list[object]:
+def expand_unary_calls(events: Iterable[object]) -> list[object]:
     """Replace each `UnaryCallReceived` with the three events that it stands for."""
     pieces: list[object] = []
     for event in events:

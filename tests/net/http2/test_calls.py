@@ -26,7 +26,13 @@ from kvstore.net.http2 import (
 )
 from kvstore.net.http2.frames import WINDOW_DEFAULT
 from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, MessageReader
-from tests.net.http2.helpers import MESSAGE_BYTES_MAX, REQUEST_HEADERS, ClientServerPair, expand_events, grpc_message
+from tests.net.http2.helpers import (
+    MESSAGE_BYTES_MAX,
+    REQUEST_HEADERS,
+    ClientServerPair,
+    expand_unary_calls,
+    grpc_message,
+)
 
 PUT_HEADERS = RequestHeaders("/etcdserverpb.KV/Put")
 
@@ -180,7 +186,7 @@ def test_large_message_spans_frames(encoding):
         pair.client.send_data(call, wire[:window], end_stream=len(wire) <= window)
         wire = wire[window:]
     pair.exchange()
-    assert expand_events(pair.events)[1:] == [MessageReceived(call, data), HalfClosed(call)]
+    assert expand_unary_calls(pair.events)[1:] == [MessageReceived(call, data), HalfClosed(call)]
 
 
 @pytest.mark.parametrize(

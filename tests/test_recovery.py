@@ -107,6 +107,7 @@ def test_state_marked_corrupt_is_not_reused(log: SqliteAcceptorLog) -> None:
 
 
 def test_rolled_back_log_is_reset_once(tmp_path: Path) -> None:
+    """A log is rolled back if it is an outdated copy, which lacks records that a peer knows it once had."""
     open_sqlite(tmp_path).close()
     mark_log_rolled_back(tmp_path, "node 2 saw a higher sequence")
     storage_ids = []
@@ -141,6 +142,7 @@ def test_initial_member_of_a_grown_cluster_knows_that_it_has_peers(tmp_path: Pat
     with closing(open_sqlite(tmp_path)) as log, opened_store(log):
         assert log.cluster_info.configuration == grown
     (tmp_path / "high-water").unlink()
+    # `has_peers` only says whether the command line names other nodes. The stored member list takes precedence.
     with closing(open_log(tmp_path, node_id=NodeId(1), has_peers=False, read_lease_ms=0)) as log:
         assert "node3:1" in log.replaced_log.addresses
 

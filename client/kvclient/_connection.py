@@ -173,9 +173,11 @@ class ConnectionManager:
                         # etcd ignores `required_id`, so check here which cluster answered. Only a read fails on a
                         # mismatch, because a write has been applied by now.
                         expected = required_id if call.is_read else 0
-                        cluster.observe(_parse_cluster_id(response), endpoint=attempt.endpoint, expected=expected)
+                        cluster.record_and_check_id(
+                            _parse_cluster_id(response), endpoint=attempt.endpoint, expected=expected
+                        )
                     return result
-                cluster.observe(parse_new_cluster_id(result), endpoint=attempt.endpoint)
+                cluster.record_and_check_id(parse_new_cluster_id(result), endpoint=attempt.endpoint)
                 attempt = retries.next_attempt(result, now=time.monotonic())
         finally:
             self.context.preferred_index = retries.preferred_index

@@ -34,7 +34,7 @@ class ClusterIdentity:
         self.id = 0
         self.listeners: set[Callable[[Failure], None]] = set()
 
-    def observe(self, cluster_id: int, *, endpoint: str, expected: int = 0) -> None:
+    def record_and_check_id(self, cluster_id: int, *, endpoint: str, expected: int = 0) -> None:
         """Record the cluster id of a response and notify the listeners if it changed.
 
         Args:

@@ -312,6 +312,7 @@ class _WatchTask:
             return stream
         with stream:
             stream.send(self._cursor.request())  # without half-closing, which a server may treat as the watch's end
+            # `prepare_retry` returns the failure, after discarding an auth token or connection that may be its cause.
             return pool.prepare_retry(stream, await self._read_responses(stream, endpoint))
 
     async def _read_responses(self, stream: Stream, endpoint: str) -> Failure:
@@ -327,7 +328,7 @@ class _WatchTask:
                 return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
             if response.created:
                 cluster_id = response.header.cluster_id
-                self._connections.context.cluster.observe(
+                self._connections.context.cluster.record_and_check_id(
                     cluster_id, endpoint=endpoint, expected=self._cursor.cluster_id
                 )
                 self._cursor.cluster_id = cluster_id

@@ -90,7 +90,9 @@ def restore(
             summary = RestoreSummary(revision=store.revision, keys=keys, digest_prefix=digest_prefix)
             options = _apply_revision_options(store, bump_revision, mark_compacted=mark_compacted)
             # Nodes compare `origin` at bootstrap, to check that they restored the same backup with the same options.
-            prepare_for_restore(connection, origin=f"{digest_prefix} {options}", bump_at_start=bump_revision is None)
+            prepare_for_restore(
+                connection, origin=f"{digest_prefix} {options}", bump_revision_at_start=bump_revision is None
+            )
         with incoming.open("rb") as file:
             platform.fsync(file.fileno())
         incoming.rename(directory.state)

@@ -67,6 +67,7 @@ class MaintenanceService(Service):
         self._fill_header(response)
         response.raftTerm = response.header.raft_term
         if request.with_caller:
+            # If the caller's login is not yet known here, `_authorize` catches up with the leader and tries again.
             await self._authorize(lambda: self._describe_caller(response.caller, context), context)
         return response
 
@@ -129,6 +130,7 @@ class MaintenanceService(Service):
             scan = store.begin_hash_kv(request.revision)
             response = HashKVResponse(compact_revision=scan.compacted_revision, hash_revision=scan.hashed_revision)
             response.header.revision = store.revision
+            # The pacer lets other tasks run between the steps of this long scan.
             response.hash = await self.pacer.run(store.hash_kv_in_steps(scan))
         except RequestRejected as error:
             raise ApiError.from_rejection(error) from None

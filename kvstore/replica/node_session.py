@@ -76,7 +76,7 @@ class NodeSession:
         return self._writes.cancel(session, write.sequence)
 
     @property
-    def is_due(self) -> bool:
+    def can_submit(self) -> bool:
         """Whether `submit` can make progress."""
         if not self._queued:
             return False

@@ -389,7 +389,7 @@ class Replica:
         """Return when to run the next iteration if no input arrives; -inf means immediately."""
         if self._corruption is not None:
             return min(self._paxos.next_deadline(), self.writes.next_resend()) if self._quarantine_reported else -inf
-        if self._iteration.messages or self._node_session.is_due or self._applier.has_backlog:
+        if self._iteration.messages or self._node_session.can_submit or self._applier.has_backlog:
             return -inf
         return min(
             self._router.next_deadline(),

@@ -344,7 +344,7 @@ class World:
         return [machine_id for machine_id, machine in self.machines.items() if machine.is_up]
 
     def members(self) -> dict[MachineId, AcceptorId]:
-        """Return the acceptor on each machine according to the newest configuration, except unstarted members."""
+        """Return the members of the newest configuration by machine, omitting those that have never started."""
         newest = self.consensus_checker.newest_configuration
         # A member is listed in `storage_ids`, with the id of its disk, once it has started.
         return {
@@ -367,7 +367,7 @@ class World:
                     remaining.append(f"node {machine_id} has not exited")
             elif member != machine.acceptor_id or member in self.consensus_checker.identity.acceptors_with_lost_log:
                 remaining.append(f"node {machine_id} is not replaced")
-            elif member in newest.promoting + newest.leaving:
+            elif member in newest.promoting + newest.leaving:  # learners that await promotion or removal
                 remaining.append(f"node {machine_id} is still a learner")
         return remaining
 

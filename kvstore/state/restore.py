@@ -28,13 +28,13 @@ _FALLBACK_BUMP = 1_000_000_000
 _CLUSTER_TABLES = ("members", "configurations", "sessions", RESPONSES.name, "alarms")
 
 
-def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_at_start: bool) -> None:
+def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_revision_at_start: bool) -> None:
     """Turn a copy of a backup into the initial state of a new cluster, in one transaction.
 
     Args:
         connection: The copy, already validated by a `Store`.
         origin: Description of the backup and the restore options, which must be equal on all nodes.
-        bump_at_start: Whether `finish_restore` is to bump the revision.
+        bump_revision_at_start: Whether `finish_restore` is to bump the revision.
     """
     connection.execute("BEGIN IMMEDIATE")
     for table in _CLUSTER_TABLES:
@@ -47,7 +47,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_at_
     write_progress(
         connection, progress._replace(applied_end=applied_end, highest_ballot_round=0, highest_ballot_acceptor=0)
     )
-    if bump_at_start:
+    if bump_revision_at_start:
         META.write(connection, [(_BUMP_PENDING, str(applied_end))])
     clear_installed_snapshot_mark(connection)
     META.write(connection, [(_RESTORED_FROM, origin)])

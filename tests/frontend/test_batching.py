@@ -68,6 +68,7 @@ async def test_batch_shares_one_entry_or_read_index():
         assert [response.header.revision for response in responses] == [2, 3, 4, 5, 6]
         assert {response.header.cluster_id for response in responses} == {CLUSTER_ID}
 
+        # Every other read has a limit, as those of Kubernetes do. That must not exclude it from the batch.
         gets = [client.call(get(b"k%d" % n, limit=n % 2).SerializeToString(), headers=RANGE_HEADERS) for n in range(6)]
         assert await client.statuses(*gets) == [Code.OK] * 6
         assert server.replica.read_index_requests == 1

@@ -2,8 +2,7 @@
 
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
-A waiter's *predecessor* is the key just ahead of it in the lock's queue. A lease is *stable* while no command in flight
-can expire it.
+A waiter's *predecessor* is the key just ahead of it in the lock's queue.
 """
 
 from typing import Final
@@ -26,7 +25,7 @@ MUTANTS: Final = (
     Mutant(
         "renews a lease whose expiry is proposed",
         Edit(LeaseTimers.has_no_expiry_in_flight, " and lease_id not in self._expiring", ""),
-        test="tests/replica/test_lease_expiry.py::test_lease_is_unstable_while_expiry_is_in_flight",
+        test="tests/replica/test_lease_expiry.py::test_lease_is_not_renewable_while_expiry_is_in_flight",
     ),
     Mutant(
         "expires a renewed lease at its old deadline",

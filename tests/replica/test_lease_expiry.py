@@ -70,7 +70,7 @@ def test_overdue_lease_is_renewable_until_expiry_is_proposed() -> None:
     assert timers.take_due_expiry(now=115.0, applied_end=50) is None
 
 
-def test_lease_is_unstable_while_expiry_is_in_flight() -> None:
+def test_lease_is_not_renewable_while_expiry_is_in_flight() -> None:
     timers = leader_timers(Lease(LEASE_ID, ttl_s=10), Lease(OTHER_ID, ttl_s=20))
     timers.take_due_expiry(now=110.0, applied_end=50)
     assert not timers.has_no_expiry_in_flight(LEASE_ID)

@@ -2,7 +2,7 @@
 
 A *session* gives a client's writes sequence numbers so that retries are applied once; it is unrelated to etcd's lease
 sessions. It is *attached* to the node that serves the client. Each node also opens a *node session* of its own, for the
-writes of clients that have no session.
+writes of clients that have no session. A follower sends writes to the leader in `Forward` messages (*forwards*).
 """
 
 import pytest

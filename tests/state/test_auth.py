@@ -144,7 +144,7 @@ def test_restart_keeps_everything_and_restore_drops_tokens():
     log_in(store, "alice", b"1")
     before, after = store.auth, crash_and_reopen(store).auth
     assert (after.revision, after.tokens) == (before.revision, before.tokens)
-    prepare_for_restore(store._connection, origin="backup", bump_at_start=False)
+    prepare_for_restore(store._connection, origin="backup", bump_revision_at_start=False)
     after = Store(store._connection).auth
     assert (after.is_enabled, after.users, after.roles, after.tokens) == (True, before.users, before.roles, {})
 

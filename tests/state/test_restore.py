@@ -23,7 +23,7 @@ def restore(bootstrap_time_ms: int = NOW_MS) -> tuple[sqlite3.Connection, Store]
     connection = sqlite3.connect(":memory:")
     store = Store(connection)
     run_all(store, OpenSession(token_hash=b"hash"), put(b"a", b"1"), put(b"b"), delete(b"b"))
-    prepare_for_restore(connection, origin="backup", bump_at_start=True)
+    prepare_for_restore(connection, origin="backup", bump_revision_at_start=True)
     store = Store(connection)
     finish_restore(connection, store, bootstrap_time_ms=bootstrap_time_ms)
     return connection, store

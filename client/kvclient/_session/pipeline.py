@@ -137,7 +137,7 @@ class Pipeline:
                 return
             self._engine.pause(self.loop.time())
         else:
-            self._context.cluster.observe(batch.header.cluster_id, endpoint=stream.endpoint)
+            self._context.cluster.record_and_check_id(batch.header.cluster_id, endpoint=stream.endpoint)
             if stream is self._stream:  # a change of the cluster id drops all streams
                 self._activate(stream, batch)
         self._advance()
@@ -160,7 +160,7 @@ class Pipeline:
                 self.is_supported = False
                 self._shut_down(failure, failure.as_error(StreamUnsupported))
                 return
-            self._context.cluster.observe(parse_new_cluster_id(failure), endpoint=stream.endpoint)
+            self._context.cluster.record_and_check_id(parse_new_cluster_id(failure), endpoint=stream.endpoint)
             if stream is not self._stream:  # a change of the cluster id drops all streams
                 return
             self._fail_over(failure)

@@ -248,6 +248,7 @@ class Recording:
                 reason = "" if event.reason == "manual" else f" ({event.reason})"
                 self._add_mark(event.node, MarkKind.CRASHED, f"crashes{reason}")
             case events.ProcessExited():
+                # The text after a semicolon is advice for the operator, which the diagram omits.
                 self._add_mark(event.node, MarkKind.CRASHED, f"exits: {event.reason.partition(';')[0]}")
             case events.MembershipChangeRequested():
                 self._add_mark(event.node, MarkKind.MEMBERSHIP_REQUEST, f"is asked to {describe_change(event.change)}")

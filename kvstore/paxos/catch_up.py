@@ -23,7 +23,7 @@ class CatchUpScheduler:
         self._empty_responses = 0
         self._probes = 0
 
-    def observe(self, source: AcceptorId, decided_end: Slot) -> None:
+    def record_peer_progress(self, source: AcceptorId, decided_end: Slot) -> None:
         """Record that `source` has decided every slot below `decided_end`."""
         if decided_end > self.peers_decided_end:
             self.peers_decided_end = decided_end

@@ -3,9 +3,9 @@
 A node's messages to itself pass through the same wait for fsync as all others, so a leader's own vote counts only
 once it is on disk.
 
-A value is *chosen* once a quorum has accepted it, even if no node knows that yet. A node *decides* a slot once it knows
-the chosen values of that slot and all earlier ones; `decided_end` is its first undecided slot. Each member list, or
-*configuration*, is numbered by its *epoch*.
+A value is *chosen* once a quorum has accepted it, even if no node knows that yet. A node has *learned* a slot once it
+knows the chosen value. It *decides* learned slots in order, without gaps, and they can then be applied; `decided_end`
+is its first undecided slot. Each member list, or *configuration*, is numbered by its *epoch*.
 """
 
 from random import Random
@@ -81,7 +81,9 @@ class Paxos:
             first_slot=recovered.first_slot,
         )
         # A read lease lets the leader read without asking a quorum. One granted before the restart may still be valid.
-        self._read_leases = ReadLeaseGrants(self._barrier, forgotten_grants_until=now + recovered.longest_read_lease_s)
+        self._read_leases = ReadLeaseGrants(
+            self._barrier, pre_restart_grants_until=now + recovered.longest_read_lease_s
+        )
         self._learner = Learner(config, recovered, self._acceptor, self._on_slot_decided)
         self._timeouts = AdaptiveTimeouts(config)
         self._catch_up = CatchUpScheduler(self._timeouts)
@@ -328,7 +330,7 @@ class Paxos:
         for slot, stored in acceptor.accepted.items():
             assert stored.learned or stored.ballot <= acceptor.promised, f"slot {slot} accepted above the promise"
         assert self._barrier.durable_promise <= acceptor.promised
-        assert acceptor.first_slot <= self._learner.cache_start <= self._learner.decided_end
+        assert acceptor.first_slot <= self._learner.first_cached_slot <= self._learner.decided_end
         self._proposer.check_invariants(promised=acceptor.promised)
         assert not self._outbox.to_self
 
@@ -352,19 +354,19 @@ class Paxos:
             case Heartbeat():
                 self._follower.on_heartbeat(sender, message, self._now)
             case HeartbeatReply():
-                self._catch_up.observe(sender, message.decided_end)
+                self._catch_up.record_peer_progress(sender, message.decided_end)
                 self._proposer.on_heartbeat_reply(sender, message, self._now)
             case Prepare():  # phase 1a
                 self._follower.on_prepare(sender, message, self._now)
             case Promise():  # phase 1b
-                self._catch_up.observe(sender, message.decided_end)
+                self._catch_up.record_peer_progress(sender, message.decided_end)
                 self._proposer.on_promise(sender, message, self._now)
             case Nack():
                 self._proposer.on_nack(message, self._now)
             case PreVote():
                 self._follower.on_pre_vote(sender, message, self._now)
             case PreVoteReply():
-                self._catch_up.observe(sender, message.decided_end)
+                self._catch_up.record_peer_progress(sender, message.decided_end)
                 self._follower.on_pre_vote_reply(sender, message, self._now)
             case CatchUp():
                 self._on_catch_up(sender, message)
@@ -418,7 +420,8 @@ class Paxos:
     def _on_slot_decided(self, slot: Slot, value: Value) -> None:
         self._proposer.on_decided(slot, value, self._now)
         if isinstance(value, Configuration):
-            self._read_leases.on_duration_changed()
+            # A configuration may change the duration of read leases, which this node must still know after a restart.
+            self._read_leases.suspend_grants_until_durable()
 
     def _on_catch_up(self, sender: AcceptorId, message: CatchUp) -> None:
         response = self._learner.serve_catch_up(sender, message)
@@ -428,7 +431,7 @@ class Paxos:
             self._outbox.send(sender, response)
 
     def _on_decided(self, sender: AcceptorId, message: Decided) -> None:
-        self._catch_up.observe(sender, message.decided_end)
+        self._catch_up.record_peer_progress(sender, message.decided_end)
         made_progress = self._learner.learn(message.entries)
         self._catch_up.on_response(made_progress=made_progress, peers=self._catch_up_peers)
 

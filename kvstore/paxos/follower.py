@@ -147,7 +147,7 @@ class Follower:
         self._election.follow(ballot, now)
 
     def _learn_decided_end(self, source: AcceptorId, ballot: Ballot, end: Slot) -> None:
-        self._catch_up.observe(source, end)
+        self._catch_up.record_peer_progress(source, end)
         self._learner.decide_below(end, ballot=ballot)
 
     # Pre-vote (Raft thesis, §9.6)

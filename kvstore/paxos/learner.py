@@ -44,7 +44,7 @@ class Learner:
         )
         self.configurations.drop_superseded(recovered.decided_end)
         self.decided_end = recovered.decided_end
-        self.cache_start = recovered.decided_end  # first decided slot still in memory
+        self.first_cached_slot = recovered.decided_end  # first decided slot still in memory
         self.durable_epoch = 0  # number of the newest member list that is in effect in the state machine on disk
         self._cached_bytes = 0
         self._snapshot_end = Slot(0)  # first slot after the last installed snapshot
@@ -74,7 +74,7 @@ class Learner:
         self.configurations.drop_superseded(self.decided_end)
         self._cached_bytes += size_of(value)
         while (
-            self.decided_end - self.cache_start > self._config.cached_slots_max
+            self.decided_end - self.first_cached_slot > self._config.cached_slots_max
             or self._cached_bytes > self._config.cached_bytes_max
         ):
             self._evict_oldest()
@@ -171,7 +171,7 @@ class Learner:
         first_slot = max(self._acceptor.first_slot, self._snapshot_end)
         if start < first_slot:
             return SnapshotOffer(first_slot, self.decided_end)
-        if start < self.cache_start:
+        if start < self.first_cached_slot:
             return LogRead(requester, start, self.decided_end)
         entries: list[DecidedEntry] = []
         size = 0
@@ -195,7 +195,7 @@ class Learner:
             self._lost_proposals += [proposal_id for proposal_id, _ in self._proposals.pop(slot)]
         self._lost_proposals += [d.proposal_id for d in self._decided if d.proposal_id is not None]
         self._decided.clear()
-        self.decided_end = self.cache_start = self._snapshot_end = decided_end
+        self.decided_end = self.first_cached_slot = self._snapshot_end = decided_end
         self._cached_bytes = 0
         self.configurations = ConfigurationSchedule(
             configurations, reconfig_delay_slots=self._config.reconfig_delay_slots
@@ -205,12 +205,12 @@ class Learner:
 
     def on_log_truncated(self, first_slot: Slot) -> None:
         """Evict the cached slots below `first_slot`."""
-        while self.cache_start < first_slot:
+        while self.first_cached_slot < first_slot:
             self._evict_oldest()
 
     def _evict_oldest(self) -> None:
-        stored = self._acceptor.accepted.get(self.cache_start)
+        stored = self._acceptor.accepted.get(self.first_cached_slot)
         if stored is not None:
             self._cached_bytes -= size_of(stored.value)
-            self._acceptor.evict(self.cache_start)
-        self.cache_start = Slot(self.cache_start + 1)
+            self._acceptor.evict(self.first_cached_slot)
+        self.first_cached_slot = Slot(self.first_cached_slot + 1)

@@ -25,17 +25,17 @@ from kvstore.paxos.types import ZERO_BALLOT, Ballot
 class ReadLeaseGrants:
     """The acceptor's side of read leases.
 
-    Grants from before a restart may last until `forgotten_grants_until`.
+    Grants from before a restart may last until `pre_restart_grants_until`.
     """
 
-    def __init__(self, barrier: DurabilityBarrier, *, forgotten_grants_until: float) -> None:
+    def __init__(self, barrier: DurabilityBarrier, *, pre_restart_grants_until: float) -> None:
         self._barrier = barrier
         self._duration_write_id = barrier.latest_write_id
-        self._forgotten_grants_until = forgotten_grants_until
+        self._pre_restart_grants_until = pre_restart_grants_until
         self._until = float("-inf")
         self._holder = ZERO_BALLOT
 
-    def on_duration_changed(self) -> None:
+    def suspend_grants_until_durable(self) -> None:
         """Suspend grants until the log entry with the new lease duration is durable, since a restart must honour it."""
         self._duration_write_id = self._barrier.latest_write_id
 
@@ -60,11 +60,11 @@ class ReadLeaseGrants:
         leadership transfer, whose `transferred_from` is the holder. After a restart the holder is unknown and no
         candidate is exempt.
         """
-        return now < self._forgotten_grants_until or (
+        return now < self._pre_restart_grants_until or (
             now < self._until and self._holder not in (ballot, transferred_from)
         )
 
     @property
     def until(self) -> float:
         """The time by which all grants have expired, including those from before a restart."""
-        return max(self._forgotten_grants_until, self._until)
+        return max(self._pre_restart_grants_until, self._until)

@@ -141,10 +141,10 @@ class PeerListener:
         await asyncio.gather(*(connection.wait_closed(timeout_s=grace_s) for connection in connections))
         await asyncio.gather(*self._call_tasks, return_exceptions=True)  # closing their connections cancelled them
 
-    def _accept(self, release: Callable[[], None]) -> InboundConnection:
+    def _accept(self, release_connection_quota: Callable[[], None]) -> InboundConnection:
         def on_closed(connection: InboundConnection) -> None:
             self._connections.discard(connection)
-            release()
+            release_connection_quota()
 
         connection = InboundConnection(
             self._open_call, buffers=self._buffers, handshake_timeout_s=self._handshake_timeout_s, on_closed=on_closed

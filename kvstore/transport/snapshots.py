@@ -108,7 +108,7 @@ async def send_snapshot(
             logger.info("sending snapshot", extra=fields)
             await _send_chunks(source, reply, offset=offset)
     except TimeoutError:
-        # Otherwise a black-holed transfer would keep the snapshot open and block log truncation for ever.
+        # Otherwise a stalled transfer would keep the snapshot open and block log truncation for ever.
         logger.warning("snapshot receiver stopped reading", extra={"peer": peer, "timeout_s": _CHUNK_TIMEOUT_S})
         reply.connection.abort()
     except Exception as error:
@@ -192,9 +192,9 @@ async def _receive(call: Any, destination: SnapshotDestination, watchdog: Watchd
         if raw is EOF:
             raise SnapshotTransferError(f"the stream ended at byte {destination.offset} of {size_bytes}")
         chunk_s, received_at = max(chunk_s * 0.75, loop.time() - received_at), loop.time()
-        watchdog.record_progress(extra_s=inf)  # a slow local disk is no fault of the connection
+        watchdog.record_progress(extra_timeout_s=inf)  # a slow local disk is no fault of the connection
         size_bytes = await _write_chunk(pb.SnapshotChunk.FromString(raw), destination)
-        watchdog.record_progress(extra_s=_CHUNK_WAIT_FACTOR * chunk_s)
+        watchdog.record_progress(extra_timeout_s=_CHUNK_WAIT_FACTOR * chunk_s)
 
 
 async def _write_chunk(chunk: pb.SnapshotChunk, destination: SnapshotDestination) -> int:

@@ -48,9 +48,9 @@ class Watchdog:
         self._probe_answered = False
         self._progressed = False
 
-    def record_progress(self, *, extra_s: float = 0.0) -> None:
-        """Record a response, and allow the next one to take `extra_s` longer than usual."""
-        self._silent_s = -extra_s
+    def record_progress(self, *, extra_timeout_s: float = 0.0) -> None:
+        """Record a response, and allow the next one to take `extra_timeout_s` longer than usual."""
+        self._silent_s = -extra_timeout_s
         self._probe_answered = False
         self._progressed = True
 

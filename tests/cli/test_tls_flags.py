@@ -55,8 +55,10 @@ def test_expiry_of_an_intermediate_ca_is_a_warning_and_a_metric(config_or_exit_s
     chain = ensure_certificates(Path("certs"), nodes=[1]).node(1).cert
     expiring = Authority.create(Path("other"), days=0.005).directory.ca.cert.read_bytes()
     chain.write_bytes(chain.read_bytes() + expiring)
-    expiry, *_ = start_tls(config_or_exit_status(server.main, "--certs-dir=certs")).collect()
-    assert min(sample.value for sample in expiry.samples) == parse_certificates(expiring)[0].not_after.timestamp()
+    expiry_metric, *_ = start_tls(config_or_exit_status(server.main, "--certs-dir=certs")).collect()
+    assert (
+        min(sample.value for sample in expiry_metric.samples) == parse_certificates(expiring)[0].not_after.timestamp()
+    )
     assert "expires soon" in capfd.readouterr().err
 
 
@@ -90,7 +92,7 @@ def test_certs_commands(tmp_path):
     assert "certs init" in run("node", "1").output
     assert "omit any scheme and port" in run("init", "1=db1:2380").output
     assert run("init", "1=db1,10.0.0.1,fd00:ab::1").exit_code == 0
-    assert "fd00:ab::1" in run("list").output  # :ab: is also an emoji code
+    assert "fd00:ab::1" in run("list").output  # ":ab:" must not be rendered as an emoji
     assert "already has a CA" in run("init").output
     assert "cannot name a certificate" in run("client", "../a").output
     before = (tmp_path / "node1.crt").read_bytes()

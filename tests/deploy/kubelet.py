@@ -60,7 +60,7 @@ class Kubelet:
             time.sleep(0.4)
             self._sync()
 
-    def claim_directory(self, name: str) -> Path:
+    def volume_claim_directory(self, name: str) -> Path:
         """Return the directory of a PersistentVolumeClaim."""
         return self._directory / self._get(f"persistentvolumeclaims/{name}")["metadata"]["uid"]
 
@@ -110,7 +110,9 @@ class Kubelet:
         else:
             claim = volume.get("persistentVolumeClaim")
             directory = (
-                self.claim_directory(claim["claimName"]) if claim else self._directory / f"{pod_uid}-{volume['name']}"
+                self.volume_claim_directory(claim["claimName"])
+                if claim
+                else self._directory / f"{pod_uid}-{volume['name']}"
             )
             (directory / "lost+found").mkdir(mode=0o700, parents=True, exist_ok=True)
             modes = {directory: 0o2775}

@@ -121,7 +121,7 @@ class Release:
         self.plane.run("kubectl", "create", "job", "now", "--from=cronjob/kv-backup")
         job = "/apis/batch/v1/namespaces/default/jobs/now"
         self.kubelet.run_until(lambda: self.plane.request("GET", job)["status"].get("succeeded"))
-        return sorted(path.name for path in self.kubelet.claim_directory("kv-backups").glob("*.db"))
+        return sorted(path.name for path in self.kubelet.volume_claim_directory("kv-backups").glob("*.db"))
 
     def restore(self, file: str) -> None:
         self.plane.run("helm", "uninstall", "kv")
@@ -180,7 +180,7 @@ def test_install_restart_scale_lose_volumes_and_back_up(release: Release) -> Non
 
     old = ["kvstore-20200101T000000Z.db", "kvstore-20210101T000000Z.db"]
     for name in old:
-        (release.kubelet.claim_directory("kv-backups") / name).touch()
+        (release.kubelet.volume_claim_directory("kv-backups") / name).touch()
     kept, new = release.back_up()
     assert kept == old[1]
     release.restore(new)
@@ -211,8 +211,8 @@ def test_empty_pods_never_form_a_second_cluster(release: Release) -> None:
 
     recovered = "/var/lib/kvstore/recovered.db"
     release.pods["kv-3"].host.run("kv-admin", "recover", "/var/lib/kvstore", recovered, "--accept-data-loss")
-    (release.kubelet.claim_directory("data-kv-3") / "recovered.db").rename(
-        release.kubelet.claim_directory("kv-backups") / "recovered.db"
+    (release.kubelet.volume_claim_directory("data-kv-3") / "recovered.db").rename(
+        release.kubelet.volume_claim_directory("kv-backups") / "recovered.db"
     )
     release.restore("recovered.db")
     release.helm_upgrade("replicas=3", "restoreFrom=")

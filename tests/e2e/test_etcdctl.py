@@ -1,4 +1,4 @@
-"""etcdctl prints the same output for every node as it does for etcd."""
+"""Whichever node etcdctl connects to, it prints the same output as it does against etcd."""
 
 import json
 

@@ -46,8 +46,8 @@ MUTANTS: Final = (
         "forgets read lease grants on restart",
         Edit(
             ReadLeaseGrants.__init__,
-            "self._forgotten_grants_until = forgotten_grants_until",
-            'self._forgotten_grants_until = float("-inf")',
+            "self._pre_restart_grants_until = pre_restart_grants_until",
+            'self._pre_restart_grants_until = float("-inf")',
         ),
         test="tests/paxos/test_read_lease.py::test_restarted_acceptor_waits_one_lease",
     ),

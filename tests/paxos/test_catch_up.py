@@ -146,7 +146,7 @@ def test_votes_below_snapshot_are_not_served_as_decided() -> None:
 def lagging_scheduler(peers_decided_end: int = 10, source: int = 3) -> CatchUpScheduler:
     """Return a scheduler that has heard from node `source` that the slots below `peers_decided_end` are decided."""
     scheduler = CatchUpScheduler(AdaptiveTimeouts(PaxosConfig(acceptor_id=node(1), election_timeout_s=1.0)))
-    scheduler.observe(node(source), slot(peers_decided_end))
+    scheduler.record_peer_progress(node(source), slot(peers_decided_end))
     return scheduler
 
 
@@ -200,8 +200,8 @@ def test_removed_source_is_replaced() -> None:
 
 def test_source_changes_only_for_higher_decided_end() -> None:
     scheduler = lagging_scheduler(peers_decided_end=10, source=3)
-    scheduler.observe(node(4), slot(10))
-    scheduler.observe(node(4), slot(2))
+    scheduler.record_peer_progress(node(4), slot(10))
+    scheduler.record_peer_progress(node(4), slot(2))
     assert scheduler.peers_decided_end == 10
     assert request(scheduler, 0.0) == 3
 

@@ -279,7 +279,7 @@ def test_only_holder_can_release_lease() -> None:
 
 def test_delayed_heartbeat_does_not_displace_newer_lease() -> None:
     """A transfer ends the holder's lease, so an old leader that became the holder could end the new leader's lease."""
-    grants = ReadLeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), forgotten_grants_until=0.0)
+    grants = ReadLeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), pre_restart_grants_until=0.0)
     old, new = Ballot(1, AcceptorId(5)), Ballot(2, AcceptorId(1))
     assert grants.grant(new, now=9.5, until=10.0)
     assert not grants.grant(old, now=9.9, until=10.4)
@@ -326,7 +326,7 @@ def test_restarted_acceptor_waits_one_lease(crash_after_s: float) -> None:
 
 
 def test_transfer_does_not_shorten_wait_after_restart() -> None:
-    grants = ReadLeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), forgotten_grants_until=10.0)
+    grants = ReadLeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), pre_restart_grants_until=10.0)
     assert grants.blocks_candidate(transferred_from=None, now=9.9)
     assert grants.grant(Ballot(3, AcceptorId(1)), now=9.0, until=9.5)
     assert grants.blocks_candidate(transferred_from=Ballot(3, AcceptorId(1)), now=9.9)

@@ -93,7 +93,7 @@ def test_lease_granted_in_a_long_slot_still_expires() -> None:
 def test_leader_elected_during_a_long_apply_renews_leases() -> None:
     cluster, leader, follower = slow_cluster()
     leader.replica.write(entry(delete(b"k", b"l")))
-    # Each put and each deletion writes one row, so this waits until every member is partway through the delete.
+    # The earlier puts made about KEYS changes, so this waits until every member is partway through the delete.
     iterate_until(cluster, lambda: all(member.store.key_change_count > KEYS + 10 for member in cluster.up))
     cluster.crash(leader.node_id)
     assert renew(cluster, follower, LOCK_LEASE) == TTL_S

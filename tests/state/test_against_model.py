@@ -150,11 +150,11 @@ def test_results_match_model(requests, commit_flags):
         reopened = Store(connection)
     assert store.state_hash == single_commit.state_hash == reopened.state_hash
     assert dump(store) == dump(single_commit) == dump(reopened)
-    for one in (store, reopened):
-        check_history(one, model)
-        collect_garbage(one)
-        check_history(one, model)
-        check_surviving_rows(one, model)
+    for checked_store in (store, reopened):
+        check_history(checked_store, model)
+        collect_garbage(checked_store)
+        check_history(checked_store, model)
+        check_surviving_rows(checked_store, model)
 
 
 @settings(max_examples=50, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large])
@@ -184,7 +184,7 @@ def test_results_match_model_with_tiny_buffers_and_concurrent_gc(requests, commi
 
 def run_on_both(requests, commit_flags, *, after_commit=lambda _store: None):
     """Run the requests on a store and the model, comparing results. Commit after each request whose flag is set."""
-    store, model = new_store(), Model([])
+    store, model = new_store(), Model(changes=[])
     slots = []
     store.begin_applying()
     for request, commit in zip([grant(7), *requests], commit_flags, strict=False):

@@ -68,7 +68,7 @@ class Certificate:
 
     @property
     def names_a_server(self) -> bool:
-        """Whether the certificate allows server authentication and names a host or node id. Nodes need both."""
+        """Whether the certificate allows server authentication and names a host or node id, as a node's must."""
         return self.allows_server_auth and bool(self.node_ids or self.dns_names or self.ip_addresses)
 
     def check_hosts(self, hosts: Collection[str]) -> str | None:

@@ -61,6 +61,7 @@ class StateChecker:
         self._consensus = consensus
         self._nodes = {machine_id: _Node() for machine_id in nodes}
         self._hashes: dict[int, tuple[bytes, MachineId]] = {}
+        """The state hash at each `applied_end`, and the first node that reported it."""
         self._responses: dict[_WriteId, tuple[Slot, _EncodedResponse]] = {}
         self._cancelled: dict[_WriteId, MachineId] = {}
         """Requests that a node reported as never proposed."""
@@ -73,9 +74,10 @@ class StateChecker:
         self._node_sessions: set[int] = set()
         self._client_sessions: set[int] = set()
         self._first_positions: dict[_WriteId, tuple[Slot, int]] = {}
+        """The slot in which each write first appears, and its index among that slot's requests."""
         self.results: dict[Slot, list[CommandResult]] = {}
         """The results of each slot's requests on the first replica to apply it."""
-        self._encoded: dict[Slot, list[_EncodedResponse]] = {}
+        self._encoded_results: dict[Slot, list[_EncodedResponse]] = {}
 
     # Start-up and snapshots
 
@@ -160,7 +162,7 @@ class StateChecker:
     def _check_responses(self, machine_id: MachineId, slot: Slot, batch: CommandBatch, results: list[Result]) -> None:
         responses = list(expand_results(results))
         encoded = [encode_result(response) for response in responses]
-        expected = self._encoded.get(slot)
+        expected = self._encoded_results.get(slot)
         self._checks["Determinism"] += 1
         if expected is not None:
             if expected != encoded:
@@ -168,7 +170,7 @@ class StateChecker:
                     "Determinism", f"node {machine_id} returns {encoded} for slot {slot}; others return {expected}"
                 )
             return
-        self._encoded[slot] = encoded
+        self._encoded_results[slot] = encoded
         self.results[slot] = responses
         proposer = self._consensus.identity.machine_of(AcceptorId(batch.origin.acceptor_id))
         entries = expand_put_batches(batch.entries)
@@ -296,6 +298,7 @@ class StateChecker:
 
 
 def _is_same(decided: Value | None, batch: CommandBatch | None) -> bool:
+    """Return whether `batch` is the decided value. A no-op or a membership change is applied without a batch."""
     if isinstance(decided, Payload):
         return batch is not None and batch.SerializeToString() == decided.data
     return decided is not None and batch is None

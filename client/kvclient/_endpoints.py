@@ -117,7 +117,7 @@ class EndpointSelector:
                 return address
         return None
 
-    def mark_bad_hint(self, endpoint: str, now: float) -> None:
+    def mark_bad_leader_address(self, endpoint: str, now: float) -> None:
         """Temporarily ignore a leader address that was unreachable or belonged to another node."""
         if len(self._bad_hints) >= BAD_HINTS_MAX:
             self._bad_hints.clear()

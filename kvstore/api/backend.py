@@ -99,7 +99,7 @@ class Backend(StateBackend, Protocol):
         """Write several entries like `write`, but return rejections among the results instead of raising them."""
 
     async def wait_for_read_index(self) -> None:
-        """Wait until `store` reflects all writes completed before this call (the Linearizable reads invariant)."""
+        """Wait until `store` reflects all writes completed before this call, so that a read of it is linearizable."""
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> Mapping[int, int]:
         """Renew leases through the leader. Each then lasts at least its TTL from the start of this call.

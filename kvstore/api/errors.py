@@ -69,7 +69,7 @@ class TooManyRequests(ApiError):
 class TooManyLogins(TooManyRequests):
     """Too many passwords are waiting to be hashed. The connection is paused, so that retries cannot flood the node."""
 
-    PAUSE_S = 1.0
+    THROTTLE_S = 1.0
 
 
 class NotProposed(ApiError):

@@ -28,7 +28,7 @@ from kvstore.admin.quorum_loss import SalvageSummary, force_new_cluster, salvage
 from kvstore.admin.rebuild import delete_state, reset_acceptor_log
 from kvstore.admin.restore import RestoreSummary, restore
 from kvstore.admin.retention import prepare_backup_path, prune_backups
-from kvstore.api.auth.recovery import request_root_password
+from kvstore.api.auth.recovery import schedule_root_password_reset
 from kvstore.cli.certs import certs
 from kvstore.net.tls import TlsConfigError
 from kvstore.paxos.membership import format_nodes
@@ -300,7 +300,7 @@ def reset_root_password(*, directory: Path, password_file: TextIO | None) -> Non
         password = click.prompt("New root password", hide_input=True, confirmation_prompt=True, err=True)
     elif not (password := password_file.readline().rstrip("\r\n")):
         raise AdminError("the first line of the password file is empty")
-    request_root_password(directory, password)
+    schedule_root_password_reset(directory, password)
     click.echo(f"restart the node in {directory} to set the new root password")
 
 

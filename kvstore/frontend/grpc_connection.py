@@ -449,7 +449,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         if isinstance(api_error, TooManyLogins) and not self._is_throttled and not self._transport.is_closing():
             self._is_throttled = True
             self._transport.pause_reading()
-            self._loop.call_later(api_error.PAUSE_S, self._end_throttling)
+            self._loop.call_later(api_error.THROTTLE_S, self._end_throttling)
 
     def _end_throttling(self) -> None:
         assert self._transport is not None

@@ -106,7 +106,8 @@ class Snapshotter:
             await asyncio.gather(job, return_exceptions=True)  # the thread still writes to the file
             raise
         except SnapshotCopyFailed as error:
-            # An OperationalError is about the environment. Corruption can also surface as a constraint violation.
+            # An OperationalError comes from the environment, such as a failing disk. Any other database error, even a
+            # constraint violation, may mean that the original is corrupt, in which case `verify_state` raises.
             cause = error.__cause__
             if isinstance(cause, sqlite3.DatabaseError) and not isinstance(cause, sqlite3.OperationalError):
                 await verify_state(self._state_db)

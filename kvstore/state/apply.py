@@ -5,6 +5,7 @@ newer release and stops the replica, because skipping it would make the replicas
 
 A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once. A *put
 batch* is one entry with several puts. A client no longer needs the responses numbered below `acknowledged_below`.
+An entry's `credential` is a number that identifies its sender for authorization.
 
 Methods that return `Resumable` are generators that yield the cost of each step, so that the caller can pause them.
 These costs are estimates, in which writing a small row counts as 1. `CostBudget` is separate: it rejects commands that
@@ -48,7 +49,7 @@ from kvstore.state.results import (
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 from kvstore.state.sessions import Sessions
 from kvstore.state.txn import (
-    check_put_key,
+    check_key_exists_if_required,
     check_put_lease,
     execute_delete_range,
     execute_put,
@@ -147,7 +148,7 @@ class Executor:
         cannot_fail = all(keys) and not self._alarms.active and self._auth.may_put(entry.credential, keys)
         if cannot_fail and any(leases):
             cannot_fail = yield from self._may_attach(entry.credential, set(leases) - {0})
-        if cannot_fail and self._sessions.admit_put_batch(session, sequence, len(keys), slot, acknowledged_below):
+        if cannot_fail and self._sessions.touch_if_all_new(session, sequence, len(keys), slot, acknowledged_below):
             put_revisions = self._keyspace.put_batch(keys, values, leases)
             self._sessions.record_puts(session, sequence, put_revisions)
             yield len(keys) // 2
@@ -191,7 +192,7 @@ class Executor:
             return Rejection.from_error(error)
         response = PutResponse()
         yield execute_put(self._keyspace, request, response, self._budget)
-        self._keyspace.end_write()
+        self._keyspace.end_write_txn()
         return response
 
     def _dispatch(self, slot: int, entry: Entry) -> Resumable[Response]:
@@ -232,7 +233,7 @@ class Executor:
     def _check_put(self, request: PutRequest) -> None:
         check_put(request)
         check_put_lease(self._keyspace, request)
-        check_put_key(self._keyspace, request)
+        check_key_exists_if_required(self._keyspace, request)
         if request.prev_kv or request.ignore_value:
             self._budget.begin_command()
             self._budget.charge_put(request)
@@ -243,8 +244,8 @@ class Executor:
         yield from self._budget.charge_delete(request)
         response = DeleteRangeResponse()
         yield from execute_delete_range(self._keyspace, request, response, self._budget)
-        self._keyspace.end_write()
-        self._budget.check_response()
+        self._keyspace.end_write_txn()
+        self._budget.check_response_complete()
         return response
 
     def _txn(self, request: TxnRequest, operations_max: int) -> Resumable[TxnResponse | EncodedTxnResponse]:
@@ -257,8 +258,8 @@ class Executor:
             response = yield from execute_puts(self._keyspace, plan)
         else:
             response = yield from execute_txn(self._keyspace, plan, self._budget)
-        self._keyspace.end_write()
-        self._budget.check_response()
+        self._keyspace.end_write_txn()
+        self._budget.check_response_complete()
         return response
 
     def _expire_leases(self, command: ExpireLeases) -> Resumable[LeasesExpired]:
@@ -280,5 +281,5 @@ class Executor:
         for keys in keyspace.lease_key_pages(lease_id):
             yield from keyspace.delete(keys)
         leases.remove(lease_id)
-        keyspace.end_write()
+        keyspace.end_write_txn()
         return True

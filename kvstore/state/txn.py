@@ -144,7 +144,7 @@ def plan_txn(
             continue
         if operation.prev_kv or operation.ignore_value or operation.ignore_lease:
             only_plain_puts = False
-            check_put_key(keyspace, operation)
+            check_key_exists_if_required(keyspace, operation)
         if lease := operation.lease:
             check_put_lease(keyspace, operation)
         if lease or not only_plain_puts:
@@ -161,7 +161,7 @@ def plan_txn(
 def check_put_lease(keyspace: Keyspace, request: PutRequest) -> None:
     """Check the lease of a put.
 
-    etcd checks this before `check_put_key` for a single put, but after it within a transaction.
+    etcd checks this before `check_key_exists_if_required` for a single put, but after it within a transaction.
 
     Raises:
         LeaseNotFound: If the put refers to an unknown lease.
@@ -170,14 +170,14 @@ def check_put_lease(keyspace: Keyspace, request: PutRequest) -> None:
         raise LeaseNotFound
 
 
-def check_put_key(keyspace: Keyspace, request: PutRequest) -> None:
+def check_key_exists_if_required(keyspace: Keyspace, request: PutRequest) -> None:
     """Raise `KeyNotFound` if the put reuses the value or lease of an absent key."""
     if (request.ignore_value or request.ignore_lease) and keyspace.live_header(request.key) is None:
         raise KeyNotFound
 
 
 def execute_put(keyspace: Keyspace, request: PutRequest, response: PutResponse, budget: CostBudget) -> int:
-    """Apply a put that passed `check_put_lease` and `check_put_key`, and return its cost in work units."""
+    """Apply a put that passed `check_put_lease` and `check_key_exists_if_required`. Return its cost in work units."""
     key, value, lease = request.key, request.value, request.lease
     size = len(key)
     if (request.prev_kv or request.ignore_value or request.ignore_lease) and (header := keyspace.live_header(key)):

@@ -1,8 +1,8 @@
 """SQLite specifics of the acceptor log (Paxos promises and votes): schema, durability settings and error translation.
 
 A single connection holds an exclusive lock on the file, because SQLite 3.7.0 to 3.51.2 can corrupt a WAL database that
-two connections write and checkpoint. The log can therefore be inspected only while the node is stopped, for example
-with `sqlite-utils rows acceptor.db records`.
+two connections write and checkpoint. Other programs, such as `sqlite-utils rows acceptor.db records`, can therefore
+open the database only while the node is stopped.
 """
 
 import sqlite3

@@ -62,7 +62,7 @@ def test_leader_address_selection():
     assert select("http://a:1") is None, "the client is already connected to it"
     assert select("https://b:1") is select("unix:x") is None, "this client speaks only plaintext TCP"
     for address, seconds in (("b:1", BAD_HINT_ENDPOINT_TTL_S), ("elsewhere:1", BAD_HINT_TTL_S)):
-        selector.mark_bad_hint(address, now=5.0)
+        selector.mark_bad_leader_address(address, now=5.0)
         assert select(address, now=5.0) is select(address, now=4.9 + seconds) is None
         assert select(address, now=5.0 + seconds) == address
 
@@ -71,7 +71,7 @@ def test_bad_hints_are_bounded():
     """The selector remembers only a limited number of advertised leader addresses that did not work."""
     selector = make_selector("a:1")
     for number in range(10_000):
-        selector.mark_bad_hint(f"h{number}:1", now=0.0)
+        selector.mark_bad_leader_address(f"h{number}:1", now=0.0)
     assert len(selector._bad_hints) <= BAD_HINTS_MAX
 
 

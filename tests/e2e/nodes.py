@@ -75,7 +75,7 @@ class Node:
         assert "Traceback" not in self.output
         return self.output
 
-    def wait_probe(self, text: str, path: str = "/readyz") -> None:
+    def wait_health_response(self, text: str, path: str = "/readyz") -> None:
         """Wait until the response of a health endpoint contains `text`."""
 
         def has_text() -> bool:
@@ -86,7 +86,7 @@ class Node:
 
     def wait_voting(self) -> "Node":
         """Wait until `/readyz` succeeds, which means that the node has caught up and votes."""
-        self.wait_probe("200 ok")
+        self.wait_health_response("200 ok")
         return self
 
     def http(self, path: str, body: str | None = None) -> str:

@@ -28,7 +28,7 @@ def start_first_member(program: Sequence[str], node: Node) -> None:
 
 
 def wait_started(node: Node, *names: str) -> None:
-    node.wait_probe('"health":"true"', "/health")
+    node.wait_health_response('"health":"true"', "/health")
     block_until(lambda: {member.name for member in node.member_rpc("List").members} == set(names))
 
 
@@ -87,7 +87,8 @@ def run_requests(node: Node, protocol: str) -> list[Any]:
         send("Update", ID=member, peerURLs=[url])
     send("Remove", ID=learner)
     error = send("Remove", ID=first_member)
-    outcomes[-1] = error["message"] if protocol == "json" else error  # only the text: etcd's code is UNKNOWN
+    # Compare only the text of this error, because etcd gives it the generic status code UNKNOWN.
+    outcomes[-1] = error["message"] if protocol == "json" else error
     return outcomes
 
 

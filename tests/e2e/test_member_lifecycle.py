@@ -65,7 +65,7 @@ def test_joined_node_outlives_the_initial_member(nodes: Nodes) -> None:
 @pytest.mark.slow
 def test_join_survives_a_crash_at_every_step(nodes: Nodes) -> None:
     one, two = nodes[1], nodes[2]
-    two.join(node_id=2, via=one, **crash_at_failpoint("join.replied")).wait_probe(
+    two.join(node_id=2, via=one, **crash_at_failpoint("join.replied")).wait_health_response(
         f"--join to answer: {one.client_address}"
     )
     bootstrap(one)
@@ -85,7 +85,7 @@ def test_learner_serves_reads_and_votes_only_once_promoted(nodes: Nodes) -> None
     one.start(
         "--listen-peer", one.peer_address, "--listen-client", one.client_address, "--read-mode=lease"
     ).wait_voting().put_test_key("first")
-    two.join("--learner", node_id=2, via=one).wait_probe("200 ok", "/readyz?exclude=non_learner")
+    two.join("--learner", node_id=2, via=one).wait_health_response("200 ok", "/readyz?exclude=non_learner")
     assert "non_learner failed" in two.http("/readyz")
     assert two.get_test_key() == "first"
     assert details_of(two, 2).role == rpc.MemberDetails.LEARNER
@@ -96,7 +96,7 @@ def test_learner_serves_reads_and_votes_only_once_promoted(nodes: Nodes) -> None
     assert details_of(one, 2).lag_slots > 0
     assert "in sync with leader" in rejected_change(one, "Promote", ID=2)
 
-    two.restart().wait_probe("200 ok", "/readyz?exclude=non_learner")
+    two.restart().wait_health_response("200 ok", "/readyz?exclude=non_learner")
     assert not any(member.isLearner for member in two.member_rpc("Promote", ID=2).members)
     assert two.wait_voting().get_test_key() == "second"
 
@@ -151,6 +151,7 @@ def test_node_removed_while_offline_exits_when_it_returns(nodes: Nodes) -> None:
     one.member_rpc("Remove", ID=3)
 
     assert "node 3 was removed" in three.restart().wait_exit(status=0)
+    # The node has now recorded its removal, so it refuses to start.
     assert "node 3 was removed" in three.restart().wait_exit(status=2)
 
     one.member_rpc("Remove", ID=2)
@@ -278,7 +279,7 @@ def test_bootstrap_names_exactly_the_missing_members(nodes: Nodes) -> None:
     peers = peer_list(one, two, three)
     only_three = f"waiting for initial members 3={three.peer_address}"
     for node in (one.start("--id=1", "--peers", peers), two.start("--id=2", "--peers", peers)):
-        node.wait_probe(only_three)
+        node.wait_health_response(only_three)
         assert only_three in node.output
     assert one.http("/livez") == "200 ok\n"
     assert one.http("/v3/kv/put", '{"key": "YQ=="}').startswith("503")
@@ -286,4 +287,4 @@ def test_bootstrap_names_exactly_the_missing_members(nodes: Nodes) -> None:
         one.put_test_key("early")
 
     two.kill()
-    one.wait_probe(f"waiting for initial members 2={two.peer_address},3={three.peer_address}")
+    one.wait_health_response(f"waiting for initial members 2={two.peer_address},3={three.peer_address}")

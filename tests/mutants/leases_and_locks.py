@@ -65,7 +65,7 @@ MUTANTS: Final = (
         Edit(
             Executor._revoke,
             "yield from keyspace.delete(keys)",
-            "for key in keys: yield from keyspace.delete([key]); keyspace.end_write()",
+            "for key in keys: yield from keyspace.delete([key]); keyspace.end_write_txn()",
         ),
     ),
     Mutant(

@@ -302,11 +302,11 @@ MUTANTS: Final = (
     ),
     Mutant(
         "gives a delete and the next write the same revision",
-        Edit(Executor._delete_range, "self._keyspace.end_write()", "pass"),
+        Edit(Executor._delete_range, "self._keyspace.end_write_txn()", "pass"),
     ),
     Mutant(
         "increments the revision for a write that changes nothing",
-        Edit(Keyspace.end_write, "self.rows.next_row_id > self._first_unfinished_row", "True"),
+        Edit(Keyspace.end_write_txn, "self.rows.next_row_id > self._first_unfinished_row", "True"),
     ),
     Mutant(
         "gives an overwritten key a new create revision",

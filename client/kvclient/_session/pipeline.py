@@ -210,7 +210,7 @@ class Pipeline:
             self._leader_stream = self._open(target)
 
     def _abort_switch(self, stream: "_SessionStream") -> None:
-        self._selector.mark_bad_hint(stream.endpoint, self.loop.time())
+        self._selector.mark_bad_leader_address(stream.endpoint, self.loop.time())
         self._leader_stream = None
         self._drop(stream)
         self._engine.resume()

@@ -25,7 +25,7 @@ _FILE_NAME: Final = "reset-root-password"
 _RETRY_S: Final = 0.5
 
 
-def request_root_password(data_dir: Path, password: str) -> None:
+def schedule_root_password_reset(data_dir: Path, password: str) -> None:
     """Make the node set root's password at its next start.
 
     Raises:
@@ -41,7 +41,7 @@ def request_root_password(data_dir: Path, password: str) -> None:
 
 
 async def apply_root_password(data_dir: Path, backend: Backend, audit: AuditLog) -> None:
-    """Replicate the password that `request_root_password` left, if any, retrying until there is a quorum."""
+    """Replicate the password that `schedule_root_password_reset` left, if any, retrying until there is a quorum."""
     path = data_dir / _FILE_NAME
     try:
         extract_parameters(password_hash := path.read_text())  # raises ValueError if the hash is malformed

@@ -136,7 +136,7 @@ class HttpConnection(asyncio.Protocol):
         self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_BYTES_MAX)
         self._request: h11.Request | None = None
         self._body = bytearray()
-        self._request_buffer_quota = BufferQuota(dispatcher.request_buffer_quota)
+        self._request_buffer_quota = BufferQuota(parent=dispatcher.request_buffer_quota)
         self._handler_task: asyncio.Task[None] | None = None
         self._is_streaming = False
         self._timer = self._loop.call_later(REQUEST_TIMEOUT_S, self.abort)
@@ -343,7 +343,7 @@ class HttpConnection(asyncio.Protocol):
             except Exception as error:
                 api_error = self._dispatcher.record_failure(error, method, measurement)
                 if isinstance(api_error, TooManyLogins):
-                    await asyncio.sleep(api_error.PAUSE_S)
+                    await asyncio.sleep(api_error.THROTTLE_S)
                 return HttpResponse(http_status(api_error), _JSON, encode_error(api_error))
 
     async def _handle_stream(self, method: Method, body: bytes, context: Context) -> None:

@@ -5,7 +5,7 @@ of each key's newest row, *packed* into bytes. A read at an older revision start
 only the keys that have changed since, by following their rows' links backwards. Row ids increase with revisions, so a
 revision is converted to an exclusive bound on row ids by bisection.
 
-A *write transaction* consists of the writes between two calls of `end_write`. They share one new revision. Methods that
+A *write transaction* consists of the writes between two `end_write_txn` calls. They share a new revision. Methods that
 return `Resumable` are generators that the caller can pause. They yield the estimated cost of each step in units of
 work. One unit is about the cost of writing a small row, so counts of cheaper operations are divided by a constant.
 
@@ -334,7 +334,7 @@ class Keyspace:
         self._append(pair.key, pair.value, pair.lease, pair.mod_revision, (pair.create_revision, pair.version))
         self._first_unfinished_row, self.revision = self.rows.next_row_id, pair.mod_revision
 
-    def end_write(self) -> None:
+    def end_write_txn(self) -> None:
         """End the write transaction. The revision advances only if it wrote something."""
         if self.rows.next_row_id > self._first_unfinished_row:
             self.revision += 1

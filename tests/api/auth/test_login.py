@@ -128,7 +128,7 @@ async def test_connection_that_floods_is_paused(monkeypatch):
     monkeypatch.setattr(passwords, "WAITING_PER_CONNECTION_MAX", 0)
     async with secured_node() as node:
         for pause_s in (0.01, 3600):  # the second call shows that the server reads again after the first pause
-            monkeypatch.setattr(TooManyLogins, "PAUSE_S", pause_s)
+            monkeypatch.setattr(TooManyLogins, "THROTTLE_S", pause_s)
             assert await node.outcome("", "Authenticate") == TooManyRequests().message
         paused = asyncio.create_task(node.outcome("alice", "Status"))
         for _ in range(10):
@@ -158,6 +158,6 @@ def test_root_password_reset_does_not_follow_a_symlink(tmp_path):
     victim = tmp_path / "victim"
     victim.write_text("intact")
     (tmp_path / "reset-root-password.tmp").symlink_to(victim)
-    recovery.request_root_password(tmp_path, "new")
+    recovery.schedule_root_password_reset(tmp_path, "new")
     assert victim.read_text() == "intact"
     assert (tmp_path / "reset-root-password").read_text().startswith("$argon2")

@@ -1,4 +1,4 @@
-"""gRPC over one HTTP/2 connection, built on `h2` and asyncio. grpcio would survive neither a fork nor gevent.
+"""gRPC over one HTTP/2 connection, built on `h2` and asyncio. Unlike grpcio, it works after a fork and with gevent.
 
 The wire format is described in https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md. Failures are returned
 as values, and say whether the server can have seen the request.
@@ -29,7 +29,7 @@ from h2.settings import SettingCodes
 
 from kvclient._credentials import Credentials, explain_tls_error
 from kvclient._endpoints import split_endpoint
-from kvclient._process import closed_in_child, start_task
+from kvclient._process import closed_in_forked_children, start_task
 from kvclient._retry import CLOSED_DURING_CALL, TLS_FAILED, Failure, to_error_code
 from kvclient.errors import Code
 
@@ -298,7 +298,7 @@ class Connection(asyncio.BufferedProtocol):
         timer = self.loop.call_later(DEAD_AFTER_S, self._check_connected)
         try:
             sock = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
-            with closed_in_child(sock):
+            with closed_in_forked_children(sock):
                 await self._connect(sock)
                 while not self._closed.done():
                     await asyncio.wait([self._closed], timeout=LIVENESS_TICK_S)

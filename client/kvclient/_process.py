@@ -93,7 +93,7 @@ _inherited: list[object] = []  # keeps the results of `reset_after_fork` alive
 
 
 @contextmanager
-def closed_in_child(sock: socket.socket) -> Iterator[None]:
+def closed_in_forked_children(sock: socket.socket) -> Iterator[None]:
     """Keep children that are forked during the block from using `sock` or holding its connection open."""
     if hasattr(os, "fork"):
         _sockets[sock] = (sock.fileno(), os.fstat(sock.fileno()))

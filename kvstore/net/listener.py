@@ -355,7 +355,7 @@ class Listener:
         try:
             async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
                 await secured.handshake(
-                    lambda certificate: self._check_certificate(certificate) or tls.check_allowed(certificate),
+                    lambda certificate: self._check_certificate(certificate) or tls.check_name_allowlist(certificate),
                     pace=lambda: self._pacer.turn(connection.host),
                 )
         except TlsError as error:

@@ -49,7 +49,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
     )
     if bump_revision_at_start:
         META.write(connection, [(_BUMP_PENDING, str(applied_end))])
-    clear_installed_snapshot_mark(connection)
+    clear_installed_snapshot_mark(connection)  # forget whether the old node got its state from a peer's snapshot
     META.write(connection, [(_RESTORED_FROM, origin)])
     connection.execute("COMMIT")
 

@@ -2,7 +2,7 @@
 
 etcd requests produce etcd's response messages, in whose header only `revision` is set. A *session* caches the responses
 to a client's numbered writes, so that a retried write is applied only once. A rejection is a value rather than an
-exception, because sessions cache and replay it like any other result (the Exactly once invariant).
+exception, because sessions cache and replay it like any other result.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

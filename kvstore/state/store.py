@@ -69,7 +69,8 @@ from kvstore.state.txn import execute_txn, plan_txn, txn_is_readonly
 from kvstore.state.validation import check_range, check_txn, parse_txn
 from kvstore.timing import StageTimers
 
-_PARSED_BYTES_MAX = 2048  # up to this size, decoding a range's pairs is cheaper than sending them as separate parts
+# Up to this size, decoding a range's pairs into the response is cheaper than sending their stored bytes separately.
+_PARSED_BYTES_MAX = 2048
 
 
 T = TypeVar("T")
@@ -115,7 +116,7 @@ class Store:
         self._rows = HistoryTable(self._connection, next_row_id=progress.next_row_id)
         if index is None:
             index = KeyIndex()
-            index.load(self._rows.all_headers(), in_background=in_background)
+            index.load(self._rows.all_keys_and_headers(), in_background=in_background)
             granted = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
             if not granted.issuperset(index.lease_ids()):
                 raise StateCorrupt("a key is attached to a missing lease")
@@ -273,7 +274,7 @@ class Store:
             if members is not None:
                 for node_id in self._members.reconfigure(members):
                     self._alarms.apply(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=node_id))
-            yield from self._hash.end_slot(slot, self._keyspace.logical_rows)
+            yield from self._hash.end_slot(slot, self._keyspace.decoded_row_pages)
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
         self.is_slot_partly_applied = False
@@ -302,7 +303,7 @@ class Store:
             CONFIGURATIONS.write(self._connection, configurations)
 
     def end_applying(self) -> None:
-        """End the calls of `apply`, and leave the SQLite transaction open."""
+        """End the series of `apply` calls that `begin_applying` started, and leave the SQLite transaction open."""
         assert self._is_applying, "end_applying before begin_applying"
         self._is_applying = False
 
@@ -424,7 +425,7 @@ class Store:
         derived = KeyIndex()
         with self._database.translated_errors():
             self._rows.flush()
-            derived.load(self._rows.all_headers())
+            derived.load(self._rows.all_keys_and_headers())
         if derived != self.key_index:
             raise StateCorrupt("the key index does not match the revisions table")
 
@@ -627,8 +628,8 @@ class Store:
     def changes(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
         """Return a page of the changes since `from_revision`, inclusive, in order.
 
-        The page ends with the revision in which a limit is reached, or inside one that exceeds a limit by itself.
-        Use `position_after` to continue.
+        Once a limit is reached, the page continues to the end of that revision. A revision is split across pages only
+        if it exceeds a limit by itself. Use `position_after` to continue.
 
         Args:
             from_revision: First revision to return.

@@ -154,7 +154,7 @@ class Connector:
 
     def _check(self, certificate: Certificate, address: str) -> str | None:
         assert self.tls is not None
-        if self.is_for_peer_port and (problem := self.tls.check_allowed(certificate)):
+        if self.is_for_peer_port and (problem := self.tls.check_name_allowlist(certificate)):
             return problem
         return self.check(certificate) if self.check else certificate.check_node(node_id=None, addresses=[address])
 

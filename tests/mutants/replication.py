@@ -285,7 +285,7 @@ MUTANTS: Final = (
     Mutant(
         "loads an index that lacks rows",
         # Skips the check that every row's key and revisions were read.
-        Edit(HistoryTable.all_headers, "(count, last) != (expected, self.next_row_id - 1)", "False"),
+        Edit(HistoryTable.all_keys_and_headers, "(count, last) != (expected, self.next_row_id - 1)", "False"),
         test="tests/state/test_key_index.py::test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key",
     ),
     Mutant(

@@ -119,7 +119,8 @@ def test_single_node_and_even_sized_clusters(seed: int, nodes: int) -> None:
 def test_lease_reads_while_leaders_and_configurations_change(seed: int) -> None:
     """Leaders are cut off while they hold a lease, followers restart, and the members change."""
     kinds = (FaultKind.MEMBERSHIP, FaultKind.LEADERSHIP_TRANSFER, FaultKind.ISOLATION, FaultKind.RESTART_LOOP)
-    config = SimulationConfig.from_seed(seed, nodes=(3, 4, 5), kinds=kinds[:1])
+    config = SimulationConfig.from_seed(seed, nodes=(3, 4, 5), kinds=(FaultKind.MEMBERSHIP,))
+    # Keep the times of the planned faults, but cycle through `kinds`. Nodes detect broken connections at once.
     plan = tuple(
         replace(fault, kind=kind, targets_leader=kind is not FaultKind.RESTART_LOOP, detected_after_s=0.0)
         for fault, kind in zip(config.plan, cycle(kinds))

@@ -1,4 +1,7 @@
-"""Snapshot transfer: resumption, authorization, flow control and rate limiting."""
+"""Snapshot transfer: resumption, authorization, flow control and rate limiting.
+
+`Channel.BULK` marks a connection as one for large transfers, which are kept apart from votes and heartbeats.
+"""
 
 import asyncio
 

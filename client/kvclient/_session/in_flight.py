@@ -147,7 +147,7 @@ class InFlightWrites:
     """The unacknowledged writes of a session.
 
     A write gets its sequence number when first sent and keeps it for the whole session, so the server applies it at
-    most once (the Exactly once invariant).
+    most once.
 
     A write that is in flight, or in doubt because its stream was lost, may be applied at any moment; no other write
     can be. A rejection covers only the attempt on the current stream. A rejected write that is not in doubt was

@@ -34,7 +34,8 @@ def make_trace_config(nodes: int) -> WorldConfig:
 class ScriptedCluster:
     """A simulated cluster (`World`) under a script's control.
 
-    `echo` prints the trace as it grows. `show_idle_heartbeats` makes it include heartbeats that have no effect.
+    `world.trace` is the stream of raw simulation events, and `trace` is the text made from them. `echo` prints that
+    text as it grows. `show_idle_heartbeats` makes it include heartbeats that have no effect.
     """
 
     def __init__(
@@ -52,8 +53,8 @@ class ScriptedCluster:
     def start_with_leader(self, leader: int) -> None:
         """Start the initial members and elect `leader`. Tracing is off until `start_trace`.
 
-        Each node also opens its session, the log entry that lets it retry writes without applying them twice, so that
-        this does not clutter the trace.
+        Each node also opens its session, which keeps its retried writes from being applied twice. That takes a log
+        entry, which would otherwise clutter the trace.
         """
         self._in_setup = True
         self.world.start()

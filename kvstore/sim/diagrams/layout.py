@@ -81,14 +81,14 @@ class Layout:
 
     Attributes:
         placements: The items from top to bottom, excluding idle heartbeats (those without any effect).
-        compressed_periods: The (y, duration in seconds) of each compressed idle period.
+        compressed_idle_periods: The (y, duration in seconds) of each compressed idle period.
     """
 
     def __init__(self, recording: Recording) -> None:
         self.recording = recording
         self.participants = [*recording.clients, *recording.nodes]
         self.placements: list[Placement] = []
-        self.compressed_periods: list[tuple[float, float]] = []
+        self.compressed_idle_periods: list[tuple[float, float]] = []
         self._times: list[float] = []
         self._ys: list[float] = []
         self.width = self.x(self.participants[-1]) + NODE_COLUMN_PX
@@ -151,7 +151,7 @@ class Layout:
                 continue
             elapsed_s = at - self._times[-1] if self._times else 0.0
             if elapsed_s * _PX_PER_S > 3 * _IDLE_MAX_PX:
-                self.compressed_periods.append((y + _IDLE_MAX_PX / 2, elapsed_s))
+                self.compressed_idle_periods.append((y + _IDLE_MAX_PX / 2, elapsed_s))
             y += min(elapsed_s * _PX_PER_S, _IDLE_MAX_PX)
             if isinstance(item, Arrow) and not point.is_end:
                 crossed = range(*sorted(map(self.participants.index, (item.sender, item.to))))

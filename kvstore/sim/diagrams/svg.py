@@ -4,8 +4,8 @@ Messages are arrows between lifelines, and dropped ones end in a cross. Bars sho
 and symbols show its state changes. The HTML page (`page.html`, `page.css` and `page.js`) adds message filters, and lets
 the reader step through the events with each acceptor's state beside them.
 
-A *mark* is a state change at one node, and an *idle* heartbeat one that had no effect. Coordinates are in pixels. A
-value is *chosen* once a quorum has accepted it, even if no node knows that yet.
+A *mark* is a state change at one node, and an *idle* heartbeat is one that had no effect. Coordinates are in pixels.
+A value is *chosen* once a quorum has accepted it, even if no node knows that yet.
 """
 
 import json
@@ -178,7 +178,7 @@ def _draw_diagram(layout: Layout) -> str:
     parts += [_draw_fault_bar(layout, span, index) for index, span in enumerate(recording.faults)]
     parts += [
         f'<text class="time" x="78" y="{y + 4:.1f}">+{seconds * 1000:.0f} ms</text>'
-        for y, seconds in layout.compressed_periods
+        for y, seconds in layout.compressed_idle_periods
     ]
     parts += [_draw_idle_heartbeat(layout, arrow) for arrow in recording.arrows if arrow.is_idle_heartbeat]
     steps = list(enumerate(layout.placements, start=1))
@@ -306,10 +306,10 @@ def _draw_timestamps(layout: Layout) -> list[str]:
     """Draw times in the left margin, skipping those that would overlap."""
     parts: list[str] = []
     last = 0.0
-    compressed_ys = [y for y, _ in layout.compressed_periods]
+    idle_period_ys = [y for y, _ in layout.compressed_idle_periods]
     for placement in layout.placements:
         at = placement.point.at
-        if placement.y < last + 38 or any(abs(placement.y - y) < 14 for y in compressed_ys):
+        if placement.y < last + 38 or any(abs(placement.y - y) < 14 for y in idle_period_ys):
             continue
         last = placement.y
         parts.append(f'<text class="time" x="78" y="{placement.y + 4:.1f}">{at * 1000:.1f} ms</text>')

@@ -26,7 +26,8 @@ class ChangeReader:
     def read(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
         """Return a page of changes, starting at row id `from_row`, or at the start of `from_revision` if that is 0.
 
-        The page ends with the revision in which a limit is reached, or inside one that exceeds a limit by itself.
+        Once a limit is reached, the page continues to the end of that revision. A revision is split across pages only
+        if it exceeds a limit by itself.
 
         Raises:
             Compacted: If garbage collection may have deleted some of the changes.
@@ -49,7 +50,7 @@ class ChangeReader:
         revision = size = earlier_rows = earlier_size = 0  # earlier: before the revision that is being read
         with closing(keyspace.rows.changes(start, end)) as rows:
             for change in rows:
-                # Collected rows may precede the oldest intact revision. Any other gap is corruption.
+                # Garbage collection leaves gaps in the ids before `first_intact_revision`. Any other gap is corruption.
                 if change.row != start and (changes or from_row or from_revision > self._gc.first_intact_revision):
                     raise StateCorrupt(f"row {start} is missing")
                 if change.revision > revision:
@@ -77,13 +78,13 @@ class ChangeReader:
 
     def encoded_prev_kv(self, change: Change) -> bytes:
         """Return the record that `change` replaced, or empty bytes if the key was absent or that row is compacted."""
-        if change.version == 1 or not change.previous:
+        if change.version == 1 or not change.previous_row:
             return b""
         rows = self._keyspace.rows
         # `value_lengths` serves as an existence check: it omits the rows that have been deleted.
-        if change.revision <= self._gc.first_intact_revision and not rows.value_lengths([change.previous]):
+        if change.revision <= self._gc.first_intact_revision and not rows.value_lengths([change.previous_row]):
             return b""
-        return rows.record(change.previous)
+        return rows.record(change.previous_row)
 
 
 class KvHash:
@@ -114,7 +115,7 @@ class KvHash:
     def run(self) -> Resumable[int]:
         """Hash the rows and return the result. After each page, yield its cost so that the caller can pause."""
         checksum = 0
-        for page in self._keyspace.logical_rows(range(self._row_id_end)):
+        for page in self._keyspace.decoded_row_pages(range(self._row_id_end)):
             for row in page:
                 checksum = crc32(key_change_checksum(*row).to_bytes(4, "little"), checksum)
             yield len(page) + sum(len(key) + len(value) for _, _, key, value, *_ in page) // BYTES_PER_WORK_UNIT

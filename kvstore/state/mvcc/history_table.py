@@ -53,13 +53,13 @@ make_header: Final = partial(tuple.__new__, RowHeader)
 
 
 class Change(NamedTuple):
-    """A put, or a delete if `version` is 0. `previous` is the id of the key's preceding row, or 0."""
+    """A put, or a delete if `version` is 0. `previous_row` is the id of the key's preceding row, or 0."""
 
     row: int
     revision: int
     key: bytes
     version: int
-    previous: int
+    previous_row: int
     record: bytes
 
 
@@ -261,7 +261,7 @@ class HistoryTable:
             row, revision, _, version, _, previous, _, _, _, _, key, record = self._pending[offset : offset + _WIDTH]
             yield _make_change((row, revision, key, version, previous, record))
 
-    def all_headers(self) -> Iterator[tuple[Sequence[bytes], Sequence[bytes]]]:
+    def all_keys_and_headers(self) -> Iterator[tuple[Sequence[bytes], Sequence[bytes]]]:
         """Yield the keys and packed headers of all rows, in pages, and finally check that no row was missing.
 
         This takes most of a restart's time, so it works on whole columns, without a Python loop over the rows.

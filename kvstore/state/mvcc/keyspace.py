@@ -240,7 +240,7 @@ class Keyspace:
             yield len(page) + sum(len(key) for key, _ in page) // BYTES_PER_WORK_UNIT
         return sorted(keys)
 
-    def logical_rows(self, ids: range) -> Iterator[list[tuple[int, int, bytes, bytes, int, int, int]]]:
+    def decoded_row_pages(self, ids: range) -> Iterator[list[tuple[int, int, bytes, bytes, int, int, int]]]:
         """Yield pages of (id, revision, key, value, create revision, version, lease), which is what hashes cover."""
         for page in self._pages_by_id(ids):
             records = iter(self.rows.records([header.row for _, header in page if header.value_length]))

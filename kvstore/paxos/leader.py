@@ -87,7 +87,7 @@ class LeaderState:
         """The next slot to propose in. A late promise can raise it by reporting more slots as decided."""
         return max(self._next_slot, self.phase_one.reported_decided_end)
 
-    def may_propose(self, slot: Slot) -> bool:
+    def has_promise_quorum(self, slot: Slot) -> bool:
         """Return whether a quorum of the voters of `slot` has promised this ballot."""
         return is_quorum(self._configurations.at(slot), self.phase_one.promised_by)
 
@@ -115,7 +115,7 @@ class LeaderState:
         self._next_slot = Slot(slot + 1)
         return slot
 
-    def is_contradicted(self, slot: Slot, value: Value) -> bool:
+    def decision_implies_higher_ballot(self, slot: Slot, value: Value) -> bool:
         """Return whether `value` being chosen in `slot` proves that a higher ballot exists.
 
         Phase 1 finds every value chosen in a lower ballot, so a value that this leader neither found nor proposed was
@@ -125,7 +125,7 @@ class LeaderState:
         proposal = self.in_flight.get(slot)
         if proposal is not None:
             return proposal.value != value
-        if slot < self.next_slot or not self.may_propose(slot):
+        if slot < self.next_slot or not self.has_promise_quorum(slot):
             return False
         entry = self.phase_one.adopted.get(slot)
         if entry is not None:
@@ -167,7 +167,7 @@ class LeaderState:
 
     # Heartbeat schedule
 
-    def announce_by(self, deadline: float) -> None:
+    def schedule_announcement(self, deadline: float) -> None:
         """Schedule a heartbeat for `deadline`, unless an Accept carries `decided_end` to the followers first."""
         self._announce_at = min(self._announce_at, deadline)
 

@@ -112,7 +112,8 @@ class Heartbeat:
 class HeartbeatReply:
     """Confirms that the sender has promised no ballot above the leader's.
 
-    The sender will also ignore other candidates for `lease_s` seconds after receiving the heartbeat (see `read_lease`).
+    The sender will also ignore other candidates for `lease_s` seconds after receiving the heartbeat, so that the
+    leader can serve reads without contacting a quorum.
     `durable_epoch` is the number of the newest member list that is in effect in the sender's state machine on disk.
     `version` is the highest version of the cluster's message and command formats that the sender supports.
     """

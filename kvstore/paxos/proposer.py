@@ -5,8 +5,10 @@ recovered in phase 1, and then takes new proposals. It steps down when it sees a
 proposer reaches the local acceptor only through messages, like any other acceptor.
 
 A value is *chosen* once a quorum has accepted it; the leader then *decides* the chosen values in slot order, and
-`decided_end` is the first undecided slot. A configuration (member list) takes effect `reconfig_delay_slots` after the
-slot that holds it, so several can apply to the undecided slots. A *joint quorum* is a majority of each of them.
+`decided_end` is the first undecided slot. Every Accept and Heartbeat *announces* `decided_end` to the followers.
+
+A configuration (member list) takes effect `reconfig_delay_slots` after the slot that holds it, so several can be
+*active*, that is, apply to undecided slots. A *joint quorum* is a majority of each of them.
 """
 
 from math import inf
@@ -143,7 +145,7 @@ class Proposer:
         leader_state = self._leader_state
         if leader_state is None or leader_state.transfer is not None or leader_state.next_recovered_value() is not None:
             return 0
-        if not leader_state.may_propose(leader_state.next_slot):
+        if not leader_state.has_promise_quorum(leader_state.next_slot):
             return 0
         return max(0, self._learner.decided_end + self._config.inflight_slots_max - leader_state.next_slot)
 
@@ -168,7 +170,7 @@ class Proposer:
         while (value := leader_state.next_recovered_value()) is not None:
             if leader_state.next_slot >= self._learner.decided_end + self._config.inflight_slots_max:
                 return
-            if not leader_state.may_propose(leader_state.next_slot):
+            if not leader_state.has_promise_quorum(leader_state.next_slot):
                 return
             self._send_accepts(leader_state, value, now)
 
@@ -192,13 +194,13 @@ class Proposer:
         before = self._learner.decided_end
         while (proposal := leader_state.in_flight.get(self._learner.decided_end)) is not None and proposal.chosen:
             if not self._learner.decide_chosen(proposal.value, ballot=leader_state.ballot):
-                break
+                break  # A write to the local log must finish first.
         if self._learner.decided_end > before:
-            leader_state.announce_by(now + self._config.announce_delay_s)
+            leader_state.schedule_announcement(now + self._config.announce_delay_s)
 
     def on_decided(self, slot: Slot, value: Value, now: float) -> None:
         """Handle a newly decided slot, which another leader may have proposed."""
-        if self._leader_state is not None and self._leader_state.is_contradicted(slot, value):
+        if self._leader_state is not None and self._leader_state.decision_implies_higher_ballot(slot, value):
             self.step_down(now)
         if self._leader_state is not None:
             self._leader_state.on_decided(slot, value, now=now)
@@ -239,7 +241,7 @@ class Proposer:
         if self._leader_state is None:
             return None
         own = MemberReport(
-            sent_at=inf,
+            sent_at=inf,  # The leader's report on itself is never out of date.
             decided_end=self._learner.decided_end,
             lag_slots=0,
             durable_epoch=self._learner.durable_epoch,
@@ -270,7 +272,7 @@ class Proposer:
     def announce_decided(self, now: float) -> None:
         """Schedule an immediate heartbeat if the followers have not been sent the current `decided_end`."""
         if self._leader_state is not None and self._leader_state.announced_end < self._learner.decided_end:
-            self._leader_state.announce_by(now)
+            self._leader_state.schedule_announcement(now)
 
     def send_heartbeat_if_due(self, now: float) -> None:
         """Send a heartbeat if one is due, or step down instead if this leader cannot make progress."""

@@ -43,7 +43,7 @@ class ReadLog:
 
 @dataclass(frozen=True, slots=True)
 class TruncateLog:
-    """Delete the slots below `first_slot`. Their effects are durable in the state (the Safe truncation invariant)."""
+    """Delete the slots below `first_slot`. They have been applied, and the resulting state is on disk."""
 
     first_slot: Slot
 

@@ -6,7 +6,7 @@ or file bytes, which may differ between compatible releases.
 
 Any change to the hashed bytes needs a new `HASH_VERSION`. A replica that finds another version on disk restarts the
 hash, so after a rolling upgrade each replica has its own start slot. Hashes are comparable only if version and start
-slot are equal. All replicas restart the hash every `RESTART_INTERVAL_SLOTS`, which makes them comparable again.
+slot are equal. All replicas restart the hash every `HASH_RESTART_INTERVAL_SLOTS`, which makes them comparable again.
 """
 
 import hashlib
@@ -17,7 +17,7 @@ from itertools import chain, repeat
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
 HASH_VERSION = 1
-RESTART_INTERVAL_SLOTS = 1_000_000
+HASH_RESTART_INTERVAL_SLOTS = 1_000_000
 """A multiple of the interval at which replicas compare hashes, so they see a divergence before the hash restarts."""
 
 DIGEST_SIZE = 32  # bytes
@@ -125,7 +125,7 @@ class StateHash:
         """
         effects = b"".join(self._parts)
         self._parts.clear()
-        restarts = slot % RESTART_INTERVAL_SLOTS == 0
+        restarts = slot % HASH_RESTART_INTERVAL_SLOTS == 0
         hasher = hashlib.blake2b(EMPTY_DIGEST if restarts else self.digest, digest_size=DIGEST_SIZE)
         hasher.update(_SLOT.pack(slot, self._deferred_bytes + len(effects)))
         for preceding, ids in self._deferred:

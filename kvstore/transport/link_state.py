@@ -59,8 +59,9 @@ class LinkState(Generic[PeerId]):
         """Record the end of a connection. Does nothing if it already counts as closed."""
         missing, connection = self._missing[peer], (direction, channel)
         if connection in _REQUIRED - missing:
+            was_usable = not missing
             missing.add(connection)
             # A follower that loses its leader starts an election early, but a heartbeat still in flight cancels that.
             # So report the loss again when the connection that carries heartbeats closes.
-            if len(missing) == 1 or connection == _HEARTBEATS:
+            if was_usable or connection == _HEARTBEATS:
                 self._on_lost(peer)

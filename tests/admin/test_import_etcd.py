@@ -90,12 +90,12 @@ def test_source_is_written_and_compacted_after_every_page(source: Client, tmp_pa
         assert store.lease(9).ttl_s == 2  # the minimum TTL, because the lease ended during the import
 
 
-@pytest.mark.parametrize("deletes", [True, False], ids=["puts lost", "deletes lost"])
-def test_comparison_finds_lost_events(source: Client, tmp_path: Path, monkeypatch, deletes: bool) -> None:
+@pytest.mark.parametrize("drop_puts", [True, False], ids=["puts lost", "deletes lost"])
+def test_comparison_finds_lost_events(source: Client, tmp_path: Path, monkeypatch, drop_puts: bool) -> None:
     """The import's watch is made to drop one kind of event, so its copy ends up wrong."""
     watch = source.watch
     monkeypatch.setattr(
-        source, "watch", lambda key, prefix: watch(key, prefix=prefix, puts=not deletes, deletes=deletes)
+        source, "watch", lambda key, prefix: watch(key, prefix=prefix, puts=not drop_puts, deletes=drop_puts)
     )
     source.put(b"\xff\xff\xff", "")
 
@@ -104,7 +104,7 @@ def test_comparison_finds_lost_events(source: Client, tmp_path: Path, monkeypatc
             source.put("other", "")
             source.delete(b"\xff\xff\xff")
             # The last change must be one that the watch delivers, or the import would wait for it and time out.
-            if not deletes:
+            if not drop_puts:
                 source.put("other", "")
 
     with pytest.raises(AdminError, match="differs from etcd"):

@@ -46,7 +46,7 @@ def test_survivor_becomes_a_cluster_that_others_join(kv_cluster, caplog):
         assert force_new_cluster(directory).exit_code == 0
         assert (directory / "old-cluster-1" / "acceptor.db").read_bytes() == log
         kv_cluster.restart(2)
-        kv_cluster.add()
+        kv_cluster.add()  # node 4 joins
         with pytest.raises(ClusterChanged):
             client.put("key", "stale")
         assert client.get("key").value == b"value"
@@ -63,11 +63,11 @@ def test_interrupted_recovery_is_finished_by_another_run(kv_cluster, survivor, t
     original, rename = shutil.copytree(survivor, tmp_path / "original"), Path.rename
 
     def failing_rename(source: Path, target: Path) -> Path:
-        if next(renames) == failing:
+        if next(renames) == index_to_fail:
             raise OSError("injected failure")
         return rename(source, target)
 
-    for failing in itertools.count():  # noqa: B007  used by `failing_rename`
+    for index_to_fail in itertools.count():  # noqa: B007  used by `failing_rename`
         renames = itertools.count()
         with monkeypatch.context() as patch:
             patch.setattr(Path, "rename", failing_rename)
@@ -83,7 +83,7 @@ def test_interrupted_recovery_is_finished_by_another_run(kv_cluster, survivor, t
         kv_cluster.kill(1)
         shutil.rmtree(survivor)
         shutil.copytree(original, survivor)
-    assert failing > 5
+    assert index_to_fail > 5, "too few renames were intercepted"
 
 
 def test_corrupt_log_is_a_warning_and_corrupt_state_an_error(survivor):

@@ -92,7 +92,7 @@ MUTANTS: Final = (
             "len(phase_one.promised_by) >= self._configurations.at(self._learner.decided_end).quorum_size - 1",
         ),
         Edit(
-            LeaderState.may_propose,
+            LeaderState.has_promise_quorum,
             "is_quorum(self._configurations.at(slot), self.phase_one.promised_by)",
             "len(self.phase_one.promised_by) >= self._configurations.at(slot).quorum_size - 1",
         ),
@@ -243,7 +243,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "proposes before the new configuration's voters have promised",
-        Edit(LeaderState.may_propose, "at(slot)", "entries()[0].configuration"),
+        Edit(LeaderState.has_promise_quorum, "at(slot)", "entries()[0].configuration"),
         test="tests/paxos/test_membership.py::test_slot_is_chosen_by_its_own_configuration",
     ),
     # Reads

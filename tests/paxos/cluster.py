@@ -112,7 +112,7 @@ class Cluster:
     def clock(self, node_id: int) -> float:
         return self.now * self.nodes[AcceptorId(node_id)].clock_rate
 
-    def time_at(self, node_id: int, clock: float) -> float:
+    def time_when_clock_reads(self, node_id: int, clock: float) -> float:
         """Convert a reading of the node's clock to real time."""
         return clock / self.nodes[AcceptorId(node_id)].clock_rate
 
@@ -310,7 +310,7 @@ class Cluster:
         end = self.now + seconds
         self.run_until_idle()
         while self.now < end:
-            deadlines = [self.time_at(n, self.paxos(n).next_deadline()) for n in self.up]
+            deadlines = [self.time_when_clock_reads(n, self.paxos(n).next_deadline()) for n in self.up]
             soonest = min(deadlines, default=end)
             self.pass_time(min(max(soonest - self.now, step_min_s), max(end - self.now, 0.0) + _ROUNDING_MARGIN_S))
             self.run_until_idle()
@@ -327,7 +327,7 @@ class Cluster:
     def elect(self, node_id: int) -> None:
         """Make the node the leader of a healthy cluster that has none."""
         paxos = self.paxos(node_id)
-        self.now = max(self.now, self.time_at(node_id, paxos.next_deadline()) + _ROUNDING_MARGIN_S)
+        self.now = max(self.now, self.time_when_clock_reads(node_id, paxos.next_deadline()) + _ROUNDING_MARGIN_S)
         self.tick(node_id)
         self.run_until_idle()
         assert paxos.status().role is Role.LEADER

@@ -165,9 +165,9 @@ def test_unexpected_chosen_value_contradicts_leader() -> None:
         (4, payload("x"), True),
         (4, Noop(), True),
     ]
-    assert [leader.is_contradicted(slot(s), v) for s, v, _ in cases] == [c for _, _, c in cases]
+    assert [leader.decision_implies_higher_ballot(slot(s), v) for s, v, _ in cases] == [c for _, _, c in cases]
     lagging_leader = make_leader(peers_decided_end=7)
-    assert not lagging_leader.is_contradicted(slot(3), payload("x")), "decided before this ballot"
+    assert not lagging_leader.decision_implies_higher_ballot(slot(3), payload("x")), "decided before this ballot"
 
 
 def test_last_quorum_contact_is_monotonic() -> None:

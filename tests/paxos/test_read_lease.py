@@ -35,7 +35,7 @@ BEFORE_STEP_DOWN_S = 0.95  # just under the election timeout, after which an iso
 def leased_cluster(voters: int = 3, *, lease_s: float = LEASE_S, **settings: object) -> Cluster:
     """Return a cluster whose leader, node 1, has just renewed its lease with every follower."""
     cluster = Cluster(range(1, voters + 1), read_lease_ms=round(lease_s * 1000), **settings)  # type: ignore[arg-type]
-    cluster.run(lease_s * 1.2)  # Nodes ignore candidates for one lease after starting.
+    cluster.run(lease_s * 1.2)  # Nodes ignore candidates for one lease duration after starting.
     cluster.run_until(lambda: cluster.leaders() != [], within_s=5.0)
     if cluster.leader() != 1:
         cluster.transfer_leadership(cluster.leader(), target=1)
@@ -54,7 +54,7 @@ def leader_state(cluster: Cluster, node_id: int) -> LeaderState:
 def renew_leases(cluster: Cluster, leader: int = 1) -> None:
     """Advance to the leader's next heartbeat and deliver the replies."""
     deadline = leader_state(cluster, leader).heartbeat_at
-    cluster.now = max(cluster.now, cluster.time_at(leader, deadline) + 1e-9)
+    cluster.now = max(cluster.now, cluster.time_when_clock_reads(leader, deadline) + 1e-9)
     cluster.tick(leader)
     cluster.run_until_idle()
 
@@ -186,7 +186,7 @@ def test_bounded_clock_drift_is_safe(clock_rates: dict[int, float]) -> None:
 def test_lease_starts_when_heartbeat_is_sent() -> None:
     cluster = leased_cluster()
     cluster.run(0.05)
-    cluster.now = cluster.time_at(1, leader_state(cluster, 1).heartbeat_at) + 1e-9
+    cluster.now = cluster.time_when_clock_reads(1, leader_state(cluster, 1).heartbeat_at) + 1e-9
     sent_at = cluster.now
     cluster.tick(1)
     for _ in range(2):
@@ -278,7 +278,7 @@ def test_only_holder_can_release_lease() -> None:
 
 
 def test_delayed_heartbeat_does_not_displace_newer_lease() -> None:
-    """A transfer ends the holder's lease, so an old leader that became the holder could end the new leader's lease."""
+    """If a late heartbeat made the old leader the holder again, its Transfer would end the new leader's lease."""
     grants = ReadLeaseGrants(DurabilityBarrier(durable_promise=ZERO_BALLOT), pre_restart_grants_until=0.0)
     old, new = Ballot(1, AcceptorId(5)), Ballot(2, AcceptorId(1))
     assert grants.grant(new, now=9.5, until=10.0)
@@ -407,7 +407,7 @@ def test_no_grant_until_new_duration_is_durable() -> None:
     cluster.run_until_idle(working_disks=(1, 2))
     cluster.propose(1, b"after it")
     cluster.run_until_idle(working_disks=(1, 2))
-    cluster.now = cluster.time_at(1, leader_state(cluster, 1).heartbeat_at) + 1e-9
+    cluster.now = cluster.time_when_clock_reads(1, leader_state(cluster, 1).heartbeat_at) + 1e-9
     cluster.tick(1)
     cluster.network = [packet for packet in cluster.network if packet.to == lagging]
     while cluster.network and cluster.network[0].to == lagging:

@@ -10,6 +10,7 @@ from kvstore.sim.engine import incarnation, state_file
 from tests.replica.cluster import Cluster, session_put
 
 PUTS = 20
+SIMULATED_MAIN_LOOP_MODULE = incarnation.__name__
 
 
 class CallCounter:
@@ -31,7 +32,7 @@ class CallCounter:
             if module.startswith(("kvstore.replica", "kvstore.storage")):
                 self.calls += 1
                 return
-            if module.startswith(("kvstore.sim.checkers", incarnation.__name__)):  # the latter simulates the main loop
+            if module.startswith(("kvstore.sim.checkers", SIMULATED_MAIN_LOOP_MODULE)):
                 return
             frame = frame.f_back
 
@@ -41,12 +42,12 @@ def test_single_put_stays_within_call_and_iteration_budget(cluster: Cluster) -> 
     leader, follower, other = cluster.elect_and_put_through_each()
     session = cluster.open_session(leader)
     cluster.run_until(cluster.converged)
-    profiles = {member.node_id: CallCounter() for member in cluster.up}
-    iterations = dict.fromkeys(profiles, 0)
+    counters = {member.node_id: CallCounter() for member in cluster.up}
+    iterations = dict.fromkeys(counters, 0)
 
     def run_iteration(node_id: int) -> None:
         iterations[node_id] += 1
-        with profiles[node_id]:
+        with counters[node_id]:
             cluster.run_iteration(node_id)
         due = cluster[node_id].replica.next_deadline()
         assert due > cluster.now, "nothing is left to do"
@@ -59,12 +60,12 @@ def test_single_put_stays_within_call_and_iteration_budget(cluster: Cluster) -> 
             if cluster[packet.to].replica.is_redundant_vote(packet.message):  # its slots are already decided
                 cluster.in_flight.pop(0)
                 continue
-            with profiles[packet.to]:
+            with counters[packet.to]:
                 cluster.deliver()
             run_iteration(packet.to)
         assert (session, sequence) in leader.session_results
 
-    calls = {node_id: profile.calls / PUTS for node_id, profile in profiles.items()}
+    calls = {node_id: counter.calls / PUTS for node_id, counter in counters.items()}
     assert iterations == {leader.node_id: 2 * PUTS, follower.node_id: PUTS, other.node_id: PUTS}
     assert calls[leader.node_id] < 700
     assert calls[follower.node_id] < 400

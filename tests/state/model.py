@@ -53,7 +53,10 @@ class Change(NamedTuple):
 
 @dataclass
 class Model:
-    """`apply` and `read` return a response, or (status name, message) for a rejection."""
+    """`apply` and `read` return a response, or (status name, message) for a rejection.
+
+    For `ExpireLeases`, `apply` returns the number of leases that it revoked.
+    """
 
     changes: list[Change]
     revision: int = 1
@@ -242,7 +245,7 @@ class Model:
         for put in puts:
             self._check_put(put)
         for range_ in ranges:
-            # Here etcd compares even a negative revision with its compacted revision, which starts at -1.
+            # In a transaction, etcd compares even a negative revision with its compacted revision, which starts at -1.
             if range_.revision < (0 if self.compacted else -1):
                 raise Rejected(COMPACTED)
             self._check_range(range_, self.revision)
@@ -259,7 +262,7 @@ class Model:
                     self._check_put_shape(put)
                 case TxnRequest() as txn:
                     self._check_txn_shape(txn)
-                case None:
+                case None:  # an empty operation, which etcd rejects with this error
                     raise Rejected(KEY_NOT_FOUND)
                 case other:
                     self._check_key(other)

@@ -75,7 +75,7 @@ def visible_state(store: Store) -> tuple:
     )
 
 
-def start(store: Store, command):
+def apply_command_in_steps(store: Store, command):
     store.begin_applying()
     return store.apply_in_steps(store.applied_end, batch(entry(command)))
 
@@ -87,7 +87,7 @@ def test_readers_never_see_a_half_applied_command(command):
     before = visible_state(store)
     run(reference, command)
     after = visible_state(reference)
-    states = [visible_state(store) for _ in start(store, command)]
+    states = [visible_state(store) for _ in apply_command_in_steps(store, command)]
     assert states.count(before) >= 10
     assert all(state in (before, after) for state in states)
     assert (visible_state(store), store.state_hash) == (after, reference.state_hash)
@@ -98,7 +98,7 @@ def test_a_half_applied_command_is_never_committed():
     store = filled_store()
     run(store, compact(1))  # makes garbage collection due
     before, change_count = visible_state(store), store.key_change_count
-    work = start(store, delete(*ALL))
+    work = apply_command_in_steps(store, delete(*ALL))
     while store.key_change_count < change_count + 5:  # until five of the ten keys are deleted
         next(work)
     store.collect_garbage(rows_max=100)

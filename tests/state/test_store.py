@@ -1,4 +1,7 @@
-"""SQLite commits, crash recovery, the hash by which replicas compare their states, and the database file."""
+"""SQLite commits, crash recovery, the hash by which replicas compare their states, and the database file.
+
+`applied_end` is the first slot that a store has not applied. Applying None in place of a batch runs no commands.
+"""
 
 import hashlib
 import sqlite3
@@ -12,7 +15,7 @@ from kvstore.state.database.connection import PAGE_BYTES
 from kvstore.state.database.schema import FORMAT_VERSION, read_progress, write_progress
 from kvstore.state.database.tables import META
 from kvstore.state.errors import StateFailed, StateFormatError, StateFull
-from kvstore.state.state_hash import EMPTY_DIGEST, HASH_VERSION, RESTART_INTERVAL_SLOTS
+from kvstore.state.state_hash import EMPTY_DIGEST, HASH_RESTART_INTERVAL_SLOTS, HASH_VERSION
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -153,22 +156,22 @@ def test_state_hash_encoding_is_stable(store):
 
 
 def test_state_hashes_realign_after_rolling_upgrade():
-    """Each replica resets its hash when it is upgraded, and all do at the next multiple of `RESTART_INTERVAL_SLOTS`."""
-    ends = []
+    """Replicas restart their hashes at different slots when upgraded, and agree again after the periodic restart."""
+    final_hashes = []
     for applied_end in (10, 20):
         store = new_store()
         old = read_progress(store._connection)
         write_progress(store._connection, old._replace(applied_end=applied_end, hash_version=HASH_VERSION - 1))
         store = crash_and_reopen(store)
         assert (store.state_hash, store.state_hash_start_slot) == (EMPTY_DIGEST, applied_end)
-        write_progress(store._connection, store._progress()._replace(applied_end=RESTART_INTERVAL_SLOTS - 1))
+        write_progress(store._connection, store._progress()._replace(applied_end=HASH_RESTART_INTERVAL_SLOTS - 1))
         store = crash_and_reopen(store)
         run_all(store, put(b"a"))
         assert store.state_hash_start_slot == applied_end
         run_all(store, put(b"a"))
-        ends.append((store.state_hash, store.state_hash_start_slot))
-    assert ends[0] == ends[1]
-    assert ends[0][1] == RESTART_INTERVAL_SLOTS
+        final_hashes.append((store.state_hash, store.state_hash_start_slot))
+    assert final_hashes[0] == final_hashes[1]
+    assert final_hashes[0][1] == HASH_RESTART_INTERVAL_SLOTS
 
 
 def test_open_state_uses_wal_and_normal_sync(tmp_path):

@@ -31,7 +31,10 @@ def cluster() -> Iterator[InProcessCluster]:
 
 
 def client_of(cluster: InProcessCluster, *node_ids: int, timeout: float = WAIT_S) -> Client:
-    """Connect to all nodes, or only to `node_ids`. A pipelined client would leave those nodes for the leader."""
+    """Connect to all nodes, or only to `node_ids`.
+
+    In the latter case pipelining is turned off, because a client that pipelines its requests reconnects to the leader.
+    """
     endpoints = [cluster.endpoint(i) for i in node_ids or cluster.node_ids]
     return Client(endpoints, timeout=timeout, pipelined=not node_ids)
 

@@ -30,7 +30,7 @@ def test_blocks_may_be_empty_or_omitted():
 
 
 def test_comments_and_whitespace_are_ignored():
-    assert parse(b"# take it\r\n  version(k) = 0\r\n\t\r\n  # then\r\n  put k v\r\n") == (
+    assert parse(b"# a comment\r\n  version(k) = 0\r\n\t\r\n  # then\r\n  put k v\r\n") == (
         [Compare.absent("k")],
         [Put("k", "v")],
         [],
@@ -98,7 +98,8 @@ def test_quoted_bytes_round_trip(key, value):
 def test_any_input_parses_or_reports_a_line_number(text):
     try:
         parse_transaction(text)
-        message = "line 0"
     except TxnSyntaxError as error:
         message = str(error)
+    else:
+        return
     assert message.startswith("line ")

@@ -2,7 +2,8 @@
 
 The clients send calls in batches on one stream. They identify each write by (session id, sequence number), so that
 servers can recognize a retry. A request for session 0 asks for a new session. A server's *window*
-(`requests_max`) limits how many requests a client may have outstanding.
+(`requests_max`) limits how many requests a client may have outstanding. In each batch, `acknowledged_below` is the
+lowest sequence number whose response the client may still need.
 """
 
 import asyncio

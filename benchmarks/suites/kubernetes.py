@@ -27,7 +27,7 @@ def _measure(harness: Harness) -> Json:
     for name, cluster in harness.shared_kvstore_and_etcd().items():
         harness.show_progress(f"starting kube-apiserver on {name}")
         plane = ControlPlane(Path(tempfile.mkdtemp(dir=harness.scratch)))
-        harness.callback(plane.stop)
+        harness.callback(plane.stop)  # the harness is an `ExitStack`
         plane.start_apiserver((f"http://{e}" for e in cluster.endpoints_leader_first()), "--request-timeout=5m")
         variants[name] = partial(_run_round, cluster, ConfigMaps(plane, "benchmark"), count)
     return {"objects": count, **harness.run_alternating(variants, rounds=min(harness.settings.rounds, _ROUNDS_MAX))}

@@ -11,7 +11,7 @@ DEFAULT_ENDPOINT = "127.0.0.1:2379"
 DEFAULT_PORT = 2379
 
 BAD_HINT_TTL_S: Final = 30.0  # how long to ignore an advertised leader address that did not work
-BAD_HINT_ENDPOINT_TTL_S: Final = 2.0  # shorter for a configured endpoint, which may just be restarting
+BAD_CONFIGURED_HINT_TTL_S: Final = 2.0  # shorter for a configured endpoint, which may just be restarting
 BAD_HINTS_MAX: Final = 64
 
 
@@ -121,4 +121,4 @@ class EndpointSelector:
         """Temporarily ignore a leader address that was unreachable or belonged to another node."""
         if len(self._bad_hints) >= BAD_HINTS_MAX:
             self._bad_hints.clear()
-        self._bad_hints[endpoint] = now + (BAD_HINT_ENDPOINT_TTL_S if endpoint in self._endpoints else BAD_HINT_TTL_S)
+        self._bad_hints[endpoint] = now + (BAD_CONFIGURED_HINT_TTL_S if endpoint in self._endpoints else BAD_HINT_TTL_S)

@@ -139,7 +139,7 @@ class RequestMetrics(Collector):
         """Create the time series of `methods`. All other paths count as `unknown`, so clients cannot add series."""
         for method in methods:
             stream_kind = "server_stream" if method.path.endswith(_SERVER_STREAMS) else "bidi_stream"
-            kind = stream_kind if method.handler is None else "unary"
+            kind = stream_kind if method.handler is None else "unary"  # streams have a `stream_handler` instead
             self._by_path.setdefault(method.path, _MethodStats(kind, method.service, method.name))
 
     def measure(self, path: str, context: Context, count: int = 1) -> Measurement:

@@ -82,7 +82,7 @@ class FakeReplica:
         self.has_blocked_calls = asyncio.Event()
         self.has_no_blocked_calls = asyncio.Event()
         self.session_callbacks: dict[int, SessionResultsCallback] = {}
-        self.withdrawn: list[tuple[int, int]] = []  # (session, sequence) of writes taken back after `submit_writes`
+        self.withdrawn_writes: list[tuple[int, int]] = []  # (session, sequence) of submitted writes taken back
         self.leader_urls = ["http://127.0.0.1:2379"]
         self.leader_listeners: list[Callable[[], None]] = []
         self.apply_listeners: list[Callable[[], None]] = []
@@ -127,7 +127,7 @@ class FakeReplica:
             self.session_callbacks[session]([(e.sequence, result) for e, result in zip(entries, results, strict=True)])
 
     def withdraw_write(self, session: int, sequence: int) -> bool:
-        self.withdrawn.append((session, sequence))
+        self.withdrawn_writes.append((session, sequence))
         return True
 
     def leader(self) -> Leader:

@@ -3,6 +3,7 @@
 This is kvclient's RPC for pipelined requests. `client.entry(n, ...)` builds the write with sequence number n, by which
 a retry is deduplicated. A *plain* put returns only a revision. Such results are run-length encoded: run i covers
 `put_counts[i]` puts, whose sequence numbers count up from `put_sequences[i]` and revisions from `put_revisions[i]`.
+`client.send_gets(read_ids, keys)` sends single-key reads, whose results arrive as parallel lists in `get_results`.
 """
 
 from unittest.mock import AsyncMock
@@ -156,7 +157,7 @@ async def test_leader_loss_rejects_unproposed_write(replica):
         assert (response.sequence, response.error.code) == (1, Code.UNAVAILABLE)
         assert response.error.message == "etcdserver: no leader"
         assert not response.error.outcome_unknown
-        assert replica.withdrawn == [(client.session, response.sequence)]
+        assert replica.withdrawn_writes == [(client.session, response.sequence)]
 
 
 async def test_leader_loss_rejects_waiting_read(replica):

@@ -1,6 +1,7 @@
 """Endpoint parsing, connect timeouts and endpoint selection.
 
 A *hint* is a leader address that a server advertises. A bad hint is one that did not work, and is ignored for a while.
+That time is shorter if the address is also one of the configured endpoints.
 """
 
 from random import Random
@@ -8,7 +9,7 @@ from random import Random
 import pytest
 from kvclient._context import ClientContext
 from kvclient._endpoints import (
-    BAD_HINT_ENDPOINT_TTL_S,
+    BAD_CONFIGURED_HINT_TTL_S,
     BAD_HINT_TTL_S,
     BAD_HINTS_MAX,
     EndpointSelector,
@@ -61,7 +62,7 @@ def test_leader_address_selection():
     assert select() is None
     assert select("http://a:1") is None, "the client is already connected to it"
     assert select("https://b:1") is select("unix:x") is None, "this client speaks only plaintext TCP"
-    for address, seconds in (("b:1", BAD_HINT_ENDPOINT_TTL_S), ("elsewhere:1", BAD_HINT_TTL_S)):
+    for address, seconds in (("b:1", BAD_CONFIGURED_HINT_TTL_S), ("elsewhere:1", BAD_HINT_TTL_S)):
         selector.mark_bad_leader_address(address, now=5.0)
         assert select(address, now=5.0) is select(address, now=4.9 + seconds) is None
         assert select(address, now=5.0 + seconds) == address

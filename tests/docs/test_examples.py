@@ -84,7 +84,7 @@ class Shell:
             assert process.wait(timeout=WAIT_S) == 0
 
     def _replace_ports(self, text: str) -> str:
-        """Shift the ports that the pages use, 2370 to 2459, into this test's block of free ports."""
+        """Shift the ports that the pages use, 2370 to 2459, to free ports, so that 2379 becomes the base port."""
         return re.sub(r"(?<=:)(23[789]\d|24[0-5]\d)\b", lambda port: str(self._base_port + int(port[0]) - 2379), text)
 
 

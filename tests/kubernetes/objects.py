@@ -45,7 +45,7 @@ class ConfigMaps:
         return [item for page in pages for item in page["items"]]
 
     @contextmanager
-    def stream(self) -> Iterator[tuple[list[Any], Iterator[Any]]]:
+    def list_and_watch(self) -> Iterator[tuple[list[Any], Iterator[Any]]]:
         """Open a streaming list. Yield the existing objects and an iterator over later events."""
         query = "watch=1&sendInitialEvents=true&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan"
         with closing(self._plane.connect()) as connection:

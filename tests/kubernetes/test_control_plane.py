@@ -55,7 +55,7 @@ def test_control_plane_survives_leader_kill_replacement_and_compaction(members: 
         objects.create(range(OBJECTS, OBJECTS + 1))
         assert list(resource_versions(objects.read_all(first_page))) == [f"c{n:04}" for n in range(OBJECTS)]
 
-        with objects.stream() as (existing, events):
+        with objects.list_and_watch() as (existing, events):
             assert resource_versions(existing) == resource_versions(objects.read_all())
             with keep_updating(plane, f"{objects.path}/c0000") as acknowledged:
                 leader = members.leader()
@@ -87,7 +87,7 @@ def test_control_plane_survives_leader_kill_replacement_and_compaction(members: 
         revision = first_page["metadata"]["resourceVersion"]
         block_until(lambda: "has been compacted" in members.etcdctl("get", "key", f"--rev={revision}").stderr)
         with pytest.raises(KubernetesError, match=r"410 .*Expired"):
-            objects.read_page(first_page)
+            objects.read_page(after=first_page)
         assert plane.request("GET", objects.path)["items"] == before
 
         plane.start_controllers("namespace")
@@ -144,7 +144,7 @@ def test_control_plane_moves_from_etcd(members: KubeadmMembers, tmp_path: Path) 
         plane.start_apiserver(members.urls.values(), *members.apiserver_flags)
         plane.start_controllers(*CONTROLLERS)
         assert list_objects() == before
-        with objects.stream() as (existing, events):
+        with objects.list_and_watch() as (existing, events):
             assert resource_versions(existing) == versions_before
             change = {"metadata": {"resourceVersion": versions_before["c0001"], "labels": {"moved": "yes"}}}
             assert plane.request("PATCH", f"{objects.path}/c0001", change) == next(events)["object"]

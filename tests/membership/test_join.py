@@ -5,6 +5,9 @@ one. The member list's *epoch* increases with each change.
 
 `cluster.admit` runs the join protocol for a node without starting it. With `auto_join`, the node replaces the member
 that has its node id if there is one, and is otherwise added.
+
+The simulated cluster is indexed by machine id, which equals the node id unless a test passes `machine_id`. A machine's
+`incarnation` is its running process.
 """
 
 from dataclasses import replace
@@ -85,7 +88,7 @@ def test_join_is_repeatable_until_the_node_has_voted() -> None:
         joiner = Joiner(log, address="node3:2380", seeds=["seed:2380"], replace=True)
         reply = cluster.answer_join(joiner.request)
         assert cluster.answer_join(joiner.request) == reply
-        assert joiner.on_reply(reply)
+        assert joiner.on_reply(reply), "the node has joined"
     cluster.restart(3)
     wait(cluster, lambda: not cluster.unfinished_membership_changes())
     cluster.power_off(3)
@@ -165,6 +168,7 @@ def test_reset_does_not_bring_back_a_removed_node() -> None:
 def test_directory_of_another_cluster_is_refused() -> None:
     cluster = Cluster()
     other = replace(cluster[1].incarnation.log.cluster_info, cluster_id=b"cluster2")
+    # For an empty request or one that it refuses, `parse_join_request` returns the reply to send.
     with pytest.raises(JoinFailed, match="another cluster"):
         store_reported_membership(cluster[3].incarnation.log, parse_join_request(pb.JoinRequest(), other))
     joiner = Joiner(cluster.reset_log(cluster.power_off(3)).disk.open(), address="node3:2380")

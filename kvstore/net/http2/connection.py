@@ -71,7 +71,7 @@ class ServerConnection:
         self._sender = Sender()
         self._flood_limiter = FloodLimiter()
         self._header_reader = HeaderReader(self._flood_limiter)
-        self._quota = BufferQuota(quota)
+        self._quota = BufferQuota(parent=quota)
         self.calls = Calls(self._sender, self._flood_limiter, self._quota, message_bytes_max=message_bytes_max)
         self._receive_window = _RECEIVE_WINDOW_BYTES
         self._unparsed = b""
@@ -102,6 +102,7 @@ class ServerConnection:
         """
         if self.closed:
             return []
+        # Both elapsed time and sent DATA frames refill the limiter's token bucket.
         self._flood_limiter.now, self._flood_limiter.data_frames_sent = now, self._sender.data_frames_sent
         self._received_bytes += len(data)
         if self._unparsed:

@@ -40,9 +40,9 @@ class WatchServer:
         limits = WatchLimits(
             response_bytes_max=rng.choice((1, 100, 64 << 10)),
             fragment_bytes_max=rng.choice((1, 100, 2 << 20)),
-            inbox_bytes_max=rng.choice((1, 32 << 20)),
-            feed_bytes_max=rng.choice((1, 5000, 32 << 20)),
-            page_rows_max=rng.choice((1, 5, 1000)),
+            inbox_bytes_max=rng.choice((1, 32 << 20)),  # changes not yet matched to watches
+            feed_bytes_max=rng.choice((1, 5000, 32 << 20)),  # matched events that are kept for slow watches
+            page_rows_max=rng.choice((1, 5, 1000)),  # history that is read at once for a watch that is catching up
             cached_pages_max=rng.choice((0, 1, 8)),
             step_matches_max=rng.choice((1, 1000)),
             step_responses_max=rng.choice((1, 64)),
@@ -55,7 +55,7 @@ class WatchServer:
 
     def on_iteration_end(self) -> None:
         """Dispatch the events of the log entries that this pass of the node's loop applied."""
-        self.hub.ingest()
+        self.hub.ingest()  # copies the new changes from the store
         self.drain()
 
     def drain(self) -> None:

@@ -186,22 +186,22 @@ def test_compaction_does_not_overtake_partly_ingested_revision(monkeypatch):
     while harness.hub.step():
         harness.replica.store.collect_garbage(rows_max=1000)
     assert len(client.events()) == len(KEYS)
-    assert not harness.replica.store.collect_garbage(rows_max=1000)
+    assert not harness.replica.store.collect_garbage(rows_max=1000), "no compacted rows remain"
 
 
-@pytest.mark.parametrize("replays", [False, True])
-def test_oversized_revision_cancels_only_the_watches_that_it_overflows(replays):
+@pytest.mark.parametrize("replays_history", [False, True])
+def test_oversized_revision_cancels_only_the_watches_that_it_overflows(replays_history):
     harness = HubHarness(revision_bytes_max=10_000, page_rows_max=4)
     # The deletion is revision 42. With its 40 previous values, it is four times the limit.
     writes = [*(put(key, bytes(1000)) for key in KEYS), delete(b"k", b"l"), put(b"k00")]
-    if replays:
+    if replays_history:
         harness.write(*writes)
     large, plain, narrow = harness.client(), harness.client(), harness.client()
     large.watch(b"k", b"l", start_revision=2, prev_kv=True)
     plain.watch(b"k", b"l", start_revision=2)
     narrow.watch(b"k00", start_revision=2, prev_kv=True)
     harness.run_until_idle()
-    if not replays:
+    if not replays_history:
         harness.write(*writes)
         harness.run_until_idle()
 

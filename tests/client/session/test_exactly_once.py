@@ -37,6 +37,7 @@ class ServerModel:
         self.revisions: dict[bytes, int] = {}
 
     def open(self, session: int) -> int:
+        """Resume `session`, or create a session if it is 0. Return the session id."""
         if session:
             return session  # an unknown session is reported per request
         self.last_session += 1

@@ -49,10 +49,10 @@ def bounded_range(start: Text, end: Text | None) -> KeyRange:
     first = to_bytes(start) or b"\0"  # the smallest valid key
     if end is None:
         return KeyRange(first, _NO_END)
-    last = to_bytes(end)
-    if last in (b"", b"\0"):
-        raise ValueError(f"invalid range end {last!r}; for a range without an upper bound pass None")
-    return KeyRange(first, last)
+    range_end = to_bytes(end)
+    if range_end in (b"", b"\0"):
+        raise ValueError(f"invalid range end {range_end!r}; for a range without an upper bound pass None")
+    return KeyRange(first, range_end)
 
 
 def prefix_range(prefix: Text) -> KeyRange:

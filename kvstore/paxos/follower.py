@@ -69,7 +69,7 @@ class Follower:
             transferred_from=message.transferred_from, now=now, ballot=message.ballot
         ):
             return  # The candidate will retry. A Nack would only make it raise its ballot.
-        self._read_leases.on_promise(message.ballot)
+        self._read_leases.on_promise(message.ballot)  # makes this ballot the holder of any unexpired lease
         if message.ballot > self._acceptor.promised:
             if sender != self._acceptor_id:
                 self._proposer.step_down_if_preempted(message.ballot, now)
@@ -180,6 +180,7 @@ class Follower:
     def on_pre_vote_reply(self, sender: AcceptorId, message: PreVoteReply, now: float) -> None:
         """Count a reply to a pre-vote, and campaign once there are enough."""
         self._election.observe_ballot(message.promised)
+        # The time until a quorum has replied is a round-trip sample for the adaptive timeouts.
         responders = self._timeouts.on_pre_vote_reply(message.pre_vote_id, sender)
         if self._learner.configurations.is_joint_quorum(self._learner.decided_end, responders):
             self._timeouts.on_pre_vote_quorum(now)

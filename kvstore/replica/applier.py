@@ -130,7 +130,7 @@ class Applier:
                     queued = _QueuedSlot(slot_value.slot, batch, len(data))
                 case Configuration() as configuration:
                     queued = _QueuedSlot(slot_value.slot, configuration=configuration)
-                    self._membership.learn_from_paxos()
+                    self._membership.adopt_newest_configuration()
                 case Noop():
                     queued = _QueuedSlot(slot_value.slot)
             self._backlog.append(queued)

@@ -227,7 +227,7 @@ class LeaseManager:
                 return
         self._reply(pending, {})
 
-    def claim_read(self, read_id: int) -> bool:
+    def confirm_if_own_read(self, read_id: int) -> bool:
         """Return whether a completed read belongs to a lease request, and if so mark that request as confirmed."""
         pending = self._awaiting_read.pop(read_id, None)
         if pending is not None:

@@ -112,7 +112,7 @@ class NodeSession:
             entries[0].acknowledged_below = lowest  # lets the state machine forget the results of lower numbers
             self._writes.submit(self._session, entries)
 
-    def claim_session(self, open_request: int, session: int) -> bool:
+    def adopt_if_own_request(self, open_request: int, session: int) -> bool:
         """Adopt the session that `open_request` opened, if this object made that request. Return whether it did."""
         if open_request != self._open_request:
             return False

@@ -113,7 +113,7 @@ class Membership:
             for change_id in configuration.change_ids:
                 self._complete(change_id, ChangeOutcome(configuration))
 
-    def learn_from_paxos(self) -> None:
+    def adopt_newest_configuration(self) -> None:
         """Adopt the newest member list of `Paxos`, which has decided a configuration or installed a snapshot."""
         self.learn(self._paxos.configurations()[-1].configuration)
         self.has_work = True

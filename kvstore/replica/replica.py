@@ -130,7 +130,7 @@ class Replica:
         self._proposals = Proposals(paxos, self.writes, requests_max=config.batch_requests_max)
         self._corruption_check = CorruptionCheck(config.acceptor_id, store, send=self._send, write=self._write_internal)
         self.membership = Membership(config, paxos, known_configuration, send=self._send)
-        self.membership.learn_from_paxos()
+        self.membership.adopt_newest_configuration()
         self._applier = Applier(
             paxos,
             store,
@@ -145,7 +145,7 @@ class Replica:
         self._leases = LeaseManager(
             config, store, self._reads, self._applier, send=self._send, clock_drift_max=paxos.config.clock_drift_max
         )
-        self._router = Router(
+        self._router = Router(  # passes requests to the leader, which may be this node
             config,
             paxos,
             writes=self.writes,
@@ -235,7 +235,7 @@ class Replica:
         self._paxos.on_snapshot_installed(decided_end=applied_end, configurations=configurations, now=now)
         self._maintenance.log_retention.on_snapshot_installed(applied_end)
         self._applier.load_configurations(configurations)
-        self.membership.learn_from_paxos()
+        self.membership.adopt_newest_configuration()
         self._corruption_check.reload_alarms()
 
     def pin_log(self, slot: Slot | None) -> None:
@@ -351,6 +351,7 @@ class Replica:
             yield ReportLeadership(leadership)
         if self.store.is_slot_partly_applied:
             return  # a slot is half applied; the store commits, syncs and collects garbage only between slots
+        # Sync the store once it reaches the slot at which a new configuration takes effect.
         if self.store.applied_end >= self._applier.unpersisted_configuration_slot:
             self._applier.persist_configuration()
         first_slot = self._maintenance.prepare_truncation()
@@ -369,7 +370,7 @@ class Replica:
         iteration = self._iteration
         decided, iteration.decided = iteration.decided, []
         self._proposals.discard_decided(decided)
-        self.membership.learn_from_paxos()
+        self.membership.adopt_newest_configuration()
         if not self._quarantine_reported:
             self._quarantine_reported = True
             yield StateQuarantined(reason, alarm_decided=False)
@@ -429,7 +430,7 @@ class Replica:
         iteration.decided += effects.decided
         iteration.lost_proposals += effects.proposals_lost
         iteration.leadership = effects.leadership_change or iteration.leadership
-        self._router.resolve_reads(effects)
+        self._router.on_read_index_results(effects)
         return effects.log_write
 
     def _check_digest(self, sender: AcceptorId, digest: StateDigest) -> None:
@@ -442,11 +443,13 @@ class Replica:
     def _collect_responses(self, now: float) -> list[ClientResponse]:
         """Return the responses for clients. Reads and sessions that the replica requested for itself get none."""
         allowed = self._reads.take_allowed(Slot(self.store.applied_end))
-        responses: list[ClientResponse] = [ReadAllowed(read) for read in allowed if not self._leases.claim_read(read)]
+        responses: list[ClientResponse] = [
+            ReadAllowed(read) for read in allowed if not self._leases.confirm_if_own_read(read)
+        ]
         self._leases.send_replies(now)
         responses += self._leases.requests.take_results()
         for request_id, session in self.writes.take_new_sessions():
-            if not self._node_session.claim_session(request_id, session):
+            if not self._node_session.adopt_if_own_request(request_id, session):
                 responses.append(SessionReady(request_id, session))
         for session, results in self.writes.take_results():
             if self._node_session.owns(session):

@@ -124,7 +124,7 @@ class Router:
         elif (leader := self._available_leader()) is not None:
             self._forward(leader, now)
 
-    def resolve_reads(self, effects: Effects) -> None:
+    def on_read_index_results(self, effects: Effects) -> None:
         """Process Paxos's leadership confirmations and reply to the followers that requested them."""
         for ready in effects.reads_ready:
             for reader in self._reads.on_confirmed(ready.read_id, ready.index):

@@ -44,7 +44,7 @@ class Node(FakeReplica):
         return (await self.call("/v3electionpb.Election/Campaign", request)).leader
 
     async def enqueue(self, call: Coroutine) -> asyncio.Task:
-        """Start a Lock or Campaign call, and wait until it has proposed its key and, if possible, read the queue."""
+        """Start a Lock or Campaign call, and wait until it has proposed its key and, given a quorum, begun a read."""
         proposed, reads = len(self.proposed), self.read_index_requests
         task = asyncio.create_task(call)
         await until(lambda: self.read_index_requests > reads if self.quorum.is_set() else len(self.proposed) > proposed)

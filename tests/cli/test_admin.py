@@ -142,7 +142,8 @@ def test_rebuild_rejects_log_reset_on_single_node(directory: Path) -> None:
 def test_log_with_an_oversized_txn_from_before_the_limits_is_replayed(tmp_path: Path, monkeypatch) -> None:
     """Older releases did not limit a transaction's cost, so their logs may hold one with a 1 GB response.
 
-    The patches make the node log one. Both `kv-admin recover` and a restart must then apply its put.
+    The patches make the node log one: it marks its batches as predating the limits, and skips the cost check before
+    proposing. Both `kv-admin recover` and a restart must then apply the transaction's put.
     """
     data = tmp_path / "data"
     monkeypatch.setattr("kvstore.replica.writes.COST_LIMITS_VERSION", 0)

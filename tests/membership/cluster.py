@@ -78,6 +78,7 @@ class Cluster(World):
 
     def reset_log(self, machine: Machine) -> Machine:
         """Replace the log of a stopped node with an empty one, as the node does when it finds corruption."""
+        # The callback must return whether it changed the files.
         machine.disk.corrupt(lambda files, rng: files.reset(rng) or True, self.rng(f"reset {next(self._unique_ids)}"))
         return machine
 

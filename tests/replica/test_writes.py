@@ -296,7 +296,7 @@ def test_cancelled_resends_do_not_accumulate() -> None:
     for sequence in range(1, 10_000):
         pipeline.submit(SESSION, local_puts(sequence))
         list(pipeline.take_forwards(now=0.0))
-        pipeline.resend(())
+        pipeline.resend(proposals=())  # also requeues the forwards in flight
         assert not pipeline.cancel(SESSION, sequence), "it was sent"
     assert pipeline.queued_count < 2_000
     assert not pipeline._attached[SESSION].resent

@@ -30,7 +30,7 @@ class ResponseBuffer:
     """A stream's unsent responses. Producers add to `batch`, update the byte counts and call `wake`."""
 
     def __init__(self, audit_denial: Callable[[str], None]) -> None:
-        self._audit_denial = audit_denial
+        self._audit_denial = audit_denial  # writes an authentication or permission error to the audit log
         self.batch = ServerBatch()
         self._encoded_ranges: list[bytes] = []  # large range responses, encoded as further fields of `batch`
         self.read_bytes = self.write_bytes = 0

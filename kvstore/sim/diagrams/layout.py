@@ -3,6 +3,9 @@
 Time runs downward on a non-linear scale: busy periods are stretched until no labels overlap, and idle periods are
 compressed. Labels are wrapped to fit the columns between lifelines; their font is monospaced, so their size is known
 without a browser. All coordinates are in pixels.
+
+An *item* is an arrow (a message), a fault or a mark (an event on one lifeline). A *point* is a mark, or the start or
+end of an arrow or fault.
 """
 
 from bisect import bisect_right
@@ -23,7 +26,7 @@ _MARGIN_PX: Final = 13  # between a lifeline and a label
 _GAP_PX: Final = 7  # between labels
 _IDLE_MAX_PX: Final = 44
 _PX_PER_S: Final = 3000.0
-# For each kind of mark (an event drawn on a lifeline): the node state that it starts, and the states that it ends.
+# For each kind of mark: the node state that it starts, and the states that it ends.
 _TRANSITIONS: Final[dict[MarkKind, tuple[str, tuple[str, ...]]]] = {
     MarkKind.LEADER: ("leader", ("candidate", "leader")),
     MarkKind.CANDIDATE: ("candidate", ("candidate", "leader")),
@@ -57,7 +60,7 @@ class Label:
 
 @dataclass(slots=True)
 class Placement:
-    """The position of an event. An arrow runs from `from_y` to `y`; a fault's start and end are two events."""
+    """The position of a point. An arrow runs from `from_y` to `y`; a fault's start and end are two points."""
 
     point: TimelinePoint
     label: Label

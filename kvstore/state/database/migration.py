@@ -56,7 +56,8 @@ def _move_rows(connection: sqlite3.Connection, table: HistoryTable) -> int:
     with closing(connection.execute(_OLD_ROWS, (_ROWS_PER_STEP,))) as cursor:
         for row, revision, key, value, created, version, lease, previous, milestone, ordinal in cursor:
             # The rows of one key form a skip list. `milestone` (now `skip_link`) is the id of the earlier row that a
-            # read can jump to. `ordinal` is this row's number among the key's rows.
+            # read can jump to. `ordinal` is this row's number among the key's rows. The rows whose `skip_count` is 0
+            # are the targets of such jumps.
             skip_count = ordinal % SKIP_LINK_INTERVAL
             header = RowHeader(row, revision, created, version, lease, previous, len(value), milestone, skip_count)
             table.append(key, header, encode_record(key, value, created, revision, version, lease))

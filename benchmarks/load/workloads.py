@@ -133,6 +133,7 @@ class Runner(ExitStack):
         for node_id in self.cluster.node_ids:
             if node_id not in self._node_channels:
                 self._node_channels[node_id] = await self.connect(node_id)
+            # A linearizable read of any key returns only once the node has caught up.
             response = await _range(self._node_channels[node_id], rpc.RangeRequest(key=b"missing"))
         return response.header.revision
 
@@ -311,7 +312,7 @@ async def gets(runner: Runner, *, in_flight: int = 256) -> Json:
 
 
 async def pages(runner: Runner, *, older: bool = False) -> Json:
-    """Read pages that start at random keys. With `older`, update a fifth of the keys, then read as of before that."""
+    """Read pages that start at random keys. With `older`, read at a revision since which 20% of the keys changed."""
     data, revision = await _prepare_objects(runner), 0
     if older:
         revision = await runner.wait_applied()

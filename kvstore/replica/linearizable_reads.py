@@ -133,7 +133,7 @@ class LinearizableReads:
         else:
             self._requeue(request_ids)
 
-    def retry(self, now: float, timeout_s: float) -> None:
+    def requeue_timed_out(self, now: float, timeout_s: float) -> None:
         """Requeue the reads whose `ReadIndex` timed out."""
         for message_id in [key for key, (_, sent_at) in self._in_flight.items() if sent_at + timeout_s <= now]:
             self._requeue(self._in_flight.pop(message_id).request_ids)

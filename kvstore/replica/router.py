@@ -95,7 +95,7 @@ class Router:
         self._expire_backoff(now)
         self._leases.tick(now)
         if self._awaits_reply:
-            self._reads.retry(now, self._retry_timeout_s)
+            self._reads.requeue_timed_out(now, self._retry_timeout_s)
             self._leases.requests.retry(now, self._retry_timeout_s)
         if not self._applier.has_backlog:  # otherwise overdue writes are probably decided, and wait to be applied
             self._writes.resend_overdue(now)

@@ -286,7 +286,7 @@ class WritePipeline:
             attached = attached_sessions.get(entry.session)
             if attached is None:
                 if type(result) is SessionOpened:
-                    self._complete_open(entry.open_session, result)
+                    self._complete_open_session(entry.open_session, result)
                 continue
             submission = attached.pending.get(entry.sequence)
             # An entry normally answers one submission. A `PutBatch` does so only if a batch of the same length is
@@ -371,7 +371,7 @@ class WritePipeline:
         attached.results.append((sequence, result))
         self._sessions_with_results[submission.session] = attached
 
-    def _complete_open(self, request: OpenSession, opened: SessionOpened) -> None:
+    def _complete_open_session(self, request: OpenSession, opened: SessionOpened) -> None:
         is_ours = request.acceptor_id == self._config.acceptor_id and request.incarnation == self._config.incarnation
         if is_ours and self._open_requests.pop(request.number, None) is not None:
             self._new_sessions.append((request.number, opened.session))

@@ -180,6 +180,7 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
     yield _gauge_by("peer", "kvstore_peer_lag_entries", "Committed log entries that a peer lacks.", lags)
     yield _gauge_by("peer", "kvstore_peer_last_reply_age_seconds", "Age of the last heartbeat answered.", ages)
     responsive = {member for member in progress.reports if not progress.is_silent(member, now)}
+    # During a membership change, both the old and the new voters need a quorum.
     configurations = [effective.configuration for effective in replica.configurations()]
     tolerance = min(len(responsive.intersection(each.voters)) - each.quorum_size for each in configurations)
     yield GaugeMetricFamily("kvstore_cluster_failure_tolerance", "Further voters that may fail.", tolerance)

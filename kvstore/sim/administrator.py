@@ -57,7 +57,7 @@ class Administrator:
                 self._request(RemoveMember(node_id_of(member)), rng)
         return True
 
-    def replace_elsewhere(self, machine: Machine, rng: Random) -> bool:
+    def replace_on_spare_machine(self, machine: Machine, rng: Random) -> bool:
         """Start a replacement for a node on a spare machine, and return False if that is not possible."""
         spares = self._spare_machines()
         if machine.acceptor_id is None or not spares or self._has_undetected_rollback():
@@ -66,7 +66,7 @@ class Administrator:
         self._world.join(rng.choice(spares), node_id=node_id_of(machine.acceptor_id), replace=True)
         return True
 
-    def can_lose_log(self, machine: Machine) -> bool:
+    def quorum_survives_log_loss(self, machine: Machine) -> bool:
         """Return whether a quorum survives the loss of a running node's log, whichever pending changes are made."""
         consensus = self._world.consensus_checker
         if not machine.is_up or self._has_undetected_rollback():

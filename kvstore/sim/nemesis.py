@@ -239,7 +239,7 @@ class Nemesis:
 
     def _corrupt_log(self, fault: Fault, machine: Machine) -> _Undo | None:
         """Corrupt a log, unless the remaining nodes could not form the quorum needed to replace the node."""
-        if machine.acceptor_id is None or not self._administrator.can_lose_log(machine):
+        if machine.acceptor_id is None or not self._administrator.quorum_survives_log_loss(machine):
             return None
         others = [other for other in self._world.machines.values() if other is not machine and other.is_in_service]
         lost = self._world.consensus_checker.identity.acceptors_with_lost_log
@@ -302,15 +302,15 @@ class Nemesis:
 
     def _lose_disk(self, machine: Machine) -> _Undo | None:
         """Erase a node's disk, and later start it with `--replace`."""
-        if machine.acceptor_id is None or not self._administrator.can_lose_log(machine):
+        if machine.acceptor_id is None or not self._administrator.quorum_survives_log_loss(machine):
             return None
-        machine.provision(node_id_of(machine.acceptor_id), JoinOptions(replace=True))
+        machine.erase_and_prepare_join(node_id_of(machine.acceptor_id), JoinOptions(replace=True))
         return lambda: _ensure_started(machine)
 
     def _replace_node(self, fault: Fault, machine: Machine) -> _Undo | None:
         """Replace a node that only seems dead, and that returns with its old disk when the fault ends."""
         rng = self._rng(fault)
-        if not self._administrator.replace_elsewhere(machine, rng):
+        if not self._administrator.replace_on_spare_machine(machine, rng):
             return self._lose_disk(machine)  # Without a spare machine, replace it in place.
         kind = rng.choice((FaultKind.CRASH, FaultKind.PAUSE, FaultKind.ISOLATION))
         return self._inject(replace(fault, kind=kind), machine.id) or _no_undo

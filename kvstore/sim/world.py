@@ -248,7 +248,7 @@ class World:
         machine = self.machines[machine_id]
         with self.reporting_violations():
             options = JoinOptions(seeds=tuple(self.up_nodes), is_learner=is_learner, replace=replace)
-            machine.provision(NodeId(node_id or machine_id), options)
+            machine.erase_and_prepare_join(NodeId(node_id or machine_id), options)
             machine.start()
 
     def change_membership(self, machine_id: int, change: Change) -> list[ChangeOutcome | None]:

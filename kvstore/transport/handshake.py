@@ -74,9 +74,9 @@ class HandshakeContext:
 
 @dataclass(frozen=True, slots=True)
 class HandshakeRejection:
-    """Why a handshake was rejected. Each optional field holds the rejecting node's value if that check failed."""
+    """Why a handshake was rejected. Each optional field is the listener's value, set if a check of it failed."""
 
-    reason: str  # names both values, because it is all that the rejected node's operator sees
+    reason: str  # gives the expected and actual values, because it is all that the rejected node's operator sees
     log_sequence_seen: int = 0
     incarnation_seen: int = 0
     cluster_id: bytes = b""

@@ -71,7 +71,7 @@ class _KillLoop:
         self._cluster = cluster
         self._load = load
         self._rng = Random(seed)
-        self._points = self._cycle_failpoints()
+        self._failpoints = self._cycle_failpoints()
         self._armed: dict[int, str] = {}
         self._log_path = log_path
         self._started_at = time.monotonic()
@@ -123,7 +123,7 @@ class _KillLoop:
         """Start a node. With `crash_at_hit`, it crashes on reaching its failpoint that many times."""
         environment = {}
         if crash_at_hit is not None:
-            point = next(self._points)
+            point = next(self._failpoints)
             environment = crash_at_failpoint(point, hit=crash_at_hit)
             self._armed[node_id] = point
         self._log(f"starting node {node_id} {environment or ''}")

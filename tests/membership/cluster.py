@@ -85,7 +85,7 @@ class Cluster(World):
     def empty_node(self, node_id: int, *, machine_id: int | None = None) -> Machine:
         """Give a machine an empty data directory for this node id."""
         machine = self[machine_id or node_id]
-        machine.provision(NodeId(node_id), JoinOptions())
+        machine.erase_and_prepare_join(NodeId(node_id), JoinOptions())
         return machine
 
     def admit(self, machine: Machine, **options: Any) -> None:

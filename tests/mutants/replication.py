@@ -57,7 +57,7 @@ MUTANTS: Final = (
         test="tests/state/test_resumable.py::test_readers_never_see_a_half_applied_command[delete]",
     ),
     Mutant(
-        "delays renewals while a slot is suspended",
+        "delays lease renewals while a slot is suspended",
         Edit(LeaseManager.send_replies, "self._awaiting_read and self._applier.has_backlog", "False"),
         test="tests/replica/test_applier.py::test_long_apply_causes_no_election_and_delays_no_renewal",
     ),
@@ -72,7 +72,7 @@ MUTANTS: Final = (
         test="tests/replica/test_applier.py::test_renewal_waits_for_a_decided_grant",
     ),
     Mutant(
-        "proposes expiries while a slot is suspended",
+        "proposes lease expiries while a slot is suspended",
         Edit(LeaseManager.next_expiry_at, "self._applier.has_backlog", "False"),
         test="tests/replica/test_applier.py::test_lease_granted_in_a_long_slot_still_expires",
     ),
@@ -151,7 +151,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "adopts a session that the node opened before it restarted",
-        Edit(WritePipeline._complete_open, " and request.incarnation == self._config.incarnation", ""),
+        Edit(WritePipeline._complete_open_session, " and request.incarnation == self._config.incarnation", ""),
         test="tests/replica/test_write_failover.py"
         "::test_write_of_previous_incarnation_does_not_complete_reused_request_id",
     ),
@@ -177,6 +177,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reports a sent write as not proposed",
+        # `attached` is this node's record of the session's pending writes.
         Edit(WritePipeline.cancel, "sequence > attached.highest_sent", "True"),
         test="tests/replica/test_node_session.py::test_write_cancelled_in_flight_is_applied_without_response",
     ),
@@ -319,6 +320,7 @@ MUTANTS: Final = (
     # Peer connections
     Mutant(
         "keeps a peer unusable after only its inbound stream reconnects",
+        # `missing` holds the streams that are not open, and `_HEARTBEATS` is the inbound one that carries heartbeats.
         Edit(LinkState.opened, "if not missing:", "if direction is Direction.OUTBOUND and missing <= {_HEARTBEATS}:"),
         test="tests/sim/test_scenarios.py::test_follower_serves_after_only_the_leaders_consensus_stream_is_reset",
     ),

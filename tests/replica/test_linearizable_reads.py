@@ -225,9 +225,9 @@ def test_retried_reads_precede_newer_ones() -> None:
     request = reads.start_request(now=1.0)
     newer = reads.add()
     assert reads.next_retry(timeout_s=0.5) == 1.5
-    reads.retry(now=1.4, timeout_s=0.5)
+    reads.requeue_timed_out(now=1.4, timeout_s=0.5)
     assert reads.next_retry(timeout_s=0.5) == 1.5
-    reads.retry(now=1.4, timeout_s=0.3)
+    reads.requeue_timed_out(now=1.4, timeout_s=0.3)
     assert reads.next_retry(timeout_s=0.3) == float("inf")
     reads.on_reply(request, confirmed=True, index=Slot(0))
     assert reads.take_allowed(Slot(9)) == [], "a reply to a request that has timed out is ignored"

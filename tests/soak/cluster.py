@@ -99,7 +99,7 @@ class SoakCluster:
         """Lose all packets in one direction, with no error for the sender. Clients still reach both nodes."""
         self._edit_arp_table(sender, "replace", self.hosts[receiver].address, "lladdr", _UNUSED_MAC)
 
-    def deliver_packets(self, sender: int, receiver: int) -> None:
+    def stop_dropping_packets(self, sender: int, receiver: int) -> None:
         self._edit_arp_table(sender, "delete", self.hosts[receiver].address)
 
     async def wait_voting(self) -> None:

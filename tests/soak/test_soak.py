@@ -128,7 +128,7 @@ async def inject(cluster: SoakCluster, fault: str, rng: Random, *, duration_s: f
             with pytest.raises(KvError):
                 await client.get("mixed/0")  # any key that the user "app" may read
     for link in cut:
-        await asyncio.to_thread(cluster.deliver_packets, *link)
+        await asyncio.to_thread(cluster.stop_dropping_packets, *link)
     for i in killed:
         cluster.start(i)
     await cluster.wait_voting()

@@ -165,6 +165,7 @@ def test_retry_does_not_restore_evicted_response():
 
 def test_batch_without_session_is_not_deduplicated(store):
     request = batch(put_batch((b"a", b""), (b"", b""), (b"b", b""), session=0, sequence=0))
+    # The rejected put gets revision 0, and its error is keyed by its index in the batch.
     assert apply_batches(store, request, request) == [
         PutBatchResult([2, 0, 3], {1: Rejection(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")}),
         PutBatchResult([4, 0, 5], {1: Rejection(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")}),

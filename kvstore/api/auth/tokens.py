@@ -67,6 +67,7 @@ class TokenProvider(Service):
     async def _replicate(self, digest: str, context: Context) -> None:
         now_s = math.floor(time.time())
         token = StoreToken(token_hash=bytes.fromhex(digest), now_s=now_s, expires_at_s=now_s + 2 * self._ttl_s)
+        # The state machine answers auth commands with an `AuthStatusResponse` that has only a header.
         await self._write(Entry(auth=AuthCommand(store_token=token)), AuthStatusResponse, context)
 
 

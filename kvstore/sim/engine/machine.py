@@ -139,7 +139,7 @@ class Machine:
         self._startup = self._start_up(self.disk.open())
         self._continue_startup(self._startup)
 
-    def provision(self, node_id: NodeId, options: JoinOptions) -> None:
+    def erase_and_prepare_join(self, node_id: NodeId, options: JoinOptions) -> None:
         """Destroy the machine's node, and give it an empty directory and the flags to join as node `node_id`."""
         self.kill("disk destroyed", power_lost=True)
         self.disk.erase(node_id)
@@ -150,7 +150,7 @@ class Machine:
 
     def destroy(self) -> None:
         """Switch the machine off and erase its disk."""
-        self.provision(NodeId(self.id), JoinOptions())
+        self.erase_and_prepare_join(NodeId(self.id), JoinOptions())
         self.is_in_service = False
 
     def _start_up(self, log: MemoryAcceptorLog) -> StartupSteps:

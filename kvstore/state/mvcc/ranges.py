@@ -1,9 +1,10 @@
 """Range reads with all options of etcd's `KV.Range`.
 
 The key index supplies the keys and their *headers*: the revisions, version, lease and value length. Counts, filters and
-`keys_only` need nothing else. The pairs of a response are the stored *records* (encoded `KeyValue` messages), joined
-unparsed. A *row* is one stored change of one key; row ids increase with revisions. Methods that return `Resumable`
-yield the estimated cost of each step, in units of about one small row write, so that the caller can pause them.
+`keys_only` need nothing else. Key-value pairs are stored as *records* (encoded `KeyValue` messages), which are
+concatenated into a response without being parsed. A *row* is one stored change of one key; row ids increase with
+revisions. Methods that return `Resumable` yield the estimated cost of each step, in units of about one small row write,
+so that the caller can pause them.
 
 `count` is the number of keys in the range, regardless of `limit` and the revision filters. There are two differences
 from etcd. Ties in the sort order are broken by key, so that all replicas agree. And the limit always applies after
@@ -167,7 +168,7 @@ class RangeScan:
     def _page(
         self, span: Interval, size: int, *, descending: bool = False
     ) -> Resumable[tuple[list[bytes], list[bytes], Interval | None]]:
-        """Run `Keyspace.page` and apply the request's filters."""
+        """Examine up to `size` keys. Return those that pass the filters, their headers, and the rest of `span`."""
         keys, headers, rest = yield from self._keyspace.page(span, self._row_id_end, size, descending=descending)
         if has_revision_filters(self._request):
             matches = match_filters(self._request, headers)

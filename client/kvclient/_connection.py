@@ -59,7 +59,7 @@ class ConnectionManager:
         if self._pool is not None:
             self._pool.is_closed = True
         self._pool, self._pipeline, self._tasks = None, None, set()
-        self.context.cluster.listeners.clear()
+        self.context.cluster.id_change_listeners.clear()
         self.context.rng.seed()  # otherwise all children would retry at the same moments
         return inherited
 
@@ -180,7 +180,7 @@ class ConnectionManager:
                 cluster.record_and_check_id(parse_new_cluster_id(result), endpoint=attempt.endpoint)
                 attempt = retries.next_attempt(result, now=time.monotonic())
         finally:
-            self.context.preferred_index = retries.preferred_index
+            self.context.preferred_endpoint_index = retries.preferred_endpoint_index
             if running:
                 for task in running:
                     task.cancel()
@@ -236,6 +236,7 @@ class ConnectionManager:
         if isinstance(stream, Failure):
             return stream
         response = await stream.call(call.request.SerializeToString(), deadline - time.monotonic())
+        # `prepare_retry` returns the failure, after discarding an auth token or connection that may be its cause.
         return pool.prepare_retry(stream, response) if isinstance(response, Failure) else response
 
     async def _refresh_endpoints(self, interval_s: float) -> None:

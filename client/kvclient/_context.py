@@ -32,7 +32,7 @@ class ClusterIdentity:
 
     def __init__(self) -> None:
         self.id = 0
-        self.listeners: set[Callable[[Failure], None]] = set()
+        self.id_change_listeners: set[Callable[[Failure], None]] = set()
 
     def record_and_check_id(self, cluster_id: int, *, endpoint: str, expected: int = 0) -> None:
         """Record the cluster id of a response and notify the listeners if it changed.
@@ -49,7 +49,7 @@ class ClusterIdentity:
             return
         old, self.id = self.id, cluster_id
         if old not in (0, cluster_id):
-            for listener in list(self.listeners):
+            for listener in list(self.id_change_listeners):
                 listener(cluster_change_failure(old=old, new=cluster_id, endpoint=endpoint))
         if expected not in (0, cluster_id):
             raise to_error(cluster_change_failure(old=expected, new=cluster_id, endpoint=endpoint))
@@ -84,7 +84,7 @@ class ClientContext:
             raise ValueError("refresh_members with a password needs TLS, to verify the servers that it discovers")
         self._advertised: set[str] = set()
         self.timeout_s = validate_timeout(timeout_s)
-        self.preferred_index = 0  # the endpoint to try first
+        self.preferred_endpoint_index = 0  # the endpoint to try first
         self.cluster = ClusterIdentity()
         self.single_endpoint = len(self.endpoints) == 1 and refresh_interval_s is None
         share_s = timeout_s / (len(self.endpoints) + 1)  # leaves time to try every endpoint, and one of them again
@@ -105,10 +105,10 @@ class ClientContext:
         advertised = self.usable_addresses(urls)
         if not advertised:
             return
-        preferred = self.endpoints[self.preferred_index % len(self.endpoints)]
+        preferred = self.endpoints[self.preferred_endpoint_index % len(self.endpoints)]
         departed, self._advertised = self._advertised.difference(advertised), set(advertised)
         self.endpoints[:] = dict.fromkeys(e for e in self.endpoints + advertised if e not in departed)
-        self.preferred_index = self.endpoints.index(preferred) if preferred in self.endpoints else 0
+        self.preferred_endpoint_index = self.endpoints.index(preferred) if preferred in self.endpoints else 0
 
     def usable_addresses(self, urls: Iterable[str]) -> list[str]:
         """Return the `host:port` of each advertised URL that the client may connect to.
@@ -133,7 +133,7 @@ class ClientContext:
             is_read=is_read,
             is_idempotent=is_idempotent,
             endpoints=self.endpoints,
-            first_index=self.preferred_index,
+            first_index=self.preferred_endpoint_index,
             timeout_s=self.timeout_or_default(timeout_s),
             now=time.monotonic(),
             rng=self.rng,

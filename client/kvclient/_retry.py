@@ -253,7 +253,7 @@ class RetryState:
         self._unknown_outcome: KvError | None = None  # set once an attempt of an idempotent write may have been applied
 
     @property
-    def preferred_index(self) -> int:
+    def preferred_endpoint_index(self) -> int:
         """The index of the endpoint that the client's next call should try first."""
         return self._index
 

@@ -213,7 +213,7 @@ class KeepAlive:
         self._task = self._connections.spawn(self._renew_loop())
         cluster = self._connections.context.cluster
         self.cluster_id = cluster.id
-        cluster.listeners.add(self._on_cluster_changed)
+        cluster.id_change_listeners.add(self._on_cluster_changed)
         self._task.add_done_callback(self._on_renewal_ended)  # runs even if the task is cancelled before it starts
 
     async def stop(self, timeout_s: float) -> None:
@@ -282,7 +282,7 @@ class KeepAlive:
                     await self._renew(now)
 
     def _on_renewal_ended(self, _task: object) -> None:
-        self._connections.context.cluster.listeners.discard(self._on_cluster_changed)
+        self._connections.context.cluster.id_change_listeners.discard(self._on_cluster_changed)
         self._mark_lost()
 
     def _on_cluster_changed(self, failure: Failure) -> None:

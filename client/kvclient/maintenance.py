@@ -66,7 +66,7 @@ class TrailingDigest:
 async def _download(connections: ConnectionManager, file: BinaryIO, progress: Progress | None) -> int:
     """Download a snapshot from the first endpoint that can provide one, and return its size."""
     context = connections.context
-    selector = EndpointSelector(context.endpoints, first_index=context.preferred_index, rng=context.rng)
+    selector = EndpointSelector(context.endpoints, first_index=context.preferred_endpoint_index, rng=context.rng)
     # The deadline limits only retries. It neither interrupts a download nor keeps an endpoint from being tried once.
     deadline = time.monotonic() + context.timeout_s
     reported = None

@@ -188,7 +188,9 @@ class _WatchTask:
         context = connections.context
         self._connections = connections
         self._cursor = cursor
-        self._selector = EndpointSelector(context.endpoints, first_index=context.preferred_index, rng=context.rng)
+        self._selector = EndpointSelector(
+            context.endpoints, first_index=context.preferred_endpoint_index, rng=context.rng
+        )
         self._stall_timeout_s = min(context.stall_timeout_s, timeout_s)
         self._create_deadline = asyncio.get_running_loop().time() + timeout_s
         self._batch: _EventBatch | None = None  # the response that has been read ahead

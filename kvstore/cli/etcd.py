@@ -41,7 +41,7 @@ from kvstore.server.config import (
     ServerConfig,
     parse_client_urls,
 )
-from kvstore.server.logs import configure
+from kvstore.server.logs import configure_logging
 from kvstore.server.process import serve
 from kvstore.server.startup import ClusterMismatch, ReplacementNeeded, find_own_node_id
 from kvstore.storage.recovery import read_node_id
@@ -271,7 +271,7 @@ def command(context: click.Context, /, **settings: Any) -> None:
     try:
         tls = TlsFlags.pop_from(settings)
         config = build_config(tls=tls, **settings)
-        configure(level=level, log_format="json" if is_json else "text", node_id=config.node_id)
+        configure_logging(level=level, log_format="json" if is_json else "text", node_id=config.node_id)
         for reason in dict.fromkeys(ignored.values()):
             flags = [flag for flag in ignored if ignored[flag] == reason]
             logger.warning("ignoring flags", extra={"flags": flags, "reason": reason})

@@ -30,7 +30,7 @@ from kvstore.server.config import (
     ServerConfig,
     load_toml,
 )
-from kvstore.server.logs import LogFormat, configure
+from kvstore.server.logs import LogFormat, configure_logging
 from kvstore.server.process import serve
 from kvstore.server.startup import ClusterMismatch, ReplacementNeeded
 
@@ -202,7 +202,7 @@ def command(*, log_level: str, log_format: LogFormat, certs_dir: str | None, ins
         failpoints.arm(os.environ.get(failpoints.FAILPOINTS_ENV_VAR, ""))  # crashes that tests inject
     except ValueError as error:
         raise ConfigError(str(error)) from error
-    configure(level=log_level, log_format=log_format, node_id=config.node_id)
+    configure_logging(level=log_level, log_format=log_format, node_id=config.node_id)
     try:
         run_node(serve(config))
     except ReplacementNeeded as error:

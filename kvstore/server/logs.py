@@ -30,7 +30,7 @@ _RECORD_ATTRIBUTES: Final = frozenset(vars(logging.makeLogRecord({}))) | {"messa
 _NEEDS_NO_QUOTES: Final = re.compile(r'[^\s"=\\]+')
 
 
-def configure(*, level: str, log_format: LogFormat, node_id: int) -> None:
+def configure_logging(*, level: str, log_format: LogFormat, node_id: int) -> None:
     """Send the log records of this process to standard error.
 
     Args:

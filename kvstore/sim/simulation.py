@@ -136,7 +136,8 @@ class Simulation:
     def _check_deadlines(self) -> None:
         """Check the deadlines for recovery and lease expiry. Each election restarts all lease TTLs.
 
-        The recovery timeout first counts from healing. After that recovery, it counts from the deadline for leases.
+        The cluster must recover within the recovery timeout after healing. A run that then waits for leases to expire
+        must meet the same conditions again, within the same timeout after the deadline for that expiry.
         """
         config, next_at = self.config.world, self.world.scheduler.next_at
         leases_deadline = self._healed_at
@@ -186,7 +187,7 @@ class Simulation:
             self._workers.append(client)
             worker = Worker(
                 client,
-                uses_session=self._rng.random() < 0.6,
+                uses_session=self._rng.random() < 0.6,  # a session lets the server deduplicate retried writes
                 keys=self.config.keys,
                 think_time_s=self.config.think_time_s,
                 timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),

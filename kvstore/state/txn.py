@@ -295,7 +295,7 @@ def execute_puts(keyspace: Keyspace, plan: Plan) -> Resumable[EncodedTxnResponse
         for start in range(0, count, _PUTS_PER_STEP):
             puts = [put for _, put in plan.operations[start : start + _PUTS_PER_STEP]]
             keys, values = [put.key for put in puts], [put.value for put in puts]
-            keyspace.put_all(keys, values, [put.lease for put in puts])
+            keyspace.put_distinct_keys(keys, values, [put.lease for put in puts])
             yield len(puts) + sum(map(len, keys + values)) // BYTES_PER_WORK_UNIT
     revision = keyspace.revision + 1
     return EncodedTxnResponse(revision, count, encode_txn_response(revision, count, succeeded=plan.succeeded))

@@ -228,7 +228,7 @@ def test_unknown_outcome_is_not_retried():
     state = retry_state(is_read=False)
     with pytest.raises(UnknownOutcome):
         fail(state, state.first_attempt(), now=100.1)
-    assert state.preferred_index == 1, "the next call begins at another endpoint"
+    assert state.preferred_endpoint_index == 1, "the next call begins at another endpoint"
 
 
 def test_rejection_is_final_and_keeps_the_endpoint():
@@ -237,7 +237,7 @@ def test_rejection_is_final_and_keeps_the_endpoint():
         fail(
             state, state.first_attempt(), now=100.1, code=Code.INVALID_ARGUMENT, text="etcdserver: key is not provided"
         )
-    assert state.preferred_index == 0
+    assert state.preferred_endpoint_index == 0
 
 
 def test_server_error_is_retried_once_per_endpoint():

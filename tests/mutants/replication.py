@@ -270,7 +270,7 @@ MUTANTS: Final = (
     # MVCC
     Mutant(
         "counts the current keys at an older revision",
-        Edit(KeyIndex.count_before, "count - added", "count"),
+        Edit(KeyIndex.count_live_before_row, "count - added", "count"),
         test="tests/state/test_key_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
     ),
     Mutant(

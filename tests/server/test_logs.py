@@ -7,7 +7,7 @@ from datetime import datetime
 
 import pytest
 
-from kvstore.server.logs import RateLimit, configure
+from kvstore.server.logs import RateLimit, configure_logging
 
 logger = logging.getLogger("kvstore.test")
 
@@ -39,7 +39,7 @@ def restore_logging() -> Iterator[None]:
     ],
 )
 def test_text_format(capsys: pytest.CaptureFixture[str], value: object, text: str) -> None:
-    configure(level="info", log_format="text", node_id=2)
+    configure_logging(level="info", log_format="text", node_id=2)
     logger.warning("peer lost", extra={"value": value})
 
     timestamp, rest = capsys.readouterr().err.split(" ", 1)
@@ -48,7 +48,7 @@ def test_text_format(capsys: pytest.CaptureFixture[str], value: object, text: st
 
 
 def test_json_format_keeps_field_types(capsys: pytest.CaptureFixture[str]) -> None:
-    configure(level="info", log_format="json", node_id=2)
+    configure_logging(level="info", log_format="json", node_id=2)
     logger.info("peer lost", extra={"peer": 3, "reason": OSError("reset")})
 
     line = json.loads(capsys.readouterr().err)
@@ -57,14 +57,14 @@ def test_json_format_keeps_field_types(capsys: pytest.CaptureFixture[str]) -> No
 
 
 def test_newlines_cannot_forge_a_record(capsys: pytest.CaptureFixture[str]) -> None:
-    configure(level="info", log_format="text", node_id=2)
+    configure_logging(level="info", log_format="text", node_id=2)
     logger.error("one\nforged", exc_info=ValueError("two\nforged"))
 
     assert "\nforged" not in capsys.readouterr().err
 
 
 def test_flood_does_not_hide_other_messages(capsys: pytest.CaptureFixture[str]) -> None:
-    configure(level="info", log_format="text", node_id=2)
+    configure_logging(level="info", log_format="text", node_id=2)
     for attempt in range(1000):
         logger.error("accept failed", extra={"attempt": attempt})
     logger.info("leader elected")

@@ -51,7 +51,9 @@ class Pipeline:
         self.loop = asyncio.get_running_loop()
         self._context = context
         self._pool = pool
-        self._selector = EndpointSelector(context.endpoints, first_index=context.preferred_index, rng=context.rng)
+        self._selector = EndpointSelector(
+            context.endpoints, first_index=context.preferred_endpoint_index, rng=context.rng
+        )
         self._engine = SessionEngine(
             endpoint=self._selector.endpoint,
             stall_timeout_s=context.stall_timeout_s,
@@ -69,7 +71,7 @@ class Pipeline:
         self._has_connected = False
         self._flush_scheduled = False
         self.is_supported = True
-        context.cluster.listeners.add(self._on_cluster_changed)
+        context.cluster.id_change_listeners.add(self._on_cluster_changed)
 
     @property
     def is_open(self) -> bool:
@@ -118,7 +120,7 @@ class Pipeline:
             await asyncio.wait(self._closing_tasks)
 
     def _shut_down(self, failure: Failure, error: KvError | None = None) -> None:
-        self._context.cluster.listeners.discard(self._on_cluster_changed)
+        self._context.cluster.id_change_listeners.discard(self._on_cluster_changed)
         self._engine.fail_all(failure, error)
         for handle in (self._timer, self._reconnect):
             if handle is not None:
@@ -195,7 +197,7 @@ class Pipeline:
         self._stream = stream
         self._has_connected = True
         self._selector.on_connected(stream.endpoint)
-        self._context.preferred_index = self._selector.index
+        self._context.preferred_endpoint_index = self._selector.index
         self._engine.on_opened(first.opened, endpoint=stream.endpoint, now=self.loop.time())
         if first.HasField("leader"):
             self._follow_leader(first.leader)

@@ -110,7 +110,7 @@ class WatchService(Service):
         self._enforce_revocations()
         if self._step_handle is not None:
             self._contended_until = asyncio.get_running_loop().time() + _CONTENTION_S
-        self._hub.ingest()
+        self._hub.ingest()  # copies the new changes from the store
         self.wake()
 
     def _step(self) -> None:
@@ -214,7 +214,7 @@ class _WatchCall:
 
     @property
     def _is_finished(self) -> bool:
-        """Whether the client has half-closed, has no watches, and has been sent all queued responses."""
+        """Whether the client has half-closed, has no watches, and has been sent the replies to its requests."""
         return self._is_half_closed and not self.stream.watch_count and not self.stream.has_control_responses
 
     def _deliver(self, responses: list[bytes]) -> None:

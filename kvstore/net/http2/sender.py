@@ -135,6 +135,7 @@ class Sender:
             stream.headers_sent = True
             self._write_headers(stream_id, RESPONSE_HEADERS, END_HEADERS)
         if isinstance(message, tuple):  # several messages
+            # Written as five bytes, a length begins with the zero byte that means "not compressed".
             parts = [
                 part for item in message for part in (len(item).to_bytes(MESSAGE_PREFIX_BYTES, "big"), item) if part
             ]

@@ -214,7 +214,7 @@ class StateChecker:
                 f"request {write_id} returned {earlier} in slot {earlier_slot} and {response} in slot {slot}",
             )
 
-    def on_iteration_end(self, machine_id: MachineId, *, applied_end: int, state_hash: bytes) -> None:
+    def compare_state_hash(self, machine_id: MachineId, *, applied_end: int, state_hash: bytes) -> None:
         """After an iteration of a node's main loop, compare its state hash with other replicas' at the same slot."""
         self._checks["Determinism"] += 1
         expected, other = self._hashes.setdefault(applied_end, (state_hash, machine_id))

@@ -431,7 +431,7 @@ class Incarnation:
         self._state_checker.on_read_index_requested(self._machine_id, read_id)
 
     def _on_slots_applied(self, applied_end: int, state_hash: bytes) -> None:
-        self._state_checker.on_iteration_end(self._machine_id, applied_end=applied_end, state_hash=state_hash)
+        self._state_checker.compare_state_hash(self._machine_id, applied_end=applied_end, state_hash=state_hash)
         start, self._traced_applied_end = self._traced_applied_end, Slot(applied_end)
         if start < applied_end:
             self._trace.emit(SlotsApplied(self._scheduler.now, self._machine_id, start, Slot(applied_end), state_hash))

@@ -164,7 +164,7 @@ class KeyIndex:
         """Return the memory of the keys whose newest row is a tombstone of `revision`. Under 4 KiB may count as 0."""
         return self._deleted_bytes.get(revision, 0)
 
-    def count_before(self, keys: Interval, row_id_end: int) -> tuple[int, int] | None:
+    def count_live_before_row(self, keys: Interval, row_id_end: int) -> tuple[int, int] | None:
         """Count the keys that were live before row `row_id_end` was written.
 
         Returns:
@@ -229,11 +229,11 @@ class KeyIndex:
         if header[_LEASE] != old_lease:
             self._change_lease(key, old_lease, header[_LEASE])
 
-    def replace(self, key: bytes, header: bytes) -> None:
+    def update_header_only(self, key: bytes, header: bytes) -> None:
         """Like `set`, but faster, for a live key that stays live and keeps its lease."""
         self._shards[hash(key) % _SHARDS][key] = header
 
-    def add(self, keys: list[bytes], headers: list[bytes]) -> None:
+    def add_new_unleased(self, keys: list[bytes], headers: list[bytes]) -> None:
         """Add keys that are not in the index and have no lease. Their row ids must be consecutive."""
         shards, add = self._shards, self._live.add
         for key, header in zip(keys, headers, strict=True):

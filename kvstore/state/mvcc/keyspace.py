@@ -188,7 +188,7 @@ class Keyspace:
 
     def count(self, span: Interval, row_id_end: int) -> Resumable[int]:
         """Count the keys of an interval that were live before row `row_id_end`. Like `page`, this needs a pin."""
-        if (known := self.index.count_before(span, row_id_end)) is not None:
+        if (known := self.index.count_live_before_row(span, row_id_end)) is not None:
             count, changes_examined = known
             yield 1 + changes_examined // 128
             return count
@@ -289,7 +289,7 @@ class Keyspace:
         create_revision, version = self._append(key, value, lease, revision)
         self._hash.add_row(row, revision, key, value, create_revision, version, lease)
 
-    def put_all(self, keys: list[bytes], values: list[bytes], leases: list[int]) -> None:
+    def put_distinct_keys(self, keys: list[bytes], values: list[bytes], leases: list[int]) -> None:
         """Append puts of distinct keys. This is faster than calling `put` for each."""
         revision = self.revision + 1
         old = [_unpack(header) if header else _NO_HEADER for header in map(self.index.get, keys)]
@@ -298,7 +298,7 @@ class Keyspace:
         records = list(map(encode_record, keys, values, created, repeat(revision), versions, leases))
         headers = self._extend(keys, values, records, old, (created, versions, leases))
         if old.count(_NO_HEADER) == len(keys) and not any(leases):
-            self.index.add(keys, headers)
+            self.index.add_new_unleased(keys, headers)
         else:
             for key, header in zip(keys, headers, strict=True):
                 self.index.set(key, header)
@@ -367,7 +367,7 @@ class Keyspace:
         record = encode_record(key, value, create_revision, revision, version, lease)
         packed = self.rows.append(key, header, record)
         if version and old_version and lease == old_lease:
-            self.index.replace(key, packed)
+            self.index.update_header_only(key, packed)
         else:
             self.index.set(key, packed)
         return written

@@ -41,7 +41,7 @@ class SecuredNode(FakeReplica):
         await super().wait_for_read_index()
 
     async def log_in(self, user: str) -> None:
-        credential = self.store.auth.users[user].password_id
+        credential = self.store.auth.users[user].password_id  # identifies the user and their current password
         self.tokens[user] = await TokenProvider(self, ttl_s=300).issue(Context(credential=credential))
 
     def context(self, user: str) -> Context:
@@ -84,6 +84,7 @@ class SecuredNode(FakeReplica):
 async def outcome_of(response) -> str:
     """Await a response, and return "ok", its error message, or the reason why it cancels a watch."""
     try:
+        # A cancel reason has the form "rpc error: code = CODE desc = MESSAGE".
         return getattr(await response, "cancel_reason", "").rpartition("desc = ")[2] or "ok"
     except grpc.aio.AioRpcError as error:
         return error.details()

@@ -3,6 +3,7 @@
 A failure message starts with the name of the violated invariant. `LOW_BALLOT` is node 1's and `HIGH_BALLOT` is node
 2's. A value is *chosen* once a quorum has accepted it, even if no node knows that yet. `decided_end` and
 `applied_end` are the first slots that a node has not yet decided and applied, respectively.
+`previous_decided_end` is a node's `decided_end` before the step in which it confirmed a read.
 """
 
 from typing import Any
@@ -208,9 +209,9 @@ def test_detects_stale_read(harness: CheckerHarness) -> None:
 
 
 def test_detects_divergent_or_partially_committed_state(harness: CheckerHarness) -> None:
-    harness.state_checker.on_iteration_end(NODE_1, applied_end=0, state_hash=b"a")
+    harness.state_checker.compare_state_hash(NODE_1, applied_end=0, state_hash=b"a")
     with pytest.raises(CheckFailed, match="Determinism"):
-        harness.state_checker.on_iteration_end(NODE_2, applied_end=0, state_hash=b"b")
+        harness.state_checker.compare_state_hash(NODE_2, applied_end=0, state_hash=b"b")
     harness.state_checker.on_state_commit(NODE_1, applied_end=0, state_hash=b"a")
     with pytest.raises(CheckFailed, match="Atomic apply"):
         harness.state_checker.on_state_commit(NODE_1, applied_end=1, state_hash=b"a")

@@ -50,7 +50,7 @@ def test_time_runs_downward(recording: Recording) -> None:
     layout = Layout(recording)
     ys = [layout.y(time) for time in sorted(mark.at for mark in recording.marks)]
     assert ys == sorted(ys)
-    assert all(placement.from_y <= placement.y for placement in layout.placements)
+    assert all(placement.from_y <= placement.y for placement in layout.placements), "an arrow points upward"
 
 
 def test_crash_and_initial_leader_are_drawn() -> None:

@@ -21,7 +21,7 @@ from tests.sim.linearizability.histories import (
 )
 
 PUT, OTHER_PUT = Put(KEY, VALUE), Put(b"x", OTHER_VALUE)
-NO_OP = Command(Opaque(b""))
+NO_OP = Command(Opaque(b""))  # `Opaque` stands for any decided value that changes no keys
 LEASE_ID = 7
 ACKNOWLEDGED_PUT = put(VALUE, during=(0, 1), revision=2)
 LEASED_PUT = put(VALUE, during=(0, 1), revision=2, lease=LEASE_ID)

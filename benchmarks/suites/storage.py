@@ -1,6 +1,7 @@
 """Benchmarks of file growth, snapshots and the cost of integrity checks.
 
 Each node has two SQLite files: acceptor.db, the Paxos log, and state.db, the key-value database.
+`settings.keys` and `settings.large_keys` are the numbers of keys in a small and in a large database.
 """
 
 import time

@@ -246,6 +246,7 @@ class AsyncLock(AsyncLeaseHolder):
         except BaseException as error:
             is_outage = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome)
             cleanup_deadline = enqueue_deadline if is_outage else deadline
+            # Leaving the queue revokes the lease. After Ctrl-C or a cancellation, wait for that only briefly.
             self._require_keep_alive().limit_revocation_wait(type(error), deadline=cleanup_deadline)
             await self._leave_queue(owner)
             if is_too_short_to_report_outage and isinstance(error, KvError) and error.message.startswith("timed out"):

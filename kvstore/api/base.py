@@ -236,7 +236,7 @@ class Service:
         assert isinstance(response, response_class), f"expected {response_class}, got {type(response)}"
         return self._fill_header(response)
 
-    def replicated_txn_operations_max(self) -> int:
+    def txn_operations_max_for_log_entry(self) -> int:
         """Return this node's `--max-txn-ops` for `Entry.txn_operations_max`, once every member can read that field."""
         limit = self._backend.limits.txn_operations_max
         if (

@@ -157,7 +157,7 @@ class Dispatcher:
 
 
 def identify_caller(transport: asyncio.BaseTransport) -> Caller:
-    """Return a client's address, its certificate's common name, and whether that is a cluster node's certificate."""
+    """Return a client's address, its certificate's common name, and whether a server could use that certificate."""
     host, port, *_ = transport.get_extra_info("peername") or ("", 0)
     return Caller(
         f"{host}:{port}", client_common_name(transport) or "", bool(transport.get_extra_info("has_server_certificate"))

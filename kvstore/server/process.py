@@ -70,7 +70,7 @@ async def _run(server: Server, stop: asyncio.Event) -> None:
             await asyncio.wait((server.failure, stop_task), return_when=asyncio.FIRST_COMPLETED)
         if server.failure.done():
             if isinstance(failure := server.failure.result(), ClusterMismatch):
-                raise failure
+                raise failure  # `serve` handles the subclasses `ClusterExists` and `NodeRemoved`
             if isinstance(failure, StateCorrupt | LogRollbackDetected):
                 _restart_process(failure)
             _abort_process(failure)
@@ -91,7 +91,7 @@ async def _idle(config: ServerConfig, stop: asyncio.Event) -> None:
     frontend.suspend("this node was removed from the cluster; restart it to join again")
     for address in config.listen_metrics or (config.listen_client,):
         frontend.listen(str(address), tls=tls.credentials_for(address), probes_only=True)
-    await frontend.start(asyncio.create_task)
+    await frontend.start()
     await stop.wait()
     await frontend.stop(grace_s=0)
 

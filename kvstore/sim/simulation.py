@@ -121,7 +121,7 @@ class Simulation:
 
     def _require_eventually(self, condition: Callable[[], bool]) -> Iterator[bool]:
         while not condition():
-            with self.world.reporting_violations():
+            with self.world.errors_as_invariant_violations():
                 self._check_deadlines()
             self.world.step()
             yield True
@@ -243,7 +243,7 @@ class Simulation:
         else:
             self.healed_nodes = nodes
         minority = tuple(machine_id for machine_id in nodes if machine_id not in self.healed_nodes)
-        with self.world.reporting_violations():
+        with self.world.errors_as_invariant_violations():
             self.nemesis.stop()
             self._isolate_minority(minority)
             for machine_id in self.healed_nodes:

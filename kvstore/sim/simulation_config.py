@@ -76,10 +76,10 @@ class SimulationConfig:
         rng = seeded_rng(seed, "configuration")
         allowed = tuple(kinds)
         kinds = tuple(kind for kind in FaultKind if kind in allowed)  # The caller's order must not matter.
-        changes = tuple(kind for kind in kinds if kind in MEMBERSHIP_FAULTS)
-        corruptions = tuple(kind for kind in kinds if kind in CORRUPTION_FAULTS)
+        membership_kinds = tuple(kind for kind in kinds if kind in MEMBERSHIP_FAULTS)
+        corruption_kinds = tuple(kind for kind in kinds if kind in CORRUPTION_FAULTS)
         kinds = tuple(kind for kind in kinds if kind not in MEMBERSHIP_FAULTS + CORRUPTION_FAULTS)
-        changes_members = bool(changes) and (
+        changes_members = bool(membership_kinds) and (
             membership_profile or not kinds or rng.random() < _MEMBERSHIP_CHANGES_CHANCE
         )
         world = _draw_world(
@@ -116,19 +116,19 @@ class SimulationConfig:
         )
         if membership_profile:
             config = replace(config, clients=2, lease_holders=0, think_time_s=safety_phase_s / 20)
-        change_rng = seeded_rng(seed, "changes")
+        fault_rng = seeded_rng(seed, "changes")
         draw = partial(
             draw_fixed_count,
-            change_rng,
+            fault_rng,
             nodes=machine_ids,
             end_s=safety_phase_s,
             election_timeout_s=world.election_timeout_s,
         )
         if changes_members:
-            plan += draw(kinds=changes, count=change_rng.randint(5, 10), first_id=len(plan) + 1)
-        if corruptions and (membership_profile or not kinds or change_rng.random() < _CORRUPTION_CHANCE):
-            count = change_rng.randint(1, 4) if membership_profile else change_rng.randint(3, 9)
-            plan += draw(kinds=corruptions, count=count, first_id=len(plan) + 1)
+            plan += draw(kinds=membership_kinds, count=fault_rng.randint(5, 10), first_id=len(plan) + 1)
+        if corruption_kinds and (membership_profile or not kinds or fault_rng.random() < _CORRUPTION_CHANCE):
+            count = fault_rng.randint(1, 4) if membership_profile else fault_rng.randint(3, 9)
+            plan += draw(kinds=corruption_kinds, count=count, first_id=len(plan) + 1)
         # After a membership change or a corrupt log, the cluster may be unable to recover unless all nodes are healed.
         return config if plan == config.plan else replace(config, plan=plan, heal_majority_only=False)
 

@@ -203,7 +203,7 @@ class World:
     def start(self) -> None:
         """Start the initial members."""
         drift, period_s = self.config.clock_drift / 2, self.config.election_timeout_s
-        with self.reporting_violations():
+        with self.errors_as_invariant_violations():
             for machine_id, machine in self.machines.items():
                 if machine_id in self.initial_members:
                     machine.start()
@@ -213,7 +213,7 @@ class World:
 
     def step(self) -> bool:
         """Run the next scheduled callback. Return False if there is none."""
-        with self.reporting_violations():
+        with self.errors_as_invariant_violations():
             return self.scheduler.step()
 
     def run_for(self, seconds: float) -> None:
@@ -223,7 +223,7 @@ class World:
     def run_until(self, done: Callable[[], bool], *, within_s: float) -> bool:
         """Run until `done` holds, testing it after every step. Return False on timeout."""
         end = self.scheduler.now + within_s
-        with self.reporting_violations():
+        with self.errors_as_invariant_violations():
             while not done():
                 if self.scheduler.next_at > end:
                     self.scheduler.now = end
@@ -233,12 +233,12 @@ class World:
 
     def crash(self, machine_id: int, *, power_lost: bool = False) -> None:
         """Kill a node. With `power_lost`, unsynced data may be lost too."""
-        with self.reporting_violations():
+        with self.errors_as_invariant_violations():
             self.machines[machine_id].kill("manual", power_lost=power_lost)
 
     def restart(self, machine_id: int) -> None:
         """Start a crashed node."""
-        with self.reporting_violations():
+        with self.errors_as_invariant_violations():
             self.machines[machine_id].start()
 
     def join(
@@ -246,7 +246,7 @@ class World:
     ) -> None:
         """Erase a machine and start a node on it with `--join`. By default the node id is the machine's id."""
         machine = self.machines[machine_id]
-        with self.reporting_violations():
+        with self.errors_as_invariant_violations():
             options = JoinOptions(seeds=tuple(self.up_nodes), is_learner=is_learner, replace=replace)
             machine.erase_and_prepare_join(NodeId(node_id or machine_id), options)
             machine.start()
@@ -267,7 +267,7 @@ class World:
 
     def resume(self, machine_id: int) -> None:
         """Continue a suspended process."""
-        with self.reporting_violations():
+        with self.errors_as_invariant_violations():
             self.machines[machine_id].resume()
 
     def cut(self, sender: int, to: int) -> None:
@@ -294,7 +294,7 @@ class World:
 
     def heal(self) -> None:
         """Restore the links cut through this class. The faults of a random plan stay in effect."""
-        with self.reporting_violations():
+        with self.errors_as_invariant_violations():
             self.network.clear_fault(_SCRIPTED_FAULT_ID)
 
     # Clients
@@ -396,7 +396,7 @@ class World:
 
     def check_histories(self) -> None:
         """Run the end-of-run checks of linearizability, watches, locks and the key indexes."""
-        with self.reporting_violations():
+        with self.errors_as_invariant_violations():
             checker = PostRunChecker(self.tracker, self.consensus_checker, self.state_checker)
             checker.check_history(self.recorder.history())
             checker.check_serializable(self.serializable_reads)
@@ -407,7 +407,7 @@ class World:
                     machine.store.verify_key_index()
 
     @contextmanager
-    def reporting_violations(self) -> Iterator[None]:
+    def errors_as_invariant_violations(self) -> Iterator[None]:
         """Convert any exception in the block to an `InvariantViolation` with the seed and recent events."""
         try:
             yield

@@ -173,12 +173,13 @@ class SnapshotFetcher:
         self._incoming.discard()
         logger.info("installed snapshot", extra={"peer": peer, "applied_end": self._store.applied_end})
         unused_index = old_index if self._store.key_index is index else index
-        await asyncio.to_thread(unused_index.release)
+        await asyncio.to_thread(unused_index.release)  # frees its memory without stalling the event loop
 
     def _prepare(self) -> tuple[int, KeyIndex]:
         """Verify the download and upgrade its file format if needed. Return its first unapplied slot and key index."""
         self._incoming.verify()
         with closing(open_state(self._incoming.path)) as connection:
+            # With `in_background`, building the key index takes longer but lets other threads run.
             store = Store(connection, self._store.limits, in_background=True)
             mark_as_installed_snapshot(connection)  # so that a restart truncates the log up to the snapshot
             is_detached = store.detach()  # closes the file

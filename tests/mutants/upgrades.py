@@ -29,7 +29,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "logs a transaction limit that some members cannot read",
-        Edit(Service.replicated_txn_operations_max, "CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS", "0"),
+        Edit(Service.txn_operations_max_for_log_entry, "CLUSTER_VERSION_WITH_OPTIONAL_ENTRY_FIELDS", "0"),
         test="tests/api/test_kv.py::test_raised_transaction_limit_waits_for_all_members_to_be_upgraded",
     ),
     Mutant(

@@ -159,7 +159,7 @@ class Dialer:
     events: list[tuple[str, AcceptorId]] = field(default_factory=list)
     rejections: list[str] = field(default_factory=list)
 
-    def send_numbered(self, *numbers: int) -> None:
+    def send_numbered_messages(self, *numbers: int) -> None:
         for number in numbers:
             self.link.send(encode(numbered_message(number)))
         self.link.flush()

@@ -81,7 +81,7 @@ async def try_every_call(listener_tls, dialer_tls, caplog, *, claimed=MEMBERS) -
         except SnapshotTransferError as error:
             errors.append(str(error))
         async with running_link(address, connector=connector, **claims) as dialer:
-            dialer.send_numbered(1)
+            dialer.send_numbered_messages(1)
             await until(lambda: receiver.messages or link_failure())
             errors.append(link_failure())
     effects = [joins, source.reads, destination.content == SNAPSHOT_CONTENT, receiver.handshakes]

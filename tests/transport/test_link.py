@@ -44,10 +44,10 @@ from tests.waiting import until
 @pytest.mark.parametrize("channel", Channel)
 async def test_messages_arrive_once_in_order_and_batched(channel: Channel) -> None:
     async with running_listener() as (receiver, address), running_link(address, channel=channel) as dialer:
-        dialer.send_numbered(*range(100))
+        dialer.send_numbered_messages(*range(100))
         await until(lambda: len(receiver.messages) == 100)
         for number in range(100, 300, 10):
-            dialer.send_numbered(*range(number, number + 10))
+            dialer.send_numbered_messages(*range(number, number + 10))
             assert not dialer.link.queue, "the messages must be sent without waiting for the event loop"
         await until(lambda: len(receiver.messages) == 300)
 
@@ -60,13 +60,13 @@ async def test_messages_arrive_once_in_order_and_batched(channel: Channel) -> No
 
 async def test_link_reconnects_and_sends_queued_messages() -> None:
     async with running_listener() as (receiver, address), running_link(address) as dialer:
-        dialer.send_numbered(1)
+        dialer.send_numbered_messages(1)
         await until(lambda: receiver.received_numbers() == [1])
 
         await receiver.listener.close(grace_s=0)
         await until(lambda: dialer.events == [("up", LISTENER_ID), ("lost", LISTENER_ID)])
         assert not dialer.link.is_up
-        dialer.send_numbered(2, 3)
+        dialer.send_numbered_messages(2, 3)
         async with running_listener(port=port_of(address)) as (restarted, _):
             await until(lambda: restarted.received_numbers() == [2, 3])
             assert dialer.events == [("up", LISTENER_ID), ("lost", LISTENER_ID), ("up", LISTENER_ID)]
@@ -125,7 +125,7 @@ async def test_rejection_is_reported_once_and_dialing_continues() -> None:
         assert (dialer.events, receiver.messages, dialer.link.is_up) == ([], [], False)
 
         dialer.handshake = make_handshake()
-        dialer.send_numbered(1)
+        dialer.send_numbered_messages(1)
         await until(lambda: receiver.received_numbers() == [1])
         assert dialer.events == [("up", LISTENER_ID)]
 
@@ -139,7 +139,7 @@ async def test_dialer_rejects_wrong_node_id() -> None:
         frames.append(await context.read())
 
     async with fake_peer(node_5) as address, running_link(address) as dialer:
-        dialer.send_numbered(1)
+        dialer.send_numbered_messages(1)
         await until(lambda: dialer.rejections)
         assert dialer.rejections == [f"{address} should be node 1, but is node 5"]
         assert dialer.events == []
@@ -209,7 +209,7 @@ async def test_handshake_refresh_reports_log_growth(monkeypatch: pytest.MonkeyPa
     async with running_listener() as (receiver, address), running_link(address, log_sequence=5) as dialer:
         for number in range(10):
             dialer.handshake = dataclasses.replace(dialer.handshake, log_sequence=10 + number)
-            dialer.send_numbered(number)
+            dialer.send_numbered_messages(number)
             await until(lambda number=number: len(receiver.messages) == number + 1)
             assert receiver.last_log_sequences[DIALER_ID] <= 10 + number
         sequences = [handshake.log_sequence for handshake in receiver.handshakes]
@@ -225,10 +225,10 @@ async def test_delayed_bulk_handshake_is_not_mistaken_for_rollback(monkeypatch: 
         await until(lambda: consensus.link.is_up)
         in_flight = make_handshake(channel=Channel.BULK, log_sequence=6)
         consensus.handshake = make_handshake(log_sequence=6)
-        consensus.send_numbered(1)
+        consensus.send_numbered_messages(1)
         await until(lambda: receiver.received_numbers() == [1])
         consensus.handshake = make_handshake(log_sequence=7)
-        consensus.send_numbered(2)
+        consensus.send_numbered_messages(2)
         await until(lambda: receiver.received_numbers() == [1, 2])
 
         assert receiver.verify(in_flight) is None, "the handshake must not be rejected"
@@ -259,7 +259,7 @@ async def test_blocked_bulk_channel_does_not_delay_consensus_channel() -> None:
             bulk.link.send(encode(message_with_value(b"x" * 4_000_000)))
         bulk.link.flush()
         await until(lambda: len(bulk.link.queue) < 10)
-        consensus.send_numbered(1, 2, 3)
+        consensus.send_numbered_messages(1, 2, 3)
         await until(lambda: numbers == [1, 2, 3])
         assert len(bulk.link.queue) > 0
         assert len(connections) == 2
@@ -274,18 +274,18 @@ async def test_link_survives_unexpected_exception(caplog: pytest.LogCaptureFixtu
         async with running_listener(port=port_of(address)) as (restarted, _):
             await until(lambda: "unexpected error" in caplog.text)
             dialer.handshake = good
-            dialer.send_numbered(1)
+            dialer.send_numbered_messages(1)
             await until(lambda: restarted.received_numbers() == [1])
 
 
 async def test_graceful_close_flushes_queue() -> None:
     async with running_listener() as (receiver, address), running_link(address) as dialer:
         await until(lambda: dialer.link.is_up)
-        dialer.send_numbered(*range(500))
+        dialer.send_numbered_messages(*range(500))
         large = message_with_value(b"x" * 1_000_000)
         for _ in range(12):
             dialer.link.send(encode(large))
-        dialer.send_numbered(500)
+        dialer.send_numbered_messages(500)
 
         await dialer.link.close(grace_s=20.0)
 
@@ -299,7 +299,7 @@ async def test_close_is_immediate_when_link_is_down() -> None:
     async with running_listener() as (receiver, address):
         await receiver.listener.close(grace_s=0)
         async with running_link(address) as dialer:
-            dialer.send_numbered(1)
+            dialer.send_numbered_messages(1)
             await until(lambda: dialer.link.failed_connections >= 1)
             async with asyncio.timeout(10):
                 await dialer.link.close(grace_s=3600)
@@ -327,7 +327,7 @@ async def test_close_times_out_when_peer_does_not_read() -> None:
 
 async def test_close_before_start_is_idempotent() -> None:
     async with running_listener() as (receiver, address), running_link(address, start=False) as dialer:
-        dialer.send_numbered(1)
+        dialer.send_numbered_messages(1)
         await dialer.link.close(grace_s=20.0)
         await dialer.link.close(grace_s=20.0)
         assert (receiver.handshakes, dialer.events) == ([], [])
@@ -341,7 +341,7 @@ async def test_queue_overflow_is_dropped_and_counted(channel: Channel, expected:
     async with running_listener() as (receiver, address):
         await receiver.listener.close(grace_s=0)
         async with running_link(address, channel=channel, messages_max=10) as dialer:
-            dialer.send_numbered(*range(100))
+            dialer.send_numbered_messages(*range(100))
             assert (len(dialer.link.queue), dialer.link.queue.dropped) == (10, 90)
             assert dialer.link.queue.size_bytes == sum(len(encode(numbered_message(number))) for number in expected)
             async with running_listener(port=port_of(address)) as (restarted, _):
@@ -383,7 +383,7 @@ async def test_oversized_message_is_dropped_and_link_stays_up(caplog: pytest.Log
     async with running_listener() as (receiver, address), running_link(address) as dialer:
         await until(lambda: dialer.link.is_up)
         dialer.link.send(b"x" * FRAME_BYTES_MAX)
-        dialer.send_numbered(1)
+        dialer.send_numbered_messages(1)
         await until(lambda: receiver.received_numbers() == [1])
         assert dialer.link.queue.dropped == 1
         assert dialer.events == [("up", LISTENER_ID)]

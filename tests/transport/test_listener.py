@@ -42,7 +42,7 @@ from tests.waiting import until
 async def assert_still_serving(receiver: Receiver, address: str) -> None:
     """Check that a well-behaved peer can still connect and deliver a message."""
     async with running_link(address, acceptor_id=OTHER_PEER_ID, storage_id=bytes([OTHER_PEER_ID]) * 16) as other_peer:
-        other_peer.send_numbered(77)
+        other_peer.send_numbered_messages(77)
         await until(lambda: receiver.received_numbers(OTHER_PEER_ID)[-1:] == [77])
 
 

@@ -45,7 +45,7 @@ async def test_black_holed_link_is_replaced(size_bytes: int, caplog: pytest.LogC
             dialer.link.send(encode(message_with_value(bytes(size_bytes))))
             dialer.link.flush()
         await until(lambda: dialer.events == [("up", LISTENER_ID), ("lost", LISTENER_ID), ("up", LISTENER_ID)])
-        dialer.send_numbered(1)
+        dialer.send_numbered_messages(1)
         await until(lambda: receiver.received_numbers() == [1])
     assert _STALL_REASON in logged_reasons(caplog)
 

@@ -252,7 +252,7 @@ class SessionStream:
                 check_size(entry.delete_range, bytes_max)
             case "txn":
                 # The entry carries this node's --max-txn-ops, which the state machine checks after deduplication.
-                entry.txn_operations_max = self._service.replicated_txn_operations_max()
+                entry.txn_operations_max = self._service.txn_operations_max_for_log_entry()
                 check_txn(entry.txn, self._backend.store.limits, operations_max=TXN_NESTED_OPERATIONS_MAX)
                 check_size(entry.txn, bytes_max)
             case other:

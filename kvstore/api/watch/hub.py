@@ -136,7 +136,7 @@ class Watch:
     feed: Feed
     next_revision: int  # the first revision that has not been sent
     fragment: bool
-    # The events of a revision that is only partly read from the history. Its `next_row` is 0 if there is none.
+    # The events of a revision that is only partly read from the history. `next_row` is 0 between revisions.
     partial_revision: PartialRevision = field(default_factory=PartialRevision)
     is_closed: bool = False
     is_idle: bool = True  # no event was sent in the current progress interval
@@ -225,7 +225,7 @@ class WatchStream:
         before = len(self._watches)
         for watch in list(self._watches.values()):
             start, end = watch.feed.selection.keys
-            if not permitted.covers(start, end or b"\0"):
+            if not permitted.covers(start, end or b"\0"):  # as in etcd, a range end of \0 means no upper bound
                 self._remove(watch)
                 self._send_control(WatchResponse(watch_id=watch.id, canceled=True, cancel_reason=reason))
         return before - len(self._watches)
@@ -643,7 +643,7 @@ class WatchHub:
                             encoded = encodings[selection.prev_kv] = encode_event(change, previous)
                         feed.add(revision, encoded, self.limits.revision_bytes_max)
                         feeds_to_wake.setdefault(feed, revision)
-                        matches += 1 + len(encoded) // BYTES_PER_WORK_UNIT
+                        matches += 1 + len(encoded) // BYTES_PER_WORK_UNIT  # a large event counts as several matches
                         self._recent_bytes += len(encoded) + _EVENT_OVERHEAD_BYTES
         self._matched_revision = revision
         if not inbox:

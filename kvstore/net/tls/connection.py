@@ -141,6 +141,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._info = {"certificate": certificate, "has_server_certificate": certificate.names_a_server}
         if config.identifies_users and certificate.common_name:
             self._info["common_name"] = certificate.common_name
+        # `check_revocation` also arranges to abort this connection if one of the certificates is revoked later.
         return self._credentials.check_revocation(chain, self) or check(certificate)
 
     async def _wait_for_records(self, *, is_server: bool) -> None:
@@ -288,6 +289,7 @@ def _encode_refusal(reason: str, *, is_http2: bool) -> bytes:
     text = reason.encode()[:1000]
     if is_http2:
         last_stream_id = bytes(4)  # zero: no request was processed
-        return frame(GOAWAY, 0, 0, last_stream_id + ErrorCode.INADEQUATE_SECURITY.to_bytes(4, "big") + text)
+        payload = last_stream_id + ErrorCode.INADEQUATE_SECURITY.to_bytes(4, "big") + text
+        return frame(GOAWAY, flags=0, stream_id=0, payload=payload)
     head = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nConnection: close\r\n"
     return b"%bContent-Length: %d\r\n\r\n%b\n" % (head, len(text) + 1, text)

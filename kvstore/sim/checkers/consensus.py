@@ -119,7 +119,7 @@ class ConsensusChecker:
         self._nodes = {acceptor_id: _Node(acceptor_id) for acceptor_id in nodes}
         self.proposals: dict[tuple[Slot, Ballot], Value] = {}
         self._ballots_of: dict[Slot, list[Ballot]] = {}
-        self._voters: dict[tuple[Slot, Ballot], set[AcceptorId]] = {}
+        self._accepted_by: dict[tuple[Slot, Ballot], set[AcceptorId]] = {}
         self._promises: dict[Ballot, dict[AcceptorId, _PromisePages]] = {}
         self._promised_by: dict[Ballot, list[AcceptorId]] = {}
         """The senders of complete promises for each ballot, in order of completion."""
@@ -415,7 +415,7 @@ class ConsensusChecker:
             if self.proposals[slot, other] == accept.value:
                 continue
             low, high = sorted((other, ballot))
-            low_voters = self._voters.get((slot, low), set())
+            low_voters = self._accepted_by.get((slot, low), set())
             possible_voters = {
                 acceptor_id
                 for acceptor_id, node in self._nodes.items()
@@ -440,7 +440,7 @@ class ConsensusChecker:
                     "Unique ballots",
                     f"{node} accepted {_describe(value)} in slot {slot} at {ballot}; proposed: {_describe(proposed)}",
                 )
-        voters = self._voters.setdefault((slot, ballot), set())
+        voters = self._accepted_by.setdefault((slot, ballot), set())
         voters.add(node.id)
         if not _is_quorum(self.configuration_at(slot), voters):
             return

@@ -18,7 +18,7 @@ from kvstore.sim.linearizability import Failed, Put
 from kvstore.sim.workloads.clients import Client, Script, Sleep, outcome_of
 
 
-def make_trace_config(nodes: int) -> WorldConfig:
+def config_for_readable_traces(nodes: int) -> WorldConfig:
     """Return settings for readable traces: short latencies, and log writes that do not block the node."""
     return WorldConfig(
         nodes=nodes,

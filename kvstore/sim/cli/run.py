@@ -17,7 +17,7 @@ from rich.table import Table
 
 from kvstore.sim import INVARIANTS, FaultKind, InvariantViolation
 from kvstore.sim.cli import common
-from kvstore.sim.cli.cluster import ScriptedCluster, make_trace_config
+from kvstore.sim.cli.cluster import ScriptedCluster, config_for_readable_traces
 from kvstore.sim.cli.scenarios import SCENARIOS, WriteRounds
 from kvstore.sim.diagrams.labels import format_value
 from kvstore.sim.diagrams.mermaid import render_mermaid
@@ -168,7 +168,7 @@ def run(
         raise click.BadParameter(f"{diagram.name} must end in one of {', '.join(_RENDERERS)}", param_hint="--diagram")
     if diagram is not None and not diagram.parent.is_dir():
         raise click.BadParameter(f"directory {diagram.parent} does not exist", param_hint="--diagram")
-    config = make_trace_config(nodes)
+    config = config_for_readable_traces(nodes)
     if scenario is not None:
         for name in ("nodes", "rounds", "proposers", "faults"):
             if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:

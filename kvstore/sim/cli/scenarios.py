@@ -17,13 +17,13 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.membership import RemoveMember
 from kvstore.paxos.messages import Accept
 from kvstore.paxos.types import NodeId
-from kvstore.sim.cli.cluster import ScriptedCluster, make_trace_config
+from kvstore.sim.cli.cluster import ScriptedCluster, config_for_readable_traces
 from kvstore.sim.engine.events import LogWritePersisted, MessageDropped, PhaseBegan
 from kvstore.sim.faults import Fault, FaultKind, draw_plan
 from kvstore.sim.nemesis import Nemesis
 from kvstore.sim.world import WorldConfig
 
-_THREE_NODES: Final = make_trace_config(3)
+_THREE_NODES: Final = config_for_readable_traces(3)
 _CLIENT_NAMES: Final = ("alice", "bob", "carol", "dave", "erin", "frank", "grace", "heidi", "ivan")
 
 
@@ -65,7 +65,7 @@ class WriteRounds:
         if self.faults:
             world.trace.emit(PhaseBegan(world.scheduler.now, "liveness"))
             cluster.recording.add_note("All faults end. The cluster must now recover.")
-            with world.reporting_violations():
+            with world.errors_as_invariant_violations():
                 nemesis.stop()
             cluster.wait_for(
                 "membership changes to finish",
@@ -265,6 +265,6 @@ SCENARIOS: Final = {
     "partition": Scenario(_run_partition),
     "reconfiguration": Scenario(
         _run_reconfiguration,
-        config=replace(make_trace_config(4), initial_members=3, reconfig_delay_slots=2, inflight_slots_max=2),
+        config=replace(config_for_readable_traces(4), initial_members=3, reconfig_delay_slots=2, inflight_slots_max=2),
     ),
 }

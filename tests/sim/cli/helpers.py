@@ -13,7 +13,7 @@ from kvstore.paxos.messages import AcceptedEntry
 from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.types import Slot
 from kvstore.sim import FaultKind, World
-from kvstore.sim.cli.cluster import ScriptedCluster, make_trace_config
+from kvstore.sim.cli.cluster import ScriptedCluster, config_for_readable_traces
 from kvstore.sim.cli.main import cli
 from kvstore.sim.cli.run import RunResult, run_script
 from kvstore.sim.cli.scenarios import SCENARIOS, WriteRounds
@@ -46,7 +46,7 @@ def run_scenario(name: str, seed: int | None = None) -> Run:
 
 def run_write_rounds(*, seed: int, nodes: int = 3, **options: Any) -> Run:
     """Run rounds of one write per proposer, and check that they violate no invariant. `options` go to `WriteRounds`."""
-    return _run(WriteRounds(**options), ScriptedCluster(seed, make_trace_config(nodes)))
+    return _run(WriteRounds(**options), ScriptedCluster(seed, config_for_readable_traces(nodes)))
 
 
 def record(name: str, seed: int | None = None) -> Recording:

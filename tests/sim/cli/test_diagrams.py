@@ -9,7 +9,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
-from kvstore.sim.cli.cluster import ScriptedCluster, make_trace_config
+from kvstore.sim.cli.cluster import ScriptedCluster, config_for_readable_traces
 from kvstore.sim.cli.scenarios import SCENARIOS
 from kvstore.sim.diagrams.layout import Layout, find_state_spans
 from kvstore.sim.diagrams.mermaid import render_mermaid
@@ -98,7 +98,7 @@ def test_trace_attributes_effects_to_messages() -> None:
 
 @pytest.mark.parametrize("crashes_while_joining", [False, True])
 def test_node_that_rejoins_with_an_empty_disk_is_drawn_as_running(crashes_while_joining: bool) -> None:
-    cluster = ScriptedCluster(seed=1, config=make_trace_config(nodes=3))
+    cluster = ScriptedCluster(seed=1, config=config_for_readable_traces(nodes=3))
     cluster.start_with_leader(1)
     cluster.world.join(3, replace=True)
     if crashes_while_joining:

@@ -36,11 +36,14 @@ class ReadLeaseGrants:
         self._holder = ZERO_BALLOT
 
     def suspend_grants_until_durable(self) -> None:
-        """Suspend grants until the log entry with the new lease duration is durable, since a restart must honour it."""
+        """Suspend grants until all log records so far are durable.
+
+        Call this when a decided slot may have changed the lease duration, which a restarted acceptor must know.
+        """
         self._duration_write_id = self._barrier.latest_write_id
 
     def grant(self, ballot: Ballot, *, now: float, until: float) -> bool:
-        """Grant or extend the lease of the leader of `ballot` if that is safe, and return whether it was."""
+        """Grant or extend the lease of the leader of `ballot` if that is safe, and return whether it was granted."""
         if ballot < self._holder or (ballot != self._holder and now < self._until):
             return False
         if not self._barrier.is_durable(self._duration_write_id):
@@ -56,9 +59,9 @@ class ReadLeaseGrants:
     def blocks_candidate(self, *, transferred_from: Ballot | None, now: float, ballot: Ballot | None = None) -> bool:
         """Return whether an unexpired lease requires ignoring the candidate with `ballot`.
 
-        The holder itself is exempt, because it resumes phase 1 when the voters change, and so is the target of its
-        leadership transfer, whose `transferred_from` is the holder. After a restart the holder is unknown and no
-        candidate is exempt.
+        The holder itself is exempt, because it resumes phase 1 when the voters change. A candidate to which the holder
+        has transferred leadership is also exempt; it names the holder in `transferred_from`. No candidate is exempt
+        from a lease granted before a restart, because that lease's holder is unknown.
         """
         return now < self._pre_restart_grants_until or (
             now < self._until and self._holder not in (ballot, transferred_from)

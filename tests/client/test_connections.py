@@ -89,7 +89,7 @@ def test_interrupt_does_not_wait_for_an_unreachable_cluster_to_release_a_lock():
 
 
 @pytest.mark.slow
-def test_calls_and_watches_leave_a_connection_that_drops_all_packets(monkeypatch):
+def test_calls_and_watches_abandon_a_connection_that_drops_all_packets(monkeypatch):
     monkeypatch.setattr(_grpc, "DEAD_AFTER_S", 10 * WAIT_S)  # recovery must not wait for the connection to time out
 
     async def scenario(proxy: TcpProxy) -> None:
@@ -178,7 +178,7 @@ def test_etcd_stream_limit_and_ping_policy(monkeypatch):
         async with AsyncClient(endpoint, timeout=WAIT_S) as client, AsyncExitStack() as stack:
             watches = [await stack.enter_async_context(client.watch("a")) for _ in range(10)]
             connections = [c for c in client._connections.pool().channels[endpoint].connections if not c.failure]
-            await asyncio.sleep(2)  # eight probes; if they were HTTP/2 PINGs, etcd would disconnect at the fourth
+            await asyncio.sleep(2)  # time for eight probes; if they were HTTP/2 PINGs, etcd would allow only three
             await asyncio.gather(*(client.put("a", "1") for _ in range(20)))
             for watch in watches:
                 assert (await watch.next(timeout=WAIT_S)).revision == 2

@@ -61,7 +61,7 @@ FAULTS = {  # injected after the whole request has been received
     "CANCEL": raw.reset_stream(ErrorCodes.CANCEL),
     "ENHANCE_YOUR_CALM": raw.reset_stream(ErrorCodes.ENHANCE_YOUR_CALM),
     "INADEQUATE_SECURITY": raw.reset_stream(ErrorCodes.INADEQUATE_SECURITY),
-    "GOAWAY, stream seen": raw.go_away(last_stream=raw.STREAM_ID_MAX),
+    "GOAWAY, request possibly processed": raw.go_away(last_stream=raw.STREAM_ID_MAX),
     "HTTP 502": raw.http_status(502),
     "HTTP 503": raw.http_status(503),
     "HTTP 429": raw.http_status(429),

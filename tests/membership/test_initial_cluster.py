@@ -1,7 +1,7 @@
 """The cluster bootstrap state machine, with scripted `Hello` exchanges.
 
 The initial members exchange their *storage ids*, which identify their data directories, until all hold the same set.
-The cluster id is a hash of that set.
+A peer *confirms* a set by replying with the same one. The cluster id is a hash of that set.
 """
 
 import pytest
@@ -87,7 +87,7 @@ def test_reply_to_a_query_with_outdated_ids_does_not_confirm() -> None:
 
 
 def test_changed_storage_id_resets_confirmations() -> None:
-    """Node 2 is wiped after node 3 has finished with its old id. Node 1 must not finish with the new id."""
+    """Node 3 bootstraps with node 2's storage id, and then node 2 is wiped. Node 1 must not adopt the new id."""
     addresses = peers(1, 2, 3)
     one, two, three = new_nodes(addresses)
     for _ in range(2):

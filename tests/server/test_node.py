@@ -259,7 +259,8 @@ def test_snapshot_is_not_installed_while_decided_slots_are_unapplied(cluster: In
         assert replica.has_unapplied_slots
         task = await start_task(node.replace_state(lambda: pytest.fail("the state was replaced")))
         while node._inbox:
-            node._inbox.popleft()(now)
+            queued_action = node._inbox.popleft()
+            queued_action(now)
         assert await task is False
 
     run(cluster, check(node_of(cluster, 1)))

@@ -80,7 +80,7 @@ class SessionService(Service):
             stop_watching()
             unsubscribe()
             self._backend.detach_session(session, stream.on_results)
-            stream.abandon_writes()
+            stream.record_cancelled_writes()
             await asyncio.gather(reader, stream.reads.close(), return_exceptions=True)
 
     async def _authorize_resume(self, request: Open, context: Context) -> None:

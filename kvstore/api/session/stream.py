@@ -90,7 +90,7 @@ class SessionStream:
             batch, encoded_ranges = self.buffer.take()
             self._add_header_and_leader(batch)
             has_responses = batch.put_sequences or batch.writes or batch.reads or batch.get_results.read_ids
-            if encoded_ranges:
+            if encoded_ranges:  # range results that are already serialized; the parts are sent as one message
                 yield [batch.SerializeToString(), *encoded_ranges]
             elif has_responses or batch.HasField("leader"):
                 yield batch
@@ -98,7 +98,7 @@ class SessionStream:
                 return
 
     def _add_header_and_leader(self, batch: ServerBatch) -> None:
-        """Complete a batch. Every batch repeats the leader until its client URLs are known."""
+        """Fill in the header. Also name the leader, unless the client has already been sent that leader's URLs."""
         if not self._has_sent_leader_urls:
             batch.leader.CopyFrom(self._backend.leader())
             self._has_sent_leader_urls = bool(batch.leader.client_urls)
@@ -111,7 +111,7 @@ class SessionStream:
         self._has_sent_leader_urls = False
         self.buffer.wake()
 
-    def abandon_writes(self) -> None:
+    def record_cancelled_writes(self) -> None:
         """Record the unanswered writes as cancelled in the metrics, after the stream has ended."""
         for pending in self._pending.values():
             pending.measurement.end(pending.requests, Code.CANCELLED)
@@ -175,7 +175,13 @@ class SessionStream:
         await self._backend.submit_writes(self._session, entries)
 
     async def _reject_if_expensive(self, entry: Entry, measurements: BatchMeasurements) -> bool:
-        """Reject a write that would read or return too much. Never pass a retry: it may already be applied."""
+        """Reject a write that would read or return too much.
+
+        Do not call this for a retry, whose first attempt may already have been applied.
+
+        Returns:
+            Whether the write was rejected.
+        """
         command = entry.WhichOneof("command")
         if command not in ("txn", "delete_range") or self._leader_monitor.is_leaderless:
             return False
@@ -265,6 +271,7 @@ class SessionStream:
         self.buffer.wake()
 
     def _put_batch_length(self, entry: Entry) -> int:
+        """Validate the entry's put batch and return the number of puts, each of which takes one sequence number."""
         if entry.put_batch.leases:  # members of an earlier release would ignore them
             raise ApiError(Code.INVALID_ARGUMENT, "kvstore: a session's put batch cannot have leases; send single puts")
         keys, values = len(entry.put_batch.keys), len(entry.put_batch.values)
@@ -314,4 +321,5 @@ class _PendingWrite(NamedTuple):
 
 def _rejected_result(requests: int, rejection: Rejection) -> Result:
     """Return the result of an entry whose requests were all rejected."""
-    return PutBatchResult([0] * requests, dict.fromkeys(range(requests), rejection)) if requests > 1 else rejection
+    revisions = [0] * requests
+    return PutBatchResult(revisions, dict.fromkeys(range(requests), rejection)) if requests > 1 else rejection

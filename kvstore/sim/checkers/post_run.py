@@ -2,8 +2,8 @@
 
 The log is replayed on the reference model, which shares no code with the store.
 
-A *session* numbers writes so that retries apply once. A node opens a *node session* for clients that have none. An
-`Opaque` command changes no keys.
+A write carries a *session* id and a sequence number, so that it is applied only once even if it is retried. A node
+opens a *node session* on behalf of clients that have no session of their own. An `Opaque` command changes no keys.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -28,7 +28,7 @@ class PostRunChecker:
     def __init__(self, tracker: InvariantTracker, consensus: ConsensusChecker, state_checker: StateChecker) -> None:
         self._tracker = tracker
         self._state_checker = state_checker
-        # All replicas have the same log, because `consensus` has compared each decision with those before it.
+        # All replicas have the same log, because `consensus` has compared the nodes' decisions for each slot.
         self._log = [
             (slot, self._commands_of(slot, value))
             for slot, value in sorted(consensus.decided.items())

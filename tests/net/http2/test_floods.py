@@ -41,7 +41,7 @@ def ends_with_enhance_your_calm(output: bytes) -> bool:
     return kind == GOAWAY and payload[4:8] == ErrorCode.ENHANCE_YOUR_CALM.to_bytes(4, "big")
 
 
-def large_block(number: int, size: int = 11_000) -> bytes:
+def large_header_block(number: int, size: int = 11_000) -> bytes:
     return header_block(*REQUEST_HEADERS, ("number", f"{number:0{size}}"))
 
 
@@ -77,7 +77,7 @@ def test_flood_limit_can_be_disabled():
     connection.receive(OPEN_STREAM_1, now=0.0)
     for _ in range(2 * FLOOD_TOKENS_MAX // 1000):
         assert len(connection.receive(frame(DATA, 0, 1, grpc_message(b"a")) * 1000, now=0.0)) >= 1000
-        connection.calls.consume(1, 1000)
+        connection.calls.consume(stream_id=1, size=1000)  # replenishes the flow-control window
     assert not connection.closed
 
 
@@ -147,12 +147,16 @@ def test_headers_of_open_calls_count_toward_quota(monkeypatch):
     monkeypatch.setattr("kvstore.net.http2.limits.CONNECTION_BUFFERED_BYTES_MAX", 100_000)
     connection = established_connection()
     connection.receive(
-        b"".join(frame(HEADERS, END_HEADERS, stream_id, large_block(stream_id)) for stream_id in range(1, 41, 2)),
+        b"".join(
+            frame(HEADERS, END_HEADERS, stream_id, large_header_block(stream_id)) for stream_id in range(1, 41, 2)
+        ),
         now=0.0,
     )
-    assert connection.calls.awaiting_first_message() == [*range(1, 16, 2)]
+    assert connection.calls.awaiting_first_message() == [*range(1, 16, 2)]  # only the first eight calls fit
     assert b"buffers are full" in connection.take_output()
-    connection.receive(frame(RST_STREAM, 0, 1, bytes(4)) + frame(HEADERS, END_HEADERS, 41, large_block(41)), now=0.0)
+    connection.receive(
+        frame(RST_STREAM, 0, 1, bytes(4)) + frame(HEADERS, END_HEADERS, 41, large_header_block(41)), now=0.0
+    )
     assert connection.calls.awaiting_first_message() == [*range(3, 16, 2), 41]
 
 
@@ -161,7 +165,7 @@ def test_incomplete_headers_count_toward_shared_quota(monkeypatch):
     quota = BufferQuota()
     connections = [ServerConnection(message_bytes_max=1000, quota=quota) for _ in range(10)]
     for connection in connections:
-        connection.receive(PREFACE + frame(SETTINGS, 0, 0) + frame(HEADERS, 0, 1, large_block(1)), now=0.0)
+        connection.receive(PREFACE + frame(SETTINGS, 0, 0) + frame(HEADERS, 0, 1, large_header_block(1)), now=0.0)
     assert [connection.closed for connection in connections] == [False] * 9 + [True]
     assert ends_with_enhance_your_calm(connections[-1].take_output())
     connections[0].receive(frame(CONTINUATION, END_HEADERS, 1), now=0.0)
@@ -176,7 +180,7 @@ def test_incomplete_headers_count_toward_shared_quota(monkeypatch):
 def test_header_cache_is_bounded(size):
     connection = established_connection()
     for stream_id in range(1, 4001, 2):
-        headers = frame(HEADERS, END_HEADERS, stream_id, large_block(stream_id, size))
+        headers = frame(HEADERS, END_HEADERS, stream_id, large_header_block(stream_id, size))
         assert len(connection.receive(headers + frame(DATA, END_STREAM, stream_id, grpc_message(b"a")), now=0.0)) == 1
         connection.calls.respond(stream_id, b"A")
         assert sum(map(len, connection._header_reader.cache)) < 64 << 10

@@ -8,6 +8,7 @@ import { code, element, errorNote, formatInteger, hex, link, muted, note, plural
 
 const PAGE_ROWS = 50;
 const KEYS_SHOWN = 3;
+const VALUE_BYTES_SHOWN = 40;
 const SCANNED_KEYS_MAX = 2000;
 const LEASE_BYTES_MAX = 256 << 10; // limits the response that lists one lease's keys
 const REFRESH_MS = 3000;
@@ -31,10 +32,12 @@ async function refresh(view, readable, oversized, signal) {
     leases.push(await describeLease(lease, oversized, signal));
   }
   const live = leases.filter(lease => lease.TTL !== "-1"); // -1: expired meanwhile
-  const queues = new Set(live.flatMap(({ ID, keys = [] }) =>
+  const lockPrefixes = new Set(live.flatMap(({ ID, keys = [] }) =>
     keys.filter(key => key.endsWith(`/${hex(ID)}`)).map(key => key.slice(0, -hex(ID).length))));
   const locks = [];
-  for (const queue of [...queues].sort().slice(0, PAGE_ROWS)) locks.push(await lockRow(queue, readable, signal));
+  for (const lockPrefix of [...lockPrefixes].sort().slice(0, PAGE_ROWS)) {
+    locks.push(await lockRow(lockPrefix, readable, signal));
+  }
 
   const next = offset + PAGE_ROWS < found.length
     ? { ...view, offset: offset + PAGE_ROWS }
@@ -42,7 +45,7 @@ async function refresh(view, readable, oversized, signal) {
   const isLaterPage = Boolean(offset || view.from);
   const lockScope = next || isLaterPage ? "of the leases on this page" : "";
   render("leases",
-    card("locks", "Locks and elections", queues.size > PAGE_ROWS ? `first ${PAGE_ROWS}` : lockScope,
+    card("locks", "Locks and elections", lockPrefixes.size > PAGE_ROWS ? `first ${PAGE_ROWS}` : lockScope,
       ["Name", "Holder's lease", "Value", "Fencing token", "Waiting"], locks.filter(Boolean)),
     card("lease-list", "Leases", `${formatInteger(found.length)}${nextKey ? " so far; more keys remain" : ""}`,
       ["ID", "Time left", "Keys"], live.map(leaseRow)),
@@ -79,15 +82,16 @@ async function describeLease({ ID, keys }, oversized, signal) {
   }
 }
 
-/** Return the table row for the lock whose keys start with `queue`, or nothing if it was released meanwhile. */
-async function lockRow(queue, readable, signal) {
-  const keyRange = [queue, prefixEnd(queue)];
-  const name = link("keys", { prefix: queue }, code(queue.slice(0, -1)));
+/** Return the table row for the lock whose keys start with `lockPrefix`, or nothing if it was released meanwhile. */
+async function lockRow(lockPrefix, readable, signal) {
+  const keyRange = [lockPrefix, prefixEnd(lockPrefix)];
+  const name = link("keys", { prefix: lockPrefix }, code(lockPrefix.slice(0, -1)));
   if (!covers(readable, ...keyRange)) return [name, muted("you may not read all contenders"), "", "", ""];
   const oldest = { sort_target: "CREATE", sort_order: "ASCEND", limit: 1 };
   const { pairs: [holder], count } = await range(keyRange, oldest, signal);
   if (!holder) return undefined;
-  return [name, code(hex(holder.lease ?? 0)), code(holder.value, 40), holder.create_revision, formatInteger(count - 1)];
+  const value = code(holder.value, VALUE_BYTES_SHOWN);
+  return [name, code(hex(holder.lease ?? 0)), value, holder.create_revision, formatInteger(count - 1)];
 }
 
 function leaseRow({ ID, TTL = 0, grantedTTL, keys }) {

@@ -60,7 +60,7 @@ class LinearizableReads:
         return request_id
 
     def cancel(self, request_id: int) -> None:
-        """Drop a read, so that `take_allowed` never returns it."""
+        """Drop a read, so that `take_ready_to_serve` never returns it."""
         self._pending.pop(request_id, None)
         self._queued.pop(request_id, None)
 
@@ -138,19 +138,19 @@ class LinearizableReads:
         for message_id in [key for key, (_, sent_at) in self._in_flight.items() if sent_at + timeout_s <= now]:
             self._requeue(self._in_flight.pop(message_id).request_ids)
 
-    def take_allowed(self, applied_end: Slot) -> list[int]:
+    def take_ready_to_serve(self, applied_end: Slot) -> list[int]:
         """Remove and return the ids of the reads whose index the state has reached."""
         if not self._awaiting_apply:
             return []
-        allowed = [
+        ready = [
             request_id
             for request_id in self.confirmed_reads_needing_only_slots_below(applied_end)
             if request_id in self._pending
         ]
         self._awaiting_apply = [(index, ids) for index, ids in self._awaiting_apply if index > applied_end]
-        for request_id in allowed:
+        for request_id in ready:
             del self._pending[request_id]
-        return allowed
+        return ready
 
     def confirmed_reads_needing_only_slots_below(self, end: Slot) -> list[int]:
         """Return the ids of confirmed reads that need only the slots below `end`."""

@@ -442,7 +442,7 @@ class Replica:
 
     def _collect_responses(self, now: float) -> list[ClientResponse]:
         """Return the responses for clients. Reads and sessions that the replica requested for itself get none."""
-        allowed = self._reads.take_allowed(Slot(self.store.applied_end))
+        allowed = self._reads.take_ready_to_serve(Slot(self.store.applied_end))
         responses: list[ClientResponse] = [
             ReadAllowed(read) for read in allowed if not self._leases.confirm_if_own_read(read)
         ]

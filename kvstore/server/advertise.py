@@ -46,8 +46,8 @@ async def publish_member(config: ServerConfig, node: Node) -> None:
 async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: AcceptorId) -> None:
     """Update this node's peer address in the member list if its settings ask for that, retrying until it is done."""
     address, is_wildcard_host = str(config.advertise_peer), is_wildcard(config.peers[config.node_id].host)
-    # Update the address if --advertise-peer or --peer-addresses sets it. Also do so if the only member may be listed
-    # under a wildcard such as 0.0.0.0, which nodes that join later cannot dial.
+    # Update the address if --advertise-peer or --peer-addresses sets it. Also do so if this node is the only member
+    # and --peers gives it a wildcard host such as 0.0.0.0, which nodes that join later could not dial.
     should_update = config.node_id in config.peer_addresses or (
         is_wildcard_host and len(node.configuration().members) == 1
     )

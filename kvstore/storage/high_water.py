@@ -1,8 +1,9 @@
 """The high-water file: an independent record of where the node's Paxos log ends, used to detect lost writes.
 
-SQLite silently discards the tail of a WAL after a flipped bit, and silently opens a database whose WAL is missing. The
-end of the log is therefore written here after every SQLite commit, before any message that depends on it is sent. A
-database behind this mark has lost data; one ahead of it is normal.
+The log is stored in SQLite, which silently discards the tail of its WAL after a flipped bit, and silently opens a
+database whose WAL is missing. A mark that states where the log ends is therefore written here after every SQLite
+commit, before any message that depends on the commit is sent. A database behind this mark has lost data; one ahead of
+it is normal.
 
 Each mark goes to the page cache immediately, which survives SIGKILL. A background thread syncs it within about 10 ms,
 so that several commits share one flush. Losing the latest marks in a power failure only makes the check less strict.
@@ -61,8 +62,8 @@ class HighWaterFile:
     """Writes marks to an existing file and syncs them on a background thread.
 
     Attributes:
-        durable_sequence: The `sequence` of the last synced mark. A power failure can revert the file to that mark, so
-            truncation must not delete later records from the log.
+        durable_sequence: The `sequence` of the last synced mark. A power failure can revert the file to that mark. A
+            restart then compares it with the log, so the log must not be truncated beyond this record.
     """
 
     def __init__(self, path: Path, *, fdatasync: Callable[[int], None] = platform.fdatasync) -> None:

@@ -159,7 +159,7 @@ class LogIndex:
         end = self.sequence if oldest is None else oldest - 1
         return max(self.truncated_prefix.sequence, min(end, durable_mark_sequence))
 
-    def prefix_through(self, sequence: int, *, chain_hash: bytes, first_slot: Slot) -> TruncatedPrefix:
+    def summarize_records_through(self, sequence: int, *, chain_hash: bytes, first_slot: Slot) -> TruncatedPrefix:
         """Return the summary of the records up to `sequence`, whose last chain hash is `chain_hash`."""
         return TruncatedPrefix(
             sequence=sequence,

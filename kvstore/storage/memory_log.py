@@ -4,8 +4,8 @@
 ways and is verified by the same code. To simulate a crash, drop the log and open its disk again.
 
 The acceptor log holds a node's Paxos promises and votes, like etcd's WAL. The *high-water mark* records the log's end
-in a separate file, to detect lost commits. A *sequence* numbers a record in append order. A *commit* here is one atomic
-write to the disk.
+in a separate file, to detect lost commits. A record's *sequence* is its number in append order, and its *chain hash*
+covers it and all earlier records. A *commit* here is one atomic write to the disk.
 """
 
 from dataclasses import dataclass, field, replace
@@ -115,7 +115,7 @@ class MemoryAcceptorLog(AcceptorLog):
         chain_hash = self._disk.records[end].chain_hash if end > before.sequence else before.chain_hash
         for sequence in range(before.sequence + 1, end + 1):
             del self._disk.records[sequence]
-        self._index.truncate(self._index.prefix_through(end, chain_hash=chain_hash, first_slot=first_slot))
+        self._index.truncate(self._index.summarize_records_through(end, chain_hash=chain_hash, first_slot=first_slot))
         self._store(replace(self._meta, truncated_prefix=self._index.truncated_prefix))
         self._end_commit()
 

@@ -156,7 +156,7 @@ class SqliteAcceptorLog(AcceptorLog):
             if end > index.truncated_prefix.sequence:
                 (chain_hash,) = connection.execute("SELECT chain FROM records WHERE sequence = ?", (end,)).fetchone()
                 connection.execute("DELETE FROM records WHERE sequence <= ?", (end,))
-            truncated_prefix = index.prefix_through(end, chain_hash=chain_hash, first_slot=first_slot)
+            truncated_prefix = index.summarize_records_through(end, chain_hash=chain_hash, first_slot=first_slot)
             write_truncated_prefix(connection, truncated_prefix)
         index.truncate(truncated_prefix)
         self._meta = replace(self._meta, truncated_prefix=truncated_prefix)

@@ -1,8 +1,8 @@
 """Behaviour that all services share: deadlines, waiting for a leader, and time and memory budgets for reads.
 
-A *session* is kvclient's request stream. `election_grace_s` is how long a node without a leader lets calls wait for
-one. `_READ_MEMORY_UNITS_MAX` is the memory that all unfinished reads may hold together, in multiples of
-`BYTES_PER_WORK_UNIT`.
+A *session* is the stream on which this project's Python client sends its requests. `election_grace_s` is how long a
+node without a leader lets calls wait for one. `_READ_MEMORY_UNITS_MAX` is the memory that all unfinished reads may hold
+together, in multiples of `BYTES_PER_WORK_UNIT`.
 """
 
 import asyncio
@@ -56,10 +56,10 @@ async def test_error_raised_on_cancellation_replaces_timeout():
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
-            raise ValueError("certainly not done") from None
+            raise ValueError("write was not applied") from None
 
     call = asyncio.create_task(Deadlines().wait(write(), 0.01))
-    with pytest.raises(ValueError, match="certainly not done"):
+    with pytest.raises(ValueError, match="write was not applied"):
         await call
     assert call.cancelling() == 0
 
@@ -131,7 +131,7 @@ async def test_concurrent_reads_share_one_budget_per_iteration(replica):
     assert iterations >= 10  # if each read had its own budget, all would finish in one event loop iteration
 
 
-async def test_small_reads_are_not_paced():
+async def test_small_reads_finish_in_one_event_loop_iteration():
     kv, request = KvService(FakeReplica()), get(b"k", b"l", serializable=True)
     reads = [asyncio.create_task(kv.range(request, Context())) for _ in range(200)]
     await asyncio.sleep(0)

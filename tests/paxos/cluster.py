@@ -172,7 +172,7 @@ class Cluster:
         node.pending_writes.clear()
         node.instance = None
 
-    def sync_state_machine(self, node_id: AcceptorId) -> None:
+    def persist_applied_state(self, node_id: AcceptorId) -> None:
         """Make the state machine survive a crash."""
         node = self.nodes[node_id]
         node.synced_end = node.applied_end

@@ -52,7 +52,7 @@ def test_leader_continues_after_learning_its_own_proposal() -> None:
     own_ballot = leader.become_leader()
     leader.propose("mine")
     effects = leader.receive(3, decided_reply("mine", in_ballot=own_ballot))
-    assert [d.proposal_id is not None for d in effects.decided] == [True]
+    assert [d.proposal_id is not None for d in effects.decided] == [True]  # only its own proposals have an id
     assert leader.paxos.status().role is Role.LEADER
     assert leader.propose("next").messages[0] == Envelope(
         node(2), make_accept(own_ballot, slot(1), payload("next"), decided_end=1)
@@ -71,7 +71,7 @@ def test_slots_learned_during_campaign_are_not_proposed() -> None:
 
 @pytest.mark.parametrize("cached_slots_max", [4096, 1], ids=["in memory", "in the log only"])
 def test_stale_accept_does_not_overwrite_decided_slot(cached_slots_max: int) -> None:
-    """The promise allows the stale ballot, because the node learned the slot without voting in the winning one."""
+    """The node's promise allows the stale ballot, because it learned the value without voting in the winning ballot."""
     follower = SingleNode(3, promised=ballot(1, by=1), cached_slots_max=cached_slots_max)
     follower.receive(1, decided_reply("chosen", "next", in_ballot=ballot(3, by=1)))
     follower.complete_log_writes()
@@ -99,7 +99,7 @@ def test_decision_waits_until_losing_vote_is_overwritten_on_disk() -> None:
     own_ballot = via_quorum.campaign()
     reported = (AcceptedEntry(slot(0), ballot(2, by=2), payload("new")),)
     via_quorum.receive(2, make_promise(own_ballot, accepted=reported))
-    via_quorum.receive_vote(2, own_ballot, start=0)
+    via_quorum.receive_vote(2, own_ballot, start=0)  # a vote for slot 0
     assert via_quorum.receive_vote(3, own_ballot, start=0).decided == ()
     assert [d.value for d in via_quorum.complete_log_writes().decided] == [payload("new")]
 
@@ -118,7 +118,7 @@ def test_log_serves_chosen_value_after_crash_right_after_apply() -> None:
     while cluster.nodes[node(3)].applied_end == 0:
         if not cluster.step():
             cluster.pass_time(0.1)
-    cluster.sync_state_machine(node(3))
+    cluster.persist_applied_state(node(3))
     cluster.crash(node(3))
     cluster.network.clear()
     cluster.restart(node(3))

@@ -47,7 +47,7 @@ def test_catch_up_from_log() -> None:
 def test_catch_up_from_snapshot() -> None:
     cluster = lagging_cluster(40)
     for node_id in (1, 2):
-        cluster.sync_state_machine(node(node_id))
+        cluster.persist_applied_state(node(node_id))
         cluster.truncate_log(node(node_id))
     cluster.run(0.5)
     assert cluster.paxos(3).status().first_slot == 40

@@ -269,7 +269,7 @@ def test_non_voter_discovers_its_promotion_without_leader() -> None:
     cluster.run(0.1)
     cluster.propose(1, b"last")
     cluster.run(0.1)
-    cluster.sync_state_machine(node(1))  # its applied state survives the crash
+    cluster.persist_applied_state(node(1))  # its applied state survives the crash
     cluster.crash(node(1))
     cluster.restart(node(1))
     cluster.heal()

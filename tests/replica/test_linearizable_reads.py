@@ -213,8 +213,8 @@ def test_cancelled_read_is_never_allowed() -> None:
     request = reads.start_request(now=1.0)
     reads.cancel(in_flight)
     reads.on_reply(request, confirmed=True, index=Slot(5))
-    assert reads.take_allowed(Slot(4)) == []
-    assert reads.take_allowed(Slot(5)) == [survivor]
+    assert reads.take_ready_to_serve(Slot(4)) == []
+    assert reads.take_ready_to_serve(Slot(5)) == [survivor]
     reads.cancel(survivor)
     assert not reads.has_queued
 
@@ -230,7 +230,7 @@ def test_retried_reads_precede_newer_ones() -> None:
     reads.requeue_timed_out(now=1.4, timeout_s=0.3)
     assert reads.next_retry(timeout_s=0.3) == float("inf")
     reads.on_reply(request, confirmed=True, index=Slot(0))
-    assert reads.take_allowed(Slot(9)) == [], "a reply to a request that has timed out is ignored"
+    assert reads.take_ready_to_serve(Slot(9)) == [], "a reply to a request that has timed out is ignored"
     reads.add_remote(RemoteReader(NodeId(2), message_id=7))
     group = reads.take_all_queued()
     assert group.request_ids == [*older, newer]

@@ -29,7 +29,7 @@ from tests.waiting import WAIT_S
 
 @pytest.fixture
 def config(tmp_path: Path) -> Iterator[ServerConfig]:
-    """Configure a single node. Its ports stay reserved while `base` is referenced."""
+    """Configure a single node. Its ports, which start at `base`, stay reserved until `base` is garbage collected."""
     base = free_base_port(nodes=1)
     yield node_config(tmp_path / "data", base)
     del base

@@ -86,7 +86,7 @@ def test_every_node_serves_after_any_subset_of_a_pairs_connections_fails(fault: 
     world.check_histories()
 
 
-def wait_for_leader(world: World, *, within_s: float) -> int:
+def _wait_until_a_node_leads(world: World, *, within_s: float) -> int:
     assert world.run_until(lambda: world.leader() is not None, within_s=within_s)
     leader = world.leader()
     assert leader is not None
@@ -101,9 +101,9 @@ def test_leader_is_stable_at_high_latency(nodes: int, round_trip_s: float) -> No
         heartbeat_s=_ELECTION_TIMEOUT_S / 10,
         election_timeout_s=_ELECTION_TIMEOUT_S,
     )
-    wait_for_leader(world, within_s=4 * _ELECTION_TIMEOUT_S + 4 * round_trip_s)
+    _wait_until_a_node_leads(world, within_s=4 * _ELECTION_TIMEOUT_S + 4 * round_trip_s)
     world.run_for(_ELECTION_TIMEOUT_S + 4 * round_trip_s)  # Let competing campaigns finish.
-    leader = wait_for_leader(world, within_s=0.0)
+    leader = _wait_until_a_node_leads(world, within_s=0.0)
     ballot = world.machines[leader].status().ballot
     world.run_for(10 * _ELECTION_TIMEOUT_S + 5 * round_trip_s)
     assert world.leaders() == [leader]
@@ -113,7 +113,7 @@ def test_leader_is_stable_at_high_latency(nodes: int, round_trip_s: float) -> No
 def test_requests_and_failover_complete_at_high_latency() -> None:
     round_trip_s = 1.0
     world = start_world(latency_s=round_trip_s / 2, heartbeat_s=0.05, election_timeout_s=_ELECTION_TIMEOUT_S)
-    leader = wait_for_leader(world, within_s=10 * round_trip_s)
+    leader = _wait_until_a_node_leads(world, within_s=10 * round_trip_s)
     world.run_for(4 * round_trip_s)
     for node_id in world.machine_ids:
         for action, response_type in ((Put(b"k", b"%d" % node_id), PutResponse), (Range(b"k"), RangeResponse)):
@@ -121,12 +121,16 @@ def test_requests_and_failover_complete_at_high_latency() -> None:
             assert world.run_until(lambda: bool(request.replies), within_s=20 * round_trip_s)  # noqa: B023
             assert isinstance(request.reply, response_type)
     world.crash(leader)
-    assert wait_for_leader(world, within_s=20 * round_trip_s) != leader
+    assert _wait_until_a_node_leads(world, within_s=20 * round_trip_s) != leader
     world.check_histories()
 
 
 def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
-    """A leader with a slow disk applies slots accepted by its peers and crashes before they learn the last decision."""
+    """A leader with a slow disk applies slots that only its peers have logged.
+
+    It crashes before they learn that the last slot is decided. After its restart, its state includes those slots, but
+    its log does not.
+    """
     world = start_world(blocks_on_log_writes=False)
     old = wait_for_election(world)
     write(world, old, b"k", b"before")
@@ -141,7 +145,7 @@ def test_slots_missing_from_log_reach_peers_as_snapshot() -> None:
     assert max(world.state_checker.applied_end(n) for n in (other, lagging)) < end
     world.partition((old, other), (lagging,))
     world.restart(old)
-    world.run_for(world.config.recovery_timeout_s)
+    world.run_for(world.config.recovery_timeout_s)  # long enough for the majority to recover
     world.heal()
     assert world.machines[old].disk.first_slot == end
     wait_until_caught_up(world)
@@ -186,7 +190,7 @@ def test_batched_puts_expire_with_their_lease_after_a_failover() -> None:
 
 
 def test_entry_carries_the_rules_under_which_every_replica_applies_it() -> None:
-    """Newer fields of `Entry` relax validation. An entry without them is rejected, as it was in earlier releases."""
+    """Newer fields of `Entry` relax validation. An entry without them is validated as in earlier releases."""
     world = start_world()
     wait_for_election(world)
     node, replies = any_follower(world), []

@@ -38,7 +38,7 @@ def crash_and_reopen(store: Store) -> Store:
 
 
 def entry(command, **entry_fields: int) -> Entry:
-    """Wrap a request in a log entry. `entry_fields` sets other fields of `Entry`, such as `credential`."""
+    """Wrap a request in a log entry. `entry_fields` sets other fields of `Entry`."""
     return Entry(**{_ENTRY_FIELDS[command.DESCRIPTOR]: command}, **entry_fields)
 
 

@@ -163,7 +163,7 @@ def test_skip_links_shorten_historical_lookup():
     queries = []
     store._connection.set_trace_callback(queries.append)
     assert store.range(get(b"k", revision=6)).kvs[0].value == b"4"
-    # A skip link passes 64 changes. Before following links, a binary search finds the table row of the revision.
+    # A skip link jumps over 64 changes. Before following links, a binary search finds the table row of the revision.
     skip_link_jumps, single_steps, revision_search = 2000 / 64, 64, 15
     assert len(queries) < skip_link_jumps + single_steps + revision_search
 
@@ -174,8 +174,10 @@ def test_value_cache_is_bounded_and_never_stale(monkeypatch):
     keys = [b"k%d" % number for number in range(20)]
     run_all(store, *(put(key, key * 200) for key in keys))
     for key in keys * 2:
-        assert store.get(key)[0] == key * 200
-        assert 0 < sum(map(len, store._rows._records.entries.values())) <= 5000
+        value, *_ = store.get(key)
+        assert value == key * 200
+        cached_bytes = sum(map(len, store._rows._records.entries.values()))
+        assert 0 < cached_bytes <= 5000
 
     run_all(store, put(keys[-1], b"new"), delete(keys[-2]))
     assert store.get(keys[-1])[0] == b"new"

@@ -34,7 +34,7 @@ def fill(store: Store) -> Store:
     run(store, PublishMember(node_id=1, name="one", client_urls=["http://a"], peer_urls=["http://b"]))
     run(store, AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm="NOSPACE"))
     run(store, AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=1, alarm="NOSPACE"))
-    run(store, OpenSession())
+    run(store, OpenSession())  # A client numbers its writes within a session, so that the store can recognize retries.
     run(store, grant(7))
     run(store, grant(8))
     for number in range(1, 140):
@@ -137,7 +137,7 @@ def test_random_bit_flip_is_detected_or_harmless():
 def test_file_header_bit_flip_is_detected_or_harmless(tmp_path, offset: int):
     """The offsets are fields of SQLite's header, such as its magic string, page size, versions and text encoding."""
     state = tmp_path / "state.db"
-    fill(Store(open_state(state))).detach()
+    fill(Store(open_state(state))).detach()  # moves all data from the WAL into the file, and closes it
     intact = state.read_bytes()
     for bit in range(8):
         state.write_bytes(intact[:offset] + bytes([intact[offset] ^ 1 << bit]) + intact[offset + 1 :])

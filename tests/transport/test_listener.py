@@ -2,6 +2,9 @@
 
 A peer opens one stream for consensus messages and one for bulk data. Its handshake has its incarnation (number of
 starts) and the sequence number of its last log record, neither of which may decrease.
+
+Each stream is a call of the `Link` RPC. With `raw_link_call` the test writes the frames itself, whereas `running_link`
+connects as a real peer does.
 """
 
 import asyncio

@@ -222,16 +222,16 @@ def elect(
             ctx.exit(ExitCode.INTERRUPTED)
 
 
-def _run_with_lock(ctx: click.Context, holder: Lock, command: tuple[bytes, ...]) -> None:
+def _run_with_lock(ctx: click.Context, named_lock: Lock, command: tuple[bytes, ...]) -> None:
     code = 0
     try:
-        with holder:
+        with named_lock:
             if command:
-                environment = {"KV_FENCING_TOKEN": b"%d" % holder.fencing_token, "KV_LOCK_KEY": holder.key}
-                code = run_command(command, environment, lock=holder)
+                environment = {"KV_FENCING_TOKEN": b"%d" % named_lock.fencing_token, "KV_LOCK_KEY": named_lock.key}
+                code = run_command(command, environment, lock=named_lock)
             else:
-                click.echo(holder.key)
-                holder.wait_until_lost()
+                click.echo(named_lock.key)
+                named_lock.wait_until_lost()
     except NotAcquired as error:
         print_error(error.message)
         code = ExitCode.NEGATIVE_RESULT

@@ -144,7 +144,7 @@ class Watch:
 
 
 class WatchStream:
-    """The watches of one Watch RPC. `deliver` receives encoded responses, once for each call of `request_delivery`."""
+    """The watches of one Watch RPC. `deliver` receives encoded responses, once per call of `allow_next_delivery`."""
 
     def __init__(self, hub: "WatchHub", deliver: Callable[[list[bytes]], None]) -> None:
         self._hub = hub
@@ -234,7 +234,7 @@ class WatchStream:
         """Send a progress response once all watches of this stream have reached the store's current revision."""
         self._hub.request_progress(self)
 
-    def request_delivery(self) -> None:
+    def allow_next_delivery(self) -> None:
         """Signal that the client can accept another delivery."""
         self._is_ready = True
         self._enqueue_if_ready()

@@ -203,7 +203,7 @@ class _WatchCall:
         if self._is_finished:
             return None
         self._waiter = asyncio.get_running_loop().create_future()
-        self.stream.request_delivery()
+        self.stream.allow_next_delivery()
         self._service.wake()
         return await self._waiter
 

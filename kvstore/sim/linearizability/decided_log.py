@@ -2,11 +2,12 @@
 
 The logs are compared slot by slot and replayed on the reference model. Each command is then matched to a client
 request: by (session, sequence) if it has a session, otherwise by revision if the request was acknowledged, otherwise by
-its action. Identical writes with unknown outcomes are matched in invocation order, which respects real time whenever
-any matching does.
+its action. Identical writes with unknown outcomes are matched in the order in which they were invoked. If any way of
+matching them is consistent with the times in the history, then this one is.
 
 The pair (session, sequence) is a *write id*: all retries of a write carry the same one, so that the store applies it
-only once. Session 0 means that the write has no such id.
+only once. Session 0 means that the write has no such id. A `Request` combines all attempts at one write, which
+the history records as separate operations.
 """
 
 from collections import defaultdict

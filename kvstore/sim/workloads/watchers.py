@@ -155,7 +155,7 @@ class Watcher:
         self._request.start_revision = self.revision + 1
         stream.create(self._request)
         stream.request_progress()
-        stream.request_delivery()  # flow control: lets the server send one more batch of responses
+        stream.allow_next_delivery()  # flow control: lets the server send one more batch of responses
 
     def _receive(self, connection: int, responses: Sequence[bytes]) -> None:
         stream = self._stream
@@ -166,7 +166,7 @@ class Watcher:
         pause_s = (
             self._rng.random() * self.reconnect_interval_max_s / 2 if self._rng.random() < _SLOW_READ_CHANCE else 0.0
         )
-        self._scheduler.after(pause_s, lambda: self._send(lambda _server: stream.request_delivery()))
+        self._scheduler.after(pause_s, lambda: self._send(lambda _server: stream.allow_next_delivery()))
 
     def _on_response(self, response: WatchResponse) -> None:
         if response.created or self._canceled:

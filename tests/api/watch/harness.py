@@ -19,11 +19,11 @@ class Client:
         self.stream = hub.open(self._receive)
         self.responses: list[WatchResponse] = []
         self.is_reading = True
-        self.stream.request_delivery()
+        self.stream.allow_next_delivery()
 
-    def resume(self) -> None:
+    def resume_reading(self) -> None:
         self.is_reading = True
-        self.stream.request_delivery()
+        self.stream.allow_next_delivery()
 
     def watch(self, key: bytes, range_end: bytes = b"", **options) -> None:
         self.stream.create(WatchCreateRequest(key=key, range_end=range_end, **options))
@@ -41,7 +41,7 @@ class Client:
     def _receive(self, responses: list[bytes]) -> None:
         self.responses += map(WatchResponse.FromString, responses)
         if self.is_reading:
-            self.stream.request_delivery()
+            self.stream.allow_next_delivery()
 
 
 class HubHarness:

@@ -164,7 +164,7 @@ def run_scenario(seed: int, *, compacts: bool) -> list[Watcher]:
                 if client.is_reading:
                     client.is_reading = False
                 else:
-                    client.resume()
+                    client.resume_reading()
                 harness.hub.notify_progress()
             case 8 if compacts and rng.random() < 0.3 and store.revision > store.compacted_revision + 5:
                 revision = rng.randint(store.compacted_revision + 1, store.revision)
@@ -172,7 +172,7 @@ def run_scenario(seed: int, *, compacts: bool) -> list[Watcher]:
                 while rng.random() < 0.9 and store.collect_garbage(rows_max=3):
                     pass
     for watcher in watchers:
-        watcher.client.resume()
+        watcher.client.resume_reading()
         watcher.client.stream.request_progress()
     harness.run_until_idle()
     for watcher in watchers:
@@ -207,7 +207,7 @@ def test_concatenated_response_is_canonical_protobuf() -> None:
     stream.create(WatchCreateRequest(key=b"a", range_end=b"c", watch_id=1000, prev_kv=True))
     for _ in range(2):
         harness.write_and_deliver(put(b"a", b"1"))
-        stream.request_delivery()
+        stream.allow_next_delivery()
         harness.run_until_idle()
 
     assert len(raw) == 3

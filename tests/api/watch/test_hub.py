@@ -255,7 +255,7 @@ def test_progress_response_waits_for_unsynced_watch():
     harness.run_until_idle()
     harness.write(put(b"a", b"last"))
 
-    client.resume()
+    client.resume_reading()
     harness.run_until_idle()
 
     *events, progress = client.take_responses()[2:]
@@ -351,7 +351,7 @@ def test_compaction_cancels_lagging_watch():
     harness.write_and_deliver(put(b"a", b"1"), put(b"a", b"2"), put(b"a", b"3"), put(b"a", b"4"), compact(5))
     collect_garbage(harness.replica.store)
 
-    client.resume()
+    client.resume_reading()
     harness.run_until_idle()
 
     first, cancellation = client.take_responses()

@@ -36,7 +36,7 @@ def test_slow_client_uses_bounded_memory_and_misses_nothing():
         assert feed_bytes < 110_000
 
     assert sum(len(r.events) for r in slow.take_responses()) <= 1
-    slow.resume()
+    slow.resume_reading()
     harness.run_until_idle()
     assert [e.kv.value for r in slow.take_responses() for e in r.events] == values[1:]
 
@@ -54,7 +54,7 @@ def test_progress_notifications_do_not_accumulate():
         harness.run_until_idle()
 
     assert len(client.stream._scheduled_watches) <= 1  # the queue of watches that may have something to send
-    client.resume()
+    client.resume_reading()
     harness.run_until_idle()
     assert len(client.take_responses()) <= 2
 

@@ -13,7 +13,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.paxos.types import Payload, Value
 from kvstore.sim import linearizability
-from kvstore.sim.linearizability import Action, Command, CompareAndSwap, Delete, Opaque, Put, Range, Response
+from kvstore.sim.linearizability import Action, Command, CompareAndSwap, Delete, NoKeyChange, Put, Range, Response
 from kvstore.sim.workloads.actions import expand_put_batches
 from kvstore.storage.records import encode_value
 from tests.e2e.load import Load
@@ -119,8 +119,8 @@ def to_logged_slots(decided: list[Value]) -> list[linearizability.LoggedSlot]:
     """Convert a node's decided log entries to the checker's log format.
 
     A retried request can appear in the log more than once. Nodes recognize the copies by the client's session id and
-    the request's sequence number. The checker does not know those, so every copy after the first becomes an `Opaque`
-    command, which it compares between nodes but does not execute.
+    the request's sequence number. The checker does not know those, so every copy after the first becomes a
+    `NoKeyChange` command, which it compares between nodes but does not execute.
     """
     slots = []
     seen: set[tuple[int, int]] = set()
@@ -130,14 +130,14 @@ def to_logged_slots(decided: list[Value]) -> list[linearizability.LoggedSlot]:
             # One entry can hold many puts, which `expand_put_batches` separates.
             commands = tuple(_to_command(entry, seen) for entry in expand_put_batches(batch.entries))
         else:
-            commands = (Command(Opaque(encode_value(value))),)
+            commands = (Command(NoKeyChange(encode_value(value))),)
         slots.append((slot, commands))
     return slots
 
 
 def _to_command(entry: Entry, seen: set[tuple[int, int]]) -> Command:
     if entry.session and (entry.session, entry.sequence) in seen:
-        return Command(Opaque(entry.SerializeToString(deterministic=True)))
+        return Command(NoKeyChange(entry.SerializeToString(deterministic=True)))
     seen.add((entry.session, entry.sequence))
     match entry.WhichOneof("command"):
         case "put":
@@ -151,4 +151,4 @@ def _to_command(entry: Entry, seen: set[tuple[int, int]]) -> Command:
                 return Command(CompareAndSwap(key, "value", compare.value, value))
             return Command(CompareAndSwap(key, "version", compare.version, value))
         case _:
-            return Command(Opaque(entry.SerializeToString(deterministic=True)))
+            return Command(NoKeyChange(entry.SerializeToString(deterministic=True)))

@@ -3,7 +3,7 @@
 The log is replayed on the reference model, which shares no code with the store.
 
 A write carries a *session* id and a sequence number, so that it is applied only once even if it is retried. A node
-opens a *node session* on behalf of clients that have no session of their own. An `Opaque` command changes no keys.
+opens a *node session* on behalf of clients that have no session of their own.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -14,7 +14,7 @@ from kvstore.sim.checkers.invariants import InvariantTracker
 from kvstore.sim.checkers.leases import LockChecker
 from kvstore.sim.checkers.state import StateChecker
 from kvstore.sim.linearizability.checker import check
-from kvstore.sim.linearizability.decided_log import Command, Opaque
+from kvstore.sim.linearizability.decided_log import Command, NoKeyChange
 from kvstore.sim.linearizability.history import History
 from kvstore.sim.linearizability.model import KeyValue, Model
 from kvstore.sim.workloads.actions import commands_of
@@ -90,7 +90,11 @@ class PostRunChecker:
             for command in commands:
                 # Retries of a write share this pair and take effect once. Session 0 means no deduplication.
                 write_id = (command.session, command.sequence)
-                if command.rejected or isinstance(command.action, Opaque) or (command.session and write_id in applied):
+                if (
+                    command.rejected
+                    or isinstance(command.action, NoKeyChange)
+                    or (command.session and write_id in applied)
+                ):
                     continue
                 applied.add(write_id)
                 yield model, model.apply(command.action).changes

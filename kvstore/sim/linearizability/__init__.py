@@ -5,7 +5,7 @@ sequential reference model that shares no code with the store.
 """
 
 from kvstore.sim.linearizability.checker import check
-from kvstore.sim.linearizability.decided_log import Command, LoggedSlot, Opaque
+from kvstore.sim.linearizability.decided_log import Command, LoggedSlot, NoKeyChange
 from kvstore.sim.linearizability.history import Anomaly, Failed, History, Operation, Outcome, Recorder, Unknown, Verdict
 from kvstore.sim.linearizability.model import (
     Action,
@@ -33,7 +33,7 @@ __all__ = [
     "KeyValue",
     "LoggedSlot",
     "Model",
-    "Opaque",
+    "NoKeyChange",
     "Operation",
     "Outcome",
     "Put",

@@ -26,7 +26,7 @@ from kvstore.sim.linearizability.model import Action, EndLease, Model, Response
 
 
 @dataclass(frozen=True, slots=True)
-class Opaque:
+class NoKeyChange:
     """A decided value that changes no keys, such as a no-op. It is compared between replicas but not replayed."""
 
     data: bytes
@@ -41,7 +41,7 @@ class Command:
         from_client: False for commands issued by a server, which have no operation in the history.
     """
 
-    action: Action | EndLease | Opaque
+    action: Action | EndLease | NoKeyChange
     session: int = 0
     sequence: int = 0
     rejected: bool = False
@@ -115,7 +115,7 @@ class _LogChecker:
     def replay(self, slot: int, command: Command) -> None:
         """Apply a command, unless it is a retry, and check the reads of the resulting revision."""
         write_id = (command.session, command.sequence)
-        if command.rejected or isinstance(command.action, Opaque) or write_id in self._by_write_id:
+        if command.rejected or isinstance(command.action, NoKeyChange) or write_id in self._by_write_id:
             return
         result = self._model.apply(command.action)
         execution = _Execution(slot, command, result.response, bool(result.changes))
@@ -174,7 +174,7 @@ class _LogChecker:
             command = execution.command
             if revision in self._matched_revisions or not command.from_client:
                 continue
-            assert not isinstance(command.action, EndLease | Opaque)
+            assert not isinstance(command.action, EndLease | NoKeyChange)
             if not command.session and candidates[command.action]:
                 self.unknown_writes[revision] = candidates[command.action].pop()
             else:

@@ -28,7 +28,7 @@ from kvproto.etcd.rpc_pb2 import KeyValue as WireKeyValue
 
 from kvstore.paxos.types import Payload, Value
 from kvstore.sim.engine.events import LOCK_NAME, Reply
-from kvstore.sim.linearizability.decided_log import Command, Opaque
+from kvstore.sim.linearizability.decided_log import Command, NoKeyChange
 from kvstore.sim.linearizability.model import (
     Action,
     CompareAndSwap,
@@ -128,14 +128,14 @@ def commands_of(
     """Convert a decided value and its results to model commands.
 
     Node-owned sessions do not appear in client histories. The first occurrence of a write in such a session therefore
-    becomes a command without a session, and duplicates become `Opaque`, which the model skips. Lease expiries,
+    becomes a command without a session, and duplicates become `NoKeyChange`, which the model skips. Lease expiries,
     revocations and the lock service's writes are marked as having no matching client operation.
 
     Returns:
-        The commands in apply order. A no-op or a configuration gives one `Opaque` command.
+        The commands in apply order. A no-op or a configuration gives one `NoKeyChange` command.
     """
     if not isinstance(value, Payload):
-        return (Command(Opaque(repr(value).encode())),)
+        return (Command(NoKeyChange(repr(value).encode())),)
     batch = CommandBatch.FromString(value.data)
     commands = []
     for index, (entry, result) in enumerate(zip(expand_put_batches(batch.entries), results, strict=True)):
@@ -145,7 +145,7 @@ def commands_of(
         elif not is_node_session(session):
             commands.append(Command(_action_of(entry), session, sequence, rejected=rejected))
         elif rejected or is_duplicate(index, entry):
-            commands.append(Command(Opaque(entry.SerializeToString(deterministic=True))))
+            commands.append(Command(NoKeyChange(entry.SerializeToString(deterministic=True))))
         else:
             action = _action_of(entry)
             is_lock_key = isinstance(action, Write) and action.key.startswith(LOCK_NAME + b"/")
@@ -153,7 +153,7 @@ def commands_of(
     return tuple(commands)
 
 
-def _action_of(entry: Entry) -> Action | EndLease | Opaque:
+def _action_of(entry: Entry) -> Action | EndLease | NoKeyChange:
     match entry.WhichOneof("command"):
         case "put":
             return Put(entry.put.key, entry.put.value, entry.put.lease)
@@ -167,7 +167,7 @@ def _action_of(entry: Entry) -> Action | EndLease | Opaque:
         case "lease_revoke":
             return EndLease(entry.lease_revoke.ID)
         case _:
-            return Opaque(entry.SerializeToString(deterministic=True))
+            return NoKeyChange(entry.SerializeToString(deterministic=True))
 
 
 def _txn(action: CompareAndSwap) -> TxnRequest:

@@ -15,7 +15,7 @@ from kvstore.sim.linearizability import (
     History,
     KeyValue,
     Model,
-    Opaque,
+    NoKeyChange,
     Operation,
     Put,
     Range,
@@ -163,7 +163,7 @@ def _append_to_log(rng: Random, log: list, command: Command) -> None:
         log[-1] = (slot, (*commands, command))
         return
     if rng.random() < 0.1:
-        log.append((len(log), (Command(Opaque(b"noop")),)))
+        log.append((len(log), (Command(NoKeyChange(b"noop")),)))
     log.append((len(log), (command,)))
 
 

@@ -7,7 +7,7 @@ header; an empty store is at revision 1. Writes with the same `session` and `seq
 
 import pytest
 
-from kvstore.sim.linearizability import Anomaly, Command, CompareAndSwap, EndLease, History, Opaque, Put, check
+from kvstore.sim.linearizability import Anomaly, Command, CompareAndSwap, EndLease, History, NoKeyChange, Put, check
 from tests.sim.linearizability.histories import (
     KEY,
     OTHER_VALUE,
@@ -21,7 +21,7 @@ from tests.sim.linearizability.histories import (
 )
 
 PUT, OTHER_PUT = Put(KEY, VALUE), Put(b"x", OTHER_VALUE)
-NO_OP = Command(Opaque(b""))  # `Opaque` stands for any decided value that changes no keys
+NO_OP = Command(NoKeyChange(b""))
 LEASE_ID = 7
 ACKNOWLEDGED_PUT = put(VALUE, during=(0, 1), revision=2)
 LEASED_PUT = put(VALUE, during=(0, 1), revision=2, lease=LEASE_ID)

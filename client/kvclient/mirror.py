@@ -235,7 +235,7 @@ class _MirrorBase(Mapping[str, bytes]):
 
     @property
     def staleness(self) -> float:
-        """An upper bound on the age of the contents: they include every write that is this many seconds old.
+        """An upper bound on the age of the contents: they include every write that is at least this many seconds old.
 
         It normally stays below twice `check_interval`, and grows while the mirror cannot reach a quorum or is closed.
         """

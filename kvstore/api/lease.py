@@ -34,7 +34,8 @@ from kvstore.state.auth import PermissionDenied
 from kvstore.state.errors import RequestRejected
 from kvstore.state.resumable import Resumable
 
-RENEWALS_MAX: Final = 1024  # a stream stops reading requests while this many renewals are queued or unanswered
+RENEWALS_MAX: Final = 1024
+"""A stream queues at most this many requests, and starts no new batch while this many batches are unanswered."""
 _ORDERING_TIMEOUT_S: Final = 0.25
 """How long a renewal may hold up the others on its stream."""
 
@@ -119,7 +120,7 @@ class LeaseService(Service):
         """Deny access unless the caller may write all keys of the leases, or read them if `read` is set."""
         if not self._backend.store.auth.permissions(context.credential).is_root:
             for lease_id in lease_ids:
-                yield from self._backend.store.check_lease_in_steps(context.credential, lease_id, read=read)
+                yield from self._backend.store.authorize_lease_in_steps(context.credential, lease_id, read=read)
                 yield 1
 
     async def time_to_live(self, request: LeaseTimeToLiveRequest, context: Context) -> LeaseTimeToLiveResponse:

@@ -119,7 +119,7 @@ def decode_result(kind: str, number: int, body: bytes) -> CommandResult:
 
 
 _Span = tuple[int, int, int]
-"""(sequence, revision, length): put `sequence + n` got `revision + n`, for n below `length`."""
+"""(sequence, revision, length): for each n below `length`, the put numbered `sequence + n` created `revision + n`."""
 
 
 class PutRevisions:

@@ -690,7 +690,7 @@ class Store:
         """
         return (yield from self._read(self._keyspace.lease_keys(lease_id)))
 
-    def check_lease_in_steps(self, credential: int, lease_id: int, *, read: bool = False) -> Resumable[None]:
+    def authorize_lease_in_steps(self, credential: int, lease_id: int, *, read: bool = False) -> Resumable[None]:
         """Check that a user may write all keys of a lease, or read them if `read` is set.
 
         `credential` is the number by which `auth` identifies the user who sent the request.

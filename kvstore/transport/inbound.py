@@ -187,7 +187,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         handler = self._handlers.get(stream_id)
         if handler is None:
             return
-        self._calls.consume(stream_id, len(message))
+        self._calls.consume(stream_id, len(message))  # replenishes the flow-control window
         try:
             handler.on_message(message)
         except CallRejected as rejection:

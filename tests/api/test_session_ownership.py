@@ -49,7 +49,7 @@ async def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, co
         await SessionClient(sessions.stream, resume=request).open()
     assert caught.value.code is code
     for owner in owners:
-        owner.send(owner.entry(1, put=put(b"key")))
+        owner.send(owner.entry(sequence=1, put=put(b"key")))
         assert (await owner.receive()).put_sequences == [1]
         await owner.close()
 
@@ -88,7 +88,7 @@ async def test_resume_ends_the_previous_stream():
     await new.open()
     with pytest.raises(ApiError, match="resumed on another stream"):
         await old.receive()
-    new.send(new.entry(1, put=put(b"key")))
+    new.send(new.entry(sequence=1, put=put(b"key")))
     assert (await new.receive()).put_sequences == [1]
     await new.close()
 

@@ -52,7 +52,7 @@ class RequestGenerator:
 
     def any(self) -> Message:
         kind = self._rng.choices(
-            (self.range, self.put, self.delete, self.txn, self.compact, self.lease), (15, 20, 6, 50, 1, 8)
+            (self.range, self.put, self.delete, self.txn, self.compact, self.lease), weights=(15, 20, 6, 50, 1, 8)
         )[0]
         return kind()
 

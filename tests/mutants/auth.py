@@ -17,75 +17,75 @@ from kvstore.state.auth import Auth
 from kvstore.state.permissions import KeySet, Permissions, flatten
 from tests.mutants.mutant import Edit, Mutant
 
-_PARTITION: Final = "tests/sim/test_auth.py::test_partitioned_node_cannot_write_for_a_revoked_user"
-_STATE: Final = "tests/state/test_auth.py"
-_CONFIDENTIALITY: Final = "tests/api/auth/test_confidentiality.py::test_responses_hold_only_readable_keys[0]"
-_API: Final = "tests/api/auth/test_authorization.py"
+_PARTITION_TEST: Final = "tests/sim/test_auth.py::test_partitioned_node_cannot_write_for_a_revoked_user"
+_STATE_TESTS: Final = "tests/state/test_auth.py"
+_CONFIDENTIALITY_TEST: Final = "tests/api/auth/test_confidentiality.py::test_responses_hold_only_readable_keys[0]"
+_API_TESTS: Final = "tests/api/auth/test_authorization.py"
 
 MUTANTS: Final = (
     Mutant(
         "applies writes without authorizing them",
         Edit(Executor._execute, "self._auth.is_enabled", "False"),
-        test=f"{_PARTITION}[permission]",
+        test=f"{_PARTITION_TEST}[permission]",
     ),
     Mutant(
         "keeps logins valid after a password change",
         Edit(Auth._set_password, "password_id=", "password_id=user.password_id or "),
-        test=f"{_PARTITION}[password]",
+        test=f"{_PARTITION_TEST}[password]",
     ),
     Mutant(
         "does not authorize the leases of a put batch",
         Edit(Executor._may_attach, "self._auth.is_enabled", "False"),
-        test=f"{_STATE}::test_put_batch_cannot_use_a_lease_with_a_forbidden_key",
+        test=f"{_STATE_TESTS}::test_put_batch_cannot_use_a_lease_with_a_forbidden_key",
     ),
     Mutant(
         "authorizes only the first key of a put batch",
         Edit(Executor._apply_put_batch, "entry.credential, keys", "entry.credential, keys[:1]"),
-        test=f"{_STATE}::test_put_batch_is_checked_key_by_key",
+        test=f"{_STATE_TESTS}::test_put_batch_is_checked_key_by_key",
     ),
     Mutant(
         "does not authorize nested transactions",
         Edit(flatten, "parts += flatten(operation.request_txn)", "pass"),
-        test=f"{_STATE}::test_every_part_of_a_write_needs_permission",
+        test=f"{_STATE_TESTS}::test_every_part_of_a_write_needs_permission",
     ),
     Mutant(
         "returns the previous value to a write-only user",
         Edit(Permissions.allows, "self.readable.covers(request.key))", "True)"),
-        test=f"{_STATE}::test_every_part_of_a_write_needs_permission",
+        test=f"{_STATE_TESTS}::test_every_part_of_a_write_needs_permission",
     ),
     Mutant(
         "trusts an earlier check of a lease's keys",
         Edit(Auth.authorize_leases, "[lease_id] = permissions", ".setdefault(lease_id, permissions)"),
-        test=f"{_STATE}::test_lease_with_a_forbidden_key_can_be_neither_used_nor_revoked",
+        test=f"{_STATE_TESTS}::test_lease_with_a_forbidden_key_can_be_neither_used_nor_revoked",
     ),
     Mutant(
         "believes the identity in a client's entry",
         Edit(SessionStream._admit, "entry.credential = ", "entry.credential = entry.credential or "),
-        test=f"{_API}::test_session_ignores_a_claimed_identity",
+        test=f"{_API_TESTS}::test_session_ignores_a_claimed_identity",
     ),
     Mutant(
         "resumes another user's session",
         Edit(SessionService._owns_session, "return False", "pass"),
-        test=f"{_API}::test_session_belongs_to_its_user",
+        test=f"{_API_TESTS}::test_session_belongs_to_its_user",
     ),
     Mutant(
         "keeps a watch whose permission was revoked",
         Edit(WatchStream.cancel_forbidden, "list(self._watches.values())", "()"),
-        test=f"{_API}::test_revocation_ends_only_that_users_watch[permission]",
+        test=f"{_API_TESTS}::test_revocation_ends_only_that_users_watch[permission]",
     ),
     Mutant(
         "authorizes only the first of several gets",
         Edit(Auth.may_get, "covers_all(keys)", "covers(keys[0])"),
-        test=_CONFIDENTIALITY,
+        test=_CONFIDENTIALITY_TEST,
     ),
     Mutant(
         "checks only the first key of an open-ended range",
         Edit(KeySet.covers, "if not range_end:", 'if range_end <= b"\\0":'),
-        test=_CONFIDENTIALITY,
+        test=_CONFIDENTIALITY_TEST,
     ),
     Mutant(
         "authorizes a membership change on stale roles",
         Edit(ClusterService._change, "await self.wait_for_read_index(context)", "pass"),
-        test=f"{_API}::test_lagging_node_honours_grants_and_revocations_of_root",
+        test=f"{_API_TESTS}::test_lagging_node_honours_grants_and_revocations_of_root",
     ),
 )

@@ -128,7 +128,7 @@ def test_two_chosen_values_fail_an_assertion() -> None:
 
 
 def test_overwritten_slot_is_unsafe_to_decide_until_durable() -> None:
-    """After a crash, the old value on disk would otherwise pass for the decided one."""
+    """If the node marked the slot as decided and then crashed, it would take the old value on disk as decided."""
     harness = AcceptorHarness(ballot(1, by=1), {slot(0): AcceptedValue(ballot(1, by=1), payload("old"))})
     assert harness.acceptor.is_safe_to_decide(slot(0))
     harness.acceptor.accept(ballot(2, by=2), slot(0), payload("new"))

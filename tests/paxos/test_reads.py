@@ -37,7 +37,7 @@ def test_read_needs_heartbeat_sent_after_it() -> None:
     assert heartbeat.heartbeat_number == before.heartbeat_number + 1
     assert leader.ack_heartbeat(2, before).reads_ready == ()
     assert leader.ack_heartbeat(2, heartbeat).reads_ready == (ReadReady(read_id, index=slot(0)),)
-    assert leader.ack_heartbeat(3, heartbeat).reads_ready == (), "reported twice"
+    assert leader.ack_heartbeat(3, heartbeat).reads_ready == (), "a read must be reported only once"
 
 
 def test_one_heartbeat_confirms_all_pending_reads() -> None:
@@ -54,7 +54,7 @@ def test_read_needs_quorum() -> None:
     leader.become_leader()
     read_id, heartbeat = start_read(leader)
     assert leader.ack_heartbeat(2, heartbeat).reads_ready == ()
-    assert leader.ack_heartbeat(2, heartbeat).reads_ready == (), "duplicate reply"
+    assert leader.ack_heartbeat(2, heartbeat).reads_ready == (), "a duplicate reply must not count"
     assert leader.ack_heartbeat(3, heartbeat).reads_ready == (ReadReady(read_id, index=slot(0)),)
 
 
@@ -106,7 +106,7 @@ def test_single_node_confirms_itself() -> None:
 
 
 def test_heartbeat_below_promise_is_rejected() -> None:
-    """A reply would let a deposed leader confirm a stale read."""
+    """Acknowledging the heartbeat would let a deposed leader confirm a stale read."""
     follower = SingleNode(2, promised=ballot(5, by=3))
     effects = follower.receive(1, make_heartbeat(ballot(4, by=1)))
     assert [type(envelope.message) for envelope in effects.messages] == [Nack]

@@ -48,6 +48,7 @@ def test_timeouts_follow_samples(
 
 
 def test_two_outliers_are_filtered() -> None:
+    """The estimate is updated with the minimum of the last three samples, and restarts if that drops sharply."""
     timeouts = make_timeouts(*[0.001] * 20, 5.0, 5.0)
     assert timeouts.election_timeout_s == 1.0
     timeouts.add_sample(5.0)

@@ -1,7 +1,7 @@
 """Authorization in a simulated cluster, whose checkers compare the results and state hashes of all replicas.
 
 A log entry's `credential` is its sender's user id or, after a password login, the id of that password. `enable_auth`
-lets alice write under a/ and bob under b/.
+lets alice write under a/ and bob under b/. `store.get` returns a tuple that starts with the key's value.
 """
 
 import re

@@ -86,7 +86,7 @@ class SoakLoad:
 
     async def _use_leases(self) -> None:
         """Attach a new key to each lease and renew it once. Revoke every other lease, and let the rest expire."""
-        async with self._connect(1) as client:
+        async with self._connect(first=1) as client:
             for number in itertools.count():
                 await asyncio.sleep(1)
                 if self._is_stopping:
@@ -105,7 +105,7 @@ class SoakLoad:
                         await client.leases.revoke(lease_id)
 
     async def _watch(self, name: str, *, events_per_connection: int) -> None:
-        self._last_revisions[name] = 1
+        self._last_revisions[name] = 1  # the revision of an empty store
         for node_id in itertools.cycle(NODE_IDS):
             with suppress(Unavailable, DeadlineExceeded, ResourceExhausted):
                 async with (

@@ -6,7 +6,7 @@ from tests.client.processes.application import add_one, client
 
 app = Celery(broker="filesystem://")
 app.conf.broker_transport_options = {"data_folder_in": ".", "data_folder_out": ".", "polling_interval": 0.05}
-app.conf.worker_prefetch_multiplier = 0
+app.conf.worker_prefetch_multiplier = 0  # no limit on prefetched tasks
 
 
 @app.task

@@ -4,7 +4,8 @@
 under an id that lets the store deduplicate them. Given the replicas' `logs`, `check` also verifies the history against
 them. An *unknown write* is one whose outcome the client never learned. An empty store is at revision 1.
 
-`get` reads the key "k" by default, so with `range_end=b"l"` it reads all keys that start with "k".
+`get` reads the key "k" by default, so with `range_end=b"l"` it reads all keys that start with "k". `during` gives
+the times at which an operation was invoked and returned.
 """
 
 import time
@@ -110,7 +111,7 @@ def test_single_stale_read_is_found():
         assert read.invoked_at in [op.invoked_at for violation in verdict.violations for op in violation.operations]
 
 
-def test_overwritten_unknown_writes_are_placed():
+def test_overwritten_unknown_writes_explain_revision_gaps():
     """Every second revision must be attributed to an unknown write whose value nobody ever read."""
     operations = []
     for number in range(300):

@@ -39,7 +39,7 @@ class StreamWriter:
 
     async def send(self, message: ResponseData) -> None:
         """Queue `message`, then wait until the stream is writable."""
-        self._writable &= self._calls.send(self._stream_id, message)
+        self._writable &= self._calls.send(self._stream_id, message)  # False if flow control blocks the stream
         self._flush_soon()
         if not self._writable:
             self._drain_waiter = asyncio.get_running_loop().create_future()

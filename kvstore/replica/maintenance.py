@@ -165,7 +165,8 @@ class GarbageCollectionScheduler:
         store = self._store
         if store.compacted_revision != self._compacted_revision:
             self._compacted_revision, self._key_change_count = store.compacted_revision, store.key_change_count
-            self.next_deadline = now + _GC_INTERVAL_S  # watchers have yet to read this iteration's changes
+            # Delay the first step, because watchers have yet to read the changes that were just applied.
+            self.next_deadline = now + _GC_INTERVAL_S
         if now < self.next_deadline:
             return
         new_rows = min(store.key_change_count - self._key_change_count, _GC_EXTRA_ROWS_MAX)

@@ -64,7 +64,8 @@ class CostBudget:
 
     Args:
         keyspace: The key space.
-        gc: Removes compacted rows. None for a read-only transaction, which does not block garbage collection.
+        gc: Removes compacted rows. Background collection waits while a slot is being applied, so scans may have to
+            run it themselves. None for a read-only transaction, during which background collection continues.
 
     Attributes:
         enforced: False while a batch that predates the limits is applied.
@@ -148,7 +149,7 @@ class CostBudget:
             yield self._take_work_units()
         if len(deletes) > 1:
             yield from self._charge_overlaps(deletes)
-        self._charge()
+        self._charge()  # checks the limits, since the overhead per operation was added without a check
 
     # While a command runs
 
@@ -206,7 +207,8 @@ class CostBudget:
         if not request.range_end and request.revision <= 0:
             self._charge_key(request.key, with_value=_reads_values(request), returned=not request.count_only)
             return
-        # Earlier writes of the transaction can change which keys come first. Then assume the largest ones.
+        # Earlier writes of the transaction can change which keys come first. In that case, assume that a range with a
+        # limit returns its largest key-value pairs.
         in_key_order = request.sort_target == RangeRequest.KEY and not after_write
         sizes = yield from self._charge_scan(request, matches_max=request.limit if in_key_order else 0)
         if request.limit > 0:
@@ -273,7 +275,8 @@ class CostBudget:
         """
         self._charge(_SCAN_POINTS)
         index, compacted = self._keyspace.index, self._compacted
-        # Page boundaries depend on garbage collection, so only the totals are charged, capped just beyond the limit.
+        # Page boundaries depend on garbage collection, so they differ between replicas. To get the same cost on all of
+        # them, charge once after the loop, and for at most one entry more than the limit allows.
         entries_max = (_SMALL_POINTS if self._slot_is_full else _POINTS_MAX + _SCAN_POINTS) - self._points + 1
         entries = changed = key_bytes = 0
         rest: Interval | None = keys
@@ -291,7 +294,7 @@ class CostBudget:
                 # The first field of a header is the row id.
                 changed += sum([ROW_HEADER.unpack(header)[0] >= row_id_end for header in index.headers(page)])
             yield 1 + len(page) // 8
-            if self._gc is not None and self._gc.is_due:
+            if self._gc is not None and self._gc.has_garbage:
                 yield self._assist_gc(self._gc, len(page) - len(charged))
         self._charge(min(entries, entries_max))
         self._charge(read_bytes=key_bytes)
@@ -311,7 +314,7 @@ class CostBudget:
             return garbage // _KEY_POINTS
         # Keep the rows that this slot itself compacts. Its scans are still charged for them, and they may yet have to
         # enter the hash of its changes, which replicas compare.
-        _pin = RevisionPin(self._keyspace, self._compacted)
+        _pin = RevisionPin(self._keyspace, self._compacted)  # protects them until this method returns
         rows = garbage // 2 + 1
         gc.step(rows)
         return rows

@@ -453,12 +453,12 @@ class Store:
         Returns:
             Whether garbage remains, including rows that a read in progress still needs.
         """
-        if self.is_slot_partly_applied or not self._gc.is_due:
-            return self._gc.is_due
+        if self.is_slot_partly_applied or not self._gc.has_garbage:
+            return self._gc.has_garbage
         assert not self._is_applying, "garbage collection before end_applying"
         with self._transaction():
             self._gc.step(rows_max)
-        return self._gc.is_due
+        return self._gc.has_garbage
 
     def vacuum(self, *, pages_max: int) -> bool:
         """Release up to `pages_max` free pages to the file system.
@@ -583,7 +583,7 @@ class Store:
 
     def begin_hash_kv(self, revision: int) -> KvHash:
         """Start a `KvHash` for `hash_kv_in_steps`. Finish garbage collection first, so replicas hash the same rows."""
-        assert not self._gc.is_due, "garbage collection must finish before hashing"
+        assert not self._gc.has_garbage, "garbage collection must finish before hashing"
         with self._database.translated_errors():
             return KvHash(self._keyspace, revision)
 

@@ -115,7 +115,7 @@ class HighWaterFile:
         self._dirty = False
         self.durable_sequence = mark.sequence
 
-    def start(self) -> None:
+    def start_sync_thread(self) -> None:
         """Start the sync thread. Call `write_durably` first."""
         self._thread.start()
 

@@ -146,7 +146,7 @@ class LogIndex:
 
     # Truncation
 
-    def truncation_point(self, *, first_slot: Slot, durable_mark_sequence: int) -> int:
+    def last_deletable_sequence(self, *, first_slot: Slot, durable_mark_sequence: int) -> int:
         """Return the last sequence that can be deleted when the log is truncated to `first_slot`.
 
         The hash chain allows deleting only a prefix in append order. That prefix must not contain the latest record of

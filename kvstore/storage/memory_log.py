@@ -108,7 +108,7 @@ class MemoryAcceptorLog(AcceptorLog):
     def truncate(self, *, first_slot: Slot) -> None:
         """Discard the slots below `first_slot`."""
         before = self._index.truncated_prefix
-        end = self._index.truncation_point(
+        end = self._index.last_deletable_sequence(
             first_slot=first_slot, durable_mark_sequence=self._disk.high_water.durable_sequence
         )
         self._begin_commit()

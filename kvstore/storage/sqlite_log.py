@@ -32,9 +32,9 @@ from kvstore.storage.meta import (
 )
 from kvstore.storage.records import LogRow, build_rows
 from kvstore.storage.recovery import (
+    check_files_have_same_owner,
+    check_mark_belongs_to_node,
     check_no_reset_pending,
-    check_owner,
-    check_same_owner,
     create_high_water_file,
     load_or_create,
     read_rows,
@@ -80,7 +80,7 @@ class SqliteAcceptorLog(AcceptorLog):
         """
         with ExitStack() as undo:
             data = DataDirectory(directory)
-            check_owner(data, read_mark(data.high_water), node_id)  # before writing the lock file
+            check_mark_belongs_to_node(data, read_mark(data.high_water), node_id)  # before writing the lock file
             data.lock()
             undo.callback(data.unlock)
             check_no_reset_pending(data)  # fails if replacing a damaged log was interrupted
@@ -93,7 +93,7 @@ class SqliteAcceptorLog(AcceptorLog):
                 connection = schema.connect(data.acceptor_db)
                 undo.callback(connection.close)
                 meta = load_or_create(connection, data, mark, node_id)
-                check_same_owner(directory, mark, meta.identity)
+                check_files_have_same_owner(directory, mark, meta.identity)
                 if meta.identity.node_id != node_id:
                     raise WrongNode(directory, stored=meta.identity.node_id, given=node_id)
                 if read_lease_ms is not None:
@@ -148,9 +148,11 @@ class SqliteAcceptorLog(AcceptorLog):
             self._checkpoint()
 
     def truncate(self, *, first_slot: Slot) -> None:
-        """Discard the slots below `first_slot`, replacing their records with a `TruncatedPrefix`."""
+        """Discard the slots below `first_slot`, replacing their records with a summary, the `TruncatedPrefix`."""
         index, connection = self._index, self._connection
-        end = index.truncation_point(first_slot=first_slot, durable_mark_sequence=self._high_water.durable_sequence)
+        end = index.last_deletable_sequence(
+            first_slot=first_slot, durable_mark_sequence=self._high_water.durable_sequence
+        )
         with self._transaction():
             chain_hash = index.truncated_prefix.chain_hash
             if end > index.truncated_prefix.sequence:
@@ -207,7 +209,7 @@ class SqliteAcceptorLog(AcceptorLog):
             schema.migrate(self._connection)
             write_identity(self._connection, self._meta.identity)
         self._high_water.write_durably(self._index.high_water_mark(self._meta.identity))
-        self._high_water.start()
+        self._high_water.start_sync_thread()
 
     def _commit_cluster_info(self, meta: LogMetadata) -> None:
         assert meta.cluster_info is not None

@@ -36,8 +36,8 @@ class SessionClient:
     def send(self, *entries: Entry, reads: tuple[Read, ...] = (), **fields: int) -> None:
         self._requests.put_nowait(ClientBatch(entries=entries, reads=reads, **fields))
 
-    def send_gets(self, numbers: Sequence[int], keys: Sequence[bytes]) -> None:
-        self._requests.put_nowait(ClientBatch(gets=Gets(read_ids=numbers, keys=keys)))
+    def send_gets(self, read_ids: Sequence[int], keys: Sequence[bytes]) -> None:
+        self._requests.put_nowait(ClientBatch(gets=Gets(read_ids=read_ids, keys=keys)))
 
     def entry(self, sequence: int, **command) -> Entry:
         """Build a write for `send`."""

@@ -53,10 +53,10 @@ class BitFlipScenario:
 
     def recover(self, node_id: int) -> bool:
         """Restart a node until it is intact, up to date and voting. Return whether it detected corruption."""
-        log_start = len(read_output(self._cluster, node_id))
+        output_start = len(read_output(self._cluster, node_id))
         self._cluster.restart(node_id)
         assert wait_until(lambda: self._has_recovered(node_id), timeout_s=RECOVERY_TIMEOUT_S)
-        return ".damaged" in read_output(self._cluster, node_id)[log_start:]
+        return ".damaged" in read_output(self._cluster, node_id)[output_start:]
 
     def _has_recovered(self, node_id: int) -> bool:
         if not self._cluster.is_alive(node_id):
@@ -66,11 +66,11 @@ class BitFlipScenario:
             embedded_key, _, round_ = value.partition(b" in ")
             assert embedded_key == key
             assert int(round_) <= self._round
-        log, directory = read_output(self._cluster, node_id), self._cluster.node_dir(node_id)
+        output, directory = read_output(self._cluster, node_id), self._cluster.node_dir(node_id)
         return (
             entries == self._expected
             # A node that discards its corrupt Paxos log rejoins without a vote, and is promoted later.
-            and log.count("reset the acceptor log; ") == log.count(PROMOTED_TO_VOTER)
+            and output.count("reset the acceptor log; ") == output.count(PROMOTED_TO_VOTER)
             and all(finding.ok for finding in (check_log(directory), *check_state(directory)))
         )
 

@@ -63,7 +63,7 @@ def test_explicit_settings_override_defaults() -> None:
 
 
 @pytest.mark.parametrize(
-    ("settings", "values"),
+    ("settings", "message_parts"),
     [
         ({"node_id": 2}, ["--id 2", "--peers"]),
         ({"join": "a:1"}, ["--join", "--id"]),
@@ -101,12 +101,12 @@ def test_explicit_settings_override_defaults() -> None:
         ({"heartbeat_ms": 400}, ["--election-timeout-ms (1000)", "--heartbeat-ms (400)"]),
     ],
 )
-def test_error_names_invalid_values(settings: dict[str, Any], values: list[str]) -> None:
+def test_error_names_invalid_values(settings: dict[str, Any], message_parts: list[str]) -> None:
     with pytest.raises(ConfigError) as error:
         build(**settings)
     (line,) = str(error.value).splitlines()
-    for value in values:
-        assert value in line
+    for part in message_parts:
+        assert part in line
 
 
 def test_parse_peers_sorts_and_strips() -> None:

@@ -109,7 +109,7 @@ def test_background_thread_syncs(path: Path) -> None:
 
     file = HighWaterFile(path, fdatasync=fdatasync)
     file.write_durably(mark(1))
-    file.start()
+    file.start_sync_thread()
     file.write(mark(2))
     assert synced.wait(timeout=30)
     file.close()
@@ -126,7 +126,7 @@ def test_failed_sync_fails_next_write_without_retry(path: Path) -> None:
 
     file = HighWaterFile(path, fdatasync=fdatasync)
     file.write_durably(mark(1))
-    file.start()
+    file.start_sync_thread()
     file.write(mark(2))
     file._thread.join()
     with pytest.raises(LogWriteFailed, match="high-water: Input/output error"):

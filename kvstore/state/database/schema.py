@@ -151,7 +151,8 @@ def create_schema(connection: sqlite3.Connection) -> None:
     for table in CHECKSUMMED_TABLES:
         if table.name not in existing:
             _create_table(db, table.name, table.columns, pk=table.key, without_rowid=table.without_rowid)
-    value = "substr(record, length(record) - value_length + 1)"  # `record` is an encoded pair that ends with the value
+    # The `record` column holds an encoded key-value pair, whose last bytes are the value.
+    value = "substr(record, length(record) - value_length + 1)"
     pair = f"{_text_if_printable('r.key')} AS key, {_text_if_printable(value)} AS value"
     connection.execute(
         f"CREATE VIEW IF NOT EXISTS current_keys AS SELECT {pair},"  # noqa: S608 - constants

@@ -44,7 +44,7 @@ class GarbageCollector:
         self._pass: _Pass | None = None
 
     @property
-    def is_due(self) -> bool:
+    def has_garbage(self) -> bool:
         """Whether compacted rows remain to be deleted."""
         return self.gc_revision < self._keyspace.compacted_revision
 

@@ -20,6 +20,7 @@ from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, REVOCATIONS, au
 from tests.state.helpers import get, op, put, txn
 from tests.waiting import until
 
+# Each revocation is a log entry that takes away alice's access to a/, paired with the error that she then gets.
 each_revocation = pytest.mark.parametrize(("revocation", "error"), REVOCATIONS.values(), ids=REVOCATIONS)
 
 

@@ -28,7 +28,7 @@ ETCD_FLAGS = (
     *("--bcrypt-cost=4", "--unsafe-no-fsync", "--auth-token-ttl=3600", "--log-level=error"),
     "--backend-batch-limit=1",  # with batched commits, etcd 3.5.30 was seen to honour a revoked role for a moment
 )
-STORE_SPECIFIC = {"Status", "Hash", "HashKV", "MemberList", "Snapshot", "Authenticate"}
+METHODS_WITH_INCOMPARABLE_RESPONSES = {"Status", "Hash", "HashKV", "MemberList", "Snapshot", "Authenticate"}
 """Of these methods, only errors are compared."""
 
 # Locking again with the same lease writes the key in kvstore but not in etcd, so revisions and versions drift apart.
@@ -94,7 +94,7 @@ def comparable(method: str, result: Message | Error) -> object:
         return sorted(lease.ID for lease in result.leases)
     if method == "LeaseTimeToLive":
         result.keys.sort()
-    return "ok" if method in STORE_SPECIFIC else without_ignored_fields(result)
+    return "ok" if method in METHODS_WITH_INCOMPARABLE_RESPONSES else without_ignored_fields(result)
 
 
 def without_ignored_fields(value: object) -> object:
@@ -115,7 +115,7 @@ def documented_difference(request: Request, ours: object, theirs: object) -> str
     if ours.text.endswith(DENIED):
         keys = request.fields.get("create_request", request.fields)
         if request.method == "Watch" and keys["range_end"] == b"\0":
-            return "open-ended watch"
+            return "a watch without an upper bound needs permission for its whole range"
         if b"\0" < keys.get("range_end", b"") < keys.get("key", b""):
             return "range that ends before its start"
     return None

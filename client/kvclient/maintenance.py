@@ -203,6 +203,7 @@ class AsyncMaintenance:
     async def _call_endpoint(self, call: Call[T], endpoint: str, timeout_s: float) -> T:
         result = await self._connections.call_endpoint(call, endpoint, timeout_s)
         if isinstance(result, Failure):
+            # Nothing is retried here. Unlike `to_error`, this gives `UnknownOutcome` if a write may have been applied.
             raise decide_retry(result, is_read=call.is_read).error
         return result
 

@@ -77,7 +77,7 @@ class Applier:
         self._ending_leases_by_slot: deque[list[int]] = deque()  # the leases that each waiting slot may end
         self._ending_leases: Counter[int] = Counter()
         self.highest_backlog_ballot = (0, 0)
-        """The highest ballot, as (round, acceptor id), of any batch that had to wait in the backlog."""
+        """The highest ballot, as (round, acceptor id), under which a backlogged batch was first proposed."""
         self.load_configurations(configurations)
 
     def load_configurations(self, configurations: tuple[EffectiveConfiguration, ...]) -> None:
@@ -126,7 +126,7 @@ class Applier:
                 case Payload(data):
                     proposal = None if slot_value.proposal_id is None else self._proposals.pop(slot_value.proposal_id)
                     batch = proposal.batch if proposal is not None else decode_batch(data)
-                    has_remote_clients |= proposal is None or proposal.has_forwarded
+                    has_remote_clients |= proposal is None or proposal.has_forwarded_writes
                     queued = _QueuedSlot(slot_value.slot, batch, len(data))
                 case Configuration() as configuration:
                     queued = _QueuedSlot(slot_value.slot, configuration=configuration)
@@ -151,8 +151,8 @@ class Applier:
         if resumed is None:
             self._store.begin_applying()
         else:
-            # A slot that spans iterations gets a smaller budget. A lease renewal takes several iterations, so long
-            # ones would delay it.
+            # A slot that spans iterations gets a smaller budget. This keeps the iterations short, which matters
+            # because a lease renewal takes several of them.
             budget = min(budget, WORK_PER_ITERATION)
         while self._backlog and budget > 0:
             work = resumed or self._apply_slot(self._backlog[0])
@@ -170,18 +170,20 @@ class Applier:
         if self._suspended is None:
             self._store.end_applying()
         if self._backlog:
-            self._index_backlog()
+            self._scan_new_backlog_slots()
         return size_bytes
 
     def _apply_slot(self, queued: _QueuedSlot) -> Resumable[None]:
         slot, batch, _, configuration = queued
         encoded = members = None
+        # `decide` returns False for an outdated configuration from a deposed leader, which is applied as a no-op.
         if configuration is not None and self._schedule.decide(slot, configuration):
             self._schedule.drop_superseded(Slot(slot + 1))
             self.unpersisted_configuration_slot = self._schedule.newest.from_slot
             stored = self._encode_configurations(self._schedule.entries())
             self._store.set_configurations(stored)
-            encoded, members = stored[-1][1], member_set(configuration)
+            _from_slot, encoded = stored[-1]
+            members = member_set(configuration)
         results = yield from self._store.apply_in_steps(slot, batch, configuration=encoded, members=members)
         if batch is not None:
             self._writes.on_applied(batch, results)
@@ -197,7 +199,7 @@ class Applier:
                     del self._ending_leases[lease_id]
         return size_bytes
 
-    def _index_backlog(self) -> None:
+    def _scan_new_backlog_slots(self) -> None:
         """Update `highest_backlog_ballot` and `_ending_leases`, which decide whether a lease may be renewed."""
         while len(self._ending_leases_by_slot) < len(self._backlog):
             batch = self._backlog[len(self._ending_leases_by_slot)].batch

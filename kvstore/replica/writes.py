@@ -88,7 +88,7 @@ class ProposedBatch:
     batch: CommandBatch
     request_count: int = 0
     local: list[Submission] = field(default_factory=list)
-    has_forwarded: bool = False
+    has_forwarded_writes: bool = False
 
 
 class WritePipeline:
@@ -219,7 +219,7 @@ class WritePipeline:
                 for forwarded in taken:
                     _add_entries(batch, forwarded.batch.entries)
                     bytes_max -= forwarded.size_bytes
-                proposal.has_forwarded = bool(taken)
+                proposal.has_forwarded_writes = bool(taken)
                 proposal.request_count += total_requests(taken)
             else:
                 proposal.local = self._take_local(requests_max, bytes_max, at_least_one=is_first)

@@ -50,7 +50,7 @@ logger = logging.getLogger(__name__)
 
 _MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"
 _QUERY_TIMEOUT_S: Final = 2.0
-# A request to join in place of an existing member is slow: the leader needs an election timeout to see that it is down.
+# A request to replace a member is slow: the leader needs an election timeout to see that the old node is down.
 _ELECTION_TIMEOUTS_PER_JOIN_CALL: Final = 5
 _JOIN_RETRY_S: Final = 0.2
 _FETCH_RETRY_S: Final = 1.0
@@ -88,7 +88,7 @@ class Startup:
         config: The node's settings.
         log: The node's acceptor log, which also stores the cluster that the node has formed or joined.
         store: The node's state machine.
-        frontend: Tells clients and probes what the node is waiting for.
+        frontend: The server on the client port. While suspended, it rejects API calls with the given reason.
         tls: The node's credentials.
     """
 
@@ -225,6 +225,7 @@ class Startup:
         return str(config.advertise_peer)
 
     def _other_peers(self) -> list[str]:
+        """Return the other nodes' addresses from `--peers` and from `--peer-addresses`, which takes precedence."""
         addresses = self._config.peers | self._config.peer_addresses
         return [str(address) for node_id, address in addresses.items() if node_id != self._config.node_id]
 

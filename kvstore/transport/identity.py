@@ -3,11 +3,11 @@
 A certificate from `kv-admin certs` names its node id. Any other must be valid for the host of the member's peer
 address. That address comes from this node's own member list or flags, never from the message being checked.
 
-A matching host does not prove that the holder is a node, since a CA may also sign for clients and for other servers;
-`Certificate.names_a_server` is true for any such server. Proof is a node id in the certificate, or a name that
-`--peer-cert-allowed-cn` or `--peer-cert-allowed-hostname` lists. Only with such proof may a caller claim an id that is
-not in the member list, or replace a member from another host. Without it, an administrator must add the member first.
-A node that has missed the addition refuses the new member until it gets the new member list from an existing one.
+A matching host does not prove that the holder is a node, since a CA may also sign for clients and for other servers.
+Proof is a node id in the certificate, or a name that `--peer-cert-allowed-cn` or `--peer-cert-allowed-hostname` lists.
+Only with such proof may a caller claim an id that is not in the member list, or replace a member from another host.
+Without it, an administrator must add the member first. A node that has missed the addition refuses the new member until
+another member sends it the updated list.
 
 Peers make four calls: `Link` streams messages, `Snapshot` downloads the database, `Hello` asks for a node's identity,
 and `Join` asks to become a member. A node's *storage id* identifies its data directory.
@@ -28,7 +28,7 @@ class PeerCertificateChecker:
     Args:
         initial: Peer addresses by `--id`, which apply until `set_members`.
         overrides: Addresses from `--peer-addresses`. Each is accepted in addition to the address in the member list,
-            until that one changes.
+            until the listed address changes.
         has_name_allowlist: Whether a `--peer-cert-allowed-` flag is set, so that only certificates with an allowed
             name get this far.
         is_unprivileged_user: Returns whether a common name identifies a user without the root role.
@@ -59,7 +59,7 @@ class PeerCertificateChecker:
     def check_member(self, certificate: Certificate, node_id: int, *, claimed_address: str = "") -> str | None:
         """Check that `certificate` belongs to the node `node_id`."""
         known = [addresses[node_id] for addresses in (self._listed_addresses, self._overrides) if node_id in addresses]
-        if certificate.names_a_server and not self._proves_node(certificate):
+        if certificate.is_server_certificate and not self._proves_node(certificate):
             if self._is_unprivileged_user(certificate.common_name):  # a client may run on a member's host
                 return f"{certificate} belongs to a user; if it is a node's, list all nodes in --peer-cert-allowed-cn"
             if not known:
@@ -68,7 +68,7 @@ class PeerCertificateChecker:
                     "refuses it has missed its addition and cannot catch up, give it the address in --peer-addresses"
                 )
         problem = certificate.check_node(node_id, known or [claimed_address])
-        if problem and known and certificate.names_a_server and not certificate.node_ids:
+        if problem and known and certificate.is_server_certificate and not certificate.node_ids:
             return f"{problem}, the host of node {node_id}; if that node has moved, run 'kv-client member update'"
         return problem
 
@@ -81,12 +81,12 @@ class PeerCertificateChecker:
         """Check the caller of `Hello`, which gives no address. A liveness probe has node id 0."""
         if request.node_id in self._listed_addresses:
             return self.check_member(certificate, request.node_id)
-        return certificate.check_node(request.node_id or None, ())
+        return certificate.check_node(request.node_id or None, addresses=())
 
     def check_join(self, certificate: Certificate, request: pb.JoinRequest) -> str | None:
         """Check the caller of `Join`. An empty request only asks for the member list."""
         if not request.HasField("join"):
-            return certificate.check_node(None, ())
+            return certificate.check_node(node_id=None, addresses=())  # any node's certificate will do
         join = request.join
         if problem := certificate.check_node(join.node_id, [join.address]):
             return problem

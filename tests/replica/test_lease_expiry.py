@@ -1,8 +1,8 @@
 """The leader's lease timers.
 
 Passing `Lease(id, ttl_s=0)` reports that a lease has ended. `take_due_expiry` returns the expiry to propose, and copies
-`applied_end`, the number of applied log entries, into it. A lease is *stable*, and may be renewed, while no expiry in
-flight can end it. A new leader knows that only once the highest ballot of any applied entry is its own.
+`applied_end`, the number of applied log entries, into it. A lease may be renewed only while no expiry in flight can end
+it. A new leader cannot rule out an earlier leader's expiry until the highest ballot of any applied entry is its own.
 """
 
 from math import inf
@@ -108,7 +108,7 @@ def test_reelection_restarts_ttl() -> None:
     assert timers.next_deadline() == 119.0
 
 
-def test_leases_are_unstable_until_own_batch_is_applied() -> None:
+def test_leases_are_not_renewable_until_own_entry_is_applied() -> None:
     """To get an entry of its own ballot applied, a new leader proposes an empty expiry at once (deadline -inf)."""
     timers = LeaseTimers(clock_drift_max=0.0)
     timers.on_elected(CURRENT_BALLOT, [Lease(LEASE_ID, ttl_s=10)], now=100.0)
@@ -149,6 +149,7 @@ def test_regranted_id_gets_a_new_deadline() -> None:
 
 
 def test_revoked_leases_are_purged_from_heap(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With no live lease, the heap of deadlines is rebuilt once it has more than `_SCANNED_MAX` entries."""
     monkeypatch.setattr(lease_expiry, "_SCANNED_MAX", 4)
     timers = leader_timers()
     for lease_id in range(1, 101):

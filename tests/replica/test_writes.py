@@ -104,7 +104,7 @@ def test_local_and_forwarded_entries_alternate() -> None:
     pipeline.submit(SESSION, local_puts(*range(1, 7)))
     proposals = take_batches(pipeline)
     assert [p.batch.entries[0].session for p in proposals] == [2, 1, 2, 1, 2, 1]
-    assert [(len(p.local), p.has_forwarded) for p in proposals] == [(0, True), (2, False)] * 3
+    assert [(len(p.local), p.has_forwarded_writes) for p in proposals] == [(0, True), (2, False)] * 3
 
 
 def test_each_batch_has_a_unique_origin() -> None:

@@ -47,6 +47,7 @@ def read(store, key, revision):
 
 
 def test_compaction_advances_oldest_readable_revision(store):
+    """`to_model_format` converts a rejection to (gRPC status name, message)."""
     for value in (b"2", b"3", b"4"):
         run(store, put(b"a", value))
     assert run(store, compact(3)) == CompactionResponse(header=ResponseHeader(revision=4))
@@ -69,7 +70,7 @@ def test_gc_keeps_only_readable_rows(store):
     run(store, compact(8))
     collect_garbage(store)
     assert rows(store) == [(3, b"a", 2), (8, b"new", 1)]
-    verify(store)
+    verify(store)  # checks the tables and the key index for corruption
     run(store, put(b"gone", b"again"))
     (again,) = store.range(get(b"gone")).kvs
     assert (again.create_revision, again.version) == (9, 1)

@@ -67,7 +67,7 @@ class Certificate:
         return f"certificate {self.common_name!r}"
 
     @property
-    def names_a_server(self) -> bool:
+    def is_server_certificate(self) -> bool:
         """Whether the certificate allows server authentication and names a host or node id, as a node's must."""
         return self.allows_server_auth and bool(self.node_ids or self.dns_names or self.ip_addresses)
 
@@ -88,7 +88,7 @@ class Certificate:
             node_id: The node's `--id`, or None for any node.
             addresses: The node's possible addresses as `HOST:PORT`. Empty if any will do.
         """
-        if not self.names_a_server:
+        if not self.is_server_certificate:
             return f"{self} is a client certificate; a node needs one with serverAuth usage and its host as a SAN"
         if self.node_ids:
             is_match = node_id is None or str(node_id) in self.node_ids

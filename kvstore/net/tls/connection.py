@@ -138,7 +138,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
                     chain += parse_certificates(issuer.public_bytes().encode())
         except ValueError as error:
             return f"malformed certificate: {error}"
-        self._info = {"certificate": certificate, "has_server_certificate": certificate.names_a_server}
+        self._info = {"certificate": certificate, "has_server_certificate": certificate.is_server_certificate}
         if config.identifies_users and certificate.common_name:
             self._info["common_name"] = certificate.common_name
         # `check_revocation` also arranges to abort this connection if one of the certificates is revoked later.

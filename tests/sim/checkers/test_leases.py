@@ -122,6 +122,7 @@ def test_checker_detects_repeated_fencing_token(checker: LockChecker) -> None:
 
 
 def test_checker_detects_lock_granted_out_of_order(checker: LockChecker) -> None:
+    """`model` is a reference copy of the store. At revision 5, when Alice got the lock, her key is not the oldest."""
     model = Model(revision=3)
     model.apply(Put(b"lock/2", b"", lease=2))
     model.apply(Put(b"lock/1", b"", lease=1))

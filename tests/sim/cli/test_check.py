@@ -37,12 +37,12 @@ def test_parallel_map_preserves_order() -> None:
     "options", ["--nodes 3,5 --faults crash,pause,loss,partition", "--nodes 3 --faults crash --minimize"]
 )
 def test_printed_command_reproduces_violation(monkeypatch: pytest.MonkeyPatch, options: str) -> None:
-    break_value_selection(monkeypatch)
+    break_value_selection(monkeypatch)  # new leaders ignore the values reported in promises
     output = kv_sim(f"check --seeds 100 --jobs 1 {options}", exit_code=1)
     [headline] = re.findall(r"seed \d+ violates Value selection .*", output)
     command = output.rpartition("To reproduce: kv-sim ")[2]
     if "--minimize" in options:
-        assert len(command.split("--plan")[1].split(",")) <= 5
+        assert len(command.split("--plan")[1].split(",")) <= 5  # `--plan` lists the ids of the faults to inject
     assert headline in kv_sim(command, exit_code=1)
     monkeypatch.undo()
     kv_sim(command)

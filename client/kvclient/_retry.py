@@ -48,7 +48,7 @@ _ERRORS_BY_MESSAGE: dict[str, type[KvError]] = {
     **dict.fromkeys(STALE_TOKEN_MESSAGES, errors.Unauthenticated),
 }
 
-# Codes with which a server rejects a request. Two of them are ambiguous: see `_is_rejection`.
+# Codes with which a server rejects a request. Proxies also use two of them: see `_is_rejection`.
 _REJECTIONS: dict[Code, type[KvError]] = {
     Code.INVALID_ARGUMENT: errors.InvalidArgument,
     Code.NOT_FOUND: errors.NotFound,

@@ -36,8 +36,8 @@ class AsyncClient:
             await client.put("greeting", "hello")
 
     The client connects on first use and is then bound to that event loop, until the loop closes or the process forks.
-    Calls started in the same loop iteration share one message. A call cancelled before it is sent is never sent; a
-    write cancelled later may still be applied.
+    Calls started in the same loop iteration are sent in one message. A call cancelled before it is sent is never sent;
+    a write cancelled later may still be applied.
 
     Args:
         endpoints: Servers as `host:port`, in a comma-separated string or an iterable.
@@ -273,7 +273,7 @@ class AsyncClient:
     # Dispatch
 
     async def _scan(self, scan: Scan, timeout: float | None) -> AsyncIterator[KeyValue]:
-        while scan.call is not None:
+        while scan.call is not None:  # the request for the next page
             page = await self._connections.run(scan.call, timeout)
             for kv in scan.advance(page):
                 yield kv

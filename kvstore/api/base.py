@@ -289,7 +289,7 @@ class Service:
         self._backend.store.auth.check(context.credential, request)
         return (yield from read)
 
-    async def _authorize(self, check: Callable[[], Resumable[None] | None], context: Context) -> None:
+    async def _authorize_with_catch_up(self, check: Callable[[], Resumable[None] | None], context: Context) -> None:
         """Run an authorization check, and retry it after catching up if it fails: the permission may be very recent.
 
         Raises:

@@ -155,7 +155,9 @@ class WaitQueues(Service):
             self._waiters -= 1
 
     async def _require_permission(self, request: RangeRequest | PutRequest, context: Context) -> None:
-        await self._authorize(lambda: self._backend.store.auth.check(context.credential, request), context)
+        await self._authorize_with_catch_up(
+            lambda: self._backend.store.auth.check(context.credential, request), context
+        )
 
     async def _wait_with_implicit_lease(
         self, name: bytes, value: bytes, context: Context

@@ -111,7 +111,7 @@ class LeaseService(Service):
 
     async def _renew(self, lease_ids: list[int], context: Context) -> Mapping[int, int]:
         if self._backend.store.auth.is_enabled:
-            await self._authorize(lambda: self._check_lease_permissions(lease_ids, context), context)
+            await self._authorize_with_catch_up(lambda: self._check_lease_permissions(lease_ids, context), context)
         return await self._with_deadline(self._backend.keep_alive(lease_ids), context)
 
     def _check_lease_permissions(
@@ -161,7 +161,9 @@ class LeaseService(Service):
         response.header.revision = store.revision
         if store.auth.is_enabled:
             lease_ids = [lease.ID for lease in response.leases]
-            await self._authorize(lambda: self._check_lease_permissions(lease_ids, context, read=True), context)
+            await self._authorize_with_catch_up(
+                lambda: self._check_lease_permissions(lease_ids, context, read=True), context
+            )
         return self._fill_header(response)
 
     def _keep_alive_response(self, lease_id: int, ttl_s: int) -> LeaseKeepAliveResponse:

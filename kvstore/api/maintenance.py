@@ -67,8 +67,8 @@ class MaintenanceService(Service):
         self._fill_header(response)
         response.raftTerm = response.header.raft_term
         if request.with_caller:
-            # If the caller's login is not yet known here, `_authorize` catches up with the leader and tries again.
-            await self._authorize(lambda: self._describe_caller(response.caller, context), context)
+            # If the caller's login is not yet known here, catch up with the leader and try again.
+            await self._authorize_with_catch_up(lambda: self._describe_caller(response.caller, context), context)
         return response
 
     def _describe_caller(self, caller: CallerDetails, context: Context) -> None:

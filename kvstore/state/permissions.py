@@ -2,7 +2,7 @@
 
 The rules are etcd's. A range must be permitted as a whole, whichever keys exist in it. A transaction needs the
 permissions of its comparisons and of both branches, and `prev_kv` makes a write a read too. Whatever no rule permits
-is denied (the Default deny invariant).
+is denied.
 """
 
 from bisect import bisect_right

@@ -53,8 +53,8 @@ from kvstore.state.state_hash import StateHash
 SESSION_TOKEN_ROW_PREFIX = "session_token_hash/"  # noqa: S105 - a key prefix, not a secret
 """Prefix of the `meta` rows that hold token hashes, one per session. A client needs the token to resume its session.
 
-The rows are checksummed but not part of the state hash, so the file format and the state hash stay compatible with
-versions that had no tokens.
+The rows are checksummed but not part of the state hash, the running hash of applied changes that replicas compare. The
+file format and the state hash therefore stay compatible with versions that had no tokens.
 """
 
 _INTEGER_MAX = 2**63 - 1
@@ -179,7 +179,8 @@ class Sessions:
             return response
         index = bisect_left(session.sizes, (sequence,))
         if index < len(session.sizes) and session.sizes[index][0] == sequence:
-            # Raises `ResponseDropped` if the retries in this slot have fetched too many bytes from the cache.
+            # A new command's response is measured before the command runs, but a cached one is only counted here.
+            # This raises `ResponseDropped` if the retries in this slot have fetched too many bytes from the cache.
             self._budget.count_unmeasured_response(session.sizes[index][1])
         if (columns := self._unflushed.get((session_id, sequence))) is not None:
             kind, number, _, body = columns

@@ -88,6 +88,7 @@ def read_disk(directory: Path, node_id: int) -> NodeDisk:
     with closing(open_state(directory / "state.db")) as connection:
         store = Store(connection)
         applied_end, state_hash = store.applied_end, store.state_hash
+        # Rows with version 0 record deletions.
         rows = connection.execute(
             "SELECT revision, CAST(key AS BLOB), CAST(value AS BLOB) FROM history WHERE version > 0"
         ).fetchall()

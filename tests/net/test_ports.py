@@ -21,7 +21,7 @@ def test_base_port_is_reserved_until_released() -> None:
     with pytest.raises(OSError, match="in use"):
         ReservedBasePort(base)
     port = int(base)
-    del base
+    del base  # a `ReservedBasePort` is an int that holds its reservation until it is garbage collected
     assert ReservedBasePort(port) == port
 
 

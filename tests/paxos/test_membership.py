@@ -1,7 +1,7 @@
 """Membership changes: which configuration applies to a slot, and which quorums each operation needs.
 
 A configuration (member list) is *active* while it applies to an undecided slot. A *joint quorum* is a majority of each
-active one.
+active one. Successive configurations are numbered by their `epoch`.
 
 A `SingleNode` is one Paxos instance whose peers, disk and clock the test simulates. Its methods return what the node
 outputs in response. `decided_end` is the first slot that a node does not know to be decided.
@@ -100,7 +100,7 @@ def test_reached_by_quorum_is_the_highest_value_that_a_joint_quorum_has_reached(
     assert joint.reached_by_quorum(slot(0), dict(reversed(times.items()))) == 3.0
 
 
-def test_prune_drops_inactive_configurations() -> None:
+def test_superseded_configurations_are_dropped() -> None:
     schedule = make_schedule(
         (0, configuration_of(1)), (4, configuration_of(2, epoch=2)), (8, configuration_of(3, epoch=3))
     )

@@ -222,7 +222,7 @@ class SessionEngine:
         if now >= self._backoff.retry_at:
             for call in self._backoff.take():
                 (writes.retries if call.state is _RETRY else self._queue).append(call)
-        writes.drop_late_retries(now)
+        writes.drop_retries_near_deadline(now)
         if not window.is_open or not (writes.retries or self._queue):
             return None
         self._replace_session_if_idle(now)
@@ -293,6 +293,7 @@ class SessionEngine:
         by_sequence, next_sequence = writes.by_sequence, writes.next_sequence
         requests, size_bytes, requests_max = window.requests_in_flight, window.bytes_in_flight, window.requests_max
         bytes_max = min(window.bytes_max, size_bytes + BATCH_BYTES_MAX)
+        # The server caches responses only for recent sequence numbers, so stay close to the oldest unanswered write.
         sequence_limit = writes.first_unacknowledged() + requests_max
         while source and requests < requests_max:
             call = source[0]

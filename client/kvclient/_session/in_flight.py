@@ -201,7 +201,7 @@ class InFlightWrites:
                 call.in_doubt = True
         self.retries = deque(self.by_sequence.values())
 
-    def drop_late_retries(self, now: float) -> None:
+    def drop_retries_near_deadline(self, now: float) -> None:
         """Stop retrying writes that are near their deadline and not in doubt, so they fail with a known outcome."""
         if self.retries:
             min_deadline = now + WRITE_RETRY_MARGIN_S

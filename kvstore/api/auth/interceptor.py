@@ -31,7 +31,7 @@ from kvstore.state.auth import (
 
 
 class AuthInterceptor(Service):
-    """Wraps the handlers of methods, whichever protocol they are served over."""
+    """Wraps the handlers of RPC methods, so that the same checks apply over gRPC and JSON."""
 
     def __init__(self, backend: Backend, tokens: TokenProvider, audit: AuditLog) -> None:
         super().__init__(backend)
@@ -111,6 +111,7 @@ class AuthInterceptor(Service):
             if (auth := self._backend.store.auth).is_enabled:
                 auth.permissions(context.credential)  # raises if the login was revoked
                 if token and self._tokens.validate_and_renew(token) is None:
+                    # A watch stream outlives its token until the client tries to create another watch.
                     if type(request) is not rpc.WatchRequest:
                         raise InvalidToken
                     if request.HasField("create_request"):
@@ -137,7 +138,7 @@ class AuthInterceptor(Service):
         if self._tokens.is_newer_than_local_state(token):
             await self._check_leader_and_cluster_id(context)
             await self.wait_for_read_index(context)
-        await self._authorize(lambda: self._identify(policy, token, context), context)
+        await self._authorize_with_catch_up(lambda: self._identify(policy, token, context), context)
 
     def _identify(self, policy: Policy, token: str, context: Context) -> None:
         """Set the credential from the local state, or raise `AccessDenied`. A token overrides a certificate."""

@@ -196,7 +196,14 @@ class SessionReads:
         self._complete(measurement)
 
     async def _read(self, request: Message, start: Callable[[], Resumable[T]]) -> T:
-        """Run a read. It may have to queue, so permissions and the buffer's capacity are checked when it starts."""
+        """Run the read that `start` returns: a generator, between whose steps the pacer lets other tasks run.
+
+        If concurrent reads use too much memory, the pacer discards this one and restarts it later. Permissions and the
+        buffer's capacity are therefore checked each time it starts.
+
+        Returns:
+            The generator's return value.
+        """
 
         def start_unless_full() -> Resumable[T | None]:
             if self._buffer.is_full_for_reads:

@@ -85,7 +85,9 @@ class WatchService(Service):
     async def may_watch(self, request: WatchCreateRequest, context: Context) -> bool:
         """Return whether the caller may read the watched range. Raise `ApiError` if its login is no longer valid."""
         try:
-            await self._authorize(lambda: self._backend.store.auth.check(context.credential, request), context)
+            await self._authorize_with_catch_up(
+                lambda: self._backend.store.auth.check(context.credential, request), context
+            )
         except ApiError as error:
             if error.code is not Code.PERMISSION_DENIED:
                 raise

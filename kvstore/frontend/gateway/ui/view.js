@@ -1,4 +1,4 @@
-// Builds DOM elements and formats numbers and byte strings, which have one character per byte.
+// Builds DOM elements and formats numbers and byte strings. A byte string is a string with one character per byte.
 // A `tone` is a CSS color class: good, warning, bad, accent or neutral. Data only ever becomes text, never markup.
 
 const SVG_TAGS = new Set(["svg", "line", "path", "text"]);

@@ -79,7 +79,7 @@ class Harness(ExitStack):
         cluster.wait_serving()
         return cluster
 
-    def start_generator(self, cluster: Cluster, client: str | None = None) -> LoadGenerator:
+    def start_load_generator(self, cluster: Cluster, client: str | None = None) -> LoadGenerator:
         """Start a load generator, by default with the asyncio client library for the cluster (kvstore or etcd)."""
         log_path = Path(tempfile.mkdtemp(dir=self.scratch)) / "generator.log"
         generator = LoadGenerator(client or cluster.async_library, cluster.endpoints_leader_first(), log_path=log_path)

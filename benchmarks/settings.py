@@ -40,7 +40,7 @@ class Settings:
     overload_in_flight: tuple[int, ...] = (64, 128, 256, 512, 1024, 2048)
     overload_factor: int = 10
 
-    def library_workload(
+    def client_library_workload(
         self, operation: Literal["put", "get"], *, in_flight: int = 256, keys: int | None = None
     ) -> LibraryWorkload:
         """Return one round's workload for a client library, by default over the default key space."""

@@ -187,7 +187,7 @@ def open_store(
     try:
         if not marker.exists():
             return _load_store(state_db, timers, after_crash=after_crash)
-        corruption = StateCorrupt("it was quarantined before this start")
+        corruption = StateCorrupt("it was quarantined before this start")  # see `mark_state_corrupt`
     except StateCorrupt as error:
         corruption = error
     has_peers = log.cluster_info is None or len(log.cluster_info.configuration.storage_ids) > 1
@@ -306,7 +306,8 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     if recovered.first_slot > applied_end:
         gap = f"state.db ends at slot {applied_end}, but the log starts at slot {recovered.first_slot}"
         raise SnapshotNeeded(gap, min_applied_end=recovered.first_slot)
-    # The Agreement invariant: a value accepted here in a slot that a snapshot supplied may never have been decided.
+    # Drop the slots that a peer's snapshot covered. The values that this node accepted there may differ from the
+    # decided ones, so passing them on to a peer would break the Agreement invariant.
     first_slot = max(recovered.first_slot, store.installed_snapshot_end)
     if _has_gap(log, Slot(first_slot), applied_end):  # a restored backup, or a replaced log
         store.checkpoint()  # sync the state before dropping log records (the Safe truncation invariant)

@@ -112,10 +112,10 @@ def _measure_compaction(harness: Harness) -> Json:
     """Measure the latency of a light put load while a long history is compacted."""
     revisions = harness.settings.large_keys  # As many revisions as the large-database benchmarks have keys.
     cluster, keys = harness.start_cluster(), revisions // _REVISIONS_PER_KEY
-    generator = harness.start_generator(cluster)
+    generator = harness.start_load_generator(cluster)
     for _ in range(_REVISIONS_PER_KEY):
         harness.write_keys(cluster, keys)
-    workload = harness.settings.library_workload("put", in_flight=4, keys=keys)
+    workload = harness.settings.client_library_workload("put", in_flight=4, keys=keys)
     client = harness.enter_context(Client(cluster.endpoints_leader_first()))
     before = generator.run(workload)
     client.maintenance.compact(client.status()[0].revision)

@@ -43,7 +43,7 @@ def _compare_libraries(
 
     def run(harness: Harness, cluster: Cluster, generator: LoadGenerator) -> Json:
         cpu_s = cluster.total_cpu_seconds()
-        result = generator.run(harness.settings.library_workload(operation, in_flight=in_flight))
+        result = generator.run(harness.settings.client_library_workload(operation, in_flight=in_flight))
         if result["errors"]:
             raise BenchmarkError(f"{cluster.name}: requests failed: {result['error_examples']}")
         workloads.run(workloads.Runner.wait_applied, cluster, harness.settings)
@@ -54,7 +54,7 @@ def _compare_libraries(
         for name, cluster in harness.shared_kvstore_and_etcd().items():
             harness.write_keys(cluster, harness.settings.keys)
             client = {KvStoreCluster.name: "kvclient-blocking", EtcdCluster.name: "etcd3"}[name] if blocking else None
-            variants[name] = partial(run, harness, cluster, harness.start_generator(cluster, client))
+            variants[name] = partial(run, harness, cluster, harness.start_load_generator(cluster, client))
         return harness.run_alternating(variants)
 
     field = "p50_ms" if in_flight == 1 else "per_second"

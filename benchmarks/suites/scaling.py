@@ -16,8 +16,8 @@ _OVERLOAD_IN_FLIGHT_PER_CLIENT: Final = 32
 
 
 def _measure_nodes(harness: Harness) -> Json:
-    generators = {str(nodes): harness.start_generator(harness.start_cluster(nodes=nodes)) for nodes in (3, 5)}
-    return harness.compare_generators(generators, harness.settings.library_workload("put"))
+    generators = {str(nodes): harness.start_load_generator(harness.start_cluster(nodes=nodes)) for nodes in (3, 5)}
+    return harness.compare_generators(generators, harness.settings.client_library_workload("put"))
 
 
 def _summarize_nodes(data: Json) -> Iterator[Row]:
@@ -27,8 +27,8 @@ def _summarize_nodes(data: Json) -> Iterator[Row]:
 def _measure_overload(harness: Harness) -> Json:
     """Find the concurrency that saturates the cluster, then measure goodput and peak memory at a multiple of it."""
     settings, cluster = harness.settings, harness.start_cluster()
-    generator = harness.start_generator(cluster)
-    workload = settings.library_workload("put", in_flight=_OVERLOAD_IN_FLIGHT_PER_CLIENT)
+    generator = harness.start_load_generator(cluster)
+    workload = settings.client_library_workload("put", in_flight=_OVERLOAD_IN_FLIGHT_PER_CLIENT)
 
     def run(in_flight: int) -> Json:
         harness.show_progress(f"{in_flight} puts in flight")
@@ -63,8 +63,8 @@ def _summarize_overload(data: Json) -> Iterator[Row]:
 
 def _measure_commits(harness: Harness) -> Json:
     """Count the synced SQLite commits of the Paxos log, including those of start-up, to show the effect of batching."""
-    cluster, workload = harness.start_cluster(), harness.settings.library_workload("put")
-    harness.start_generator(cluster).run(workload)
+    cluster, workload = harness.start_cluster(), harness.settings.client_library_workload("put")
+    harness.start_load_generator(cluster).run(workload)
     return {
         "in_flight": workload.in_flight,
         "puts": cluster.read_revision(cluster.find_leader()) - 1,  # an empty store is at revision 1

@@ -68,7 +68,7 @@ def _summarize_file_sizes(data: Json) -> Iterator[Row]:
 @contextmanager
 def _record_put_p99(generator: LoadGenerator, settings: Settings, data: Json) -> Iterator[None]:
     """Run a light put load before and during the block, and add both p99 latencies to `data`."""
-    workload = settings.library_workload("put", in_flight=4, keys=settings.large_keys)
+    workload = settings.client_library_workload("put", in_flight=4, keys=settings.large_keys)
     data["before_p99_ms"] = generator.run(replace(workload, seconds=4 * settings.seconds))["p99_ms"]
     generator.start(workload)
     yield
@@ -78,7 +78,7 @@ def _record_put_p99(generator: LoadGenerator, settings: Settings, data: Json) ->
 def _measure_snapshot(harness: Harness) -> Json:
     """Save a snapshot from the leader while a client writes."""
     settings, cluster = harness.settings, harness.start_cluster()
-    generator = harness.start_generator(cluster)
+    generator = harness.start_load_generator(cluster)
     harness.write_keys(cluster, settings.large_keys)
     data = {"keys": settings.large_keys}
     with Client(cluster.endpoint(cluster.find_leader())) as client, _record_put_p99(generator, settings, data):
@@ -93,7 +93,7 @@ def _summarize_snapshot(data: Json) -> Iterator[Row]:
 def _measure_catch_up(harness: Harness) -> Json:
     """Restart a follower that has missed many writes, while a client keeps writing."""
     settings, cluster = harness.settings, harness.start_cluster()
-    generator = harness.start_generator(cluster)
+    generator = harness.start_load_generator(cluster)
     leader, follower = cluster.find_leader(), cluster.find_follower()
     cluster.kill(follower)
     harness.write_keys(cluster, settings.large_keys, value_bytes=_CATCH_UP_VALUE_BYTES)
@@ -144,12 +144,12 @@ def _summarize_scrub(data: Json) -> Iterator[Row]:
 def _measure_high_water(harness: Harness) -> Json:
     """Measure the cost of the high-water file, a separate record of the log's end that reveals a rolled-back log."""
     generators = {
-        "with": harness.start_generator(harness.start_cluster()),
-        "without": harness.start_generator(harness.start_cluster(module="benchmarks.no_high_water")),
+        "with": harness.start_load_generator(harness.start_cluster()),
+        "without": harness.start_load_generator(harness.start_cluster(module="benchmarks.no_high_water")),
     }
     # The effect is smaller than the noise of a single round.
     return harness.compare_generators(
-        generators, harness.settings.library_workload("put"), rounds=3 * harness.settings.rounds
+        generators, harness.settings.client_library_workload("put"), rounds=3 * harness.settings.rounds
     )
 
 

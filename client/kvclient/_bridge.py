@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from kvclient import _process
 from kvclient._connection import ConnectionManager
-from kvclient._process import check_fork, unpatched_by_gevent, uses_gevent
+from kvclient._process import reset_clients_if_forked, unpatched_by_gevent, uses_gevent
 from kvclient._retry import BACKOFF_MAX_S
 from kvclient._session.pending import PendingCall
 from kvclient._session.pipeline import StreamUnsupported
@@ -60,7 +60,11 @@ class Bridge:
         _process.reset_in_child.add(self)
 
     def reset_after_fork(self) -> object:
-        """Forget the thread and its calls. Return the old state, which a forked child keeps so no finalizer runs."""
+        """Forget the thread and its calls.
+
+        Returns:
+            The old state. A forked child keeps it alive, so that the finalizers of inherited objects do not run.
+        """
         inherited = vars(self).copy()
         self.pid = os.getpid()
         self._main_thread = threading.main_thread().ident
@@ -77,7 +81,7 @@ class Bridge:
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run `coroutine` on the loop and block until it finishes. An interrupt cancels it."""
-        check_fork()
+        reset_clients_if_forked()
         waiter = _Waiter(self, wakes_next=False)
         try:
             with self._lock:
@@ -94,7 +98,7 @@ class Bridge:
 
     def execute(self, call: PendingCall) -> Any:
         """Submit `call` to the session stream and block until it returns a result or raises a `KvError`."""
-        check_fork()
+        reset_clients_if_forked()
         waiter = call.future = _Waiter(self, wakes_next=threading.get_ident() != self._main_thread)
         try:
             with self._lock:
@@ -116,7 +120,7 @@ class Bridge:
 
     def close(self, *, wait: bool) -> None:
         """Fail pending calls, close the connections and end the thread. A finalizer must not `wait` for that."""
-        check_fork()
+        reset_clients_if_forked()
         with self._lock:
             was_closed, self._is_closed = self._is_closed, True
             if was_closed or self._loop is None or sys.is_finalizing():
@@ -220,7 +224,7 @@ class Bridge:
             call = self._inbox.popleft()
             try:
                 pipeline = pipeline or self._connections.pipeline()
-                if pipeline is None:
+                if pipeline is None:  # the caller must use a unary RPC instead
                     raise StreamUnsupported(code=Code.UNIMPLEMENTED, message="", endpoint="")
                 pipeline.submit(call, flush_soon=False)
             except KvError as error:

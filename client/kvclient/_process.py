@@ -103,7 +103,7 @@ def closed_in_forked_children(sock: socket.socket) -> Iterator[None]:
         _sockets.pop(sock, None)
 
 
-def check_fork() -> None:
+def reset_clients_if_forked() -> None:
     """Reset all clients if the process has forked. Servers written in C, such as uWSGI, skip Python's fork hooks."""
     global _pid  # noqa: PLW0603
     if _pid == os.getpid():
@@ -132,4 +132,4 @@ def _resume_threads() -> None:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_pause_threads, after_in_parent=_resume_threads, after_in_child=check_fork)
+    os.register_at_fork(before=_pause_threads, after_in_parent=_resume_threads, after_in_child=reset_clients_if_forked)

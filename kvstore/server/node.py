@@ -185,7 +185,7 @@ class Node(ClientRequests):
             return
         voters, now = self.configuration().voters, monotonic_clock()
         for message in messages:
-            self._thrifty_sender.observe(sender, message, voters, now)
+            self._thrifty_sender.on_received(sender, message, voters, now)
             if not self.replica.is_redundant_vote(message):  # a vote beyond the quorum changes nothing
                 self._add_to_inbox(partial(self.replica.receive, sender, message))
 
@@ -362,7 +362,7 @@ class Node(ClientRequests):
         if self.corruption is None:
             self.corruption = error
             self._reads.fail_all(Quarantined)
-            self._leases.fail_all(Quarantined)
+            self._lease_requests.fail_all(Quarantined)
             self._quarantined.set()
             self._add_to_inbox(lambda _now: self.replica.quarantine(error))
 
@@ -416,7 +416,10 @@ class Node(ClientRequests):
         self._has_work.set()
 
     async def _wait_for_work(self) -> None:
-        """Wait for input or the next deadline. Queued input needs no yield first, as other tasks have just run."""
+        """Wait for input or the next deadline.
+
+        If input is already queued, there is no need to yield to other tasks, because they have just run.
+        """
         if self.store.is_slot_partly_applied and not self.replica.is_quarantined:
             await asyncio.sleep(_APPLY_PAUSE_S)
             await yield_to_requests()
@@ -500,7 +503,7 @@ class Node(ClientRequests):
 
     def _send(self, messages: Sequence[Envelope[Message | ReplicaMessage]]) -> None:
         failpoint("send.before")
-        for envelope in self._thrifty_sender.select(messages, monotonic_clock()):
+        for envelope in self._thrifty_sender.messages_to_send_now(messages, monotonic_clock()):
             self._transport.send(envelope.to, envelope.message)
         self._transport.flush()
         failpoint("send.after")

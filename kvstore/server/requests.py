@@ -86,7 +86,7 @@ class ClientRequests:
         self._has_work = asyncio.Event()  # wakes the node loop
         self._writes: _PendingRequests[Result] = _PendingRequests()
         self._reads: _PendingRequests[None] = _PendingRequests()
-        self._leases: _PendingRequests[Mapping[int, int]] = _PendingRequests()
+        self._lease_requests: _PendingRequests[Mapping[int, int]] = _PendingRequests()
         self._session_opens: _PendingRequests[int] = _PendingRequests()
         self._member_changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
         self._session_callbacks: dict[int, SessionResultsCallback] = {}
@@ -183,7 +183,9 @@ class ClientRequests:
         return (await self._request_lease_ttls(lambda: self.replica.time_to_live(lease_id)))[lease_id]
 
     async def _request_lease_ttls(self, start_request: Callable[[], int]) -> Mapping[int, int]:
-        return await self._leases.wait(self._start_request(start_request), cleanup=self.replica.cancel_lease_request)
+        return await self._lease_requests.wait(
+            self._start_request(start_request), cleanup=self.replica.cancel_lease_request
+        )
 
     async def change_members(self, change: Change) -> ChangeOutcome:
         """Send `change` to the leader, and wait until it is in effect or refused.
@@ -221,7 +223,7 @@ class ClientRequests:
             case ReadAllowed(request_id):
                 self._reads.resolve(request_id, None)
             case LeaseTtlResult(request_id, remaining_s):
-                self._leases.resolve(request_id, remaining_s)
+                self._lease_requests.resolve(request_id, remaining_s)
             case MembershipResult(request_id, outcome):
                 self._member_changes.resolve(request_id, outcome)
             case SessionReady(request_id, session):

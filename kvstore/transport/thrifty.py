@@ -55,7 +55,7 @@ class ThriftySender:
     """Filters a node's outgoing messages. The messages to each peer stay in order. Times are monotonic seconds.
 
     Attributes:
-        deadline: When `select` must be called, with or without new messages.
+        deadline: When `messages_to_send_now` must be called, with or without new messages.
     """
 
     def __init__(self) -> None:
@@ -68,7 +68,7 @@ class ThriftySender:
         self._last_accept_at: dict[AcceptorId, float] = {}  # when each peer last got an Accept without delay
         self._has_clients_until: dict[AcceptorId, float] = {}
 
-    def observe(self, sender: AcceptorId, message: PeerMessage, voters: Collection[AcceptorId], now: float) -> None:
+    def on_received(self, sender: AcceptorId, message: PeerMessage, voters: Collection[AcceptorId], now: float) -> None:
         """Learn from an incoming message which of `voters` are the fastest, or that its sender has clients waiting."""
         if type(message) is Accepted:
             self._write_majority.on_reply(sender, (message.ballot, message.end), voters)
@@ -77,7 +77,9 @@ class ThriftySender:
         elif type(message) in (Forward, ReadIndex):
             self._has_clients_until[sender] = now + CLIENTS_IDLE_S
 
-    def select(self, messages: Sequence[Envelope[PeerMessage]], now: float) -> list[Envelope[PeerMessage]]:
+    def messages_to_send_now(
+        self, messages: Sequence[Envelope[PeerMessage]], now: float
+    ) -> list[Envelope[PeerMessage]]:
         """Take new messages, and return those to send now, including delayed ones that are due."""
         selected: list[Envelope[PeerMessage]] = []
         for envelope in messages:

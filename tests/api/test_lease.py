@@ -162,6 +162,7 @@ async def test_listing_leases_is_linearizable(replica):
 
 
 async def test_stalled_renewal_does_not_block_other_leases_on_its_stream():
+    """Lease 1 is being revoked, so its renewal has to wait for the outcome."""
     revoked = asyncio.Event()
 
     class RevokingReplica(FakeReplica):

@@ -35,7 +35,7 @@ async def test_status(replica):
         header=header(revision=2),
         version="3.6.0",
         storageVersion="3.6.0",
-        dbSizeQuota=-1,
+        dbSizeQuota=-1,  # no quota
         downgradeInfo={},
         dbSize=replica.store.size_bytes(),
         dbSizeInUse=replica.store.size_in_use_bytes(),

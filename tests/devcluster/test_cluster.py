@@ -153,7 +153,8 @@ def test_stop_kills_node_that_ignores_sigterm(tmp_path: Path) -> None:
     cluster.start()
     cluster.wait_ready()
 
-    assert cluster.stop(timeout_s=0.2) == (1,)
+    killed_node_ids = cluster.stop(timeout_s=0.2)
+    assert killed_node_ids == (1,)
 
 
 @pytest.mark.parametrize("method", ["kill", "pause", "resume", "terminate"])
@@ -232,6 +233,7 @@ def test_stale_state_file_does_not_block_start(cluster: LocalCluster) -> None:
     for node_id in cluster.node_ids:
         cluster.kill(node_id)
     data = json.loads(state.read_text())
+    # Pretend that the process that started the cluster has exited, and that its pid was reused.
     data["supervisor"] = asdict(Process(os.getpid(), "an earlier start time"))
     state.write_text(json.dumps(data))
 

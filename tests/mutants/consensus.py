@@ -272,12 +272,12 @@ MUTANTS: Final = (
     # A busy leader confirms reads with the majority that answers fastest, and delays its heartbeats to the others.
     Mutant(
         "never sends the heartbeats that it delayed",
-        Edit(ThriftySender.select, "selected += chain(*self._delayed.values())", "pass"),
+        Edit(ThriftySender.messages_to_send_now, "selected += chain(*self._delayed.values())", "pass"),
         test="tests/sim/test_thrifty_leader.py::test_stalled_voter_delays_one_read_briefly",
     ),
     Mutant(
         "drops the Accepts that it delayed",
-        Edit(ThriftySender.select, "self._delayed[to] = queue", "pass"),
+        Edit(ThriftySender.messages_to_send_now, "self._delayed[to] = queue", "pass"),
         test="tests/sim/test_thrifty_leader.py::test_stalled_voter_delays_one_write_briefly",
     ),
     Mutant(

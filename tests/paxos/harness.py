@@ -106,7 +106,7 @@ class SingleNode:
         promised: Ballot = ZERO_BALLOT,
         accepted: dict[int, AcceptedValue] | None = None,
         decided_end: int = 0,
-        schedule: tuple[EffectiveConfiguration, ...] = (),
+        configurations: tuple[EffectiveConfiguration, ...] = (),
         **settings: float,
     ) -> None:
         self.now = 0.0
@@ -114,7 +114,7 @@ class SingleNode:
         self.paxos = Paxos(
             PaxosConfig(acceptor_id=AcceptorId(node_id), **settings),  # type: ignore[arg-type]
             RecoveredState(
-                configurations=schedule or (EffectiveConfiguration(Slot(0), configuration_of(*voters)),),
+                configurations=configurations or (EffectiveConfiguration(Slot(0), configuration_of(*voters)),),
                 promised=promised,
                 accepted={Slot(s): stored for s, stored in (accepted or {}).items()},
                 decided_end=Slot(decided_end),

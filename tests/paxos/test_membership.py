@@ -131,7 +131,7 @@ def test_voter_cannot_also_be_learner() -> None:
 
 def test_election_needs_joint_quorum() -> None:
     candidate = SingleNode(
-        1, voters=(1, 2, 3, 4, 5), schedule=TWO_CONFIGURATIONS, decided_end=10, promised=ballot(1, by=1)
+        1, voters=(1, 2, 3, 4, 5), configurations=TWO_CONFIGURATIONS, decided_end=10, promised=ballot(1, by=1)
     )
     candidate.tick()
     for voter in (2, 3):
@@ -148,7 +148,7 @@ def test_election_needs_joint_quorum() -> None:
 
 def test_read_needs_joint_quorum() -> None:
     leader = SingleNode(
-        1, voters=(1, 2, 3, 4, 5), schedule=TWO_CONFIGURATIONS, decided_end=10, promised=ballot(1, by=1)
+        1, voters=(1, 2, 3, 4, 5), configurations=TWO_CONFIGURATIONS, decided_end=10, promised=ballot(1, by=1)
     )
     leader.become_leader(decided_end=10)
     read_id, heartbeat = start_read(leader)

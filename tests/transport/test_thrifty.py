@@ -25,12 +25,14 @@ def heartbeat(heartbeat_number: int, now: float = 0.0) -> Heartbeat:
 
 
 def recipients(thrifty: ThriftySender, message, now: float = 0.0) -> list[int]:
-    return [envelope.to for envelope in thrifty.select([Envelope(peer, message) for peer in PEERS], now)]
+    return [envelope.to for envelope in thrifty.messages_to_send_now([Envelope(peer, message) for peer in PEERS], now)]
 
 
 def answer(thrifty: ThriftySender, *, heartbeat_number: int, senders: list[int]) -> None:
     for sender in senders:
-        thrifty.observe(sender, HeartbeatReply(BALLOT, heartbeat_number, sent_at=0.0, decided_end=10), VOTERS, now=0.0)
+        thrifty.on_received(
+            sender, HeartbeatReply(BALLOT, heartbeat_number, sent_at=0.0, decided_end=10), VOTERS, now=0.0
+        )
 
 
 @pytest.fixture
@@ -46,7 +48,7 @@ def test_others_get_only_the_newest_heartbeat_at_the_deadline(thrifty: ThriftySe
     assert recipients(thrifty, heartbeat(2)) == [3, 5]
     assert recipients(thrifty, newest := heartbeat(3, now=0.001), now=0.001) == [3, 5]
     assert thrifty.deadline == DELAY_MAX_S
-    assert thrifty.select((), now=DELAY_MAX_S) == [Envelope(peer, newest) for peer in (2, 4, LEARNER)]
+    assert thrifty.messages_to_send_now((), now=DELAY_MAX_S) == [Envelope(peer, newest) for peer in (2, 4, LEARNER)]
     assert thrifty.deadline == inf
 
 
@@ -85,25 +87,25 @@ def after_write(thrifty: ThriftySender) -> ThriftySender:
     """Return a sender for which nodes 2 and 3 vote first, although node 5 answers heartbeats faster."""
     assert recipients(thrifty, accept(10)) == PEERS
     for sender in (LEARNER, 2, 3, 4, 5):
-        thrifty.observe(sender, Accepted(BALLOT, start=10, end=11), VOTERS, now=0.0)
+        thrifty.on_received(sender, Accepted(BALLOT, start=10, end=11), VOTERS, now=0.0)
     return thrifty
 
 
 def test_others_get_all_accepts_at_the_deadline(after_write: ThriftySender) -> None:
     assert recipients(after_write, accept(11)) == recipients(after_write, accept(12)) == [2, 3]
     expected = [Envelope(peer, accept(slot)) for peer in (4, 5, LEARNER) for slot in (11, 12)]
-    assert after_write.select((), now=DELAY_MAX_S) == expected
+    assert after_write.messages_to_send_now((), now=DELAY_MAX_S) == expected
 
 
 def test_decision_does_not_overtake_its_accept(after_write: ThriftySender) -> None:
     recipients(after_write, accept(11))
     decision = Envelope(4, replace(heartbeat(2), decided_end=12))
-    assert after_write.select([decision], now=0.0) == [Envelope(4, accept(11)), decision]
+    assert after_write.messages_to_send_now([decision], now=0.0) == [Envelope(4, accept(11)), decision]
 
 
 @pytest.mark.parametrize("message", [Forward(1, CommandBatch()), ReadIndex(1)])
 def test_follower_gets_accepts_at_once_while_it_has_clients(after_write: ThriftySender, message) -> None:
-    after_write.observe(4, message, VOTERS, now=0.0)
+    after_write.on_received(4, message, VOTERS, now=0.0)
     assert recipients(after_write, accept(11)) == [2, 3, 4]
     # The first Accept after a pause goes to everyone. The next shows that node 4 no longer counts as having clients.
     assert set(recipients(after_write, accept(12), now=CLIENTS_IDLE_S)) == set(PEERS)

@@ -83,7 +83,7 @@ class Calls:
         if (
             stream.half_closed
             and not isinstance(message, list)
-            and self._sender.try_respond(stream_id, stream, message)
+            and self._sender.try_respond_at_once(stream_id, stream, message)
         ):
             self._remove(stream_id, stream)
         else:
@@ -292,7 +292,7 @@ class Calls:
         if stream.charged_bytes:
             self._quota.add(-stream.charged_bytes)
         if stream.send_queue:
-            self._sender.drop(stream_id, stream)
+            self._sender.discard_send_queue(stream_id, stream)
         if not stream.half_closed:
             self._mark_closed_locally(stream_id)
 

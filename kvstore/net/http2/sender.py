@@ -100,7 +100,7 @@ class Sender:
 
     # Responses
 
-    def try_respond(self, stream_id: int, stream: Stream, message: bytes) -> bool:
+    def try_respond_at_once(self, stream_id: int, stream: Stream, message: bytes) -> bool:
         """Send a complete unary response if the message fits one frame and both windows. Return whether it did."""
         size = len(message) + MESSAGE_PREFIX_BYTES
         if (
@@ -183,7 +183,7 @@ class Sender:
         stream.trailers = status_block(http_status)
         self._end_if_drained(stream_id, stream)
 
-    def drop(self, stream_id: int, stream: Stream) -> None:
+    def discard_send_queue(self, stream_id: int, stream: Stream) -> None:
         """Discard the queued data of a cancelled stream."""
         if stream.send_queue:
             self.blocked_bytes -= sum(map(len, stream.send_queue))

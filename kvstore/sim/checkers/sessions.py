@@ -57,9 +57,9 @@ class SessionModel:
     def must_know_outcome(self, session: int, sequence: int) -> bool:
         """Return whether a node that still waits for this request must be able to learn its outcome.
 
-        Here the node is the session's client. Only the limit on cached bytes can evict a response that it awaits: it
-        never has more requests pending than a session caches responses, and it never tells the store that it has
-        received a response that it still awaits.
+        Here the node is the session's client. Only the limit on cached bytes can evict a response that it awaits.
+        The limit on the number of responses cannot, because the node's pending requests stay within that limit. Nor
+        can an acknowledgement, because the node never acknowledges a response that it still awaits.
         """
         state = self._sessions.get(session)
         return state is not None and sequence > state.evicted_for_size_through

@@ -309,7 +309,9 @@ class Incarnation:
                 causes.append(item.message_id)
                 self._consensus.on_receive(self._acceptor_id, item.sender, item.message)
                 if self._thrifty:
-                    self._thrifty.observe(item.sender, item.message, self.replica.membership.configuration.voters, now)
+                    self._thrifty.on_received(
+                        item.sender, item.message, self.replica.membership.configuration.voters, now
+                    )
                 self.replica.receive(item.sender, item.message, now)
             else:
                 item(now)
@@ -378,7 +380,7 @@ class Incarnation:
         for envelope in messages:
             self._consensus.on_send(self._acceptor_id, envelope.message)
         if self._thrifty:  # The checker treats a message that waits here like one that the network delays.
-            messages = self._thrifty.select(messages, self._clock.now())
+            messages = self._thrifty.messages_to_send_now(messages, self._clock.now())
         for envelope in messages:
             if envelope.to in self.peer_machines:
                 self._network.send(

@@ -91,7 +91,7 @@ class KeyIndex:
                 deleted_or_leased.pop(key, None)
             if header[_VERSION] == _ZERO or header[_LEASE] != _ZERO:
                 deleted_or_leased[key] = header
-        self.last_tombstone_row = int.from_bytes(header[_ROW])
+        self.last_tombstone_row = int.from_bytes(header[_ROW])  # the newest row of any kind is an upper bound
         self._journal_start = self.last_tombstone_row + 1
         leased = [header[_LEASE] + key for key, header in deleted_or_leased.items() if header[_LEASE] != _ZERO]
         deleted = {key for key, header in deleted_or_leased.items() if header[_VERSION] == _ZERO}
@@ -161,7 +161,10 @@ class KeyIndex:
         return _count(self._deleted, keys)
 
     def deleted_bytes(self, revision: int) -> int:
-        """Return the memory of the keys whose newest row is a tombstone of `revision`. Under 4 KiB may count as 0."""
+        """Return the memory of the keys whose newest row is a tombstone of `revision`.
+
+        A total below `_LARGE_DELETE_BYTES` may be reported as 0.
+        """
         return self._deleted_bytes.get(revision, 0)
 
     def count_live_before_row(self, keys: Interval, row_id_end: int) -> tuple[int, int] | None:
@@ -184,7 +187,7 @@ class KeyIndex:
     def lease_page(self, lease_id: int, start: bytes, size: int) -> list[bytes]:
         """Return up to `size` keys of a lease, in order from `start`."""
         prefix = lease_id.to_bytes(len(_ZERO), signed=True)
-        # -1 packs to all ones, so no prefix follows it.
+        # The lease id -1 packs to the highest possible prefix, so its interval has no upper bound.
         end = None if lease_id == -1 else (int.from_bytes(prefix) + 1).to_bytes(len(_ZERO))
         page = _first(self._leased, Interval(prefix + start, end), size)
         return [entry[len(prefix) :] for entry in page[: _count_fitting(page)]]

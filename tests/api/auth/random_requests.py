@@ -81,7 +81,7 @@ class RandomRequests(Random):
     def _operation(self, depth: int) -> dict:
         method, fields = self._kv(depth)
         if method == "DeleteRange" and fields["range_end"] == b"\0":
-            fields["range_end"] = b"\xff\xff"  # etcd overlooks duplicate keys in an open-ended range
+            fields["range_end"] = b"\xff\xff"  # etcd's duplicate-key check misses puts in an open-ended range
         return {f"request_{method.replace('DeleteRange', 'delete_range').lower()}": fields}
 
     def _lease(self) -> tuple[str, dict]:

@@ -154,6 +154,8 @@ def inherited_watch_continues_in_both_processes():
 
 @scenario
 def inherited_mirror_is_updated_in_both_processes():
+    """A mirror is a local copy of the keys under a prefix, which a watch keeps up to date."""
+
     def child():
         client.put("c/k", "from the child")
         while "k" not in mirror:  # not `wait_for`, because a plain read must be enough to resume the updates
@@ -292,5 +294,5 @@ def measure_memory():
 
 
 if __name__ == "__main__":
-    warnings.filterwarnings("ignore", ".*use of fork", DeprecationWarning)  # Python 3.12 warns about any thread
+    warnings.filterwarnings("ignore", ".*use of fork", DeprecationWarning)  # Python 3.12 warns if other threads exist
     globals()[sys.argv[1]]()

@@ -236,8 +236,8 @@ class ConnectionManager:
         if isinstance(stream, Failure):
             return stream
         response = await stream.call(call.request.SerializeToString(), deadline - time.monotonic())
-        # `prepare_retry` returns the failure, after discarding an auth token or connection that may be its cause.
-        return pool.prepare_retry(stream, response) if isinstance(response, Failure) else response
+        # The pool returns the failure, made retryable if a stale auth token caused it.
+        return pool.discard_suspect_token_or_connection(stream, response) if isinstance(response, Failure) else response
 
     async def _refresh_endpoints(self, interval_s: float) -> None:
         """Refresh the endpoints until `close`. The read is linearizable, so a lagging node cannot undo an update."""

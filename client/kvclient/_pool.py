@@ -169,7 +169,7 @@ class ConnectionPool:
             if failure := login.result():
                 return replace(failure, maybe_processed=False)
 
-    def prepare_retry(self, stream: Stream, failure: Failure) -> Failure:
+    def discard_suspect_token_or_connection(self, stream: Stream, failure: Failure) -> Failure:
         """Discard a stale token or suspect connection. Return `failure`, made retryable if the token caused it."""
         if self._context.credentials.user and is_stale_token(failure):
             if dict(stream.metadata).get("token", "") == self._token:
@@ -212,7 +212,7 @@ class ConnectionPool:
         elif response.code in (Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED):  # too many logins at once
             return replace(response, code=Code.UNAVAILABLE)
         else:
-            return self.prepare_retry(stream, response)
+            return self.discard_suspect_token_or_connection(stream, response)
         return None
 
 

@@ -105,8 +105,8 @@ async def _download_from(
                 progress(size, response.remaining_bytes)
     if result is None and not digest.is_valid:
         return Failure(Code.DATA_LOSS, "snapshot SHA-256 checksum mismatch", endpoint)
-    # `prepare_retry` discards a stale auth token or suspect connection, and returns the failure.
-    return size if result is None else pool.prepare_retry(stream, result)
+    # The pool returns the failure, made retryable if a stale auth token caused it.
+    return size if result is None else pool.discard_suspect_token_or_connection(stream, result)
 
 
 def _create_private(path: Path) -> BinaryIO:

@@ -314,8 +314,8 @@ class _WatchTask:
             return stream
         with stream:
             stream.send(self._cursor.request())  # without half-closing, which a server may treat as the watch's end
-            # `prepare_retry` returns the failure, after discarding an auth token or connection that may be its cause.
-            return pool.prepare_retry(stream, await self._read_responses(stream, endpoint))
+            # The pool returns the failure, made retryable if a stale auth token caused it.
+            return pool.discard_suspect_token_or_connection(stream, await self._read_responses(stream, endpoint))
 
     async def _read_responses(self, stream: Stream, endpoint: str) -> Failure:
         try:

@@ -6,7 +6,7 @@ slot, and *retired* afterwards.
 
 `decided_end` is the first undecided slot, which the leader *announces* to its followers in Accepts and heartbeats. The
 slots below `phase_one.recovered_end` are *recovered*: earlier leaders may have used them, so phase 1 dictates their
-values.
+values. `phase_one.adopted` holds the highest-ballot vote that the promises reported for each slot.
 """
 
 from collections.abc import Iterator
@@ -197,7 +197,7 @@ class LeaderState:
         self._lease_expiries[sender] = max(self._lease_expiries.get(sender, lease_until), lease_until)
         self._last_contact[sender] = max(self._last_contact.get(sender, report.sent_at), report.sent_at)
         self._acked_heartbeats[sender] = max(self._acked_heartbeats.get(sender, 0), heartbeat_number)
-        self.reports[sender] = max(self.reports.get(sender, report), report)
+        self.reports[sender] = max(self.reports.get(sender, report), report)  # Reports are ordered by `sent_at`.
 
     def last_quorum_contact(self, decided_end: Slot, *, now: float) -> float:
         """Return the latest time at which a quorum was known to follow this leader."""

@@ -1,4 +1,8 @@
-"""The `kv-server` command line: precedence of settings, error messages and log options."""
+"""The `kv-server` command line: precedence of settings, error messages and log options.
+
+The fixture `config_or_exit_status` runs the command without starting a node. It returns the configuration that the node
+would have started with, or the exit status if the command ends before that.
+"""
 
 import json
 import logging

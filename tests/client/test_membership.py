@@ -51,7 +51,7 @@ def test_member_commands(kv_cluster, monkeypatch):
     assert json.loads(cli.ok("-o", "json", "member", "add", "127.0.0.1:2", "--learner"))["member"]["ID"] == 8
     cli.ok("member", "update", "7", "127.0.0.1:3")
     rows = [line.split("\t") for line in cli.ok("-o", "plain", "member", "list").decode().splitlines()]
-    # The columns are the role and whether the member is reachable.
+    # The columns are the role and whether the member is reachable. A "joining" member votes once it has caught up.
     assert [row[2:4] for row in rows] == [["leader", "yes"], ["joining", "no"], ["learner", "no"]]
     assert rows[1][5] == "http://127.0.0.1:3"
     cli.ok("member", "remove", "7")

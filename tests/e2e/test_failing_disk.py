@@ -135,6 +135,7 @@ def test_rebuild_resumes_after_rename_failure(cluster: LocalCluster, disk: Faili
     # Until its first checkpoint the WAL holds every page, and SQLite would never read the overwritten file.
     (cluster.node_dir(victim) / "state.db-wal").unlink()
     (cluster.node_dir(victim) / "state.db").write_bytes(b"not a database" * 1000)
+    # The new log is built as .new and renamed to .reset. It becomes acceptor.db once the old one has moved to .damaged.
     for file in ("acceptor.db.new", "acceptor.db.damaged", "acceptor.db.reset", "high-water", "state.db"):
         disk.fail(f"rename {file}")
         cluster.restart(victim, environment=disk.environment)
@@ -153,8 +154,8 @@ def test_io_error_during_snapshot_install(
 ) -> None:
     """A node discards a downloaded snapshot after an I/O error in it, but exits if it cannot replace state.db."""
     cluster = short_retention_cluster
-    (lagging,) = kill_followers_and_truncate_log(cluster, last_value=6)
-    disk.fail("truncate state.db.incoming")
+    (lagging,) = kill_followers_and_truncate_log(cluster, last_value=6)  # leaves the test keys set to 6
+    disk.fail("truncate state.db.incoming")  # the file that a snapshot is downloaded to
     cluster.restart(lagging, environment=disk.environment)
     wait_for_output(cluster, lagging, "state.db.incoming: disk I/O error")
     assert count_installed_snapshots(cluster, lagging) == 0

@@ -88,7 +88,7 @@ def test_cluster_grows_and_shrinks_until_no_original_node_is_left(tmp_path: Path
         run_cluster(tmp_path, nodes=1) as cluster,
         Client(cluster.endpoints, timeout=WAIT_S, refresh_members=0.2) as client,
         client.lock("lock", ttl=6) as lock,
-        client.watch("mixed/", prefix=True) as watch,
+        client.watch("mixed/", prefix=True) as watch,  # the prefix of the keys that the load writes
     ):
         load = MembershipAwareLoad(cluster, pause_s=0.01)
         (holder,) = client.get_prefix("lock/")  # the checker must know the write behind every revision

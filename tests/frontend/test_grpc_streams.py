@@ -109,11 +109,11 @@ async def test_stream_ends_at_deadline():
 async def test_window_update_after_deadline_keeps_connection():
     """The update drains responses that were queued by a handler that has since ended."""
     request = RangeRequest(key=bytes(100), limit=5000).SerializeToString()
-    message = b"\0" + len(request).to_bytes(4, "big") + request
+    message = b"\0" + len(request).to_bytes(4, "big") + request  # the zero byte means "not compressed"
     async with serve(extra_methods=(Echo().method,)) as server:
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port, limit=1 << 22)
         writer.write(HTTP2_HANDSHAKE + headers_frame("Test/Echo", ("grpc-timeout", "100m")))
-        writer.write(frame(DATA, 0, 1, message))
+        writer.write(frame(DATA, flags=0, stream_id=1, payload=message))
         await until(lambda: server.frontend.streams == 1)
         await until(lambda: server.frontend.streams == 0)
         for stream_id in (0, 1):  # the connection's window and the call's

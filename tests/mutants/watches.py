@@ -34,6 +34,6 @@ MUTANTS: Final = (
     ),
     Mutant(
         "reads only the first page of new events",
-        Edit(WatchHub._ingest_page, "self.store.position_after(changes[-1])", "self.store.revision + 1, 0"),
+        Edit(WatchHub._copy_page_to_inbox, "self.store.position_after(changes[-1])", "self.store.revision + 1, 0"),
     ),
 )

@@ -255,6 +255,7 @@ def test_new_leader_example() -> None:
     leader = SingleNode(1, promised=ballot(1, by=2), accepted=learned, decided_end=135)
     own_ballot = leader.campaign()
     reported = tuple(AcceptedEntry(slot(s), ballot(1, by=2), payload(str(s))) for s in (135, 140))
+    # `page_start` is the first slot that the promise reports on.
     effects = leader.receive(2, make_promise(own_ballot, page_start=135, accepted=reported, decided_end=135))
     accepts = {e.message.slot: e.message.value for e in effects.messages if isinstance(e.message, Accept)}
     assert accepts[slot(135)] == payload("135")

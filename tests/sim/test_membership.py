@@ -2,7 +2,8 @@
 
 A replacement keeps the old node's `--id`, but Paxos knows it by a new acceptor id, made of that id and a *generation*
 that counts replacements. A configuration (member list) is numbered by its *epoch*. `world.join(n)` erases machine `n`
-and starts a node on it with `--join`. A new configuration takes effect `reconfig_delay_slots` after it is decided.
+and starts a node on it with `--join` and, unless `node_id` is given, `--id n`. A new configuration
+takes effect `reconfig_delay_slots` after it is decided.
 """
 
 import statistics
@@ -105,6 +106,7 @@ def test_membership_profile_completes_several_changes() -> None:
     assert statistics.median(sum(report.membership_changes.values()) for report in reports) >= 5
     for kind in MEMBERSHIP_CHANGE_KINDS:
         assert sum(report.membership_changes[kind] for report in reports) >= len(reports) / 2, kind
+    # Some run must combine reads under a leader lease, a join, and a node that discards its corrupt or stale log.
     assert any(
         report.lease_reads and report.membership_changes["joins"] and report.event_counts.get("LogReset")
         for report in reports

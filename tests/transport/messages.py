@@ -106,14 +106,16 @@ VALUES = st.one_of(st.just(Noop()), st.binary(max_size=200).map(Payload), CONFIG
 @st.composite
 def _promises(draw: st.DrawFn) -> Promise:
     # Leaves room below SQLITE_INTEGER_MAX for the slots of the entries.
-    slot = page_start = draw(st.integers(0, SQLITE_INTEGER_MAX - 10**4))
+    slot = page_start = draw(st.integers(0, SQLITE_INTEGER_MAX - 10**4))  # the first slot that the promise reports on
     entries = []
     for gap in draw(st.lists(st.integers(0, 100), max_size=5)):
         slot += gap
         entries.append(AcceptedEntry(Slot(slot), draw(BALLOTS), draw(VALUES)))
         slot += 1
-    ends = st.integers(max(slot, page_start + 1), SQLITE_INTEGER_MAX).map(Slot)
-    return Promise(draw(BALLOTS), Slot(page_start), tuple(entries), draw(st.none() | ends), draw(SLOTS), draw(SLOTS))
+    next_page_starts = st.integers(max(slot, page_start + 1), SQLITE_INTEGER_MAX).map(Slot)
+    return Promise(
+        draw(BALLOTS), Slot(page_start), tuple(entries), draw(st.none() | next_page_starts), draw(SLOTS), draw(SLOTS)
+    )
 
 
 @st.composite

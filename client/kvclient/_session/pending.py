@@ -138,11 +138,11 @@ def _copy_request(call: PendingCall, target: Entry | Read) -> None:
     getattr(target, _FIELDS[type(request)]).CopyFrom(request)
 
 
-def parse_response(call: PendingCall, response: WriteResponse | ReadResponse, kind: str | None) -> Any:
-    """Parse a response whose oneof field is `kind`, raising ValueError if it does not match the request."""
+def parse_response(call: PendingCall, response: WriteResponse | ReadResponse, field_name: str | None) -> Any:
+    """Parse a response whose oneof field is `field_name`, raising ValueError if it does not match the request."""
     expected = _PLAIN_FIELDS[call.kind] if call.unary_call is None else _FIELDS[type(call.unary_call.request)]
-    if kind != expected:
-        raise ValueError(f"expected a {expected} response, got {kind}")
+    if field_name != expected:
+        raise ValueError(f"expected a {expected} response, got {field_name}")
     return call.parse(getattr(response, expected))
 
 

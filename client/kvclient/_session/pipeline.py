@@ -262,7 +262,8 @@ class Pipeline:
             engine.on_stream_lost(failure=None, now=now)
         elif reason is not None:
             assert self._stream is not None, "the engine is open without a stream"
-            self._fail_over(self._stream.prepare_retry(Failure(Code.UNAVAILABLE, reason.value, engine.endpoint)))
+            failure = Failure(Code.UNAVAILABLE, reason.value, engine.endpoint)
+            self._fail_over(self._stream.discard_suspect_token_or_connection(failure))
         if self._leader_stream is not None and self._leader_stream.first_batch is not None and engine.is_drained(now):
             self._switch_to(self._leader_stream)
         self._resolve_futures()
@@ -317,13 +318,13 @@ class _SessionStream:
     def send(self, batch: ClientBatch) -> None:
         self._rpc.send(batch.SerializeToString())
 
-    def prepare_retry(self, failure: Failure) -> Failure:
+    def discard_suspect_token_or_connection(self, failure: Failure) -> Failure:
         """Discard the auth token or the connection if it may have caused `failure`.
 
         Returns:
             The failure, which is made retryable if a stale token caused it.
         """
-        return self._pool.prepare_retry(self._rpc, failure)
+        return self._pool.discard_suspect_token_or_connection(self._rpc, failure)
 
     def stop(self) -> "asyncio.Task[None]":
         """Cancel the RPC and return its task, which will finish shortly."""
@@ -349,7 +350,7 @@ class _SessionStream:
                 status = await rpc.read()
             if not isinstance(status, Failure):
                 status = Failure(Code.UNAVAILABLE, "the server ended the stream", self.endpoint)
-            self._pipeline.on_failure(self, self.prepare_retry(status))
+            self._pipeline.on_failure(self, self.discard_suspect_token_or_connection(status))
 
     def _check_opened(self) -> None:
         if self.first_batch is None:

@@ -2,11 +2,11 @@
 
 A *selection* is a watch's key range, event filters and `prev_kv` option. Its *feed* buffers the recent matching events.
 
-**Synced watches.** `WatchHub.ingest` queues applied changes in an *inbox*, and `WatchHub.step` appends them to feeds. A
-change is one row of the MVCC history, and has version 0 if it is a deletion. All watches with the same selection share
-one feed, so the cost of matching does not depend on their number. A watch receives its pending events in one response,
-so an overloaded hub sends larger responses instead of falling behind. A large revision is matched over several steps,
-and becomes visible only when it is complete.
+**Synced watches.** `WatchHub.copy_new_changes` queues applied changes in an *inbox*, and `WatchHub.step` appends them
+to feeds. A change is one row of the MVCC history, and has version 0 if it is a deletion. All watches with the same
+selection share one feed, so the cost of matching does not depend on their number. A watch receives its pending events
+in one response, so an overloaded hub sends larger responses instead of falling behind. A large revision is matched over
+several steps, and becomes visible only when it is complete.
 
 **Unsynced watches.** Feeds keep only recent events. A watch that starts earlier or reads too slowly catches up from
 the store's history, one page at a time. It delays no other watch, and only one response is buffered for its client.
@@ -43,7 +43,7 @@ from kvstore.state.validation import interval
 
 _EVENT_OVERHEAD_BYTES: Final = 500  # approximate memory of an event without its key and value
 _BYTES_PER_RESPONSE: Final = 16 << 10  # assembling this much counts as one more response
-_INGEST_ROWS_MAX: Final = 8192
+_COPY_ROWS_MAX: Final = 8192
 _STEP_BYTES_MAX: Final = 1 << 20
 _PAGE_COST: Final = 16  # fetching a history page counts as this many responses, plus its rows
 _ROWS_PER_RESPONSE: Final = 4  # reading this many history rows counts as one response
@@ -402,14 +402,14 @@ def _fragments(prefix: bytes, encoded: Sequence[bytes], *, bytes_max: int) -> li
 
 
 class WatchHub:
-    """All watches of a node. The owner calls `ingest` after applying changes, and `step` while `has_work`."""
+    """All watches of a node. Call `copy_new_changes` after applying changes, and `step` while `has_work`."""
 
     def __init__(self, backend: StateBackend, limits: WatchLimits = WatchLimits()) -> None:  # noqa: B008 - frozen
         self.limits = limits
         self._backend = backend
         self.revision = backend.store.revision  # the feeds are complete up to this revision
-        self._ingest_revision = self.revision + 1  # the first revision that is not fully ingested
-        self._ingest_row = 0  # where to continue inside revision `_ingest_revision`, or 0 for its start
+        self._next_revision_to_copy = self.revision + 1  # the first revision that is not fully copied to the inbox
+        self._next_row_to_copy = 0  # where to continue inside revision `_next_revision_to_copy`, or 0 for its start
         self._matched_revision = self.revision  # the newest revision of which the feeds may have some events
         self._feeds_to_wake: dict[Feed, int] = {}  # maps each feed to the first revision of its new events
         self._pin: RevisionPin | None = None  # while referenced, keeps compaction from deleting unread history
@@ -438,7 +438,7 @@ class WatchHub:
         """Open a stream that passes its encoded responses to `deliver`."""
         return WatchStream(self, deliver)
 
-    def ingest(self) -> None:
+    def copy_new_changes(self) -> None:
         """Copy newly applied changes to the inbox, up to its limit.
 
         Call this right after applying, so that a compaction cannot remove a change before synced watches receive it.
@@ -447,20 +447,20 @@ class WatchHub:
         if not self._watch_count:
             self._restart_at(store.revision + 1)
             return
-        rows_max = len(self._inbox) + _INGEST_ROWS_MAX
-        while self._has_changes_to_ingest and self._inbox_bytes < self.limits.inbox_bytes_max:
+        rows_max = len(self._inbox) + _COPY_ROWS_MAX
+        while self._has_changes_to_copy and self._inbox_bytes < self.limits.inbox_bytes_max:
             if len(self._inbox) >= rows_max:
                 # Later steps read the rest. Until they have, a compaction must not remove it.
                 self._pin, self._pinned_until = store.pin(self.revision), store.revision
                 return
-            self._ingest_page()
+            self._copy_page_to_inbox()
 
     def step(self) -> bool:
         """Do a bounded amount of matching and delivery. Return whether work remains."""
         self.response_budget = self.limits.step_responses_max
         self._cached_header = (0, b"")
-        if self._has_changes_to_ingest and self._inbox_bytes < self.limits.inbox_bytes_max:
-            self._ingest_page()
+        if self._has_changes_to_copy and self._inbox_bytes < self.limits.inbox_bytes_max:
+            self._copy_page_to_inbox()
         self._match_inbox()
         if self.revision >= self._pinned_until:
             self._pin = None
@@ -478,7 +478,7 @@ class WatchHub:
     @property
     def has_work(self) -> bool:
         """Whether `step` should be called."""
-        return bool(self._inbox or self._watches_to_schedule or self._ready_streams) or self._has_changes_to_ingest
+        return bool(self._inbox or self._watches_to_schedule or self._ready_streams) or self._has_changes_to_copy
 
     def notify_progress(self) -> None:
         """Schedule a notification for each `progress_notify` watch that has been idle since the previous call."""
@@ -515,7 +515,7 @@ class WatchHub:
     def subscribe(self, selection: Selection) -> Feed:
         """Register one more watch for `selection`, and return its feed."""
         if not self._watch_count:
-            self.ingest()
+            self.copy_new_changes()
         self._watch_count += 1
         feeds = self._feeds.get(selection.keys)
         if feeds is None:
@@ -596,15 +596,15 @@ class WatchHub:
         return self._cached_header[1]
 
     @property
-    def _has_changes_to_ingest(self) -> bool:
+    def _has_changes_to_copy(self) -> bool:
         """Whether there are applied changes that have not been copied to the inbox yet."""
-        return self._ingest_revision <= self.store.revision
+        return self._next_revision_to_copy <= self.store.revision
 
-    def _ingest_page(self) -> None:
+    def _copy_page_to_inbox(self) -> None:
         try:
             changes = self.store.changes(
-                from_revision=self._ingest_revision,
-                from_row=self._ingest_row,
+                from_revision=self._next_revision_to_copy,
+                from_row=self._next_row_to_copy,
                 rows_max=self.limits.page_rows_max,
                 bytes_max=self.limits.page_bytes_max,
             )
@@ -613,7 +613,7 @@ class WatchHub:
             return
         self._inbox += changes
         self._inbox_bytes += sum(len(change.key) + len(change.record) + _EVENT_OVERHEAD_BYTES for change in changes)
-        self._ingest_revision, self._ingest_row = self.store.position_after(changes[-1])
+        self._next_revision_to_copy, self._next_row_to_copy = self.store.position_after(changes[-1])
 
     def _send_requested_progress(self) -> None:
         for stream in [stream for stream, revision in self._progress_requests.items() if revision <= self.revision]:
@@ -648,7 +648,7 @@ class WatchHub:
         self._matched_revision = revision
         if not inbox:
             self._inbox_bytes = 0
-        if revision == (inbox[0].revision if inbox else self._ingest_revision):
+        if revision == (inbox[0].revision if inbox else self._next_revision_to_copy):
             return  # more events of this revision follow
         self.revision, self._feeds_to_wake = revision, {}
         for feed, first in feeds_to_wake.items():
@@ -667,7 +667,7 @@ class WatchHub:
         self._recent_bytes = 0
 
     def _skip_to(self, revision: int) -> None:
-        """Skip changes that were compacted before ingestion. Each watch detects the gap when it reads the history."""
+        """Skip changes compacted before they were copied. Each watch detects the gap when it reads the history."""
         for feeds in self._feeds:
             for feed in feeds.values():
                 self._watches_to_schedule += feed.wake(revision=self.revision + 1)
@@ -675,10 +675,10 @@ class WatchHub:
         self._restart_at(revision)
 
     def _restart_at(self, revision: int) -> None:
-        """Discard the ingested changes and continue with `revision`."""
+        """Discard the copied changes and continue with `revision`."""
         self._inbox.clear()
         self._feeds_to_wake.clear()
-        self._inbox_bytes = self._ingest_row = 0
-        self._ingest_revision = revision
+        self._inbox_bytes = self._next_row_to_copy = 0
+        self._next_revision_to_copy = revision
         self.revision = self._matched_revision = revision - 1
         self._pin = None

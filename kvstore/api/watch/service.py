@@ -112,7 +112,7 @@ class WatchService(Service):
         self._enforce_revocations()
         if self._step_handle is not None:
             self._contended_until = asyncio.get_running_loop().time() + _CONTENTION_S
-        self._hub.ingest()  # copies the new changes from the store
+        self._hub.copy_new_changes()
         self.wake()
 
     def _step(self) -> None:

@@ -153,7 +153,8 @@ class TlsCredentials:
             lambda files: self._check_not_revoked([files.certificate, *files.intermediates]),
             _check_intermediates,
         ]
-        if self.config.verify_own_certificate:  # peers check this certificate against the same allowed names
+        # This option is always set on the peer port, where other nodes check this certificate against the same names.
+        if self.config.verify_own_certificate:
             checks.append(lambda files: self.check_name_allowlist(files.certificate))
         # Skipped if the CA file has changed: removing a CA must take effect even if it signed this node's certificate.
         if loaded.authorities == self.current.authorities:

@@ -35,7 +35,7 @@ def check(history: History, logs: Logs | None = None) -> Verdict:
         ValueError: If the history attaches keys to leases and `logs` is None. Only the logs record lease expiry.
     """
     requests, violations = merge_retries(history.operations)
-    positions = [(request.position, request) for request in requests if request.response is not None]
+    positions = [(request.linearization_order, request) for request in requests if request.response is not None]
     violations += _check_unique_revisions(requests)
     if logs is not None:
         log_violations, unanswered_by_revision = check_logs(history, requests, logs)

@@ -63,7 +63,7 @@ def check_without_logs(history: History, requests: list[Request]) -> Verdict:
     violations = [
         Violation(Anomaly.WRONG_RESPONSE, request.operations, f"a revision after {history.revision}", request.response)
         for request in successes
-        if request.revision < history.revision + request.changed_state
+        if request.revision < history.revision + (1 if request.changed_state else 0)
     ]
     if violations:
         return Verdict(tuple(violations))
@@ -94,7 +94,7 @@ def check_without_logs(history: History, requests: list[Request]) -> Verdict:
 
 def _find_deadlines(successes: list[Request], gaps: list[int]) -> dict[int, float]:
     """Return the time by which each gap's write must have been invoked: the earliest return of a later request."""
-    stack = sorted(successes, key=lambda request: request.position)
+    stack = sorted(successes, key=lambda request: request.linearization_order)
     deadlines = {}
     earliest = math.inf
     for revision in reversed(gaps):
@@ -163,7 +163,8 @@ class _Observations:
         response, action = request.response, request.action
         if response is None or response.entries is None:
             return
-        read_revision = response.revision - request.changed_state  # A write returns the previous entries.
+        # A write returns the entries as they were before it.
+        read_revision = response.revision - 1 if request.changed_state else response.revision
         for entry in response.entries:
             self._check_entry(entry, read_revision, request)
             self._reads[entry.key].append((read_revision, entry))

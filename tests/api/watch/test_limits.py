@@ -1,6 +1,6 @@
 """Bounds on the memory and per-step work that many or slow watchers can cause.
 
-The watch hub reads (*ingests*) changes from the store and matches them to watches, a bounded amount per step. A *feed*
+The watch hub copies changes from the store and matches them to watches, a bounded amount per step. A *feed*
 is the cache of recent events that watches with the same range and options share.
 """
 
@@ -176,8 +176,8 @@ def test_large_revision_is_delivered_whole(joins_after_steps):
         assert responses in ([deletions, last], [deletions + last])
 
 
-def test_compaction_does_not_overtake_partly_ingested_revision(monkeypatch):
-    monkeypatch.setattr("kvstore.api.watch.hub._INGEST_ROWS_MAX", 3)
+def test_compaction_does_not_overtake_partly_copied_revision(monkeypatch):
+    monkeypatch.setattr("kvstore.api.watch.hub._COPY_ROWS_MAX", 3)
     harness = HubHarness(page_rows_max=3, step_matches_max=2)
     harness.write(*map(put, KEYS))
     client = harness.client()

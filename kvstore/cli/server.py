@@ -88,7 +88,7 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     "--join",
     metavar="HOST:PORT,…",
     help="Client endpoints of a running cluster to join. The node fetches a snapshot and votes once it has caught up. "
-    "The same command restarts it.",
+    "The same command restarts it. If the cluster has authentication but no TLS, also pass --peer-addresses.",
 )
 @click.option("--learner", is_flag=True, help="Join as a read replica, which does not vote until it is promoted.")
 @click.option(

@@ -39,6 +39,7 @@ from kvstore.server.config import Address, ServerConfig
 from kvstore.server.tls import NodeTls
 from kvstore.snapshot.install import SnapshotFetcher
 from kvstore.state import Store
+from kvstore.state.auth import DENIAL_MESSAGES
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.types import ClusterInfo
 from kvstore.transport.codec import configuration_from_wire
@@ -236,7 +237,7 @@ class Startup:
         while not (responses := await _list_members(self._client_connector, config.join)):
             if seeds or not config.join or must_rejoin(self._log):
                 break
-            self._report(f"waiting for a client endpoint in --join to answer: {','.join(map(str, config.join))}")
+            self._report_unusable_endpoints()
             await asyncio.sleep(_JOIN_RETRY_S)
         if len(clusters := {f"{response.header.cluster_id:016x}" for response in responses}) > 1:
             raise ClusterMismatch(f"--join lists endpoints of different clusters: {', '.join(sorted(clusters))}")
@@ -246,6 +247,19 @@ class Startup:
         named = [m for response in responses for m in response.members if m.name]
         urls = [url for member in answered + named for url in member.peerURLs]
         return list(dict.fromkeys([url.rpartition("://")[2] for url in urls] + seeds))
+
+    def _report_unusable_endpoints(self) -> None:
+        """Explain why no `--join` endpoint has listed the members. Raise `ClusterMismatch` if waiting cannot help."""
+        refusals = self._client_connector.access_errors
+        remedy = "add --peer-addresses ID=HOST:PORT with the id and peer address of a running member"
+        for endpoint, refusal in refusals.items():
+            if refusal in DENIAL_MESSAGES:
+                raise ClusterMismatch(
+                    f"--join cannot list the members, because {endpoint} has authentication enabled ({refusal}); "
+                    f"{remedy}, as shown by 'kv-client member list'"
+                )
+        reason = f"waiting for a client endpoint in --join to answer: {','.join(map(str, self._config.join))}"
+        self._report(f"{reason}; correct the TLS settings, or {remedy}" if refusals else reason)
 
     def _report(self, reason: str) -> None:
         """Show what the node is waiting for on `/readyz`, in errors to clients and in the log."""

@@ -1,0 +1,54 @@
+"""Joining a cluster that requires passwords and has no TLS."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from kvstore.net.ports import PORTS_PER_NODE, free_base_port
+from kvstore.server.config import ServerConfig
+from kvstore.server.startup import ClusterExists, ClusterMismatch
+from tests.server.helpers import node_config, running_server
+from tests.waiting import WAIT_S
+
+
+@asynccontextmanager
+async def cluster_with_auth(directory: Path) -> AsyncIterator[tuple[ServerConfig, Callable[..., ServerConfig]]]:
+    """Run node 1. Yield its settings, and a function that builds those of node 2 from further flags."""
+    base_port = free_base_port(nodes=2)
+    first = node_config(directory / "1", base_port)
+    address = f"127.0.0.1:{base_port + PORTS_PER_NODE + 1}"
+    async with running_server(first) as (_, client), asyncio.timeout(WAIT_S):
+        await client.auth.add_user("root", "secret")
+        await client.auth.grant_role("root", "root")
+        await client.auth.enable()
+        build = partial(ServerConfig.build, heartbeat_ms=20, election_timeout_ms=100)
+        yield first, partial(build, node_id=2, listen_peer=address, data_dir=str(directory / "2"))
+
+
+async def start_and_count_members(config: ServerConfig) -> int:
+    async with running_server(config) as (server, _):
+        return len(server.configuration().members)
+
+
+async def test_refused_join_names_a_remedy_that_works(tmp_path: Path) -> None:
+    async with cluster_with_auth(tmp_path) as (first, configure):
+        join = str(first.listen_client)
+        with pytest.raises(ClusterMismatch, match=r"authentication.*--peer-addresses"):
+            await start_and_count_members(configure(join=join))
+        assert await start_and_count_members(configure(join=join, peer_addresses=f"1={first.listen_peer}")) == 2
+        assert await start_and_count_members(configure(join=join)) == 2
+        assert await start_and_count_members(configure()) == 2
+
+
+async def test_auto_join_needs_no_password(tmp_path: Path) -> None:
+    async with cluster_with_auth(tmp_path) as (first, configure):
+        own_address = f"127.0.0.1:{first.listen_peer.port + PORTS_PER_NODE}"
+        config = configure(auto_join=True, peers=f"1={first.listen_peer},2={own_address}")
+        with pytest.raises(ClusterExists):  # kv-server reacts by starting again, as below
+            await start_and_count_members(config)
+        assert await start_and_count_members(replace(config, may_bootstrap=False)) == 2

@@ -42,10 +42,14 @@ class NoLeader(ApiError):
 
 
 class NotReady(ApiError):
-    """The node is running but not serving yet. The request had no effect and is safe to retry on any node."""
+    """The node is running but not serving. The request had no effect and is safe to retry on any node.
 
-    def __init__(self, reason: str) -> None:
-        super().__init__(Code.UNAVAILABLE, f"etcdserver: not proposed: {reason}; retry, or use another endpoint")
+    If the RPC can carry a write, the message must say "not proposed": that tells kvclient that it may retry the write.
+    """
+
+    def __init__(self, reason: str, *, may_write: bool) -> None:
+        prefix = "etcdserver: not proposed" if may_write else "kvstore: not ready"
+        super().__init__(Code.UNAVAILABLE, f"{prefix}: {reason}; retry, or use another endpoint")
 
 
 class ClusterIdMismatch(ApiError):

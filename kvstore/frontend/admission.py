@@ -15,7 +15,7 @@ from kvproto.status import Code
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvstore.api import ApiError, Caller, Context, Method, StreamHandler, TooManyRequests
+from kvstore.api import ApiError, Caller, Context, Method, NotReady, StreamHandler, TooManyRequests
 from kvstore.api.errors import Quarantined
 from kvstore.api.metrics import Measurement, RequestMetrics
 from kvstore.net.http2 import BufferQuota
@@ -31,6 +31,20 @@ BUFFERED_BYTES_MAX: Final = 512 << 20
 STREAMS_MAX: Final = 10_000
 MESSAGE_BYTES_MAX: Final = REQUEST_BYTES_MAX + 512 * 1024
 """Above the default request limit, so that a slightly oversized request gets etcd's "request is too large" error."""
+
+READ_ONLY_PATHS: Final = (
+    "/etcdserverpb.KV/Range",
+    "/etcdserverpb.KV/RangeStream",
+    "/etcdserverpb.Watch/Watch",
+    "/etcdserverpb.Lease/LeaseTimeToLive",
+    "/etcdserverpb.Lease/LeaseLeases",
+    "/etcdserverpb.Cluster/MemberList",
+    "/etcdserverpb.Maintenance/Status",
+    "/etcdserverpb.Maintenance/Hash",
+    "/etcdserverpb.Maintenance/HashKV",
+    "/etcdserverpb.Maintenance/Snapshot",
+)
+"""RPCs for which `NotReady` is worded for a read. Leaving one out is harmless."""
 
 
 class Quota:
@@ -101,13 +115,6 @@ class BufferTracker:
             largest.abort()
 
 
-class Stopping(ApiError):
-    """The server is shutting down. The request had no effect and is safe to retry."""
-
-    def __init__(self) -> None:
-        super().__init__(Code.UNAVAILABLE, "etcdserver: not proposed: this node is stopping")
-
-
 class Dispatcher:
     """The methods, quotas and counters that all connections of a `Frontend` share."""
 
@@ -124,7 +131,7 @@ class Dispatcher:
         self.request_bytes_max = request_bytes_max
         self._on_corruption = on_corruption
         self.methods: dict[str, Method] = {}  # by path; `Frontend.suspend` removes entries, so do not cache them
-        self.fallback: Method | None = None  # serves all other paths
+        self.fallback: Callable[[str], Method] | None = None  # returns the method for any other path
         self.request_buffer_quota = BufferQuota()  # bytes of incomplete requests; refuses more at its limit
         self.buffers = BufferTracker()  # also counts unsent responses; closes connections at its limit
         self.request_quota = Quota(in_flight_max)  # unary calls only
@@ -137,7 +144,7 @@ class Dispatcher:
 
     def find(self, path: str) -> Method | None:
         """Return the method that serves a gRPC path now."""
-        return self.methods.get(path, self.fallback)
+        return self.methods.get(path) or (self.fallback(path) if self.fallback else None)
 
     def record_failure(self, error: Exception, method: Method, measurement: Measurement) -> ApiError:
         """Count the pending calls of `measurement` as failed, and return the error to send to their clients."""
@@ -204,14 +211,14 @@ class ConnectionAdmission:
             The response, as a message or in encoded parts.
 
         Raises:
-            Stopping: If the server is shutting down.
+            NotReady: If the server is shutting down.
             TooManyRequests: If the connection is over its quota.
         """
         handle = method.handler
         assert handle is not None, f"{method.path} is a stream"
         if self._dispatcher.stopping.done():
             self._dispatcher.saw_request_while_stopping = True
-            raise Stopping
+            raise NotReady("this node is stopping", may_write=method.path not in READ_ONLY_PATHS)
         if not self.try_acquire(1, size):
             raise TooManyRequests
         try:

@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 
 from kvstore.api import Context, Method, NotReady, Policy
 from kvstore.api.metrics import RequestMetrics
-from kvstore.frontend.admission import IN_FLIGHT_MAX, Dispatcher, FrontendMetrics
+from kvstore.frontend.admission import IN_FLIGHT_MAX, READ_ONLY_PATHS, Dispatcher, FrontendMetrics
 from kvstore.frontend.gateway import HttpConnection, JsonConverter, Probes
 from kvstore.frontend.grpc_connection import GrpcConnection
 from kvstore.frontend.health import HealthService
@@ -222,12 +222,13 @@ class Frontend:
             reason: Explanation that clients see in the error.
         """
 
-        def reject(_request: object, _context: Context) -> NoReturn:
-            raise NotReady(reason)
+        def rejecting_method(path: str) -> Method:
+            def reject(_request: object, _context: Context) -> NoReturn:
+                raise NotReady(reason, may_write=path not in READ_ONLY_PATHS)
 
-        self._dispatcher.fallback = Method(
-            "/suspended", Empty, Empty, handler=reject, stream_handler=reject, policy=Policy.PUBLIC
-        )
+            return Method("/suspended", Empty, Empty, handler=reject, stream_handler=reject, policy=Policy.PUBLIC)
+
+        self._dispatcher.fallback = rejecting_method
         for path in self._methods:
             self._dispatcher.methods.pop(path, None)
 

@@ -266,7 +266,10 @@ async def test_shutdown_finishes_running_requests_and_rejects_new_ones():
         await server.replica.has_blocked_calls.wait()
         stopping = await start_task(server.frontend.stop(grace_s=30))
         late = await rpc_error(server.call("KV/Put", put(b"too late")))
-        assert late == (grpc.StatusCode.UNAVAILABLE, "etcdserver: not proposed: this node is stopping")
+        assert late == (
+            grpc.StatusCode.UNAVAILABLE,
+            "etcdserver: not proposed: this node is stopping; retry, or use another endpoint",
+        )
         server.replica.regain_quorum()
         assert (await call).header.revision == 2
         await stopping

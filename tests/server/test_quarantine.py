@@ -203,7 +203,9 @@ async def test_node_is_live_but_unavailable_until_verified(
         start = await start_task(server.start())
         await has_started.wait()
         for path, requests in [*READS.values(), ("/etcdserverpb.KV/Put", [rpc.PutRequest(key=KEY)])]:
-            await assert_unavailable(call(channel, path, requests[:1]), "etcdserver: not proposed")
+            may_write = path.endswith(("/Put", "/Txn", SESSION))
+            message = "etcdserver: not proposed" if may_write else "kvstore: not ready"
+            await assert_unavailable(call(channel, path, requests[:1]), message)
         for path, status in {
             "/livez": 200,
             "/readyz": 503,

@@ -304,7 +304,7 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     applied_end = Slot(store.applied_end)
     recovered = log.recover(from_slot=applied_end)
     if recovered.first_slot > applied_end:
-        gap = f"state.db ends at slot {applied_end}, but the log starts at slot {recovered.first_slot}"
+        gap = f"state.db has applied index {applied_end}, but the log is truncated up to index {recovered.first_slot}"
         raise SnapshotNeeded(gap, min_applied_end=recovered.first_slot)
     # Drop the slots that a peer's snapshot covered. The values that this node accepted there may differ from the
     # decided ones, so passing them on to a peer would break the Agreement invariant.

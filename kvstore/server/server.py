@@ -5,7 +5,7 @@ Start-up order:
 1. Check the ports, then open and verify the acceptor log before contacting any peer. A node must not vote with a
    corrupt log, because it may have forgotten earlier votes.
 2. On the first start, or after a damaged or outdated log was discarded, bootstrap or join the cluster (see `startup`).
-3. Recover the replica. After an unclean shutdown, verify the state database.
+3. Recover the replica. Verify the state database, unless it is unchanged since a clean shutdown.
 4. Start the node loop, connect to peers and serve clients. Before this step, clients get UNAVAILABLE.
 
 A graceful stop transfers leadership, drains requests, and closes links and databases.
@@ -389,8 +389,8 @@ class Server:
             extra={
                 "incarnation": log.identity.incarnation,
                 "promised": str(replica.promised),
-                "log_end": log.slot_range[1],
-                "applied_end": store.applied_end,
+                "last_index": log.slot_range[1],
+                "applied_index": store.applied_end,
             },
         )
         return replica
@@ -401,7 +401,7 @@ class Server:
         A corrupt page can hide rows without any read failing, so the tables must be checked before use. The node
         connects to its peers only afterwards: as leader it would expire leases that its clients cannot renew.
         """
-        logger.info("verifying state.db after an unclean shutdown")
+        logger.info("verifying state.db, which was not closed cleanly or has been modified since")
         try:
             await verify_state(log.directory.state, with_history=False)
         except StateCorrupt as error:

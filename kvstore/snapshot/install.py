@@ -171,7 +171,7 @@ class SnapshotFetcher:
             logger.info("state.db is in use; delaying snapshot installation")
             await asyncio.sleep(_INSTALL_RETRY_S)
         self._incoming.discard()
-        logger.info("installed snapshot", extra={"peer": peer, "applied_end": self._store.applied_end})
+        logger.info("installed snapshot", extra={"peer": peer, "applied_index": self._store.applied_end})
         unused_index = old_index if self._store.key_index is index else index
         await asyncio.to_thread(unused_index.release)  # frees its memory without stalling the event loop
 

@@ -12,6 +12,7 @@ id under which that log votes: it combines the node id with a *generation*, whic
 """
 
 import itertools
+import logging
 from collections.abc import Sequence
 from typing import Final
 
@@ -31,6 +32,8 @@ from kvstore.transport.codec import (
     refusal_to_wire,
 )
 from kvstore.transport.wire import MalformedMessage
+
+logger = logging.getLogger(__name__)
 
 _TEMPORARY_REASONS: Final = (RefusalReason.IN_PROGRESS, RefusalReason.NO_QUORUM)
 
@@ -192,15 +195,17 @@ class Joiner:
 def store_reported_membership(log: AcceptorLog, reply: pb.JoinReply) -> None:
     """Store the configuration from a member's reply to an empty `JoinRequest`, if it is newer.
 
-    Raises:
-        JoinFailed: If the member belongs to another cluster.
-        MalformedMessage: If the reply is invalid.
+    An invalid reply is ignored. So is one from another cluster, which may have taken over a former member's address.
     """
     assert log.cluster_info is not None, "the node has not joined"
     if reply.cluster_id != log.cluster_info.cluster_id:
-        message = _describe_wrong_cluster(stored=log.cluster_info.cluster_id, reached=reply.cluster_id)
-        raise JoinFailed(RefusalReason.WRONG_CLUSTER, message)
-    log.store_configuration(configuration_from_wire(reply.configuration))
+        reason = _describe_wrong_cluster(stored=log.cluster_info.cluster_id, reached=reply.cluster_id)
+        logger.warning("ignoring a peer's membership", extra={"reason": reason})
+        return
+    try:
+        log.store_configuration(configuration_from_wire(reply.configuration))
+    except MalformedMessage as error:
+        logger.warning("ignoring a peer's membership", extra={"reason": error})
 
 
 def parse_join_request(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | pb.JoinReply:

@@ -45,7 +45,7 @@ from kvstore.storage.types import ClusterInfo
 from kvstore.transport.codec import configuration_from_wire
 from kvstore.transport.connector import Connector
 from kvstore.transport.transport import PeerTransport
-from kvstore.transport.wire import JOIN_METHOD, MalformedMessage
+from kvstore.transport.wire import JOIN_METHOD
 
 logger = logging.getLogger(__name__)
 
@@ -166,10 +166,7 @@ class Startup:
     async def _refresh_membership(self, addresses: Sequence[str]) -> None:
         """Ask peers for the membership, which a node without peer connections would otherwise never see change."""
         for reply in await _describe_cluster(self._connector, addresses):
-            try:
-                store_reported_membership(self._log, reply)
-            except (JoinFailed, MalformedMessage) as error:
-                logger.warning("ignoring a peer's membership", extra={"reason": error})
+            store_reported_membership(self._log, reply)
         if (failure := membership_error(self._cluster.configuration, self._log.acceptor_id)) is not None:
             raise failure
 

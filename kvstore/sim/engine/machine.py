@@ -4,7 +4,6 @@ An *incarnation* is one run of the node's process, from start to crash. It runs 
 the inputs queued in its inbox. Except in `ProcessState` and `Machine.state`, *state* means the key-value database.
 """
 
-import contextlib
 import enum
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -162,10 +161,12 @@ class Machine:
             # No simulated fault destroys the state but keeps the log, so the log must have the next slot to apply.
             applied_end = self._state_checker.applied_end(self.id)
             self._state_checker.check_log_start(self.id, self.disk.first_slot, applied_end=applied_end)
-            with contextlib.suppress(SnapshotNeeded):
+            try:
                 self._run(log)
                 return
-            yield from fetch_first_snapshot(log, self._install_first_snapshot)
+            except SnapshotNeeded as needed:
+                install = partial(self._install_first_snapshot, min_applied_end=needed.min_applied_end)
+            yield from fetch_first_snapshot(log, install)
         self._shut_down(reason)
 
     def _continue_startup(self, startup: StartupSteps, reply: object = None) -> None:
@@ -201,8 +202,8 @@ class Machine:
     def _rpc_timeout_s(self) -> float:
         return RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self._settings.paxos.election_timeout_s
 
-    def _install_first_snapshot(self, source: MachineId, content: bytes) -> bool:
-        if not applied_end_of(content):  # The source has not applied any slot yet.
+    def _install_first_snapshot(self, source: MachineId, content: bytes, *, min_applied_end: Slot) -> bool:
+        if applied_end_of(content) < min_applied_end:
             return False
         self._state_file.replace(content)
         end, state_hash = self._state_file.read_progress(self._settings.limits)

@@ -1,4 +1,6 @@
-"""The start-up steps that wait for other nodes, mirroring `kvstore.server.startup`: joining and the first snapshot.
+"""The simulated network calls of a starting node: joining, and fetching the first snapshot.
+
+As in the real server, the decisions are made by `kvstore.membership.join` and `kvstore.recovery`.
 
 Each step is a generator that yields calls to other machines and is sent their replies. A crash drops the generator, so
 start-up can be interrupted at every call.

@@ -34,6 +34,7 @@ NO_LEADER_DELAY_S: Final = 0.5  # how long `NoLeaderMonitor` tolerates having no
 _CLIENT_TIMEOUT_FRACTION: Final = 0.95  # leaves time for the error to reach the client
 _BUSY_GRACE_S: Final = 2.0  # how long timeouts stay extended after a slow write, so that waiting calls can finish
 _GC_STEP_ROWS: Final = 1000
+_GC_RETRY_S: Final = 0.02
 
 T = TypeVar("T")
 
@@ -323,13 +324,18 @@ class Service:
             context.consensus_s += time.perf_counter() - started_at
 
     async def _delete_compacted_rows(self) -> None:
-        """Delete all compacted rows, yielding to other requests between steps."""
+        """Delete all compacted rows, yielding to other requests and waiting for the reads that need those rows."""
+        store = self._backend.store
 
-        def steps() -> Resumable[None]:
-            while self._backend.store.collect_garbage(rows_max=_GC_STEP_ROWS):
+        def try_to_delete_all() -> Resumable[bool]:
+            while store.collect_garbage(rows_max=_GC_STEP_ROWS):
+                if store.is_garbage_pinned:
+                    return False
                 yield _GC_STEP_ROWS
+            return True
 
-        await self.pacer.run(steps())
+        while not await self.pacer.run(try_to_delete_all()):  # noqa: ASYNC110 - no event marks the end of a read
+            await asyncio.sleep(_GC_RETRY_S)
 
     def _fill_header(self, response: ResponseT) -> ResponseT:
         """Add the node's fields to the top-level header. As in etcd, nested headers carry only a revision."""

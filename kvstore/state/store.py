@@ -460,6 +460,11 @@ class Store:
             self._gc.step(rows_max)
         return self._gc.has_garbage
 
+    @property
+    def is_garbage_pinned(self) -> bool:
+        """Whether `collect_garbage` can delete no more until a read in progress has finished."""
+        return self._gc.is_blocked
+
     def vacuum(self, *, pages_max: int) -> bool:
         """Release up to `pages_max` free pages to the file system.
 

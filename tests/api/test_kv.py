@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 from kvproto.command_pb2 import Entry
@@ -55,6 +56,23 @@ async def test_physical_compaction_deletes_old_rows(replica):
     assert (await kv.compact(physical, Context())).header == header(revision=6)
     assert not replica.store.collect_garbage(rows_max=1)
     assert replica.proposed[-1] == Entry(compaction=physical)
+
+
+async def test_physical_compaction_sleeps_while_a_read_needs_the_old_rows(replica):
+    kv, store = KvService(replica), replica.store
+    for _ in range(3):
+        await kv.put(put(b"a"), Context())
+    pin = store.pin(2)
+
+    with patch.object(store, "collect_garbage", wraps=store.collect_garbage) as collect:
+        compaction = asyncio.create_task(kv.compact(CompactionRequest(revision=4, physical=True), Context()))
+        await asyncio.sleep(0.1)
+    assert not compaction.done()
+    assert collect.call_count < 20
+
+    del pin
+    await compaction
+    assert not store.collect_garbage(rows_max=1)
 
 
 async def test_compaction_of_future_revision_is_rejected():

@@ -48,6 +48,11 @@ class GarbageCollector:
         """Whether compacted rows remain to be deleted."""
         return self.gc_revision < self._keyspace.compacted_revision
 
+    @property
+    def is_blocked(self) -> bool:
+        """Whether a pinned revision keeps the next pass from starting."""
+        return self._pass is None and self._keyspace.oldest_pinned_revision() <= self.gc_revision
+
     def step(self, rows_max: int) -> None:
         """Examine up to `rows_max` rows, or fewer if they are large. The caller provides the transaction."""
         if self._pass is None:

@@ -1,20 +1,15 @@
 """Optimistic read-modify-write of one key: read it, compute a value, and write that only if the key is unchanged."""
 
 import asyncio
-import inspect
 import random
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 from kvclient.errors import Code, DeadlineExceeded
 from kvclient.keys import Text, to_bytes, to_printable
 from kvclient.results import KeyValue, RangeResult, TxnResult
 from kvclient.transaction import Compare, Delete, Get, Put, TransactionBuilder
-
-if TYPE_CHECKING:
-    from kvclient.async_client import AsyncClient
-    from kvclient.sync_client import Client
 
 Updater = Callable[[bytes | None], Text | None]
 AsyncUpdater = Callable[[bytes | None], Text | Awaitable[Text | None] | None]
@@ -22,37 +17,12 @@ _Transaction = TypeVar("_Transaction", bound=TransactionBuilder)
 
 # A failed transaction returns the current value. Retrying with it at once takes one round trip where a new update takes
 # two, so a client that updates in a loop cannot starve the others. A random backoff then reduces contention.
-_ATTEMPTS_PER_READ: Final = 2
+ATTEMPTS_PER_READ: Final = 2
 _BACKOFF_STEP_S: Final = 0.01
 _BACKOFF_MAX_S: Final = 0.1
 
 
-def update(client: "Client", key: Text, function: Updater, timeout_s: float) -> bytes | None:
-    """Run `Client.update`."""
-    state = _Update(key, timeout_s, client.endpoints[0])
-    while True:
-        state.current = client.get(key, timeout=state.remaining_s())
-        for _ in range(_ATTEMPTS_PER_READ):
-            txn = state.build_txn(client.txn(), function(state.value))
-            if state.record_result(txn.commit(timeout=state.remaining_s())):
-                return state.new_value
-        time.sleep(state.backoff_s())
-
-
-async def update_async(client: "AsyncClient", key: Text, function: AsyncUpdater, timeout_s: float) -> bytes | None:
-    """Run `AsyncClient.update`."""
-    state = _Update(key, timeout_s, client.endpoints[0])
-    while True:
-        state.current = await client.get(key, timeout=state.remaining_s())
-        for _ in range(_ATTEMPTS_PER_READ):
-            value = function(state.value)
-            txn = state.build_txn(client.txn(), await state.wait_for(value) if inspect.isawaitable(value) else value)
-            if state.record_result(await txn.commit(timeout=state.remaining_s())):
-                return state.new_value
-        await asyncio.sleep(state.backoff_s())
-
-
-class _Update:
+class UpdateState:
     """The state of one update across its attempts."""
 
     def __init__(self, key: Text, timeout_s: float, endpoint: str) -> None:

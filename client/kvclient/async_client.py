@@ -1,5 +1,7 @@
 """The asyncio client. It mirrors `kvclient.sync_client`, which documents each method in full."""
 
+import asyncio
+import inspect
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
 from os import PathLike
@@ -12,7 +14,7 @@ from kvclient._context import DEFAULT_TIMEOUT_S, ClientContext
 from kvclient._credentials import Credentials
 from kvclient._endpoints import DEFAULT_ENDPOINT
 from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall
-from kvclient._update import AsyncUpdater, update_async
+from kvclient._update import ATTEMPTS_PER_READ, AsyncUpdater, UpdateState
 from kvclient.auth import AsyncAuth
 from kvclient.concurrency import AsyncElection, AsyncLock
 from kvclient.keys import Text, bounded_range, prefix_range, single_key, to_bytes
@@ -212,7 +214,16 @@ class AsyncClient:
 
     async def update(self, key: Text, function: AsyncUpdater, *, timeout: float | None = None) -> bytes | None:
         """Atomically replace a key's value with `function(value)`, which may be a coroutine. See `Client.update`."""
-        return await update_async(self, key, function, self._context.timeout_or_default(timeout))
+        state = UpdateState(key, self._context.timeout_or_default(timeout), self.endpoints[0])
+        while True:
+            state.current = await self.get(key, timeout=state.remaining_s())
+            for _ in range(ATTEMPTS_PER_READ):
+                value = function(state.value)
+                new_value = await state.wait_for(value) if inspect.isawaitable(value) else value
+                txn = state.build_txn(self.txn(), new_value)
+                if state.record_result(await txn.commit(timeout=state.remaining_s())):
+                    return state.new_value
+            await asyncio.sleep(state.backoff_s())
 
     def txn(self) -> "AsyncTransaction":
         """Start building a transaction: `await client.txn().when(...).then(...).commit()`.

@@ -20,7 +20,7 @@ from kvclient._credentials import Credentials
 from kvclient._endpoints import DEFAULT_ENDPOINT
 from kvclient._session.pending import REQUEST_BYTES_MAX, PendingCall, can_pipeline
 from kvclient._session.pipeline import StreamUnsupported
-from kvclient._update import Updater, update
+from kvclient._update import ATTEMPTS_PER_READ, Updater, UpdateState
 from kvclient.auth import AsyncAuth, Auth
 from kvclient.concurrency import AsyncElection, AsyncLock, Election, Lock
 from kvclient.keys import Text, bounded_range, prefix_range, single_key, to_bytes
@@ -413,7 +413,14 @@ class Client:
             DeadlineExceeded: If time ran out, for example because of conflicts. Nothing was written.
             UnknownOutcome: If the write may or may not have been applied.
         """
-        return update(self, key, function, self._context.timeout_or_default(timeout))
+        state = UpdateState(key, self._context.timeout_or_default(timeout), self.endpoints[0])
+        while True:
+            state.current = self.get(key, timeout=state.remaining_s())
+            for _ in range(ATTEMPTS_PER_READ):
+                txn = state.build_txn(self.txn(), function(state.value))
+                if state.record_result(txn.commit(timeout=state.remaining_s())):
+                    return state.new_value
+            time.sleep(state.backoff_s())
 
     def txn(self) -> "Transaction":
         """Start building a transaction: `client.txn().when(...).then(...).otherwise(...).commit()`.

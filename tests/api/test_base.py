@@ -20,7 +20,7 @@ from kvstore.api.watch import WatchService
 from kvstore.state.mvcc import ranges
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT
 from tests.api.fake_replica import FakeReplica
-from tests.api.session_client import open_session
+from tests.api.session.client import open_session
 from tests.state.helpers import entry, get, put, txn
 from tests.waiting import start_task
 

@@ -17,7 +17,7 @@ from kvstore.api.kv import KvService
 from kvstore.api.registry import all_methods
 from kvstore.net import Http2Socket
 from tests.api.fake_replica import FakeReplica, header
-from tests.api.session_client import open_session, session_client
+from tests.api.session.client import open_session, session_client
 from tests.frontend.helpers import http_request, serve
 from tests.net.http2.helpers import ClientServerPair
 from tests.state.helpers import delete, entry, get, put, txn

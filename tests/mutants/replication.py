@@ -271,23 +271,23 @@ MUTANTS: Final = (
     Mutant(
         "counts the current keys at an older revision",
         Edit(KeyIndex.count_live_before_row, "count - added", "count"),
-        test="tests/state/test_key_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
+        test="tests/state/mvcc/test_key_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
     ),
     Mutant(
         "omits keys deleted since an older revision",
         Edit(Keyspace.page, "self.index.last_tombstone_row >= row_id_end", "False"),
-        test="tests/state/test_key_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
+        test="tests/state/mvcc/test_key_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
     ),
     Mutant(
         "keeps writing after a failed read made SQLite roll back",
         Edit(Database.on_error, "if not isinstance(failure, StateCorrupt):", "if False:"),
-        test="tests/state/test_key_index.py::test_nothing_is_committed_after_a_read_finds_the_disk_full",
+        test="tests/state/mvcc/test_key_index.py::test_nothing_is_committed_after_a_read_finds_the_disk_full",
     ),
     Mutant(
         "loads an index that lacks rows",
         # Skips the check that every row's key and revisions were read.
         Edit(HistoryTable.all_keys_and_headers, "(count, last) != (expected, self.next_row_id - 1)", "False"),
-        test="tests/state/test_key_index.py::test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key",
+        test="tests/state/mvcc/test_key_index.py::test_lost_row_of_compacted_history_is_never_taken_for_an_absent_key",
     ),
     Mutant(
         "enforces limits on a batch from before they existed",

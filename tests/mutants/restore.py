@@ -16,7 +16,7 @@ from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.restore import finish_restore
 from tests.mutants.mutant import Edit, Mutant
 
-_OWNERSHIP: Final = "tests/api/test_session_ownership.py"
+_OWNERSHIP: Final = "tests/api/session/test_ownership.py"
 
 MUTANTS: Final = (
     Mutant(

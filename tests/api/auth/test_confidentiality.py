@@ -19,7 +19,7 @@ from kvproto.etcd.rpc_pb2 import Permission, RangeRequest, RangeResponse
 from kvstore.api import ApiError
 from tests.api.auth.direct_client import DirectClient
 from tests.api.auth.random_requests import KEYS, RandomRequests, Request, setup_requests
-from tests.api.session_client import SessionClient
+from tests.api.session.client import SessionClient
 
 SESSION_WRITES = {"Put": "put", "DeleteRange": "delete_range", "Txn": "txn"}
 

@@ -20,7 +20,7 @@ from kvstore.api.session.stream import IN_FLIGHT_REQUESTS_MAX, PUT_BATCH_MAX
 from kvstore.state.limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import FakeReplica, header
 from tests.api.helpers import stream_of
-from tests.api.session_client import SessionClient, open_session, session_client
+from tests.api.session.client import SessionClient, open_session, session_client
 from tests.state.helpers import delete, get, put, txn
 from tests.waiting import until
 

@@ -14,7 +14,7 @@ from kvstore.api import ApiError, Context
 from kvstore.api.kv import KvService
 from kvstore.api.session import SessionService
 from tests.api.fake_replica import FakeReplica
-from tests.api.session_client import SessionClient, session_client
+from tests.api.session.client import SessionClient, session_client
 from tests.state.helpers import put
 from tests.waiting import until
 

@@ -71,6 +71,7 @@ def _put_during(change: Callable[[], None], cluster: Cluster, settings: Settings
 
     with ExitStack() as stack, ThreadPoolExecutor(max_workers=round(_PUT_TIMEOUT_S / _PUT_INTERVAL_S)) as pool:
         orders = [endpoints[first:] + endpoints[:first] for first in range(len(endpoints))]
+        # With `pipelined=False`, the client sends plain unary RPCs to kvstore, as it does to etcd.
         clients = [stack.enter_context(Client(order, timeout=_PUT_TIMEOUT_S, pipelined=False)) for order in orders]
         started_at = max(map(put, clients))
         changing, puts, next_client = pool.submit(change_and_wait), [], itertools.cycle(clients)
@@ -105,7 +106,7 @@ def _measure_replacement(harness: Harness) -> Json:
 def _replace_follower(cluster: Cluster, settings: Settings) -> Json:
     """Kill a follower, and measure the time from starting to replace it until the new node votes and serves reads."""
     if isinstance(cluster, KvStoreCluster) and settings.rounds > 1:
-        time.sleep(SNAPSHOT_CACHE_TTL_S)  # or a peer would reuse the snapshot that it made for the previous round
+        time.sleep(SNAPSHOT_CACHE_TTL_S)  # otherwise a peer would reuse the snapshot from the previous round
     node_id = cluster.find_follower()
     cluster.kill(node_id)
     _settle(cluster, settings)

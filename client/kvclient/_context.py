@@ -27,7 +27,7 @@ class ClusterIdentity:
 
     Attributes:
         id: The cluster id in the latest response from a node with a leader; 0 before the first one.
-        listeners: Callbacks that receive a description of each change of `id`.
+        id_change_listeners: Callbacks that receive a description of each change of `id`.
     """
 
     def __init__(self) -> None:

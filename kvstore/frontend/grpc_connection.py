@@ -244,7 +244,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         super().connection_lost(error)
 
     def _check_stalled(self, before: set[Hashable]) -> None:
-        incomplete = set() if self._paused else self._connection.partly_received()  # backpressure also stops reading
+        # The server stops reading while its write buffer is full, so incomplete input is then no sign of a stall.
+        incomplete = set() if self._is_write_buffer_full else self._connection.partly_received()
         if incomplete & before:
             self.close()
         else:
@@ -263,7 +264,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         """
         assert self._transport is not None
         buffered_bytes = self._connection.unsent_response_bytes + self._connection.buffered_request_bytes
-        if self._paused and not self._transport.is_closing():
+        if self._is_write_buffer_full and not self._transport.is_closing():
             buffered_bytes += self._transport.get_write_buffer_size()
         if buffered_bytes != self._buffered_bytes:
             self._buffered_bytes = buffered_bytes
@@ -292,7 +293,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             try:
                 request = parse_request(method, message)
             except ApiError as error:
-                self._dispatcher.metrics.measure(method.path, self._context(headers)).end(1, error.code)
+                self._dispatcher.metrics.measure(method.path, self._context(headers)).end(count=1, code=error.code)
                 self._send_error(stream_id, error)
                 continue
             size = len(message)
@@ -352,7 +353,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                 responses = await method.batch_handler.handle(batch.requests, context)
                 for stream_id, response in zip(stream_ids, responses, strict=True):
                     if isinstance(response, ApiError):
-                        measurement.end(1, response.code)
+                        measurement.end(count=1, code=response.code)
                         self._send_error(stream_id, response)
                     else:
                         self._calls.respond(stream_id, response)
@@ -419,7 +420,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     await stream.run(self._admission.stream_handler(method), context)
                 self._calls.end(stream_id)
             except TimeoutError:
-                measurement.end(1, Code.DEADLINE_EXCEEDED)
+                measurement.end(count=1, code=Code.DEADLINE_EXCEEDED)
                 self._calls.end(stream_id, Code.DEADLINE_EXCEEDED, "deadline exceeded")
             except Exception as error:
                 self._send_error(stream_id, self._dispatcher.record_failure(error, method, measurement))
@@ -454,5 +455,5 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _end_throttling(self) -> None:
         assert self._transport is not None
         self._is_throttled = False
-        if not self._paused and not self._transport.is_closing():
+        if not self._is_write_buffer_full and not self._transport.is_closing():
             self._transport.resume_reading()

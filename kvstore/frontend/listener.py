@@ -211,7 +211,7 @@ class Frontend:
         self._listener.start(spawn)
         self._probe_listener.start(spawn)
 
-    def set_serving(self, serving: bool) -> None:
+    def set_health_status(self, *, serving: bool) -> None:
         """Set the gRPC health status, which is initially NOT_SERVING. Requests are served regardless."""
         self._health.set_serving(serving)
 

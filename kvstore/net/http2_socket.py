@@ -67,7 +67,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._streams: dict[int, StreamT] = {}
-        self._paused = False
+        self._is_write_buffer_full = False
         self._flush_scheduled = False
         self._has_backlog = False  # the last flush left output behind
         self._lingering = False
@@ -109,24 +109,24 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             self._transport.pause_reading()
         for stream in self._streams.values():
             stream.pause()
-        self._paused = True
+        self._is_write_buffer_full = True
 
     def resume_writing(self) -> None:
         """Resume reading and all response streams."""
         assert self._transport is not None
         if not self._transport.is_closing():
             self._transport.resume_reading()
-        self._paused = False
+        self._is_write_buffer_full = False
         self._continue_output()
 
     def _continue_output(self) -> None:
         """Write more of the backlog, and keep the response streams paused until it is gone."""
         for stream in self._streams.values():
-            if self._has_backlog or self._paused:
+            if self._has_backlog or self._is_write_buffer_full:
                 stream.pause()
             else:
                 stream.resume()
-        if self._has_backlog and not self._paused:
+        if self._has_backlog and not self._is_write_buffer_full:
             self._flush_soon()
 
     def connection_lost(self, _error: Exception | None) -> None:
@@ -144,7 +144,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._flush_scheduled = False
         assert self._transport is not None
         is_open = not self._connection.closed
-        if self._has_backlog and (self._transport.is_closing() or (self._paused and is_open)):
+        if self._has_backlog and (self._transport.is_closing() or (self._is_write_buffer_full and is_open)):
             for stream in self._streams.values():
                 stream.pause()
             return

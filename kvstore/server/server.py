@@ -29,7 +29,7 @@ from prometheus_client import CollectorRegistry, ProcessCollector
 
 from kvstore.api import ApiError, NodeLimits, all_methods
 from kvstore.api.auth.audit import AuditLog
-from kvstore.api.auth.recovery import apply_root_password
+from kvstore.api.auth.recovery import apply_root_password_reset
 from kvstore.api.metrics import RequestMetrics
 from kvstore.frontend import Frontend
 from kvstore.integrity import consume_shutdown_marker, mark_clean_shutdown, scrub, verify_state
@@ -65,7 +65,7 @@ from kvstore.snapshot.install import SnapshotFetcher
 from kvstore.state import Store
 from kvstore.state.auth import ROOT
 from kvstore.state.errors import StateCorrupt
-from kvstore.state.restore import finish_restore, read_restored_from
+from kvstore.state.restore import bump_revision_after_restore, read_restored_from
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import LogRollbackDetected
@@ -165,7 +165,7 @@ class Server:
             await transport.listen()
         cluster = cluster or await startup.bootstrap(bootstrap, self._rng)
         self.has_been_member = is_first_start  # a restarting node may have been removed while it was down
-        finish_restore(connection, store, bootstrap_time_ms=cluster.created_at_ms)
+        bump_revision_after_restore(connection, store, bootstrap_time_ms=cluster.created_at_ms)
         replica = await self._recover(log, store, startup, transport)
         await self._start_node(replica, log, transport, disk_monitor)
 
@@ -226,7 +226,7 @@ class Server:
             return  # quarantined: the node has connected to its peers only to raise the CORRUPT alarm
         frontend.resume(methods)
         self._start_maintenance(node, log, store, disk_monitor)
-        self._run_until_stop(apply_root_password(config.data_dir, node, self._audit), name="root password")
+        self._run_until_stop(apply_root_password_reset(config.data_dir, node, self._audit), name="root password")
         self._run_until_stop(warn_while_unreachable(config, transport), name="reachability")
         # Tools that launch a node wait for this exact text.
         logger.info("ready to serve client requests on %s", config.listen_client)
@@ -352,7 +352,7 @@ class Server:
             raise CallRejected(error.code, error.message) from error
         if outcome.refusal is None:
             caller = {"address": parsed.address, "certificate": certificate.common_name if certificate else ""}
-            self._audit.record("admin", None, method="Join", outcome="ok", node=str(parsed.node_id), **caller)
+            self._audit.record("admin", method="Join", outcome="ok", node=str(parsed.node_id), **caller)
         return make_join_reply(log.cluster_info, outcome)
 
     async def _recover(
@@ -433,7 +433,7 @@ class Server:
         self._fail(corruption)
 
     def _on_leader_change(self, *, has_leader: bool) -> None:
-        self._frontend.set_serving(has_leader)
+        self._frontend.set_health_status(serving=has_leader)
         if has_leader:
             self.has_been_member = True
             try:
@@ -449,7 +449,7 @@ class Server:
             # Requests must finish while peers still talk to this node, or their outcome would be unknown.
             self._frontend.suspend("this node is being removed from the cluster")
             self._is_leaving = True
-        elif self._is_leaving:  # the node was promoted again before its removal finished
+        elif self._is_leaving:  # removal first demotes a voter to a learner, and this one was promoted back
             self._frontend.resume({})  # with the same methods as before
             self._is_leaving = False
 
@@ -511,6 +511,7 @@ def _check_listen_addresses(config: ServerConfig) -> None:
 
 def _describe_shared_settings(config: ServerConfig, *, restored_from: str) -> str:
     """Describe the settings that all nodes must share. Peers compare this text, so it is part of the protocol."""
+    # A read lease is the time for which the leader may serve reads without asking a quorum.
     reads = f"reads by a lease of {config.read_lease_ms} ms" if config.read_lease_ms else ""
     token = f"the token {config.cluster_token!r}" if config.cluster_token else ""
     backup = f"the backup {restored_from}" if restored_from else ""

@@ -69,4 +69,4 @@ class NodeTls(Collector):
     def _check_advertised_hosts(self, certificate: Certificate) -> str | None:
         """Return why the certificate does not match the advertised HTTPS client URLs, or None if it does."""
         urls = [url for url in self._config.advertise_client.split(",") if url.startswith("https://")]
-        return certificate.check_hosts([urlsplit(url).hostname or "" for url in urls]) if urls else None
+        return certificate.host_mismatch_reason([urlsplit(url).hostname or "" for url in urls]) if urls else None

@@ -8,7 +8,7 @@ Clients may have seen revisions that the backup lacks, so by default the new clu
 and marks its history compacted. A fixed increment would repeat revisions when one backup is restored twice. Instead,
 the first revision is the time of cluster bootstrap in microseconds since 1970: no cluster makes a million revisions per
 second, so all earlier clusters have lower revisions. Nodes are restored separately and only agree on that time when
-they first connect, so the default bump happens at the first start, in `finish_restore`.
+they first connect, so the default bump happens at the first start, in `bump_revision_after_restore`.
 """
 
 import sqlite3
@@ -34,7 +34,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
     Args:
         connection: The copy, already validated by a `Store`.
         origin: Description of the backup and the restore options, which must be equal on all nodes.
-        bump_revision_at_start: Whether `finish_restore` is to bump the revision.
+        bump_revision_at_start: Whether `bump_revision_after_restore` is to bump the revision.
     """
     connection.execute("BEGIN IMMEDIATE")
     for table in _CLUSTER_TABLES:
@@ -54,7 +54,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
     connection.execute("COMMIT")
 
 
-def finish_restore(connection: sqlite3.Connection, store: Store, *, bootstrap_time_ms: int) -> None:
+def bump_revision_after_restore(connection: sqlite3.Connection, store: Store, *, bootstrap_time_ms: int) -> None:
     """Bump the revision if a restore left that to the first start; otherwise do nothing.
 
     The change is atomic and depends only on the arguments, so a node that crashes repeats it with the same result.

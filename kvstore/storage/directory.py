@@ -26,7 +26,7 @@ from kvstore.storage.errors import DirectoryLocked, DirectoryUnusable
 
 logger = logging.getLogger(__name__)
 
-# The name of every file that kvstore creates in a data directory starts with one of these.
+# Files whose names start with one of these belong to kvstore, and `DataDirectory.lock` makes them private.
 _OWN_PREFIXES = (
     "acceptor.db",
     "audit.log",
@@ -112,7 +112,7 @@ class DataDirectory:
             os.close(self._lock_fd)
             self._lock_fd = None
 
-    def bytes_on_disk(self) -> int:
+    def acceptor_log_bytes(self) -> int:
         """Return the total size of the acceptor log's files."""
         files = (self.acceptor_db, self.acceptor_db_wal, self.high_water)
         return sum(file.stat().st_size for file in files if file.exists())

@@ -175,7 +175,7 @@ class SqliteAcceptorLog(AcceptorLog):
 
     def stats(self) -> LogStats:
         """Return size and commit counters."""
-        size = self.directory.bytes_on_disk()
+        size = self.directory.acceptor_log_bytes()
         return LogStats(commits=self._commits, records=self._index.records, bytes_on_disk=size)
 
     def close(self) -> None:

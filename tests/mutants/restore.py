@@ -13,7 +13,7 @@ from typing import Final
 from kvstore.api.base import Service
 from kvstore.api.session import SessionService
 from kvstore.state.mvcc.keyspace import Keyspace
-from kvstore.state.restore import finish_restore
+from kvstore.state.restore import bump_revision_after_restore
 from tests.mutants.mutant import Edit, Mutant
 
 _OWNERSHIP: Final = "tests/api/session/test_ownership.py"
@@ -36,7 +36,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "bumps the revision by the same amount in every restore",
-        Edit(finish_restore, "bootstrap_time_us > store.revision", "False"),
+        Edit(bump_revision_after_restore, "bootstrap_time_us > store.revision", "False"),
         test="tests/state/test_restore.py::test_later_restore_of_the_same_backup_starts_higher",
     ),
     Mutant(

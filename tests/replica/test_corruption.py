@@ -103,6 +103,7 @@ def make_hash_diverge(member: Member, extra: bytes = b"flipped") -> None:
     """Mix `extra` into the member's state hash, as if it had applied a change that the others did not."""
     member.store.begin_applying()
     member.store._hash.add_event("a bit", extra)
+    # This generator adds the event to the digest. The callback would read the changed rows, of which there are none.
     list(member.store._hash.end_slot(0, lambda _ids: ()))
     member.store.end_applying()
 
@@ -143,7 +144,7 @@ def test_diverged_replica_is_quarantined_and_clears_alarm_after_repair() -> None
     cluster, leader, victim, other = cluster_with_published_members()
     make_hash_diverge(victim)
     assert_puts_succeed(cluster, leader)
-    assert [step.alarm_decided for step in victim.quarantine_reports] == [False, True]
+    assert [report.alarm_decided for report in victim.quarantine_reports] == [False, True]
     assert "state hash mismatch" in str(victim.quarantine_reports[0].reason)
     assert alarmed_ids(leader) == alarmed_ids(other) == [victim.node_id]
     applied_end = victim.store.applied_end
@@ -166,7 +167,7 @@ def test_quarantined_leader_keeps_leading_and_voting() -> None:
     cluster.crash(offline.node_id)
     leader.replica.quarantine(StateCorrupt("injected"))
     cluster.run_until(lambda: alarmed_ids(other) == [leader.node_id])
-    assert [step.alarm_decided for step in leader.quarantine_reports] == [False, True]
+    assert [report.alarm_decided for report in leader.quarantine_reports] == [False, True]
     assert leader.replica.transfer_leadership(cluster.now) == other.node_id
     cluster.run_until(lambda: other.replica.status().leader == other.node_id)
     assert_puts_succeed(cluster, other)

@@ -12,7 +12,7 @@ from kvproto.command_pb2 import OpenSession, PutBatch
 
 from kvstore.state import Store
 from kvstore.state.errors import Compacted, StateCorrupt
-from kvstore.state.restore import finish_restore, prepare_for_restore
+from kvstore.state.restore import bump_revision_after_restore, prepare_for_restore
 from tests.state.helpers import collect_garbage, compact, delete, get, put, run, run_all, verify
 
 NOW_MS = 1_800_000_000_000
@@ -25,7 +25,7 @@ def restore(bootstrap_time_ms: int = NOW_MS) -> tuple[sqlite3.Connection, Store]
     run_all(store, OpenSession(token_hash=b"hash"), put(b"a", b"1"), put(b"b"), delete(b"b"))
     prepare_for_restore(connection, origin="backup", bump_revision_at_start=True)
     store = Store(connection)
-    finish_restore(connection, store, bootstrap_time_ms=bootstrap_time_ms)
+    bump_revision_after_restore(connection, store, bootstrap_time_ms=bootstrap_time_ms)
     return connection, store
 
 
@@ -48,7 +48,7 @@ def test_revision_is_bumped_even_if_the_clock_is_behind():
 def test_restart_changes_neither_revision_nor_state_hash():
     (_, running), (connection, _) = restore(), restore()
     restarted = Store(connection)
-    finish_restore(connection, restarted, bootstrap_time_ms=NOW_MS)
+    bump_revision_after_restore(connection, restarted, bootstrap_time_ms=NOW_MS)
     assert run(restarted, put(b"c")) == run(running, put(b"c"))
     assert restarted.state_hash == running.state_hash
 

@@ -40,7 +40,7 @@ def schedule_root_password_reset(data_dir: Path, password: str) -> None:
     scratch.replace(data_dir / _FILE_NAME)
 
 
-async def apply_root_password(data_dir: Path, backend: Backend, audit: AuditLog) -> None:
+async def apply_root_password_reset(data_dir: Path, backend: Backend, audit: AuditLog) -> None:
     """Replicate the password that `schedule_root_password_reset` left, if any, retrying until there is a quorum."""
     path = data_dir / _FILE_NAME
     try:

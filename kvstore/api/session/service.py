@@ -65,8 +65,8 @@ class SessionService(Service):
             self._backend, session, self, context, leader_monitor=self.leader_monitor, metrics=self._metrics
         )
         self._backend.attach_session(session, stream.on_results)
-        stop_watching = self._backend.add_leader_listener(stream.on_leadership_change)
-        unsubscribe = self.leader_monitor.subscribe(stream.reject_unproposed)
+        remove_leader_listener = self._backend.add_leader_listener(stream.on_leadership_change)
+        unsubscribe = self.leader_monitor.subscribe(stream.reject_unproposed_writes)
         reader = self._readers[session] = asyncio.get_running_loop().create_task(stream.receive(batches))
         reader.add_done_callback(lambda _: stream.buffer.wake())
         try:
@@ -77,7 +77,7 @@ class SessionService(Service):
             reader.cancel()
             if self._readers.get(session) is reader:
                 del self._readers[session]
-            stop_watching()
+            remove_leader_listener()
             unsubscribe()
             self._backend.detach_session(session, stream.on_results)
             stream.record_cancelled_writes()

@@ -116,7 +116,7 @@ class SessionStream:
         for pending in self._pending.values():
             pending.measurement.end(pending.requests, Code.CANCELLED)
 
-    def reject_unproposed(self) -> None:
+    def reject_unproposed_writes(self) -> None:
         """Fail the writes that were certainly not proposed, so that the client can retry them on another node."""
         self._reject_no_leader(
             [sequence for sequence in self._pending if self._backend.withdraw_write(self._session, sequence)]

@@ -71,7 +71,7 @@ class Certificate:
         """Whether the certificate allows server authentication and names a host or node id, as a node's must."""
         return self.allows_server_auth and bool(self.node_ids or self.dns_names or self.ip_addresses)
 
-    def check_hosts(self, hosts: Collection[str]) -> str | None:
+    def host_mismatch_reason(self, hosts: Collection[str]) -> str | None:
         """Return why the certificate is valid for none of `hosts`, or None if it is valid for one."""
         if any(map(self._covers, hosts)):
             return None
@@ -93,7 +93,7 @@ class Certificate:
         if self.node_ids:
             is_match = node_id is None or str(node_id) in self.node_ids
             return None if is_match else f"{self} belongs to node {', '.join(self.node_ids)}, not to node {node_id}"
-        return self.check_hosts([address.rpartition(":")[0] for address in addresses]) if addresses else None
+        return self.host_mismatch_reason([address.rpartition(":")[0] for address in addresses]) if addresses else None
 
     def _covers(self, host: str) -> bool:
         """Match as in RFC 9525: the CN does not count, and a wildcard stands for one whole leftmost label."""

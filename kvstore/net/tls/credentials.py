@@ -96,7 +96,7 @@ class TlsCredentials:
         config = self.config
         if config.allowed_cns and certificate.common_name not in config.allowed_cns:
             return f"{certificate} does not have an allowed common name"
-        return certificate.check_hosts(config.allowed_hostnames) if config.allowed_hostnames else None
+        return certificate.host_mismatch_reason(config.allowed_hostnames) if config.allowed_hostnames else None
 
     def check_revocation(self, chain: Sequence[Certificate], connection: asyncio.WriteTransport) -> str | None:
         """Return an error text if `chain` has a revoked certificate. If one is revoked later, abort `connection`."""

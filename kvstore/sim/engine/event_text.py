@@ -146,7 +146,7 @@ def describe_message(message: events.AnyMessage) -> str:
             return f"Decided {_entries(entries)}, decided below {decided_end}"
         case paxos.SnapshotOffer(first_slot, decided_end):
             return f"SnapshotOffer from slot {first_slot}, decided below {decided_end}"
-        case paxos.Transfer(ballot):
+        case paxos.Transfer(ballot):  # a leadership transfer
             return f"Transfer {ballot}"
         case replica.Forward(message_id, batch):
             return f"Forward {message_id}: {', '.join(map(_entry, batch.entries))}"

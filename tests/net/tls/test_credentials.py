@@ -119,4 +119,4 @@ def test_host_matching(certs):
     [certificate] = parse_certificates(files.cert.read_bytes())
     valid = ["a.db.example", "EXACT.example.", "[0::1]", "127.0.0.1"]  # `issue_node` always adds loopback addresses
     invalid = ["db.example", ".db.example", "a.b.db.example", "a.db.example.org", "10.0.0.9", "kvstore node 1", ""]
-    assert [host for host in valid + invalid if certificate.check_hosts([host]) is None] == valid
+    assert [host for host in valid + invalid if certificate.host_mismatch_reason([host]) is None] == valid

@@ -216,6 +216,14 @@ def test_distinguished_proposer_makes_progress(seed: int) -> None:
 # §2.5 The implementation
 
 
+def test_status_reports_promise_only_once_it_is_durable() -> None:
+    acceptor = SingleNode(2)
+    acceptor.receive(1, Prepare(ballot(1, by=1), page_start=slot(0)))
+    assert acceptor.paxos.status().promised == acceptor.paxos.promised == ZERO_BALLOT
+    acceptor.complete_log_writes()
+    assert acceptor.paxos.status().promised == acceptor.paxos.promised == ballot(1, by=1)
+
+
 def test_proposal_numbers_increase_across_restarts() -> None:
     cluster = Cluster((1, 2, 3))
     seen = set()

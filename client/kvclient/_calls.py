@@ -44,7 +44,7 @@ class Call(Generic[T]):
         parse: Converts the response to the result. Raises ValueError if it does not match the request.
         is_read: Whether the request is safe to send more than once.
         needs_leader: Whether a node without a leader should reject the request.
-        error_details: Whether the server should append specifics to etcd's fixed error messages.
+        wants_error_details: Whether the server should append specifics to etcd's fixed error messages.
     """
 
     method: str
@@ -53,7 +53,7 @@ class Call(Generic[T]):
     parse: Callable[[Any], T]
     is_read: bool
     needs_leader: bool = True
-    error_details: bool = False
+    wants_error_details: bool = False
 
     def decode(self, payload: bytes) -> T:
         """Parse a serialized response, raising ValueError if it is malformed."""

@@ -221,7 +221,7 @@ class ConnectionManager:
             The encoded response, or why the attempt failed.
         """
         metadata: tuple[tuple[str, str], ...] = _calls.REQUIRE_LEADER if call.needs_leader else ()
-        if call.error_details:
+        if call.wants_error_details:
             metadata += (("kvstore-error-details", "true"),)
         if cluster_id:
             metadata += (("kvstore-cluster-id", f"{cluster_id:x}"),)

@@ -110,7 +110,7 @@ class EndpointSelector:
         return backoff_delay_s(self._rng, rounds - 1) if rounds else 0.0
 
     def leader_address(self, addresses: Sequence[str], *, connected: str, now: float) -> str | None:
-        """Return a usable one of the leader's `addresses`, preferring configured endpoints, or None."""
+        """Return a usable leader address other than the `connected` one, or None. Prefer configured endpoints."""
         known = [address for address in addresses if address in self._endpoints]
         for address in known or addresses:
             if address != connected and now >= self._bad_hints.get(address, now):

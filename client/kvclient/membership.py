@@ -38,7 +38,7 @@ class AsyncMembership:
         url = _to_url(peer_address, self._connections)
         request = rpc.MemberAddRequest(peerURLs=[url], isLearner=learner, ID=member_id)
         method = f"{_SERVICE}/MemberAdd"
-        call = Call(method, request, rpc.MemberAddResponse, _parse_added, is_read=False, error_details=True)
+        call = Call(method, request, rpc.MemberAddResponse, _parse_added, is_read=False, wants_error_details=True)
         return await self._connections.run_unary(call, timeout)
 
     async def promote(self, member_id: int, *, timeout: float | None = None) -> None:
@@ -56,7 +56,9 @@ class AsyncMembership:
         await self._change("MemberRemove", rpc.MemberRemoveRequest(ID=member_id), rpc.MemberRemoveResponse, timeout)
 
     async def _change(self, name: str, request: Message, response_class: type[Message], timeout: float | None) -> None:
-        call = Call(f"{_SERVICE}/{name}", request, response_class, lambda _: None, is_read=False, error_details=True)
+        call = Call(
+            f"{_SERVICE}/{name}", request, response_class, lambda _: None, is_read=False, wants_error_details=True
+        )
         await self._connections.run_unary(call, timeout)
 
 

@@ -100,8 +100,8 @@ def _update_from_log(copy: Path, data_dir: Path) -> SalvageSummary:
                 replayed_slots = _replay_log(log, store)
         except (AdminError, StorageError) as error:
             return SalvageSummary(replayed_slots=0, log_error=str(error), configurations=configurations)
-        is_detached = store.detach()  # This commits and checkpoints the database.
-        assert is_detached, "the private copy has another reader"
+        is_closed = store.try_checkpoint_and_close()
+        assert is_closed, "the private copy has another reader"
     return SalvageSummary(replayed_slots=replayed_slots, log_error=None, configurations=configurations)
 
 

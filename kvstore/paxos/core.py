@@ -144,7 +144,7 @@ class Paxos:
 
     def pad_with_noops(self, now: float) -> None:
         """Propose no-ops up to the slot where a decided configuration takes effect ("Paxos Made Simple", §3)."""
-        if self._proposer.needs_padding:
+        if self._proposer.needs_noop_padding:
             self._advance_clock(now)
             self._proposer.pad_with_noops(self._now)
             self._make_progress()
@@ -312,9 +312,9 @@ class Paxos:
         return self._proposer.may_reconfigure
 
     @property
-    def needs_padding(self) -> bool:
+    def needs_noop_padding(self) -> bool:
         """Whether `pad_with_noops` would propose anything."""
-        return self._proposer.needs_padding
+        return self._proposer.needs_noop_padding
 
     def progress(self) -> ClusterProgress | None:
         """Return each member's progress as of its last heartbeat reply, or None if this node is not the leader."""

@@ -225,15 +225,15 @@ class Proposer:
         return self.proposal_capacity > 0 and self.pending_configuration is None
 
     @property
-    def needs_padding(self) -> bool:
+    def needs_noop_padding(self) -> bool:
         """Whether unused slots remain before a decided configuration takes effect, and the leader can propose."""
         if self._leader_state is None:
             return False
         return self._leader_state.next_slot < self._configurations.newest.from_slot and self.proposal_capacity > 0
 
     def pad_with_noops(self, now: float) -> None:
-        """Propose no-ops while `needs_padding` holds."""
-        while self._leader_state is not None and self.needs_padding:
+        """Propose no-ops while `needs_noop_padding` holds."""
+        while self._leader_state is not None and self.needs_noop_padding:
             self._send_accepts(self._leader_state, Noop(), now)
 
     def progress(self) -> ClusterProgress | None:

@@ -154,7 +154,7 @@ class Membership:
 
     def next_deadline(self) -> float:
         """Return when to call `run` next. `Coordinator` needs no timer: each heartbeat leads to a call of `run`."""
-        if self._has_output or self._paxos.needs_padding:
+        if self._has_output or self._paxos.needs_noop_padding:
             return -inf
         return min((request.send_at for request in self._requests.values()), default=inf)
 

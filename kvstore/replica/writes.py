@@ -98,10 +98,10 @@ class WritePipeline:
         self._config = config
         self._next_batch_number = 1
         self._next_message_id = config.first_message_id
-        self._next_open_request = 1
+        self._next_open_session_request_id = 1
         self._attached: dict[int, _AttachedSession] = {}
         self._sessions_with_results: dict[int, _AttachedSession] = {}
-        self._open_requests: dict[int, Entry] = {}
+        self._open_session_requests: dict[int, Entry] = {}
         self._new_sessions: list[tuple[int, int]] = []  # (request id, session)
         self._pending_count = 0
         self._local_queue: RequestQueue[Submission] = RequestQueue(self._is_cancelled)
@@ -122,16 +122,16 @@ class WritePipeline:
 
     def open_session(self, token_hash: bytes = b"") -> int:
         """Propose a new session, and return the request id under which `take_new_sessions` will report it."""
-        request_id = self._next_open_request
-        self._next_open_request += 1
+        request_id = self._next_open_session_request_id
+        self._next_open_session_request_id += 1
         # Request ids start again from 1 after a restart, so `incarnation`, which grows with each start, is included.
         request = OpenSession(
             acceptor_id=self._config.acceptor_id,
             incarnation=self._config.incarnation,
             number=request_id,
-            token_hash=token_hash,
+            token_hash=token_hash,  # the hash of the secret that a client needs to resume the session
         )
-        self._open_requests[request_id] = entry = Entry(open_session=request)
+        self._open_session_requests[request_id] = entry = Entry(open_session=request)
         self.submit_internal(entry)
         return request_id
 
@@ -279,7 +279,7 @@ class WritePipeline:
 
     def on_applied(self, batch: CommandBatch, results: Sequence[Result]) -> None:
         """Collect the results of an applied batch that local clients are waiting for."""
-        if not self._pending_count and not self._open_requests:
+        if not self._pending_count and not self._open_session_requests:
             return
         attached_sessions = self._attached
         for entry, result in zip(batch.entries, results, strict=True):
@@ -309,7 +309,7 @@ class WritePipeline:
             results, attached.results = attached.results, []
             yield session, results
         self._sessions_with_results.clear()
-        if not self._pending_count and not self._open_requests:
+        if not self._pending_count and not self._open_session_requests:
             self._sent_forwards.clear()
 
     def take_new_sessions(self) -> list[tuple[int, int]]:
@@ -350,7 +350,7 @@ class WritePipeline:
     def _is_pending(self, submission: Submission) -> bool:
         """Return whether a client is waiting for this copy of the entry, as opposed to a resubmitted one."""
         if not submission.session:
-            return submission.entry.open_session.number in self._open_requests
+            return submission.entry.open_session.number in self._open_session_requests
         attached = self._attached.get(submission.session)
         return attached is not None and attached.pending.get(submission.sequence) is submission
 
@@ -373,7 +373,7 @@ class WritePipeline:
 
     def _complete_open_session(self, request: OpenSession, opened: SessionOpened) -> None:
         is_ours = request.acceptor_id == self._config.acceptor_id and request.incarnation == self._config.incarnation
-        if is_ours and self._open_requests.pop(request.number, None) is not None:
+        if is_ours and self._open_session_requests.pop(request.number, None) is not None:
             self._new_sessions.append((request.number, opened.session))
 
 

@@ -112,7 +112,7 @@ class Simulation:
         self._heal()
         yield from self._require_eventually(self._has_recovered)
         self._recovery_s = world.scheduler.now - self._healed_at
-        world.tracker.checks["Liveness"] += 1
+        world.invariant_tracker.checks["Liveness"] += 1
         for watcher in world.watchers:
             watcher.reconnect_interval_max_s = LEASE_TTL_S / 4
         yield from self._require_eventually(lambda: not self._awaits_lease_expiry() and self._has_recovered())
@@ -145,11 +145,11 @@ class Simulation:
             since = max(self._healed_at + self._recovery_s, *self._elected_at.values())
             leases_deadline = since + config.lease_expiry_timeout_s(LEASE_TTL_S)
             if (active := self.world.state_checker.leases.active) and next_at > leases_deadline:
-                self.world.tracker.fail(
+                self.world.invariant_tracker.fail(
                     "Lease lifetime", f"leases {list(active)} did not expire; idle since {since:.6f} s"
                 )
         if next_at > leases_deadline + self._recovery_timeout_s:
-            self.world.tracker.fail("Liveness", self._describe_stall())
+            self.world.invariant_tracker.fail("Liveness", self._describe_stall())
 
     def _report(self) -> Report:
         assert self._recovery_s is not None, "the run has not ended"
@@ -168,7 +168,7 @@ class Simulation:
             leader_changes=max(0, len(self._elected_at) - 1),
             faults=self.nemesis.fired,
             membership_changes=self.world.reconfiguration_checker.completed,
-            checks=self.world.tracker.checks,
+            checks=self.world.invariant_tracker.checks,
             simulated_s=self.world.scheduler.now,
             read_lease_ms=self.config.world.read_lease_ms,
             lease_reads=self.world.consensus_checker.read_leases.reads_served,
@@ -216,7 +216,7 @@ class Simulation:
             nodes=lambda: self._healed_members() if self.healed_nodes else world.machine_ids,
             call_server=lambda machine_id, action: world.machines[machine_id].call_watch_server(action),
             scheduler=world.scheduler,
-            tracker=world.tracker,
+            tracker=world.invariant_tracker,
             rng=world.rng(f"watcher {name}"),
             latency_s=world.config.latency_s,
             reconnect_interval_max_s=2 * world.config.election_timeout_s,

@@ -119,7 +119,7 @@ class World:
         self.config = config
         self.scheduler = Scheduler()
         self.trace = Trace()
-        self.tracker = InvariantTracker()
+        self.invariant_tracker = InvariantTracker()
         self.recorder = Recorder()
         self.machine_ids = tuple(range(1, config.nodes + 1))
         self.initial_members = self.machine_ids[: config.initial_members]
@@ -130,7 +130,7 @@ class World:
             read_lease_ms=config.read_lease_ms,
         )
         self.consensus_checker: ConsensusChecker = ConsensusChecker(
-            self.tracker,
+            self.invariant_tracker,
             cluster.initial_configuration.members,
             cluster.initial_configuration,
             reconfig_delay_slots=config.reconfig_delay_slots,
@@ -139,10 +139,16 @@ class World:
                 self.machines[self.consensus_checker.identity.machine_of(acceptor)].clock.elapsed_s
             ),
         )
-        self.reconfiguration_checker = ReconfigurationChecker(self.tracker, self.consensus_checker.configurations)
+        self.reconfiguration_checker = ReconfigurationChecker(
+            self.invariant_tracker, self.consensus_checker.configurations
+        )
         self.trace.subscribe(self.reconfiguration_checker.on_event)
         self.state_checker = StateChecker(
-            self.tracker, self.machine_ids, self.consensus_checker, config.limits, read_clocks=self._read_clocks
+            self.invariant_tracker,
+            self.machine_ids,
+            self.consensus_checker,
+            config.limits,
+            read_clocks=self._read_clocks,
         )
         self.network = Network(
             self.machine_ids,
@@ -163,7 +169,7 @@ class World:
         self.clients: list[Client] = []
         self.serializable_reads: list[SerializableRead] = []
         self.watchers: list[Watcher] = []
-        self.lock_checker = LockChecker(self.tracker, bounded_drift=bool(config.clock_drift))
+        self.lock_checker = LockChecker(self.invariant_tracker, bounded_drift=bool(config.clock_drift))
         self._snapshot_rng = self.rng("snapshots")
         self._call_ids = count(1)
 
@@ -397,7 +403,7 @@ class World:
     def check_histories(self) -> None:
         """Run the end-of-run checks of linearizability, watches, locks and the key indexes."""
         with self.errors_as_invariant_violations():
-            checker = PostRunChecker(self.tracker, self.consensus_checker, self.state_checker)
+            checker = PostRunChecker(self.invariant_tracker, self.consensus_checker, self.state_checker)
             checker.check_history(self.recorder.history())
             checker.check_serializable(self.serializable_reads)
             checker.check_watchers(self.watchers)

@@ -182,8 +182,8 @@ class SnapshotFetcher:
             # With `in_background`, building the key index takes longer but lets other threads run.
             store = Store(connection, self._store.limits, in_background=True)
             mark_as_installed_snapshot(connection)  # so that a restart truncates the log up to the snapshot
-            is_detached = store.detach()  # closes the file
-            assert is_detached, "the downloaded snapshot has another reader"
+            is_closed = store.try_checkpoint_and_close()
+            assert is_closed, "the downloaded snapshot has another reader"
             return store.applied_end, store.key_index
 
     def _install(self, applied_end: int, index: KeyIndex) -> bool:
@@ -191,10 +191,10 @@ class SnapshotFetcher:
         if applied_end <= self._store.applied_end:
             return True  # the node caught up during the download
         with state_swap_lock():
-            if not self._store.detach():
+            if not self._store.try_checkpoint_and_close():
                 return False
             failpoint("install.before")
             replace_database(self._incoming.path, self._state_db)
             failpoint("install.after")
-            self._store.attach(open_state(self._state_db), index)
+            self._store.load_database(open_state(self._state_db), index)
         return True

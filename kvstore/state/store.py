@@ -109,7 +109,7 @@ class Store:
         self._is_applying = False
         self.is_slot_partly_applied = False
 
-        self.attach(connection, in_background=in_background)
+        self.load_database(connection, in_background=in_background)
 
     def _load(self, index: KeyIndex | None, *, in_background: bool = False) -> None:
         progress = read_progress(self._connection)
@@ -352,24 +352,24 @@ class Store:
             if self._database.checkpoint():
                 self.durable_end = self.sqlite_committed_end
 
-    def detach(self) -> bool:
+    def try_checkpoint_and_close(self) -> bool:
         """Commit, move SQLite's WAL into the database file and close it, so that the file can be renamed or replaced.
 
         Returns:
             False if another connection is still reading from the WAL. The database then stays open.
         """
-        assert not self._is_applying, "detach before end_applying"
+        assert not self._is_applying, "try_checkpoint_and_close before end_applying"
         self.commit_to_sqlite()
         return self._database.close_without_wal()
 
-    def attach(
+    def load_database(
         self, connection: sqlite3.Connection, index: KeyIndex | None = None, *, in_background: bool = False
     ) -> None:
-        """Validate, migrate and load a database. Called after `detach` to switch to an installed snapshot.
+        """Validate, migrate and load a database. To switch to a snapshot, call `try_checkpoint_and_close` first.
 
         Args:
             connection: The database.
-            index: The index of another store that has just detached from this database. If None, it is rebuilt.
+            index: The index of another store that has just closed this database. If None, it is rebuilt.
             in_background: See the constructor.
 
         Raises:

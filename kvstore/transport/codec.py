@@ -375,7 +375,7 @@ _CHANGES: Final[dict[str, type[Change]]] = {
 
 
 def _fields_of(source: Any, kind: Any = None) -> dict[str, Any]:
-    """Return the attributes of `source` that the dataclass `kind`, by default its own class, has as fields."""
+    """Read each field of the dataclass `kind` from `source`. By default, `kind` is the class of `source`."""
     return {field.name: getattr(source, field.name) for field in fields(kind or source)}
 
 

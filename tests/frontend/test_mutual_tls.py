@@ -124,6 +124,7 @@ async def test_versions_and_cipher_suites(certs):
 @pytest.mark.parametrize(("connections_max", "handshakes_max"), [(9, 100), (100, 8)])
 async def test_unfinished_handshakes_displace_only_each_other(certs, monkeypatch, connections_max, handshakes_max):
     monkeypatch.setattr(listener, "TLS_HANDSHAKES_MAX", handshakes_max)
+    # Remove the grace periods during which a connection cannot be closed to make room for another.
     monkeypatch.setattr(listener, "_TLS_HANDSHAKE_MIN_S", 0.0)
     monkeypatch.setattr(listener, "_IDLE_MIN_S", 0.0)
     context = client_context(certs, certs.client("root"))

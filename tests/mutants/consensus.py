@@ -269,7 +269,7 @@ MUTANTS: Final = (
         "returns a read index below the decided end at arrival",
         Edit(LeaderState.take_confirmed_reads, "max(r.index, end)", "end"),
     ),
-    # A busy leader confirms reads with the majority that answers fastest, and delays its heartbeats to the others.
+    # A busy leader sends at once to the majority that answers fastest, and delays Accepts and heartbeats to the others.
     Mutant(
         "never sends the heartbeats that it delayed",
         Edit(ThriftySender.messages_to_send_now, "selected += chain(*self._delayed.values())", "pass"),

@@ -56,7 +56,9 @@ MUTANTS: Final = (
         Edit(LeaderState.record_votes, "self._configurations.at(slot)", "self._configurations.newest.configuration"),
     ),
     Mutant("does not extend phase 1 to new voters", Edit(Proposer.on_decided, "phase_one.resend_at = now", "pass")),
-    Mutant("does not pad the log after a change", Edit(Proposer.needs_padding, "self.proposal_capacity > 0", "False")),
+    Mutant(
+        "does not pad the log after a change", Edit(Proposer.needs_noop_padding, "self.proposal_capacity > 0", "False")
+    ),
     Mutant(
         "acknowledges a change before it is in effect",
         Edit(Coordinator._serve, "self._is_settled(current, progress) and ", ""),

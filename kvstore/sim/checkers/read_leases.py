@@ -60,19 +60,19 @@ class ReadLeaseChecker:
         """End a restarted node's grants within `lease_s`, because the cluster has switched to that shorter duration."""
         limit = self._elapsed_s(acceptor_id) + lease_s
         self._grants[acceptor_id] = {
-            holder: min(until, limit) for holder, until in self._grants.get(acceptor_id, {}).items()
+            holder_ballot: min(until, limit) for holder_ballot, until in self._grants.get(acceptor_id, {}).items()
         }
 
     def _check_no_active_grant(self, acceptor_id: AcceptorId, ballot: Ballot) -> None:
-        for holder, until in self._grants.get(acceptor_id, {}).items():
-            if holder >= ballot or holder in self._transferred:
+        for holder_ballot, until in self._grants.get(acceptor_id, {}).items():
+            if holder_ballot >= ballot or holder_ballot in self._transferred:
                 continue
             self._tracker.checks["Clock independence"] += 1
             left_s = until - self._elapsed_s(acceptor_id)
             if left_s > _ROUNDING_S:
                 self._tracker.fail(
                     "Clock independence",
-                    f"node {acceptor_id} promises {ballot}; its grant to {holder} has {left_s:g} s left",
+                    f"node {acceptor_id} promises {ballot}; its grant to {holder_ballot} has {left_s:g} s left",
                 )
 
     def has_grants(self, ballot: Ballot) -> bool:

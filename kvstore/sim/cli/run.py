@@ -98,7 +98,7 @@ def run_script(cluster: ScriptedCluster, script: Callable[[ScriptedCluster], Non
         dropped_messages=dict(sorted(recording.drop_counts.items())),
         hidden_heartbeats=cluster.trace.hidden_heartbeats,
         faults=dict(Counter(sorted(span.kind for span in recording.faults))),
-        checks=dict(world.tracker.checks),
+        checks=dict(world.invariant_tracker.checks),
         acknowledged_writes=sum(client.completed_operations for client in world.clients),
         leader_ballots=tuple(recording.leader_ballots),
         simulated_s=world.scheduler.now,

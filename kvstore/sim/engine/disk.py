@@ -56,15 +56,15 @@ class SimulatedDisk:
         """The latency factor of each active fault, by fault id. The largest applies."""
         self.next_write_fails = False
         self.next_write_stalls_s = 0.0
-        self._stale_reason = ""
+        self._rollback_reason = ""
 
     def open(self) -> MemoryAcceptorLog:
         """Open the log for a starting process. Reset it if it is corrupt or rolled back, as the server does."""
         assert self._log is None, "the log is already open"
-        stale_reason, self._stale_reason = self._stale_reason, ""
+        rollback_reason, self._rollback_reason = self._rollback_reason, ""
         try:
-            if stale_reason:
-                raise LogRollbackDetected(stale_reason)
+            if rollback_reason:
+                raise LogRollbackDetected(rollback_reason)
             log = self._files.open(self._rng)
         except StorageError as error:
             if not error.is_corruption:
@@ -161,9 +161,9 @@ class SimulatedDisk:
             self._report_loss()
         return corrupted
 
-    def mark_stale(self, reason: str) -> None:
+    def reset_log_at_next_start(self, reason: str) -> None:
         """Make the next start reset the log, because a peer has detected a rollback."""
-        self._stale_reason = reason
+        self._rollback_reason = reason
 
     def peer_log_sequence(self, peer: AcceptorId) -> int:
         """Return how far the log of `peer` is known to have reached, according to this node's disk."""

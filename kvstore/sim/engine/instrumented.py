@@ -105,9 +105,9 @@ class InstrumentedStore(Store):
 
     def install(self, content: bytes) -> None:
         """Replace the state with a snapshot."""
-        assert self.detach(), "cannot close the database: another connection is reading it"
+        assert self.try_checkpoint_and_close(), "cannot close the database: another connection is reading it"
         self._file.replace(content)
-        self.attach(self._file.connection)
+        self.load_database(self._file.connection)
 
     def end_applying(self) -> None:
         """Report the first unapplied slot and the state hash at the end of an iteration of the node's main loop."""

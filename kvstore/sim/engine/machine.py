@@ -407,7 +407,7 @@ class Machine:
         # The peer has seen a longer log or a later start of this node, so our disk was restored from an old copy.
         if rejection.log_sequence_seen or rejection.incarnation_seen:
             self.kill(f"handshake rejected by node {listener.id}")
-            self.disk.mark_stale(rejection.reason)
+            self.disk.reset_log_at_next_start(rejection.reason)
             self.start()
         return False
 

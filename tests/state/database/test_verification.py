@@ -137,7 +137,7 @@ def test_random_bit_flip_is_detected_or_harmless():
 def test_file_header_bit_flip_is_detected_or_harmless(tmp_path, offset: int):
     """The offsets are fields of SQLite's header, such as its magic string, page size, versions and text encoding."""
     state = tmp_path / "state.db"
-    fill(Store(open_state(state))).detach()  # moves all data from the WAL into the file, and closes it
+    fill(Store(open_state(state))).try_checkpoint_and_close()  # moves all data from the WAL into the file
     intact = state.read_bytes()
     for bit in range(8):
         state.write_bytes(intact[:offset] + bytes([intact[offset] ^ 1 << bit]) + intact[offset + 1 :])
@@ -159,7 +159,7 @@ def test_corrupt_list_of_free_pages_is_detected(tmp_path, damage: str):
     run(store, compact(store.revision))
     collect_garbage(store)
     (leases_page,) = connection.execute("SELECT rootpage FROM sqlite_master WHERE name = 'leases'").fetchone()
-    store.detach()
+    store.try_checkpoint_and_close()
     check_pages(state)
 
     content = bytearray(state.read_bytes())

@@ -155,8 +155,8 @@ def test_read_that_needs_only_the_index_ends_when_a_snapshot_is_installed():
     store = store_with_keys(10)
     read = store.range_in_steps(get(*ALL, keys_only=True))
     next(read)
-    assert store.detach()
-    store.attach(sqlite3.connect(":memory:"))
+    assert store.try_checkpoint_and_close()
+    store.load_database(sqlite3.connect(":memory:"))
     with pytest.raises(ReadInterruptedBySnapshot):
         finish(read)
 
@@ -194,7 +194,7 @@ def test_bit_flip_in_the_rows_never_changes_a_response(flips, while_running):
         content[rng.choice(pages) + rng.randrange(rng.choice([100, 4096]))] ^= 1 << rng.randrange(8)
         with closing(sqlite3.connect(":memory:")) as connection, suppress(StateCorrupt):
             connection.deserialize(content)
-            store.attach(connection, store.key_index if while_running else None)
+            store.load_database(connection, store.key_index if while_running else None)
             for read, response in zip(reads, expected, strict=True):
                 with suppress(StateCorrupt):
                     assert read(store) == response

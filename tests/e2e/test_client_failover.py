@@ -2,7 +2,6 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from itertools import takewhile
 
 import pytest
 from kvclient import LeaseLost, Lock
@@ -35,12 +34,18 @@ def kill_leaders(cluster: LocalCluster, progress) -> None:
 
 
 def test_watch_delivers_each_event_once_across_leader_kills(cluster):
+    received = []
+
+    def read(events) -> None:
+        while (event := next(events)).key != b"load/end":
+            received.append(event)
+
     with ThreadPoolExecutor(1) as pool, connect(cluster) as client, client.watch("load/", prefix=True) as events:
-        reader = pool.submit(list, takewhile(lambda event: event.key != b"load/end", events))
+        reader = pool.submit(read, events)
         with WriteLoad(cluster, writers_per_node=1, timeout_s=WAIT_S) as load:
-            kill_leaders(cluster, progress=lambda: load.acknowledged)
+            kill_leaders(cluster, progress=lambda: len(received))
         client.put("load/end", "")
-        received = reader.result(WAIT_S)
+        reader.result(WAIT_S)
     assert [(event.revision, event.key, event.value) for event in received] == load.acknowledged_puts()
 
 

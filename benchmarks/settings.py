@@ -20,7 +20,7 @@ class Settings:
         keys: Size of the default key space.
         listed_keys: Number of keys under the prefix that the range benchmarks read.
         bulk_keys: Keys per bulk load or range delete. The watch replay benchmark reads four times as many events.
-        large_keys: Size of the large key space.
+        large_key_count: Size of the large key space.
         value_bytes: Size of each value.
         overload_in_flight: Concurrency levels tried in search of the saturation point.
         overload_factor: The overload benchmark runs at this multiple of the concurrency that saturates the cluster.
@@ -35,7 +35,7 @@ class Settings:
     keys: int = 1_000
     listed_keys: int = 10_000
     bulk_keys: int = 50_000
-    large_keys: int = 1_000_000
+    large_key_count: int = 1_000_000
     value_bytes: int = 256
     overload_in_flight: tuple[int, ...] = (64, 128, 256, 512, 1024, 2048)
     overload_factor: int = 10
@@ -61,6 +61,6 @@ QUICK: Final = Settings(
     listed_keys=2_000,
     bulk_keys=5_000,
     idle_s=4.0,
-    large_keys=20_000,
+    large_key_count=20_000,
     overload_in_flight=(64, 256, 1024),
 )

@@ -325,7 +325,7 @@ async def uncached_pages(runner: Runner) -> Json:
 
     Each request's range is kept short, because etcd counts all keys in the range one by one, even beyond the limit.
     """
-    data = await runner.write_missing(plain_keys(runner.settings, runner.settings.large_keys))
+    data = await runner.write_missing(plain_keys(runner.settings, runner.settings.large_key_count))
 
     async def read(channel: Channel) -> None:
         length = random.randint(_PAGE_KEYS, runner.settings.listed_keys)

@@ -110,7 +110,7 @@ def _summarize_leases(data: Json) -> Iterator[Row]:
 
 def _measure_compaction(harness: Harness) -> Json:
     """Measure the latency of a light put load while a long history is compacted."""
-    revisions = harness.settings.large_keys  # As many revisions as the large-database benchmarks have keys.
+    revisions = harness.settings.large_key_count  # As many revisions as the large-database benchmarks have keys.
     cluster, keys = harness.start_cluster(), revisions // _REVISIONS_PER_KEY
     generator = harness.start_load_generator(cluster)
     for _ in range(_REVISIONS_PER_KEY):

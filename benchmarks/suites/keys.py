@@ -14,7 +14,7 @@ from benchmarks.suites.compare import compare_workload
 
 def _measure_footprint(harness: Harness) -> Json:
     settings, stores = harness.settings, harness.shared_kvstore_and_etcd()
-    data = workloads.plain_keys(settings, settings.large_keys)
+    data = workloads.plain_keys(settings, settings.large_key_count)
     for cluster in stores.values():
         workloads.run(lambda runner: runner.write_missing(data), cluster, settings)
     time.sleep(settings.settle_s)
@@ -45,12 +45,12 @@ def _summarize_footprint(data: Json) -> Iterator[Row]:
 
 
 def _compare_sizes(factor: float, target_ratio_min: float | None = None) -> Benchmark:
-    """Return a benchmark that compares puts over `factor * settings.large_keys` keys and over `settings.keys` keys."""
+    """Return a benchmark of puts over `factor * settings.large_key_count` keys against `settings.keys` keys."""
 
     def measure(harness: Harness) -> Json:
         settings = harness.settings
-        keys = round(factor * settings.large_keys)
-        # The suite's other benchmarks fill the shared cluster with `large_keys` keys, so smaller sizes need a new one.
+        keys = round(factor * settings.large_key_count)
+        # Other benchmarks fill the shared cluster with `large_key_count` keys, so smaller sizes need a new one.
         large = harness.shared_cluster(KvStoreCluster) if factor >= 1 else harness.start_cluster()
         variants = {
             "large": partial(workloads.run, partial(workloads.puts, keys=keys), large, settings),

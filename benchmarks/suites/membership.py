@@ -98,9 +98,12 @@ def _summarize_changes(data: Json) -> Iterator[Row]:
 def _measure_replacement(harness: Harness) -> Json:
     settings, clusters = harness.settings, _start_clusters(harness, etcd_flags=_ETCD_SHORT_LOG)
     for cluster in clusters:
-        harness.write_keys(cluster, settings.large_keys)
+        harness.write_keys(cluster, settings.large_key_count)
     variants = {cluster.name: partial(_replace_follower, cluster, settings) for cluster in clusters}
-    return {"keys": settings.large_keys, **harness.run_alternating(variants, rounds=min(settings.rounds, _ROUNDS_MAX))}
+    return {
+        "keys": settings.large_key_count,
+        **harness.run_alternating(variants, rounds=min(settings.rounds, _ROUNDS_MAX)),
+    }
 
 
 def _replace_follower(cluster: Cluster, settings: Settings) -> Json:

@@ -1,7 +1,7 @@
 """Benchmarks of file growth, snapshots and the cost of integrity checks.
 
 Each node has two SQLite files: acceptor.db, the Paxos log, and state.db, the key-value database.
-`settings.keys` and `settings.large_keys` are the numbers of keys in a small and in a large database.
+`settings.keys` and `settings.large_key_count` are the numbers of keys in a small and in a large database.
 """
 
 import time
@@ -28,7 +28,7 @@ _CATCH_UP_VALUE_BYTES: Final = 1_000
 def _measure_file_sizes(harness: Harness) -> Json:
     """Overwrite a small key space many times, compact it, and measure the files."""
     settings, cluster = harness.settings, harness.start_cluster()
-    passes = settings.large_keys // settings.keys
+    passes = settings.large_key_count // settings.keys
     for _ in range(passes):
         harness.write_keys(cluster, settings.keys)
     harness.show_progress("compacting and vacuuming")
@@ -68,7 +68,7 @@ def _summarize_file_sizes(data: Json) -> Iterator[Row]:
 @contextmanager
 def _record_put_p99(generator: LoadGenerator, settings: Settings, data: Json) -> Iterator[None]:
     """Run a light put load before and during the block, and add both p99 latencies to `data`."""
-    workload = settings.client_library_workload("put", in_flight=4, keys=settings.large_keys)
+    workload = settings.client_library_workload("put", in_flight=4, keys=settings.large_key_count)
     data["before_p99_ms"] = generator.run(replace(workload, seconds=4 * settings.seconds))["p99_ms"]
     generator.start(workload)
     yield
@@ -79,8 +79,8 @@ def _measure_snapshot(harness: Harness) -> Json:
     """Save a snapshot from the leader while a client writes."""
     settings, cluster = harness.settings, harness.start_cluster()
     generator = harness.start_load_generator(cluster)
-    harness.write_keys(cluster, settings.large_keys)
-    data = {"keys": settings.large_keys}
+    harness.write_keys(cluster, settings.large_key_count)
+    data = {"keys": settings.large_key_count}
     with Client(cluster.endpoint(cluster.find_leader())) as client, _record_put_p99(generator, settings, data):
         data["snapshot_bytes"] = client.maintenance.snapshot(harness.scratch / "snapshot.db")
     return data
@@ -96,7 +96,7 @@ def _measure_catch_up(harness: Harness) -> Json:
     generator = harness.start_load_generator(cluster)
     leader, follower = cluster.find_leader(), cluster.find_follower()
     cluster.kill(follower)
-    harness.write_keys(cluster, settings.large_keys, value_bytes=_CATCH_UP_VALUE_BYTES)
+    harness.write_keys(cluster, settings.large_key_count, value_bytes=_CATCH_UP_VALUE_BYTES)
 
     def has_reached(revision: int) -> bool:
         cluster.check_alive(follower)
@@ -104,7 +104,7 @@ def _measure_catch_up(harness: Harness) -> Json:
             return cluster.read_revision(follower, timeout_s=1.0) >= revision
         return False
 
-    data: Json = {"lag_bytes": settings.large_keys * _CATCH_UP_VALUE_BYTES}
+    data: Json = {"lag_bytes": settings.large_key_count * _CATCH_UP_VALUE_BYTES}
     with _record_put_p99(generator, settings, data):
         target_revision, start = cluster.read_revision(leader), time.monotonic()
         cluster.restart(follower)
@@ -122,7 +122,7 @@ def _summarize_catch_up(data: Json) -> Iterator[Row]:
 def _measure_scrub(harness: Harness) -> Json:
     """Compare idle CPU usage with and without a running scrub (background checksum verification)."""
     settings, cluster = harness.settings, harness.start_cluster()
-    keys = settings.large_keys // 10  # Enough for the scrub to outlast the sampling period.
+    keys = settings.large_key_count // 10  # Enough for the scrub to outlast the sampling period.
     idle_percent = sample_idle_cpu(cluster, settings)
     harness.write_keys(cluster, keys)
     for node_id in cluster.node_ids:

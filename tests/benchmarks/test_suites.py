@@ -24,7 +24,7 @@ TINY = Settings(
     keys=100,
     listed_keys=600,
     bulk_keys=150,
-    large_keys=1_000,
+    large_key_count=1_000,
     overload_in_flight=(32, 64),
     overload_factor=2,
 )

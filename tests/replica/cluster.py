@@ -401,7 +401,7 @@ class Cluster:
         assert all(member.replica.status().leader == leader.node_id for member in self.up)
         return (leader, *(member for member in self.up if member is not leader))
 
-    def elect_and_put_through_each(self) -> tuple[Member, ...]:
+    def elect_and_put_via_each_member(self) -> tuple[Member, ...]:
         """Do the same as `elect`, then put the key "first" through every member, which opens its `NodeSession`."""
         members = self.elect()
         for member in members:

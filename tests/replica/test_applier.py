@@ -27,7 +27,7 @@ def delete_one_key_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
 def slow_cluster() -> tuple[Cluster, Member, Member]:
     """Return a cluster that applies about two keys per iteration, its leader and a follower."""
     cluster = Cluster(apply_work_max=1)
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.write(leader, entry(grant(BULK_LEASE, 600)))
     for first in range(0, KEYS, 20):
         cluster.write(leader, entry(txn(success=[put(b"k%d" % n, lease=BULK_LEASE) for n in range(first, first + 20)])))

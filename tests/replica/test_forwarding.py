@@ -1,7 +1,7 @@
 """Forwarding of writes from a follower to the leader, and resending after rejection or loss.
 
 `cluster.run_until_idle` does not advance the clock, so no timer fires during it. `cluster.run_iteration` runs one pass
-of a node's main loop. `cluster.elect_and_put_through_each` elects a leader, sends a warm-up put through each member,
+of a node's main loop. `cluster.elect_and_put_via_each_member` elects a leader, sends a warm-up put through each member,
 and returns the members with the leader first.
 """
 
@@ -27,7 +27,7 @@ FORWARD_TIMEOUT_S = 1.0  # the wait before resending an unanswered Forward; `RET
 
 
 def test_follower_responds_after_its_own_apply(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     request_id = follower.replica.write(put("k", "v"))
     cluster.run_iteration(follower.node_id)
     (forward,) = [packet for packet in cluster.in_flight if isinstance(packet.message, Forward)]
@@ -44,7 +44,7 @@ def test_follower_responds_after_its_own_apply(cluster: Cluster) -> None:
 
 
 def test_follower_responds_to_write_learned_by_catch_up(cluster: Cluster) -> None:
-    leader, follower, other = cluster.elect_and_put_through_each()
+    leader, follower, other = cluster.elect_and_put_via_each_member()
     before = len(proposed_batches(cluster))
     request_id = follower.replica.write(put("k", "v"))
     cluster.run_iteration(follower.node_id)
@@ -64,7 +64,7 @@ def test_follower_responds_to_write_learned_by_catch_up(cluster: Cluster) -> Non
 
 
 def test_non_leader_rejects_forward(cluster: Cluster) -> None:
-    leader, follower, other = cluster.elect_and_put_through_each()
+    leader, follower, other = cluster.elect_and_put_via_each_member()
     before = len(cluster.sent_messages(Forward))
     stray = CommandBatch(
         entries=[session_put(session=1, sequence=77, key="k"), session_put(session=1, sequence=78, key="l")]
@@ -78,7 +78,7 @@ def test_non_leader_rejects_forward(cluster: Cluster) -> None:
 
 
 def test_write_waits_for_link_to_leader(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     follower.replica.link_lost(leader.node_id, cluster.now)
     request_id = follower.replica.write(put("k"))
     cluster.run_iteration(follower.node_id)
@@ -91,7 +91,7 @@ def test_write_waits_for_link_to_leader(cluster: Cluster) -> None:
 
 
 def test_rejected_forward_is_resent_after_backoff(cluster: Cluster) -> None:
-    leader, follower, other = cluster.elect_and_put_through_each()
+    leader, follower, other = cluster.elect_and_put_via_each_member()
     request_id = follower.replica.write(put("k", "v"))
     lose_forwards(cluster, follower)
     (forward,) = forwards_of(cluster, "k")
@@ -106,7 +106,7 @@ def test_rejected_forward_is_resent_after_backoff(cluster: Cluster) -> None:
 
 
 def test_leader_change_ends_backoff(cluster: Cluster) -> None:
-    leader, follower, other = cluster.elect_and_put_through_each()
+    leader, follower, other = cluster.elect_and_put_via_each_member()
     request_id = follower.replica.write(put("k", "v"))
     lose_forwards(cluster, follower)
     (forward,) = forwards_of(cluster, "k")
@@ -118,7 +118,7 @@ def test_leader_change_ends_backoff(cluster: Cluster) -> None:
 
 
 def test_lost_forward_is_resent_after_timeout(cluster: Cluster) -> None:
-    _, follower, _ = cluster.elect_and_put_through_each()
+    _, follower, _ = cluster.elect_and_put_via_each_member()
     request_id = follower.replica.write(put("k"))
     lose_forwards(cluster, follower)
     started_at = cluster.now
@@ -129,7 +129,7 @@ def test_lost_forward_is_resent_after_timeout(cluster: Cluster) -> None:
 
 
 def test_delayed_and_resent_forward_is_applied_once(cluster: Cluster) -> None:
-    leader, follower, other = cluster.elect_and_put_through_each()
+    leader, follower, other = cluster.elect_and_put_via_each_member()
     request_id = follower.replica.write(put("k"))
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
     cluster.run(FORWARD_TIMEOUT_S + 0.1)
@@ -142,7 +142,7 @@ def test_delayed_and_resent_forward_is_applied_once(cluster: Cluster) -> None:
 
 
 def test_forward_is_resent_immediately_on_reconnect(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     request_id = follower.replica.write(put("k"))
     lose_forwards(cluster, follower)
     follower.replica.link_lost(leader.node_id, cluster.now)

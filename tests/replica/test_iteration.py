@@ -18,7 +18,7 @@ STEP_ORDER = "(Send )?(AppendLog (Send )?)*(ReadLog )*(Respond )?(ReportLeadersh
 
 def test_single_node_logs_and_responds_in_one_iteration() -> None:
     cluster = Cluster(1)
-    (node,) = cluster.elect_and_put_through_each()
+    (node,) = cluster.elect_and_put_via_each_member()
     request_id = node.replica.write(put("k", "v"))
     assert node.replica.next_deadline() <= cluster.now
     append, respond = cluster.run_iteration(1)
@@ -30,7 +30,7 @@ def test_single_node_logs_and_responds_in_one_iteration() -> None:
 
 def test_single_node_does_not_respond_before_its_log_write() -> None:
     cluster = Cluster(1)
-    (node,) = cluster.elect_and_put_through_each()
+    (node,) = cluster.elect_and_put_via_each_member()
     cluster.stalled_disks.add(node.node_id)
     request_id = node.replica.write(put("k", "v"))
     cluster.run_until_idle()
@@ -41,7 +41,7 @@ def test_single_node_does_not_respond_before_its_log_write() -> None:
 
 
 def test_follower_sends_accepted_before_applying(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.hold_if = lambda packet: isinstance(packet.message, Heartbeat)
     leader.replica.write(put("a"))
     cluster.run_until_idle()
@@ -57,7 +57,7 @@ def test_follower_sends_accepted_before_applying(cluster: Cluster, monkeypatch: 
 
 
 def test_leader_sends_before_writing_its_log(cluster: Cluster) -> None:
-    leader, *_ = cluster.elect_and_put_through_each()
+    leader, *_ = cluster.elect_and_put_via_each_member()
     leader.replica.write(put("k"))
     send, append = cluster.run_iteration(leader.node_id)
     assert isinstance(send, Send)
@@ -131,7 +131,7 @@ def test_iteration_is_due_once_node_session_opens() -> None:
 
 def test_iteration_is_due_once_forward_completes(cluster: Cluster) -> None:
     """A follower delays forwarding a small batch of writes until a larger one completes, but no longer."""
-    _, follower, _ = cluster.elect_and_put_through_each()
+    _, follower, _ = cluster.elect_and_put_via_each_member()
     for number in range(4):
         follower.replica.write(put(f"a{number}"))
     cluster.run_iteration(follower.node_id)
@@ -149,7 +149,7 @@ def test_iteration_is_due_once_forward_completes(cluster: Cluster) -> None:
 
 
 def test_decision_is_announced_immediately_to_forwarding_follower(cluster: Cluster) -> None:
-    _, follower, _ = cluster.elect_and_put_through_each()
+    _, follower, _ = cluster.elect_and_put_via_each_member()
     heartbeats = len(cluster.sent_messages(Heartbeat))
     request_id = follower.replica.write(put("k"))
     cluster.run_until_idle()

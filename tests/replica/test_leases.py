@@ -52,7 +52,7 @@ def expiries(packet: Packet) -> list[int] | None:
 
 
 def test_lease_and_keys_expire_after_ttl(cluster: Cluster) -> None:
-    _, follower, _ = cluster.elect_and_put_through_each()
+    _, follower, _ = cluster.elect_and_put_via_each_member()
     grant(cluster, follower, LEASE_ID)
     granted_at = cluster.now
     cluster.run_until(is_removed(cluster, LEASE_ID), within_s=2 * TTL_S)
@@ -62,7 +62,7 @@ def test_lease_and_keys_expire_after_ttl(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("index", [0, 1], ids=["leader", "follower"])
 def test_renewals_keep_lease_alive(cluster: Cluster, index: int) -> None:
-    member = cluster.elect_and_put_through_each()[index]
+    member = cluster.elect_and_put_via_each_member()[index]
     grant(cluster, member, LEASE_ID)
     for _ in range(4):
         cluster.run(TTL_S * 0.9)
@@ -73,7 +73,7 @@ def test_renewals_keep_lease_alive(cluster: Cluster, index: int) -> None:
 
 
 def test_time_to_live_does_not_renew(cluster: Cluster) -> None:
-    _, follower, _ = cluster.elect_and_put_through_each()
+    _, follower, _ = cluster.elect_and_put_via_each_member()
     grant(cluster, follower, LEASE_ID)
     cluster.run(3.5)
     for _ in range(2):
@@ -86,7 +86,7 @@ def test_time_to_live_does_not_renew(cluster: Cluster) -> None:
 
 
 def test_queued_renewals_share_one_message(cluster: Cluster) -> None:
-    _, follower, _ = cluster.elect_and_put_through_each()
+    _, follower, _ = cluster.elect_and_put_via_each_member()
     for lease_id in range(1, 21):
         grant(cluster, follower, lease_id)
     request_ids = [follower.replica.keep_alive([lease_id]) for lease_id in range(1, 22)]
@@ -98,7 +98,7 @@ def test_queued_renewals_share_one_message(cluster: Cluster) -> None:
 
 
 def test_revoked_lease_is_neither_renewed_nor_expired(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     grant(cluster, follower, LEASE_ID)
     cluster.write(follower, Entry(lease_revoke=LeaseRevokeRequest(ID=LEASE_ID)))
     assert keep_alive(cluster, leader, LEASE_ID) == NOT_FOUND
@@ -108,7 +108,7 @@ def test_revoked_lease_is_neither_renewed_nor_expired(cluster: Cluster) -> None:
 
 
 def test_new_leader_restarts_ttl(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     grant(cluster, leader, LEASE_ID)
     cluster.run(TTL_S - 1)
     assert leader.replica.transfer_leadership(cluster.now) is not None
@@ -122,7 +122,7 @@ def test_new_leader_restarts_ttl(cluster: Cluster) -> None:
 
 
 def test_renewal_waits_for_expiry_in_flight(cluster: Cluster) -> None:
-    leader, *followers = cluster.elect_and_put_through_each()
+    leader, *followers = cluster.elect_and_put_via_each_member()
     grant(cluster, leader, LEASE_ID)
     grant(cluster, leader, OTHER_ID, ttl_s=100)
     cluster.hold_if = lambda packet: expiries(packet) == [LEASE_ID]
@@ -141,7 +141,7 @@ def test_renewal_waits_for_expiry_in_flight(cluster: Cluster) -> None:
 
 
 def test_deposed_leader_does_not_renew(cluster: Cluster) -> None:
-    old, follower, _ = cluster.elect_and_put_through_each()
+    old, follower, _ = cluster.elect_and_put_via_each_member()
     grant(cluster, old, LEASE_ID)
     cluster.isolate(old.node_id)
     request_id = old.replica.keep_alive([LEASE_ID])
@@ -154,7 +154,7 @@ def test_deposed_leader_does_not_renew(cluster: Cluster) -> None:
 
 
 def test_earlier_heartbeat_reply_does_not_confirm_renewal(cluster: Cluster) -> None:
-    leader, *_ = cluster.elect_and_put_through_each()
+    leader, *_ = cluster.elect_and_put_via_each_member()
     grant(cluster, leader, LEASE_ID)
     cluster.hold_if = lambda packet: isinstance(packet.message, HeartbeatReply)
     while not cluster.held:
@@ -172,7 +172,7 @@ def test_earlier_heartbeat_reply_does_not_confirm_renewal(cluster: Cluster) -> N
 
 def test_stale_expiry_does_not_end_renewed_lease(cluster: Cluster) -> None:
     """A re-elected leader must re-propose the expiry in its log, but another leader has renewed the lease meanwhile."""
-    first, *others = cluster.elect_and_put_through_each()
+    first, *others = cluster.elect_and_put_via_each_member()
     grant(cluster, first, LEASE_ID)
     cluster.run(TTL_S - 0.5)
     cluster.isolate(first.node_id)
@@ -201,7 +201,7 @@ def test_stale_expiry_does_not_end_renewed_lease(cluster: Cluster) -> None:
 
 
 def test_multi_lease_renewal_completes_as_a_whole(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     grant(cluster, leader, LEASE_ID)
     grant(cluster, leader, OTHER_ID, ttl_s=100)
     cluster.hold_if = lambda packet: expiries(packet) == [LEASE_ID]
@@ -242,7 +242,7 @@ def test_new_leader_serves_queued_renewals_immediately() -> None:
 @pytest.mark.parametrize("stalls", [1, 2])
 def test_renewal_that_arrives_during_a_stall_of_the_leader_counts(stalls: int) -> None:
     cluster = Cluster(1)
-    (leader,) = cluster.elect_and_put_through_each()
+    (leader,) = cluster.elect_and_put_via_each_member()
     grant(cluster, leader, LEASE_ID, ttl_s=2)
     for _ in range(stalls):
         cluster.scheduler.now += 3
@@ -252,7 +252,7 @@ def test_renewal_that_arrives_during_a_stall_of_the_leader_counts(stalls: int) -
 
 def test_lease_expires_on_a_leader_that_always_stalls() -> None:
     cluster = Cluster(1)
-    (leader,) = cluster.elect_and_put_through_each()
+    (leader,) = cluster.elect_and_put_via_each_member()
     grant(cluster, leader, LEASE_ID, ttl_s=2)
     for _ in range(8):
         cluster.scheduler.now += 3

@@ -238,7 +238,7 @@ def test_retried_reads_precede_newer_ones() -> None:
 
 
 def test_read_does_not_join_read_index_request_in_flight(cluster: Cluster) -> None:
-    _, follower, _ = cluster.elect_and_put_through_each()
+    _, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.hold_if = lambda packet: isinstance(packet.message, ReadIndexReply)
     first = follower.replica.read()
     cluster.run_until_idle()

@@ -56,7 +56,7 @@ def test_snapshot_install_resets_first_slot() -> None:
 
 def test_truncated_logs_survive_power_loss() -> None:
     cluster = Cluster(log_slots_max=64)
-    cluster.elect_and_put_through_each()
+    cluster.elect_and_put_via_each_member()
     for number in range(130):
         cluster.leader().replica.write(put(f"k{number % 7}", str(number)))
         cluster.run(0.02)

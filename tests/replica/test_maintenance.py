@@ -101,7 +101,7 @@ def test_leader_change_restarts_retention_period() -> None:
 
 def test_all_replicas_compact_and_collect_garbage() -> None:
     cluster = Cluster(history=HistoryRetention(seconds=4.0))
-    members = cluster.elect_and_put_through_each()
+    members = cluster.elect_and_put_via_each_member()
     for number in range(400):
         members[0].replica.write(put("k", str(number)))
         cluster.run(0.02)
@@ -182,7 +182,7 @@ def test_compacted_changes_stay_readable_for_watchers_until_next_iteration() -> 
 def test_nospace_alarm_blocks_writes_until_disarmed(quota: dict[str, int]) -> None:
     no_space = Rejection(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
     cluster = Cluster(**quota)
-    members = cluster.elect_and_put_through_each()
+    members = cluster.elect_and_put_via_each_member()
     for member in members:
         cluster.write(member, Entry(publish_member=PublishMember(node_id=member.node_id)))
     count = 0
@@ -205,7 +205,7 @@ def test_nospace_alarm_blocks_writes_until_disarmed(quota: dict[str, int]) -> No
 
 def test_consecutive_writes_share_one_delayed_sqlite_commit() -> None:
     cluster = Cluster(1)
-    (node,) = cluster.elect_and_put_through_each()
+    (node,) = cluster.elect_and_put_via_each_member()
     cluster.run(1.0)
     committed = node.store.sqlite_committed_end
     assert committed == node.store.applied_end
@@ -223,7 +223,7 @@ def test_consecutive_writes_share_one_delayed_sqlite_commit() -> None:
 def test_row_limit_forces_commit(monkeypatch) -> None:
     monkeypatch.setattr(maintenance, "_COMMIT_ROWS_MAX", 4)
     cluster = Cluster(1)
-    (node,) = cluster.elect_and_put_through_each()
+    (node,) = cluster.elect_and_put_via_each_member()
     cluster.run(1.0)
     for number in range(4):
         assert node.store.changes_since_sqlite_commit == number
@@ -233,7 +233,7 @@ def test_row_limit_forces_commit(monkeypatch) -> None:
 
 
 def test_uncommitted_slots_are_reapplied_after_crash(cluster: Cluster) -> None:
-    leader, *_ = cluster.elect_and_put_through_each()
+    leader, *_ = cluster.elect_and_put_via_each_member()
     leader.replica.write(put("k", "v"))
     cluster.run_until_idle()
     end = leader.store.applied_end

@@ -40,7 +40,7 @@ def test_first_write_opens_node_session(cluster: Cluster) -> None:
 
 def test_entries_acknowledge_received_results() -> None:
     cluster = Cluster(1)
-    (node,) = cluster.elect_and_put_through_each()
+    (node,) = cluster.elect_and_put_via_each_member()
     for number in range(5):
         node.replica.write(put(f"k{number}"))
     cluster.run_until_idle()
@@ -58,7 +58,7 @@ def test_entries_acknowledge_received_results() -> None:
 @pytest.mark.parametrize(("count", "in_flight"), [(7, 7), (8, 8), (9, 8)])
 def test_writes_in_flight_are_limited_to_window(count: int, in_flight: int) -> None:
     cluster = Cluster(responses_per_session_max=8)
-    _, follower, _ = cluster.elect_and_put_through_each()
+    _, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
     request_ids = [follower.replica.write(put(f"k{number}")) for number in range(count)]
     cluster.run_until_idle()
@@ -70,7 +70,7 @@ def test_writes_in_flight_are_limited_to_window(count: int, in_flight: int) -> N
 
 def test_window_waits_for_lowest_pending_sequence() -> None:
     cluster = Cluster(responses_per_session_max=4, batch_requests_max=1)
-    _, follower, _ = cluster.elect_and_put_through_each()
+    _, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward) and not cluster.held  # only the first
     request_ids = [follower.replica.write(put(f"k{number}")) for number in range(6)]
     cluster.run_until_idle()
@@ -81,7 +81,7 @@ def test_window_waits_for_lowest_pending_sequence() -> None:
 
 
 def test_expired_node_session_is_replaced_transparently(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     expire_all_sessions(leader)
     cluster.run_until_idle()
     request_ids = [follower.replica.write(put(f"k{number}", "v")) for number in range(3)]
@@ -95,7 +95,7 @@ def test_expired_node_session_is_replaced_transparently(cluster: Cluster) -> Non
 
 
 def test_write_resent_into_expired_session_has_unknown_outcome(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     request_id = follower.replica.write(put("k", "v"))
     lose_forwards(cluster, follower)
     expire_all_sessions(leader)
@@ -111,20 +111,20 @@ def put_batch(*keys: str) -> Entry:
 
 
 def test_put_batch_takes_one_sequence_per_put(cluster: Cluster) -> None:
-    _, follower, _ = cluster.elect_and_put_through_each()
+    _, follower, _ = cluster.elect_and_put_via_each_member()
     request_ids = [follower.replica.write(entry) for entry in (put_batch("a", "b", "c"), put("d"), put_batch("e", "f"))]
     cluster.run_until_idle()
     first, single, last = (follower.results[request_id] for request_id in request_ids)
     assert isinstance(first, PutBatchResult)
     assert isinstance(single, PutResponse)
     assert isinstance(last, PutBatchResult)
-    # The three puts of `elect_and_put_through_each` took revisions 2 to 4.
+    # The three puts of `elect_and_put_via_each_member` took revisions 2 to 4.
     assert [*first.revisions, single.header.revision, *last.revisions] == list(range(5, 11))
 
 
 def test_put_batch_waits_until_it_fits_window() -> None:
     cluster = Cluster(responses_per_session_max=4)
-    _, follower, _ = cluster.elect_and_put_through_each()
+    _, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
     request_ids = [follower.replica.write(entry) for entry in (put_batch("a", "b", "c"), put_batch("d", "e"), put("f"))]
     cluster.run_until_idle()
@@ -137,7 +137,7 @@ def test_put_batch_waits_until_it_fits_window() -> None:
 
 def test_pending_limit_counts_each_put_of_a_batch() -> None:
     cluster = Cluster(sessionless_writes_max=5)
-    _, follower, _ = cluster.elect_and_put_through_each()
+    _, follower, _ = cluster.elect_and_put_via_each_member()
     cancelled = follower.replica.write(put_batch("a", "b", "c"))
     first = follower.replica.write(put("d"))
     with pytest.raises(Overloaded):
@@ -150,7 +150,7 @@ def test_pending_limit_counts_each_put_of_a_batch() -> None:
 
 
 def test_put_batch_moves_from_expired_session_to_new_one(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     expire_all_sessions(leader)
     cluster.run_until_idle()
     result = cluster.write(follower, put_batch("a", "b", "c"))
@@ -160,7 +160,7 @@ def test_put_batch_moves_from_expired_session_to_new_one(cluster: Cluster) -> No
 
 
 def test_put_batch_resent_into_expired_session_has_unknown_outcome(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     request_id = follower.replica.write(put_batch("a", "b"))
     lose_forwards(cluster, follower)
     expire_all_sessions(leader)
@@ -181,7 +181,7 @@ def test_write_cancelled_while_queued_is_never_proposed() -> None:
 
 
 def test_write_cancelled_in_flight_is_applied_without_response(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     before = dict(leader.results), dict(follower.results)
     request_ids = [member.replica.write(put(f"k{member.node_id}")) for member in (leader, follower)]
     cluster.run_iteration(leader.node_id)
@@ -194,7 +194,7 @@ def test_write_cancelled_in_flight_is_applied_without_response(cluster: Cluster)
 
 
 def test_cancelled_write_is_not_resent(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     request_id = follower.replica.write(put("k"))
     lose_forwards(cluster, follower)
     (forward,) = forwards_of(cluster, "k")
@@ -207,7 +207,7 @@ def test_cancelled_write_is_not_resent(cluster: Cluster) -> None:
 
 def test_cancelled_writes_free_the_window() -> None:
     cluster = Cluster(responses_per_session_max=2)
-    _, follower, _ = cluster.elect_and_put_through_each()
+    _, follower, _ = cluster.elect_and_put_via_each_member()
     request_ids = [follower.replica.write(put(f"k{number}")) for number in range(2)]
     lose_forwards(cluster, follower)
     for request_id in request_ids:

@@ -39,7 +39,7 @@ class CallCounter:
 
 def test_single_put_stays_within_call_and_iteration_budget(cluster: Cluster) -> None:
     """The leader needs one iteration to propose and one to apply. A follower needs one."""
-    leader, follower, other = cluster.elect_and_put_through_each()
+    leader, follower, other = cluster.elect_and_put_via_each_member()
     session = cluster.open_session(leader)
     cluster.run_until(cluster.converged)
     counters = {member.node_id: CallCounter() for member in cluster.up}

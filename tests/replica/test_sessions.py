@@ -233,7 +233,7 @@ def test_no_expiry_is_proposed_without_sessions() -> None:
 
 def test_idle_node_session_expires_and_reopens() -> None:
     cluster = Cluster(session_ttl_s=2.0)
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.run(10.0)
     assert not any(session in leader.store._sessions for session in range(1, 4))
     request_id = follower.replica.write(put("k", "v"))

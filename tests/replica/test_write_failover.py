@@ -1,7 +1,7 @@
 """Writes in flight during leader changes and restarts are applied exactly once.
 
 A node numbers its writes in a deduplication *session*, by which the state machine recognizes retries. An *incarnation*
-is one run of a node's process. `elect` and `elect_and_put_through_each` return the leader, then the followers.
+is one run of a node's process. `elect` and `elect_and_put_via_each_member` return the leader, then the followers.
 """
 
 from kvproto.etcd.rpc_pb2 import PutResponse
@@ -14,7 +14,7 @@ from tests.replica.cluster import Cluster, Member, forwards_of, lose_forwards, p
 
 
 def test_forward_is_resent_to_new_leader(cluster: Cluster) -> None:
-    leader, follower, other = cluster.elect_and_put_through_each()
+    leader, follower, other = cluster.elect_and_put_via_each_member()
     request_id = follower.replica.write(put("k"))
     lose_forwards(cluster, follower)
     cluster.crash(leader.node_id)
@@ -23,7 +23,7 @@ def test_forward_is_resent_to_new_leader(cluster: Cluster) -> None:
 
 
 def test_write_queued_during_election_is_sent_once(cluster: Cluster) -> None:
-    leader, follower, other = cluster.elect_and_put_through_each()
+    leader, follower, other = cluster.elect_and_put_via_each_member()
     cluster.crash(leader.node_id)
     writes = [member.replica.write(put(f"k{member.node_id}")) for member in (follower, other)]
     cluster.run_until(lambda: writes[0] in follower.results and writes[1] in other.results)
@@ -34,7 +34,7 @@ def test_write_queued_during_election_is_sent_once(cluster: Cluster) -> None:
 
 
 def test_proposal_that_lost_its_slot_is_resent(cluster: Cluster) -> None:
-    old, follower, _ = cluster.elect_and_put_through_each()
+    old, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.isolate(old.node_id)
     request_id = old.replica.write(put("k", "old"))
     cluster.run_until_idle()
@@ -48,7 +48,7 @@ def test_proposal_that_lost_its_slot_is_resent(cluster: Cluster) -> None:
 
 
 def test_proposal_is_resent_when_slot_and_leadership_are_lost_together(cluster: Cluster) -> None:
-    old, follower, other = cluster.elect_and_put_through_each()
+    old, follower, other = cluster.elect_and_put_via_each_member()
     cluster.isolate(old.node_id)
     request_id = old.replica.write(put("k", "old"))
     cluster.run_until_idle()
@@ -73,7 +73,7 @@ def test_proposal_is_resent_when_slot_and_leadership_are_lost_together(cluster: 
 
 
 def test_forwarded_write_that_lost_its_slot_is_resent(cluster: Cluster) -> None:
-    old, follower, other = cluster.elect_and_put_through_each()
+    old, follower, other = cluster.elect_and_put_via_each_member()
     request_id = follower.replica.write(put("k", "v"))
     cluster.run_iteration(follower.node_id)
     cluster.hold_if = lambda packet: packet.sender == old.node_id
@@ -91,7 +91,7 @@ def test_forwarded_write_that_lost_its_slot_is_resent(cluster: Cluster) -> None:
 
 
 def test_old_leader_responds_to_proposal_completed_by_successor(cluster: Cluster) -> None:
-    old, *followers = cluster.elect_and_put_through_each()
+    old, *followers = cluster.elect_and_put_via_each_member()
     request_id = old.replica.write(put("k", "v"))
     cluster.hold_if = lambda packet: packet.to == old.node_id
     cluster.run_until_idle()
@@ -107,7 +107,7 @@ def test_old_leader_responds_to_proposal_completed_by_successor(cluster: Cluster
 
 
 def test_proposal_covered_by_snapshot_is_resent(cluster: Cluster) -> None:
-    old, *_ = cluster.elect_and_put_through_each()
+    old, *_ = cluster.elect_and_put_via_each_member()
     cluster.isolate(old.node_id)
     request_id = old.replica.write(put("k"))
     cluster.run_iteration(old.node_id)
@@ -123,7 +123,7 @@ def test_proposal_covered_by_snapshot_is_resent(cluster: Cluster) -> None:
 
 def test_writes_survive_repeated_leadership_transfers() -> None:
     cluster = Cluster(seed=3)
-    cluster.elect_and_put_through_each()
+    cluster.elect_and_put_via_each_member()
     writes: list[tuple[Member, int, str]] = []
     for number in range(40):
         for member in cluster.up:
@@ -140,7 +140,7 @@ def test_writes_survive_repeated_leadership_transfers() -> None:
 
 
 def test_write_of_previous_incarnation_does_not_complete_reused_request_id(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     old = follower.replica.write(put("k", "old"))
     cluster.run_iteration(follower.node_id)
     (late,) = [packet.message for packet in forwards_of(cluster, "k")]
@@ -179,7 +179,7 @@ def test_session_opened_by_previous_incarnation_is_not_adopted(cluster: Cluster)
 
 def test_write_recovered_after_restart_gets_no_response() -> None:
     cluster = Cluster(1)
-    (node,) = cluster.elect_and_put_through_each()
+    (node,) = cluster.elect_and_put_via_each_member()
     node.replica.write(put("k", "v"))
     cluster.run_iteration(1)
     cluster.crash(1)

@@ -133,7 +133,7 @@ def test_forwards_respect_batch_limits(count: int, sizes: list[int]) -> None:
 
 
 def test_concurrent_writes_share_a_slot(cluster: Cluster) -> None:
-    leader, follower, other = cluster.elect_and_put_through_each()
+    leader, follower, other = cluster.elect_and_put_via_each_member()
     before = leader.store.applied_end
     request_ids = [leader.replica.write(put(f"a{number}")) for number in range(20)]
     cluster.run_until_idle()
@@ -145,7 +145,7 @@ def test_concurrent_writes_share_a_slot(cluster: Cluster) -> None:
 
 def test_busy_leader_waits_until_queue_matches_requests_in_flight() -> None:
     cluster = Cluster(1)
-    (node,) = cluster.elect_and_put_through_each()
+    (node,) = cluster.elect_and_put_via_each_member()
     for number in range(8):
         node.replica.write(put(f"a{number}"))
     cluster.stalled_disks.add(node.node_id)
@@ -167,7 +167,7 @@ def test_busy_leader_waits_until_queue_matches_requests_in_flight() -> None:
 
 def test_full_batch_is_proposed_immediately() -> None:
     cluster = Cluster(1, batch_requests_max=4)
-    (node,) = cluster.elect_and_put_through_each()
+    (node,) = cluster.elect_and_put_via_each_member()
     cluster.stalled_disks.add(node.node_id)
     for number in range(6):
         node.replica.write(put(f"a{number}"))
@@ -180,7 +180,7 @@ def test_full_batch_is_proposed_immediately() -> None:
 
 
 def test_follower_batches_forwards_without_a_timer(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     forwards = len(cluster.sent_messages(Forward))
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
     for number in range(8):
@@ -202,7 +202,7 @@ def test_follower_batches_forwards_without_a_timer(cluster: Cluster) -> None:
 
 def test_sessionless_writes_are_bounded() -> None:
     cluster = Cluster(1, sessionless_writes_max=3)
-    (node,) = cluster.elect_and_put_through_each()
+    (node,) = cluster.elect_and_put_via_each_member()
     for number in range(3):
         node.replica.write(put(f"k{number}"))
     with pytest.raises(Overloaded):
@@ -229,7 +229,7 @@ def test_session_writes_are_bounded(count: int, fits: bool) -> None:
 
 def test_sessionless_write_waits_for_pipeline_capacity() -> None:
     cluster = Cluster(pending_requests_max=4)
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     session = cluster.open_session(leader)
     cluster.hold_if = lambda packet: packet.to == leader.node_id
     leader.replica.writes.submit(session, [session_put(session, n, f"s{n}") for n in range(1, 5)])
@@ -246,7 +246,7 @@ def test_sessionless_write_waits_for_pipeline_capacity() -> None:
 
 def test_overloaded_leader_rejects_forward_and_follower_retries() -> None:
     cluster = Cluster(pending_requests_max=4)
-    leader, follower, other = cluster.elect_and_put_through_each()
+    leader, follower, other = cluster.elect_and_put_via_each_member()
     for member, count in ((follower, 3), (other, 2)):
         for number in range(count):
             member.replica.write(put(f"{member.node_id}-{number}"))
@@ -333,7 +333,7 @@ def put_batch_entry(session: int, sequence: int, length: int) -> Entry:
 
 
 def test_put_batch_gets_one_result(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     session = cluster.open_session(follower)
     follower.replica.writes.submit(session, [put_batch_entry(session, sequence=1, length=5)])
     cluster.run_until_idle()
@@ -390,7 +390,7 @@ def test_differently_batched_copy_does_not_complete_put_batch(decided: list[tupl
 
 
 def test_coalesced_puts_get_individual_results(cluster: Cluster) -> None:
-    leader, follower, _ = cluster.elect_and_put_through_each()
+    leader, follower, _ = cluster.elect_and_put_via_each_member()
     before = leader.store.revision
     request_ids = [follower.replica.write(put(f"k{number}")) for number in range(5)]
     cluster.run_until_idle()

@@ -105,7 +105,8 @@ class InstrumentedStore(Store):
 
     def install(self, content: bytes) -> None:
         """Replace the state with a snapshot."""
-        assert self.try_checkpoint_and_close(), "cannot close the database: another connection is reading it"
+        is_closed = self.try_checkpoint_and_close()
+        assert is_closed, "cannot close the database: another connection is reading it"
         self._file.replace(content)
         self.load_database(self._file.connection)
 

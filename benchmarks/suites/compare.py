@@ -98,7 +98,9 @@ SUITE: Final = Suite(
         "put": compare_workload("Puts, 256 in flight", workloads.puts, target_ratio_min=1.5),
         "get": compare_workload("Gets, 256 in flight", workloads.gets, target_ratio_min=1.5),
         "python-put": _compare_libraries("Puts from Python, 256 in flight", "put", in_flight=256, target_ratio_min=3.5),
-        "python-threads": _compare_libraries("Puts from Python, 32 threads", "put", in_flight=32, blocking=True),
+        "python-threads": _compare_libraries(
+            "Puts from Python, 32 threads", "put", in_flight=32, blocking=True, target_ratio_min=5
+        ),
         "lone-put": _compare_libraries("Latency of a lone put from Python", "put", in_flight=1, target_ratio_max=1.5),
         "lone-get": _compare_libraries("Latency of a lone get from Python", "get", in_flight=1, target_ratio_max=1.5),
         "txn": compare_workload("Compare-and-put transactions", workloads.transactions, target_ratio_min=1),

@@ -89,7 +89,9 @@ class Harness(ExitStack):
     def write_keys(self, cluster: Cluster, keys: int, *, value_bytes: int | None = None) -> None:
         """Fill the cluster with the given number of keys."""
         self.show_progress(f"writing {keys:,} keys")
-        data = replace(workloads.plain_keys(self.settings, keys), value_bytes=value_bytes or self.settings.value_bytes)
+        data = replace(
+            workloads.default_dataset(self.settings, keys), value_bytes=value_bytes or self.settings.value_bytes
+        )
         workloads.run(lambda runner: runner.write(data), cluster, self.settings)
 
     def run_alternating(self, variants: Mapping[str, Callable[[], Json]], *, rounds: int | None = None) -> Rounds:

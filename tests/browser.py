@@ -20,7 +20,7 @@ def chromium() -> Iterator[Browser]:
 
 
 @contextmanager
-def checked_page(browser: Browser, **options) -> Iterator[Page]:
+def page_failing_on_errors(browser: Browser, **options) -> Iterator[Page]:
     """Open a page in a fresh profile, and fail on uncaught exceptions and violations of the content security policy."""
     errors = []
     with browser.new_context(**options) as context:

@@ -179,7 +179,7 @@ def _check(is_correct: object, request: str) -> None:
         raise BenchmarkError(f"wrong response to {request}")
 
 
-def plain_keys(settings: Settings, count: int | None = None) -> Dataset:
+def default_dataset(settings: Settings, count: int | None = None) -> Dataset:
     """Return the keys that plain puts and gets use, by default `settings.keys` of them."""
     return Dataset(b"key-", count or settings.keys, settings.value_bytes)
 
@@ -221,7 +221,7 @@ async def _prepare_updates(runner: Runner, data: Dataset) -> Callable[[Channel],
 
 async def puts(runner: Runner, *, in_flight: int = 256, keys: int | None = None) -> Json:
     """Overwrite random keys."""
-    data = await runner.write_missing(plain_keys(runner.settings, keys))
+    data = await runner.write_missing(default_dataset(runner.settings, keys))
     return await runner.repeat(lambda channel: _put(channel, data), in_flight=in_flight)
 
 
@@ -239,7 +239,7 @@ async def transactions(runner: Runner) -> Json:
 
 async def leased_puts(runner: Runner) -> Json:
     """Put random keys, each with one of 16 leases."""
-    data = replace(plain_keys(runner.settings), prefix=b"leased/")
+    data = replace(default_dataset(runner.settings), prefix=b"leased/")
     leases = await asyncio.gather(*(_grant(runner.channels[0]) for _ in range(16)))
     return await runner.repeat(lambda channel: _put(channel, data, random.choice(leases)), in_flight=64)
 
@@ -307,7 +307,7 @@ async def _prepare_objects(runner: Runner) -> Dataset:
 
 async def gets(runner: Runner, *, in_flight: int = 256) -> Json:
     """Read random keys linearizably."""
-    data = await runner.write_missing(plain_keys(runner.settings))
+    data = await runner.write_missing(default_dataset(runner.settings))
     return await runner.repeat(lambda channel: _get(channel, data), in_flight=in_flight)
 
 
@@ -325,7 +325,7 @@ async def uncached_pages(runner: Runner) -> Json:
 
     Each request's range is kept short, because etcd counts all keys in the range one by one, even beyond the limit.
     """
-    data = await runner.write_missing(plain_keys(runner.settings, runner.settings.large_key_count))
+    data = await runner.write_missing(default_dataset(runner.settings, runner.settings.large_key_count))
 
     async def read(channel: Channel) -> None:
         length = random.randint(_PAGE_KEYS, runner.settings.listed_keys)
@@ -437,7 +437,7 @@ async def watch_replay(runner: Runner, *, prev_kv: bool = False) -> Json:
 
 async def mixed(runner: Runner) -> Json:
     """Send 50% gets, 35% compare-and-puts, 14% leased puts and 1% pages, while four `prev_kv` watches follow."""
-    data, leased = await _prepare_objects(runner), replace(plain_keys(runner.settings), prefix=b"leased/")
+    data, leased = await _prepare_objects(runner), replace(default_dataset(runner.settings), prefix=b"leased/")
     update, lease, updates = await _prepare_updates(runner, data), await _grant(runner.channels[0]), 0
     streams = [_WatchStream(channel, data, prev_kv=True) for channel in runner.channels]
     await asyncio.gather(*(stream.wait(0) for stream in streams))
@@ -468,7 +468,7 @@ async def mixed(runner: Runner) -> Json:
 
 async def failover(runner: Runner, *, fault: signal.Signals = signal.SIGKILL) -> Json:
     """Send the leader a signal, and measure the time until a new put through another node succeeds."""
-    cluster, data = runner.cluster, plain_keys(runner.settings)
+    cluster, data = runner.cluster, default_dataset(runner.settings)
     leader = cluster.find_leader()
     channels = [await runner.connect(node_id) for node_id in cluster.node_ids if node_id != leader]
     for channel in channels:

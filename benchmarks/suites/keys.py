@@ -14,7 +14,7 @@ from benchmarks.suites.compare import compare_workload
 
 def _measure_footprint(harness: Harness) -> Json:
     settings, stores = harness.settings, harness.shared_kvstore_and_etcd()
-    data = workloads.plain_keys(settings, settings.large_key_count)
+    data = workloads.default_dataset(settings, settings.large_key_count)
     for cluster in stores.values():
         workloads.run(lambda runner: runner.write_missing(data), cluster, settings)
     time.sleep(settings.settle_s)

@@ -1,7 +1,7 @@
 """Corruption check: replicas compare their state hashes (digests) at the same slots.
 
-Equal logs produce equal states (the Determinism invariant), so a replica whose hash differs from that of a majority of
-voters is corrupt and must stop serving. If all voters report and no hash has a majority, each raises its CORRUPT alarm.
+Equal logs produce equal states, so a replica whose hash differs from that of a majority of voters is corrupt and must
+stop serving. If all voters report and no hash has a majority, each raises its CORRUPT alarm.
 
 A check runs every `CHECK_INTERVAL_SLOTS` slots and at every slot that activates a CORRUPT alarm. A replica with an
 alarm can therefore trigger a check by activating it again, and clears it if its hash matches the majority's. This

@@ -96,7 +96,7 @@ class PeerListener:
         self._on_handshake = on_handshake
         self._on_messages = on_messages
         self._on_lost = on_lost
-        self._accepts_streams = self._closing = False
+        self._accepts_cluster_calls = self._closing = False
         self._streams: dict[tuple[AcceptorId, Channel], _LinkHandler] = {}
         self._open_snapshot = open_snapshot
         self._call_tasks: set[asyncio.Task[None]] = set()
@@ -119,9 +119,9 @@ class PeerListener:
         self._listener.start(spawn)
         return port
 
-    def accept_streams(self) -> None:
+    def accept_cluster_calls(self) -> None:
         """Start accepting `Link`, `Join` and `Snapshot` calls, once this node belongs to a cluster."""
-        self._accepts_streams = True
+        self._accepts_cluster_calls = True
 
     def disconnect(self, peer: AcceptorId) -> None:
         """End the streams of a former member. The rejection of its next handshake tells it why."""
@@ -171,7 +171,7 @@ class PeerListener:
         reply.respond(self._handle_hello(request))
 
     async def _join(self, request: pb.JoinRequest, reply: ReplyStream) -> None:
-        if not self._accepts_streams:
+        if not self._accepts_cluster_calls:
             raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
         if (certificate := reply.connection.certificate) is not None:
             _deny_if(self._certificate_checker.check_join(certificate, request))
@@ -186,7 +186,7 @@ class PeerListener:
     def _check_handshake(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
         if self._closing:
             return HandshakeRejection(_SHUTTING_DOWN)
-        if not self._accepts_streams:
+        if not self._accepts_cluster_calls:
             return HandshakeRejection(_STILL_STARTING)
         # `verify` has no side effects, so it is safe to call before the certificate check. That way, a node that has
         # been replaced learns that it must exit, even if its certificate no longer matches the member.
@@ -214,7 +214,7 @@ class PeerListener:
         handshake, reply = handshake_from_wire(frame), stream.reply
         if frame.messages:
             raise MalformedMessage(f"received {len(frame.messages)} messages before the handshake was accepted")
-        if not self._accepts_streams:
+        if not self._accepts_cluster_calls:
             raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
         rejection = self._check_handshake(handshake, reply.connection.certificate)
         response = pb.HandshakeReply(

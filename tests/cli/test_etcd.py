@@ -1,4 +1,8 @@
-"""`kvstore-etcd` translates etcd's flags and rejects those that are unsafe to ignore."""
+"""`kvstore-etcd` translates etcd's flags and rejects those that are unsafe to ignore.
+
+The `config_or_exit_status` fixture runs `main` with the given flags and environment variables, but starts no server.
+Members are numbered from 1 in the order of their names, which gives their node ids.
+"""
 
 from pathlib import Path
 

@@ -9,7 +9,7 @@ from kvclient import Client, Put
 from playwright.sync_api import Error, Page, expect
 
 from kvstore.testing.cluster import InProcessCluster
-from tests.browser import checked_page, chromium
+from tests.browser import chromium, page_failing_on_errors
 from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("chromium")]
@@ -27,7 +27,7 @@ def browser():
 
 @pytest.fixture(scope="module")
 def shared_page(browser):
-    with checked_page(browser) as page:
+    with page_failing_on_errors(browser) as page:
         yield page
 
 
@@ -230,7 +230,7 @@ def test_certificate_signs_in_but_other_sites_cannot_use_it(browser, client):
     with InProcessCluster(nodes=1, secure=True, **TIMING) as cluster:
         origin, files = f"https://{cluster.endpoint(1)}", cluster.certs.client("root")
         certificate = {"origin": origin, "certPath": files.cert, "keyPath": files.key}
-        with checked_page(browser, client_certificates=[certificate], ignore_https_errors=True) as page:
+        with page_failing_on_errors(browser, client_certificates=[certificate], ignore_https_errors=True) as page:
             put = """([origin, key]) => fetch(`${origin}/v3/kv/put`,
                 {method: "POST", mode: "no-cors", credentials: "include", body: JSON.stringify({key: btoa(key)})})"""
             page.goto(f"http://{client.endpoints[0]}/livez")  # any page of another origin

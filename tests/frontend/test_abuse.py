@@ -120,7 +120,7 @@ async def test_reads_are_rejected_while_responses_are_unread(monkeypatch, call, 
             await assert_serving(server)
 
 
-async def test_unread_responses_evict_largest_connection(monkeypatch):
+async def test_unread_responses_close_the_connection_that_buffers_most(monkeypatch):
     """Neither client opens its flow-control window."""
     monkeypatch.setattr(admission, "BUFFERED_BYTES_MAX", 4_500_000)
     requests = [range_call(b"large", stream_id) for stream_id in (1, 3, 5)]
@@ -138,7 +138,7 @@ async def test_unread_responses_evict_largest_connection(monkeypatch):
         await until(lambda: buffers.bytes == 0)
 
 
-async def test_incomplete_requests_evict_largest_connection(monkeypatch):
+async def test_incomplete_requests_close_the_connection_that_buffers_most(monkeypatch):
     monkeypatch.setattr(admission, "BUFFERED_BYTES_MAX", 1_500_000)
     # The gRPC length prefix announces 2 MB, which never arrive in full.
     start = headers_frame("KV/Put") + frame(DATA, 0, 1, b"\0" + (2_000_000).to_bytes(4, "big"))

@@ -151,6 +151,7 @@ def lagging_scheduler(peers_decided_end: int = 10, source: int = 3) -> CatchUpSc
 
 
 def request(scheduler: CatchUpScheduler, now: float, *, learned_end: int = 0) -> AcceptorId | None:
+    """Return the peer that a node which knows the slots below `learned_end` should ask now, if any."""
     return scheduler.start_request(learned_end=slot(learned_end), peers=PEERS, now=now)
 
 

@@ -142,7 +142,7 @@ async def running_listener(
         **options,
     )
     if is_member:
-        receiver.listener.accept_streams()
+        receiver.listener.accept_cluster_calls()
     bound_port = await receiver.listener.start()
     try:
         yield receiver, f"127.0.0.1:{bound_port}"

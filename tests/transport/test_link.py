@@ -214,7 +214,7 @@ async def test_handshake_refresh_reports_log_growth(monkeypatch: pytest.MonkeyPa
             assert receiver.last_log_sequences[DIALER_ID] <= 10 + number
         sequences = [handshake.log_sequence for handshake in receiver.handshakes]
         assert sequences == sorted(set(sequences))
-        assert sequences[-1] >= 18
+        assert sequences[-1] >= 18  # each refresh reports the log as it was at the previous refresh
         assert dialer.events == [("up", LISTENER_ID)]
 
 

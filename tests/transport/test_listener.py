@@ -76,7 +76,7 @@ async def test_streams_are_unavailable_before_bootstrap(caplog: pytest.LogCaptur
         assert receiver.handshakes == []
         async with running_link(address) as dialer:
             await until(lambda: dialer.link.failed_connections > 0)
-            receiver.listener.accept_streams()
+            receiver.listener.accept_cluster_calls()
             await until(lambda: dialer.link.is_up)
         assert dialer.rejections == []
     assert not caplog.records

@@ -54,7 +54,10 @@ class AuditLog:
         self._suppressed: Counter[Event] = Counter()
 
     def record(self, event: Event, request: Message | None = None, **fields: str) -> None:
-        """Write a record, unless its kind is over the rate limit. The next record reports how many were suppressed."""
+        """Write a record, unless its kind is over the rate limit.
+
+        The next record of that kind reports how many were suppressed.
+        """
         if (now := time.monotonic()) >= self._minute_ends_at:
             self._minute_ends_at = now + 60
             self._recorded.clear()

@@ -80,7 +80,7 @@ class SessionReads:
         self._request_bytes -= self._tasks.pop(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self.failure = self.failure or error
-            self._buffer.wake()
+            self._buffer.wake_sender()
 
     async def close(self) -> None:
         """Cancel the reads in progress and wait until they have ended."""
@@ -222,4 +222,4 @@ class SessionReads:
     def _complete(self, measurement: Measurement, count: int = 1, code: Code = Code.OK) -> None:
         measurement.end(count, code)
         self.in_flight -= count
-        self._buffer.wake()
+        self._buffer.wake_sender()

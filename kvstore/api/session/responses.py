@@ -27,7 +27,7 @@ _RESPONSE_OVERHEAD_BYTES: Final = 256  # approximate size of a response without 
 
 
 class ResponseBuffer:
-    """A stream's unsent responses. Producers add to `batch`, update the byte counts and call `wake`."""
+    """A stream's unsent responses. Producers add to `batch`, update the byte counts and call `wake_sender`."""
 
     def __init__(self, audit_denial: Callable[[str], None]) -> None:
         self._audit_denial = audit_denial  # writes an authentication or permission error to the audit log
@@ -37,12 +37,12 @@ class ResponseBuffer:
         self._wakeup = asyncio.Event()
         self._drained = asyncio.Event()
 
-    def wake(self) -> None:
+    def wake_sender(self) -> None:
         """Wake the task that sends the responses."""
         self._wakeup.set()
 
     async def wait_for_wakeup(self) -> None:
-        """Wait for the next call of `wake`, unless there has been one since the last wait."""
+        """Wait for the next call of `wake_sender`, unless there has been one since the last wait."""
         await self._wakeup.wait()
         self._wakeup.clear()
 

@@ -68,7 +68,7 @@ class SessionService(Service):
         remove_leader_listener = self._backend.add_leader_listener(stream.on_leadership_change)
         unsubscribe = self.leader_monitor.subscribe(stream.reject_unproposed_writes)
         reader = self._readers[session] = asyncio.get_running_loop().create_task(stream.receive(batches))
-        reader.add_done_callback(lambda _: stream.buffer.wake())
+        reader.add_done_callback(lambda _: stream.buffer.wake_sender())
         try:
             yield stream.first_response(token)
             async for responses in stream.responses(reader):

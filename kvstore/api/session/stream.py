@@ -109,7 +109,7 @@ class SessionStream:
     def on_leadership_change(self) -> None:
         """Announce the new leader to the client."""
         self._has_sent_leader_urls = False
-        self.buffer.wake()
+        self.buffer.wake_sender()
 
     def record_cancelled_writes(self) -> None:
         """Record the unanswered writes as cancelled in the metrics, after the stream has ended."""
@@ -137,7 +137,7 @@ class SessionStream:
                 self._write_bytes_in_flight -= pending.size
                 pending.record(result)
             self.buffer.add_write_result(sequence, result)
-        self.buffer.wake()
+        self.buffer.wake_sender()
 
     async def receive(self, batches: AsyncIterator[ClientBatch]) -> None:
         """Process request batches until the client half-closes."""
@@ -268,7 +268,7 @@ class SessionStream:
         measurement.add(requests)
         measurement.end(requests, error.code)
         self.buffer.add_write_result(sequence, _rejected_result(requests, Rejection.from_error(error)))
-        self.buffer.wake()
+        self.buffer.wake_sender()
 
     def _put_batch_length(self, entry: Entry) -> int:
         """Validate the entry's put batch and return the number of puts, each of which takes one sequence number."""

@@ -153,7 +153,7 @@ class TlsCredentials:
             lambda files: self._check_not_revoked([files.certificate, *files.intermediates]),
             _check_intermediates,
         ]
-        # This option is always set on the peer port, where other nodes check this certificate against the same names.
+        # The peer port always sets the option below. There, other nodes apply the same allowlist to this certificate.
         if self.config.verify_own_certificate:
             checks.append(lambda files: self.check_name_allowlist(files.certificate))
         # Skipped if the CA file has changed: removing a CA must take effect even if it signed this node's certificate.

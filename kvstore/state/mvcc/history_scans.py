@@ -1,7 +1,8 @@
 """Scans of the history in revision order: the events for watches, and etcd's HashKV.
 
 Each change of a key is a row of the history table, and its *record* is the encoded `KeyValue`. After a compaction,
-garbage collection deletes old rows gradually. From `first_intact_revision` on, it has deleted no change.
+garbage collection deletes old rows gradually. From `first_intact_revision` on, it has deleted no change. Row ids
+increase with the revision, and `row_id_end_at(r)` is the id that follows the rows of revision r.
 """
 
 from contextlib import closing
@@ -47,7 +48,8 @@ class ChangeReader:
             start = keyspace.row_id_end_at(from_revision - 1)
         end = keyspace.row_id_end_at(keyspace.revision)
         changes: list[Change] = []
-        revision = size = earlier_rows = earlier_size = 0  # earlier: before the revision that is being read
+        revision = size = 0
+        earlier_rows = earlier_size = 0  # how much of the page belongs to revisions before `revision`
         with closing(keyspace.rows.changes(start, end)) as rows:
             for change in rows:
                 # Garbage collection leaves gaps in the ids before `first_intact_revision`. Any other gap is corruption.
@@ -110,7 +112,7 @@ class KvHash:
         self.compacted_revision = keyspace.compacted_revision
         self._keyspace = keyspace
         self._row_id_end = keyspace.row_id_end_at(self.hashed_revision)
-        self._pin = RevisionPin(keyspace, self.compacted_revision)
+        self._pin = RevisionPin(keyspace, self.compacted_revision)  # protects the rows from later compactions
 
     def run(self) -> Resumable[int]:
         """Hash the rows and return the result. After each page, yield its cost so that the caller can pause."""

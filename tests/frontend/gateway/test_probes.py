@@ -80,7 +80,7 @@ async def test_head_returns_the_headers_of_get(path):
         assert get.startswith(head)
 
 
-async def test_failing_probe_returns_500(monkeypatch):
+async def test_exception_in_probe_returns_500(monkeypatch):
     async with serve() as server:
         monkeypatch.setattr(server.replica, "status", lambda: 1 / 0)
         assert (await http_request(server, "GET", "/health"))[0] == 500

@@ -180,6 +180,7 @@ def test_checker_detects_serializable_read_that_does_not_match_its_revision(wron
 
 
 def test_abandoned_requests_stay_pending_until_resolved() -> None:
+    """The client times out while there is no quorum, but the node tracks the requests until the other nodes return."""
     world = start_world()
     leader = wait_for_election(world)
     for other in world.machine_ids:

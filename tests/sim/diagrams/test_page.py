@@ -7,7 +7,7 @@ from playwright.sync_api import expect
 
 from kvstore.sim.cli.scenarios import SCENARIOS
 from kvstore.sim.diagrams.svg import render_html, render_svg
-from tests.browser import checked_page, chromium
+from tests.browser import chromium, page_failing_on_errors
 from tests.sim.cli.helpers import record, run_scenario
 
 pytestmark = pytest.mark.needs("chromium")
@@ -23,7 +23,7 @@ FIND_ILLEGIBLE = """texts => {
 
 @pytest.fixture(scope="module")
 def page():
-    with chromium() as browser, checked_page(browser) as page:
+    with chromium() as browser, page_failing_on_errors(browser) as page:
         yield page
 
 

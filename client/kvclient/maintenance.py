@@ -103,10 +103,13 @@ async def _download_from(
             size += len(response.blob)
             if progress is not None:
                 progress(size, response.remaining_bytes)
-    if result is None and not digest.is_valid:
+    if result is not None:
+        # The pool discards its auth token or connection if either may have caused the failure. It returns the failure,
+        # marked as retryable if the token was stale.
+        return pool.discard_suspect_token_or_connection(stream, result)
+    if not digest.is_valid:
         return Failure(Code.DATA_LOSS, "snapshot SHA-256 checksum mismatch", endpoint)
-    # The pool returns the failure, made retryable if a stale auth token caused it.
-    return size if result is None else pool.discard_suspect_token_or_connection(stream, result)
+    return size
 
 
 def _create_private(path: Path) -> BinaryIO:

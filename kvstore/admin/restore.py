@@ -86,7 +86,7 @@ def restore(
                 raise AdminError(f"{backup} is corrupt: {page_error}")
             store = Store(connection)
             verify_rows(incoming)
-            keys = store.key_index.count(Interval(b"", None))
+            keys = store.key_index.count(Interval(b"", None))  # all keys
             summary = RestoreSummary(revision=store.revision, keys=keys, digest_prefix=digest_prefix)
             options = _apply_revision_options(store, bump_revision, mark_compacted=mark_compacted)
             # Nodes compare `origin` at bootstrap, to check that they restored the same backup with the same options.
@@ -114,7 +114,7 @@ def _apply_revision_options(store: Store, bump_revision: int | None, *, mark_com
         raise AdminError(f"--bump-revision {bump_revision} is too large; use at most {bump_max}")
     if not (bump_revision or mark_compacted):
         return "--bump-revision 0"
-    store.bump_revision(store.revision + bump_revision)
+    store.bump_revision_to(store.revision + bump_revision)
     return f"--bump-revision {bump_revision} --mark-compacted"
 
 

@@ -15,7 +15,7 @@ from kvstore import platform
 from kvstore.api.auth.tokens import TOKEN_TTL_S
 from kvstore.net.tls import TlsConfigError
 from kvstore.server.config import (
-    DEFAULT_RETENTION,
+    DEFAULT_RETENTION_BY_MODE,
     INDEX_QUOTA_BYTES,
     WARNING_APPLY_DURATION,
     WARNING_REQUEST_DURATION,
@@ -39,7 +39,7 @@ WATCH_PROGRESS_HELP: Final = "Interval between progress notifications on idle wa
 
 compaction_mode_option = click.option(
     "--auto-compaction-mode",
-    type=click.Choice(list(DEFAULT_RETENTION)),
+    type=click.Choice(list(DEFAULT_RETENTION_BY_MODE)),
     default="periodic",
     help="Compact MVCC history by age or by number of revisions.",
 )

@@ -22,7 +22,7 @@ from kvstore.cli.tls_flags import TlsFlags, tls_options
 from kvstore.net.tls import CertsDirectory
 from kvstore.replica.log_truncation import LOG_BYTES_MAX, LOG_SLOTS_MAX
 from kvstore.server.config import (
-    DEFAULT_RETENTION,
+    DEFAULT_RETENTION_BY_MODE,
     DISK_FREE_MIN_MIB,
     QUOTA_BYTES,
     WATCH_PROGRESS_INTERVAL,
@@ -161,7 +161,8 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
 @click.option(
     "--auto-compaction-retention",
     metavar="DURATION|N",
-    help=f"{RETENTION_HELP}  [default: {DEFAULT_RETENTION['periodic']}, or {DEFAULT_RETENTION['revision']} revisions]",
+    help=f"{RETENTION_HELP}  [default: {DEFAULT_RETENTION_BY_MODE['periodic']}, "
+    f"or {DEFAULT_RETENTION_BY_MODE['revision']} revisions]",
 )
 @click.option(
     "--quota-backend-bytes",

@@ -24,7 +24,7 @@ from kvstore.storage.recovery import read_node_id
 DEFAULT_PEER_PORT = 2380
 LOG_RETENTION_SLOTS_MIN = 100
 DISK_FREE_MIN_MIB = 64
-DEFAULT_RETENTION = {"periodic": "1h", "revision": "1000000"}  # by auto-compaction mode
+DEFAULT_RETENTION_BY_MODE = {"periodic": "1h", "revision": "1000000"}  # for auto-compaction
 INDEX_QUOTA_BYTES = 2 << 30  # about 8 million keys of 50 bytes
 QUOTA_BYTES = 8 << 30
 WARNING_APPLY_DURATION = "100ms"
@@ -354,7 +354,7 @@ class ServerConfig:
             txn_operations_max=max_txn_ops,
             disk_free_min_bytes=max(0, disk_free_min_mib) << 20,
             auto_compaction=parse_retention(
-                auto_compaction_mode, auto_compaction_retention or DEFAULT_RETENTION[auto_compaction_mode]
+                auto_compaction_mode, auto_compaction_retention or DEFAULT_RETENTION_BY_MODE[auto_compaction_mode]
             ),
             auth_token_ttl_s=auth_token_ttl,
             audit_log=audit_log,

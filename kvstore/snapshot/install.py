@@ -24,7 +24,7 @@ from kvstore.state.database.schema import mark_as_installed_snapshot
 from kvstore.state.database.verification import find_page_error
 from kvstore.state.errors import StateUnusable
 from kvstore.state.mvcc.key_index import KeyIndex
-from kvstore.storage.directory import state_swap_lock, sync_directory, translate_os_errors
+from kvstore.storage.directory import block_new_state_readers, sync_directory, translate_os_errors
 from kvstore.storage.errors import CorruptSnapshot, DirectoryUnusable, StorageError
 from kvstore.transport.snapshots import SnapshotDestination, SnapshotHeader, SnapshotTransferError
 
@@ -190,7 +190,7 @@ class SnapshotFetcher:
         """Swap the database files. Return False, changing nothing, while the old database has other readers."""
         if applied_end <= self._store.applied_end:
             return True  # the node caught up during the download
-        with state_swap_lock():
+        with block_new_state_readers():
             if not self._store.try_checkpoint_and_close():
                 return False
             failpoint("install.before")

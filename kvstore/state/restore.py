@@ -69,7 +69,7 @@ def bump_revision_after_restore(connection: sqlite3.Connection, store: Store, *,
     bootstrap_time_us = bootstrap_time_ms * 1000
     connection.execute("BEGIN IMMEDIATE")  # committed by `bump_revision`
     delete_meta_value(connection, _BUMP_PENDING)
-    store.bump_revision(bootstrap_time_us if bootstrap_time_us > store.revision else store.revision + _FALLBACK_BUMP)
+    store.bump_revision_to(bootstrap_time_us if bootstrap_time_us > store.revision else store.revision + _FALLBACK_BUMP)
 
 
 def read_restored_from(connection: sqlite3.Connection) -> str:

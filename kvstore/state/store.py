@@ -386,7 +386,7 @@ class Store:
         except (sqlite3.Error, UnicodeDecodeError) as error:
             raise translate_open_error(error) from error
 
-    def bump_revision(self, revision: int) -> None:
+    def bump_revision_to(self, revision: int) -> None:
         """Advance to `revision`, mark all earlier history compacted, and commit.
 
         This bypasses the log, so every node of a restored cluster must make the same call before it applies a slot.

@@ -141,7 +141,7 @@ def open_state_read_only(state: Path) -> sqlite3.Connection:
 
 
 @contextmanager
-def state_swap_lock() -> Iterator[None]:
+def block_new_state_readers() -> Iterator[None]:
     """Block `open_state_read_only` while the caller closes, replaces, reopens and first reads the state database.
 
     SQLite opens the -wal and -shm files by name on the first read. A swap between open and first read would pair the

@@ -15,7 +15,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.cli.admin import cli
 from kvstore.storage.schema import PAGE_BYTES
-from tests.storage.helpers import accept, edit_log_row, flip, open_sqlite, promise, random_used_offset, write
+from tests.storage.helpers import accept, edit_log_row, flip_bit, open_sqlite, promise, random_used_offset, write
 
 RECORDS = 40
 
@@ -39,7 +39,7 @@ def dump_log(directory: Path, *options: str) -> tuple[Result, list[dict[str, Any
 
 def flip_value_bit(directory: Path) -> None:
     log = directory / "acceptor.db"
-    flip(log, log.read_bytes().index(b"key/20"))
+    flip_bit(log, log.read_bytes().index(b"key/20"))
 
 
 def break_hash_chain(directory: Path) -> None:
@@ -123,7 +123,7 @@ def test_random_bit_flips_never_crash_the_dump(directory: Path) -> None:
     intact = log.read_bytes()
     failures = 0
     for _ in range(60):
-        flip(log, random_used_offset(log, rng), rng.randrange(8))
+        flip_bit(log, random_used_offset(log, rng), rng.randrange(8))
         result, records = dump_log(directory)
         assert isinstance(result.exception, SystemExit | None), repr(result.exception)
         assert len(records) + result.output.count("Error: ") == len(result.output.splitlines())

@@ -14,7 +14,7 @@ from kvstore.admin import check
 from kvstore.admin.restore import restore
 from kvstore.cli.admin import cli
 from kvstore.testing.cluster import InProcessCluster
-from tests.storage.helpers import flip
+from tests.storage.helpers import flip_bit
 
 
 def admin(*arguments: object) -> Result:
@@ -72,7 +72,7 @@ def test_check_reports_progress_with_fixed_total(directory: Path, monkeypatch: p
 
 def test_check_detects_log_bit_flip(directory: Path) -> None:
     log = directory / "acceptor.db"
-    flip(log, log.read_bytes().index(b"Lovelace"))
+    flip_bit(log, log.read_bytes().index(b"Lovelace"))
     result = admin("check", directory)
     assert result.exit_code == 1
     assert "is corrupt" in " ".join(result.output.split())
@@ -204,7 +204,7 @@ def test_recover_reports_a_database_of_another_format(tmp_path: Path) -> None:
 def test_restore_rejects_corrupt_backup(directory: Path, tmp_path: Path) -> None:
     backup = tmp_path / "backup.db"
     admin("recover", directory, backup, "--accept-data-loss")
-    flip(backup, backup.read_bytes().index(b"Hopper"))
+    flip_bit(backup, backup.read_bytes().index(b"Hopper"))
     result = admin("restore", backup, "--data-dir", tmp_path / "new")
     assert result.exit_code == 1
     assert "is corrupt: its SHA-256 is" in result.output

@@ -36,7 +36,7 @@ FAILPOINTS = tuple(point for point in FAILPOINT_NAMES if point.split(".")[0] in 
 _FAILPOINT_TIMEOUT_S = 20.0
 _WRITES_AFTER_RESTART = 20
 KILLS_PER_CYCLE = 20
-IN_FLIGHT_MIN = 64  # writes that must be in flight at every kill
+WRITES_IN_FLIGHT_MIN = 64  # writes that must be in flight at every kill
 
 
 @dataclass(slots=True)
@@ -48,7 +48,7 @@ class Report:
     whole_cluster_kills: int = 0
     failpoint_kills: Counter[str] = field(default_factory=Counter)
     failpoints_missed: int = 0  # armed nodes that this process killed before they reached their failpoint
-    in_flight_min: int = sys.maxsize
+    fewest_writes_in_flight: int = sys.maxsize
     acknowledged: int = 0
     errors: Counter[str] = field(default_factory=Counter)
 
@@ -112,7 +112,7 @@ class _KillLoop:
     def _kill(self, node_id: int) -> None:
         if node_id in self._armed and self._record_failpoint_crash(node_id):
             return  # it has already crashed at its failpoint
-        assert self._load.in_flight >= IN_FLIGHT_MIN, f"only {self._load.in_flight} writes in flight"
+        assert self._load.in_flight >= WRITES_IN_FLIGHT_MIN, f"only {self._load.in_flight} writes in flight"
         self._cluster.kill(node_id)
         if node_id in self._armed:
             self.report.failpoints_missed += 1
@@ -159,7 +159,7 @@ class _KillLoop:
         report, load = self.report, self._load
         report.kills += 1
         report.leader_kills += was_leader
-        report.in_flight_min = min(report.in_flight_min, load.in_flight)
+        report.fewest_writes_in_flight = min(report.fewest_writes_in_flight, load.in_flight)
         self._log(
             f"kill {report.kills}: {target}{' (leader)' if was_leader else ''}, {load.in_flight} writes in flight, "
             f"{load.acknowledged} acknowledged"

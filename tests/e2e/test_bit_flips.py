@@ -8,7 +8,7 @@ from kvstore.admin.check import check_log, check_state
 from kvstore.devcluster.cluster import LocalCluster
 from kvstore.devcluster.processes import wait_until
 from tests.e2e.clusters import PROMOTED_TO_VOTER, connect, read_local_test_keys, read_output
-from tests.storage.helpers import flip, random_used_offset
+from tests.storage.helpers import flip_bit, random_used_offset
 from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -48,7 +48,7 @@ class BitFlipScenario:
             elif file.read_bytes().rstrip(b"\0"):
                 candidates.append(file)
         file = self._rng.choice(candidates)
-        flip(file, random_used_offset(file, self._rng), bit=self._rng.randrange(8))
+        flip_bit(file, random_used_offset(file, self._rng), bit=self._rng.randrange(8))
         return file.name
 
     def recover(self, node_id: int) -> bool:

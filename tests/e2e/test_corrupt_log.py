@@ -24,14 +24,14 @@ from tests.e2e.clusters import (
     retry,
     wait_for_output,
 )
-from tests.storage.helpers import flip
+from tests.storage.helpers import flip_bit
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
-def flip_bit(node: Path, _old_copy: Path) -> None:
+def flip_bit_in_log(node: Path, _old_copy: Path) -> None:
     log = node / "acceptor.db"
-    flip(log, log.read_bytes().rindex(b"key/"))
+    flip_bit(log, log.read_bytes().rindex(b"key/"))
 
 
 def delete_log(node: Path, _old_copy: Path) -> None:
@@ -74,7 +74,7 @@ def restart_from_copy(cluster: LocalCluster, node_id: int, copy: Path) -> None:
 
 def test_node_votes_again_after_log_corruption(cluster: LocalCluster, tmp_path: Path) -> None:
     put_keys(cluster, 1, value=0)
-    for round_, corrupt in enumerate((flip_bit, delete_log, truncate_log, roll_back_log), 1):
+    for round_, corrupt in enumerate((flip_bit_in_log, delete_log, truncate_log, roll_back_log), 1):
         victim, old_copy = leader_of(cluster), tmp_path / f"copy{round_}"
         copy_data_dir(cluster, victim, old_copy)
         put_keys(cluster, victim, value=round_)

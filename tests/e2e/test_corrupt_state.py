@@ -29,7 +29,7 @@ from tests.e2e.clusters import (
     set_test_keys_to,
     wait_for_output,
 )
-from tests.storage.helpers import flip
+from tests.storage.helpers import flip_bit
 from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -65,7 +65,7 @@ def test_flipped_value_is_repaired_from_snapshot(short_retention_cluster: LocalC
     cluster.terminate(victim)
     state = cluster.node_dir(victim) / "state.db"
     # 0x10 is the protobuf tag that follows the key in a stored KeyValue.
-    flip(state, state.read_bytes().rindex(b"key/25\x10") + len(b"key/25"))
+    flip_bit(state, state.read_bytes().rindex(b"key/25\x10") + len(b"key/25"))
     cluster.restart(victim)
     check_rebuilt(cluster, victim, value=5)
 

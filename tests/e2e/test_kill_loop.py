@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.kill_loop import FAILPOINTS, IN_FLIGHT_MIN, KILLS_PER_CYCLE, run_kill_loop
+from tests.e2e.kill_loop import FAILPOINTS, KILLS_PER_CYCLE, WRITES_IN_FLIGHT_MIN, run_kill_loop
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
@@ -25,5 +25,5 @@ def test_acknowledged_writes_survive_kills(tmp_path: Path, kills: int) -> None:
     assert report.failpoints_missed <= kills // KILLS_PER_CYCLE
     assert set(report.failpoint_kills) == set(FAILPOINTS)
     assert report.whole_cluster_kills == kills // KILLS_PER_CYCLE
-    assert report.in_flight_min >= IN_FLIGHT_MIN
+    assert report.fewest_writes_in_flight >= WRITES_IN_FLIGHT_MIN
     assert report.acknowledged > 100 * kills

@@ -124,7 +124,7 @@ def make_leader(
 
 
 def report(*, sent_at: float, decided_end: int) -> MemberReport:
-    """Return a follower's reply to the heartbeat that was sent at `sent_at`."""
+    """Return a follower's reply to the heartbeat that was sent at `sent_at`. The zeroed fields are unused here."""
     return MemberReport(sent_at, slot(decided_end), lag_slots=0, durable_epoch=0, version=0)
 
 

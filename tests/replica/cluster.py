@@ -222,12 +222,12 @@ class Cluster:
         seed: int = 0,
         paxos: dict[str, float] | None = None,
         responses_per_session_max: int = 64,
-        check_state: bool = True,
+        use_state_checker: bool = True,
         **limits: object,
     ) -> None:
         """Start `size` nodes. `limits` and `paxos` override fields of `ReplicaConfig` and `PaxosConfig`.
 
-        Tests that corrupt a state on purpose disable the state checker with `check_state`.
+        Tests that corrupt a state on purpose set `use_state_checker` to False.
         """
         self.rng = Random(seed)
         self.scheduler = Scheduler()
@@ -267,7 +267,7 @@ class Cluster:
             self.settings.limits,
             read_clocks=lambda: dict.fromkeys(nodes, self.now),
         )
-        self.state_checker = state_checker if check_state else Mock(spec=state_checker)
+        self.state_checker = state_checker if use_state_checker else Mock(spec=state_checker)
         self.members = {node_id: Member(node_id, self) for node_id in nodes}
         for node_id in self.members:
             self.start(node_id)

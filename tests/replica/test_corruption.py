@@ -91,7 +91,7 @@ def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def cluster_with_published_members(**limits: object) -> tuple[Cluster, Member, Member, Member]:
     """Return a cluster and its members, leader first. Each has published its name, which an alarm requires."""
-    cluster = Cluster(check_state=False, **limits)  # type: ignore[arg-type]
+    cluster = Cluster(use_state_checker=False, **limits)  # type: ignore[arg-type]
     leader, second, third = cluster.elect_and_put_via_each_member()
     for member in (leader, second, third):
         cluster.write(leader, Entry(publish_member=PublishMember(node_id=member.node_id, name="a node")))

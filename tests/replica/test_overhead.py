@@ -50,7 +50,7 @@ def test_single_put_stays_within_call_and_iteration_budget(cluster: Cluster) -> 
         with counters[node_id]:
             cluster.run_iteration(node_id)
         due = cluster[node_id].replica.next_deadline()
-        assert due > cluster.now, "nothing is left to do"
+        assert due > cluster.now, "the iteration must leave no work that is already due"
 
     for sequence in range(1, PUTS + 1):
         leader.replica.writes.submit(session, [session_put(session, sequence, "k")])

@@ -167,7 +167,7 @@ def test_expired_session_makes_outcome_unknown_only_if_resent(resent: bool) -> N
     assert (session, sequence) == (SESSION, 1)
     assert isinstance(result, Rejection)
     assert result.outcome_unknown == resent
-    assert pipeline.capacity == 9
+    assert pipeline.capacity == 9, "the write must no longer count against pending_requests_max"
 
 
 def test_resent_writes_keep_their_order() -> None:

@@ -26,6 +26,7 @@ def random_call(rng: Random, cluster_id: bytes) -> tuple[str, bytes]:
     """Return a method and a plausible request, of which some fields or bytes are random."""
     # A storage id identifies a data directory, so a random one is never a member's.
     # `incarnation` is the number of times that the sender has started.
+    # `CHANNEL_BULK` marks a connection for large transfers, such as snapshots.
     node_id = rng.randrange(1, 4)
     sender = {"protocol_version": LATEST_CLUSTER_VERSION, "storage_id": rng.randbytes(16)}
     handshake = pb.Handshake(

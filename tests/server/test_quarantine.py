@@ -31,7 +31,7 @@ from kvstore.server.server import Server
 from kvstore.state.errors import StateCorrupt
 from tests.metrics import scrape
 from tests.server.helpers import node_config
-from tests.storage.helpers import flip
+from tests.storage.helpers import flip_bit
 from tests.waiting import WAIT_S, start_task, until
 
 KEY, VALUE, LEASE = b"key", b"the stored value", 7
@@ -118,7 +118,7 @@ def corrupt(config: ServerConfig) -> None:
     """Flip a bit in the value, keeping the file's timestamps as a failing disk would."""
     state = config.data_dir / "state.db"
     before, offset = state.stat(), state.read_bytes().index(VALUE)
-    flip(state, offset, bit=6)
+    flip_bit(state, offset, bit=6)
     os.utime(state, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 

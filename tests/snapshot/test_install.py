@@ -11,7 +11,7 @@ import pytest
 from kvstore.snapshot.install import IncomingSnapshot, replace_database
 from kvstore.storage.errors import CorruptSnapshot
 from kvstore.transport.snapshots import SnapshotHeader
-from tests.storage.helpers import flip
+from tests.storage.helpers import flip_bit
 
 
 def create_database(path: Path, word: str) -> bytes:
@@ -50,7 +50,7 @@ def test_bit_flip_fails_digest_check(tmp_path: Path) -> None:
     incoming = IncomingSnapshot(tmp_path / "state.db")
     content = create_database(tmp_path / "sent", "new")
     download(incoming, content)
-    flip(incoming.path, len(content) - 100)
+    flip_bit(incoming.path, len(content) - 100)
     with pytest.raises(CorruptSnapshot, match="digest"):
         incoming.verify()
 

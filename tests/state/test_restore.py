@@ -59,7 +59,7 @@ def test_bumped_state_verifies_through_writes_compactions_and_another_bump():
     for _ in range(2):
         collect_garbage(store)
         verify(store)
-        store.bump_revision(store.revision + 10)
+        store.bump_revision_to(store.revision + 10)
         session = run(store, OpenSession()).session
         run(store, PutBatch(keys=[b"a", b"c"], values=[b"2", b"3"]), session=session, sequence=1)
         verify(store)

@@ -51,7 +51,7 @@ def edit_log_row(directory: Path, sql: str, *parameters: object) -> None:
         assert connection.execute(sql, parameters).rowcount == 1
 
 
-def flip(file: Path, offset: int, bit: int = 0) -> None:
+def flip_bit(file: Path, offset: int, bit: int = 0) -> None:
     """Flip one bit of `file`."""
     content = bytearray(file.read_bytes())
     content[offset] ^= 1 << bit

@@ -37,7 +37,7 @@ from tests.storage.helpers import (
     contents,
     copy_directory,
     edit_log_row,
-    flip,
+    flip_bit,
     open_sqlite,
     promise,
     write,
@@ -58,7 +58,7 @@ def directory(tmp_path: Path) -> Path:
 def test_flipped_bit_in_value_is_detected(directory: Path) -> None:
     """SQLite's own integrity check does not notice this."""
     database = directory / "acceptor.db"
-    flip(database, database.read_bytes().rindex(bytes([1]) * 1000) + 500)
+    flip_bit(database, database.read_bytes().rindex(bytes([1]) * 1000) + 500)
     with pytest.raises(CorruptRecord, match=r"record 3 .* stored checksum \d+, computed \d+"):
         open_sqlite(directory)
 
@@ -135,7 +135,7 @@ def test_flipped_bit_in_wal_is_detected(tmp_path: Path) -> None:
     assert intact.sequence == 5
     intact.close()
     header_bytes, frame_bytes = 32, 24 + schema.PAGE_BYTES
-    flip(crashed / "acceptor.db-wal", header_bytes + 3 * frame_bytes + 2000)  # within the fourth frame
+    flip_bit(crashed / "acceptor.db-wal", header_bytes + 3 * frame_bytes + 2000)  # within the fourth frame
 
     with pytest.raises(LogIntegrityError, match="records were lost"):
         open_sqlite(crashed)
@@ -207,13 +207,13 @@ def test_records_beyond_mark_are_verified(directory: Path) -> None:
 
 def test_one_corrupt_high_water_block_is_tolerated(directory: Path) -> None:
     for block in range(BLOCKS):
-        flip(directory / "high-water", block * BLOCK_BYTES + 40)  # any byte of the mark after its version
+        flip_bit(directory / "high-water", block * BLOCK_BYTES + 40)  # any byte of the mark after its version
         open_sqlite(directory).close()
 
 
 def test_fully_corrupt_high_water_file_is_detected(directory: Path) -> None:
     for block in range(BLOCKS):
-        flip(directory / "high-water", block * BLOCK_BYTES + 40)  # any byte of the mark after its version
+        flip_bit(directory / "high-water", block * BLOCK_BYTES + 40)  # any byte of the mark after its version
     with pytest.raises(LogIntegrityError, match=r"no block of .*high-water is intact"):
         open_sqlite(directory)
 
@@ -227,7 +227,7 @@ def test_unknown_format_versions_are_rejected(directory: Path, tmp_path: Path) -
         open_sqlite(newer)
 
     for block in range(BLOCKS):
-        flip(directory / "high-water", block * BLOCK_BYTES + 8, bit=1)  # turns the version field from 1 into 3
+        flip_bit(directory / "high-water", block * BLOCK_BYTES + 8, bit=1)  # turns the version field from 1 into 3
     with pytest.raises(UnknownFormat, match="high-water has format version 3"):
         open_sqlite(directory)
 
@@ -293,7 +293,7 @@ def test_random_bit_flip_is_harmless_or_detected(directory: Path, tmp_path: Path
         victim = copy_directory(directory, tmp_path / str(trial))
         file = victim / rng.choice(("acceptor.db", "acceptor.db", "acceptor.db", "high-water"))
         used = [offset for offset, byte in enumerate(file.read_bytes()) if byte]
-        flip(file, rng.choice(used), rng.randrange(8))
+        flip_bit(file, rng.choice(used), rng.randrange(8))
         try:
             log = open_sqlite(victim)
         except StorageError:

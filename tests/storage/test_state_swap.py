@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.snapshot.install import replace_database
-from kvstore.storage.directory import open_state_read_only, state_swap_lock
+from kvstore.storage.directory import block_new_state_readers, open_state_read_only
 
 SWAPS = 100
 
@@ -30,7 +30,7 @@ def swap_repeatedly(state: Path) -> None:
         with closing(open_writer(new)) as connection:
             connection.executemany("INSERT INTO versions VALUES (?)", [(version,)] * 50)
         while True:
-            with state_swap_lock():
+            with block_new_state_readers():
                 if writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()[0]:
                     continue  # A reader blocked the checkpoint.
                 writer.close()

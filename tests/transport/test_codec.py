@@ -1,6 +1,7 @@
 """Round trips of peer messages and frames, and rejection of malformed input.
 
-A frame is a batch of messages, with an optional handshake.
+A frame is a batch of messages, with an optional handshake. A long reply is split into *pages*, and `page_start` is the
+first slot of a page. Error messages write a ballot as ROUND.ACCEPTOR_ID.
 """
 
 import contextlib

@@ -2,7 +2,7 @@
 
 A *selection* is a watch's key range, event filters and `prev_kv` option. Its *feed* buffers the recent matching events.
 
-**Synced watches.** `WatchHub.copy_new_changes` queues applied changes in an *inbox*, and `WatchHub.step` appends them
+**Synced watches.** `WatchHub.queue_new_changes` puts applied changes in an *inbox*, and `WatchHub.step` appends them
 to feeds. A change is one row of the MVCC history, and has version 0 if it is a deletion. All watches with the same
 selection share one feed, so the cost of matching does not depend on their number. A watch receives its pending events
 in one response, so an overloaded hub sends larger responses instead of falling behind. A large revision is matched over
@@ -402,7 +402,7 @@ def _fragments(prefix: bytes, encoded: Sequence[bytes], *, bytes_max: int) -> li
 
 
 class WatchHub:
-    """All watches of a node. Call `copy_new_changes` after applying changes, and `step` while `has_work`."""
+    """All watches of a node. Call `queue_new_changes` after applying changes, and `step` while `has_work`."""
 
     def __init__(self, backend: StateBackend, limits: WatchLimits = WatchLimits()) -> None:  # noqa: B008 - frozen
         self.limits = limits
@@ -438,7 +438,7 @@ class WatchHub:
         """Open a stream that passes its encoded responses to `deliver`."""
         return WatchStream(self, deliver)
 
-    def copy_new_changes(self) -> None:
+    def queue_new_changes(self) -> None:
         """Copy newly applied changes to the inbox, up to its limit.
 
         Call this right after applying, so that a compaction cannot remove a change before synced watches receive it.
@@ -515,7 +515,7 @@ class WatchHub:
     def subscribe(self, selection: Selection) -> Feed:
         """Register one more watch for `selection`, and return its feed."""
         if not self._watch_count:
-            self.copy_new_changes()
+            self.queue_new_changes()
         self._watch_count += 1
         feeds = self._feeds.get(selection.keys)
         if feeds is None:

@@ -85,6 +85,7 @@ class WatchService(Service):
     async def may_watch(self, request: WatchCreateRequest, context: Context) -> bool:
         """Return whether the caller may read the watched range. Raise `ApiError` if its login is no longer valid."""
         try:
+            # A denied check is repeated once this node has caught up, because the permission may be very recent.
             await self._authorize_with_catch_up(
                 lambda: self._backend.store.auth.check(context.credential, request), context
             )
@@ -112,7 +113,7 @@ class WatchService(Service):
         self._enforce_revocations()
         if self._step_handle is not None:
             self._contended_until = asyncio.get_running_loop().time() + _CONTENTION_S
-        self._hub.copy_new_changes()
+        self._hub.queue_new_changes()
         self.wake()
 
     def _step(self) -> None:
@@ -184,6 +185,7 @@ class _WatchCall:
             while stream.is_full:
                 self._drained.clear()
                 await self._drained.wait()
+        # `stopping` completes when the server begins to shut down. Watches outlive a half-close, but must end then.
         if stopping is not None and (stream.watch_count or stopping.done()):
             await asyncio.wait((stopping,))
             raise ApiError(Code.UNAVAILABLE, "etcdserver: server stopped")

@@ -55,7 +55,7 @@ class WatchServer:
 
     def on_iteration_end(self) -> None:
         """Dispatch the events of the log entries that this pass of the node's loop applied."""
-        self.hub.copy_new_changes()
+        self.hub.queue_new_changes()
         self.drain()
 
     def drain(self) -> None:

@@ -55,9 +55,9 @@ def _move_rows(connection: sqlite3.Connection, table: HistoryTable) -> int:
     """Convert the oldest rows and return their number. Delete the originals, so that their pages can be reused."""
     with closing(connection.execute(_OLD_ROWS, (_ROWS_PER_STEP,))) as cursor:
         for row, revision, key, value, created, version, lease, previous, milestone, ordinal in cursor:
-            # The rows of one key form a skip list. `milestone` (now `skip_link`) is the id of the earlier row that a
-            # read can jump to. `ordinal` is this row's number among the key's rows. The rows whose `skip_count` is 0
-            # are the targets of such jumps.
+            # The rows of one key form a skip list. `previous` is the id of the key's preceding row. `milestone` is the
+            # id of the row that a read can jump back to: the key's last earlier row whose `skip_count` is 0.
+            # `ordinal` is this row's number among the key's rows.
             skip_count = ordinal % SKIP_LINK_INTERVAL
             header = RowHeader(row, revision, created, version, lease, previous, len(value), milestone, skip_count)
             table.append(key, header, encode_record(key, value, created, revision, version, lease))

@@ -50,7 +50,7 @@ class HubHarness:
     def __init__(self, **limits: int) -> None:
         self.replica = FakeReplica()
         self.hub = WatchHub(self.replica, WatchLimits(**limits))
-        self.replica.add_apply_listener(self.hub.copy_new_changes)
+        self.replica.add_apply_listener(self.hub.queue_new_changes)
 
     @property
     def revision(self) -> int:

@@ -81,7 +81,7 @@ def test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts():
 def test_bulk_writes_have_the_same_effects_as_single_ones(first_revision, monkeypatch):
     def write() -> tuple[object, ...]:
         store = new_store()
-        store.bump_revision(first_revision)
+        store.bump_revision_to(first_revision)
         new, leased, mixed = (
             txn(success=[put(b"%03d" % n, bytes(n), lease=lease * (n % 2)) for n in numbers])
             for numbers, lease in ((range(150), 0), (range(150, 200), 7), (range(220), 0))

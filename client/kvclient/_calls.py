@@ -42,7 +42,7 @@ class Call(Generic[T]):
     Attributes:
         method: The gRPC method path.
         parse: Converts the response to the result. Raises ValueError if it does not match the request.
-        is_read: Whether the request is safe to send more than once.
+        is_read: Whether the request leaves the stored data unchanged, so that it is safe to send more than once.
         needs_leader: Whether a node without a leader should reject the request.
         wants_error_details: Whether the server should append specifics to etcd's fixed error messages.
     """

@@ -73,7 +73,7 @@ class Channel:
         """Start connecting to each address in turn, while the earlier attempts continue.
 
         Returns:
-            None if an attempt has succeeded or none has failed yet. Otherwise a failure, preferably one of TLS.
+            None if an attempt has succeeded or none has failed yet. Otherwise a failure, preferably a TLS failure.
         """
         self.connections = [connection for connection in self.connections if not connection.task.done()]
         if len(self.connections) >= CONNECTIONS_MAX:

@@ -26,7 +26,7 @@ from kvstore.storage.directory import open_state_read_only
 from kvstore.storage.errors import StorageError
 from kvstore.storage.high_water import read_mark
 from kvstore.storage.meta import LogMetadata, read_meta
-from kvstore.storage.recovery import check_files_have_same_owner, read_rows, verify_identity_against_mark, verify_log
+from kvstore.storage.recovery import check_files_belong_to_same_log, read_rows, verify_identity_against_mark, verify_log
 from kvstore.storage.schema import SQLITE_READ_ERRORS, format_sqlite_error
 
 _COPY_ATTEMPTS: Final = 10
@@ -151,7 +151,7 @@ def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | Stora
                 return AdminError(f"the acceptor log of {data_dir} has no node identity")
             if mark is None:
                 return AdminError(f"{data_dir} has no high-water file, so its acceptor log cannot be verified")
-            check_files_have_same_owner(data_dir, mark, meta.identity)
+            check_files_belong_to_same_log(data_dir, mark, meta.identity)
             verify_identity_against_mark(meta.identity, mark)
             rows = read_rows(connection, truncated_prefix=meta.truncated_prefix, path=data_dir / "acceptor.db")
             verify_log(rows, truncated_prefix=meta.truncated_prefix, mark=mark)

@@ -3,9 +3,9 @@
 The new cluster is a restore of the survivor's own data. It has a new cluster id, so it never talks to old members, and
 a revision bump, so clients notice that writes may be gone.
 
-A data directory can be a mount point, so its files are swapped one by one. They are built in a scratch directory, and
-renaming that to `DataDirectory.new_cluster` commits the swap: from then on the node refuses to start until a run of
-`force_new_cluster` has finished it.
+A data directory can be a mount point, so its files are swapped one by one. The new files are built in a scratch
+directory. Renaming that directory to `DataDirectory.new_cluster` is the point of no return: from then on, the node
+refuses to start until a run of `force_new_cluster` has finished swapping the files.
 """
 
 import itertools
@@ -67,7 +67,7 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
 
     Raises:
         AdminError: If the state database is missing, corrupt or of an unsupported format, or `backup` exists.
-        StorageError: If it cannot be copied.
+        StorageError: If the state database cannot be copied.
     """
     state_db = require_file(data_dir, "state.db")
     if backup.exists():

@@ -36,7 +36,7 @@ class Context:
         stopping: Completes when the server begins to shut down.
         can_buffer_response: Returns whether the buffers of unsent responses have room for another large one.
         caller: The client's address and certificate.
-        credential: The number that stands for the authenticated user (see `kvstore.state.auth`).
+        credential: A number that identifies the user and whether they authenticated by password or by certificate.
         user: That user's name, for the audit log.
         audit_denial: Writes an error message to the audit log. Streams call it when they deny a single request.
         consensus_s: How long the call has waited for replication or for the leader, for the slow-request log.
@@ -70,7 +70,7 @@ class Context:
 
     @property
     def requires_leader(self) -> bool:
-        """Whether the client wants an error if no leader gets elected. As in etcd, the first value counts."""
+        """Whether the client wants an error if no leader gets elected. As in etcd, only the first header counts."""
         for key, value in self.metadata:
             if key == "hasleader":
                 return value == "true"

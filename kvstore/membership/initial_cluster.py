@@ -282,7 +282,9 @@ async def bootstrap_cluster(
 
     async def poll(node_id: NodeId) -> None:
         address = bootstrap.peers[node_id]
-        to_peer = connector.with_certificate_check(lambda certificate: certificate.check_node(node_id, [address]))
+        to_peer = connector.with_certificate_check(
+            lambda certificate: certificate.node_mismatch_reason(node_id, [address])
+        )
         while True:
             query = bootstrap.make_query()
             if (reply := await to_peer.call_hello(address, query.request)) is None:

@@ -69,7 +69,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._streams: dict[int, StreamT] = {}
         self._is_write_buffer_full = False
         self._flush_scheduled = False
-        self._has_backlog = False  # the last flush left output behind
+        self._has_backlog = False  # the last flush left unsent output in `_connection`
         self._lingering = False
         self._bytes_sent = 0  # since a subclass last reset it
         self._close_waiter: asyncio.Future[None] = self._loop.create_future()
@@ -162,5 +162,5 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
                 with contextlib.suppress(OSError):  # the client may have disconnected
                     self._transport.write_eof()
             else:
-                self._transport.close()  # TLS sends close_notify and waits for the client's
+                self._transport.close()  # TLS sends close_notify and waits for the client to do the same
             self._loop.call_later(_LINGER_S, self._transport.abort)

@@ -7,7 +7,8 @@ With `--auto-join`, an empty node tries to bootstrap, and joins instead as soon 
 that does not answer might belong to a cluster, so a bootstrap needs every node in `--peers` to answer and to be empty.
 A member that has discarded its corrupt log never bootstraps: it must *rejoin* its cluster.
 
-A *storage id* is the random id of a member's data directory.
+A *storage id* is the random id of a member's data directory, which the cluster records when the member first starts.
+An *acceptor id* combines a node's `--id` with the number of times that its disk was replaced.
 """
 
 import asyncio
@@ -79,6 +80,7 @@ def membership_error(configuration: Configuration, acceptor_id: AcceptorId) -> C
     reason = exit_reason(configuration, acceptor_id)
     if reason is None:
         return None
+    # A node that is still a member must exit only if its version is incompatible with the cluster.
     return ClusterMismatch(reason) if acceptor_id in configuration.members else NodeRemoved(reason)
 
 
@@ -207,7 +209,8 @@ class Startup:
                 address, JOIN_METHOD, joiner.request, pb.JoinReply, timeout_s=timeout_s
             )
             failpoint("join.replied")
-            if joiner.on_reply(reply):
+            has_joined = joiner.on_reply(reply)
+            if has_joined:
                 break
             self._report(f"waiting to join the cluster: {joiner.waiting_for}")
             await asyncio.sleep(_JOIN_RETRY_S)

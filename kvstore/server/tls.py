@@ -20,7 +20,7 @@ class NodeTls(Collector):
         peer: Credentials of incoming and outgoing peer connections, or None for plaintext.
 
     Raises:
-        TlsConfigError: If a file is unusable, or the peer certificate cannot be this node's.
+        TlsConfigError: If a file is unusable, or the peer certificate is client-only or names another node id.
     """
 
     def __init__(self, config: ServerConfig) -> None:
@@ -30,10 +30,12 @@ class NodeTls(Collector):
             if config.client_tls
             else None
         )
-        check_peer = partial(Certificate.check_node, node_id=config.node_id, addresses=[str(config.advertise_peer)])
+        check_peer = partial(
+            Certificate.node_mismatch_reason, node_id=config.node_id, addresses=[str(config.advertise_peer)]
+        )
         self.peer = TlsCredentials(config.peer_tls, check_own_certificate=check_peer) if config.peer_tls else None
         # A certificate for another node id is an error. One for another host only gets a warning.
-        if self.peer and (problem := self.peer.current.certificate.check_node(config.node_id, addresses=())):
+        if self.peer and (problem := self.peer.current.certificate.node_mismatch_reason(config.node_id, addresses=())):
             raise TlsConfigError(f"{self.peer.config.cert_file}: {problem}")
         self._by_port = {port: tls for port, tls in (("client", self.client), ("peer", self.peer)) if tls}
 

@@ -85,7 +85,7 @@ class LeaseTable:
 
         Args:
             lease_id: The lease to expire.
-            applied_end: The proposing leader's first unapplied slot, or 0 if unknown.
+            applied_end: The leader's first unapplied slot when it proposed the expiry, or 0 if unknown.
         """
         if self._batch_is_stale:
             return False

@@ -91,12 +91,12 @@ def check_mark_belongs_to_node(data: DataDirectory, mark: HighWaterMark | None, 
     if mark is not None and mark.node_id != node_id:
         meta = try_read_meta(data.acceptor_db, immutable=True)
         if meta is not None:
-            check_files_have_same_owner(data.path, mark, meta.identity)
+            check_files_belong_to_same_log(data.path, mark, meta.identity)
         raise WrongNode(data.path, stored=mark.node_id, given=node_id)
 
 
-def check_files_have_same_owner(directory: Path, mark: HighWaterMark | None, stored: Identity) -> None:
-    """Raise `MixedFiles` if the high-water file and the database have different owners."""
+def check_files_belong_to_same_log(directory: Path, mark: HighWaterMark | None, stored: Identity) -> None:
+    """Raise `MixedFiles` if the high-water file and the database differ in node id or storage id."""
     if mark is not None and _owner(mark) != _owner(stored):
         raise MixedFiles(directory, in_database=_owner(stored), in_mark=_owner(mark))
 

@@ -32,7 +32,7 @@ from kvstore.storage.meta import (
 )
 from kvstore.storage.records import LogRow, build_rows
 from kvstore.storage.recovery import (
-    check_files_have_same_owner,
+    check_files_belong_to_same_log,
     check_mark_belongs_to_node,
     check_no_reset_pending,
     create_high_water_file,
@@ -93,7 +93,7 @@ class SqliteAcceptorLog(AcceptorLog):
                 connection = schema.connect(data.acceptor_db)
                 undo.callback(connection.close)
                 meta = load_or_create(connection, data, mark, node_id)
-                check_files_have_same_owner(directory, mark, meta.identity)
+                check_files_belong_to_same_log(directory, mark, meta.identity)
                 if meta.identity.node_id != node_id:
                     raise WrongNode(directory, stored=meta.identity.node_id, given=node_id)
                 if read_lease_ms is not None:

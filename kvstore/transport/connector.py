@@ -156,7 +156,9 @@ class Connector:
         assert self.tls is not None
         if self.is_for_peer_port and (problem := self.tls.check_name_allowlist(certificate)):
             return problem
-        return self.check(certificate) if self.check else certificate.check_node(node_id=None, addresses=[address])
+        if self.check:
+            return self.check(certificate)
+        return certificate.node_mismatch_reason(node_id=None, addresses=[address])
 
 
 async def _dial(host: str, port: int, protocol: asyncio.Protocol) -> asyncio.Transport:

@@ -67,7 +67,7 @@ class PeerCertificateChecker:
                     f"{certificate} is valid only for known members, and node {node_id} is not one; if the node that "
                     "refuses it has missed its addition and cannot catch up, give it the address in --peer-addresses"
                 )
-        problem = certificate.check_node(node_id, known or [claimed_address])
+        problem = certificate.node_mismatch_reason(node_id, known or [claimed_address])
         if problem and known and certificate.is_server_certificate and not certificate.node_ids:
             return f"{problem}, the host of node {node_id}; if that node has moved, run 'kv-client member update'"
         return problem
@@ -81,14 +81,14 @@ class PeerCertificateChecker:
         """Check the caller of `Hello`, which gives no address. A liveness probe has node id 0."""
         if request.node_id in self._listed_addresses:
             return self.check_member(certificate, request.node_id)
-        return certificate.check_node(request.node_id or None, addresses=())
+        return certificate.node_mismatch_reason(request.node_id or None, addresses=())
 
     def check_join(self, certificate: Certificate, request: pb.JoinRequest) -> str | None:
         """Check the caller of `Join`. An empty request only asks for the member list."""
         if not request.HasField("join"):
-            return certificate.check_node(node_id=None, addresses=())  # any node's certificate will do
+            return certificate.node_mismatch_reason(node_id=None, addresses=())  # any node's certificate will do
         join = request.join
-        if problem := certificate.check_node(join.node_id, [join.address]):
+        if problem := certificate.node_mismatch_reason(join.node_id, [join.address]):
             return problem
         assert self._configuration is not None, "only members serve Join"
         if not self._proves_node(certificate):

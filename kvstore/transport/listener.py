@@ -107,7 +107,8 @@ class PeerListener:
             self._accept,
             limit=connection_limits().peers,
             tcp_timeout_s=wire.IDLE_TIMEOUT_S,
-            check_certificate=lambda certificate: certificate.check_node(node_id=None, addresses=()),  # any node
+            # Any node's certificate is accepted.
+            check_certificate=lambda certificate: certificate.node_mismatch_reason(node_id=None, addresses=()),
         )
 
     async def start(self, spawn: Spawn = asyncio.create_task) -> int:

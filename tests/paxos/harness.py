@@ -193,7 +193,7 @@ def envelopes_to(peers: tuple[AcceptorId, ...], message: Message) -> tuple[Envel
     return tuple(Envelope(peer, message) for peer in peers)
 
 
-def next_heartbeats(leader: SingleNode) -> list[Heartbeat]:
+def tick_and_collect_heartbeats(leader: SingleNode) -> list[Heartbeat]:
     return messages_of(leader.tick(), Heartbeat)
 
 

@@ -21,18 +21,18 @@ from tests.paxos.harness import (
     make_heartbeat,
     make_promise,
     messages_of,
-    next_heartbeats,
     node,
     payload,
     slot,
     start_read,
+    tick_and_collect_heartbeats,
 )
 
 
 def test_read_needs_heartbeat_sent_after_it() -> None:
     leader = SingleNode(1)
     leader.become_leader()
-    (before, *_) = next_heartbeats(leader)
+    (before, *_) = tick_and_collect_heartbeats(leader)
     read_id, heartbeat = start_read(leader)
     assert heartbeat.heartbeat_number == before.heartbeat_number + 1
     assert leader.ack_heartbeat(2, before).reads_ready == ()
@@ -43,7 +43,7 @@ def test_read_needs_heartbeat_sent_after_it() -> None:
 def test_one_heartbeat_confirms_all_pending_reads() -> None:
     leader = SingleNode(1)
     leader.become_leader()
-    next_heartbeats(leader)
+    tick_and_collect_heartbeats(leader)
     reads = [leader.paxos.confirm_leadership(leader.now) for _ in range(5)]
     (heartbeat, _) = messages_of(leader.take_effects(), Heartbeat)  # one per follower
     assert [r.read_id for r in leader.ack_heartbeat(3, heartbeat).reads_ready] == reads

@@ -2,6 +2,7 @@
 
 A `SingleNode` is one Paxos node whose peers, disk and clock are simulated by the test. Its methods return what the node
 outputs in response. `decided_end` is the first slot that a node does not know to be decided.
+`receive_vote(sender, ballot, start=n)` delivers an `Accepted` message for slot n.
 """
 
 import pytest
@@ -26,10 +27,10 @@ from tests.paxos.harness import (
     envelopes_to,
     make_accept,
     make_heartbeat,
-    next_heartbeats,
     node,
     payload,
     slot,
+    tick_and_collect_heartbeats,
 )
 
 # Pipelining and durability
@@ -147,13 +148,13 @@ def test_follower_fetches_slot_accepted_in_older_ballot() -> None:
 def test_decision_is_announced_after_short_delay() -> None:
     leader = SingleNode(1)
     own_ballot = leader.become_leader()
-    next_heartbeats(leader)
+    tick_and_collect_heartbeats(leader)
     leader.propose("v")
     leader.receive_vote(2, own_ballot, start=0)
     leader.receive_vote(3, own_ballot, start=0)
     deadline = leader.paxos.next_deadline()
     assert deadline == leader.now + PaxosConfig(acceptor_id=node(1)).announce_delay_s
-    (heartbeat, _) = next_heartbeats(leader)
+    (heartbeat, _) = tick_and_collect_heartbeats(leader)
     assert heartbeat.decided_end == 1
 
 

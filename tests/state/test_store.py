@@ -156,7 +156,7 @@ def test_state_hash_encoding_is_stable(store):
 
 
 def test_state_hashes_realign_after_rolling_upgrade():
-    """Replicas restart their hashes at different slots when upgraded, and agree again after the periodic restart."""
+    """Each replica resets its hash when it is upgraded. They agree again once all reset it at the same, fixed slot."""
     final_hashes = []
     for applied_end in (10, 20):
         store = new_store()

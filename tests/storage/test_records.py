@@ -71,7 +71,9 @@ def test_random_appends_and_restarts_match_model(history: list[list[Record] | No
                 if not isinstance(record, LearnRecord):
                     promised = max(promised, record.ballot)
                 if not isinstance(record, PromiseRecord):
-                    newest[record.slot] = AcceptedValue(record.ballot, record.value, isinstance(record, LearnRecord))
+                    newest[record.slot] = AcceptedValue(
+                        record.ballot, record.value, learned=isinstance(record, LearnRecord)
+                    )
             for log in logs:
                 log.append(write(*batch))
         for log in logs:

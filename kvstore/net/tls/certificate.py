@@ -78,7 +78,7 @@ class Certificate:
         names = ", ".join((*self.dns_names, *self.ip_addresses)) or "no host"
         return f"wrong host name: {self} is valid for {names}, not for {' or '.join(hosts)}"
 
-    def check_node(self, node_id: int | None, addresses: Collection[str]) -> str | None:
+    def node_mismatch_reason(self, node_id: int | None, addresses: Collection[str]) -> str | None:
         """Return why the certificate does not belong to a node, or None if it does.
 
         A certificate that names a node id belongs to that node wherever it runs. Any other belongs to the nodes on the

@@ -252,7 +252,8 @@ def _context(config: TlsConfig, *, is_server: bool) -> ssl.SSLContext:
         if config.trusted_ca_file is not None:
             context.verify_mode = ssl.CERT_REQUIRED if config.require_certificate else ssl.CERT_OPTIONAL
     else:
-        context.check_hostname = False  # `Certificate.check_node` checks the names; OpenSSL verifies the chain
+        # `Certificate.node_mismatch_reason` checks the names; OpenSSL verifies the chain.
+        context.check_hostname = False
         context.set_alpn_protocols(["h2"])
     try:
         context.set_ciphers(_openssl_ciphers(config.cipher_suites))

@@ -205,7 +205,8 @@ class Request:
             case Delete():
                 return bool(response.count)
             case CompareAndSwap():
-                # A value of None deletes the key. A successful comparison with 0 means that the key did not exist.
+                # A value of None deletes the key. If its version or revision matched an expected 0, the key did not
+                # exist, so nothing was deleted.
                 return bool(response.succeeded) and (action.value is not None or action.expected != 0)
 
     @property

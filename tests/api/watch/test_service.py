@@ -1,6 +1,7 @@
 """The Watch RPC handler: stream lifecycle, pacing and backpressure.
 
-`format_event` gives `revision key=value`. As in etcd, a progress response with watch id -1 covers the whole stream.
+`format_event` formats an event as `revision key=value`. As in etcd, a progress response with watch id -1
+covers the whole stream.
 """
 
 import asyncio

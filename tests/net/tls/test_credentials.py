@@ -57,7 +57,8 @@ async def test_bad_files_prevent_a_start_and_are_ignored_at_reload(certs, cause,
 
 async def test_another_nodes_certificate_is_ignored_at_reload(certs):
     tls = TlsCredentials(
-        certs.node_config(1), check_own_certificate=lambda certificate: certificate.check_node(1, addresses=())
+        certs.node_config(1),
+        check_own_certificate=lambda certificate: certificate.node_mismatch_reason(1, addresses=()),
     )
     install_on_node_1(certs.node(2), certs)
     await tls.reload()

@@ -165,7 +165,7 @@ class ConnectionManager:
                         attempt,
                         cluster_id=required_id,
                         can_fail_over=True,
-                        is_repeatable=call.is_read or is_idempotent,
+                        is_safe_to_retry=call.is_read or is_idempotent,
                     )
                 result = _decode(call, response, attempt.endpoint)
                 if not isinstance(result, Failure):
@@ -210,12 +210,12 @@ class ConnectionManager:
         *,
         cluster_id: int = 0,
         can_fail_over: bool = False,
-        is_repeatable: bool = False,
+        is_safe_to_retry: bool = False,
     ) -> bytes | Failure:
         """Make one attempt.
 
         With `can_fail_over`, connecting is limited to the connect timeout, which leaves time for another endpoint.
-        `is_repeatable` means that the call is safe to send again, so it may fail early if the server goes silent.
+        `is_safe_to_retry` means that the call is safe to send again, so it may fail early if the server goes silent.
 
         Returns:
             The encoded response, or why the attempt failed.
@@ -231,7 +231,7 @@ class ConnectionManager:
             call.method,
             (*metadata, timeout_header(attempt.timeout_s)),
             connect_timeout_s=min(attempt.timeout_s, self.context.connect_timeout_s if can_fail_over else math.inf),
-            is_repeatable=is_repeatable,
+            is_safe_to_retry=is_safe_to_retry,
         )
         if isinstance(stream, Failure):
             return stream

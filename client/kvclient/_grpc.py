@@ -72,7 +72,7 @@ class Stream:
 
     Attributes:
         metadata: The request's headers.
-        is_repeatable: Whether the caller can safely start the RPC again.
+        is_safe_to_retry: Whether the caller can safely start the RPC again.
         on_message: Receives each message as it arrives, in place of `read`.
         unsent: Request bytes that wait for flow control.
         is_request_complete: Whether the request ends after `unsent`.
@@ -84,12 +84,12 @@ class Stream:
         stream_id: int,
         metadata: Metadata,
         *,
-        is_repeatable: bool,
+        is_safe_to_retry: bool,
         on_message: Callable[[bytes], None] | None,
     ) -> None:
         self.id = stream_id
         self.metadata = metadata
-        self.is_repeatable = is_repeatable
+        self.is_safe_to_retry = is_safe_to_retry
         self.on_message = on_message
         self.unsent: deque[bytes | memoryview] = deque()
         self.is_request_complete = False
@@ -252,7 +252,12 @@ class Connection(asyncio.BufferedProtocol):
         return len(self._streams) < self._streams_max and not self._is_draining
 
     def open(
-        self, method: str, metadata: Metadata, *, is_repeatable: bool, on_message: Callable[[bytes], None] | None = None
+        self,
+        method: str,
+        metadata: Metadata,
+        *,
+        is_safe_to_retry: bool,
+        on_message: Callable[[bytes], None] | None = None,
     ) -> Stream:
         """Start an RPC to the path `method`. `Stream` describes the other arguments."""
         stream_id = self._h2.get_next_available_stream_id()
@@ -265,7 +270,7 @@ class Connection(asyncio.BufferedProtocol):
             (b"te", b"trailers"),
         ]
         self._h2.send_headers(stream_id, [*headers, *metadata])
-        stream = Stream(self, stream_id, metadata, is_repeatable=is_repeatable, on_message=on_message)
+        stream = Stream(self, stream_id, metadata, is_safe_to_retry=is_safe_to_retry, on_message=on_message)
         self._streams[stream_id] = stream
         if stream_id == _STREAM_ID_MAX:
             self.drain()
@@ -344,7 +349,7 @@ class Connection(asyncio.BufferedProtocol):
         elif self._silent_s >= self._probe_timeout_at_s:
             self.drain()
             for stream in list(self._streams.values()):
-                if stream.is_repeatable or self._silent_s >= self._probe_timeout_at_s + DEAD_AFTER_S:
+                if stream.is_safe_to_retry or self._silent_s >= self._probe_timeout_at_s + DEAD_AFTER_S:
                     stream.fail(Code.UNAVAILABLE, "the server is not responding")
 
     def _send_probe(self) -> None:

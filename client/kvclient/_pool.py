@@ -137,12 +137,12 @@ class ConnectionPool:
         metadata: Metadata,
         *,
         connect_timeout_s: float,
-        is_repeatable: bool,
+        is_safe_to_retry: bool,
         on_message: Callable[[bytes], None] | None = None,
     ) -> Stream | Failure:
         """Start an RPC, allowing `connect_timeout_s` to log in and connect.
 
-        `is_repeatable` says whether the caller can safely start the RPC again. `on_message` receives each response as
+        `is_safe_to_retry` says whether the caller may start the RPC again. `on_message` receives each response as
         it arrives, in place of `Stream.read`.
 
         Returns:
@@ -158,9 +158,9 @@ class ConnectionPool:
                 return connection
             if self._token is not None:
                 metadata = (*metadata, ("token", self._token)) if self._token else metadata
-                return connection.open(method, metadata, is_repeatable=is_repeatable, on_message=on_message)
+                return connection.open(method, metadata, is_safe_to_retry=is_safe_to_retry, on_message=on_message)
             if self._login is None or (self._login.done() and time.monotonic() >= self._next_login_at):
-                stream = connection.open("/etcdserverpb.Auth/Authenticate", REQUIRE_LEADER, is_repeatable=True)
+                stream = connection.open("/etcdserverpb.Auth/Authenticate", REQUIRE_LEADER, is_safe_to_retry=True)
                 self._login = start_task(self._log_in(stream, endpoint))
             login = self._login  # shared by all calls, and independent of their deadlines
             await asyncio.wait([login], timeout=deadline - time.monotonic())

@@ -3,7 +3,7 @@
 A read is retried until its deadline after connection failures, and once per endpoint after server errors. A write is
 retried only if it definitely was not and will not be applied: either it was never sent, or the server reports that it
 did not propose it. A rejection by the server is final. Any other failure of a write, such as a timeout, a broken
-connection or a leader change, is an `UnknownOutcome`. An idempotent write is retried even then.
+connection or a leader change, is an `UnknownOutcome`. Only an idempotent write is retried after such a failure.
 
 The transport and proxies generate some statuses themselves (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED, INTERNAL,
 UNKNOWN and RESOURCE_EXHAUSTED), so these codes prove nothing without the server's message.

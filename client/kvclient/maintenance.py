@@ -87,7 +87,7 @@ async def _download_from(
     size, digest = 0, TrailingDigest()
     pool, connect_timeout_s = connections.pool(), connections.context.connect_timeout_s
     stream = await pool.open(
-        endpoint, f"{_SERVICE}/Snapshot", REQUIRE_LEADER, connect_timeout_s=connect_timeout_s, is_repeatable=False
+        endpoint, f"{_SERVICE}/Snapshot", REQUIRE_LEADER, connect_timeout_s=connect_timeout_s, is_safe_to_retry=False
     )
     if isinstance(stream, Failure):
         return stream

@@ -308,7 +308,7 @@ class _WatchTask:
             self._cap_to_create_deadline(self._connections.context.connect_timeout_s),
         )
         stream = await pool.open(
-            endpoint, _WATCH_METHOD, REQUIRE_LEADER, connect_timeout_s=connect_timeout_s, is_repeatable=True
+            endpoint, _WATCH_METHOD, REQUIRE_LEADER, connect_timeout_s=connect_timeout_s, is_safe_to_retry=True
         )
         if isinstance(stream, Failure):
             return stream

@@ -20,7 +20,7 @@ import click
 from click.core import ParameterSource
 
 from kvstore.api import ETCD_API_VERSION
-from kvstore.cli.etcd_flags import IGNORED, REFUSED, check_refused, read_config_file
+from kvstore.cli.etcd_flags import IGNORED, REFUSED, read_config_file, refuse_if_enabled
 from kvstore.cli.node_command import (
     HELP_SETTINGS,
     RETENTION_HELP,
@@ -136,7 +136,8 @@ def build_config(
         listen_client_urls += f",{listen_client_http_urls}"
     clients = _parse_urls(listen_client_urls, "--listen-client-urls")
     listen_peer, *extra_listen_peer = _parse_urls(listen_peer_urls, "--listen-peer-urls")
-    is_https = parse_client_urls(listen_client_urls, flag="--listen-client-urls", tls=client_tls)
+    is_https_by_address = parse_client_urls(listen_client_urls, flag="--listen-client-urls", tls=client_tls)
+    plaintext_clients = {address for address in clients if not is_https_by_address[address]}
     config = ServerConfig.build(
         node_id=node_id,
         peers=",".join(f"{peer}={address}" for peer, address in peers.items()),
@@ -159,7 +160,7 @@ def build_config(
         may_bootstrap=is_new,
         extra_listen_client=tuple(clients[1:]),
         extra_listen_peer=tuple(extra_listen_peer),
-        plaintext_addresses=config.plaintext_addresses | {address for address in clients if not is_https[address]},
+        plaintext_addresses=config.plaintext_addresses | plaintext_clients,
         cluster_token=initial_cluster_token,
     )
 
@@ -266,7 +267,7 @@ def command(context: click.Context, /, **settings: Any) -> None:
         if settings.pop(flag.replace("-", "_")) is not None:
             ignored[flag] = reason
     for flag in REFUSED:
-        check_refused(flag, settings.pop(flag.replace("-", "_")) or "")
+        refuse_if_enabled(flag, settings.pop(flag.replace("-", "_")) or "")
     level, is_json = _LOG_LEVELS[settings.pop("log_level")], settings.pop("log_format") == "json"
     try:
         tls = TlsFlags.pop_from(settings)

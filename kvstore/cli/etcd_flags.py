@@ -87,7 +87,7 @@ _FLAG_BY_SETTING: Final = {
 }
 
 
-def check_refused(flag: str, value: str) -> None:
+def refuse_if_enabled(flag: str, value: str) -> None:
     """Raise `ConfigError` if `value` turns on the feature of a flag in `REFUSED`."""
     if value.lower() not in _OFF:
         raise ConfigError(f"--{flag} {value} is not supported: {REFUSED[flag]}")

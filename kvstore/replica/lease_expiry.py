@@ -12,8 +12,8 @@ renewal. If the leader of ballot b acknowledged a renewal, no leader can expire 
   its phase 1 precede that batch, and after it the state machine ignores expiries from lower ballots. A leader that has
   nothing else to propose uses an empty `ExpireLeases` as its first batch.
 
-If decided slots are waiting to be applied, it is enough that this batch is among them. The leader then renews only the
-leases that none of those slots revokes or expires.
+A leader with a backlog of decided but unapplied slots starts renewing as soon as its first batch is in that backlog.
+It then renews only the leases that no slot in the backlog revokes or expires.
 
 An expiry is proposed as soon as it is computed, and is never queued, retried or forwarded. A node that loses and
 regains leadership within one iteration of its main loop has a new ballot, so it also restarts every lease.

@@ -289,8 +289,8 @@ class WritePipeline:
                     self._complete_open_session(entry.open_session, result)
                 continue
             submission = attached.pending.get(entry.sequence)
-            # An entry normally answers one submission. A `PutBatch` does so only if a batch of the same length is
-            # pending here. Otherwise, its puts are matched with pending single puts below.
+            # A result normally completes one submission. The result of a `PutBatch` does so only if that submission
+            # has the same number of puts. Otherwise, it is split below and matched with pending single puts.
             if type(result) is not PutBatchResult or (
                 submission and 1 < submission.request_count == len(result.revisions)
             ):
@@ -322,6 +322,7 @@ class WritePipeline:
         origin = proposal.batch.origin
         origin.acceptor_id = self._config.acceptor_id
         origin.incarnation = self._config.incarnation
+        # A later release must replay the batch under this release's limits on how much work a request may do.
         origin.cost_limits_version = COST_LIMITS_VERSION
         origin.batch_number = self._next_batch_number
         self._next_batch_number += 1

@@ -92,7 +92,7 @@ CORRUPTION_FAULTS: Final = (
     FaultKind.LOG_ROLLBACK,
     FaultKind.DIRECTORY_ROLLBACK,
 )
-"""Faults after which a node's log is gone or fails verification, either locally or in the peer handshake."""
+"""Faults after which a node's log is gone, is damaged, or is older than what its peers have already seen."""
 
 
 _LINK_FAULTS: Final = (
@@ -202,14 +202,14 @@ def draw_plan(
     """
     if not kinds:
         return ()
-    mixture = [kind for kind in kinds if rng.random() < rng.choice((0.3, 0.6, 0.9))] or [rng.choice(kinds)]
-    weights = [_WEIGHTS.get(kind, 1.0) for kind in mixture]
+    enabled_kinds = [kind for kind in kinds if rng.random() < rng.choice((0.3, 0.6, 0.9))] or [rng.choice(kinds)]
+    weights = [_WEIGHTS.get(kind, 1.0) for kind in enabled_kinds]
     gap_s = end_s / rng.choice(mean_fault_counts)
     length_s = election_timeout_s * rng.choice((0.3, 1.0, 2.0))
     plan: list[Fault] = []
     at = election_timeout_s * rng.uniform(0.2, 1.0)
     while at < end_s * 0.95:
-        kind = rng.choices(mixture, weights)[0]
+        kind = rng.choices(enabled_kinds, weights)[0]
         until = min(at + length_s * rng.uniform(0.2, 2.0), end_s)
         fault_rng = Random(rng.getrandbits(64))  # noqa: S311
         fault = _draw(

@@ -28,7 +28,7 @@ from kvproto.status import Code
 from kvstore.state.database.tables import META, delete_meta_value
 from kvstore.state.errors import LimitExceeded, RequestRejected, StateCorrupt, UnknownCommand
 from kvstore.state.mvcc.keyspace import Keyspace
-from kvstore.state.permissions import UNRESTRICTED, Grant, Permissions, flatten
+from kvstore.state.permissions import UNRESTRICTED, Grant, Permissions, flatten_txn
 from kvstore.state.resumable import Resumable
 from kvstore.state.state_hash import StateHash
 
@@ -212,7 +212,7 @@ class Auth:
         if command == "auth" and request.HasField("store_token"):  # every user may log in
             return
         leases = {request.ID} if command == "lease_revoke" else set()
-        for count, part in enumerate(flatten(request) if command == "txn" else (request,), start=1):
+        for count, part in enumerate(flatten_txn(request) if command == "txn" else (request,), start=1):
             if not permissions.allows(part):
                 raise PermissionDenied
             if type(part) is rpc.PutRequest and part.lease:

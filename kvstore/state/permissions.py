@@ -91,20 +91,20 @@ class Permissions:
             keys = request.key, request.range_end
             return self.writable.covers(*keys) and (not request.prev_kv or self.readable.covers(*keys))
         if kind is rpc.TxnRequest:
-            return all(map(self.allows, flatten(request)))
+            return all(map(self.allows, flatten_txn(request)))
         return kind in (rpc.LeaseGrantRequest, rpc.LeaseRevokeRequest)
 
 
 UNRESTRICTED: Final = Permissions([ROOT_GRANT], is_root=True)
 
 
-def flatten(txn: rpc.TxnRequest) -> list[Message]:
+def flatten_txn(txn: rpc.TxnRequest) -> list[Message]:
     """Return the comparisons and operations of both branches, including those of nested transactions."""
     parts: list[Message] = [*txn.compare[:]]  # slicing a repeated field is faster than iterating over it
     for operation in txn.success[:] + txn.failure[:]:
         kind = operation.WhichOneof("request")
         if kind == "request_txn":
-            parts += flatten(operation.request_txn)
+            parts += flatten_txn(operation.request_txn)
         elif kind is not None:
             parts.append(getattr(operation, kind))
     return parts

@@ -75,7 +75,7 @@ class FakeReplica:
         self.members = members(1)
         self.is_learner = False
         self.proposed: list[Entry] = []
-        self.renewed: list[int] = []
+        self.renewed_lease_ids: list[int] = []
         self.transferee: int | None = None
         self.read_index_requests = 0
         self.blocked_calls = 0
@@ -143,7 +143,7 @@ class FakeReplica:
 
     async def keep_alive(self, lease_ids: Sequence[int]) -> dict[int, int]:
         await self._wait_for_quorum()
-        self.renewed += lease_ids
+        self.renewed_lease_ids += lease_ids
         ttls = {lease.id: lease.ttl_s for lease in self.store.leases()}
         return {lease_id: ttls.get(lease_id, -1) for lease_id in lease_ids}
 

@@ -132,7 +132,7 @@ async def test_implicit_lease_is_renewed_while_waiting(monkeypatch):
     waiter = await node.enqueue(node.lock())
     implicit = next(lease for lease in node.store.leases() if lease.id not in (0xA, 0xB, 0xC))
     assert implicit.ttl_s == 60
-    await until(lambda: node.renewed[-3:] == [implicit.id] * 3)
+    await until(lambda: node.renewed_lease_ids[-3:] == [implicit.id] * 3)
     node.apply(Entry(delete_range=delete(b"x/a")))
     assert (await waiter).key == b"x/%x" % implicit.id
 

@@ -19,9 +19,9 @@ def test_messages_may_be_split_anywhere():
     data = b"".join(len(message).to_bytes(5) + message for message in messages)
     for size in range(1, len(data) + 1):
         received = []
-        stream = Stream(connection=Mock(), stream_id=1, metadata=(), is_repeatable=True, on_message=received.append)
+        stream = Stream(connection=Mock(), stream_id=1, metadata=(), is_safe_to_retry=True, on_message=received.append)
         for start in range(0, len(data), size):
-            stream.on_data(memoryview(data)[start : start + size], size)
+            stream.on_data(memoryview(data)[start : start + size], flow_controlled_bytes=size)
         assert received == messages
 
 
@@ -37,7 +37,7 @@ async def receive(frames: bytes) -> tuple[list[bytes], str | None, bytes]:
         reader, writer = await accepted.get()
         writer.write(frame(SETTINGS, 0, 0))
         await connection.handshake
-        stream = connection.open("/test", (), is_repeatable=False)
+        stream = connection.open("/test", (), is_safe_to_retry=False)
         stream.send(b"", is_last=True)
         writer.write(frame(HEADERS, END_HEADERS, 1, header_block((":status", "200"))) + frames)
         writer.write_eof()

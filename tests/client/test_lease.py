@@ -140,11 +140,11 @@ def test_transaction_put_with_lease(client):
 
 def test_deadline_counts_from_the_request_time():
     deadline = LeaseDeadline()
-    deadline.reset(9, requested_at=100.0)
+    deadline.reset(ttl_s=9, requested_at=100.0)
     assert (deadline.expires_at, deadline.renew_at) == (109.0, 103.0)  # renewal is due after a third of the TTL
-    deadline.reset(9, requested_at=103.0)
+    deadline.reset(ttl_s=9, requested_at=103.0)
     assert (deadline.expires_at, deadline.renew_at) == (112.0, 106.0)
-    deadline.reset(0, requested_at=106.0)
+    deadline.reset(ttl_s=0, requested_at=106.0)
     assert deadline.expires_at == 106.0
 
 
@@ -216,6 +216,6 @@ async def test_slow_renewal_still_counts_after_the_next_endpoint_is_tried():
             silent.replica.lose_quorum()
             await silent.replica.has_blocked_calls.wait()
             slow.replica.regain_quorum()
-            await until(lambda: slow.replica.renewed and not silent.replica.blocked_calls)
+            await until(lambda: slow.replica.renewed_lease_ids and not silent.replica.blocked_calls)
             assert lease.is_held
             silent.replica.regain_quorum()

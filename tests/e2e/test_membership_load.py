@@ -31,7 +31,7 @@ from tests.waiting import WAIT_S, block_until
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 FAST_FAILOVER = ("--heartbeat-ms", "50", "--election-timeout-ms", "400")
-# For each failpoint, an upper bound for n: the new node crashes on reaching it for the nth time, with n random.
+# The new node crashes when it reaches a failpoint for the nth time, where n is random and at most the number given.
 FAILPOINTS = {
     "join.replied": 1,
     "snapshot.fetched": 1,
@@ -133,7 +133,8 @@ def replace_with_kill(cluster: LocalCluster, node_id: int, victim: str, rng: Ran
         cluster.replace(node_id)
         choices = {"joiner": [node_id], "peer": [rng.choice(peers_of(cluster, node_id))], "all": list(cluster.node_ids)}
         killed = choices.get(victim) or [leader_of(cluster)]
-        block_until((cluster.node_dir(node_id) / "acceptor.db").exists)  # skip the interpreter's start-up
+        # Wait until the node has created its Paxos log, so that the kill does not land while Python is still starting.
+        block_until((cluster.node_dir(node_id) / "acceptor.db").exists)
         milestone = rng.choice(MILESTONES)
         block_until(lambda: milestone in read_output(cluster, node_id)[offset:])
         time.sleep(rng.uniform(0, 0.15))  # varies the moment of the kill

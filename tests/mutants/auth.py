@@ -14,7 +14,7 @@ from kvstore.api.session.stream import SessionStream
 from kvstore.api.watch.hub import WatchStream
 from kvstore.state.apply import Executor
 from kvstore.state.auth import Auth
-from kvstore.state.permissions import KeySet, Permissions, flatten
+from kvstore.state.permissions import KeySet, Permissions, flatten_txn
 from tests.mutants.mutant import Edit, Mutant
 
 _PARTITION_TEST: Final = "tests/sim/test_auth.py::test_partitioned_node_cannot_write_for_a_revoked_user"
@@ -45,7 +45,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "does not authorize nested transactions",
-        Edit(flatten, "parts += flatten(operation.request_txn)", "pass"),
+        Edit(flatten_txn, "parts += flatten_txn(operation.request_txn)", "pass"),
         test=f"{_STATE_TESTS}::test_every_part_of_a_write_needs_permission",
     ),
     Mutant(

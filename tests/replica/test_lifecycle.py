@@ -1,7 +1,8 @@
 """Leadership transfer, stored configurations, restarts and catch-up.
 
 A configuration is a member list, numbered by its `epoch`. A node's *state* is its key-value database, and `applied_end`
-is the first slot not yet applied to it. `put` writes an empty value by default.
+is the first slot not yet applied to it. `put` writes an empty value by default. `cluster.elect` returns the running
+nodes, with the leader first.
 """
 
 from dataclasses import replace
@@ -201,6 +202,7 @@ def test_catch_up_reads_uncached_slots_from_log() -> None:
         cluster.run_until_idle()
     cluster.start(follower.node_id)
     cluster.run_until(cluster.converged)
+    # A replica does no I/O itself. `steps` lists the operations of one type that it has asked for.
     reads = [step.read for member in cluster.up for step in member.steps(ReadLog)]
     assert reads[0].requester == follower.node_id
     assert reads[0].start == start

@@ -127,7 +127,7 @@ class SoakLoad:
         if kv is None and key.startswith(_LEASED_PREFIX) and revision > max(self._last_revisions.values()):
             assert self._earliest_deletes[key] <= time.monotonic(), f"the lease of {key!r} ended early"
             self._record("leases", Delete(key), Response(revision, count=1), invoked_at=self._earliest_deletes[key])
-            self.counts["leases"] += 1
+            self.counts["ended leases"] += 1
         entries = () if kv is None else (KeyValue(key, kv.value, kv.create_revision, kv.mod_revision, kv.version),)
         self._record(name, Range(key), Response(revision, entries), invoked_at=0)
         self._last_revisions[name] = revision

@@ -85,7 +85,7 @@ async def soak(directory: Path, *, duration_s: float, fault_s: float, operations
     growing = find_growth(samples) if duration_s else []
     assert verdict.ok
     assert not growing
-    assert load.counts["leases"]
+    assert load.counts["ended leases"]
     assert load.counts["ok"] > load.counts["failed"] + load.counts["unknown"]
     assert not [host.log for host in cluster.hosts.values() if "Traceback" in host.log.read_text()]
 
@@ -124,6 +124,7 @@ async def inject(cluster: SoakCluster, fault: str, rng: Random, *, duration_s: f
         cluster.wipe(node_id)
     await asyncio.sleep(duration_s)
     if fault == "isolate":  # shows that the partition is real
+        # With `pipelined=False`, the client sends each call as a separate RPC.
         async with cluster.connect("app", [node_id], pipelined=False, timeout=0.5) as client:
             with pytest.raises(KvError):
                 await client.get("mixed/0")  # any key that the user "app" may read

@@ -29,7 +29,11 @@ from tests.waiting import until
 
 
 async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_first: bool = False) -> list[str]:
-    """Dial a peer, reporting log sequence 7, until it has rejected both channels. Return the callbacks invoked."""
+    """Dial a peer until it has rejected both channels with `reply`, and return the callbacks invoked.
+
+    The handshakes report log sequence 7 and incarnation 1. With `accepted_first`, the peer accepts the first handshake
+    on each channel.
+    """
     attempts = dict.fromkeys((pb.CHANNEL_CONSENSUS, pb.CHANNEL_BULK), 0)
     events: list[str] = []
 
@@ -63,6 +67,7 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
             open_snapshot=no_snapshot,
         )
         addresses = {AcceptorId(n): address if n == LISTENER_ID else "127.0.0.1:1" for n in range(1, nodes + 1)}
+        # A storage id identifies a node's data directory.
         storage_ids = {acceptor_id: STORAGE_IDS[acceptor_id] for acceptor_id in addresses}
         configuration = Configuration(epoch=1, voters=tuple(addresses), addresses=addresses, storage_ids=storage_ids)
         transport.connect(CLUSTER_ID, configuration)

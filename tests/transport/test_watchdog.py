@@ -1,7 +1,8 @@
-"""Stalled connections are replaced; slow links and busy peers keep theirs.
+"""Stalled connections are replaced; slow networks and busy peers keep theirs.
 
 The watchdog probes a silent peer on a new connection, and gives up the old one if the probe is answered. A black-holed
 connection stays open but passes no data; `black_hole_next` is the number of future connections to treat that way.
+`dialer.link` sends messages to one peer, and reconnects whenever its connection is lost.
 """
 
 import asyncio

@@ -338,7 +338,7 @@ class _SessionStream:
                 STREAM_METHOD,
                 (),
                 connect_timeout_s=connect_timeout_s,
-                is_repeatable=True,
+                is_safe_to_retry=True,
                 on_message=self._on_message,
             )
             if isinstance(rpc, Failure):

@@ -18,7 +18,7 @@ INVARIANTS: Final = {
     "Atomic apply": "data, the responses cached for retries and the applied index share one database transaction",
     "Safe truncation": "a slot leaves the log only when its effects are durable in the database",
     "Log integrity": "an acceptor whose log is corrupt never votes again",
-    "Stable identity": "an acceptor id belongs to one disk, and is never reused",
+    "Stable identity": "the id under which a node votes belongs to one disk, and is never reused",
     "Reconfiguration": "a membership change is durably in effect before it is acknowledged or followed by another",
     "Exactly once": "a retried request gets the first response and is never applied twice",
     "Bounded resources": "undecided proposals and the responses cached for retries stay within their limits",

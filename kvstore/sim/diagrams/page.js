@@ -19,6 +19,7 @@ function stateAt(node, step) {
     if (change.node !== Number(node)) continue;
     // A node gets a new acceptor id when its disk is replaced, and then starts with an empty log.
     if ("acceptor" in change && change.acceptor !== state.acceptor) state.log.clear();
+    // An installed snapshot replaces the log entries below `snapshot_end`.
     if (change.snapshot_end) state.log = new Map([...state.log].filter(([slot]) => slot >= change.snapshot_end));
     if (change.entry) state.log.set(change.entry[0], change.entry); // an entry is [slot, ballot, value]
     if (change.decided) {

@@ -5,7 +5,8 @@
 - `sessions`, `answers`: the clients' sequence numbers and cached responses, which deduplicate retried writes.
 - `members`, `configurations`, `alarms`: cluster metadata.
 - `progress`: one row of counters, updated in the same transaction as the data, so that the two agree after a crash.
-- `meta`: the format version, the `StateLimits`, a schema fingerprint, users, roles and the hashes of tokens.
+- `meta`: the format version, the limits that all replicas must share (`StateLimits`), a schema fingerprint, users,
+  roles and the hashes of tokens.
 
 The views `current_keys` and `history` exist for inspection with SQLite tools. The server does not read them.
 """

@@ -120,7 +120,7 @@ class FakeStore:
                 response.range.count += 1
 
 
-def serve(server: "StreamServer", batch: ClientBatch) -> Reply:
+def answer_batch(server: "StreamServer", batch: ClientBatch) -> Reply:
     return server.store.execute(batch)
 
 
@@ -142,14 +142,14 @@ class StreamServer:
 
     store: FakeStore = field(default_factory=FakeStore)
     on_first_batches: list[Handler] = field(default_factory=list)
-    on_batch: Handler = serve
+    on_batch: Handler = answer_batch
     open_reply: ServerBatch | AbortStream | None = field(default_factory=ServerBatch)
     requests_max: int = 4096
     port: int = 0
     requested_sessions: list[int] = field(default_factory=list)
     batches: list[ClientBatch] = field(default_factory=list)
     open_streams: int = 0
-    pushes: "asyncio.Queue[ServerBatch | AbortStream]" = field(default_factory=asyncio.Queue)
+    unsolicited_batches: "asyncio.Queue[ServerBatch | AbortStream]" = field(default_factory=asyncio.Queue)
     _write_lock: asyncio.Lock = field(default_factory=asyncio.Lock)  # grpcio fails a write that overlaps another
 
     @property
@@ -163,7 +163,7 @@ class StreamServer:
 
     def push(self, batch: ServerBatch | AbortStream) -> None:
         """Send an unsolicited message."""
-        shared_loop().call(lambda: self.pushes.put_nowait(batch))
+        shared_loop().call(lambda: self.unsolicited_batches.put_nowait(batch))
 
     async def stream(self, requests: AsyncIterator[bytes], context: "grpc.aio.ServicerContext") -> None:
         self.open_streams += 1
@@ -198,7 +198,7 @@ class StreamServer:
 
     async def _push(self, context: "grpc.aio.ServicerContext") -> None:
         while True:
-            await self._send(await self.pushes.get(), context)
+            await self._send(await self.unsolicited_batches.get(), context)
 
     async def _send(self, response: Reply, context: "grpc.aio.ServicerContext") -> None:
         match response:

@@ -34,7 +34,7 @@ from kvproto.session_pb2 import Error, ServerBatch
 
 from tests.client.servers import api_server, expect_error_at_deadline, unused_endpoint
 from tests.client.session.driver import add_put_results
-from tests.client.session.stream_servers import AbortStream, FakeStore, ignore_batch, serve, stream_server
+from tests.client.session.stream_servers import AbortStream, FakeStore, answer_batch, ignore_batch, stream_server
 from tests.waiting import WAIT_S, block_until, start_task, until
 
 # A client leaves a server that stays silent for the *stall timeout*, a fraction of the client's timeout. This fixture
@@ -123,7 +123,7 @@ def test_repeated_stream_loss_under_load(loop):
     store = FakeStore()
 
     def flaky(server, batch):
-        faults = (serve, apply_then_abort, serve, abort_without_applying, serve)
+        faults = (answer_batch, apply_then_abort, answer_batch, abort_without_applying, answer_batch)
         return faults[len(server.batches) % 5](server, batch)
 
     async def scenario(*servers) -> None:
@@ -278,7 +278,9 @@ def test_cancellation_does_not_affect_other_calls(loop):
             other = await start_task(client.put("other", ""))
             sent.cancel()
             queued_call.cancel()
-            server.pushes.put_nowait(add_put_results(ServerBatch(), sequence=1, revision=2))  # frees the window
+            server.unsolicited_batches.put_nowait(
+                add_put_results(ServerBatch(), sequence=1, revision=2)
+            )  # frees the window
             await other
             with pytest.raises(asyncio.CancelledError):
                 await sent

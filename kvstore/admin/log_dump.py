@@ -50,7 +50,8 @@ def dump_records(log: Path, *, from_slot: int | None, to_slot: int | None) -> It
     is the item's only field.
     """
     meta = try_read_meta(log)
-    # The preceding record, or None if it is corrupt or unknown.
+    # The preceding record, or None if it is corrupt or unknown. For the first row, `TruncatedPrefix` supplies the
+    # sequence number and chain hash at which the deleted start of the log ended.
     previous: LogRow | TruncatedPrefix | None = None if meta is None else meta.truncated_prefix
     for row in _read_rows(log):
         if isinstance(row, str):

@@ -44,7 +44,10 @@ READ_ONLY_PATHS: Final = (
     "/etcdserverpb.Maintenance/HashKV",
     "/etcdserverpb.Maintenance/Snapshot",
 )
-"""RPCs for which `NotReady` is worded for a read. Leaving one out is harmless."""
+"""RPCs that never write. For all others, a `NotReady` error also tells the client that no write was proposed.
+
+Only the error's text depends on this list, so it need not be complete.
+"""
 
 
 class Quota:
@@ -130,7 +133,7 @@ class Dispatcher:
         self.message_bytes_max = MESSAGE_BYTES_MAX + max(0, request_bytes_max - REQUEST_BYTES_MAX)
         self.request_bytes_max = request_bytes_max
         self._on_corruption = on_corruption
-        self.methods: dict[str, Method] = {}  # by path; `Frontend.suspend` removes entries, so do not cache them
+        self.methods: dict[str, Method] = {}  # by path; entries can be removed at run time, so do not cache them
         self.fallback: Callable[[str], Method] | None = None  # returns the method for any other path
         self.request_buffer_quota = BufferQuota()  # bytes of incomplete requests; refuses more at its limit
         self.buffers = BufferTracker()  # also counts unsent responses; closes connections at its limit

@@ -171,7 +171,7 @@ class ServerConfig:
     data_dir: Path
     heartbeat_ms: int
     election_timeout_ms: int
-    may_bootstrap: bool = True  # whether a node without a cluster forms a new one with `peers`, or joins one
+    may_bootstrap: bool = True  # if true, a node without a cluster forms one with `peers`; if false, it joins one
     join: tuple[Address, ...] = ()  # client endpoints of the running cluster to join
     learner: bool = False
     replace: bool = False  # take the place of the failed member with this id
@@ -293,7 +293,7 @@ class ServerConfig:
         is_standalone = peers is None and join is None and own_id == 1
         if peers is not None:
             members = _parse_initial_members(peers, node_id)
-        elif not (is_standalone or join or read_node_id(directory)):
+        elif not (is_standalone or join or read_node_id(directory)):  # a stored node id means that this is a restart
             raise ConfigError(f"--id {node_id} needs --peers to create a cluster, or --join to join a running one")
         elif not (is_standalone or listen or own_id in addresses):
             raise ConfigError("--listen-peer is required without --peers")

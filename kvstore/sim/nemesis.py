@@ -29,7 +29,11 @@ _CORRUPTORS: Final[Mapping[FaultKind, Callable[[LogFiles, Random], bool]]] = {
     FaultKind.LOST_WRITE: LogFiles.lose_synced_records,
     FaultKind.LOG_ROLLBACK: LogFiles.roll_back_log,
 }
-"""The method that injects each kind of log corruption. `Nemesis._corrupt_log` handles directory rollback itself."""
+"""The method that injects each kind of log corruption.
+
+`DIRECTORY_ROLLBACK`, which restores all of the log's files from a backup, needs an extra argument that
+`Nemesis._corrupt_log` computes.
+"""
 
 
 class Nemesis:
@@ -62,6 +66,7 @@ class Nemesis:
             return
         node = self._world.leader() if fault.targets_leader else None
         in_service = [machine_id for machine_id, machine in self._world.machines.items() if machine.is_in_service]
+        # `fault.node` counts from 1. It wraps around, because the plan cannot know how many machines are in service.
         undo = self._inject(fault, node or in_service[(fault.node - 1) % len(in_service)])
         if undo is None:
             return
@@ -243,7 +248,8 @@ class Nemesis:
             return None
         others = [other for other in self._world.machines.values() if other is not machine and other.is_in_service]
         lost = self._world.consensus_checker.identity.acceptors_with_lost_log
-        # A rollback is detectable only if it removes a log record that every peer has heard of.
+        # Each peer stores the number of the last record that it knows this node's log to have. A directory rollback
+        # must go back beyond all of those numbers, so that every peer can detect it.
         peer_log_sequence = min(
             0 if other.acceptor_id in lost else other.disk.peer_log_sequence(machine.acceptor_id) for other in others
         )

@@ -9,6 +9,8 @@ Only with such proof may a caller claim an id that is not in the member list, or
 Without it, an administrator must add the member first. A node that has missed the addition refuses the new member until
 another member sends it the updated list.
 
+Because nodes serve each other, `Certificate.check_node` rejects any certificate that is not a server certificate.
+
 Peers make four calls: `Link` streams messages, `Snapshot` downloads the database, `Hello` asks for a node's identity,
 and `Join` asks to become a member. A node's *storage id* identifies its data directory.
 """

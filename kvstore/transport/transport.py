@@ -208,7 +208,7 @@ class PeerTransport:
 
     def _connector_for(self, peer: AcceptorId) -> Connector:
         return self._connector.with_certificate_check(
-            lambda found: self._certificate_checker.check_member(found, node_id_of(peer))
+            lambda certificate: self._certificate_checker.check_member(certificate, node_id_of(peer))
         )
 
     def _addresses_of(self, peer: AcceptorId) -> list[str]:
@@ -252,7 +252,11 @@ class PeerTransport:
         self._link_state.opened(peer, Direction.OUTBOUND, channel)
 
     def _handle_rejection(self, peer: AcceptorId, rejection: HandshakeRejection) -> None:
-        """React to a rejection. Each field, such as the peer's `cluster_id`, is set only if its check failed."""
+        """React to a peer's rejection of this node's handshake.
+
+        The peer fills in an optional field only if the corresponding check failed. For example, `cluster_id` is the
+        id of the peer's cluster if that differs from this node's, and is empty otherwise.
+        """
         logger.warning("handshake rejected by peer", extra={"peer": node_id_of(peer), "reason": rejection.reason})
         if rejection.configuration is not None and not rejection.cluster_id:
             self._on_configuration(rejection.configuration)

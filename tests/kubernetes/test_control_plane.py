@@ -1,6 +1,6 @@
 """A real kube-apiserver and controller manager on three kvstore members, over mutual TLS.
 
-The members run `kvstore-etcd`, the server command that accepts etcd's flags.
+The members, named cp1 to cp3, run `kvstore-etcd`, the server command that accepts etcd's flags.
 """
 
 import itertools

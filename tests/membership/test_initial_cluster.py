@@ -2,6 +2,8 @@
 
 The initial members exchange their *storage ids*, which identify their data directories, until all hold the same set.
 A peer *confirms* a set by replying with the same one. The cluster id is a hash of that set.
+
+`new_node` derives the storage id from its `disk` argument, an arbitrary label that defaults to the node id.
 """
 
 import pytest
@@ -42,7 +44,7 @@ def bootstrapped_nodes(addresses: dict[NodeId, str]) -> list[ClusterBootstrap]:
     return nodes
 
 
-def test_different_restore_options_are_not_blamed_on_peers() -> None:
+def test_different_restore_options_are_named_in_the_error() -> None:
     caller, callee = (
         ClusterBootstrap(node_id=n, storage_id=make_storage_id(n), peers=peers(1, 2), settings=f"--bump-revision {n}")
         for n in peers(1, 2)
@@ -98,7 +100,7 @@ def test_changed_storage_id_resets_confirmations() -> None:
         exchange(one, three)
         exchange(three, one)
     assert isinstance(three.outcome, ClusterIdentity)
-    one = new_node(1, addresses)
+    one = new_node(1, addresses)  # node 1 restarts and forgets what it has learned
     exchange(one, two)
     exchange(one, three)
     exchange(one, three)

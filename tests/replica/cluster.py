@@ -4,9 +4,9 @@ Start-up, the main loop, the disks and the invariant checkers are the simulator'
 and never run, so nothing happens unless the test asks for it.
 
 An *iteration* is one pass of a node's main loop, and its *steps* are the I/O that the replica asks for. A *session*
-numbers a client's writes so that retries are applied once; *sessionless* writes, whose clients have none, use a session
-that the node opens for itself (`NodeSession`). A node is *quarantined* once it has found its state corrupt. An
-*incarnation* is one run of a node's process.
+numbers a client's writes so that retries are applied once. A write is *sessionless* if its client has no session; the
+node then numbers it in a session of its own (`NodeSession`). A node is *quarantined* once it has found its state
+corrupt. An *incarnation* is one run of a node's process.
 """
 
 import sqlite3
@@ -223,9 +223,9 @@ class Cluster:
         paxos: dict[str, float] | None = None,
         responses_per_session_max: int = 64,
         use_state_checker: bool = True,
-        **limits: object,
+        **replica_settings: object,
     ) -> None:
-        """Start `size` nodes. `limits` and `paxos` override fields of `ReplicaConfig` and `PaxosConfig`.
+        """Start `size` nodes. `replica_settings` and `paxos` override fields of `ReplicaConfig` and `PaxosConfig`.
 
         Tests that corrupt a state on purpose set `use_state_checker` to False.
         """
@@ -248,7 +248,7 @@ class Cluster:
         self.initial_configuration = self.info.initial_configuration
         self.settings = NodeSettings(
             paxos=paxos_config,
-            replica=ReplicaConfig(acceptor_id=nodes[0], incarnation=1, retry_s=RETRY_S, **limits),  # type: ignore[arg-type]
+            replica=ReplicaConfig(acceptor_id=nodes[0], incarnation=1, retry_s=RETRY_S, **replica_settings),  # type: ignore[arg-type]
             limits=StateLimits(responses_per_session_max=responses_per_session_max),
             blocks_on_log_writes=False,
         )

@@ -1,7 +1,8 @@
 """A call on the session stream: its state, its encoding in a batch, and the errors that it can end with.
 
-Plain puts and single-key gets are the hot path. They are stored as bytes and encoded in flat lists, without a protobuf
-message per call. Every other request carries a `Call`: its protobuf message and the parser for its response.
+*Plain* puts and gets, which have one key and no options, are the hot path. They are stored as bytes and encoded in flat
+lists, without a protobuf message per call. Every other request carries a `Call`: its protobuf message and the parser
+for its response.
 
 The session stream is kvstore's RPC for batched calls. Its session deduplicates writes by sequence number.
 """

@@ -93,7 +93,7 @@ def check_without_logs(history: History, requests: list[Request]) -> Verdict:
 
 
 def _find_deadlines(successes: list[Request], gaps: list[int]) -> dict[int, float]:
-    """Return the time by which each gap's write must have been invoked: the earliest return of a later request."""
+    """Return each gap's deadline: the time when the first response with its revision or a higher one arrived."""
     stack = sorted(successes, key=lambda request: request.linearization_order)
     deadlines = {}
     earliest = math.inf

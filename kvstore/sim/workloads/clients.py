@@ -283,7 +283,7 @@ class Worker:
                 return
             self._switch_node()
             never_proposed = never_proposed and isinstance(reply, Failed)
-            if isinstance(reply, Rejection):
+            if isinstance(reply, Rejection):  # The store refused the write, for example because the session expired.
                 self._client.record_return(operation, Unknown(reply.message))
                 self._session = 0
                 return
@@ -293,7 +293,7 @@ class Worker:
         )
 
     def _write_attempt(self, action: Write, session: int = 0, sequence: int = 0) -> Attempt:
-        """Build an attempt. About half of the puts omit `prev_kv`, so that the store caches only their revision."""
+        """Build an attempt. About half of the puts do not ask for `prev_kv`, so that both forms are tested."""
         prev_kv = not (isinstance(action, Put) and action.value.endswith((b"0", b"2", b"4", b"6", b"8")))
         return Attempt(self._node, action, self._timeout_s, session, sequence, prev_kv=prev_kv)
 

@@ -51,7 +51,7 @@ def fuzz_connection(data: bytes) -> None:
                     assert stream_id not in started
                     started.add(stream_id)
                 case MessageReceived(stream_id, body):
-                    connection.calls.consume(stream_id, len(body))
+                    connection.calls.consume(stream_id, len(body))  # flow control: lets the client send more
                     connection.calls.send(stream_id, body * (chunk_size % 7))
                     if chunk_size % 3 == 0:
                         connection.calls.end(stream_id, Code.INTERNAL, "enough")

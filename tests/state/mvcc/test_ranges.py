@@ -176,9 +176,10 @@ def test_value_cache_is_bounded_and_never_stale(monkeypatch):
     for key in keys * 2:
         value, *_ = store.get(key)
         assert value == key * 200
-        cached_bytes = sum(map(len, store._rows._records.entries.values()))
+        value_cache = store._rows._records
+        cached_bytes = sum(map(len, value_cache.entries.values()))
         assert 0 < cached_bytes <= 5000
 
     run_all(store, put(keys[-1], b"new"), delete(keys[-2]))
     assert store.get(keys[-1])[0] == b"new"
-    assert store.get(keys[-2])[0] == b""
+    assert store.get(keys[-2])[0] == b"", "an absent key reads as an empty value"

@@ -107,6 +107,7 @@ for (const [form, name] of [["key-search", "keys"], ["lease-search", "leases"]])
 }
 
 byId("switch-user").addEventListener("click", () => showLogin(""));
+// Reopening the keys page stops or restarts its watch, according to the Pause checkbox.
 byId("pause").addEventListener("change", openPage);
 window.addEventListener("hashchange", openPage);
 document.addEventListener("visibilitychange", openPage);

@@ -83,6 +83,7 @@ def notify_systemd_ready() -> None:
     if address := os.environ.get("NOTIFY_SOCKET"):
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
             sock.settimeout(1)
+            # A leading "@" denotes an abstract socket, whose real name starts with a NUL byte.
             sock.sendto(b"READY=1", "\0" + address[1:] if address.startswith("@") else address)
         del os.environ["NOTIFY_SOCKET"]  # later calls do nothing
 

@@ -52,7 +52,7 @@ _LOG_ROLLBACK_MARKER: Final = "log-put-back"
 
 
 class SnapshotNeeded(Exception):
-    """The node cannot start until it has installed a peer's snapshot with all slots below `min_applied_end`."""
+    """The node cannot start until it has installed a peer's snapshot of all slots below `min_applied_end`."""
 
     def __init__(self, reason: str, *, min_applied_end: Slot) -> None:
         super().__init__(reason)
@@ -81,7 +81,7 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool, read_lease_ms
         DirectoryUnusable: If `kv-admin force-new-cluster` was interrupted.
     """  # noqa: DOC501 - LogRollbackDetected is caught below
     with translate_os_errors(directory):
-        if DataDirectory(directory).new_cluster.exists():
+        if DataDirectory(directory).staged_new_cluster.exists():
             raise DirectoryUnusable(directory, reason="kv-admin force-new-cluster has not finished; run it again")
     marker = directory / _LOG_ROLLBACK_MARKER
     try:
@@ -112,7 +112,7 @@ def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:
     """
     data = DataDirectory(directory)
     meta = try_read_meta(data.acceptor_db, immutable=not data.acceptor_db_wal.exists())  # creates no WAL
-    is_removed = meta and meta.cluster_info and meta.cluster_info.configuration.find(node_id) is None
+    is_removed = meta and meta.cluster_info and meta.cluster_info.configuration.acceptor_id_of(node_id) is None
     if is_removed and reset_log(directory, node_id=node_id):
         logger.warning("this node was removed from the cluster; joining it again with a new acceptor log")
 
@@ -127,7 +127,7 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
         # Count learners that await promotion as voters: this node may not know that they were promoted.
         voters = len(configuration.voters + configuration.promoting)
         is_needed_for_quorum = (
-            configuration.find(meta.identity.node_id) in configuration.voters and voters - 1 <= voters // 2
+            configuration.acceptor_id_of(meta.identity.node_id) in configuration.voters and voters - 1 <= voters // 2
         )
         if has_peers and is_needed_for_quorum:
             reason, remedy = "there is no quorum without it", "run kv-admin force-new-cluster on another node"
@@ -187,7 +187,7 @@ def open_store(
     try:
         if not marker.exists():
             return _load_store(state_db, timers, after_crash=after_crash)
-        corruption = StateCorrupt("it was quarantined before this start")  # see `mark_state_corrupt`
+        corruption = StateCorrupt("it was quarantined before this start")  # that is, `mark_state_corrupt` was called
     except StateCorrupt as error:
         corruption = error
     has_peers = log.cluster_info is None or len(log.cluster_info.configuration.storage_ids) > 1

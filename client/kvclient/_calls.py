@@ -313,7 +313,7 @@ class Scan:
     """Paginates a range at the revision of its first page, aiming at `PAGE_BYTES` per page.
 
     Attributes:
-        call: The request for the next page, or None after the last page.
+        next_page_call: The request for the next page, or None after the last page.
     """
 
     def __init__(self, key_range: KeyRange, *, revision: int, keys_only: bool) -> None:
@@ -321,16 +321,16 @@ class Scan:
         self._revision = revision
         self._keys_only = keys_only
         self._limit = FIRST_PAGE_KEYS
-        self.call: Call[RangeResult] | None = self._next_call()
+        self.next_page_call: Call[RangeResult] | None = self._next_call()
 
-    def advance(self, page: RangeResult) -> tuple[KeyValue, ...]:
+    def consume_page(self, page: RangeResult) -> tuple[KeyValue, ...]:
         """Move past `page` and return its keys."""
         if page.more:
             size_bytes = sum(len(kv.key) + len(kv.value) for kv in page.kvs)
             self._limit = max(1, min(PAGE_KEYS_MAX, len(page.kvs) * PAGE_BYTES // max(1, size_bytes)))
             self._key_range = KeyRange(page.kvs[-1].key + b"\0", self._key_range.range_end)
             self._revision = self._revision or page.revision
-        self.call = self._next_call() if page.more else None
+        self.next_page_call = self._next_call() if page.more else None
         return page.kvs
 
     def _next_call(self) -> Call[RangeResult]:

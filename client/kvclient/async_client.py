@@ -284,9 +284,9 @@ class AsyncClient:
     # Dispatch
 
     async def _scan(self, scan: Scan, timeout: float | None) -> AsyncIterator[KeyValue]:
-        while scan.call is not None:  # the request for the next page
-            page = await self._connections.run(scan.call, timeout)
-            for kv in scan.advance(page):
+        while scan.next_page_call is not None:
+            page = await self._connections.run(scan.next_page_call, timeout)
+            for kv in scan.consume_page(page):
                 yield kv
 
 

@@ -135,11 +135,11 @@ class MirrorUpdater:
         scan = _calls.Scan(prefix_range(self._prefix), revision=0, keys_only=False)
         values: dict[str, bytes] = {}
         revision = cluster_id = 0
-        while scan.call is not None:
+        while scan.next_page_call is not None:
             timeout_s = min(self._timeout_s, remaining_s(deadline, clock()))
-            page = await self._connections.run_unary(scan.call, timeout_s, cluster_id=cluster_id)
+            page = await self._connections.run_unary(scan.next_page_call, timeout_s, cluster_id=cluster_id)
             revision, cluster_id = revision or page.revision, self._connections.context.cluster.id
-            values.update((self._relative_key(kv.key), kv.value) for kv in scan.advance(page))
+            values.update((self._relative_key(kv.key), kv.value) for kv in scan.consume_page(page))
         if self.snapshot is previous:  # otherwise a concurrent `start` was faster
             self._cluster_id = cluster_id
             self._publish(values, revision)

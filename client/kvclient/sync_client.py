@@ -525,8 +525,8 @@ class Client:
     # Dispatch
 
     def _scan(self, scan: Scan, timeout: float | None) -> Iterator[KeyValue]:
-        while scan.call is not None:
-            yield from scan.advance(self._run(scan.call, timeout))
+        while scan.next_page_call is not None:
+            yield from scan.consume_page(self._run(scan.next_page_call, timeout))
 
     def _run(self, call: Call[T], timeout: float | None) -> T:
         deadline = time.monotonic() + self._context.timeout_or_default(timeout)

@@ -4,8 +4,8 @@ The new cluster is a restore of the survivor's own data. It has a new cluster id
 a revision bump, so clients notice that writes may be gone.
 
 A data directory can be a mount point, so its files are swapped one by one. The new files are built in a scratch
-directory. Renaming that directory to `DataDirectory.new_cluster` is the point of no return: from then on, the node
-refuses to start until a run of `force_new_cluster` has finished swapping the files.
+directory. Renaming that directory to `DataDirectory.staged_new_cluster` is the point of no return: from then on, the
+node refuses to start until a run of `force_new_cluster` has finished swapping the files.
 """
 
 import itertools
@@ -145,10 +145,10 @@ def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSumma
     if not data_dir.is_dir():
         raise AdminError(f"{data_dir} does not exist; give the data directory of a surviving node")
     directory = DataDirectory(data_dir)
-    scratch = directory.new_cluster.with_suffix(".tmp")
+    scratch = directory.staged_new_cluster.with_suffix(".tmp")
     directory.lock()
     try:
-        if not directory.new_cluster.exists():
+        if not directory.staged_new_cluster.exists():
             node_id = read_node_id(data_dir)
             if node_id is None:
                 raise AdminError(f"{data_dir} has no readable node id; use kv-admin recover and kv-admin restore")
@@ -161,9 +161,9 @@ def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSumma
             confirm(node_id, salvaged, summary)
             (staged / _ARCHIVE).mkdir(mode=0o700)
             sync_directory(staged)
-            staged.rename(directory.new_cluster)
+            staged.rename(directory.staged_new_cluster)
             sync_directory(data_dir)
-        _swap_files(directory.new_cluster, data_dir)
+        _swap_files(directory.staged_new_cluster, data_dir)
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
         directory.unlock()
@@ -171,7 +171,7 @@ def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSumma
 
 def _create_log(directory: Path, node_id: NodeId, configurations: tuple[Configuration, ...]) -> None:
     """Create the log of an already bootstrapped cluster, so that the node ignores its `--peers` flag."""
-    memberships = [(old, member) for old in configurations if (member := old.find(node_id)) is not None]
+    memberships = [(old, member) for old in configurations if (member := old.acceptor_id_of(node_id)) is not None]
     if not memberships:
         raise AdminError(f"node {node_id} never finished joining a cluster; use another node's directory")
     old, member = memberships[-1]

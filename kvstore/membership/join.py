@@ -150,7 +150,7 @@ class Joiner:
             self._on_refusal(refusal_from_wire(reply.refusal), configuration)
             return False
         identity = self._log.identity
-        member = configuration.find(identity.node_id)
+        member = configuration.acceptor_id_of(identity.node_id)
         if member is None or configuration.storage_ids.get(member) != identity.storage_id:
             raise JoinFailed(
                 RefusalReason.NOT_FOUND, f"node {identity.node_id} was removed or replaced while it was joining"

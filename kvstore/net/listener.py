@@ -311,7 +311,7 @@ class Listener:
         """Abort the oldest handshake of the host that has the most, or wait briefly if it is too young.
 
         Returns:
-            False if the new connection from `for_host` must be refused instead.
+            False if the new connection from `for_host` must be refused, or True if the limits should be checked again.
         """
         [(host, count)] = Counter(connection.host for connection in unfinished).most_common(1)
         victim = next(connection for connection in unfinished if connection.host == host)
@@ -335,12 +335,12 @@ class Listener:
             if tls is None:
                 connection.transport, _ = await loop.connect_accepted_socket(make_protocol, connection.sock)
                 return
-            _, secured = await loop.connect_accepted_socket(lambda: TlsTransport(tls), connection.sock)
+            _, tls_transport = await loop.connect_accepted_socket(lambda: TlsTransport(tls), connection.sock)
             with contextlib.ExitStack() as cleanup:
-                cleanup.callback(secured.abort)
-                await self._handshake(connection, secured, tls)
-                secured.start(make_protocol())
-                connection.transport = secured
+                cleanup.callback(tls_transport.abort)
+                await self._handshake(connection, tls_transport, tls)
+                tls_transport.start(make_protocol())
+                connection.transport = tls_transport
                 cleanup.pop_all()
         except OSError as error:
             logger.debug("connection ended early", extra={"remote": connection.host, "reason": error})
@@ -350,19 +350,19 @@ class Listener:
             if connection.transport is None:
                 self._release(connection)
 
-    async def _handshake(self, connection: _Connection, secured: TlsTransport, tls: TlsCredentials) -> None:
+    async def _handshake(self, connection: _Connection, tls_transport: TlsTransport, tls: TlsCredentials) -> None:
         connection.handshake = asyncio.current_task()
         try:
             async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
-                await secured.handshake(
+                await tls_transport.handshake(
                     lambda certificate: self._check_certificate(certificate) or tls.check_name_allowlist(certificate),
                     pace=lambda: self._pacer.turn(connection.host),
                 )
         except TlsError as error:
             tls.handshake_failures += 1
-            _, port, *_ = secured.get_extra_info("sockname") or ("", 0)
+            _, port, *_ = tls_transport.get_extra_info("sockname") or ("", 0)
             logger.warning("TLS handshake failed", extra={"port": port, "remote": connection.host, "reason": error})
-            await secured.linger()  # lets the client read the TLS alert before the connection closes
+            await tls_transport.linger()  # lets the client read the TLS alert before the connection closes
             raise
         finally:
             connection.handshake = None

@@ -176,7 +176,7 @@ def exit_reason(
     node_id = node_id_of(acceptor_id)
     if acceptor_id in configuration.members:
         return check_version(configuration, node_id, version)
-    if (successor := configuration.find(node_id)) is not None:
+    if (successor := configuration.acceptor_id_of(node_id)) is not None:
         return (
             f"node {node_id} was replaced by a node at {configuration.addresses.get(successor)}; "
             "its old data directory can never be used again and may be deleted"
@@ -214,7 +214,7 @@ def _add(current: Configuration, change: AddMember) -> Configuration | Refusal:
     node_id = change.node_id or _unused_node_id(current)
     if not 0 < node_id <= NODE_ID_MAX:
         return Refusal(RefusalReason.INVALID, f"node id {node_id} is not from 1 to {NODE_ID_MAX}")
-    if current.find(node_id) is not None:
+    if current.acceptor_id_of(node_id) is not None:
         return Refusal(RefusalReason.ID_EXISTS, f"node {node_id} is already a member; choose another id")
     if len(current.members) >= MEMBERS_MAX:
         return Refusal(
@@ -236,7 +236,7 @@ def _join(current: Configuration, join: Join) -> Configuration | Refusal:
         return _not_found(current, join.node_id)
     if too_old := check_version(current, join.node_id, join.version):
         return Refusal(RefusalReason.VERSION, too_old)
-    member = current.find(join.node_id)
+    member = current.acceptor_id_of(join.node_id)
     if member is None:
         if join.replace or join.was_member:
             return _not_found(current, join.node_id, "; to add it, use --join with an empty directory and no --replace")
@@ -250,7 +250,7 @@ def _join(current: Configuration, join: Join) -> Configuration | Refusal:
         added = _replace_member(current, member, join)
     if isinstance(added, Refusal):
         return added
-    member = added.find(join.node_id)
+    member = added.acceptor_id_of(join.node_id)
     assert member is not None
     return replace(added, storage_ids={**added.storage_ids, member: join.storage_id})
 
@@ -285,7 +285,7 @@ def _replace_member(current: Configuration, member: AcceptorId, join: Join) -> C
 def _change_member(
     current: Configuration, change: PromoteMember | RemoveMember | UpdateMember
 ) -> Configuration | Refusal:
-    member = current.find(change.node_id)
+    member = current.acceptor_id_of(change.node_id)
     if member is None:
         return _not_found(current, change.node_id)
     match change:

@@ -135,7 +135,7 @@ class Configuration:
         """A majority of the voters, so that any two quorums intersect."""
         return len(self.voters) // 2 + 1
 
-    def find(self, node_id: NodeId) -> AcceptorId | None:
+    def acceptor_id_of(self, node_id: NodeId) -> AcceptorId | None:
         """Return the member with this node id, if any."""
         return next((member for member in self.members if node_id_of(member) == node_id), None)
 

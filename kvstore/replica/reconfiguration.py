@@ -295,7 +295,7 @@ class Coordinator:
         live = progress.replied_since(request.arrived_at)
         if isinstance(target, Refusal) or target is current:
             return target if is_quorum(current, live) else None  # A deposed leader's configuration may be outdated.
-        replaced = current.find(message.change.node_id) if isinstance(message.change, Join) else None
+        replaced = current.acceptor_id_of(message.change.node_id) if isinstance(message.change, Join) else None
         if replaced is not None and replaced not in target.members:
             if replaced in live:
                 where = f"node {node_id_of(replaced)} is still running at {current.addresses.get(replaced)}"

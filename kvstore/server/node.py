@@ -275,7 +275,7 @@ class Node(ClientRequests):
 
     async def move_leader(self, target: int) -> None:
         """Transfer leadership to `target`. Raise `LeaderTransferTimedOut` if a different node ends up as leader."""
-        await self.transfer_leadership(self.configuration().find(NodeId(target)))
+        await self.transfer_leadership(self.configuration().acceptor_id_of(NodeId(target)))
         while (leader := self.status().leader) is None:
             await self._wait_leadership_change()
         if leader != target:

@@ -221,7 +221,7 @@ class Startup:
         config, stored = self._config, load_configurations(self._store)
         if stored and config.node_id not in config.peer_addresses:
             newest = stored[-1].configuration
-            if (member := newest.find(config.node_id)) is not None:
+            if (member := newest.acceptor_id_of(config.node_id)) is not None:
                 return newest.addresses[member]
         return str(config.advertise_peer)
 

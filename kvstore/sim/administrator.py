@@ -96,7 +96,7 @@ class Administrator:
         configuration = self._world.consensus_checker.newest_configuration
         if (reserved := configuration.find_address(address_of(machine_id))) is not None:
             return node_id_of(reserved)
-        return next(node_id for node_id in count(machine_id) if configuration.find(NodeId(node_id)) is None)
+        return next(node_id for node_id in count(machine_id) if configuration.acceptor_id_of(NodeId(node_id)) is None)
 
     def _request(self, change: Change, rng: Random) -> None:
         world = self._world

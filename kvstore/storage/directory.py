@@ -64,7 +64,7 @@ class DataDirectory:
         self.acceptor_db_wal = path / "acceptor.db-wal"
         self.high_water = path / "high-water"
         self.state = path / "state.db"
-        self.new_cluster = path / "new-cluster"  # exists while `kv-admin force-new-cluster` swaps the files
+        self.staged_new_cluster = path / "new-cluster"  # exists while `kv-admin force-new-cluster` swaps the files
         self._lock_file = path / "lock"
         self._lock_fd: int | None = None
         with translate_os_errors(path):

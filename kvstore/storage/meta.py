@@ -1,6 +1,7 @@
 """The acceptor log's metadata, stored as checksummed JSON rows in the `meta` table.
 
-Writers run inside the caller's transaction. The reader scans the whole table, so that it never trusts an on-disk index.
+The `write_*` functions run inside the caller's transaction. `read_meta` scans the whole table, so that it never
+trusts an on-disk index.
 """
 
 import json
@@ -132,7 +133,7 @@ def write_replaced_log(connection: sqlite3.Connection, replaced_log: ReplacedLog
         "storage_ids": [storage_id.hex() for storage_id in replaced_log.storage_ids],
         "cluster_id": replaced_log.cluster_id.hex(),
         "addresses": replaced_log.addresses,
-        "was_member": replaced_log.was_member,
+        "was_member": replaced_log.was_member,  # whether the node had finished bootstrapping or joining
     }
     _write(connection, _REPLACED_LOG, fields)
 

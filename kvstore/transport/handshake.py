@@ -138,7 +138,7 @@ def _check_member(handshake: Handshake, configuration: Configuration) -> str | N
     peer = node_id_of(handshake.acceptor_id)
     storage_id = configuration.storage_ids.get(handshake.acceptor_id)
     if storage_id is None:
-        if configuration.find(peer) not in (None, handshake.acceptor_id):
+        if configuration.acceptor_id_of(peer) not in (None, handshake.acceptor_id):
             return f"node {peer} was replaced, and this is its old data directory"
         return f"node {peer} is not a member: the configuration has nodes {format_nodes(configuration.members)}"
     if handshake.storage_id != storage_id:

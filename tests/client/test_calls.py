@@ -139,14 +139,14 @@ def page(*kvs: KeyValue, more: bool, revision: int = 7) -> RangeResult:
 
 def test_scan_continues_after_last_key_at_first_revision():
     scan = Scan(prefix_range("k"), revision=0, keys_only=True)
-    first = scan.call.request
+    first = scan.next_page_call.request
     assert (first.key, first.range_end, first.revision, first.keys_only) == (b"k", b"l", 0, True)
     item = KeyValue(b"k/1", b"", create_revision=2, mod_revision=2, version=1, lease=0)
-    assert scan.advance(page(item, more=True)) == (item,)
-    second = scan.call.request
+    assert scan.consume_page(page(item, more=True)) == (item,)
+    second = scan.next_page_call.request
     assert (second.key, second.range_end, second.revision, second.keys_only) == (b"k/1\0", b"l", 7, True)
-    scan.advance(page(item, more=False, revision=9))
-    assert scan.call is None
+    scan.consume_page(page(item, more=False, revision=9))
+    assert scan.next_page_call is None
 
 
 @pytest.mark.parametrize(
@@ -155,13 +155,13 @@ def test_scan_continues_after_last_key_at_first_revision():
 def test_scan_page_size_adapts_to_value_size(value_bytes, limit):
     """A page aims at 1 MiB, which is 1024 pairs of a 3-byte key and a 1021-byte value."""
     scan = Scan(prefix_range("k"), revision=0, keys_only=False)
-    scan.advance(
+    scan.consume_page(
         page(
             *[KeyValue(b"k/1", bytes(value_bytes), create_revision=2, mod_revision=2, version=1, lease=0)] * 2,
             more=True,
         )
     )
-    assert scan.call.request.limit == limit
+    assert scan.next_page_call.request.limit == limit
 
 
 # calls and results

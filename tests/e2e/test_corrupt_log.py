@@ -40,7 +40,8 @@ def delete_log(node: Path, _old_copy: Path) -> None:
 
 def truncate_log(node: Path, _old_copy: Path) -> None:
     log = node / "acceptor.db"
-    log.write_bytes(log.read_bytes()[: log.stat().st_size // 2 // 4096 * 4096])
+    block_bytes = 4096
+    log.write_bytes(log.read_bytes()[: log.stat().st_size // 2 // block_bytes * block_bytes])
 
 
 def roll_back_log(node: Path, old_copy: Path) -> None:

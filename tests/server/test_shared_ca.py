@@ -92,7 +92,7 @@ async def test_client_cannot_join_copy_data_or_forge_members(
     forged = next_configuration(configuration_from_wire(before.configuration), join)
     claims = {
         "cluster_id": before.cluster_id,
-        "acceptor_id": forged.find(member_id),
+        "acceptor_id": forged.acceptor_id_of(member_id),
         "storage_id": join.storage_id,
         "address": join.address,
         "configuration": forged,

@@ -58,7 +58,7 @@ ACCEPTOR_IDS = st.integers(1, SQLITE_INTEGER_MAX).map(AcceptorId)
 VERSIONS = st.integers(0, 2**32 - 1)
 LEASE_IDS = st.integers(-(2**63), 2**63 - 1)
 SECONDS = st.floats(allow_nan=False, allow_infinity=False)
-ADDRESSES = st.text("az09.:-[]é\N{SNOWMAN}", max_size=20)  # also stands in for other free text
+TEXTS = st.text("az09.:-[]é\N{SNOWMAN}", max_size=20)  # addresses and other strings
 CHANGE_IDS = st.just("1.2.3")  # identifies a membership change; opaque to the codec
 BALLOTS = st.builds(Ballot, st.integers(1, SQLITE_INTEGER_MAX), ACCEPTOR_IDS)
 
@@ -67,7 +67,7 @@ BALLOTS = st.builds(Ballot, st.integers(1, SQLITE_INTEGER_MAX), ACCEPTOR_IDS)
 def _configurations(draw: st.DrawFn) -> Configuration:
     members = draw(st.lists(ACCEPTOR_IDS, min_size=1, max_size=7, unique=True))
     voters = draw(st.integers(1, len(members)))
-    addresses = {member: draw(ADDRESSES) for member in sorted(draw(st.sets(st.sampled_from(members))))}
+    addresses = {member: draw(TEXTS) for member in sorted(draw(st.sets(st.sampled_from(members))))}
     return Configuration(
         epoch=draw(st.integers(0, SQLITE_INTEGER_MAX)),
         voters=tuple(sorted(members[:voters])),
@@ -75,29 +75,27 @@ def _configurations(draw: st.DrawFn) -> Configuration:
         addresses=addresses,
         read_lease_ms=draw(st.integers(0, 2**32 - 1)),
         storage_ids={member: draw(st.binary(max_size=16)) for member in addresses},
-        promoting=tuple(members[voters::2]),
-        leaving=tuple(members[voters + 1 :: 2]),
+        promoting=tuple(members[voters::2]),  # learners that await promotion
+        leaving=tuple(members[voters + 1 :: 2]),  # learners that were voters and are being removed
         removed=tuple(draw(st.lists(ACCEPTOR_IDS, max_size=2))),
         version=draw(VERSIONS),
-        change_ids=tuple(draw(st.lists(ADDRESSES, max_size=2))),
+        change_ids=tuple(draw(st.lists(TEXTS, max_size=2))),
     )
 
 
 CONFIGURATIONS = _configurations()
 CHANGES = st.one_of(
-    st.builds(AddMember, ADDRESSES, st.booleans(), UINT64S),
-    st.builds(
-        Join, UINT64S, ADDRESSES, st.binary(), replace=st.booleans(), replaced_storage_ids=st.tuples(st.binary())
-    ),
+    st.builds(AddMember, TEXTS, st.booleans(), UINT64S),
+    st.builds(Join, UINT64S, TEXTS, st.binary(), replace=st.booleans(), replaced_storage_ids=st.tuples(st.binary())),
     st.builds(PromoteMember, UINT64S),
     st.builds(RemoveMember, UINT64S),
-    st.builds(UpdateMember, UINT64S, ADDRESSES),
+    st.builds(UpdateMember, UINT64S, TEXTS),
     st.just(ListMembers()),
 )
 OUTCOMES = st.builds(
     ChangeOutcome,
     CONFIGURATIONS,
-    st.none() | st.builds(Refusal, st.sampled_from(RefusalReason), ADDRESSES),
+    st.none() | st.builds(Refusal, st.sampled_from(RefusalReason), TEXTS),
     st.tuples(st.builds(MemberProgress, ACCEPTOR_IDS, st.booleans(), UINT64S)),
 )
 VALUES = st.one_of(st.just(Noop()), st.binary(max_size=200).map(Payload), CONFIGURATIONS)

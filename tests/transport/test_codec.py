@@ -18,7 +18,7 @@ from kvstore.paxos.messages import Accept, Heartbeat
 from kvstore.paxos.types import AcceptorId, Ballot, Configuration, Payload, Slot
 from kvstore.transport.codec import PeerMessage, decode_messages, encode
 from kvstore.transport.wire import SQLITE_INTEGER_MAX, MalformedMessage, encode_frame, parse_frame
-from tests.transport.messages import ADDRESSES, BATCHES, HYPOTHESIS_SETTINGS, MESSAGES, STRATEGY_BY_TYPE
+from tests.transport.messages import BATCHES, HYPOTHESIS_SETTINGS, MESSAGES, STRATEGY_BY_TYPE, TEXTS
 
 BALLOT = {"round": 3, "acceptor_id": 1}
 NOOP = {"noop": {}}
@@ -75,7 +75,7 @@ def any_peer_messages(draw: st.DrawFn) -> pb.PeerMessage:
             field.TYPE_UINT32: st.integers(0, 3),
             field.TYPE_DOUBLE: st.floats(),
             field.TYPE_BOOL: st.booleans(),
-            field.TYPE_STRING: ADDRESSES,
+            field.TYPE_STRING: TEXTS,
             field.TYPE_BYTES: st.binary(max_size=5),
         }
         return draw(strategies[field.type])

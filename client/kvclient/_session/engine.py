@@ -119,7 +119,7 @@ class SessionEngine:
 
     def open_request(self, now: float) -> ClientBatch:
         """Return the first message of a new stream, which opens or resumes the session."""
-        if not self._window.is_open and self._writes.is_idle(now):
+        if not self._window.is_open and self._writes.session_may_expire_soon(now):
             self._reset_session("the session was idle")
         batch = ClientBatch()
         batch.open.session = self._writes.session
@@ -164,7 +164,7 @@ class SessionEngine:
         self._window.close()
         self._writes.on_stream_lost()
         reads = self._reads.on_stream_lost()
-        reads += [call for call in self._backoff.take() if call.is_read]
+        reads += [call for call in self._backoff.pop_all() if call.is_read]
         for call in reads:
             call.state = _QUEUED
         self._queue.extendleft(reversed(reads))
@@ -178,7 +178,7 @@ class SessionEngine:
 
     def on_cluster_changed(self, failure: Failure) -> None:
         """Fail all pending writes and abandon the session; reads are retried. Call only while no stream is open."""
-        for call in list(self._active_calls()):
+        for call in list(self._unfinished_calls()):
             if not call.is_read:
                 kind = errors.ClusterChangedUnknownOutcome if call.in_doubt else errors.ClusterChanged
                 self._fail(call, failure.as_error(kind))
@@ -194,8 +194,8 @@ class SessionEngine:
             self._window.resume()
 
     def is_drained(self, now: float) -> bool:
-        """Return whether a paused stream has no active call in flight or has exceeded the drain timeout."""
-        if self._window.is_drain_finished(now):
+        """Return whether a paused stream has no unfinished call in flight or has exceeded the drain timeout."""
+        if self._window.is_drained_or_timed_out(now):
             return True
         in_flight = (*self._writes.by_sequence.values(), *self._reads.by_sequence.values())
         return self._window.is_paused and not any(call.state is _SENT for call in in_flight)
@@ -220,7 +220,7 @@ class SessionEngine:
         """Return a message with the queued calls that fit the send window, or None if there are none."""
         window, writes = self._window, self._writes
         if now >= self._backoff.retry_at:
-            for call in self._backoff.take():
+            for call in self._backoff.pop_all():
                 (writes.retries if call.state is _RETRY else self._queue).append(call)
         writes.drop_retries_near_deadline(now)
         if not window.is_open or not (writes.retries or self._queue):
@@ -242,7 +242,7 @@ class SessionEngine:
             window.last_activity_at = now
         if message.entries:
             writes.last_write_at = now
-        message.acknowledged_below = writes.first_unacknowledged()
+        message.acknowledged_below = writes.first_unacknowledged()  # servers may discard older cached responses
         return message
 
     def take_results(self) -> list[tuple[PendingCall, Any]]:
@@ -260,7 +260,7 @@ class SessionEngine:
         if now < self._earliest_deadline:
             return
         next_deadline = math.inf
-        for call in self._active_calls():
+        for call in self._unfinished_calls():
             if call.deadline <= now:
                 error = pending.timeout_error(call, stream_failure=self._stream_failure, endpoint=self.endpoint)
                 self._fail(call, error, in_flight=call.state is _SENT)
@@ -277,13 +277,13 @@ class SessionEngine:
 
     def fail_all(self, failure: Failure, error: KvError | None = None) -> None:
         """Fail every call with `error` or `failure`; writes that may have been applied get `UnknownOutcome`."""
-        for call in list(self._active_calls()):
+        for call in list(self._unfinished_calls()):
             self._fail(call, pending.abort_error(call, failure, error))
         self._window.close()
         self._writes.clear()
         self._reads.by_sequence.clear()
         self._queue.clear()
-        self._backoff.take()
+        self._backoff.pop_all()
 
     # Sending
 
@@ -333,7 +333,9 @@ class SessionEngine:
 
     def _replace_session_if_idle(self, now: float) -> None:
         """Avoid sending a write in a session that the server may be about to expire."""
-        if self._writes.is_idle(now) and any(not call.is_read and call.state is not _DONE for call in self._queue):
+        if self._writes.session_may_expire_soon(now) and any(
+            not call.is_read and call.state is not _DONE for call in self._queue
+        ):
             self._schedule_session_replacement(now)
 
     def _schedule_session_replacement(self, now: float) -> None:
@@ -433,7 +435,7 @@ class SessionEngine:
 
     # Completion
 
-    def _active_calls(self) -> Iterable[PendingCall]:
+    def _unfinished_calls(self) -> Iterable[PendingCall]:
         """Yield each unfinished call once."""
         rejected_reads = [call for call in self._backoff.calls if call.is_read]
         for calls in (self._writes.by_sequence.values(), self._reads.by_sequence.values(), rejected_reads, self._queue):

@@ -89,7 +89,7 @@ class SendWindow:
         """Whether new requests are blocked."""
         return self._drain_deadline < math.inf
 
-    def is_drain_finished(self, now: float) -> bool:
+    def is_drained_or_timed_out(self, now: float) -> bool:
         """Return whether the window is paused and is either empty or past the drain timeout."""
         return self.is_paused and (not self.requests_in_flight or now >= self._drain_deadline)
 
@@ -177,7 +177,7 @@ class InFlightWrites:
                 return sequence
         return self.next_sequence
 
-    def is_idle(self, now: float) -> bool:
+    def session_may_expire_soon(self, now: float) -> bool:
         """Return whether the session has been unused for so long that servers may soon expire it."""
         return now >= self.last_write_at + SESSION_IDLE_MAX_S and not self.by_sequence
 
@@ -255,7 +255,7 @@ class BackoffQueue:
         self.failover_at = math.inf
         self._rounds = 0
 
-    def take(self) -> list[PendingCall]:
+    def pop_all(self) -> list[PendingCall]:
         """Empty the queue and return its unfinished calls."""
         calls, self.calls = self.calls, []
         self.retry_at = math.inf

@@ -336,7 +336,7 @@ class _SessionStream:
             rpc = await self._pool.open(
                 self.endpoint,
                 STREAM_METHOD,
-                (),
+                metadata=(),
                 connect_timeout_s=connect_timeout_s,
                 is_safe_to_retry=True,
                 on_message=self._on_message,

@@ -203,7 +203,7 @@ def bench(
       kv-client -o json bench mixed --conns 4 --value-size 1024 --duration 30
     """
     settings: Settings = ctx.obj
-    settings.connect()  # any password prompt must come before the progress bars
+    settings.connect()  # called only so that any password prompt comes before the progress bars
     workload = Workload(
         kind=kind,
         conns=conns,

@@ -50,7 +50,7 @@ class ClientCall:
         self._connection_window = self._stream_window = frames.WINDOW_DEFAULT
         self._unsent = memoryview(b"")
         self._unparsed = self._header_block = b""
-        self._is_last_block = self._is_half_closed = False
+        self._headers_end_stream = self._is_half_closed = False
         self._unacknowledged_bytes = 0
         self._decoder = Decoder(HEADER_LIST_BYTES_MAX)
         self._reader = MessageReader("identity", bytes_max=_RESPONSE_BYTES_MAX)
@@ -58,7 +58,7 @@ class ClientCall:
         block = encode_header_block(*target, ("content-type", "application/grpc"), ("te", "trailers"))
         self._output: list[bytes | memoryview] = [
             frames.PREFACE,
-            frame(frames.SETTINGS, 0, 0),
+            frame(frames.SETTINGS, flags=0, stream_id=0),
             frame(frames.HEADERS, frames.END_HEADERS, _STREAM_ID, block),
         ]
 
@@ -76,7 +76,7 @@ class ClientCall:
     def ping(self) -> None:
         """Queue a PING frame."""
         self.awaits_ping_reply = True
-        self._output.append(frame(frames.PING, 0, 0, bytes(8)))
+        self._output.append(frame(frames.PING, flags=0, stream_id=0, payload=bytes(8)))
 
     def half_close(self) -> None:
         """End the request stream. Requires `can_send`."""
@@ -95,8 +95,8 @@ class ClientCall:
         messages: list[bytes] = []
         try:
             while self.end_reason is None and len(data) - offset >= frames.FRAME_HEADER_BYTES:
-                high, low, kind, flags, stream_id = frames.unpack_frame_header(data, offset)
-                begin, size = offset + frames.FRAME_HEADER_BYTES, high << 8 | low
+                size_high, size_low, kind, flags, stream_id = frames.unpack_frame_header(data, offset)
+                begin, size = offset + frames.FRAME_HEADER_BYTES, size_high << 8 | size_low
                 if size > frames.FRAME_BYTES_MAX:
                     raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "the server does not speak HTTP/2")
                 if begin + size > len(data):
@@ -146,7 +146,7 @@ class ClientCall:
             case frames.PING:
                 self.awaits_ping_reply = False
             case frames.HEADERS:
-                self._is_last_block = bool(flags & frames.END_STREAM)
+                self._headers_end_stream = bool(flags & frames.END_STREAM)
                 skipped = frames.PRIORITY_BYTES if flags & frames.PRIORITY_FLAG else 0
                 self._on_header_fragment(flags, frames.strip_padding(flags, payload)[skipped:])
             case frames.CONTINUATION:
@@ -167,6 +167,6 @@ class ClientCall:
         self._header_block = b""
         if fields.get(":status", "200") != "200":
             self.end_reason = f"HTTP status {fields[':status']}"
-        elif self._is_last_block:
+        elif self._headers_end_stream:
             status = _STATUS_NAMES.get(fields.get("grpc-status", ""), "UNKNOWN")
             self.end_reason = f"{status} {unquote(fields.get('grpc-message', ''))}".rstrip()

@@ -129,7 +129,7 @@ class ReconfigurationChecker:
         # A removal first demotes a voter to a `leaving` learner. Only a replacement drops a voter at once. It adds a
         # learner that awaits promotion, with a new acceptor id but the same node id.
         for voter in set(previous.voters) - set(chosen.members):
-            if chosen.find(node_id_of(voter)) not in chosen.promoting:
+            if chosen.acceptor_id_of(node_id_of(voter)) not in chosen.promoting:
                 self._fail("Reconfiguration", f"{name} drops the voter {voter} without a successor")
         has_joined = bool(chosen.storage_ids.keys() - previous.storage_ids.keys())
         if set(previous.members) - set(chosen.members):

@@ -97,7 +97,7 @@ RESPONSES: Final = ChecksummedTable(
 # One row of counters, read as `schema.Progress`. `applied_end` is the first unapplied slot, `swept_revision` is the
 # revision of the last completed garbage collection, and `rows_end` is the next row id in `revisions`. `leader_round`
 # and `leader_node` form the highest ballot in which applied writes were proposed. `state_hash` is a running digest of
-# all changes since the slot `hash_begun_at`.
+# all changes since the slot `hash_begun_at`, and `hash_version` identifies the algorithm that computes it.
 PROGRESS: Final = ChecksummedTable(
     "progress",
     {"id": int, "applied_end": int, "revision": int, "compacted_revision": int, "swept_revision": int, "rows_end": int}

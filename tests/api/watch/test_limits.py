@@ -1,7 +1,8 @@
 """Bounds on the memory and per-step work that many or slow watchers can cause.
 
 The watch hub copies changes from the store and matches them to watches, a bounded amount per step. A *feed*
-is the cache of recent events that watches with the same range and options share.
+is the cache of recent events that watches with the same range and options share. `page_rows_max` limits the changes
+in one read from the store.
 """
 
 import tracemalloc
@@ -153,17 +154,17 @@ async def test_slow_grpc_client_does_not_block_others():
         assert versions == list(range(1, 301))
 
 
-@pytest.mark.parametrize("joins_after_steps", [0, 1, 5, 100])
-def test_large_revision_is_delivered_whole(joins_after_steps):
+@pytest.mark.parametrize("steps_before_late_watches", [0, 1, 5, 100])
+def test_large_revision_is_delivered_whole(steps_before_late_watches):
     harness = HubHarness(page_rows_max=3, step_matches_max=2)
     harness.write(*(put(key, b"v") for key in KEYS))
     revision = harness.revision + 1
     live, same_feed, own_feed = harness.client(), harness.client(), harness.client()
     live.watch(b"k", b"l", prev_kv=True)
     harness.write(delete(b"k", b"l"), put(b"k", b"next"))
-    for _ in range(joins_after_steps):
+    for _ in range(steps_before_late_watches):
         harness.hub.step()
-    assert (harness.hub.revision < revision) == (joins_after_steps < 100)
+    assert (harness.hub.revision < revision) == (steps_before_late_watches < 100)
     same_feed.watch(b"k", b"l", prev_kv=True, start_revision=revision)
     own_feed.watch(b"k", b"m", prev_kv=True, start_revision=revision)
     harness.run_until_idle()

@@ -32,7 +32,8 @@ def test_consecutive_puts_share_an_entry(driver):
 def test_gets_and_their_results_are_columnar(driver):
     """Results are matched to gets by read id, and the one with the unknown id 9 is ignored.
 
-    The abandoned get's result is dropped too. Once it has arrived, that get no longer counts toward `requests_max`.
+    The abandoned get's result is dropped too. Once it has arrived, that get no longer counts toward `requests_max`,
+    the limit on requests in flight.
     """
     calls = [get("a"), get("b"), get("c")]
     driver.submit(*calls)

@@ -1,7 +1,8 @@
 """`kv-sim connectivity`: graph enumeration, and liveness under partial partitions.
 
 The graph `5:1-2,4>5` has five nodes, a two-way link between 1 and 2, and a one-way link from 4 to 5. A node is
-*quorum-connected* if it has two-way links to a majority, counting itself.
+*quorum-connected* if it has two-way links to a majority, counting itself. `check_graph` starts a cluster led by
+node 1, blocks all links that are not in the graph, and tries to write.
 """
 
 from collections import Counter

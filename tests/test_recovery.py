@@ -113,7 +113,7 @@ def test_rolled_back_log_is_reset_once(tmp_path: Path) -> None:
     storage_ids = []
     for _ in range(2):
         log = open_log(tmp_path, node_id=NodeId(1), has_peers=True, read_lease_ms=0)
-        assert log.replaced_log is not None
+        assert log.replaced_log is not None  # the new log keeps a description of the one that it replaced
         storage_ids.append(log.identity.storage_id)
         log.close()
     assert storage_ids[0] == storage_ids[1]
@@ -158,7 +158,7 @@ def test_only_copy_of_state_is_preserved(log: SqliteAcceptorLog) -> None:
 
 
 def test_log_is_truncated_after_crash_during_snapshot_install(log: SqliteAcceptorLog) -> None:
-    """The Agreement invariant: the value accepted in slot 1 was never decided, and must not be served as decided."""
+    """The snapshot covers slot 1. The value accepted there was never decided, so peers must not get it as decided."""
     log.append(write(accept(slot=1, round_=1, data=b"never decided"), accept(slot=4, round_=2, data=b"accepted later")))
     connection, store = open_store(log)
     apply_no_ops(store, count=3)

@@ -1,9 +1,9 @@
 """etcd's KV service.
 
-Requests are validated before they are proposed, so an invalid one never enters the log. Nor do ranges and read-only
-transactions: they wait for the leader's read index, unless they are serializable, and then read the local state. A long
-read is a generator (`Resumable`) that pauses for other requests, and sees only the revision at which it started.
-`self.pacer` runs such a generator with its pauses, whereas `finish` runs it to the end at once.
+Requests are validated before they are proposed, so an invalid one never enters the log. Ranges and read-only
+transactions bypass the log: they wait for the leader's read index, unless they are serializable, and then read the
+local state. A long read is a generator (`Resumable`) that pauses for other requests, and sees only the revision at
+which it started. `self.pacer` runs such a generator with its pauses, whereas `finish` runs it without pausing.
 
 Handlers raise `ApiError`. They first enforce the call's gRPC metadata, with which a client can require a leader or a
 particular cluster id. Over gRPC, most small requests are served by `kvstore.api.batch` instead, with the same
@@ -148,6 +148,7 @@ class KvService(Service):
 
                 return self._fill_header(await self.pacer.run_with_memory_limit(start))
             check_size(request, self._backend.limits.request_bytes_max)
+            # The entry carries this node's limit on operations, so that all replicas enforce the same one.
             entry = Entry(txn=request, txn_operations_max=self.txn_operations_max_for_log_entry())
             await self.reject_if_too_expensive(entry, context)
         except RequestRejected as error:

@@ -15,7 +15,7 @@ from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Res
 
 _SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_WORK_UNIT  # a read up to this size is never restarted
 _READ_MEMORY_UNITS_MAX: Final = (64 << 20) // BYTES_PER_WORK_UNIT  # the memory allowance of all unfinished reads
-_UNPACED_UNITS: Final = 64  # a read this cheap, like any ordinary request, does not count towards WORK_PER_ITERATION
+_UNPACED_UNITS: Final = 64  # a read counts towards WORK_PER_ITERATION only once it has cost more than this
 _YIELD_ITERATIONS: Final = 16
 _YIELD_MAX_S: Final = 0.05
 
@@ -42,7 +42,7 @@ async def yield_to_requests() -> None:
 
 def is_cheap(dry_run: Resumable[None]) -> bool:
     """Return whether a request's dry run ends within `_UNPACED_UNITS` of work and does not raise `LimitExceeded`."""
-    with closing(dry_run), suppress(RequestRejected):
+    with closing(dry_run), suppress(RequestRejected):  # a request that is quickly rejected for another reason is cheap
         try:
             return all(total <= _UNPACED_UNITS for total in accumulate(dry_run))
         except LimitExceeded:
@@ -56,7 +56,7 @@ class ReadPacer:
     def __init__(self) -> None:
         self._units_since_yield = 0
         self._shared_read_units = 0
-        self._has_read_over_allowance = False
+        self._one_read_exceeds_allowance = False
         self._restart_queue = asyncio.Lock()
         self._work_queue = asyncio.Lock()
 
@@ -92,13 +92,13 @@ class ReadPacer:
         finally:
             self._shared_read_units -= units
         self._units_since_yield += cost
-        if self._has_read_over_allowance:
+        if self._one_read_exceeds_allowance:
             raise _ReadMemoryFull
-        self._has_read_over_allowance = True
+        self._one_read_exceeds_allowance = True
         try:
             return (yield from work)
         finally:
-            self._has_read_over_allowance = False
+            self._one_read_exceeds_allowance = False
 
     async def run(self, work: Resumable[T]) -> T:
         """Run a resumable read to its end.

@@ -48,10 +48,10 @@ def init(*, nodes: tuple[str, ...], certs_dir: Path, days: int) -> None:
     """
     hosts_by_node = _parse_nodes(nodes or ("1", "2", "3"))
     authority = Authority.create(certs_dir)
-    _report(authority.directory.ca)
+    _report_written(authority.directory.ca)
     for node_id, hosts in hosts_by_node.items():
-        _report(authority.issue_node(node_id, hosts, days=days))
-    _report(authority.issue_client("root", days=days))
+        _report_written(authority.issue_node(node_id, hosts, days=days))
+    _report_written(authority.issue_client("root", days=days))
     click.echo(f"start each node with --certs-dir {certs_dir}; it needs only ca.crt and its own two files")
 
 
@@ -67,8 +67,8 @@ def node(*, nodes: tuple[str, ...], certs_dir: Path, days: int) -> None:
     authority = Authority(certs_dir)
     for node_id, hosts in _parse_nodes(nodes).items():
         if not hosts and (path := authority.directory.node(node_id).cert).exists():
-            hosts.extend(_describe(path)[0]["hosts"])
-        _report(authority.issue_node(node_id, hosts, days=days))
+            hosts.extend(_describe_certificates(path)[0]["hosts"])
+        _report_written(authority.issue_node(node_id, hosts, days=days))
 
 
 @certs.command(epilog="\b\nExample:\n  kv-admin certs client billing")
@@ -82,7 +82,7 @@ def client(*, users: tuple[str, ...], certs_dir: Path, days: int) -> None:
     """
     authority = Authority(certs_dir)
     for user in users:
-        _report(authority.issue_client(user, days=days))
+        _report_written(authority.issue_client(user, days=days))
 
 
 @certs.command("list", epilog="\b\nExample:\n  kv-admin certs list -o json")
@@ -90,7 +90,9 @@ def client(*, users: tuple[str, ...], certs_dir: Path, days: int) -> None:
 @click.option("-o", "--output", type=click.Choice(["text", "json"]), default="text", help="Output format.")
 def list_command(*, certs_dir: Path, output: str) -> None:
     """Show each certificate's name, hosts and date of expiry."""
-    rows = [row for path in sorted(certs_dir.iterdir()) if path.suffix == ".crt" for row in _describe(path)]
+    rows = [
+        row for path in sorted(certs_dir.iterdir()) if path.suffix == ".crt" for row in _describe_certificates(path)
+    ]
     if output == "json":
         click.echo(json.dumps(rows))
         return
@@ -111,7 +113,7 @@ def _parse_nodes(arguments: tuple[str, ...]) -> dict[int, list[str]]:
     return hosts_by_node
 
 
-def _describe(path: Path) -> list[dict[str, Any]]:
+def _describe_certificates(path: Path) -> list[dict[str, Any]]:
     try:
         certificates = parse_certificates(path.read_bytes())
     except ValueError as error:
@@ -127,5 +129,5 @@ def _describe(path: Path) -> list[dict[str, Any]]:
     ]
 
 
-def _report(files: KeyPair) -> None:
+def _report_written(files: KeyPair) -> None:
     click.echo(f"wrote {files.cert} and {files.key}")

@@ -11,7 +11,8 @@ from kvstore.paxos.types import AcceptorId, Slot
 class CatchUpScheduler:
     """Chooses when and from which peer to fetch missing slots, one request at a time.
 
-    `learned_end` is the first slot whose value this node lacks.
+    `learned_end` is the first slot whose chosen value this node does not know. It is ahead of the node's own
+    `decided_end` while fetched values are still being written to disk.
     """
 
     def __init__(self, timeouts: AdaptiveTimeouts) -> None:
@@ -71,6 +72,7 @@ class CatchUpScheduler:
 
     def next_probe_target(self, peers: tuple[AcceptorId, ...]) -> AcceptorId | None:
         """Return the next peer, round-robin, to query when no slots are known to be missing."""
+        # A non-voter that hears from no leader does this to find out whether it has been promoted.
         self._probes += 1
         return peers[self._probes % len(peers)] if peers else None
 

@@ -40,7 +40,7 @@ class Report:
         completed_operations: Number of client operations that got a response.
         membership_changes: Number of decided membership changes by kind.
         checks: Number of checks by invariant.
-        read_lease_ms: Duration of the read lease; 0 if disabled.
+        read_lease_ms: Duration of the lease that lets the leader serve reads without a quorum; 0 if disabled.
         lease_reads: Number of reads confirmed by a read lease alone.
         recovery_s: Time from healing until the liveness conditions held.
     """

@@ -148,6 +148,7 @@ class Executor:
         cannot_fail = all(keys) and not self._alarms.active and self._auth.may_put(entry.credential, keys)
         if cannot_fail and any(leases):
             cannot_fail = yield from self._may_attach(entry.credential, set(leases) - {0})
+        # The session is marked as used here only if none of the puts can be a retry.
         if cannot_fail and self._sessions.touch_if_all_new(session, sequence, len(keys), slot, acknowledged_below):
             put_revisions = self._keyspace.put_batch(keys, values, leases)
             self._sessions.record_puts(session, sequence, put_revisions)
@@ -218,7 +219,7 @@ class Executor:
             case "auth":
                 self._auth.apply(entry.auth, entry.credential)
                 return AuthStatusResponse(header=self._header())
-            case "publish_member":
+            case "publish_member":  # a node announces its name and URLs
                 return self._members.publish(entry.publish_member)
             case "open_session":
                 return self._sessions.open(slot, entry.open_session.token_hash)
@@ -245,7 +246,7 @@ class Executor:
         response = DeleteRangeResponse()
         yield from execute_delete_range(self._keyspace, request, response, self._budget)
         self._keyspace.end_write_txn()
-        self._budget.check_response_complete()
+        self._budget.raise_if_response_too_large()  # the write stays applied
         return response
 
     def _txn(self, request: TxnRequest, operations_max: int) -> Resumable[TxnResponse | EncodedTxnResponse]:
@@ -259,12 +260,13 @@ class Executor:
         else:
             response = yield from execute_txn(self._keyspace, plan, self._budget)
         self._keyspace.end_write_txn()
-        self._budget.check_response_complete()
+        self._budget.raise_if_response_too_large()  # the write stays applied
         return response
 
     def _expire_leases(self, command: ExpireLeases) -> Resumable[LeasesExpired]:
         leases = self._keyspace.leases
         # Skip a lease that a later leader may have renewed, or whose id was granted again after this was proposed.
+        # `applied_end` is the first slot that the leader had not applied when it proposed the command.
         expired = [id_ for id_ in command.ids if leases.may_expire(id_, applied_end=command.applied_end)]
         revoked = []
         for lease_id in expired:

@@ -162,7 +162,7 @@ class CostBudget:
         """Record that the response has grown."""
         self._actual_response_bytes += size_bytes
 
-    def check_response_complete(self) -> None:
+    def raise_if_response_too_large(self) -> None:
         """Raise `ResponseDropped` if the command, which has been applied, left its response incomplete."""
         if self._actual_response_bytes > RESPONSE_BYTES_MAX:
             raise ResponseDropped

@@ -93,7 +93,7 @@ async def test_revocation_ends_open_connections_and_refuses_new_ones(certs, enco
         async with connect(server, client_context(certs, root)) as (reader, _):
             assert b"has been revoked" in await reader.read()
 
-        write_crl(certs, certs.ca.cert)
+        write_crl(certs, certs.ca.cert)  # revoking the CA also revokes every certificate that it signed
         await tls.reload()
         await until_closed(other[0])
 

@@ -2,7 +2,8 @@
 
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
-A waiter's *predecessor* is the key just ahead of it in the lock's queue.
+A waiter's *predecessor* is the key just ahead of it in the lock's queue. Locks share their code with elections, so
+`leader_key` (etcd's `LeaderKey`) is the waiter's own key, and `rev` is that key's create revision.
 """
 
 from typing import Final
@@ -38,6 +39,7 @@ MUTANTS: Final = (
     ),
     # Renewals
     Mutant(
+        # The leader confirms its leadership for a renewal as it does for a linearizable read.
         "renews a lease without confirming leadership",
         Edit(
             LeaseManager.receive,

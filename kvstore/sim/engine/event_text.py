@@ -37,6 +37,7 @@ def format_event(event: events.Event) -> str:
 def _describe_event(event: events.Event) -> str:
     match event:
         case events.MessageSent():
+            # `causes` has the ids of the messages that the sender received just before it sent this one.
             causes = f" after {' '.join(f'#{cause}' for cause in event.causes)}" if event.causes else ""
             return f"{event.sender} → {event.to} #{event.message_id} {describe_message(event.message)}{causes}"
         case events.MessageDelivered():

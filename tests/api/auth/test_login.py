@@ -1,7 +1,7 @@
 """Passwords, tokens and the audit log.
 
-alice may use the keys under a/ and bob those under b/. The user "" is anonymous. The method "Stream" is kvclient's
-request stream.
+alice may use the keys under a/ and bob those under b/. The user "" is anonymous. The method "Stream" is the
+streaming RPC over which kvclient, this project's client, sends batches of requests.
 """
 
 import asyncio
@@ -46,7 +46,7 @@ async def test_login_is_audited_and_leaves_no_secret_behind(tmp_path):
     ]
     assert all(record["address"].startswith("127.0.0.1:") for record in records)
     database_bytes = node._connection.serialize()
-    for secret in ("hunter", token[:32]):
+    for secret in ("hunter", token[:32]):  # the prefix of hunter2 and hunter3, and the secret part of the token
         assert secret not in f"{records}{node.proposed}{database_bytes}"
 
 

@@ -28,7 +28,7 @@ class EventLog:
 
     def __init__(self, harness: HubHarness) -> None:
         self._store = harness.replica.store
-        self._next_revision = 2
+        self._next_revision = 2  # an empty store is at revision 1
         self._kvs: dict[bytes, KeyValue] = {}
         self.events: list[Event] = []
         harness.replica.add_apply_listener(self._on_applied)
@@ -38,7 +38,7 @@ class EventLog:
             return
         for change in self._store.changes(from_revision=self._next_revision, rows_max=1_000_000, bytes_max=1 << 30):
             kv = Event.FromString(change.record).kv
-            kind = Event.PUT if change.version else Event.DELETE
+            kind = Event.PUT if change.version else Event.DELETE  # a deleted key has version 0
             self.events.append(Event(type=kind, kv=kv, prev_kv=self._kvs.pop(change.key, None)))
             if change.version:
                 self._kvs[change.key] = kv

@@ -88,7 +88,7 @@ class EndpointSelector:
         self.index = first_index % len(endpoints)
         self._rng = rng
         self._failures = 0
-        self._bad_hints: dict[str, float] = {}
+        self._bad_hints: dict[str, float] = {}  # for each address, the time until which it is ignored
 
     @property
     def endpoint(self) -> str:

@@ -33,8 +33,8 @@ class _NamespaceBase:
 
     def _bounds(self, start: Text, end: Text | None) -> tuple[bytes, bytes | None]:
         bounded_range(start, end)  # rejects the same bounds as the client
-        last = prefix_range(self.prefix).range_end if end is None else self._key(end)
-        return self._key(start), None if last == b"\0" else last
+        range_end = prefix_range(self.prefix).range_end if end is None else self._key(end)
+        return self._key(start), None if range_end == b"\0" else range_end  # in etcd, b"\0" means no upper bound
 
 
 class Namespace(_NamespaceBase):
@@ -102,6 +102,7 @@ class Namespace(_NamespaceBase):
     ) -> Watch:
         """Create a watch on a key or prefix. See `Client.watch`."""
         keys = (prefix_range if prefix else single_key)(self._key(key))
+        # The cursor tracks the revision from which the watch resumes after a reconnection.
         cursor = WatchCursor(
             keys, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes, namespace=self.prefix
         )

@@ -34,7 +34,7 @@ _RETRIED_MAX = 64  # how many retried messages are remembered, so that late repl
 # minimum TTL of 2 s, a client that renews after a third of the TTL does so while its lease has 1.33 s left.
 _STALL_S = 1.2
 _STALL_GRACE_S = 1.0  # how long no lease expires after a stall
-_STALL_GRACE_MAX_S = 10.0
+_STALL_GRACE_MAX_S = 10.0  # the longest that repeated stalls can pause expiry
 
 
 @dataclass(slots=True)
@@ -237,6 +237,7 @@ class LeaseManager:
     def send_replies(self, now: float) -> None:
         """Reply to the requests for which leadership is confirmed."""
         if self._awaiting_read and self._applier.has_backlog:
+            # For these reads, leadership is confirmed. They are only waiting for the backlog to be applied.
             for read_id in self._reads.confirmed_reads_needing_only_slots_below(self._applier.decided_end):
                 if (pending := self._awaiting_read.get(read_id)) is not None:
                     # A lease that is unknown so far may be granted in the backlog.
@@ -265,6 +266,8 @@ class LeaseManager:
 
     def on_applied(self, now: float) -> None:
         """Update the timers with the leases that this iteration granted or ended."""
+        # The highest ballot of any decided batch of commands, applied or not, tells the timers whether a batch that
+        # this leader proposed has been decided yet.
         round_, acceptor_id = max(self._store.highest_ballot, self._applier.highest_backlog_ballot)
         self._timers.on_applied(
             self._store.take_lease_changes(), highest_ballot=Ballot(round_, AcceptorId(acceptor_id)), now=now

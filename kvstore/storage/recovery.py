@@ -5,7 +5,8 @@ it has been opened. A node that cannot verify its log must not vote: it may have
 empty log with a new storage id, with which it joins the cluster again as a new acceptor (`kvstore.membership.join`).
 
 The *high-water mark* records the log's end in a separate file, to detect lost commits. A *sequence* numbers a record in
-append order, and its *chain hash* covers all records up to it.
+append order, and its *chain hash* covers all records up to it. The *truncated prefix* summarizes the old records
+that have been deleted from the start of the log.
 """
 
 import secrets
@@ -245,7 +246,11 @@ def check_no_reset_pending(data: DataDirectory) -> None:
 def build_reset_meta(
     mark: HighWaterMark | None, meta: LogMetadata | None, *, node_id: NodeId | None, storage_id: bytes
 ) -> LogMetadata | None:
-    """Return the metadata of a reset log, or None if the old `mark` and `meta` do not identify this node."""
+    """Return the metadata of a reset log, or None if the old `mark` and `meta` do not identify this node.
+
+    Its `replaced_log` keeps what the node needs from the old log to rejoin. In it, `was_member` says whether the node
+    had finished bootstrapping or joining a cluster.
+    """
     sources = [source for source in (mark, None if meta is None else meta.identity) if source is not None]
     if not sources:
         return None

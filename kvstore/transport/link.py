@@ -53,7 +53,7 @@ class OutboundQueue:
     """A bounded queue of encoded messages. A message of any size fits into an empty queue.
 
     When full, the consensus channel drops its oldest messages, because stale heartbeats and Accepts are useless. The
-    bulk channel drops the newest, because catch-up pages and forwarded writes build on earlier ones.
+    bulk channel drops the newest, because catch-up data and forwarded writes build on earlier ones.
     """
 
     def __init__(self, channel: Channel, *, messages_max: int, bytes_max: int) -> None:
@@ -160,7 +160,7 @@ class _LinkCall(asyncio.Protocol):
             elif message:
                 self.end("the peer sent a second handshake reply")
             else:
-                self._on_ack()
+                self._on_ack()  # an empty message acknowledges the bytes that the peer has received
         if awaited_ping_reply and not self._call.awaits_ping_reply:
             self._round_trips.observe(time.perf_counter() - self._pinged_at)
         if self._call.end_reason is not None:

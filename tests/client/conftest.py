@@ -13,6 +13,7 @@ from tests.client.servers import ApiServer, EventLoop, api_server, shared_loop
 
 @pytest.fixture(scope="package", autouse=True)
 def loop() -> Iterator[EventLoop]:
+    """Provide the event loop that the test servers and asyncio clients share."""
     yield shared_loop()
     shared_loop().stop()
     shared_loop.cache_clear()

@@ -168,7 +168,8 @@ def peer_channel(request: pytest.FixtureRequest, shared_cluster: LocalCluster) -
 def handshake(**fields: Any) -> pb.Handshake:
     """Return the first message of a peer stream, by default from node 2 of another cluster.
 
-    A storage id identifies a node's data directory, and the incarnation counts the node's starts.
+    A storage id identifies a node's data directory, and the incarnation counts the node's starts. In these tests
+    an acceptor id equals the node id. `CHANNEL_CONSENSUS` selects the stream that carries votes and heartbeats.
     """
     defaults = {
         "protocol_version": PROTOCOL_VERSION,

@@ -49,7 +49,7 @@ class Cluster(World):
             initial_members=size,
             reconfig_delay_slots=8,  # a membership change takes effect this many slots after its own
             inflight_slots_max=4,
-            state_checkpoint_chance=0.0,
+            state_checkpoint_chance=0.0,  # SQLite never syncs the state database of its own accord
             read_lease_ms=read_lease_ms,
         )
         super().__init__(seed=1, config=config)
@@ -97,7 +97,7 @@ class Cluster(World):
             assert any(joiner.on_reply(self.answer_join(joiner.request)) for _ in range(attempts))
 
     def admit_and_start(self, machine: Machine, **options: Any) -> Machine:
-        """Let the node join, and wait until it runs and, unless it is to stay a learner, votes."""
+        """Let the node join, and wait until it is running and has become a voter (unless it stays a learner)."""
         self.admit(machine, **options)
         machine.start()
         wait(self, lambda: not self.unfinished_membership_changes())

@@ -151,6 +151,7 @@ def test_retry_after_a_lost_reply_succeeds_without_a_second_change() -> None:
 
 @pytest.mark.parametrize("later_changes", [1, CHANGE_IDS_MAX - 1, CHANGE_IDS_MAX])
 def test_delayed_duplicate_does_not_undo_later_changes(later_changes: int) -> None:
+    """To detect duplicates, a configuration keeps the ids of the last `CHANGE_IDS_MAX` changes."""
     cluster = Cluster(2)
     request = ChangeRequest("delayed", epoch=1, change=UpdateMember(2, "node2:9999"))
     cluster[1].run_on_replica(lambda replica, now: replica.receive(2, request, now))
@@ -182,7 +183,8 @@ def test_recovered_proposal_of_a_deposed_leader_does_not_undo_a_change() -> None
     cluster.put()
     cluster.run_for(1.0)
     for node in map(cluster.machines.get, cluster.up_nodes):
-        values = [entry.value for entry in node.incarnation.log.read_decided(Slot(0), Slot(20), bytes_max=1 << 20)]
+        log = node.incarnation.log  # `incarnation` is the current run of the node's process
+        values = [entry.value for entry in log.read_decided(Slot(0), Slot(20), bytes_max=1 << 20)]
         assert [value.addresses[4] for value in values if isinstance(value, Configuration)] == [
             "kept:2380",
             "lost:2380",
@@ -245,6 +247,7 @@ def test_removal_deletes_the_published_member_and_its_alarms() -> None:
 
 
 def test_replacement_does_not_inherit_alarms() -> None:
+    """Node 3 rejoins with an empty disk, under the same node id."""
     cluster = Cluster()
     raise_alarm(cluster, 3, NOSPACE)
     cluster.power_off(3)
@@ -283,5 +286,6 @@ def test_cluster_version_rises_with_the_last_upgrade_and_excludes_older_nodes(mo
 def test_formats_change_only_with_the_cluster_version() -> None:
     """If this fails, raise `LATEST_CLUSTER_VERSION` and use the new format only once the cluster has reached it."""
     field_counts = [len(message.DESCRIPTOR.fields) for message in (Entry, PeerMessage, WireConfiguration)]
-    # `COST_LIMITS_VERSION` identifies the limits on a command's cost, and `FORMAT_VERSION` the state database's schema.
+    # `COST_LIMITS_VERSION` is the version of the limits on how much work one command may cause.
+    # `FORMAT_VERSION` is the version of the state database's schema.
     assert (LATEST_CLUSTER_VERSION, COST_LIMITS_VERSION, FORMAT_VERSION, field_counts) == (4, 1, 9, [19, 22, 11])

@@ -2,6 +2,8 @@
 
 A node numbers its writes in a deduplication *session*, by which the state machine recognizes retries. An *incarnation*
 is one run of a node's process. `elect` and `elect_and_put_via_each_member` return the leader, then the followers.
+
+A `Forward` carries a follower's writes to the leader. `forwards_of` returns the ones sent so far that put a given key.
 """
 
 from kvproto.etcd.rpc_pb2 import PutResponse
@@ -63,8 +65,8 @@ def test_proposal_is_resent_when_slot_and_leadership_are_lost_together(cluster: 
     assert isinstance(entries[0], DecidedEntry)
     cluster.heal()
     assert old.replica.status().role is Role.LEADER
-    page = Decided(entries, Slot(follower.store.applied_end))
-    old.replica.receive(other.node_id, page, cluster.now)
+    catch_up = Decided(entries, Slot(follower.store.applied_end))
+    old.replica.receive(other.node_id, catch_up, cluster.now)
     cluster.run_until_idle()
     cluster.release_held_messages()
     cluster.run_until(lambda: request_id in old.results)
@@ -141,15 +143,15 @@ def test_writes_survive_repeated_leadership_transfers() -> None:
 
 def test_write_of_previous_incarnation_does_not_complete_reused_request_id(cluster: Cluster) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
-    old = follower.replica.write(put("k", "old"))
+    old_request_id = follower.replica.write(put("k", "old"))
     cluster.run_iteration(follower.node_id)
-    (late,) = [packet.message for packet in forwards_of(cluster, "k")]
+    (delayed_forward,) = [packet.message for packet in forwards_of(cluster, "k")]
     cluster.crash(follower.node_id)
     cluster.start(follower.node_id)
     first = follower.replica.write(put("l", "new"))
     second = follower.replica.write(put("m", "new"))
-    assert old in (first, second)
-    leader.replica.receive(follower.node_id, late, cluster.now)
+    assert old_request_id in (first, second)
+    leader.replica.receive(follower.node_id, delayed_forward, cluster.now)
     cluster.run_until(lambda: second in follower.results)
     assert list(follower.results) == [first, second]
     cluster.run_until(cluster.converged)
@@ -161,14 +163,14 @@ def test_session_opened_by_previous_incarnation_is_not_adopted(cluster: Cluster)
     leader, follower, _ = cluster.elect()
     follower.replica.write(put("k"))
     cluster.run_iteration(follower.node_id)
-    (late,) = [packet.message for packet in cluster.sent_messages(Forward)]
+    (delayed_forward,) = [packet.message for packet in cluster.sent_messages(Forward)]
     cluster.crash(follower.node_id)
     cluster.start(follower.node_id)
     cluster.run(0.2)
     request_id = follower.replica.write(put("l"))
     cluster.hold_if = lambda packet: isinstance(packet.message, Forward)
     cluster.run_until_idle()
-    leader.replica.receive(follower.node_id, late, cluster.now)
+    leader.replica.receive(follower.node_id, delayed_forward, cluster.now)
     cluster.run(0.2)
     assert 1 in follower.store._sessions  # session 1 was requested before the crash
     assert not follower.replica._node_session.owns(1)

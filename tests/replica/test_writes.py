@@ -37,7 +37,10 @@ def local_puts(*sequences: int, value: str = "x" * 50) -> list[Entry]:
 
 
 def make_forward(sender: int, *sequences: int, number: int = 1) -> ReceivedForward:
-    """Return a forward from node `sender` with one put per sequence number, in a session with the sender's id."""
+    """Return a forward from node `sender` with one put per sequence number, in a session with the sender's id.
+
+    `number` identifies the forward among those of its sender.
+    """
     entries = [session_put(sender, sequence, f"f{sequence:02}", "x" * 50) for sequence in sequences]
     return ReceivedForward.of(NodeId(sender), number, CommandBatch(entries=entries))
 
@@ -144,6 +147,10 @@ def test_concurrent_writes_share_a_slot(cluster: Cluster) -> None:
 
 
 def test_busy_leader_waits_until_queue_matches_requests_in_flight() -> None:
+    """The leader proposes another batch only once as many writes are queued as are in flight.
+
+    `run_iteration(1)` runs the main loop of node 1 once. It returns the resulting actions, such as log writes.
+    """
     cluster = Cluster(1)
     (node,) = cluster.elect_and_put_via_each_member()
     for number in range(8):
@@ -224,7 +231,7 @@ def test_session_writes_are_bounded(count: int, fits: bool) -> None:
         with pytest.raises(Overloaded):
             pipeline.submit(SESSION, local_puts(*range(3, 3 + count)))
     assert pipeline.queued_count == 2 + (count if fits else 0)
-    assert pipeline.capacity == 5 - pipeline.queued_count
+    assert pipeline.capacity == 5 - pipeline.queued_count  # how many more writes it accepts
 
 
 def test_sessionless_write_waits_for_pipeline_capacity() -> None:
@@ -283,7 +290,7 @@ def test_cancelled_requests_do_not_accumulate_without_leader(cluster: Cluster) -
     for number in range(1_000):
         replica.writes.attach(7)
         replica.writes.submit(7, [session_put(7, sequence, f"k{number}") for sequence in range(1, 11)])
-        replica.writes.detach(7)
+        replica.writes.detach(7)  # cancels the pending writes of session 7
     assert cluster[1].pending_writes == 0
     # Each queue is purged once it holds about a thousand cancelled requests.
     assert len(replica._node_session._queued) < 2_000
@@ -299,13 +306,13 @@ def test_cancelled_resends_do_not_accumulate() -> None:
         pipeline.resend(proposals=())  # also requeues the forwards in flight
         assert not pipeline.cancel(SESSION, sequence), "it was sent"
     assert pipeline.queued_count < 2_000
-    assert not pipeline._attached[SESSION].resent
+    assert not pipeline._attached[SESSION].resent, "the session no longer tracks any write as resent"
     assert not pipeline._sent_forwards
 
 
 def test_open_session_is_resent_until_applied() -> None:
     pipeline = make_pipeline()
-    number = pipeline.open_session()
+    request_id = pipeline.open_session()
     ((forward_number, batch),) = pipeline.take_forwards(now=0.0)
     assert list(pipeline.take_results()) == []
     pipeline.requeue_forward(forward_number)
@@ -318,7 +325,7 @@ def test_open_session_is_resent_until_applied() -> None:
     pipeline.resend_overdue(6.0)
     assert pipeline.queued_count == 1
     pipeline.on_applied(resent, [SessionOpened(33)])
-    assert pipeline.take_new_sessions() == [(number, 33)]
+    assert pipeline.take_new_sessions() == [(request_id, 33)]
     pipeline.on_applied(resent, [SessionOpened(34)])
     assert pipeline.take_new_sessions() == [], "the duplicate's session is not reported"
     assert list(pipeline.take_forwards(now=7.0)) == []
@@ -400,6 +407,7 @@ def test_coalesced_puts_get_individual_results(cluster: Cluster) -> None:
 
 
 def test_only_consecutive_plain_puts_of_a_session_are_coalesced() -> None:
+    """A plain put has only a key and a value. `session_put` takes a session, a sequence number and a key."""
     with_ack = session_put(1, 6, "f")
     with_ack.acknowledged_below = 4  # the client has received the results of sequences 1 to 3
     entries = [

@@ -1,6 +1,7 @@
 """Resumable applies and reads: steps are bounded, and pausing changes no result.
 
-Methods named `*_in_steps` are generators, and a *step* is the work between two yields.
+Methods named `*_in_steps` are generators, and a *step* is the work between two yields. `run` applies and commits
+one command without pausing.
 """
 
 import tracemalloc

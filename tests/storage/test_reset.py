@@ -97,27 +97,27 @@ def test_reset_gives_a_new_storage_id_and_remembers_the_old_one(
     log.close()
 
 
-@pytest.mark.parametrize("has_finished", [False, True])
+@pytest.mark.parametrize("has_recovered", [False, True])
 def test_log_reset_by_format_1_is_usable_only_if_it_had_recovered(
-    directory: Path, has_finished: bool, monkeypatch: pytest.MonkeyPatch
+    directory: Path, has_recovered: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Releases that used file format 1 emptied a corrupt log in place and flagged that in its metadata.
 
     They wrote a RECOVERY_DONE record once peers had supplied the lost votes.
     """
-    if has_finished:
+    if has_recovered:
         with closing(open_sqlite(directory)) as log, monkeypatch.context() as patch:
             patch.setattr(records, "PROMISE", records.RECOVERY_DONE)  # writes the promise below as that record type
             log.append(write(promise(round_=2)))
     with closing(sqlite3.connect(directory / "acceptor.db", isolation_level=None)) as connection:
         write_truncated_prefix(connection, replace(read_meta(connection).truncated_prefix, was_reset_in_place=True))
         connection.execute("PRAGMA user_version = 1")
-    if not has_finished:
+    if not has_recovered:
         assert_corrupt(directory)
         assert reset_log(directory, node_id=NODE_ID)
-    for _ in range(2):
+    for _ in range(2):  # the second pass checks that the log still opens after the truncation
         with closing(open_sqlite(directory)) as log:
-            assert (log.replaced_log is None) == has_finished
+            assert (log.replaced_log is None) == has_recovered
             log.truncate(first_slot=Slot(2))
 
 
@@ -144,7 +144,7 @@ def test_identity_survives_failure_of_each_rename(
 ) -> None:
     log = open_sqlite(directory)
     before = log.identity
-    log.abandon()  # leaves its WAL
+    log.abandon()  # closes the log as a crash would, leaving its WAL file behind
     corrupt(directory)
     rename, failures, renames_left = Path.rename, 0, 0
 

@@ -77,6 +77,7 @@ class AuthInterceptor(Service):
 
         def audited() -> BatchResponses:
             for request, response in zip(requests, responses, strict=True):
+                # Successful responses are already serialized.
                 if type(response) is not bytes and _is_denial(response):
                     self._record(method, context, _outcome(response), request)
                 yield response
@@ -85,6 +86,7 @@ class AuthInterceptor(Service):
 
     async def _call_stream(self, method: Method, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
         assert method.stream_handler is not None
+        # The handler calls `audit_denial` to log a request that it denies without ending the stream.
         context = replace(context, audit_denial=lambda reason: self._record(method, context, reason))
         needs_root = method.policy is Policy.ROOT
         try:
@@ -134,8 +136,10 @@ class AuthInterceptor(Service):
                 return
         except AccessDenied:
             pass
-        # This node may be lagging. It catches up before it rejects a caller.
+        # This node may be lagging, so it catches up with the leader before it rejects a caller. A token includes the
+        # log position at which it was issued.
         if self._tokens.is_newer_than_local_state(token):
+            # Fail early if the call's metadata requires a leader and there is none, or if it names another cluster.
             await self._check_leader_and_cluster_id(context)
             await self.wait_for_read_index(context)
         await self._authorize_with_catch_up(lambda: self._identify(policy, token, context), context)
@@ -153,6 +157,7 @@ class AuthInterceptor(Service):
             return
         if user is None and (token or context.caller.common_name):
             raise InvalidToken if token else PermissionDenied
+        # `permissions` is called for every policy, because it raises if the caller is anonymous.
         if not auth.permissions(credential).is_root and policy is Policy.ROOT:
             raise PermissionDenied
 

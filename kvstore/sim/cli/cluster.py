@@ -27,7 +27,7 @@ def config_for_readable_traces(nodes: int) -> WorldConfig:
         latency_s=0.005,
         log_write_s=0.002,
         blocks_on_log_writes=False,
-        state_checkpoint_chance=0.0,
+        state_checkpoint_chance=0.0,  # SQLite never syncs the state database of its own accord
     )
 
 
@@ -47,7 +47,7 @@ class ScriptedCluster:
         self.trace = TextTrace(self.recording, echo=echo, show_idle_heartbeats=show_idle_heartbeats)
         self._in_setup = False
         self._setup_slots = 0
-        self._partitions = 0
+        self._last_partition_id = 0
         self.world.trace.subscribe(self._on_event)
 
     def start_with_leader(self, leader: int) -> None:
@@ -78,7 +78,8 @@ class ScriptedCluster:
         """Run the simulation until `condition` holds.
 
         Raises:
-            InvariantViolation: After `timeout_s` of simulated time, by default the time allowed for recovery.
+            InvariantViolation: After `timeout_s` of simulated time. The default is the time that a cluster is given
+                to recover from a fault.
         """
         world = self.world
         timeout_s = timeout_s or world.config.recovery_timeout_s
@@ -119,13 +120,13 @@ class ScriptedCluster:
         """Drop all messages on the given (sender, receiver) links, and show this as a fault in the trace."""
         for sender, receiver in links:
             self.world.cut(sender, receiver)
-        self._partitions += 1
-        self.world.trace.emit(FaultBegan(self.world.scheduler.now, self._partitions, "partition", description))
+        self._last_partition_id += 1
+        self.world.trace.emit(FaultBegan(self.world.scheduler.now, self._last_partition_id, "partition", description))
 
     def heal(self) -> None:
         """End the current partition."""
         self.world.heal()
-        self.world.trace.emit(FaultEnded(self.world.scheduler.now, self._partitions, "partition"))
+        self.world.trace.emit(FaultEnded(self.world.scheduler.now, self._last_partition_id, "partition"))
 
     def put(
         self, name: str, node: int, key: str, value: str, *, timeout_s: float = 6.0, fallbacks: Sequence[int] = ()
@@ -164,6 +165,7 @@ class ScriptedCluster:
 
 
 def _put_with_failover(client: Client, nodes: Sequence[int], put: Put, timeout_s: float) -> Script:
+    """Try `nodes` in turn. The simulator sends each yielded `Attempt`, and resumes this generator with the reply."""
     operation = client.record_invocation(put)
     for node in nodes:
         reply = yield Attempt(node, put, timeout_s)

@@ -3,7 +3,7 @@
 What a user may read is decided key by key from the administration requests that succeeded, without the server's code.
 
 Each value embeds its key as `<hex>`, so a leaked value is traced to its key. A *session stream* is kvclient's own RPC
-for pipelined requests.
+for pipelined requests. The server responds on it with `ServerBatch` messages.
 """
 
 import asyncio
@@ -28,15 +28,15 @@ class Model:
     """Tracks who may read which key, and checks responses."""
 
     def __init__(self) -> None:
-        self.is_enabled = False
+        self.is_auth_enabled = False
         self.roles_of = defaultdict(set)
         self.readable_ranges = defaultdict(set)
-        self.checked = Counter()
+        self.checked_keys_by_response_type = Counter()
 
     def update(self, request: Request) -> None:
         match request.method, request.fields:
             case "AuthEnable" | "AuthDisable", _:
-                self.is_enabled = request.method == "AuthEnable"
+                self.is_auth_enabled = request.method == "AuthEnable"
             case "UserGrantRole", {"user": user, "role": role}:
                 self.roles_of[user].add(role)
             case "UserRevokeRole", {"name": user, "role": role}:
@@ -49,6 +49,7 @@ class Model:
                     roles.discard(role)
             case "RoleGrantPermission", {"name": role, "perm": keys} if keys["permType"] != Permission.WRITE:
                 self.readable_ranges[role].add((keys["key"], keys["range_end"]))
+            # A write-only grant replaces any earlier grant for the same range, so it too removes read access.
             case ("RoleGrantPermission", {"name": role, "perm": keys}) | (
                 "RoleRevokePermission",
                 {"role": role, **keys},
@@ -57,13 +58,15 @@ class Model:
 
     def check(self, request: Request, response: Message) -> None:
         roles = self.roles_of[request.user]
-        if not self.is_enabled or "root" in roles or request.method == "RoleGet":  # RoleGet returns only range bounds
+        if (
+            not self.is_auth_enabled or "root" in roles or request.method == "RoleGet"
+        ):  # RoleGet returns only range bounds
             return
         ranges = [keys for role in roles for keys in self.readable_ranges[role]]
         for key in revealed_keys(response):
             is_readable = any(key == start or (start < key and (key < end or end == b"\0")) for start, end in ranges)
             assert is_readable, (request, response)
-            self.checked[type(response).__name__] += 1
+            self.checked_keys_by_response_type[type(response).__name__] += 1
 
 
 def revealed_keys(message: Message) -> Iterator[bytes]:
@@ -86,16 +89,19 @@ async def send_through_other_apis(
     session = SessionClient(lambda batches, _: client.methods["Stream"].stream_handler(batches, context))
     try:
         await session.open()
-        session.send_gets([1, 2, 3], keys)
+        read_ids = [1, 2, 3]
+        session.send_gets(read_ids, keys)
         yield await session.receive()
         if request.method in SESSION_WRITES:
-            session.send(session.entry(1, **{SESSION_WRITES[request.method]: request.fields}))
+            sequence_number = 1
+            session.send(session.entry(sequence_number, **{SESSION_WRITES[request.method]: request.fields}))
             yield await session.receive()
         if request.method in {"Range", "Txn"}:
             session.send(reads=[{request.method.lower(): request.fields}])
             yield await session.receive()
     finally:
         await session.close()
+    # The batch handler serves several Range calls at once. Each successful result is a serialized response.
     for result in list(
         await client.methods["Range"].batch_handler.handle([RangeRequest(key=k) for k in keys], context)
     ):
@@ -128,6 +134,7 @@ async def test_responses_hold_only_readable_keys(seed):
                 model.update(request)
             if request.method in {"Range", *SESSION_WRITES} and rng.random() < 0.3:
                 await check_all(request, send_through_other_apis(client, request, rng))
+            # Also leave a stream open while permissions change. Observe is the streaming form of the Leader RPC.
             if method := {"Watch": "Watch", "Leader": "Observe"}.get(request.method):
                 streams.append(tasks.create_task(check_all(request, client.responses(request._replace(method=method)))))
                 if len(streams) > 20:
@@ -136,4 +143,4 @@ async def test_responses_hold_only_readable_keys(seed):
                 await asyncio.sleep(0)
         for stream in streams:
             stream.cancel()
-    assert {"RangeResponse", "PutResponse", "WatchResponse", "ServerBatch"} <= set(model.checked)
+    assert {"RangeResponse", "PutResponse", "WatchResponse", "ServerBatch"} <= set(model.checked_keys_by_response_type)

@@ -41,6 +41,7 @@ REQUESTS = ANY_USER | PRIVILEGED
 
 
 def store_secret(node: SecuredNode) -> None:
+    """Write the secret key with lease 7. `INTERNAL_CREDENTIAL` exempts these commands from permission checks."""
     node.apply(Entry(lease_grant=grant(7), credential=INTERNAL_CREDENTIAL))
     node.apply(Entry(put=put(KEY["key"], b"secret", lease=7), credential=INTERNAL_CREDENTIAL))
 
@@ -56,20 +57,24 @@ async def test_every_rpc_is_listed():
 @pytest.mark.parametrize("name", REQUESTS)
 async def test_rpc_and_its_json_routes(name):
     async with secured_node() as node:
-        method, node.tokens["forger"] = node.methods[name], f"{'0' * 32}.1"
+        method = node.methods[name]
+        node.tokens["forger"] = f"{'0' * 32}.1"  # well-formed, but never issued
         urls = [url for url, path in ROUTES.items() if path == method.path]
         body = MessageToJson(method.request_class(**REQUESTS[name]))
+        # The error message for each user, or "" for none. The user "" is anonymous, and "nobody" has no permissions.
         expected = {"": NO_USER, "forger": INVALID_TOKEN, "nobody": DENIED if name in PRIVILEGED else "", "root": ""}
         store_secret(node)
         for user, error in expected.items():
             assert node.store.revision == 2  # no denied request has written anything
             responses = [(await node.http(user, "POST", url, body))[1] for url in urls]
-            for response in (*responses, await node.outcome(user, name, **REQUESTS[name])):
+            grpc_outcome_text = await node.outcome(user, name, **REQUESTS[name])
+            for response in (*responses, grpc_outcome_text):
                 failures = (NO_USER, INVALID_TOKEN, DENIED, "internal error", "Deadline")
                 assert "".join(text for text in failures if text in response) == error, (user, response)
 
 
 async def test_console_routes_serve_only_static_files():
+    """The console is the web UI under /ui."""
     async with secured_node() as node:
         for path, response in console_responses().items():
             assert await node.http("", "GET", path) == (response.status, response.body.decode())

@@ -4,6 +4,9 @@ The client's `SessionEngine` sends calls in batches on one stream. It tags each 
 number, by which servers recognize a retry. `driver` plays the server and the clock.
 A write is in doubt if an unanswered attempt may have been applied. With `acknowledged_below`, the client tells the
 server that it no longer needs the responses to writes with lower sequence numbers.
+
+`driver.open_stream` returns the id of the session that the client asked to resume, or 0 for a new one.
+`future.outcomes` lists every result or error that a call was completed with, and `future.outcome` is the only one.
 """
 
 import pytest

@@ -6,6 +6,8 @@ A write is in doubt if an unanswered attempt may have been applied. Before the e
 the stream: it waits for the outstanding responses.
 
 The first session has the id 7. `driver.open_stream` returns the id that the client asked to resume, or 0 for a new one.
+Its `session` argument is the id that the server replies with. `driver.disconnect_reason` returns why the engine wants
+to close the stream, or None if it does not.
 """
 
 import pytest

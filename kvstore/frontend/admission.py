@@ -245,7 +245,7 @@ class ConnectionAdmission:
         return handle_unary
 
     @contextmanager
-    def track_stream(self) -> Iterator[None]:
+    def hold_stream_quota(self) -> Iterator[None]:
         """Hold quota for one stream until the context exits, or raise `TooManyRequests`."""
         if not self._streams.try_acquire(1):
             raise TooManyRequests

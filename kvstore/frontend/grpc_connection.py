@@ -153,7 +153,10 @@ class _Batch:
 
 
 class GrpcConnection(Http2Socket[_StreamCall]):
-    """Serves one gRPC connection, and calls `on_closed` when it ends."""
+    """Serves one gRPC connection, and calls `on_closed` when it ends.
+
+    `dispatcher` holds the methods, quotas and metrics that all connections share.
+    """
 
     def __init__(self, dispatcher: Dispatcher, on_closed: Callable[[], None]) -> None:
         super().__init__(
@@ -164,7 +167,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._buffered_bytes = 0
         self._is_throttled = False  # reading is paused after too many logins
         self._tasks = _CallTasks()
-        self._admission = ConnectionAdmission(dispatcher)
+        self._admission = ConnectionAdmission(dispatcher)  # enforces this connection's share of the server's quotas
         self._groups: dict[int, _CallGroup] = {}  # by id(headers): calls with equal headers share one object
         self._last_request_at = 0.0
         self._stall_timer = self._loop.call_later(
@@ -211,7 +214,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                 case Cancelled(stream_id):
                     self._streams.pop(stream_id, None)
                     self._tasks.cancel(stream_id)
-                case Drained(stream_id):
+                case Drained(stream_id):  # the call's send queue is empty, so its handler may send again
                     self._streams[stream_id].resume()
                 case _:
                     assert_never(event)
@@ -243,10 +246,10 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._tasks.cancel_all()
         super().connection_lost(error)
 
-    def _check_stalled(self, before: set[Hashable]) -> None:
+    def _check_stalled(self, incomplete_at_last_check: set[Hashable]) -> None:
         # The server stops reading while its write buffer is full, so incomplete input is then no sign of a stall.
         incomplete = set() if self._is_write_buffer_full else self._connection.partly_received()
-        if incomplete & before:
+        if incomplete & incomplete_at_last_check:
             self.close()
         else:
             self._stall_timer = self._loop.call_later(STALL_CHECK_S, self._check_stalled, incomplete)
@@ -274,7 +277,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def _on_complete_call(self, stream_id: int, headers: RequestHeaders, message: bytes) -> None:
         method = self._dispatcher.methods.get(headers.path)
-        if method is not None and method.handler is not None:
+        if method is not None and method.handler is not None:  # only unary methods have a `handler`
             if (group := self._groups.get(id(headers))) is None:
                 group = self._groups[id(headers)] = _CallGroup(method, headers, [])
             group.calls.append((stream_id, message))
@@ -358,7 +361,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     else:
                         self._calls.respond(stream_id, response)
                         if len(response) > _FLUSH_THRESHOLD_BYTES:
-                            self._flush()  # so that `_can_buffer_response` counts it before the next one is built
+                            self._flush()  # so that `_can_buffer_response` is up to date for the next response
                     completed += 1
                 self._flush()  # do not defer this: a disk write may be about to block the event loop
             except Exception as error:
@@ -376,7 +379,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._streams[stream_id] = _StreamCall(stream_id, method, headers, self._calls, self._flush_streams)
 
     def _flush_streams(self) -> None:
-        """Flush at once on the first call in an event loop iteration. Later calls share one deferred flush."""
+        """Flush the first output of an event loop iteration at once, and any later output in one deferred flush."""
         if self._flush_scheduled:
             return
         if self._connection.has_output:
@@ -416,7 +419,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             context = Context(headers.timeout_s, headers.metadata, self._dispatcher.stopping, caller=self._caller)
         with self._dispatcher.metrics.measure(method.path, context) as measurement:
             try:
-                with self._admission.track_stream():
+                with self._admission.hold_stream_quota():
                     await stream.run(self._admission.stream_handler(method), context)
                 self._calls.end(stream_id)
             except TimeoutError:
@@ -435,7 +438,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         """Send an encoded response. A large one may be given as a list of its parts."""
         self._calls.respond(stream_id, data)
         if isinstance(data, list) or len(data) > _FLUSH_THRESHOLD_BYTES:
-            self._flush()  # so that `_can_buffer_response` counts it before the next one is built
+            self._flush()  # so that `_can_buffer_response` is up to date for the next response
         else:
             self._flush_soon()
 

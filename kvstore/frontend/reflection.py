@@ -29,7 +29,7 @@ def reflection_method(methods: Collection[Method]) -> Method:
         request_class=reflection_pb2.ServerReflectionRequest,
         response_class=reflection_pb2.ServerReflectionResponse,
         stream_handler=servicer.ServerReflectionInfo,
-        policy=Policy.PUBLIC,
+        policy=Policy.PUBLIC,  # needs no authentication
     )
 
 
@@ -72,7 +72,7 @@ def _rename_types(messages: Iterable[DescriptorProto]) -> None:
 
 
 def _type_names(package: str, types: Iterable[Descriptor | EnumDescriptor]) -> Iterator[tuple[str, str]]:
-    """Yield the local name and etcd's name of each type, including nested types."""
+    """Yield the name in `kvproto.etcd` and the name in etcd's `package` of each type, including nested types."""
     for descriptor in types:
         yield descriptor.full_name, f".{package}.{descriptor.full_name.removeprefix(descriptor.file.package + '.')}"
         if isinstance(descriptor, Descriptor):

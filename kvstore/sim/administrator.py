@@ -3,6 +3,9 @@
 The administrator is careless: requests overlap, go to any node and ignore the cluster's health, so the production code
 has to refuse those that would lose the quorum. A removed node's disk may be destroyed as soon as the removal is
 acknowledged. Only the loss of members' disks is limited, because no protocol survives the loss of a majority.
+
+A node votes under an *acceptor id*, which combines its node id with the number of times that its disk was replaced.
+Configurations list their members by acceptor id.
 """
 
 from itertools import count
@@ -35,7 +38,7 @@ class Administrator:
         if member is None or member not in configuration.members or rng.random() < 0.2:
             member = rng.choice(configuration.members)
         spares = self._spare_machines()
-        # Permanent learners, as opposed to those that the leader promotes once they have caught up.
+        # The leader promotes the learners in `promoting` once they have caught up. The others stay learners.
         read_replicas = [learner for learner in configuration.learners if learner not in configuration.promoting]
         # "join" starts a node; "add" only registers its address. Removals get likelier above three members.
         weights = {
@@ -71,6 +74,7 @@ class Administrator:
         consensus = self._world.consensus_checker
         if not machine.is_up or self._has_undetected_rollback():
             return False
+        # `consensus.identity` tracks which machine and which log belong to each acceptor id.
         lost = consensus.identity.acceptors_with_lost_log | self._replacing | {machine.acceptor_id}
         # The previous configuration needs a quorum too, until the newest one would stay in effect after a power loss.
         is_settled = self._world.reconfiguration_checker.is_durably_in_effect(consensus.newest_configuration)

@@ -1,4 +1,7 @@
-"""The size and the stored form of the responses that are cached for retried writes (see `sessions`)."""
+"""The size and the stored form of the responses that are cached for retried writes.
+
+A client opens a *session* and gives each of its writes a sequence number, under which the response is cached.
+"""
 
 import struct
 from bisect import bisect_right
@@ -58,7 +61,7 @@ def logical_size(result: CommandResult) -> int:
     if type(result) is DeleteRangeResponse:
         return sum(map(_pair_size, result.prev_kvs))
     if type(result) is Rejection and result.outcome_unknown:
-        # This rejection stands in for a response that was too large, and must cause the same evictions as it would.
+        # This rejection replaces a response that was too large. It must cause the same evictions as that response.
         return RESPONSE_BYTES_MAX
     return 0
 
@@ -92,7 +95,7 @@ def encode_result(result: CommandResult) -> tuple[str, int, bytes]:
             return "session_opened", result.session, b""
         case SessionsExpired():
             return "sessions_expired", result.count, b""
-        case MemberPublished():
+        case MemberPublished():  # a node has announced its name and URLs
             return "member_published", result.node_id, b""
         case Rejection():
             return f"{_REJECTION_KIND} {result.code.name}", int(result.outcome_unknown), result.message.encode()

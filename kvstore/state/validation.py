@@ -1,7 +1,7 @@
 """Request checks that do not depend on the stored data, and the conversion of request ranges to key intervals.
 
 The API runs the checks before proposing, so an invalid request never enters the log. They run again on apply, because
-another release may have proposed the entry. Their order follows etcd, so a request with several faults gets the same
+another release may have proposed the entry. Their order follows etcd, so a request with several defects gets the same
 error as in etcd. Every `check_` function raises a subclass of `RequestRejected`.
 """
 
@@ -166,9 +166,9 @@ def _check_and_parse(
     """
     compares, success, failure = request.compare, request.success, request.failure
     compare_count, success_count, failure_count = len(compares), len(success), len(failure)
-    operations = max(compare_count, success_count, failure_count)
+    longest_list = max(compare_count, success_count, failure_count)
     # etcd has no depth limit, and hence no separate error for it.
-    if operations > operations_max or depth_max == 0:
+    if longest_list > operations_max or depth_max == 0:
         raise TooManyOperations
     total = compare_count + success_count + failure_count
     if total > remaining:
@@ -176,7 +176,7 @@ def _check_and_parse(
             f"it has more than the limit of {TXN_NESTED_OPERATIONS_MAX} compares and operations, nested ones included",
             "split it into several transactions",
         )
-    compare_list = compares[:]  # iterating over a repeated field ends with a slow IndexError
+    compare_list = compares[:]  # a list is faster to iterate over than a repeated protobuf field
     for compare in compare_list:
         if not compare.key:
             raise KeyNotProvided
@@ -197,8 +197,9 @@ def _check_and_parse(
                 written.append(None)
                 parsed.append(("request_delete_range", delete))
             case "request_txn":
+                # As in etcd, the longest list of the parent counts against the limit of a nested transaction.
                 nested = _check_and_parse(
-                    operation.request_txn, written, operations_max - operations, depth_max - 1, remaining - total
+                    operation.request_txn, written, operations_max - longest_list, depth_max - 1, remaining - total
                 )
                 total += nested.total
                 parsed.append(("request_txn", nested))
@@ -219,6 +220,7 @@ def _check_writes(branch: Iterable[Operation]) -> tuple[list[bytes], list[Interv
     Raises:
         DuplicateKey: If the branch could write a key twice.
     """
+    # Each key and interval is paired with the position in `branch` of the operation that writes it.
     puts: dict[bytes, int] = {}
     deletes: list[tuple[Interval, int]] = []
     for position, operation in enumerate(branch):
@@ -253,8 +255,8 @@ def _check_overlaps(puts: dict[bytes, int], deletes: list[tuple[Interval, int]])
                 furthest, runner_up = candidate, (furthest if furthest[1] != position else runner_up)
             elif position != furthest[1] and candidate[0] > runner_up[0]:
                 runner_up = candidate
-        reach = runner_up[0] if furthest[1] == puts[key] else furthest[0]
-        if reach > _end_sort_key(key):
+        deleted_until = runner_up[0] if furthest[1] == puts[key] else furthest[0]
+        if deleted_until > _end_sort_key(key):
             raise DuplicateKey
 
 

@@ -1,4 +1,7 @@
-"""The acceptor log: durable, integrity-checked storage for Paxos promises and votes. Start with `log`."""
+"""The acceptor log: durable, integrity-checked storage for Paxos promises and votes.
+
+Read the module `log` first: it defines the base class `AcceptorLog`.
+"""
 
 from kvstore.storage.errors import StorageError
 from kvstore.storage.log import AcceptorLog

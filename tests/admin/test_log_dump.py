@@ -43,6 +43,7 @@ def flip_value_bit(directory: Path) -> None:
 
 
 def break_hash_chain(directory: Path) -> None:
+    # The `chain` column holds a hash that links a record to the one before it.
     edit_log_row(directory, "UPDATE records SET chain = x'00' WHERE sequence = 22")
 
 
@@ -102,6 +103,7 @@ def test_text_output_marks_corruption_outside_slot_range(directory: Path) -> Non
 
 
 def test_renamed_protobuf_fields_keep_their_output_keys(tmp_path: Path) -> None:
+    """The field `acceptor_id` of the `open_session` command used to be called `node_id`."""
     batch = CommandBatch(entries=[Entry(open_session={"acceptor_id": 2})])
     with closing(open_sqlite(tmp_path)) as log:
         log.append(write(accept(slot=0, round_=1, data=batch.SerializeToString())))

@@ -1,4 +1,8 @@
-"""The TLS flags of `kv-server` and `kvstore-etcd`, and `kv-admin certs`."""
+"""The TLS flags of `kv-server` and `kvstore-etcd`, and `kv-admin certs`.
+
+`kvstore-etcd` starts the same server from etcd's flags. The fixture `config_or_exit_status` runs either command without
+serving, and returns the configuration that it built, or its exit status if it refused the flags.
+"""
 
 import asyncio
 import json
@@ -45,6 +49,7 @@ def start_tls(config) -> NodeTls:
     tls = NodeTls(config)
 
     async def watch_briefly():
+        # `watch` reloads changed files and warns about expiring certificates until it is cancelled.
         await asyncio.wait([asyncio.create_task(tls.watch())], timeout=0.01)
 
     asyncio.run(watch_briefly())
@@ -66,6 +71,7 @@ def test_etcd_urls_choose_tls_per_address(config_or_exit_status):
     flags = (*CERT_AND_KEY, "--trusted-ca-file=c", "--listen-client-urls=https://10.0.0.1:1,http://10.0.0.1:2")
     config = config_or_exit_status(etcd.main, *flags)
     assert config.exposed_plaintext_addresses() == [Address("10.0.0.1", 2)]
+    # With `identifies_users`, the common name of a client's certificate is taken as its user name.
     assert (config.client_tls.require_certificate, config.client_tls.identifies_users) == (True, False)
     assert config_or_exit_status(etcd.main, "--client-cert-auth", *flags).client_tls.identifies_users
 

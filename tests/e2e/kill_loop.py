@@ -71,7 +71,7 @@ class _KillLoop:
         self._cluster = cluster
         self._load = load
         self._rng = Random(seed)
-        self._failpoints = self._cycle_failpoints()
+        self._failpoints = self._shuffled_failpoints_forever()
         self._armed: dict[int, str] = {}
         self._log_path = log_path
         self._started_at = time.monotonic()
@@ -80,6 +80,7 @@ class _KillLoop:
 
     def run_cycle(self) -> None:
         self._wait_for_writes(*self._cluster.node_ids)
+        # Every node that is restarted armed dies once more, so these make 2 + 2 * 4 + 5 * 2 = 20 kills.
         patterns = [self._kill_all] + [self._kill_two_leaders] * 2 + [self._kill_one] * 5
         self._rng.shuffle(patterns)
         for pattern in patterns:
@@ -94,6 +95,7 @@ class _KillLoop:
     def _kill_two_leaders(self) -> None:
         first = self._pick_leader()
         self._kill(first)
+        # The higher count makes it likely that this node stays up until the second one has been killed.
         self._start(first, crash_at_hit=self._rng.randint(150, 400))
         second = self._pick_leader(exclude=first)
         self._kill(second)
@@ -192,7 +194,7 @@ class _KillLoop:
         roles = re.findall(rb"became leader|became follower|no leader", self._cluster._read_log(node_id))
         return roles[-1:] == [b"became leader"]
 
-    def _cycle_failpoints(self) -> Iterator[str]:
+    def _shuffled_failpoints_forever(self) -> Iterator[str]:
         while True:
             yield from self._rng.sample(FAILPOINTS, k=len(FAILPOINTS))
 

@@ -1,10 +1,12 @@
 """Deliberate bugs in Multi-Paxos: acceptors, proposers, learners, reconfiguration and read index.
 
-Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
+Each `Edit(function, old, new)` patches source text. The mutant's `test` must then fail. If it names no test, a random
+simulation must fail.
 
 A *vote* is an acceptance in phase 2, whereas a *learned* value is a decided one that was copied from a peer. A value is
 *chosen* once a quorum has voted for it, even if no node knows that yet. The *window* limits a leader's undecided
 proposals. A large promise is sent in several *pages*. A node's *decided end* is its first undecided slot.
+`recovered_end` is one past the highest slot that the promises of phase 1 report as accepted or decided.
 """
 
 from typing import Final
@@ -184,6 +186,7 @@ MUTANTS: Final = (
     # Learners
     Mutant(
         "applies a leader's decided end to a vote at a lower ballot",
+        # When a leader announces its decided end, a vote below it is known to be decided only if this condition holds.
         Edit(Learner.decide_below, "(stored.learned or stored.ballot >= ballot)", "True"),
     ),
     Mutant("treats an accepted value as decided", Edit(Learner.decide_learned, " and stored.learned", "")),
@@ -267,6 +270,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "returns a read index below the decided end at arrival",
+        # `r.index` is the decided end when the read arrived, and `end` is a lower bound that applies to all reads.
         Edit(LeaderState.take_confirmed_reads, "max(r.index, end)", "end"),
     ),
     # A busy leader sends at once to the majority that answers fastest, and delays Accepts and heartbeats to the others.
@@ -282,6 +286,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "keeps a stalled voter in the fastest majority",
+        # With a constant key, the voters are no longer ranked by their replies.
         Edit(_FastestMajority.on_reply, "key=self._answered.__getitem__", "key=lambda _voter: 0"),
         test="tests/sim/test_thrifty_leader.py::test_stalled_voter_delays_one_read_briefly",
     ),

@@ -21,6 +21,7 @@ _OWNERSHIP: Final = "tests/api/session/test_ownership.py"
 MUTANTS: Final = (
     Mutant(
         "resumes a session with only one of cluster id and token",
+        # The patched condition compares the cluster id, and then the token with `secrets.compare_digest`.
         Edit(SessionService._owns_session, " and secrets", " or secrets"),
         test=f"{_OWNERSHIP}::test_forged_resume_is_rejected_without_disturbing_the_owner",
     ),
@@ -36,6 +37,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "bumps the revision by the same amount in every restore",
+        # `bootstrap_time_us` is the time at which the restored cluster was created, in microseconds.
         Edit(bump_revision_after_restore, "bootstrap_time_us > store.revision", "False"),
         test="tests/state/test_restore.py::test_later_restore_of_the_same_backup_starts_higher",
     ),

@@ -22,12 +22,13 @@ def assert_progress(cluster: Cluster, up: Links, *, within_s: float) -> None:
     cluster.blocked = {(a, b) for a in nodes for b in nodes if a != b and (a, b) not in up}
     start = cluster.now
     tries = 0
+    # The checker observes all nodes. Its `decided_end` is the first slot that none of them has decided.
     decided_before = cluster.checker.decided_end
     while cluster.checker.decided_end == decided_before:
         assert cluster.now - start < within_s, f"no progress within {within_s} s over {sorted(up)}"
         tries += 1
         for node_id in cluster.leaders():
-            if cluster.paxos(node_id).proposal_capacity:
+            if cluster.paxos(node_id).proposal_capacity:  # how many more values the leader may propose now
                 cluster.propose(node_id, b"%d.%d" % (node_id, tries))
         cluster.run(0.05)
 

@@ -2,7 +2,8 @@
 
 `cluster.run_until_idle` does not advance the clock, so no timer fires during it. `cluster.run_iteration` runs one pass
 of a node's main loop. `cluster.elect_and_put_via_each_member` elects a leader, sends a warm-up put through each member,
-and returns the members with the leader first.
+and returns the members with the leader first. `lose_forwards` lets a member forward its queued writes and drops those
+messages. `forwards_of` returns the packets sent so far that forward a put of the given key.
 """
 
 from kvproto.command_pb2 import CommandBatch
@@ -66,6 +67,7 @@ def test_follower_responds_to_write_learned_by_catch_up(cluster: Cluster) -> Non
 def test_non_leader_rejects_forward(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect_and_put_via_each_member()
     before = len(cluster.sent_messages(Forward))
+    # The session id and sequence number identify a write, so that a retry is recognized. Here they are arbitrary.
     stray = CommandBatch(
         entries=[session_put(session=1, sequence=77, key="k"), session_put(session=1, sequence=78, key="l")]
     )
@@ -83,7 +85,7 @@ def test_write_waits_for_link_to_leader(cluster: Cluster) -> None:
     request_id = follower.replica.write(put("k"))
     cluster.run_iteration(follower.node_id)
     assert forwards_of(cluster, "k") == []
-    assert follower.replica.cancel_write(request_id), "it was never sent"
+    assert follower.replica.cancel_write(request_id), "a write that was never sent can still be cancelled"
     second = follower.replica.write(put("l"))
     follower.replica.link_up(leader.node_id)
     cluster.run_until(lambda: second in follower.results)

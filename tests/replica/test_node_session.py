@@ -3,6 +3,8 @@
 A *session* gives each write a sequence number and caches its response, so that a retried write is applied only once.
 The node sends only the writes in its *window*: the `responses_per_session_max` sequence numbers that start at the
 lowest one without a result. A *put batch* is one log entry with several puts.
+
+`cancel_write` returns whether the write is certain never to be proposed, so it returns False once the write was sent.
 """
 
 import pytest
@@ -18,6 +20,7 @@ from tests.replica.cluster import Cluster, Member, forwards_of, lose_forwards, p
 
 
 def expire_all_sessions(leader: Member) -> None:
+    """Propose to expire the sessions that were last used before a future slot, which is true of all of them."""
     leader.replica.writes.submit_internal(
         Entry(expire_sessions=ExpireSessions(unused_since_slot=leader.store.applied_end + 1))
     )
@@ -32,9 +35,11 @@ def test_first_write_opens_node_session(cluster: Cluster) -> None:
     assert list(follower.results) == request_ids
     entries = [entry for batch in proposed_batches(cluster) for entry in expand_put_batches(batch.entries)]
     assert [entry.WhichOneof("command") for entry in entries] == ["open_session", *["put"] * 6]
+    # The entry names the node that opens the session. In this cluster, acceptor ids equal node ids.
     assert entries[0].open_session.acceptor_id == follower.node_id
     assert [entry.session for entry in entries[1:]] == [1] * 6
     assert [entry.sequence for entry in entries[1:]] == [*range(1, 7)]
+    # `opened_sessions` holds only sessions that clients asked for, and not the node's own.
     assert leader.results == leader.opened_sessions == follower.opened_sessions == {}
 
 
@@ -49,7 +54,8 @@ def test_entries_acknowledge_received_results() -> None:
     cluster.run_iteration(1)
     (proposal,) = node.replica._proposals.in_flight.values()
     (entry,) = proposal.batch.entries
-    assert (entry.sequence, entry.acknowledged_below) == (7, 7)  # six puts came before
+    # Six puts came before this one, and the entry confirms that the node has received their results.
+    assert (entry.sequence, entry.acknowledged_below) == (7, 7)
     cluster.stalled_disks.clear()
     cluster.run_until_idle()
     assert node.store._sessions._sessions[entry.session].evicted_through == 6  # their responses are no longer cached
@@ -136,7 +142,7 @@ def test_put_batch_waits_until_it_fits_window() -> None:
 
 
 def test_pending_limit_counts_each_put_of_a_batch() -> None:
-    cluster = Cluster(sessionless_writes_max=5)
+    cluster = Cluster(sessionless_writes_max=5)  # the limit on pending writes in the node's session
     _, follower, _ = cluster.elect_and_put_via_each_member()
     cancelled = follower.replica.write(put_batch("a", "b", "c"))
     first = follower.replica.write(put("d"))

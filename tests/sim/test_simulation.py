@@ -2,8 +2,11 @@
 
 A *plan* is a run's list of faults. After them, either all nodes or only a majority are *healed*: running and connected
 again. A *read lease* lets the leader read without asking a quorum. It is the only feature whose safety depends on
-clocks, so its checks count under the invariant "Clock independence". `SimulationConfig.from_seed` picks random
-settings, with one of the cluster sizes in `nodes`. Its `world` part configures the simulated cluster.
+clocks, and it is checked as part of the invariant "Clock independence". `Report.checks` counts how often each invariant
+was checked.
+
+`SimulationConfig.from_seed` picks random settings, with one of the cluster sizes in `nodes`. The `world` field of the
+result configures the simulated cluster.
 """
 
 import statistics
@@ -106,6 +109,7 @@ def test_shortened_plan_gives_same_trace_prefix() -> None:
 @pytest.mark.parametrize("first", range(_SEEDS + 1, 301, 10))
 def test_invariants_hold_for_many_seeds(first: int) -> None:
     for seed in range(first, first + 10):
+        # Liveness is checked once, at the end of a run.
         assert Simulation(seed).run().checks["Liveness"] == 1
 
 
@@ -129,7 +133,7 @@ def test_lease_reads_while_leaders_and_configurations_change(seed: int) -> None:
         config.world,
         read_lease_ms=round(900 * config.world.election_timeout_s),  # 90% of the election timeout
         clock_drift=0.1,
-        reconfig_delay_slots=2,
+        reconfig_delay_slots=2,  # a membership change takes effect two slots after the one that decides it
         inflight_slots_max=2,
     )
     assert Simulation(seed, replace(config, world=world, plan=plan)).run().checks["Clock independence"] > 0
@@ -147,7 +151,8 @@ def hash_of(store: Store) -> int:
     """Return the HashKV of the current revision, after deleting all compacted history."""
     while store.collect_garbage(rows_max=1000):
         pass
-    return finish(store.hash_kv_in_steps(store.begin_hash_kv(0)))
+    # The hash is computed by a generator, which `finish` runs to its end.
+    return finish(store.hash_kv_in_steps(store.begin_hash_kv(revision=0)))
 
 
 @pytest.mark.slow
@@ -162,8 +167,8 @@ def test_replicas_agree_after_compaction_under_faults(seed: int) -> None:
         for node_id in simulation.healed_nodes
         if node_id in simulation.world.up_nodes
     ]
-    ends = {store.applied_end for store in stores}
-    most_advanced = [store for store in stores if store.applied_end == max(ends)]
+    first_unapplied_slots = {store.applied_end for store in stores}
+    most_advanced = [store for store in stores if store.applied_end == max(first_unapplied_slots)]
     assert len(most_advanced) >= 2
     assert most_advanced[0].compacted_revision > 1
     assert len({hash_of(store) for store in most_advanced}) == 1

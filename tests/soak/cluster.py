@@ -17,8 +17,9 @@ from tests.waiting import WAIT_S
 
 NODE_IDS = (1, 2, 3)
 PASSWORD = "soak test"  # of the user `app`
-_APP_KEY_PREFIX = "mixed/"
+_APP_KEY_PREFIX = "mixed/"  # the user `app` may read and write only these keys
 _METRICS_PORT = 2381
+_ROOT_UID_GID = "0:0"
 _UNUSED_MAC = "02:00:00:00:00:ff"
 
 
@@ -33,13 +34,13 @@ async def retry_until_true(condition: Callable[[], Awaitable[object]]) -> None:
 
 
 class SoakCluster:
-    """Nodes with mutual TLS on both ports and authentication. `flags` go to every node."""
+    """Nodes with user authentication, and with mutual TLS for clients and peers. `flags` go to every node."""
 
     def __init__(self, directory: Path, network: Network, flags: Iterable[str]) -> None:
         self._directory = directory
         self._certs = CertsDirectory(directory / "certs")
         authority = Authority.create(self._certs.path)
-        self.hosts = {i: network.add_host(user="0:0", mounts={str(directory): directory}) for i in NODE_IDS}
+        self.hosts = {i: network.add_host(user=_ROOT_UID_GID, mounts={str(directory): directory}) for i in NODE_IDS}
         for node_id, host in self.hosts.items():
             authority.issue_node(node_id, [host.address])
         for user in ("root", "app"):
@@ -79,8 +80,8 @@ class SoakCluster:
             await retry_until_true(enable_auth)
 
     def start(self, node_id: int) -> None:
-        own = (f"--id={node_id}", f"--data-dir={self._directory / str(node_id)}", *self._member_flags[node_id])
-        self.hosts[node_id].start(["kv-server", *own, *self._flags])
+        node_flags = (f"--id={node_id}", f"--data-dir={self._directory / str(node_id)}", *self._member_flags[node_id])
+        self.hosts[node_id].start(["kv-server", *node_flags, *self._flags])
         self._running.add(node_id)
 
     def kill(self, node_id: int) -> None:

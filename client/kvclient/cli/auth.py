@@ -28,6 +28,7 @@ def _key_arguments(command: Callable[..., None]) -> Callable[..., None]:
 def _range_end(end: bytes | None, *, prefix: bool, from_key: bool) -> bytes:
     if bool(end) + prefix + from_key > 1:
         raise click.UsageError("END, --prefix and --from-key are mutually exclusive")
+    # In etcd's API, a range end of "\0" means that the range has no upper bound.
     return b"\0" if from_key else end or b""
 
 
@@ -59,7 +60,7 @@ def add_user(settings: Settings, name: str, *, no_password: bool) -> None:
       kv-client user add --no-password backup
     """
     password = ""
-    if not no_password:  # a common name may contain a colon
+    if not no_password:  # otherwise NAME is a certificate's common name, which may itself contain a colon
         name, _, password = name.partition(":")
     settings.connect().auth.add_user(name, None if no_password else password or _read_new_password(name))
     render.print_ok(settings.output)

@@ -31,7 +31,8 @@ from kvstore.state.validation import check_delete_range, check_put, check_size, 
 
 IN_FLIGHT_REQUESTS_MAX: Final = 4096
 IN_FLIGHT_BYTES_MAX: Final = 32 << 20
-PUT_BATCH_MAX: Final = 512  # a batch cannot be split across slots, and must leave space in its slot for other entries
+PUT_BATCH_MAX: Final = 512
+"""The most puts in one entry. An entry cannot span Paxos slots, and must leave space in its slot for other entries."""
 _SEQUENCE_LIMIT: Final = 2**63
 
 
@@ -54,14 +55,14 @@ class SessionStream:
         self._session = session
         self._leader_monitor = leader_monitor
         self._metrics = metrics
-        self.buffer = ResponseBuffer(context.audit_denial)
+        self.buffer = ResponseBuffer(context.audit_denial)  # the callback writes denied requests to the audit log
         self.reads = SessionReads(
             backend, service, self.buffer, context, leader_monitor=leader_monitor, metrics=metrics
         )
         self._writes_in_flight = 0
         self._write_bytes_in_flight = 0
         self._pending: dict[int, _PendingWrite] = {}  # by sequence number
-        # With `inf`, the slow-request log attributes a write's whole duration to consensus.
+        # `consensus_s` is the time spent on consensus, which is logged for slow requests. `inf` means all of the time.
         self._write_context = Context(caller=context.caller, user=context.user, consensus_s=math.inf)
         self._has_sent_leader_urls = False
 
@@ -89,6 +90,7 @@ class SessionStream:
             is_last = reader.done() and not self._pending and not self.reads.in_flight
             batch, encoded_ranges = self.buffer.take()
             self._add_header_and_leader(batch)
+            # Results of simple puts and gets have compact fields of their own. All others are in `writes` and `reads`.
             has_responses = batch.put_sequences or batch.writes or batch.reads or batch.get_results.read_ids
             if encoded_ranges:  # range results that are already serialized; the parts are sent as one message
                 yield [batch.SerializeToString(), *encoded_ranges]
@@ -147,7 +149,7 @@ class SessionStream:
             if batch.entries:
                 await self.buffer.wait_for_write_capacity()
                 await self._submit_writes(batch)
-            if batch.reads or batch.HasField("gets"):
+            if batch.reads or batch.HasField("gets"):  # `gets` is a compact encoding of single-key reads
                 self._start_reads(batch)
                 await self.reads.wait_for_capacity()
 
@@ -259,6 +261,7 @@ class SessionStream:
             case "txn":
                 # The entry carries this node's --max-txn-ops, which the state machine checks after deduplication.
                 entry.txn_operations_max = self._service.txn_operations_max_for_log_entry()
+                # Only the fixed upper limit is checked here, so that a retry still gets its first result.
                 check_txn(entry.txn, self._backend.store.limits, operations_max=TXN_NESTED_OPERATIONS_MAX)
                 check_size(entry.txn, bytes_max)
             case other:
@@ -272,7 +275,7 @@ class SessionStream:
 
     def _put_batch_length(self, entry: Entry) -> int:
         """Validate the entry's put batch and return the number of puts, each of which takes one sequence number."""
-        if entry.put_batch.leases:  # members of an earlier release would ignore them
+        if entry.put_batch.leases:  # members that run an older server version would ignore the leases
             raise ApiError(Code.INVALID_ARGUMENT, "kvstore: a session's put batch cannot have leases; send single puts")
         keys, values = len(entry.put_batch.keys), len(entry.put_batch.values)
         if not 0 < keys == values <= PUT_BATCH_MAX:

@@ -353,7 +353,7 @@ class HttpConnection(asyncio.Protocol):
             try:
                 handle = self._admission.stream_handler(method)
                 requests = _async_iter(await self._converter.decode_requests(body, method))
-                with self._admission.track_stream():
+                with self._admission.hold_stream_quota():
                     async with aclosing(handle(requests, context)) as responses:  # type: ignore[type-var] # handlers are generators
                         async for item in responses:
                             if not head_sent:

@@ -240,11 +240,13 @@ class Recording:
                 self._acceptors[event.node] = event.acceptor
                 if event.at == 0:  # The initial members run from the top of the diagram.
                     return
+                # `incarnation` counts the starts of the node's process, and `decided_end` is its first undecided slot.
                 verb = "starts" if event.incarnation == 1 else "restarts"
                 text = f"{verb}: promised {event.promised}, applied below {event.decided_end}"
                 self._add_mark(event.node, MarkKind.STARTED, text)
             case events.ProcessCrashed():
                 self._deliveries[str(event.node)].clear()
+                # A "manual" crash is one that a scenario or test asked for.
                 reason = "" if event.reason == "manual" else f" ({event.reason})"
                 self._add_mark(event.node, MarkKind.CRASHED, f"crashes{reason}")
             case events.ProcessExited():
@@ -276,7 +278,7 @@ class Recording:
         """Attribute a Nack to the oldest matching message handled in the same loop iteration."""
         for arrow in self._deliveries[str(event.sender)]:
             if (
-                arrow.message_id in event.causes
+                arrow.message_id in event.causes  # the messages that the node received in that iteration
                 and arrow.sender == str(event.to)
                 and isinstance(arrow.message, Prepare | Accept | Heartbeat)
                 and arrow.message.ballot < nack.promised
@@ -297,7 +299,8 @@ class Recording:
         self.timeline.append(arrow)
 
     def _add_client_arrow(self, sender: Participant, to: Participant, text: str) -> None:
-        arrow = Arrow(0, sender, to, MessageKind.CLIENT, text, text, self.now, self.now)
+        # Client messages have no message id, and are drawn as if they arrived at once.
+        arrow = Arrow(0, sender, to, MessageKind.CLIENT, text, detail=text, sent_at=self.now, ended_at=self.now)
         self._add_point(arrow, is_end=True)
         self.arrows.append(arrow)
         self.timeline.append(arrow)
@@ -328,8 +331,8 @@ class Recording:
 
         def reveals_decision(message: AnyMessage) -> bool:
             match message:
-                case Accepted(_, first, after):
-                    return first <= last < after
+                case Accepted(_, accepted_start, accepted_end):
+                    return accepted_start <= last < accepted_end
                 case Accept() | Heartbeat():
                     return message.decided_end >= end
                 case Decided(entries):
@@ -342,12 +345,12 @@ class Recording:
 
     def _record_role_change(self, event: events.LeadershipChanged) -> None:
         ballot = event.ballot
-        triggers: tuple[type, ...]
+        triggers: tuple[type, ...]  # the types of message that can cause this change
         match event.role:
             case Role.LEADER:
                 self.leader_ballots.append(str(ballot))
                 kind, text, triggers = MarkKind.LEADER, f"becomes leader at {ballot}", (Promise,)
-            case Role.CANDIDATE:
+            case Role.CANDIDATE:  # With a Transfer, the leader asks its successor to campaign.
                 kind, text, triggers = MarkKind.CANDIDATE, f"becomes candidate at {ballot}", (PreVoteReply, Transfer)
             case Role.FOLLOWER if event.leader is None:
                 kind, text, triggers = MarkKind.LEADERLESS, "has no leader", (Prepare, Nack)

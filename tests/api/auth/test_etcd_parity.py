@@ -24,6 +24,7 @@ from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.needs("etcd"), pytest.mark.usefixtures("cheap_passwords")]
 
+FRAME_HEADER_BYTES = 9
 ETCD_FLAGS = (
     *("--bcrypt-cost=4", "--unsafe-no-fsync", "--auth-token-ttl=3600", "--log-level=error"),
     "--backend-batch-limit=1",  # with batched commits, etcd 3.5.30 was seen to honour a revoked role for a moment
@@ -48,9 +49,10 @@ class EtcdClient:
 
     def __init__(self, connection: BinaryIO) -> None:
         self._connection = connection
-        self._tokens = dict(FORGED_TOKENS)
+        self._tokens = dict(FORGED_TOKENS)  # by user name; one user starts with a token that was never issued
         self._decoder = hpack.Decoder()
         self._stream_id = -1  # a client's HTTP/2 streams are 1, 3, 5 and so on
+        # Send empty settings and enlarge the flow-control window. Stream 0 stands for the whole connection.
         connection.write(frames.PREFACE + frames.frame(frames.SETTINGS, 0, 0) + frames.window_update(0, 1 << 30))
 
     def call(self, method: Method, request: Request) -> Message | Error:
@@ -59,11 +61,14 @@ class EtcdClient:
         body = method.request_class(**request.fields).SerializeToString()
         head = encode_headers(method.path, self._tokens.get(request.user))
         self._connection.write(frames.frame(frames.HEADERS, frames.END_HEADERS, stream, head))
+        # A gRPC message has a 5-byte prefix: a compression flag, which is 0 here, and the length.
         self._connection.write(frames.frame(frames.DATA, frames.END_STREAM, stream, len(body).to_bytes(5) + body))
         self._connection.flush()
         data = b""
-        while len(data) < 5 + int.from_bytes(data[:5]):  # gRPC's length prefix
-            length_high, length_low, kind, _, stream_id = frames.unpack_frame_header(self._connection.read(9), 0)
+        while len(data) < 5 + int.from_bytes(data[:5]):
+            length_high, length_low, kind, _, stream_id = frames.unpack_frame_header(
+                self._connection.read(FRAME_HEADER_BYTES), 0
+            )
             payload = self._connection.read(length_high << 8 | length_low)
             headers = dict(self._decoder.decode(payload)) if kind == frames.HEADERS else {}
             if stream_id == stream and "grpc-status" in headers:
@@ -109,9 +114,9 @@ def documented_difference(request: Request, ours: object, theirs: object) -> str
         etcd_requires_root = request.method == "Status" and theirs == Error("PERMISSION_DENIED", DENIED)
         return "Status needs root in etcd 3.5.28 to 3.5.31" if etcd_requires_root else None
     if isinstance(theirs, Error) and theirs.code in {"UNKNOWN", "watch canceled"} and reason(theirs) == reason(ours):
-        return "same error with a specific code"
+        return "same error, but kvstore gives it a specific status code"
     if ours.text in {NO_USER, INVALID_TOKEN} and (request.method == "Txn" or isinstance(theirs, Error)):
-        return "credentials are checked first"
+        return "kvstore checks credentials first"
     if ours.text.endswith(DENIED):
         keys = request.fields.get("create_request", request.fields)
         if request.method == "Watch" and keys["range_end"] == b"\0":
@@ -129,6 +134,7 @@ def reason(error: Error) -> str:
     ("seed", "count"), [(0, 2500), *(pytest.param(seed, 5200, marks=pytest.mark.long) for seed in range(1, 21))]
 )
 async def test_access_control_differs_from_etcd_only_as_documented(seed, count):
+    # `DirectClient` calls kvstore's request handlers in this process.
     generator, client, outcomes, unexplained = RandomRequests(seed), DirectClient(), Counter(), {}
     with (
         etcd(*ETCD_FLAGS) as process,

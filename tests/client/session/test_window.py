@@ -1,7 +1,8 @@
 """Flow control, stall detection and draining of the stream.
 
 The client's `SessionEngine` sends calls in batches on one stream. It tags each write with a session id and a sequence
-number, by which servers recognize a retry. `driver` plays the server and the clock.
+number, by which servers recognize a retry. `driver` plays the server and the clock. Its `take_batch` returns the next
+batch that the engine sends, and `take_sequences` returns the sequence numbers in that batch.
 A write is in doubt if an unanswered attempt may have been applied.
 
 The *window* is the limit on unanswered requests and their bytes, which the server sets when the stream opens. Before
@@ -116,6 +117,7 @@ def test_server_switch_waits_for_drain(driver):
     driver.ack_put(sequence=1, revision=5)
     assert driver.engine.is_drained(driver.now)
     driver.close_stream()
+    # The first stream was given session 7. `open_stream` returns the session id in the engine's request.
     assert driver.open_stream(session=7) == 7, "the engine asks to resume the session that it had"
     batch = driver.take_batch()
     assert ([e.sequence for e in batch.entries], len(batch.reads)) == ([2], 1)

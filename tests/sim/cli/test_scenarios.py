@@ -16,6 +16,7 @@ each_seed = pytest.mark.parametrize("seed", range(1, 9))
 def run_to_convergence(name: str, seed: int) -> RunResult:
     """Run a scenario and check that all nodes end with the same log and state."""
     result, world, _ = run_scenario(name, seed)
+    # Each row of the log is a slot, and `decided_by` lists the nodes that know it to be decided.
     assert {row.decided_by for row in result.log} == {(1, 2, 3)}
     assert len({machine.store.state_hash for machine in world.machines.values()}) == 1
     return result
@@ -31,6 +32,7 @@ def test_clean_run_needs_one_phase_one(seed: int) -> None:
     result = run_to_convergence("clean", seed)
     assert list_commands(result) == ["put x=1", "put x=2"]
     assert len(result.leader_ballots) == 1
+    # The two puts and the "open session" command take one slot each.
     assert (result.messages["Prepare"], result.messages["Accept"]) == (2, 2 * 3), "two followers, three slots"
 
 
@@ -38,7 +40,7 @@ def test_clean_run_needs_one_phase_one(seed: int) -> None:
 def test_reconfiguration_replaces_the_leader_step_by_step(seed: int) -> None:
     result, world, _ = run_scenario("reconfiguration", seed)
     steps = [command for command in list_commands(result) if command != "no-op"]
-    # + marks a learner.
+    # Each "voters" command lists the node ids of a new configuration, with + before a non-voting member.
     assert steps == ["voters 1 2 3 +4", "voters 1 2 3 4", "voters 2 3 4 +1", "voters 2 3 4", "put x=1"]
     assert world.up_nodes == [2, 3, 4]
 
@@ -86,7 +88,7 @@ def test_single_proposer_uses_one_slot_per_round() -> None:
     result = run_write_rounds(rounds=6, seed=1, nodes=5).result
     assert list_commands(result) == [f"put round{n}=alice" for n in range(1, 7)]
     assert {row.ballot for row in result.log} == set(result.leader_ballots)
-    assert result.messages["Accept"] == 4 * 7, "four followers; six writes and one open session"
+    assert result.messages["Accept"] == 4 * 7, "four followers; six puts and 'open session'"
     assert result.messages["Prepare"] <= 8, "at most two nodes campaign at startup"
     assert result.acknowledged_writes == 6
 

@@ -47,7 +47,7 @@ def fill(store: Store) -> Store:
     run(store, put(b"gone1", b"again"))
     run(store, txn(success=[get(b"often")]), session=1, sequence=200)
     run(store, revoke(7))
-    store.begin_applying()
+    store.begin_applying()  # opens an SQLite transaction
     store.set_configurations([(0, b"voters")])  # (first slot in effect, encoded member list)
     store.commit_to_sqlite()
     return store
@@ -78,6 +78,7 @@ def test_empty_state_passes(store):
 @pytest.mark.parametrize(
     ("statement", "finding"),
     [
+        # `revisions` holds the history of the keys. A "mismatch" is a row that does not match its checksum.
         ("UPDATE revisions SET record = x'00' WHERE id = 3", "mismatch in row 3"),
         ("UPDATE revisions SET previous = 1 WHERE id = 30", "mismatch in row 30"),
         ("DELETE FROM revisions WHERE id = (SELECT max(id) FROM revisions)", "counters"),
@@ -121,7 +122,7 @@ def test_random_bit_flip_is_detected_or_harmless():
     rng = Random(6)
     store = fill(new_store())
     expected, intact = dump(store), store._connection.serialize()
-    found = 0
+    detected = 0
     for offset in [*(rng.randrange(4096) for _ in range(150)), *(rng.randrange(len(intact)) for _ in range(350))]:
         content = bytearray(intact)
         content[offset] ^= 1 << rng.randrange(8)
@@ -129,8 +130,8 @@ def test_random_bit_flip_is_detected_or_harmless():
             with closing(load_and_verify(bytes(content))) as flipped:
                 assert dump(flipped) == expected, f"undetected change at offset {offset}"
         except StateCorrupt:
-            found += 1
-    assert found > 100
+            detected += 1
+    assert detected > 100
 
 
 @pytest.mark.parametrize("offset", [0, 16, 18, 19, 20, 21, 47, 56, 59, 95])

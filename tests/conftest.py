@@ -22,7 +22,7 @@ settings.register_profile("untimed", deadline=None, suppress_health_check=[Healt
 settings.load_profile("untimed")
 
 # Files that run for about a minute or more, although they have few slow tests.
-LONGEST_FILES = {
+SLOWEST_FILES = {
     "test_kill_loop",
     "test_mutants",
     "test_chart",
@@ -58,13 +58,13 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Alternate files of end-to-end tests, which often wait, with other files, which keep the cores busy.
 
-    The longest files come first, then those with many slow tests, so that the workers finish together.
+    `SLOWEST_FILES` come first, then files with many slow tests, so that the parallel workers finish together.
     """
     by_path: dict[Path, list[pytest.Item]] = defaultdict(list)
     for item in items:
         by_path[item.path].append(item)
     files = sorted(
-        by_path.values(), key=lambda file: (file[0].path.stem not in LONGEST_FILES, -_count_marked(file, "slow"))
+        by_path.values(), key=lambda file: (file[0].path.stem not in SLOWEST_FILES, -_count_marked(file, "slow"))
     )
     waiting = [file for file in files if _count_marked(file, "e2e")]
     computing = [file for file in files if not _count_marked(file, "e2e")]

@@ -9,7 +9,7 @@ replacements of the node's disk. An added member has an address but no disk yet.
 id to the *storage id* that identifies the log on its disk, so that an acceptor can never forget its votes. A leaving
 member is a learner that stays until the remaining voters no longer need its copy of the log.
 
-Changes name members by node id. `kvstore.replica.reconfiguration` decides when a change is safe to make.
+A change refers to a member by its node id. `kvstore.replica.reconfiguration` decides when a change is safe to make.
 
 A configuration's `epoch` is its sequence number, and its `version`, the *cluster version*, is the protocol version that
 all members support. Its `promoting` field lists the learners that become voters automatically once they have caught up.
@@ -51,7 +51,7 @@ class AddMember:
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """Admit node `node_id` with the log `storage_id`. If the node is not a member yet, it is added first.
+    """Admit node `node_id`, whose log has the id `storage_id`. A node that is not a member yet is added first.
 
     Attributes:
         is_learner: Do not promote the node. A member that already exists keeps its role.
@@ -220,8 +220,8 @@ def _add(current: Configuration, change: AddMember) -> Configuration | Refusal:
         return Refusal(
             RefusalReason.TOO_MANY_MEMBERS, f"the cluster has the maximum of {MEMBERS_MAX} members; remove one"
         )
-    earlier = [generation_of(removed) for removed in current.removed if node_id_of(removed) == node_id]
-    member = make_acceptor_id(node_id, max(earlier, default=-1) + 1)
+    old_generations = [generation_of(removed) for removed in current.removed if node_id_of(removed) == node_id]
+    member = make_acceptor_id(node_id, max(old_generations, default=-1) + 1)
     added = replace(
         current,
         learners=_with(current.learners, member),
@@ -274,6 +274,7 @@ def _replace_member(current: Configuration, member: AcceptorId, join: Join) -> C
             f"node {join.node_id} is already a member, with another data directory; "
             "choose another id, or use --replace if that directory is lost",
         )
+    # The leader handles this request, so a sole voter is evidently still running.
     if current.voters == (member,):
         return Refusal(
             RefusalReason.STILL_ALIVE, f"node {join.node_id} is running and is the only voter; choose another id"
@@ -344,7 +345,7 @@ def _set_address(current: Configuration, member: AcceptorId, address: str) -> Co
         return Refusal(
             RefusalReason.INVALID, f"a peer address has 1 to {_ADDRESS_LENGTH_MAX} characters, not {len(address)}"
         )
-    owner = current.find_address(address)
+    owner = current.member_at_address(address)
     if owner is not None and owner != member:
         return Refusal(
             RefusalReason.ADDRESS_EXISTS, f"{address} is already the peer address of node {node_id_of(owner)}"

@@ -139,7 +139,7 @@ class Configuration:
         """Return the member with this node id, if any."""
         return next((member for member in self.members if node_id_of(member) == node_id), None)
 
-    def find_address(self, address: str) -> AcceptorId | None:
+    def member_at_address(self, address: str) -> AcceptorId | None:
         """Return the member with this peer address, if any."""
         return next((member for member in self.members if self.addresses.get(member) == address), None)
 

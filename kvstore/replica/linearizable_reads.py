@@ -42,9 +42,10 @@ class LinearizableReads:
 
     def __init__(self, config: ReplicaConfig) -> None:
         self._pending_requests_max = config.pending_requests_max
+        # The first id differs after each restart, so that a reply from before the restart matches no new message.
         self._next_request_id = self._next_message_id = config.first_message_id
         self._pending: dict[int, None] = {}  # all reads that are neither served nor cancelled, at any stage
-        self._queued: dict[int, None] = {}
+        self._queued: dict[int, None] = {}  # an ordered set of the local reads that wait for a confirmation to start
         self._queued_remote: list[RemoteReader] = []
         self._confirming: dict[ReadId, ReadGroup] = {}
         self._in_flight: dict[int, _SentReadIndex] = {}  # by message id
@@ -139,7 +140,7 @@ class LinearizableReads:
             self._requeue(self._in_flight.pop(message_id).request_ids)
 
     def take_ready_to_serve(self, applied_end: Slot) -> list[int]:
-        """Remove and return the ids of the reads whose index the state has reached."""
+        """Remove and return the ids of the reads whose index is at most `applied_end`, the first unapplied slot."""
         if not self._awaiting_apply:
             return []
         ready = [

@@ -3,7 +3,8 @@
 A metric has etcd's name if etcd has one with the same meaning, so that existing alerts and dashboards work. Values are
 read when Prometheus asks for them. `/metrics` needs no login, so they must be cheap to read and reveal no keys.
 
-As in etcd, metric names call a slot an "entry", and call it "committed" once it is decided.
+As in etcd, metric names call a slot an "entry", and call it "committed" once it is decided. `decided_end` and
+`applied_end` are the first slot not yet decided or applied, so they also serve as counts.
 """
 
 import asyncio
@@ -170,18 +171,19 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
     lags, ages = {}, {}
     for member in replica.membership.configuration.members:
         if member != status.acceptor_id:
+            # A report is the member's latest heartbeat reply. Its `sent_at` is when the leader sent that heartbeat.
             peer, report = str(node_id_of(member)), progress.reports.get(member)
             ages[peer] = now - (progress.leader_since if report is None else report.sent_at)
             if report is not None:
-                # A healthy peer's report is up to a heartbeat old, which must not count as lag. Only a peer that
-                # has stopped answering is compared with the leader's current `decided_end`.
+                # `lag_slots` is the lag when the reply arrived. Slots decided since then count as lag only if the
+                # peer has stopped answering; a healthy peer has merely had no chance to report them yet.
                 is_silent = progress.is_silent(member, now)
                 lags[peer] = max(0, status.decided_end - report.decided_end if is_silent else report.lag_slots)
     yield _gauge_by("peer", "kvstore_peer_lag_entries", "Committed log entries that a peer lacks.", lags)
     yield _gauge_by("peer", "kvstore_peer_last_reply_age_seconds", "Age of the last heartbeat answered.", ages)
     responsive = {member for member in progress.reports if not progress.is_silent(member, now)}
     # During a membership change, both the old and the new voters need a quorum.
-    configurations = [effective.configuration for effective in replica.configurations()]
+    configurations = [entry.configuration for entry in replica.configurations()]
     tolerance = min(len(responsive.intersection(each.voters)) - each.quorum_size for each in configurations)
     yield GaugeMetricFamily("kvstore_cluster_failure_tolerance", "Further voters that may fail.", tolerance)
 
@@ -194,7 +196,7 @@ def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
         peer = f"{node_id_of(link.peer):x}"
         sent[peer] += link.bytes_sent
         failures[peer] += link.failed_connections + link.queue.dropped
-        if link.channel is Channel.CONSENSUS:  # once per peer; its other link carries bulk data
+        if link.channel is Channel.CONSENSUS:  # count each peer once, although it has a second link for bulk data
             received[peer] += transport.bytes_received(link.peer)
             round_trips[peer] = link.round_trips
     for name, description, label, values in (

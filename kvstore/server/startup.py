@@ -285,7 +285,7 @@ async def find_own_node_id(connector: Connector, address: Address, peers: Sequen
         tried = ",".join(map(str, peers)) + _describe_access_errors(connector.access_errors)
         raise ClusterMismatch(f"cannot fetch the member list from any other peer URL: {tried}")
     newest = configuration_from_wire(max((reply.configuration for reply in replies), key=lambda wire: wire.epoch))
-    member = newest.find_address(str(address))
+    member = newest.member_at_address(str(address))
     if member is None:
         url = f"{connector.scheme}://{address}"
         raise ClusterMismatch(f"no member has the peer URL {url}; first run: etcdctl member add NAME --peer-urls={url}")

@@ -26,14 +26,14 @@ class NodeTls(Collector):
     def __init__(self, config: ServerConfig) -> None:
         self._config = config
         self.client = (
-            TlsCredentials(config.client_tls, check_own_certificate=self._check_advertised_hosts)
+            TlsCredentials(config.client_tls, check_own_names=self._check_advertised_hosts)
             if config.client_tls
             else None
         )
         check_peer = partial(
             Certificate.node_mismatch_reason, node_id=config.node_id, addresses=[str(config.advertise_peer)]
         )
-        self.peer = TlsCredentials(config.peer_tls, check_own_certificate=check_peer) if config.peer_tls else None
+        self.peer = TlsCredentials(config.peer_tls, check_own_names=check_peer) if config.peer_tls else None
         # A certificate for another node id is an error. One for another host only gets a warning.
         if self.peer and (problem := self.peer.current.certificate.node_mismatch_reason(config.node_id, addresses=())):
             raise TlsConfigError(f"{self.peer.config.cert_file}: {problem}")

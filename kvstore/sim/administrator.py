@@ -98,7 +98,7 @@ class Administrator:
     def _node_id_for(self, machine_id: MachineId) -> int:
         """Return the node id that `AddMember` reserved for the machine, or else the lowest free one >= `machine_id`."""
         configuration = self._world.consensus_checker.newest_configuration
-        if (reserved := configuration.find_address(address_of(machine_id))) is not None:
+        if (reserved := configuration.member_at_address(address_of(machine_id))) is not None:
             return node_id_of(reserved)
         return next(node_id for node_id in count(machine_id) if configuration.acceptor_id_of(NodeId(node_id)) is None)
 

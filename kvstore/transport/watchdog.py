@@ -2,7 +2,7 @@
 
 Silence alone is weak evidence: the peer may be busy or far away, and then redialing only loses the data in flight.
 After a short silence the watchdog therefore probes the peer on a new connection. If the probe is answered and the old
-connection stays silent, the old one is abandoned. If neither responds, it is kept for `IDLE_TIMEOUT_S`.
+connection stays silent, the old one is abandoned. If neither responds, the old one is kept for `IDLE_TIMEOUT_S`.
 """
 
 import asyncio
@@ -44,9 +44,9 @@ class Watchdog:
         self.address = address
         self._send_keepalive = send_keepalive
         self._silent_s = 0.0
-        """Summed from intervals, not read from the clock, so that a pause of this process does not count."""
+        """How long the peer has been silent. It is a sum of bounded waits, so a pause of this process adds little."""
         self._probe_answered = False
-        self._progressed = False
+        self._progressed = False  # whether the watched connection has responded since the latest probe began
 
     def record_progress(self, *, extra_timeout_s: float = 0.0) -> None:
         """Record a response, and allow the next one to take `extra_timeout_s` longer than usual."""
@@ -97,6 +97,7 @@ class Watchdog:
             self._send_keepalive()
             if self._silent_s >= _PROBE_AFTER_S:
                 self._progressed, started_at = False, loop.time()
+                # `Hello` serves as a ping here. The reply is None if the call fails or exceeds `HELLO_TIMEOUT_S`.
                 probe = pb.HelloRequest(protocol_version=PROTOCOL_VERSION)
                 reply = await self._connector.call_hello(self.address, probe)
                 if not self._progressed:

@@ -27,14 +27,15 @@ def test_higher_rates_and_lower_times_are_better() -> None:
 
 def test_page_matches_the_saved_results() -> None:
     page = report.PAGE.read_text(encoding="utf-8")
-    empty_page = report.render_page(page, {})
+    empty_page = report.render_page(page, results={})
     assert empty_page != page
     assert report.render_page(empty_page, report.load_results()) == page, "run `make bench ARGS=render`"
 
 
 def test_page_without_markers_is_rejected() -> None:
+    """The markers are the HTML comments between which each generated table is inserted."""
     with pytest.raises(BenchmarkError, match="exactly one"):
-        report.render_page("# Performance", {})
+        report.render_page("# Performance", results={})
 
 
 def test_only_full_runs_are_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -42,8 +43,8 @@ def test_only_full_runs_are_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(report, "PAGE", Path(shutil.copy(report.PAGE, tmp_path)))
     monkeypatch.setattr(report, "draw_charts", lambda *_: None)
     fake = Benchmark(
-        lambda harness: {"n": harness.settings.rounds},
-        lambda data: [Row("Fake", str(data["n"]), target="9", meets_target=False)],
+        measure=lambda harness: {"n": harness.settings.rounds},
+        summarize=lambda data: [Row("Fake", str(data["n"]), target="9", meets_target=False)],
     )
     monkeypatch.setitem(scaling.SUITE.benchmarks, "idle", fake)
 

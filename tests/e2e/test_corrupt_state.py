@@ -34,6 +34,7 @@ from tests.waiting import block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
+# A node verifies state.db after a crash. This server does not finish doing so while a file named "hold" is next to it.
 DELAYED_VERIFY_SERVER = (sys.executable, str(Path(__file__).with_name("delayed_verify_server.py")))
 
 
@@ -59,6 +60,7 @@ def check_rebuilt(cluster: LocalCluster, victim: int, *, value: int) -> None:
 
 def test_flipped_value_is_repaired_from_snapshot(short_retention_cluster: LocalCluster) -> None:
     cluster = short_retention_cluster
+    # Write each value in turn. This cluster retains so little of its log that a rebuild then needs a snapshot.
     set_test_keys_to(cluster, *range(6))
     victim = followers_of(cluster)[0]
     wait_for_value(cluster, victim, 5)
@@ -76,12 +78,13 @@ def test_leader_with_minority_state_hash_is_rebuilt(cluster: LocalCluster) -> No
     victim = leader_of(cluster)
     cluster.terminate(victim)
     with closing(sqlite3.connect(cluster.node_dir(victim) / "state.db")) as connection, connection:
-        progress = read_progress(connection)
+        progress = read_progress(connection)  # the row that records how much of the log has been applied
         write_progress(connection, progress._replace(state_hash=progress.state_hash[::-1]))
     cluster.restart(victim)
     cluster.wait_serving(victim)
     with connect(cluster, leader_of(cluster)) as client:
         client.maintenance.move_leader(victim)
+    # Each value takes one log entry per test key. Write enough of them to reach the next comparison of hashes.
     values = range(1, 1 + CHECK_INTERVAL_SLOTS // TEST_KEY_COUNT)
     set_test_keys_to(cluster, *values)
     check_rebuilt(cluster, victim, value=values[-1])
@@ -105,7 +108,7 @@ def test_clients_fail_over_during_verification(tmp_path: Path) -> None:
             connection.execute("INSERT INTO leases VALUES (1, 60, 0, 0)")  # the last column is the checksum
             connection.commit()
         hold = state.with_name("hold")
-        hold.touch()  # DELAYED_VERIFY_SERVER does not finish verifying state.db while this file exists
+        hold.touch()
 
         cluster.restart(victim)
         wait_for_output(cluster, victim, "verifying state.db")

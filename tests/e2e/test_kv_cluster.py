@@ -72,6 +72,7 @@ def test_membership_changes_are_kept_for_the_next_run(tmp_path: Path) -> None:
         cluster.run("remove", "1")
         cluster.wait_for_output("node 1 was removed")
         cluster.run("replace", "2")
+    # The cluster keeps its ports too, and refuses to start on others.
     assert f"has base port {base_port}" in cluster.run_unchecked("up", "--base-port", str(base_port + 50)).stderr
     with cluster_up(tmp_path, base_port) as cluster:
         assert " serving " in cluster.status_row(4)

@@ -8,7 +8,7 @@ from kvproto.status import Code
 
 from tests.frontend.helpers import Server, serve
 
-STANDARD = ["grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"]
+STANDARD_GRPC_SERVICES = ["grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"]
 
 
 async def reflect(server: Server, **fields) -> reflection_pb2.ServerReflectionResponse:
@@ -29,7 +29,7 @@ async def fetch_pool(server: Server, symbol: str) -> DescriptorPool:
 async def test_all_services_are_described():
     async with serve() as server:
         response = await reflect(server, list_services="")
-        services = sorted({method.service for method in server.methods.values()} | set(STANDARD))
+        services = sorted({method.service for method in server.methods.values()} | set(STANDARD_GRPC_SERVICES))
         assert [service.name for service in response.list_services_response.service] == services
         for name in services:
             assert (await fetch_pool(server, name)).FindServiceByName(name).methods

@@ -82,10 +82,10 @@ def test_member_that_never_starts_does_not_count_towards_the_quorum() -> None:
 def test_cluster_assigns_node_ids_that_were_never_used() -> None:
     cluster = Cluster()
     cluster.change(RemoveMember(3))
-    assert cluster.change(AddMember("new:2380")).configuration.find_address("new:2380") == 4
+    assert cluster.change(AddMember("new:2380")).configuration.member_at_address("new:2380") == 4
     assert cluster.change(AddMember("highest:2380", node_id=NODE_ID_MAX)).refusal is None
     cluster.change(RemoveMember(NODE_ID_MAX))
-    assert cluster.change(AddMember("next:2380")).configuration.find_address("next:2380") == 5
+    assert cluster.change(AddMember("next:2380")).configuration.member_at_address("next:2380") == 5
 
 
 @pytest.mark.parametrize(

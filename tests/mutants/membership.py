@@ -28,7 +28,7 @@ from tests.mutants.mutant import Edit, Mutant
 _CHANGES: Final = "tests/membership/test_changes.py"
 
 MUTANTS: Final = (
-    Mutant("gives a replacement the old acceptor id", Edit(_add, "max(earlier, default=-1) + 1", "0")),
+    Mutant("gives a replacement the old acceptor id", Edit(_add, "max(old_generations, default=-1) + 1", "0")),
     Mutant("forgets the ids of removed members", Edit(_drop, "_with(current.removed, member)", "current.removed")),
     Mutant(
         "binds a learner to a second disk",

@@ -92,6 +92,7 @@ def decided_reply(*texts: str, in_ballot: Ballot) -> Decided:
 
 
 def configuration_of(*voters: int, epoch: int = 1, learners: tuple[int, ...] = ()) -> Configuration:
+    """Return a cluster membership. `epoch` is its sequence number, which each membership change increments."""
     return Configuration(epoch, tuple(map(AcceptorId, voters)), tuple(map(AcceptorId, learners)))
 
 
@@ -111,10 +112,11 @@ class SingleNode:
     ) -> None:
         self.now = 0.0
         self.peers = tuple(AcceptorId(v) for v in voters if v != node_id)
+        initial = EffectiveConfiguration(from_slot=Slot(0), configuration=configuration_of(*voters))
         self.paxos = Paxos(
             PaxosConfig(acceptor_id=AcceptorId(node_id), **settings),  # type: ignore[arg-type]
             RecoveredState(
-                configurations=configurations or (EffectiveConfiguration(Slot(0), configuration_of(*voters)),),
+                configurations=configurations or (initial,),
                 promised=promised,
                 accepted={Slot(s): stored for s, stored in (accepted or {}).items()},
                 decided_end=Slot(decided_end),
@@ -122,7 +124,7 @@ class SingleNode:
             rng=Random(1),
             now=0.0,
         )
-        self.write_id = WriteId(0)
+        self.write_id = WriteId(0)  # the id of the latest log write that the instance has requested
 
     def take_effects(self) -> Effects:
         self.paxos.check_invariants()

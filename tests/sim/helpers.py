@@ -30,6 +30,7 @@ def start_world(*, seed: int = 1, **settings: object) -> World:
 
 
 def wait(world: World, condition: Callable[[], bool]) -> None:
+    """Run until `condition` holds. Fail if that takes longer than a cluster may take to recover from faults."""
     assert world.run_until(condition, within_s=world.config.recovery_timeout_s)
 
 
@@ -72,11 +73,12 @@ def send(
     timeout_s: float = 1000.0,
     serializable: bool = False,
 ) -> PendingRequest:
-    """Send one request to one node without waiting for the reply."""
+    """Send one request to one node without retrying it or waiting for the reply."""
     request = PendingRequest()
     client = world.add_client(f"client{len(world.clients) + 1}")
 
     def script() -> Script:
+        # The request and its reply are recorded for the checkers.
         reply = yield from client.send_and_record(Attempt(node_id, action, timeout_s, serializable=serializable))
         assert reply is not None
         request.replies.append(reply)

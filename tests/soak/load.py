@@ -4,7 +4,8 @@ The linearizability checker knows only reads and writes, so the rest is recorded
 
 - A watch event is recorded as a read of its key at the event's revision. Because events may arrive arbitrarily late,
   that read begins at the start of the test.
-- The end of a lease is a delete of its only key. It begins when the lease is revoked or may first expire.
+- The end of a lease is recorded as a delete of its only key. That delete begins when the lease is revoked, or at the
+  earliest time at which it could expire.
 """
 
 import asyncio
@@ -23,7 +24,7 @@ from tests.waiting import WAIT_S
 
 _TICK_S = 0.25  # each client starts one operation per tick, all at the same moment so that they conflict
 _LEASE_TTL_S = 3
-_LEASED_PREFIX = b"mixed/leased/"
+_LEASED_PREFIX = b"mixed/leased/"  # the watchers watch "mixed/", which also holds the keys of `RandomOperations`
 
 
 class SoakLoad:
@@ -67,7 +68,7 @@ class SoakLoad:
         """Send random operations.
 
         A pipelined client uses kvstore's streaming API and fails over. Otherwise the client uses etcd's unary RPCs
-        with a password, and stays with its node even while that is partitioned.
+        with a password, and stays with its node even during a partition.
         """
         name = f"{'pipelined' if pipelined else 'unary'}{node_id}"
         rng, operations = Random(name), RandomOperations(self.recorder, name, value_bytes=256)

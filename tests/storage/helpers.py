@@ -84,7 +84,7 @@ def hide_rows(database: Path) -> None:
     for start in range(page_bytes, len(content), page_bytes):
         cells = int.from_bytes(content[start + 3 : start + 5], "big")
         if content[start] in {0x0A, 0x0D} and cells > 8 and b"key/" in content[start : start + page_bytes]:
-            # Imitate a single flipped bit if that lowers the count. Otherwise, halve the count.
+            # Clear the bit of value 8 to imitate a flipped bit. If that bit is not set, halve the count instead.
             content[start + 3 : start + 5] = (cells ^ 8 if cells & 8 else cells // 2).to_bytes(2, "big")
             database.write_bytes(content)
             return

@@ -16,7 +16,7 @@ from tests.storage.helpers import open_sqlite
 
 PROJECT = Path(__file__).parents[2]
 
-# Appends Paxos votes forever, and prints the number of records after each durable write.
+# Appends Paxos votes forever, one per slot. After each durable write it prints `log.sequence`, the number of records.
 APPENDER = """
 import sys
 from pathlib import Path
@@ -81,6 +81,6 @@ def test_sigkill_releases_lock_and_keeps_acknowledged_records(tmp_path: Path) ->
     log = open_sqlite(tmp_path / "data")
 
     assert log.sequence >= last_acknowledged >= 41
-    assert log.recover(from_slot=Slot(0)).log_end == log.sequence
-    assert log.identity.incarnation == 2  # the log was opened twice; the rejected attempt does not count
+    assert log.recover(from_slot=Slot(0)).log_end == log.sequence  # `log_end` is one past the highest slot
+    assert log.identity.incarnation == 2  # counts how often the log was opened, excluding the rejected attempt
     log.close()

@@ -12,6 +12,7 @@ from tests.waiting import WAIT_S, block_until
 def test_changed_membership_survives_a_restart(kv_cluster, kv_client):
     kv_client.put("key", "value", timeout=WAIT_S)
     for node_id in kv_cluster.node_ids:
+        # This deletes the node's data and lets a new node join under the same id.
         kv_cluster.replace(node_id)
     assert kv_cluster.add() == 4
     kv_cluster.kill(1)
@@ -36,7 +37,8 @@ def test_learner_is_no_part_of_a_quorum(kv_cluster, kv_client):
     kv_cluster.replace(learner)
     assert [member.role for member in kv_client.members()] == ["leader", "learner"]
     kv_client.membership.remove(learner, timeout=WAIT_S)
-    block_until(lambda: not kv_cluster.is_alive(learner))  # the fixture must not report this exit as a failure
+    # A removed node exits by itself. The `kv_cluster` fixture must not report that as a failure.
+    block_until(lambda: not kv_cluster.is_alive(learner))
 
 
 def test_node_ids_stay_within_the_reserved_ports():

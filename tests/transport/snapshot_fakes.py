@@ -12,16 +12,17 @@ SNAPSHOT_CONTENT = bytes(range(256)) * 8192
 
 @dataclass
 class FakeSource:
-    """An in-memory snapshot. The first read at or after `fail_at` raises."""
+    """An in-memory snapshot. The first read at or after the offset `fail_at` raises `OSError`."""
 
-    name: bytes = b"first"
+    snapshot_id: bytes = b"first"
     content: bytes = SNAPSHOT_CONTENT
     fail_at: int | None = None
     reads: list[int] = field(default_factory=list)
 
     @property
     def header(self) -> SnapshotHeader:
-        return SnapshotHeader(self.name, len(self.content), hashlib.blake2b(self.content, digest_size=32).digest())
+        digest = hashlib.blake2b(self.content, digest_size=32).digest()
+        return SnapshotHeader(self.snapshot_id, len(self.content), digest)
 
     def read(self, offset: int, size_bytes: int) -> bytes:
         self.reads.append(offset)
@@ -32,6 +33,7 @@ class FakeSource:
 
     @contextlib.asynccontextmanager
     async def provide(self, _snapshot_id: bytes) -> AsyncIterator["FakeSource"]:
+        """Open this snapshot for a transfer, whichever snapshot the receiver asked for."""
         yield self
 
 

@@ -41,7 +41,7 @@ async def test_interrupted_transfer_resumes() -> None:
 
 async def test_different_snapshot_restarts_at_offset_zero() -> None:
     destination = MemoryDestination(snapshot_id=b"first", content=b"x" * 1000)
-    async with running_listener(open_snapshot=FakeSource(name=b"second").provide) as (_, address):
+    async with running_listener(open_snapshot=FakeSource(snapshot_id=b"second").provide) as (_, address):
         await fetch_snapshot(Connector(tls=None), address, make_handshake(channel=Channel.BULK), destination)
     assert (destination.snapshot_id, destination.content) == (b"second", SNAPSHOT_CONTENT)
 

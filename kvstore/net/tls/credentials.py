@@ -66,7 +66,7 @@ class TlsCredentials:
 
     Args:
         config: The files and settings.
-        check_own_certificate: Checks the names in this node's certificate. A failure is only a warning, because the
+        check_own_names: Checks the names in this node's certificate. A failure is only a warning, because the
             node may have other names too. But a certificate that passes is never replaced by one that fails.
 
     Attributes:
@@ -78,11 +78,9 @@ class TlsCredentials:
         TlsConfigError: If the files or settings are unusable.
     """
 
-    def __init__(
-        self, config: TlsConfig, *, check_own_certificate: CertificateCheck = lambda _certificate: None
-    ) -> None:
+    def __init__(self, config: TlsConfig, *, check_own_names: CertificateCheck = lambda _certificate: None) -> None:
         self.config = config
-        self._check_own_certificate = check_own_certificate
+        self._check_own_names = check_own_names
         self.current = _load(config, _read_files(config))
         self.reload_error: str | None = None
         self.handshake_failures = 0
@@ -149,7 +147,7 @@ class TlsCredentials:
     def _check_replacement(self, loaded: LoadedFiles) -> str | None:
         """Return a reason why clients or other nodes would reject the new certificate but not the current one."""
         checks: list[Callable[[LoadedFiles], str | None]] = [
-            lambda files: self._check_own_certificate(files.certificate),
+            lambda files: self._check_own_names(files.certificate),
             lambda files: self._check_not_revoked([files.certificate, *files.intermediates]),
             _check_intermediates,
         ]
@@ -166,7 +164,7 @@ class TlsCredentials:
 
     def _warn(self) -> None:
         config, own = self.config, self.current.certificate
-        if problem := self._check_own_certificate(own):
+        if problem := self._check_own_names(own):
             logger.warning("others may reject this certificate", extra={"file": config.cert_file, "reason": problem})
         for certificate in (own, *self.current.intermediates, *self.current.authorities):
             remaining = certificate.not_after - datetime.now(UTC)

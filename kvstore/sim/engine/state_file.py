@@ -1,10 +1,11 @@
-"""The simulated `state.db` of a node: its key-value database, which contains the log slots below `applied_end`.
+"""The simulated `state.db` of a node: its key-value database, with the log slots below `applied_end` applied.
 
 Production does not sync this database on every commit, because the Paxos log is the durable copy. A process crash
 keeps the last commit, but a power loss may revert to any commit since the last complete checkpoint. The simulation
 takes checkpoints at random and may revert to one of the latest two.
 
-The tables `sessions` and `answers` hold the clients and cached responses by which retried writes are deduplicated.
+The tables `sessions` and `answers` serve to deduplicate retried writes. A session identifies a client, and `answers`
+caches the responses to its writes.
 """
 
 import sqlite3
@@ -111,7 +112,7 @@ class StateFile:
         ]
 
     def read_progress(self, limits: StateLimits) -> tuple[int, bytes]:
-        """Return the `applied_end` and state hash that a starting process would find."""
+        """Return the `applied_end` and the hash of all applied changes that a starting process would find."""
         store = Store(self.connection, limits)
         return store.applied_end, store.state_hash
 

@@ -232,11 +232,11 @@ class KeyIndex:
         if header[_LEASE] != old_lease:
             self._change_lease(key, old_lease, header[_LEASE])
 
-    def update_header_only(self, key: bytes, header: bytes) -> None:
+    def update_live_key_with_same_lease(self, key: bytes, header: bytes) -> None:
         """Like `set`, but faster, for a live key that stays live and keeps its lease."""
         self._shards[hash(key) % _SHARDS][key] = header
 
-    def add_new_unleased(self, keys: list[bytes], headers: list[bytes]) -> None:
+    def add_new_keys_without_lease(self, keys: list[bytes], headers: list[bytes]) -> None:
         """Add keys that are not in the index and have no lease. Their row ids must be consecutive."""
         shards, add = self._shards, self._live.add
         for key, header in zip(keys, headers, strict=True):

@@ -11,6 +11,7 @@ work. One unit is about the cost of writing a small row, so counts of cheaper op
 
 A *record* is a row's encoded `KeyValue`. A row links to its key's preceding row in `previous`. To shorten long walks,
 `skip_count` numbers a key's rows modulo `SKIP_LINK_INTERVAL`, and `skip_link` leads to the last earlier row numbered 0.
+A row with version 0 is a tombstone. The *state hash* is a running hash of all changes, which nodes compare.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -138,6 +139,7 @@ class Keyspace:
         row, revision, create_revision, version, lease, _, length, _, _ = _unpack(packed)
         if not version:
             return _ABSENT
+        # A record ends with its value.
         return self.rows.record(row)[-length:] if length else b"", create_revision, revision, version, lease
 
     # Scanning
@@ -155,6 +157,7 @@ class Keyspace:
         Returns:
             The keys that were live, their packed headers at that time, and the rest of the interval, if any.
         """
+        # A key that was deleted at or after `row_id_end` may have been live before, so it must be examined too.
         with_deleted = self.index.last_tombstone_row >= row_id_end
         keys, rest = self.index.page(span, size, descending=descending, with_deleted=with_deleted)
         headers = self.index.headers(keys)
@@ -188,6 +191,7 @@ class Keyspace:
 
     def count(self, span: Interval, row_id_end: int) -> Resumable[int]:
         """Count the keys of an interval that were live before row `row_id_end`. Like `page`, this needs a pin."""
+        # The index can often derive the count from its list of recent changes. Otherwise, scan the interval.
         if (known := self.index.count_live_before_row(span, row_id_end)) is not None:
             count, changes_examined = known
             yield 1 + changes_examined // 128
@@ -227,6 +231,7 @@ class Keyspace:
         keys: dict[bytes, None] = {}
         for attached in self.lease_key_pages(lease_id):
             for key, packed in zip(attached, self.index.headers(attached), strict=True):
+                # The header's first field is its row id.
                 if _unpack(packed)[0] < row_id_end:
                     keys[key] = None
                 yield 1 + len(key) // BYTES_PER_WORK_UNIT
@@ -241,7 +246,7 @@ class Keyspace:
         return sorted(keys)
 
     def decoded_row_pages(self, ids: range) -> Iterator[list[tuple[int, int, bytes, bytes, int, int, int]]]:
-        """Yield pages of (id, revision, key, value, create revision, version, lease), which is what hashes cover."""
+        """Yield pages of (id, revision, key, value, create revision, version, lease), for hashing the history."""
         for page in self._pages_by_id(ids):
             records = iter(self.rows.records([header.row for _, header in page if header.value_length]))
             yield [
@@ -273,6 +278,7 @@ class Keyspace:
             middle = (low + high) // 2
             page = self.rows.page(middle, self.rows.next_row_id, rows_max=1, bytes_max=0)
             found = page[0][1] if page else None
+            # Only compacted history may have gaps in its row ids.
             if found is None or (found.row > middle and found.revision > self.compacted_revision):
                 raise StateCorrupt(f"row {middle} is missing")
             if found.revision > revision:
@@ -298,7 +304,7 @@ class Keyspace:
         records = list(map(encode_record, keys, values, created, repeat(revision), versions, leases))
         headers = self._extend(keys, values, records, old, (created, versions, leases))
         if old.count(_NO_HEADER) == len(keys) and not any(leases):
-            self.index.add_new_unleased(keys, headers)
+            self.index.add_new_keys_without_lease(keys, headers)
         else:
             for key, header in zip(keys, headers, strict=True):
                 self.index.set(key, header)
@@ -367,7 +373,7 @@ class Keyspace:
         record = encode_record(key, value, create_revision, revision, version, lease)
         packed = self.rows.append(key, header, record)
         if version and old_version and lease == old_lease:
-            self.index.update_header_only(key, packed)
+            self.index.update_live_key_with_same_lease(key, packed)
         else:
             self.index.set(key, packed)
         return written

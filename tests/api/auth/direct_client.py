@@ -37,9 +37,9 @@ class DirectClient:
         method, context = self.methods[request.method], self.context(request.user)
         message = method.request_class(**request.fields)
 
-        async def open_stream() -> AsyncIterator[Message]:
+        async def request_stream() -> AsyncIterator[Message]:
             yield message
-            await asyncio.Event().wait()
+            await asyncio.Event().wait()  # keep the stream open
 
         def decode(result) -> Message:
             if isinstance(result, ApiError):
@@ -49,12 +49,13 @@ class DirectClient:
             # The result is an encoded response, or a list of the parts of one.
             return method.response_class.FromString(b"".join(result) if isinstance(result, list) else result)
 
+        # Some methods have a second handler, which serves several valid, inexpensive requests in one call.
         if method.batch_handler and method.batch_handler.accepts(message):
             yield decode(*await method.batch_handler.handle([message], context))
         elif method.handler:
             yield decode(await method.handler(message, context))
         else:
-            async with aclosing(method.stream_handler(open_stream(), context)) as stream:
+            async with aclosing(method.stream_handler(request_stream(), context)) as stream:
                 async for results in stream:
                     # A handler yields several responses at once as a tuple.
                     for result in results if isinstance(results, tuple) else [results]:

@@ -1,4 +1,4 @@
-"""Stateful property test of the Exactly once invariant: the client's session engine against a model of the servers.
+"""Stateful property test of exactly-once writes, which runs the client's session engine against a model of the servers.
 
 A batch from a lost stream may still arrive, in any order relative to its retries. Every write must be applied at most
 once: exactly once if it returned a result, and never if it raised anything other than `UnknownOutcome`.
@@ -39,7 +39,7 @@ class ServerModel:
     def open(self, session: int) -> int:
         """Resume `session`, or create a session if it is 0. Return the session id."""
         if session:
-            return session  # an unknown session is reported per request
+            return session  # if it has expired, `apply` reports that for each write
         self.last_session += 1
         self.sessions[self.last_session] = {}
         self.acknowledged[self.last_session] = 0
@@ -98,7 +98,7 @@ class ExactlyOnce(RuleBasedStateMachine):
     @precondition(lambda self: self.calls)
     def abandon(self, data):
         call = data.draw(st.sampled_from(list(self.calls.values())))
-        if not call.future.outcomes:
+        if not call.future.outcomes:  # this fake future lists every result or error that it has received
             self.driver.engine.abandon(call)
             self.abandoned.add(next(key for key, known in self.calls.items() if known is call))
 
@@ -109,7 +109,8 @@ class ExactlyOnce(RuleBasedStateMachine):
     @precondition(lambda self: self.stream is None)
     @rule()
     def connect(self):
-        session = self.servers.open(self.driver.engine.open_request(self.driver.now).open.session)
+        first_message = self.driver.engine.open_request(self.driver.now)
+        session = self.servers.open(first_message.open.session)
         self.driver.open_stream(session, requests_max=REQUESTS_MAX)
         self.stream = Stream()
 
@@ -187,6 +188,7 @@ class ExactlyOnce(RuleBasedStateMachine):
         batch = ServerBatch()
         for response in responses[:count]:
             if response.HasField("put"):
+                # Successful puts have their own compact encoding in a batch.
                 add_put_results(batch, response.sequence, response.put.header.revision)
             else:
                 batch.writes.append(response)
@@ -201,6 +203,7 @@ class ExactlyOnce(RuleBasedStateMachine):
 
     @rule()
     def disconnect_if_requested(self):
+        """Close the stream if the engine asks for that, for example to replace an expired session."""
         if self.driver.disconnect_reason() is not None:
             self.driver.close_stream()
             self.stream = None

@@ -42,11 +42,12 @@ async def test_every_etcd_method_has_a_route():
     assert set(methods) - reachable == {"/etcdserverpb.KV/RangeStream"}  # has no route in etcd either
 
 
-@pytest.mark.parametrize("prefix", PREFIXES)
+@pytest.mark.parametrize("prefix", PREFIXES)  # the API versions in the URL, such as /v3
 async def test_put_and_range(prefix):
     async with serve() as server:
         key, value = b64(b"\0\xff"), b64(b"1")
         status, response = await http_request(server, "POST", f"{prefix}/kv/put", {"key": key, "value": value})
+        # The server runs on a `FakeReplica`, which always reports member 1 and term 7.
         header = {"cluster_id": str(CLUSTER_ID), "member_id": "1", "revision": "2", "raft_term": "7"}
         assert (status, response) == (200, {"header": header})
         status, response = await http_request(
@@ -197,7 +198,7 @@ async def test_unread_response_blocks_pipelined_requests():
         writer.write(request * 10_000)
         await until(lambda: server.frontend._connections.clients)
         (client,) = server.frontend._connections.clients
-        await until(lambda: not client._can_write.is_set())
+        await until(lambda: not client._can_write.is_set())  # the server's write buffer for this client is full
         for _ in range(5):
             assert (await http_request(server, "GET", "/version"))[0] == 200
         assert client._transport.get_write_buffer_size() < 3_000_000
@@ -211,6 +212,7 @@ async def test_incomplete_bodies_share_a_memory_limit(monkeypatch):
         _, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(incomplete)
         await until(lambda: server.frontend._dispatcher.request_buffer_quota.bytes == len(incomplete))
+        # A second such request exceeds the limit, so its connection is closed without a response.
         assert await exchange(server, incomplete) == b""
         assert (await http_request(server, "GET", "/version"))[0] == 200
         writer.close()
@@ -277,11 +279,12 @@ async def test_unterminated_head_is_rejected_at_limit():
 
 @pytest.mark.slow
 async def test_disconnect_releases_quota():
+    """Only one request may be in flight, so the second put succeeds only if the abandoned one no longer counts."""
     async with serve(in_flight_max=1) as server:
         server.replica.lose_quorum()
         _, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(raw_post(b"/v3/kv/put", {"key": b64(b"a")}))
-        await server.replica.has_blocked_calls.wait()
+        await server.replica.has_blocked_calls.wait()  # the put now waits for a quorum
         writer.transport.abort()
         await server.replica.has_no_blocked_calls.wait()
         server.replica.regain_quorum()

@@ -1,6 +1,7 @@
 """Flood protection and buffer quotas stop abusive clients and leave normal ones alone.
 
 Each connection has a bucket of `FLOOD_TOKENS_MAX` tokens. Most control frames cost one, and a stream reset costs ten.
+The server closes a connection that runs out of tokens. The arguments of `frame` are type, flags, stream id and payload.
 """
 
 import pytest
@@ -42,6 +43,7 @@ def ends_with_enhance_your_calm(output: bytes) -> bool:
 
 
 def large_header_block(number: int, size: int = 11_000) -> bytes:
+    """Return request headers with an extra value of `size` bytes, which differs for each `number`."""
     return header_block(*REQUEST_HEADERS, ("number", f"{number:0{size}}"))
 
 
@@ -138,6 +140,7 @@ def test_continuation_size_is_limited():
 def test_hpack_bomb_is_rejected():
     """The block refers to one large table entry 12,000 times."""
     connection = established_connection()
+    # Add the field "a" with a 4,000-byte value to HPACK's dynamic table. Each byte 0xbe refers to that entry.
     bomb = b"\x40\x01a\x7f\xa1\x1e" + b"x" * 4000 + b"\xbe" * 12_000
     connection.receive(frame(HEADERS, END_HEADERS, 1, bomb), now=0.0)
     assert ends_with_enhance_your_calm(connection.take_output())

@@ -56,9 +56,10 @@ async def test_bad_files_prevent_a_start_and_are_ignored_at_reload(certs, cause,
 
 
 async def test_another_nodes_certificate_is_ignored_at_reload(certs):
+    """The node requires its certificate to name node 1, at any address."""
     tls = TlsCredentials(
         certs.node_config(1),
-        check_own_certificate=lambda certificate: certificate.node_mismatch_reason(1, addresses=()),
+        check_own_names=lambda certificate: certificate.node_mismatch_reason(1, addresses=()),
     )
     install_on_node_1(certs.node(2), certs)
     await tls.reload()
@@ -72,6 +73,7 @@ def append_expired_ca(certs) -> None:
 
 
 # Maps the expected error text to node 1's settings and a change to its files. The test revokes node 2's certificate.
+# With `verify_own_certificate` off, a node starts even if its certificate does not verify against its own CA file.
 REJECTED_BY_OTHERS = {
     "not signed by a trusted CA": ({"verify_own_certificate": False}, MISTAKES["not signed by a trusted CA"]),
     "allowed common name": (
@@ -93,7 +95,7 @@ async def test_certificate_that_others_would_reject_is_loaded_only_by_a_restart(
     await tls.reload()
     assert tls.current is original
     assert cause in tls.reload_error
-    assert TlsCredentials(config).current.content != original.content
+    assert TlsCredentials(config).current.content != original.content  # a restart loads the changed files
 
 
 async def test_client_ca_and_server_certificate_rotate_independently(certs):
@@ -109,6 +111,7 @@ async def test_client_ca_and_server_certificate_rotate_independently(certs):
 
 async def test_expiring_certificate_is_logged(certs, caplog):
     Authority(certs.path).issue_node(1, days=0.005)
+    # `watch` is the background task that reloads changed files and checks expiry dates.
     task = asyncio.create_task(TlsCredentials(certs.node_config(1)).watch())
     await until(lambda: "expires soon" in caplog.text)
     task.cancel()

@@ -4,6 +4,8 @@ It reports them under "Clock independence", the invariant that only read leases 
 
 In each heartbeat reply, an acceptor *grants* the leader a period in which it will not help elect another one. With
 grants from a quorum, the leader reads without a round trip. `LOW_BALLOT` is node 1's and `HIGH_BALLOT` is node 2's.
+A leader sends `Transfer` to hand over its leadership, and thereby gives up its grants. `harness.consensus` is the
+checker that observes all Paxos events and passes them on to the read lease checker.
 """
 
 import pytest
@@ -48,6 +50,7 @@ def grant(harness: CheckerHarness, grantor: AcceptorId, *, ballot: Ballot = LOW_
 def serve_read(harness: CheckerHarness, leader: AcceptorId = NODE_1) -> None:
     """Serve a read immediately, without a heartbeat round."""
     harness.consensus.on_read_index_requested(leader, ReadId(1))
+    # `previous_decided_end` is the leader's first undecided slot just before it confirmed the read.
     harness.consensus.on_read_ready(leader, ReadReady(ReadId(1), index=SLOT_0), previous_decided_end=SLOT_0)
 
 
@@ -85,6 +88,7 @@ def test_checker_detects_lease_read_during_transfer(harness: CheckerHarness) -> 
 
 def test_checker_detects_promise_or_campaign_during_grant(harness: CheckerHarness) -> None:
     higher = Ballot(round=2, acceptor_id=NODE_3)
+    # Node 2 restarts, which does not release it from its grant.
     harness.consensus.on_start(NODE_2, promised=LOW_BALLOT, decided_end=SLOT_0)
     harness.elapsed_s = 0.9
     with pytest.raises(CheckFailed, match="Clock independence"):

@@ -69,4 +69,5 @@ def break_value_selection(monkeypatch: pytest.MonkeyPatch) -> None:
         # Extend the range of slots that the new leader must fill, but do not remember the slot's value.
         self.recovered_end = max(self.recovered_end, Slot(entry.slot + 1))
 
+    # `_adopt` is called for each vote in a promise, and normally keeps the one with the slot's highest ballot.
     monkeypatch.setattr(PhaseOne, "_adopt", ignore_value)

@@ -12,6 +12,7 @@ from kvstore.sim.cli.scenarios import SCENARIOS
 from tests.sim.cli.helpers import kv_sim
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs/learn-paxos.md").read_text(encoding="utf-8")
+# Both pair the arguments of a `kv-sim` command with what the page shows below it: a Mermaid diagram or printed output.
 DIAGRAMS = dict(re.findall(r"\$ kv-sim (.*\.mmd)\n```\n\n```mermaid\n([^`]+)", PAGE))
 TRANSCRIPTS = re.findall(r"\$ kv-sim (.*)\n([^`$]+)", PAGE)
 
@@ -25,7 +26,8 @@ def test_page_covers_every_scenario() -> None:
 def test_diagram_is_current(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arguments: str) -> None:
     monkeypatch.chdir(tmp_path)
     kv_sim(arguments)
-    assert Path(arguments.rpartition(" ")[2]).read_text(encoding="utf-8") == DIAGRAMS[arguments]
+    diagram_file = Path(arguments.rpartition(" ")[2])
+    assert diagram_file.read_text(encoding="utf-8") == DIAGRAMS[arguments]
 
 
 @pytest.mark.parametrize(("arguments", "transcript"), TRANSCRIPTS, ids=[arguments for arguments, _ in TRANSCRIPTS])

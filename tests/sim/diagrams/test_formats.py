@@ -20,6 +20,7 @@ from tests.sim.cli.helpers import record, run_write_rounds
 SVG_NAMESPACE = "http://www.w3.org/2000/svg"
 
 
+# Besides the tutorial's scenarios, record "all-faults", a run with random faults of every kind.
 @pytest.fixture(scope="module", params=[*SCENARIOS, "all-faults"])
 def recording(request: pytest.FixtureRequest) -> Recording:
     return record(request.param, seed=1)
@@ -41,6 +42,7 @@ def test_html_is_self_contained(recording: Recording) -> None:
 
 
 def test_labels_are_complete(recording: Recording) -> None:
+    # A placement gives one point of the timeline its position and a label, which is wrapped into lines.
     for placement in Layout(recording).placements:
         if isinstance(item := placement.point.item, Arrow | Mark):
             assert item.text.replace(" ", "") in "".join(placement.label.lines).replace(" ", "")
@@ -81,6 +83,7 @@ def test_trace_prints_or_counts_every_message() -> None:
     result, _, recording = run_write_rounds(rounds=2, seed=3)
     lines = [line for line in result.trace if re.search(r"\d → \d", line)]
     in_flight = sum(arrow.ended_at is None for arrow in recording.arrows)
+    # The trace omits idle heartbeats and only counts them. `result.messages` counts all sent messages by type.
     assert len(lines) + result.hidden_heartbeats + in_flight == sum(result.messages.values())
 
 
@@ -104,6 +107,6 @@ def test_node_that_rejoins_with_an_empty_disk_is_drawn_as_running(crashes_while_
     if crashes_while_joining:
         cluster.world.crash(3)
         cluster.world.restart(3)
-    cluster.wait_until_stable("node 3 to rejoin", lambda: cluster.role(3) is not None)
+    cluster.wait_until_stable("node 3 to rejoin", lambda: cluster.role(3) is not None)  # None unless it is running
     down_until = max(span.until for span in find_state_spans(cluster.recording) if span.state == "down")
     assert down_until < cluster.recording.now

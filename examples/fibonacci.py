@@ -2,9 +2,9 @@
 
     python examples/fibonacci.py --terms 300
 
-Term n is stored under `fibonacci/n`, with the name of the worker that computed it. A worker adds the last two terms and
-writes the sum with a compare-and-swap that requires the key to be absent, so exactly one worker wins each term. It then
-reads the key back, which also resolves a write whose outcome is unknown.
+The nth term of the sequence is stored under `fibonacci/n`, with the name of the worker that computed it. A worker adds
+the last two terms and writes the sum with a compare-and-swap that requires the key to be absent, so exactly one worker
+wins each term. It then reads the key back, which also resolves a write whose outcome is unknown.
 
 The scenario kills a worker, the leader and another worker, adds a new worker, and verifies the sequence on every node.
 """

@@ -16,7 +16,10 @@ def _clusters(harness: Harness) -> dict[str, Cluster]:
 def _compare(
     label: str, workload: Callable[[workloads.Runner], Awaitable[Json]], field: str, **ratio_bounds: float
 ) -> Benchmark:
-    """Return a benchmark whose target is a bound on the secure-to-plaintext ratio of the result's `field`."""
+    """Return a benchmark whose target is a bound on the secure-to-plaintext ratio of the result's `field`.
+
+    The workload runs for several rounds on each cluster, and each round gives one result.
+    """
     return Benchmark(
         lambda harness: harness.compare_clusters(_clusters(harness), workload),
         lambda data: [compare_rounds(label, data["secure"], data["plaintext"], field, **ratio_bounds)],
@@ -25,7 +28,7 @@ def _compare(
 
 def _measure_memory(harness: Harness) -> Json:
     clusters = _clusters(harness)
-    key_count = harness.settings.listed_keys  # as many as the range benchmarks read
+    key_count = harness.settings.listed_keys  # the number of keys that the benchmarks of Range requests list
     for cluster in clusters.values():
         harness.write_keys(cluster, key_count)
     rss_bytes = {name: max(cluster.rss_bytes().values()) for name, cluster in clusters.items()}

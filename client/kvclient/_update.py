@@ -11,6 +11,7 @@ from kvclient.keys import Text, to_bytes, to_printable
 from kvclient.results import KeyValue, RangeResult, TxnResult
 from kvclient.transaction import Compare, Delete, Get, Put, TransactionBuilder
 
+# An updater maps the current value (None if the key is absent) to the new one (None to delete the key).
 Updater = Callable[[bytes | None], Text | None]
 AsyncUpdater = Callable[[bytes | None], Text | Awaitable[Text | None] | None]
 _Transaction = TypeVar("_Transaction", bound=TransactionBuilder)
@@ -39,7 +40,7 @@ class UpdateState:
     def value(self) -> bytes | None:
         return None if self.current is None else self.current.value
 
-    async def wait_for(self, value: Awaitable[Text | None]) -> Text | None:
+    async def await_before_deadline(self, value: Awaitable[Text | None]) -> Text | None:
         try:
             async with asyncio.timeout(self._deadline - time.monotonic()) as timeout:
                 return await value

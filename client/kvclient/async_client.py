@@ -219,7 +219,7 @@ class AsyncClient:
             state.current = await self.get(key, timeout=state.remaining_s())
             for _ in range(ATTEMPTS_PER_READ):
                 value = function(state.value)
-                new_value = await state.wait_for(value) if inspect.isawaitable(value) else value
+                new_value = await state.await_before_deadline(value) if inspect.isawaitable(value) else value
                 txn = state.build_txn(self.txn(), new_value)
                 if state.record_result(await txn.commit(timeout=state.remaining_s())):
                     return state.new_value

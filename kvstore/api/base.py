@@ -191,7 +191,7 @@ class Service:
         self.pacer = ReadPacer()
 
     @cached_property
-    def _require_leader_monitor(self) -> NoLeaderMonitor:
+    def _no_leader_monitor(self) -> NoLeaderMonitor:
         """The monitor that ends streams with etcd's require-leader option."""
         return NoLeaderMonitor(self._backend, waits_for_election=True)
 
@@ -290,7 +290,9 @@ class Service:
         self._backend.store.auth.check(context.credential, request)
         return (yield from read)
 
-    async def _authorize_with_catch_up(self, check: Callable[[], Resumable[None] | None], context: Context) -> None:
+    async def _authorize_or_catch_up_and_retry(
+        self, check: Callable[[], Resumable[None] | None], context: Context
+    ) -> None:
         """Run an authorization check, and retry it after catching up if it fails: the permission may be very recent.
 
         Raises:

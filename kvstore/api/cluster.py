@@ -129,7 +129,9 @@ class ClusterService(Service):
         # A write's permissions are checked when it is applied. Those of a membership change are checked only here, so
         # this node's users and roles must be up to date.
         await self.wait_for_read_index(context)
-        await self._authorize_with_catch_up(lambda: self._backend.store.auth.check_root(context.credential), context)
+        await self._authorize_or_catch_up_and_retry(
+            lambda: self._backend.store.auth.check_root(context.credential), context
+        )
         outcome = await self._with_deadline(self._backend.change_members(change), context)
         if (refusal := outcome.refusal) is None:
             return self._members(outcome.configuration)

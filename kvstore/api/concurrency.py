@@ -155,7 +155,7 @@ class WaitQueues(Service):
             self._waiters -= 1
 
     async def _require_permission(self, request: RangeRequest | PutRequest, context: Context) -> None:
-        await self._authorize_with_catch_up(
+        await self._authorize_or_catch_up_and_retry(
             lambda: self._backend.store.auth.check(context.credential, request), context
         )
 

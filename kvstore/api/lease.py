@@ -72,7 +72,8 @@ class LeaseService(Service):
             One response per request, with a TTL of 0 if the lease is gone.
         """
         await self._check_leader_and_cluster_id(context)
-        leader_guard = self._require_leader_monitor.fail_if_leaderless if context.requires_leader else nullcontext
+        # A client that sends etcd's require-leader metadata wants its stream to fail when the node has no leader.
+        leader_guard = self._no_leader_monitor.fail_if_leaderless if context.requires_leader else nullcontext
         batches = _batch_requests(requests)
         pending: dict[asyncio.Task[Mapping[int, int]], list[int]] = {}
 
@@ -111,7 +112,9 @@ class LeaseService(Service):
 
     async def _renew(self, lease_ids: list[int], context: Context) -> Mapping[int, int]:
         if self._backend.store.auth.is_enabled:
-            await self._authorize_with_catch_up(lambda: self._check_lease_permissions(lease_ids, context), context)
+            await self._authorize_or_catch_up_and_retry(
+                lambda: self._check_lease_permissions(lease_ids, context), context
+            )
         return await self._with_deadline(self._backend.keep_alive(lease_ids), context)
 
     def _check_lease_permissions(
@@ -129,6 +132,7 @@ class LeaseService(Service):
         remaining_s = await self._with_deadline(self._backend.time_to_live(request.ID), context)
         await self.wait_for_read_index(context)
         try:
+            # The pacer runs the steps in turns with other requests. It may start over if responses use too much memory.
             return self._fill_header(
                 await self.pacer.run_with_memory_limit(lambda: self._describe(request, remaining_s, context))
             )
@@ -161,7 +165,7 @@ class LeaseService(Service):
         response.header.revision = store.revision
         if store.auth.is_enabled:
             lease_ids = [lease.ID for lease in response.leases]
-            await self._authorize_with_catch_up(
+            await self._authorize_or_catch_up_and_retry(
                 lambda: self._check_lease_permissions(lease_ids, context, read=True), context
             )
         return self._fill_header(response)

@@ -68,7 +68,9 @@ class MaintenanceService(Service):
         response.raftTerm = response.header.raft_term
         if request.with_caller:
             # If the caller's login is not yet known here, catch up with the leader and try again.
-            await self._authorize_with_catch_up(lambda: self._describe_caller(response.caller, context), context)
+            await self._authorize_or_catch_up_and_retry(
+                lambda: self._describe_caller(response.caller, context), context
+            )
         return response
 
     def _describe_caller(self, caller: CallerDetails, context: Context) -> None:

@@ -169,7 +169,7 @@ def next_epoch(changed: Configuration, *, change_id: str = "") -> Configuration:
     return replace(changed, epoch=changed.epoch + 1, change_ids=(*changed.change_ids, change_id)[-CHANGE_IDS_MAX:])
 
 
-def exit_reason(
+def reason_node_must_exit(
     configuration: Configuration, acceptor_id: AcceptorId, *, version: int = LATEST_CLUSTER_VERSION
 ) -> str | None:
     """Return why a node that was once admitted can no longer take part in the cluster, or None if it can."""

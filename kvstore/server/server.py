@@ -65,7 +65,7 @@ from kvstore.snapshot.install import SnapshotFetcher
 from kvstore.state import Store
 from kvstore.state.auth import ROOT
 from kvstore.state.errors import StateCorrupt
-from kvstore.state.restore import bump_revision_after_restore, read_restored_from
+from kvstore.state.restore import bump_revision_after_restore, describe_restored_backup
 from kvstore.storage import SqliteAcceptorLog
 from kvstore.storage.directory import DataDirectory
 from kvstore.storage.errors import LogRollbackDetected
@@ -77,7 +77,7 @@ from kvstore.transport.transport import MessageFilter, PeerTransport
 
 logger = logging.getLogger(__name__)
 
-_TRANSFER_TIMEOUT_S: Final = 2.0
+_LEADERSHIP_TRANSFER_TIMEOUT_S: Final = 2.0
 _CLIENT_GRACE_S: Final = 1.5
 _PEER_GRACE_S: Final = 0.5
 _QUARANTINE_TIMEOUT_S: Final = 5.0
@@ -113,7 +113,7 @@ class Server:
         self._timers = StageTimers(time.perf_counter, slow_apply_s=config.slow_apply_s)
         self._request_metrics = RequestMetrics(self._timers, slow_s=config.slow_request_s)
         self._frontend = Frontend(
-            {},
+            {},  # The RPC methods are added by `resume` once the node runs.
             metrics=self._metrics,
             request_metrics=self._request_metrics,
             request_bytes_max=config.request_bytes_max,
@@ -133,8 +133,9 @@ class Server:
         peers = {node_id: str(address) for node_id, address in config.peers.items()}
         disk_monitor = DiskSpaceMonitor(DataDirectory(config.data_dir).path, free_min_bytes=config.disk_free_min_bytes)
         await disk_monitor.wait_for_space()
+        # A node that may not form a new cluster joins an existing one, so it has peers even if none are listed.
         has_peers = len(peers) > 1 or not config.may_bootstrap
-        if config.auto_join:
+        if config.auto_join:  # With this flag, a node that was removed from the cluster joins it again.
             reset_log_if_removed(config.data_dir, node_id=config.node_id)
         log = open_log(config.data_dir, node_id=config.node_id, has_peers=has_peers, read_lease_ms=config.read_lease_ms)
         self._cleanup.callback(self._close_log, log)
@@ -156,7 +157,7 @@ class Server:
             node_id=config.node_id,
             storage_id=log.identity.storage_id,
             peers=peers if cluster is None else cluster.peers,
-            settings=_describe_shared_settings(config, restored_from=read_restored_from(connection)),
+            settings=_describe_shared_settings(config, restored_from=describe_restored_backup(connection)),
             identity=None if cluster is None else ClusterIdentity(cluster.cluster_id, cluster.storage_ids),
         )
         transport = self._create_transport(log, store, bootstrap)
@@ -165,12 +166,13 @@ class Server:
             await transport.listen()
         cluster = cluster or await startup.bootstrap(bootstrap, self._rng)
         self.has_been_member = is_first_start  # a restarting node may have been removed while it was down
+        # A cluster restored from a backup skips ahead, so as not to reuse revisions that clients have already seen.
         bump_revision_after_restore(connection, store, bootstrap_time_ms=cluster.created_at_ms)
         replica = await self._recover(log, store, startup, transport)
         await self._start_node(replica, log, transport, disk_monitor)
 
     async def _open_client_ports(self) -> None:
-        """Serve probes and metrics. Clients get UNAVAILABLE until the node runs."""
+        """Serve health probes and metrics. Clients get UNAVAILABLE until the node runs."""
         config = self._config
         self._frontend.suspend("this node is starting")
         self._cleanup.push_async_callback(self._frontend.stop, grace_s=0)
@@ -192,12 +194,14 @@ class Server:
             replica,
             log,
             transport,
-            release_disk_reserve=disk_monitor.release_reserve,
+            release_disk_reserve=disk_monitor.release_reserve,  # deletes a placeholder file when the disk is full
             election_timeout_s=timeout_s,
             limits=limits,
         )
         snapshots = self._snapshots = SnapshotCache(node)
         self._cleanup.push_async_callback(snapshots.close)
+        # When this node lags too far, a peer offers it a snapshot. The fetcher downloads that, and installs it through
+        # `replace_state`, which keeps the replica from using the store meanwhile.
         fetcher = SnapshotFetcher(
             log.directory.state, store, fetch=transport.fetch_snapshot, run_exclusive=node.replace_state
         )
@@ -226,6 +230,7 @@ class Server:
             return  # quarantined: the node has connected to its peers only to raise the CORRUPT alarm
         frontend.resume(methods)
         self._start_maintenance(node, log, store, disk_monitor)
+        # An operator may have left a new root password in the data directory while the node was stopped.
         self._run_until_stop(apply_root_password_reset(config.data_dir, node, self._audit), name="root password")
         self._run_until_stop(warn_while_unreachable(config, transport), name="reachability")
         # Tools that launch a node wait for this exact text.
@@ -235,7 +240,7 @@ class Server:
         """Transfer leadership, drain requests and release all resources. Calling it again does nothing."""
         if self._node_task is not None and not self.failure.done():
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_TRANSFER_TIMEOUT_S):
+                async with asyncio.timeout(_LEADERSHIP_TRANSFER_TIMEOUT_S):
                     await self._required_node().transfer_leadership()
         await self._cleanup.aclose()
 
@@ -269,6 +274,7 @@ class Server:
         self, node: Node, log: SqliteAcceptorLog, store: Store, disk_monitor: DiskSpaceMonitor
     ) -> None:
         config = self._config
+        # Bring this node's name, URLs and peer address up to date in the replicated member list.
         self._run_until_stop(publish_member(config, node), name="publish")
         self._run_until_stop(publish_peer_address(config, node, log.acceptor_id), name="peer address")
         is_within_quota = store.is_within_quotas(
@@ -320,7 +326,7 @@ class Server:
             certificate_checker=certificate_checker,
             address_overrides=addresses,
             rng=self._rng,
-            handle_hello=bootstrap.handle_hello,
+            handle_hello=bootstrap.handle_hello,  # the RPC by which the nodes of a new cluster exchange their ids
             handle_join=partial(self._handle_join, log),
             on_configuration=lambda configuration: self._required_node().learn_configuration(configuration),
             on_messages=lambda sender, messages: self._required_node().receive(sender, messages),
@@ -344,7 +350,7 @@ class Server:
     ) -> pb.JoinReply:
         assert log.cluster_info is not None, "peers are accepted only once the node runs"
         parsed = parse_join_request(request, log.cluster_info)
-        if isinstance(parsed, pb.JoinReply):
+        if isinstance(parsed, pb.JoinReply):  # The request is invalid, or only asks for the member list.
             return parsed
         try:
             outcome = await self._required_node().change_members(parsed)
@@ -420,14 +426,14 @@ class Server:
         corruption = await node.wait_quarantined()
         logger.error("quarantined: no longer serving clients or snapshots", extra={"reason": corruption})
         mark_state_corrupt(self._config.data_dir)
-        is_repeated = AlarmMember(memberID=self._config.node_id, alarm=CORRUPT) in node.store.alarms()
+        was_corrupt_before = AlarmMember(memberID=self._config.node_id, alarm=CORRUPT) in node.store.alarms()
         snapshots.clear()
         await frontend.disable("this node has found its data corrupt and is about to rebuild it")
         with contextlib.suppress(TimeoutError):  # there may be no quorum
             async with asyncio.timeout(_QUARANTINE_TIMEOUT_S):
                 await node.wait_corrupt_alarm()
                 await node.transfer_leadership()
-        if is_repeated:
+        if was_corrupt_before:
             logger.error("state.db is corrupt again; delaying the restart", extra={"delay_s": _REBUILD_BACKOFF_S})
             await asyncio.sleep(_REBUILD_BACKOFF_S)
         self._fail(corruption)

@@ -26,7 +26,7 @@ from kvstore.failpoints import failpoint
 from kvstore.frontend import Frontend
 from kvstore.membership.initial_cluster import BootstrapFailure, ClusterBootstrap, bootstrap_cluster
 from kvstore.membership.join import Joiner, JoinFailed, must_rejoin, store_reported_membership
-from kvstore.paxos.membership import RefusalReason, exit_reason
+from kvstore.paxos.membership import RefusalReason, reason_node_must_exit
 from kvstore.paxos.types import (
     DEFAULT_RECONFIG_DELAY_SLOTS,
     AcceptorId,
@@ -77,7 +77,7 @@ class NodeRemoved(ClusterMismatch):
 
 def membership_error(configuration: Configuration, acceptor_id: AcceptorId) -> ClusterMismatch | None:
     """Return why a node must exit now that it knows `configuration`, or None if it may run."""
-    reason = exit_reason(configuration, acceptor_id)
+    reason = reason_node_must_exit(configuration, acceptor_id)
     if reason is None:
         return None
     # A node that is still a member must exit only if its version is incompatible with the cluster.
@@ -174,7 +174,7 @@ class Startup:
 
     async def _check_cluster(self, cluster: ClusterInfo) -> None:
         """Check that a restarting node is still a member, and that its flags do not point to another cluster."""
-        if (reason := exit_reason(cluster.configuration, self._log.acceptor_id)) is not None:
+        if (reason := reason_node_must_exit(cluster.configuration, self._log.acceptor_id)) is not None:
             raise ClusterMismatch(reason)
         # The nodes listed in the flags need not answer, because they may have been removed long ago.
         responses = await _list_members(self._client_connector, self._config.join)

@@ -36,7 +36,7 @@ from kvstore.state.mvcc.ranges import match_filters
 from kvstore.state.resumable import Resumable
 from kvstore.state.validation import Interval, Operation, interval
 
-# Reads are priced in points. Passing over an index entry costs one, as counting a key or skipping a deleted one does.
+# Reads are priced in points. Visiting an entry of the key index, to count a key or skip a deleted one, costs one.
 _KEY_POINTS: Final = 20  # to read a key
 _SCAN_POINTS: Final = 4 * _KEY_POINTS  # to start a scan
 _HISTORY_POINTS: Final = 8  # to look up an older row
@@ -84,6 +84,7 @@ class CostBudget:
         self._compacted = self._keyspace.compacted_revision
         self._tombstones_passed = 0
         self._slot_points = self._slot_read_bytes = self._slot_response_bytes = self._unmeasured_response_bytes = 0
+        # The counters of the current command. `_response_bytes` is the upper bound that is measured in advance.
         self._points = self._read_bytes = self._response_bytes = self._actual_response_bytes = 0
 
     def begin_command(self) -> None:
@@ -163,14 +164,14 @@ class CostBudget:
         self._actual_response_bytes += size_bytes
 
     def raise_if_response_too_large(self) -> None:
-        """Raise `ResponseDropped` if the command, which has been applied, left its response incomplete."""
+        """Raise `ResponseDropped` if the command has been applied, but its response exceeded the size limit."""
         if self._actual_response_bytes > RESPONSE_BYTES_MAX:
             raise ResponseDropped
 
     def check_read_only_response_size(self) -> None:
-        """Raise `LimitExceeded` if the response of a read-only transaction is incomplete.
+        """Raise `LimitExceeded` if the response of a read-only transaction exceeded the size limit.
 
-        Such a transaction is measured on the newest state, which can hold less than the revision that it reads.
+        Such a transaction is measured on the newest state, which can hold less data than the revision that it reads.
         """
         if self.response_bytes_left < 0:
             self._charge(response_bytes=self._actual_response_bytes)
@@ -228,16 +229,18 @@ class CostBudget:
         """
         keyspace = self._keyspace
         is_historical = 0 < request.revision < keyspace.revision
-        # Writes and compaction continue while a read-only transaction is measured.
+        # Writes and compaction continue while a read-only transaction is measured. The pin keeps the revision's rows
+        # from being garbage-collected meanwhile.
         keyspace.check_readable(request.revision, current=keyspace.revision)
         pin = RevisionPin(keyspace, request.revision if is_historical else keyspace.revision)
-        row_id_end = keyspace.row_id_end_at(pin.revision)
+        row_id_end = keyspace.row_id_end_at(pin.revision)  # rows from this id on are newer than the revision to read
         keys = interval(request.key, request.range_end)
         entries, changed = yield from self._charge_index(keys, row_id_end if is_historical else None)
         if request.revision > 0:
             self._charge(entries * _HISTORY_POINTS)  # even counting has to look up each key's row
         if changed:
-            # A key's rows form a skip list, so passing n of its changes reads at most min(n, 64 + n / 64) rows.
+            # A key's rows form a skip list with a long link every 64 changes, so going back over n changes reads at
+            # most min(n, 64 + n / 64) rows.
             newer = keyspace.rows.next_row_id - row_id_end
             header = None if request.range_end else keyspace.live_header(request.key)
             if header is not None and header.create_revision <= request.revision:
@@ -312,8 +315,8 @@ class CostBudget:
         self._tombstones_passed += garbage
         if not garbage or self._tombstones_passed <= _TOMBSTONES_PASSED_MAX:
             return garbage // _KEY_POINTS
-        # Keep the rows that this slot itself compacts. Its scans are still charged for them, and they may yet have to
-        # enter the hash of its changes, which replicas compare.
+        # Keep the rows that this slot itself compacts. Its scans are still charged for them, and they may still be
+        # needed to compute the hash by which replicas compare their states.
         _pin = RevisionPin(self._keyspace, self._compacted)  # protects them until this method returns
         rows = garbage // 2 + 1
         gc.step(rows)

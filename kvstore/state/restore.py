@@ -72,6 +72,6 @@ def bump_revision_after_restore(connection: sqlite3.Connection, store: Store, *,
     store.bump_revision_to(bootstrap_time_us if bootstrap_time_us > store.revision else store.revision + _FALLBACK_BUMP)
 
 
-def read_restored_from(connection: sqlite3.Connection) -> str:
+def describe_restored_backup(connection: sqlite3.Connection) -> str:
     """Return the description of the backup that the cluster was restored from, or "" if there was none."""
     return read_meta_value(connection, _RESTORED_FROM)

@@ -16,7 +16,7 @@ from typing import Final
 from kvstore.membership.join import Joiner
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.leader import LeaderState
-from kvstore.paxos.membership import _add, _drop, _join, _replace_member, exit_reason
+from kvstore.paxos.membership import _add, _drop, _join, _replace_member, reason_node_must_exit
 from kvstore.paxos.proposer import Proposer
 from kvstore.recovery import recover_replica
 from kvstore.replica.applier import Applier
@@ -78,7 +78,8 @@ MUTANTS: Final = (
         Edit(Coordinator._continue_changes, "self._paxos.transfer_leadership(successor, now)", "pass"),
     ),
     Mutant(
-        "keeps running after its removal", Edit(exit_reason, "if acceptor_id in configuration.members:", "if True:")
+        "keeps running after its removal",
+        Edit(reason_node_must_exit, "if acceptor_id in configuration.members:", "if True:"),
     ),
     Mutant(
         "does not tell a removed node why it is rejected",

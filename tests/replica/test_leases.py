@@ -1,6 +1,8 @@
 """Lease renewal and expiry in a cluster, including leader changes.
 
-`cluster.run_until_idle` does not advance the clock, so no timer fires during it.
+`cluster.run_until_idle` does not advance the clock, so no timer fires during it. `elect_and_put_via_each_member`
+returns the members, leader first. `member.lease_ttls` collects the answers to a member's lease requests, as
+{request id: {lease id: remaining seconds}}. A follower forwards such requests to the leader in a `LeaseTtl` message.
 """
 
 from collections.abc import Callable
@@ -24,7 +26,7 @@ LEASE_ID, OTHER_ID, UNKNOWN_ID = 7, 8, 9
 
 
 def grant(cluster: Cluster, member: Member, lease_id: int, ttl_s: int = TTL_S) -> None:
-    """Grant a lease and attach a key named after its id."""
+    """Grant a lease and attach a key that is named after its id and has an empty value."""
     response = cluster.write(member, Entry(lease_grant=LeaseGrantRequest(ID=lease_id, TTL=ttl_s)))
     assert isinstance(response, LeaseGrantResponse)
     entry = put(str(lease_id))
@@ -56,7 +58,7 @@ def test_lease_and_keys_expire_after_ttl(cluster: Cluster) -> None:
     grant(cluster, follower, LEASE_ID)
     granted_at = cluster.now
     cluster.run_until(is_removed(cluster, LEASE_ID), within_s=2 * TTL_S)
-    assert TTL_S <= cluster.now - granted_at + 0.1 <= TTL_S + 0.2
+    assert TTL_S <= cluster.now - granted_at + 0.1 <= TTL_S + 0.2, "it expires within 0.1 s of its TTL"
     assert cluster.converged()
 
 
@@ -176,7 +178,8 @@ def test_stale_expiry_does_not_end_renewed_lease(cluster: Cluster) -> None:
     grant(cluster, first, LEASE_ID)
     cluster.run(TTL_S - 0.5)
     cluster.isolate(first.node_id)
-    first.replica.write(put("in the slot before"))  # so that the next leader's first proposal misses the expiry's slot
+    # The next leader will reuse the slot of this write, which leaves the expiry in the following slot untouched.
+    first.replica.write(put("in the slot before"))
     cluster.run(0.6)
     (slot,) = {packet.message.slot for packet in cluster.sent if expiries(packet) == [LEASE_ID]}
     cluster.run_until(lambda: any(member.replica.status().role is Role.LEADER for member in others))
@@ -188,6 +191,7 @@ def test_stale_expiry_does_not_end_renewed_lease(cluster: Cluster) -> None:
 
     cluster.crash(second.node_id)
     cluster.heal()
+    # Keep `third` from campaigning, so that `first` is elected again.
     cluster.hold_if = lambda packet: packet.sender == third.node_id and isinstance(packet.message, PreVote)
     cluster.run_until(lambda: third.store.applied_end > slot)
     assert cluster.leader() is first
@@ -277,6 +281,7 @@ def test_cancelled_renewals_do_not_accumulate_without_leader() -> None:
     waiting = renewals.add([LEASE_ID], renew=True)
     for other_id in range(100, 10_000):
         renewals.cancel(renewals.add([LEASE_ID, other_id], renew=True))
+    # Cancelled requests are purged only from time to time, so a few of the nearly 20,000 entries may remain.
     assert sum(len(ids) for queued in renewals._queued.values() for ids in queued.values()) < 2_000
     (message,) = renewals.take_messages(0.0)
     renewals.on_reply(LeaseTtlReply(message.message_id, {LEASE_ID: TTL_S}))

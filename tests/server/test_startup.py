@@ -21,7 +21,7 @@ async def cluster_with_auth(directory: Path) -> AsyncIterator[tuple[ServerConfig
     """Run node 1. Yield its settings, and a function that builds those of node 2 from further flags."""
     base_port = free_base_port(nodes=2)
     first = node_config(directory / "1", base_port)
-    address = f"127.0.0.1:{base_port + PORTS_PER_NODE + 1}"
+    address = f"127.0.0.1:{base_port + PORTS_PER_NODE + 1}"  # the second port of node 2's range
     async with running_server(first) as (_, client), asyncio.timeout(WAIT_S):
         await client.auth.add_user("root", "secret")
         await client.auth.grant_role("root", "root")
@@ -36,16 +36,19 @@ async def start_and_count_members(config: ServerConfig) -> int:
 
 
 async def test_refused_join_names_a_remedy_that_works(tmp_path: Path) -> None:
+    """`--join` reads the members from a client port, which needs a password. `--peer-addresses` avoids that need."""
     async with cluster_with_auth(tmp_path) as (first, configure):
         join = str(first.listen_client)
         with pytest.raises(ClusterMismatch, match=r"authentication.*--peer-addresses"):
             await start_and_count_members(configure(join=join))
         assert await start_and_count_members(configure(join=join, peer_addresses=f"1={first.listen_peer}")) == 2
+        # Once it is a member, the node restarts without these flags.
         assert await start_and_count_members(configure(join=join)) == 2
         assert await start_and_count_members(configure()) == 2
 
 
 async def test_auto_join_needs_no_password(tmp_path: Path) -> None:
+    """With `--auto-join`, a node forms a cluster with its `--peers`, or joins theirs if they already have one."""
     async with cluster_with_auth(tmp_path) as (first, configure):
         own_address = f"127.0.0.1:{first.listen_peer.port + PORTS_PER_NODE}"
         config = configure(auto_join=True, peers=f"1={first.listen_peer},2={own_address}")

@@ -1,6 +1,7 @@
 """Activation, listing and effects of the NOSPACE and CORRUPT alarms.
 
-An entry with the `session` and `sequence` of an earlier one is a retry.
+A client can open a *session* and number its writes. A write with the `session` and `sequence` number of an earlier one
+is a retry, and gets the earlier response.
 """
 
 import sqlite3
@@ -29,6 +30,8 @@ from tests.state.helpers import (
 NO_SPACE = ("RESOURCE_EXHAUSTED", "etcdserver: mvcc: database space exceeded")
 CORRUPTED = ("DATA_LOSS", "etcdserver: corrupt cluster")
 
+LEASE_A, LEASE_B, LEASE_C = 7, 8, 9
+
 
 def activate(member_id, alarm) -> AlarmRequest:
     return AlarmRequest(action="ACTIVATE", memberID=member_id, alarm=alarm)
@@ -39,6 +42,7 @@ def deactivate(member_id, alarm) -> AlarmRequest:
 
 
 def with_members(store: Store) -> Store:
+    """Add nodes 1, 2 and 3 to the store's member list."""
     run_all(store, *(PublishMember(node_id=node_id) for node_id in (1, 2, 3)))
     return store
 
@@ -56,14 +60,14 @@ def alarm_response(*alarms) -> AlarmResponse:
 
 
 def test_nospace_blocks_only_commands_that_add_data(store):
-    run_all(store, grant(7), grant(8), put(b"a"))
+    run_all(store, grant(LEASE_A), grant(LEASE_B), put(b"a"))
     run(store, activate(2, NOSPACE))
     nested = txn(failure=[txn(success=[get(b"a"), put(b"a")])])
-    for command in (put(b"a"), grant(9), txn(success=[put(b"b")]), nested):
+    for command in (put(b"a"), grant(LEASE_C), txn(success=[put(b"b")]), nested):
         assert to_model_format(run(store, command)) == NO_SPACE
     assert run(store, txn(success=[delete(b"b"), get(b"a")])).succeeded
     assert run(store, delete(b"a")).deleted == 1
-    for command in (compact(3), revoke(7), ExpireLeases(ids=[8])):
+    for command in (compact(3), revoke(LEASE_A), ExpireLeases(ids=[LEASE_B])):
         assert not isinstance(run(store, command), Rejection)
     assert store.range(get(b"a")).count == 0
 
@@ -80,11 +84,11 @@ def test_nospace_rejects_each_put_of_a_batch(store):
 
 
 def test_corrupt_majority_blocks_all_writes(store):
-    run_all(store, grant(7), put(b"a"))
+    run_all(store, grant(LEASE_A), put(b"a"))
     run_all(store, activate(1, NOSPACE), activate(1, CORRUPT))
     assert run(store, delete(b"b")).deleted == 0
     run(store, activate(3, CORRUPT))
-    for change in (put(b"a"), delete(b"a"), txn(success=[get(b"a")]), grant(8), revoke(7), compact(2)):
+    for change in (put(b"a"), delete(b"a"), txn(success=[get(b"a")]), grant(LEASE_B), revoke(LEASE_A), compact(2)):
         assert to_model_format(run(store, change)) == CORRUPTED
     assert store.range(get(b"a")).count == 1
     run(store, deactivate(1, CORRUPT))

@@ -1,8 +1,10 @@
 """The revision bump of a restored state.
 
-A restored cluster's first revision is the Unix time of its bootstrap in microseconds or, if that does not exceed the
-backup's revision, the latter plus 10**9. A *session* caches the responses to a client's numbered writes, so that a
-retried write is applied only once. Its *token* is the secret with which a client resumes it.
+A restored cluster's first revision is the Unix time of its bootstrap in microseconds. If that does not exceed the
+backup's revision, the cluster starts at the backup's revision plus 10**9.
+
+A *session* caches the responses to a client's numbered writes, so that a retried write is applied only once. Its
+*token* is the secret with which a client resumes it.
 """
 
 import sqlite3

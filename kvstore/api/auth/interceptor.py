@@ -142,7 +142,7 @@ class AuthInterceptor(Service):
             # Fail early if the call's metadata requires a leader and there is none, or if it names another cluster.
             await self._check_leader_and_cluster_id(context)
             await self.wait_for_read_index(context)
-        await self._authorize_with_catch_up(lambda: self._identify(policy, token, context), context)
+        await self._authorize_or_catch_up_and_retry(lambda: self._identify(policy, token, context), context)
 
     def _identify(self, policy: Policy, token: str, context: Context) -> None:
         """Set the credential from the local state, or raise `AccessDenied`. A token overrides a certificate."""

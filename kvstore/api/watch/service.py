@@ -65,7 +65,7 @@ class WatchService(Service):
         reader.add_done_callback(call.on_reader_done)
         unsubscribe = None
         if context.requires_leader:
-            unsubscribe = self._require_leader_monitor.subscribe(lambda: call.fail(NoLeader()))
+            unsubscribe = self._no_leader_monitor.subscribe(lambda: call.fail(NoLeader()))
         try:
             while (responses := await call.next_responses()) is not None:
                 yield tuple(responses)
@@ -86,7 +86,7 @@ class WatchService(Service):
         """Return whether the caller may read the watched range. Raise `ApiError` if its login is no longer valid."""
         try:
             # A denied check is repeated once this node has caught up, because the permission may be very recent.
-            await self._authorize_with_catch_up(
+            await self._authorize_or_catch_up_and_retry(
                 lambda: self._backend.store.auth.check(context.credential, request), context
             )
         except ApiError as error:

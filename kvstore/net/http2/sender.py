@@ -130,11 +130,15 @@ class Sender:
         return True
 
     def send(self, stream_id: int, stream: Stream, message: ResponseData) -> bool:
-        """Send `message`. Return False if flow control left some of it queued."""
+        """Send `message`. A tuple holds several gRPC messages, whereas a list holds the pieces of a single one.
+
+        Returns:
+            False if flow control left some of the data queued.
+        """
         if not stream.headers_sent:
             stream.headers_sent = True
             self._write_headers(stream_id, RESPONSE_HEADERS, END_HEADERS)
-        if isinstance(message, tuple):  # several messages
+        if isinstance(message, tuple):
             # Written as five bytes, a length begins with the zero byte that means "not compressed".
             parts = [
                 part for item in message for part in (len(item).to_bytes(MESSAGE_PREFIX_BYTES, "big"), item) if part
@@ -142,7 +146,7 @@ class Sender:
             is_large = sum(map(len, message)) > _WRITE_BYTES
             return self._enqueue(stream_id, stream, parts if is_large else [b"".join(parts)])  # joined to share frames
         if isinstance(message, list) or len(message) > _WRITE_BYTES:
-            parts = message if isinstance(message, list) else [message]  # the pieces of one message
+            parts = message if isinstance(message, list) else [message]
             return self._enqueue(stream_id, stream, [_NOT_COMPRESSED + sum(map(len, parts)).to_bytes(4, "big"), *parts])
         size = len(message) + MESSAGE_PREFIX_BYTES
         prefix = _NOT_COMPRESSED + len(message).to_bytes(4, "big")
@@ -227,7 +231,7 @@ class Sender:
         return bool(stream.send_queue) and self._drain_stream(stream_id, stream)
 
     def _drain_stream(self, stream_id: int, stream: Stream) -> bool:
-        """Send what the windows allow of one stream's queue.
+        """Send as much of one stream's queue as the windows allow.
 
         No other stream can drain here: if one is waiting for the connection's window, that window is exhausted.
 

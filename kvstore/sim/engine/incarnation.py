@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, assert_never
 from kvstore.membership.handshaker import LogHandshaker
 from kvstore.paxos.durability import LogWrite, RecoveredState
 from kvstore.paxos.effects import Effects
-from kvstore.paxos.membership import exit_reason
+from kvstore.paxos.membership import reason_node_must_exit
 from kvstore.paxos.messages import Envelope
 from kvstore.paxos.types import AcceptorId, Configuration, PaxosConfig, ReadId, Slot
 from kvstore.recovery import load_configurations, recover_replica
@@ -53,7 +53,7 @@ from kvstore.sim.engine.instrumented import InstrumentedPaxos, InstrumentedStore
 from kvstore.sim.engine.network import Network
 from kvstore.sim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
 from kvstore.sim.engine.services import LockHandler, RequestHandler
-from kvstore.sim.engine.state_file import StateFile, applied_end_of
+from kvstore.sim.engine.state_file import StateFile, applied_end_of_snapshot
 from kvstore.sim.faults import Failpoint
 from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.state.limits import StateLimits
@@ -227,7 +227,7 @@ class Incarnation:
     def install_snapshot(self, source: MachineId, content: bytes, now: float) -> None:
         """Install a snapshot, unless it is outdated or decided slots are waiting to be applied."""
         store = self.store
-        if self.replica.has_unapplied_slots or applied_end_of(content) <= store.applied_end:
+        if self.replica.has_unapplied_slots or applied_end_of_snapshot(content) <= store.applied_end:
             return
         store.install(content)
         end = self._traced_applied_end = Slot(store.applied_end)
@@ -254,7 +254,7 @@ class Incarnation:
     def _adopt_configuration(self, configuration: Configuration) -> None:
         self._hit_failpoint("log_write.before")
         self.log.store_configuration(configuration)
-        if reason := exit_reason(configuration, self._acceptor_id):
+        if reason := reason_node_must_exit(configuration, self._acceptor_id):
             self._shut_down(reason)
             return
         previous, self.peer_machines = self.peer_machines, machines_of_peers(self.log)

@@ -2,6 +2,7 @@
 
 An *incarnation* is one run of the node's process, from start to crash. It runs a loop, and each *iteration* handles
 the inputs queued in its inbox. Except in `ProcessState` and `Machine.state`, *state* means the key-value database.
+`applied_end` and `decided_end` are the first slots that are not yet applied and not yet decided.
 """
 
 import enum
@@ -17,7 +18,7 @@ from kvproto.etcd.lock_pb2 import LockRequest, UnlockRequest
 from kvstore.membership.join import JoinFailed, make_join_reply, parse_join_request
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.effects import Status
-from kvstore.paxos.membership import Change, ChangeOutcome, exit_reason
+from kvstore.paxos.membership import Change, ChangeOutcome, reason_node_must_exit
 from kvstore.paxos.types import AcceptorId, NodeId, Slot
 from kvstore.recovery import SnapshotNeeded
 from kvstore.replica.replica import Replica
@@ -52,7 +53,7 @@ from kvstore.sim.engine.startup import (
     fetch_first_snapshot,
     join,
 )
-from kvstore.sim.engine.state_file import StateFile, applied_end_of
+from kvstore.sim.engine.state_file import StateFile, applied_end_of_snapshot
 from kvstore.sim.linearizability.history import Failed, Unknown
 from kvstore.sim.workloads.watchers import WatchServer
 from kvstore.state.store import Store
@@ -75,7 +76,7 @@ class Machine:
     """Runs a node that can be started, killed and paused. Inputs to a stopped node are dropped.
 
     `fetch_snapshot(to, source)` requests a snapshot, which arrives through `receive_snapshot`. A starting node
-    sends its RPCs to the other `machines`.
+    sends its RPCs to the other `machines`. `watch_rng` makes the random choices in serving watch streams.
 
     Attributes:
         is_in_service: Whether the machine has a node that should be running, even if it is down now.
@@ -125,6 +126,7 @@ class Machine:
         assert self.state is ProcessState.DOWN, f"node {self.id} is {self.state.value}"
         self.clock.reset(self._rng.uniform(0.0, 1000.0))
         applied_end, state_hash = self._state_file.read_progress(self._settings.limits)
+        # Check that the database on disk has no half-applied slot and no table that has outgrown its limit.
         self._state_checker.on_start(
             self.id,
             applied_end=applied_end,
@@ -154,10 +156,11 @@ class Machine:
 
     def _start_up(self, log: MemoryAcceptorLog) -> StartupSteps:
         if log.cluster_info is None:
+            # The seeds are the machines that the node asks to admit it.
             options = replace(self._join_options, seeds=(*self._join_options.seeds, *self._machines))
             yield from join(log, Store(self._state_file.connection, self._settings.limits), self.id, options)
         assert log.cluster_info is not None
-        while not (reason := exit_reason(log.cluster_info.configuration, log.acceptor_id)):
+        while not (reason := reason_node_must_exit(log.cluster_info.configuration, log.acceptor_id)):
             # No simulated fault destroys the state but keeps the log, so the log must have the next slot to apply.
             applied_end = self._state_checker.applied_end(self.id)
             self._state_checker.check_log_start(self.id, self.disk.first_slot, applied_end=applied_end)
@@ -173,29 +176,30 @@ class Machine:
         if startup is not self._startup:
             return  # The process has crashed since.
         try:
-            call = startup.send(reply)
+            rpc = startup.send(reply)
         except StopIteration:
             self._startup = None
         except JoinFailed as error:
             self._shut_down(str(error))
         else:
-            if call is None:  # The generator asks for a pause before it retries.
+            if rpc is None:  # The generator asks for a pause before it retries.
                 self._scheduler.after(self._settings.paxos.heartbeat_s / 2, partial(self._continue_startup, startup))
             else:
-                self._send_rpc(call, partial(self._continue_startup, startup))
+                self._send_rpc(rpc, partial(self._continue_startup, startup))
 
-    def _send_rpc(self, call: PeerRpc, then: Callable[[object], None]) -> None:
+    def _send_rpc(self, rpc: PeerRpc, then: Callable[[object], None]) -> None:
         waiting = [then]
 
+        # Only the first of the reply, a network failure and the timeout reaches `then`. The last two pass None.
         def finish(reply: object = None) -> None:
             if waiting:
                 waiting.pop()(reply)
 
         def respond(reply: object) -> None:
-            self._network.send_rpc_message(call.machine_id, self.id, deliver=partial(finish, reply), fail=finish)
+            self._network.send_rpc_message(rpc.machine_id, self.id, deliver=partial(finish, reply), fail=finish)
 
-        serve = partial(self._machines[call.machine_id].serve_peer, call.request, respond)
-        self._network.send_rpc_message(self.id, call.machine_id, deliver=serve, fail=finish)
+        serve = partial(self._machines[rpc.machine_id].serve_peer, rpc.request, respond)
+        self._network.send_rpc_message(self.id, rpc.machine_id, deliver=serve, fail=finish)
         self._scheduler.after(self._rpc_timeout_s, finish)
 
     @property
@@ -203,7 +207,7 @@ class Machine:
         return RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self._settings.paxos.election_timeout_s
 
     def _install_first_snapshot(self, source: MachineId, content: bytes, *, min_applied_end: Slot) -> bool:
-        if applied_end_of(content) < min_applied_end:
+        if applied_end_of_snapshot(content) < min_applied_end:
             return False
         self._state_file.replace(content)
         end, state_hash = self._state_file.read_progress(self._settings.limits)
@@ -273,6 +277,7 @@ class Machine:
         self._power_lost = power_lost
         if incarnation is None:
             return
+        # Peers notice the closed connections soon, unless a power loss kept them from being closed.
         self._network.process_ended(self.id, detected_after_s=None if power_lost else self._rng.uniform(0.0, 0.01))
         if not power_lost:  # After a power loss, clients see no connection reset.
             incarnation.handler.process_ended()
@@ -339,7 +344,7 @@ class Machine:
 
     @property
     def acceptor_id(self) -> AcceptorId | None:
-        """The acceptor that has run on the machine's current log, if any."""
+        """The id under which the node votes, or None if it has not yet run with its current log."""
         return self.disk.acceptor_id
 
     @property
@@ -392,7 +397,13 @@ class Machine:
         return all(accepted)
 
     def dial(self, listener: "Machine") -> bool:
-        """Send a handshake if a member is expected on `listener`. Restart if the reply shows that our log is stale."""
+        """Send a handshake to `listener` if this node knows of a member on that machine.
+
+        If the reply shows that this node's log is stale, the node discards the log and restarts.
+
+        Returns:
+            Whether a handshake was sent and accepted.
+        """
         if not (self.is_up and listener.is_up):
             return False
         member = next(
@@ -421,7 +432,7 @@ class Machine:
         else:
             cluster = self.incarnation.handshaker.cluster
             parsed = parse_join_request(request, cluster)
-            if isinstance(parsed, pb.JoinReply):
+            if isinstance(parsed, pb.JoinReply):  # The request is invalid, or only asks for the member list.
                 respond(parsed)
             else:
                 self.change_membership(parsed, lambda outcome: respond(outcome and make_join_reply(cluster, outcome)))
@@ -441,7 +452,7 @@ class Machine:
             self.run_on_replica(lambda replica, now: replica.link_lost(acceptor, now))
 
     def take_snapshot(self) -> bytes:
-        """Commit and return a snapshot of the state."""
+        """Commit pending changes to SQLite, and return a copy of the database."""
         self.store.commit_to_sqlite()
         return self._state_file.connection.serialize()
 
@@ -486,7 +497,7 @@ class Machine:
         if isinstance(request, LockRequest | UnlockRequest):
             incarnation.post(lambda _now: locks.start(call, request))
             return
-        handler.register(call)
+        handler.register(call)  # so that the call fails if the process crashes before handling it
         incarnation.post(lambda _now: handler.handle(call))
 
     def call_watch_server(self, action: Callable[[WatchServer], None]) -> None:
@@ -494,7 +505,7 @@ class Machine:
         if self._incarnation is not None and not self._incarnation.is_paused:
             server = self._incarnation.watch_server
             action(server)
-            server.drain()
+            server.drain()  # delivers the pending watch events
 
     def cancel(self, call: Call) -> None:
         """Receive a client's cancellation of a call."""

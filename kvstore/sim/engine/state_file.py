@@ -128,7 +128,7 @@ def _open(content: bytes | None) -> sqlite3.Connection:
     return connection
 
 
-def applied_end_of(content: bytes) -> int:
+def applied_end_of_snapshot(content: bytes) -> int:
     """Return the first slot that a snapshot does not contain."""
     connection = _open(content)
     try:

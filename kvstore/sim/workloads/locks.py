@@ -107,6 +107,7 @@ class LeaseHolder:
         response = yield Attempt(self._any_node(self._owner), request, LEASE_TTL_S)
         if not isinstance(response, LockResponse):
             return
+        # `until` is the earliest time at which the lease can expire. Nobody else may hold the lock before then.
         self._lock_checker.on_acquire(
             self._owner.name, response, now=self._owner.scheduler.now, until=self._renewed_at + LEASE_TTL_S
         )
@@ -132,7 +133,7 @@ class LeaseHolder:
 
     def _keep_alive(self) -> Script:
         while True:
-            yield Sleep(self._until_renewal_s())
+            yield Sleep(self._next_renewal_delay_s())
             if self._renewer.stopping:
                 return
             if not self._lease:
@@ -149,7 +150,7 @@ class LeaseHolder:
             else:
                 self._lease = 0
 
-    def _until_renewal_s(self) -> float:
+    def _next_renewal_delay_s(self) -> float:
         rng, now = self._renewer.rng, self._renewer.scheduler.now
         near_expiry = self._renewed_at + self._lease_lifetime_s + rng.uniform(-0.005, 0.01)
         if self._lease and near_expiry > now and rng.random() < 0.5:

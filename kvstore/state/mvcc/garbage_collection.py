@@ -67,6 +67,8 @@ class GarbageCollector:
         if revision <= self.gc_revision:
             return None
         self.first_intact_revision = max(self.first_intact_revision, revision)
+        # `row_id_end_at(r)` is the id that follows the last row of revision r. The rows of `gc_revision` are visited
+        # again, because the previous pass kept their tombstones.
         return _Pass(
             revision,
             next_row=keyspace.row_id_end_at(self.gc_revision - 1),

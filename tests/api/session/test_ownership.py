@@ -50,7 +50,7 @@ async def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, co
     assert caught.value.code is code
     for owner in owners:
         owner.send(owner.entry(sequence=1, put=put(b"key")))
-        assert (await owner.receive()).put_sequences == [1]
+        assert (await owner.receive()).put_sequences == [1]  # the sequence numbers of the acknowledged puts
         await owner.close()
 
 
@@ -71,7 +71,7 @@ async def test_lagging_node_catches_up_before_it_rejects_a_resume():
     leader, follower = FakeReplica(), FakeReplica()
     async with session_client(leader) as owner:
         await owner.open()
-    follower.lose_quorum()
+    follower.lose_quorum()  # Its attempt to catch up now blocks, and is counted in `blocked_calls`.
     async with session_client(follower, resume=owner.resume_request) as resumed:
         opening = asyncio.create_task(resumed.open())
         await until(lambda: follower.blocked_calls or opening.done())

@@ -1,6 +1,7 @@
 """Protocol violations cause the stream or connection error that RFC 9113 prescribes, and never an exception.
 
-Frames are written as `frame(type, flags, stream id, payload)`.
+Frames are written as `frame(type, flags, stream id, payload)`. Without arguments, `header_block` encodes
+`REQUEST_HEADERS`, the headers of a valid gRPC call.
 """
 
 import pytest
@@ -24,6 +25,7 @@ UNARY_CALL = OPEN_STREAM_1 + frame(DATA, END_STREAM, 1, grpc_message(b"a"))
 
 
 def headers(*changed: tuple[str, str], without: str = "") -> bytes:
+    """Encode `REQUEST_HEADERS` with the `changed` fields added or replaced, and the one named `without` left out."""
     fields = [field for field in REQUEST_HEADERS if field[0] != without and field[0] not in dict(changed)]
     pseudo = [field for field in (*fields, *changed) if field[0].startswith(":")]
     return header_block(*pseudo, *(field for field in (*fields, *changed) if not field[0].startswith(":")))
@@ -42,7 +44,7 @@ def headers(*changed: tuple[str, str], without: str = "") -> bytes:
         pytest.param(frame(HEADERS, END_HEADERS, 1, b"\xff"), COMPRESSION_ERROR, id="truncated block"),
         pytest.param(frame(HEADERS, END_HEADERS, 1, b"\xbe"), COMPRESSION_ERROR, id="bad table index"),
         pytest.param(frame(HEADERS, END_HEADERS, 1, b"\x3f\xe1\xff\x03"), COMPRESSION_ERROR, id="oversized table"),
-        pytest.param(frame(HEADERS, END_HEADERS, 1, b" ?\0 "), COMPRESSION_ERROR, id="three table resizes"),
+        pytest.param(frame(HEADERS, END_HEADERS, 1, b"\x20\x3f\0\x20"), COMPRESSION_ERROR, id="three table resizes"),
         pytest.param(frame(PRIORITY, 0, 0, bytes(5)), PROTOCOL_ERROR, id="priority on stream 0"),
         pytest.param(frame(RST_STREAM, 0, 2, bytes(4)), PROTOCOL_ERROR, id="reset of even stream"),
         pytest.param(frame(RST_STREAM, 0, 0, bytes(4)), PROTOCOL_ERROR, id="reset of stream 0"),
@@ -110,7 +112,7 @@ def test_connection_error_sends_goaway(sent, code):
                 ("an empty path", headers((":path", ""))),
                 ("a path twice", header_block((":path", "/a"), *REQUEST_HEADERS)),
                 ("an unknown pseudo-header", headers((":status", "200"))),
-                ("a pseudo-header later", header_block(*REQUEST_HEADERS, (":authority", "b"))),
+                ("a pseudo-header after regular ones", header_block(*REQUEST_HEADERS, (":authority", "b"))),
                 ("an upper-case name", headers(("Name", "a"))),
                 ("a space in a name", headers(("na me", "a"))),
                 ("a line break in a value", headers(("name", "a\r\nb"))),

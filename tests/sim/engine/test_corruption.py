@@ -36,7 +36,10 @@ CORRUPTIONS: dict[str, tuple[Corruptor, str]] = {
 
 
 def follower_with_history(world: World) -> int:
-    """Return a follower that has voted between restarts. The simulated disk backs up its log at each start."""
+    """Return a follower that has voted between restarts.
+
+    The simulated disk copies the log at each start, so there are then old copies to roll back to.
+    """
     leader = wait_for_election(world)
     follower = any_follower(world)
     for restarts in range(3):
@@ -50,7 +53,7 @@ def follower_with_history(world: World) -> int:
 
 
 def assert_recovers(world: World, node_id: int) -> None:
-    """Wait until the node has replaced itself, then crash another node so that this node's vote is needed."""
+    """Wait until the node has rejoined, then crash another node so that this node's vote is needed."""
     wait(world, lambda: not world.unfinished_membership_changes())
     world.crash(next(n for n in world.machine_ids if n not in (node_id, world.leader())))
     write(world, node_id, b"k", b"after")
@@ -77,8 +80,10 @@ def test_corrupt_log_is_reset_and_node_recovers(name: str, seed: int) -> None:
 
 
 def test_writes_after_a_torn_write_are_lost() -> None:
+    """A power loss can leave a gap in the log. Writes after the gap are discarded even if they reached the disk."""
     lost_after_gap = 0
     for seed in range(1, 13):
+        # The nodes keep running during a log write, so several writes can be outstanding.
         world = start_world(seed=seed, blocks_on_log_writes=False)
         leader = wait_for_election(world)
         follower = any_follower(world)
